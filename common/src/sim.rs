@@ -36,8 +36,9 @@ pub enum InjectedBug {
     UnflushedCopy,
 }
 
-/// Voters that [`SimEvent::Members`] has room for: two memberships of five.
-pub const VOTERS_MAX: usize = 10;
+/// The replica ids of a membership's voters. Only a joint membership uses the second set. Unused
+/// slots are 0.
+pub type VoterSets = [[u64; 8]; 2];
 
 /// An event on one replica, recorded to check invariants across replicas.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -51,16 +52,40 @@ pub enum SimEvent {
         /// Its replica id.
         replica: u64,
     },
-    /// A write-ahead log has flushed a group's entries up to this one.
+    /// The replica has flushed its entries up to this one.
     Flushed {
         /// The group.
         group: u64,
-        /// The log's random id.
-        log: u64,
+        /// Its replica id.
+        replica: u64,
         /// The entry's term.
         term: u64,
         /// The entry's index.
         index: u64,
+    },
+    /// The replica appended a membership entry, which may never be committed.
+    MembersAppended {
+        /// The group.
+        group: u64,
+        /// The entry's term.
+        term: u64,
+        /// The entry's index.
+        index: u64,
+        /// The new voters.
+        voters: VoterSets,
+    },
+    /// The replica treats an entry as committed.
+    Committed {
+        /// The group.
+        group: u64,
+        /// The entry's term.
+        term: u64,
+        /// The entry's index.
+        index: u64,
+        /// Whether it is a membership entry.
+        is_membership: bool,
+        /// The voters of the last membership up to and including the entry.
+        voters: VoterSets,
     },
     /// The replica applied an entry.
     Applied {
@@ -81,8 +106,8 @@ pub enum SimEvent {
         group: u64,
         /// The entry's index.
         index: u64,
-        /// Replica ids of the voters, including the old ones during a change. Unused slots are 0.
-        voters: [u64; VOTERS_MAX],
+        /// The new voters.
+        voters: VoterSets,
     },
     /// The replica is about to be deleted with its data.
     Deleted {

@@ -34,8 +34,8 @@ use ogee_proto::mds::mds_server::MdsServer;
 use ogee_proto::net::{self, Listener, Network, Stream};
 use ogee_proto::service_manager::notify_ready;
 use ogee_raft::{
-    GroupStatus, Identity, Members, RaftGroup, RaftProcess, RaftTuning, Wal, WalErrorKind,
-    WalOptions,
+    FastPath, GroupStatus, Identity, Members, RaftGroup, RaftProcess, RaftTuning, Wal,
+    WalErrorKind, WalOptions,
 };
 use std::io;
 use std::sync::Arc;
@@ -180,8 +180,8 @@ impl Node {
             WalErrorKind::Corrupt => MdsError::damaged(&config.data_dir, &e),
             _ => MdsError::at(Stage::Log)(e),
         })?;
-        // Each blank entry would cost a write to the store, and commands are rare.
-        let tuning = RaftTuning { spare_vacancies: 0, ..RaftTuning::default() };
+        // Commands are rare, so the fast path would gain nothing.
+        let tuning = RaftTuning { fast_path: FastPath::OFF, ..RaftTuning::default() };
         let number = nodes.own.number;
         let cluster = link_identity(&config.cluster, &nodes.own.instance);
         let own = Identity { process: number, role: Role::Mds, cluster, network: network.clone() };

@@ -37,7 +37,8 @@ pub enum EntryKind {
     Blank,
     /// A command of the state machine.
     Command(Bytes),
-    /// The reference that the [`WalBypass`] returned for a command, read from the log after a restart.
+    /// The reference that the [`WalBypass`] returned for a command, read from the log after a
+    /// restart.
     Reference(Bytes),
     /// A new membership, opaque: keep it as [`Applied::membership`].
     Membership(Bytes),
@@ -98,36 +99,36 @@ pub trait FetchHandler: Send + Sync + 'static {
 }
 
 /// Writes the data of large commands to its final location before commit, so that it is written
-/// only once. The local log then keeps a reference. Each replica places data independently;
+/// only once. The local log then keeps a reference. Each replica decides independently;
 /// replicas always send each other whole commands.
 ///
 /// An implementation must keep these invariants, whether or not the entry commits:
-/// - Placed data stays until a checkpoint at or above its index is durable. Until then, other
+/// - The data stays until a checkpoint at or above its index is durable. Until then, other
 ///   replicas may need the entry from this log.
-/// - Placing never touches data that another entry reads or writes, either in the state machine or
-///   in a replay from its last checkpoint.
+/// - A bypass write never touches data that another entry reads or writes, either in the state
+///   machine or in a replay from its last checkpoint.
 pub trait WalBypass: Send + Sync + 'static {
-    /// Reports the last log index when the replica opens. Called once, before anything is placed.
-    /// The placer does not know which locations those entries touch, so it must place nothing until
-    /// all of them are applied.
+    /// Reports the last log index when the replica opens. Called once, before any other method.
+    /// The implementation does not know which locations those entries touch, so it must write
+    /// nothing until all of them are applied.
     fn opened(&self, log_end: u64);
 
-    /// Decides, without blocking, whether to place a command that is being appended. If so, a call
-    /// to [`WalBypass::write_data`] follows, and applying the entry may wait for it.
+    /// Decides, without blocking, whether a command that is being appended bypasses the log. If so,
+    /// a call to [`WalBypass::write_data`] follows, and applying the entry may wait for it.
     fn expect(&self, pos: LogPos, command: &Bytes) -> bool;
 
-    /// Durably places the data of `commands`, in log order. Returns a reference for each, or `None`
-    /// if it could not be placed and stays in the log. Calls never overlap and are never cancelled.
+    /// Durably writes the data of `commands`, in log order. Returns a reference for each, or `None`
+    /// if the command must stay in the log. Calls never overlap and are never cancelled.
     fn write_data(&self, commands: Vec<(LogPos, Bytes)>) -> BoxFuture<'_, Vec<Option<Bytes>>>;
 
     /// Says before each [`WalBypass::write_data`] whether this replica leads, and so serves reads.
     fn leads(&self, _is_leader: bool) {}
 
     /// Continues the CRC32C `before` with a command, computed from the checksums that the command
-    /// carries for its data. `None` if it carries none, or is too small to be placed.
+    /// carries for its data. `None` if it carries none, or is too small to bypass the log.
     ///
     /// A leader then sends the command without reading its data. A follower refuses the command
-    /// unless its bytes have this checksum, so its placer need not verify them again.
+    /// unless its bytes have this checksum, so its state machine need not verify them again.
     fn checksum(&self, _before: u32, _command: &Bytes) -> Option<u32> {
         None
     }
@@ -169,8 +170,8 @@ pub trait StateMachine: Send + Sync + 'static {
         None
     }
 
-    /// The placer for large commands, or `None` (the default) to keep them in the log. Called once,
-    /// before [`StateMachine::load`].
+    /// The WAL bypass for large commands, or `None` (the default) to keep them in the log. Called
+    /// once, before [`StateMachine::load`].
     fn wal_bypass(&self) -> Option<Arc<dyn WalBypass>> {
         None
     }

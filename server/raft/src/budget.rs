@@ -1,4 +1,4 @@
-//! Limits the proposals in flight in one group. Used by [`crate::proposals`].
+//! Limits the proposals in flight in one group. Used by [`crate::propose`].
 //!
 //! Invariant: a permit is released exactly once, when its proposal is answered or given up.
 

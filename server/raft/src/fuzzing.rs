@@ -14,11 +14,11 @@ pub fn raft_messages(data: &[u8]) {
     let _ = codec::decode_stored_membership(data);
     let _ = codec::SnapshotHeader::decode(message, Bytes::copy_from_slice(payload));
     let _ = codec::decode_fetch_reply(message, payload);
-    let _ = codec::decode_beats_reply(data, half);
+    let _ = codec::decode_heartbeats_reply(data, half);
     if let Ok(vote) = codec::decode_vote(data) {
         assert_eq!(&codec::encode_vote(&vote)[..], data);
     }
-    if let Ok(beats) = codec::decode_beats(data) {
-        assert_eq!(&codec::encode_beats(&beats)[..], data);
+    if let Ok(heartbeats) = codec::decode_heartbeats(data) {
+        assert_eq!(&codec::encode_heartbeats(&heartbeats)[..], data);
     }
 }

@@ -1,12 +1,13 @@
-//! [`RaftGroup`], the owner's handle to a replica: reads, checkpoints and administration. Writes
-//! are in [`crate::proposals`].
+//! [`RaftGroup`], the owner's handle to a replica: proposals, reads, checkpoints, administration.
 
-use crate::api::{LeaderHint, Members, RaftError};
+use crate::api::{LeaderHint, Members, Proposed, RaftError};
+use crate::propose;
 use crate::replica::{LeaseRead, Replica};
-use crate::settled::LogDivergence;
 use crate::snapshot::ReplicaSource;
 use crate::state::{GroupState, GroupStatus, InitializeError, MembershipError};
+use crate::storage::applied_prefix::LogDivergence;
 use crate::types::{Membership, PeerNode, TypeConfig, matching};
+use bytes::Bytes;
 use ogee_common::clock;
 use ogee_common::id::{ReplicaId, Term};
 use openraft::async_runtime::WatchReceiver as _;
@@ -58,6 +59,21 @@ impl RaftGroup {
         }
     }
 
+    /// Proposes a command. The call itself queues it, not the first poll. The future resolves when
+    /// this replica has applied the command; dropping it does not cancel the command. With
+    /// `expected_term`, the command is proposed only if this replica leads in that term. Queued
+    /// commands stay pending while no majority is reachable, so the caller needs its own timeout.
+    /// After [`RaftError::Unknown`] the command may still be applied.
+    pub fn propose(
+        &self,
+        command: Bytes,
+        expected_term: Option<Term>,
+    ) -> impl Future<Output = Result<Proposed, RaftError>> + Send + 'static + use<> {
+        let queued = propose::queue(&self.0, command, expected_term);
+        let replica = self.0.clone();
+        async move { queued?.outcome(&replica).await }
+    }
+
     /// Waits until a read that starts now is linearizable, and returns the leader's term. With a
     /// valid lease and everything applied, this takes only a few comparisons. Fails with
     /// `NotLeader`, `NoQuorum` or `Stopped`.
@@ -83,7 +99,7 @@ impl RaftGroup {
         }
         let metrics = self.0.metrics.borrow_watched();
         let term = metrics.current_term;
-        self.0.beats.is_enough(term)
+        self.0.heartbeats.is_enough(term)
             && metrics.local_committed.is_some_and(|c| c.leader_id.term == term)
             && metrics.last_applied >= metrics.local_committed
     }
@@ -100,7 +116,7 @@ impl RaftGroup {
 
     /// Index of the last entry applied here; 0 if none.
     pub fn applied_index(&self) -> u64 {
-        self.0.machine.settled().index()
+        self.0.machine.applied_prefix().index()
     }
 
     /// Index up to which the log was purged; 0 if never.
@@ -125,9 +141,11 @@ impl RaftGroup {
         if *installing.borrow_and_update() {
             return Ok(());
         }
-        if self.is_leader() {
+        if let Some(proposals) = &replica.proposals
+            && self.is_leader()
+        {
             // openraft purges only what its core has applied, and a leader's core lags.
-            let goal = replica.proposals.hurry();
+            let goal = proposals.sync_core();
             let mut metrics = replica.metrics.clone();
             let caught_up =
                 metrics.wait_until(|now| now.last_applied.is_some_and(|id| id.index >= goal));
@@ -180,19 +198,19 @@ impl RaftGroup {
         {
             // Give up the lease first: followers vote for the new leader despite it.
             self.0.handed_over.store(term, Ordering::Release);
-            self.0.proposals.keep_in_step();
+            self.0.keep_in_step();
             // An error means that the replica has stopped, so it no longer leads anyway.
             let _ = self.0.raft.trigger().transfer_leader(to.0).await;
         }
     }
 
     /// Starts an election unless a leader's lease is still valid. Does nothing for one lease after
-    /// a restart, because a leader may still rely on an earlier promise of this replica.
+    /// a restart, because a leader may still rely on an earlier lease grant of this replica.
     pub async fn elect(&self) {
         if clock::now() < self.0.votes_from {
             return;
         }
-        let Some(_doubt) = self.0.ballot(clock::now()) else {
+        let Some(_pending_vote) = self.0.admit_vote(clock::now()) else {
             return;
         };
         // An error means that the replica has stopped.
@@ -253,7 +271,7 @@ impl RaftGroup {
     /// `Some` if this replica stopped because its group rolled back entries that it had applied.
     /// The replica must then be replaced.
     pub fn log_divergence(&self) -> Option<LogDivergence> {
-        self.0.machine.settled().log_divergence()
+        self.0.machine.applied_prefix().log_divergence()
     }
 
     /// Members that lost entries they had acknowledged to this leader. They cannot catch up in this
@@ -264,7 +282,7 @@ impl RaftGroup {
             return vec![];
         }
         let membership = metrics.membership_config.membership();
-        let sure = self.0.short.sure(metrics.current_term).into_iter();
+        let sure = self.0.reversions.sure(metrics.current_term).into_iter();
         sure.filter(|id| membership.get_node(id).is_some()).map(ReplicaId).collect()
     }
 
@@ -302,7 +320,7 @@ impl RaftGroup {
 
     /// Transfers leadership to the most up-to-date of `voters`. Returns `Ok` only on a non-leader.
     async fn hand_over(&self, voters: &BTreeSet<ReplicaId>) -> Result<(), MembershipError> {
-        let (term, heir) = {
+        let (term, successor) = {
             let metrics = self.0.metrics.borrow_watched();
             if metrics.state != ServerState::Leader {
                 return Ok(());
@@ -312,9 +330,9 @@ impl RaftGroup {
                 voters.iter().map(|id| id.0).filter(|id| configs.iter().all(|c| c.contains(id)));
             (metrics.current_term, eligible.max_by_key(|id| matching(&metrics, *id)))
         };
-        let heir = heir.ok_or(MembershipError::Refused)?;
+        let successor = successor.ok_or(MembershipError::Refused)?;
         let mut state = self.0.state.subscribe();
-        self.transfer_leader(ReplicaId(heir)).await;
+        self.transfer_leader(ReplicaId(successor)).await;
         let over = state.wait_for(|s| {
             !s.is_leader || s.leader.term.0 > term || s.status != GroupStatus::Running
         });
@@ -343,8 +361,6 @@ impl RaftGroup {
     /// Stops the replica and keeps its log and state. [`crate::RaftProcess::close_group`] also
     /// unregisters it.
     pub async fn shutdown(&self) {
-        self.0.proposals.stop();
-        // An error means that its task panicked; it has ended either way.
-        let _ = self.0.raft.shutdown().await;
+        self.0.shutdown().await;
     }
 }

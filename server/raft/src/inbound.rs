@@ -1,17 +1,17 @@
 //! Handles requests from other replicas, in arrival order, on the connection's task. Invariants:
 //! - AppendEntries reach openraft in that order: each is queued or deferred
-//!   ([`crate::deferred`]) before the call returns.
+//!   ([`crate::steady::deferred`]) before the call returns.
 //! - A frame for another replica of the group is refused, so a stale address never reaches a new
 //!   incarnation.
-//! - No vote request reaches openraft while a leader may rely on a promise that openraft does not
-//!   know: one made before a restart or in reply to a beat ([`crate::promise`]).
+//! - No vote request reaches openraft while a leader may rely on a lease grant that openraft does
+//!   not know: one made before a restart or in reply to a heartbeat ([`crate::election::grants`]).
 //! - Entries that do not fit on a full disk are refused, and the leader resends them. An append
 //!   that waited for space would block the purges that free it.
 
 use crate::api::MANIFEST_BYTES_MAX;
 use crate::codec;
+use crate::election::grants::PendingVote;
 use crate::poll_once;
-use crate::promise::Doubt;
 use crate::replica::Replica;
 use crate::snapshot;
 use crate::state::FailureCause;
@@ -33,9 +33,9 @@ pub(crate) fn dispatch(
     if head.target != replica.id.0 {
         return responder.status(Status::UnknownCopyset);
     }
-    let placer = replica.placer.as_deref();
+    let bypass = replica.bypass.as_deref();
     match opcode {
-        Opcode::RaftAppend => match codec::decode_append(&head.message, &payload, placer) {
+        Opcode::RaftAppend => match codec::decode_append(&head.message, &payload, bypass) {
             Ok(request) if !request.entries.is_empty() && has_no_room(replica, payload.len()) => {
                 replica.heard(&request.vote);
                 responder.status(Status::NoSpace);
@@ -48,8 +48,8 @@ pub(crate) fn dispatch(
             }
             Err(error) => refuse(replica, opcode, &error, responder),
         },
-        Opcode::RaftVote => vote(replica, &head.message, Ballot::Binding, responder),
-        Opcode::RaftPreVote => vote(replica, &head.message, Ballot::Probe, responder),
+        Opcode::RaftVote => vote(replica, &head.message, VoteKind::Binding, responder),
+        Opcode::RaftPreVote => vote(replica, &head.message, VoteKind::Probe, responder),
         Opcode::RaftTransfer => transfer(replica, &head.message, responder),
         Opcode::RaftSnapshot => match codec::SnapshotHeader::decode(&head.message, payload) {
             Ok((from, snapshot)) => {
@@ -58,7 +58,7 @@ pub(crate) fn dispatch(
             Err(error) => refuse(replica, opcode, &error, responder),
         },
         Opcode::FetchPages => fetch(replica, head.message, responder),
-        other => responder.bad_request(&format_args!("{other:?} is no request of Raft")),
+        other => responder.bad_request(&format_args!("{other:?} is not a Raft request")),
     }
 }
 
@@ -81,10 +81,10 @@ fn has_no_room(replica: &Replica, bytes: usize) -> bool {
 }
 
 fn append(replica: &Arc<Replica>, request: AppendRequest, responder: Responder) {
-    if let Err(why) = replica.machine.settled().check_append(&request, &replica.wal, replica.group)
+    if let Err(why) =
+        replica.machine.applied_prefix().check_append(&request, &replica.wal, replica.group)
     {
-        let replica = replica.clone();
-        tokio::spawn(async move { replica.fail(FailureCause::LogDivergence(why)).await });
+        tokio::spawn(replica.fail(FailureCause::LogDivergence(why)));
         return responder.status(Status::DiskFailed);
     }
     let term = request.vote.leader_id.term;
@@ -92,15 +92,24 @@ fn append(replica: &Arc<Replica>, request: AppendRequest, responder: Responder) 
     if !replica.is_running() {
         return responder.status(Status::DiskFailed);
     }
-    let follows = || !replica.trailing.is_in_step() && replica.promise.renew(term, clock::now());
-    let Some((request, responder)) = replica.deferred.receive(request, follows, responder) else {
-        return;
+    let follows = || !replica.lazy.is_in_step() && replica.grants.renew(term, clock::now());
+    let for_core = match &replica.deferred {
+        Some(deferred) => deferred.receive(request, follows, responder),
+        None => Ok(Some((request, responder))),
+    };
+    let (request, responder) = match for_core {
+        Ok(Some(for_core)) => for_core,
+        Ok(None) => return,
+        Err(broken) => {
+            tokio::spawn(replica.fail(FailureCause::Invariant(broken)));
+            return;
+        }
     };
     let raft = replica.raft.clone();
-    let promise = replica.promise.clone();
+    let grants = replica.grants.clone();
     let reply = move |result: Result<AppendResponse, _>, responder: Responder| {
         if result.as_ref().is_ok_and(|reply| !matches!(reply, AppendResponse::HigherVote(_))) {
-            promise.accepted(term, arrival);
+            grants.accepted(term, arrival);
         }
         answer(responder, result, codec::encode_append_reply);
     };
@@ -114,57 +123,57 @@ fn append(replica: &Arc<Replica>, request: AppendRequest, responder: Responder) 
 
 /// A real vote or a pre-vote.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Ballot {
+enum VoteKind {
     Binding,
     Probe,
 }
 
-fn vote(replica: &Arc<Replica>, message: &[u8], ballot: Ballot, responder: Responder) {
+fn vote(replica: &Arc<Replica>, message: &[u8], kind: VoteKind, responder: Responder) {
     let request = match codec::decode_vote(message) {
         Ok(request) => request,
         Err(error) => return refuse(replica, Opcode::RaftVote, &error, responder),
     };
     let now = clock::now();
-    // A transfer is exempt: the leader that holds the promise requested it.
+    // A transfer is exempt: the leader that holds the lease grant requested it.
     if !request.leadership_transfer && now < replica.votes_from {
         return responder.status(Status::NotReady);
     }
-    let Some(doubt) = let_through(replica, &request, now) else {
+    let Some(pending_vote) = let_through(replica, &request, now) else {
         let refusal = VoteResponse::new(replica.vote(), None, false);
         return responder.send(Status::Ok, &codec::encode_vote_reply(&refusal), Bytes::new());
     };
     let replica = replica.clone();
-    if ballot == Ballot::Probe {
+    if kind == VoteKind::Probe {
         // A pre-vote never changes the core's vote.
-        drop(doubt);
+        drop(pending_vote);
         tokio::spawn(async move {
             answer(responder, replica.raft.pre_vote(request).await, codec::encode_vote_reply);
         });
         return;
     }
     replica.timer.asked();
-    let mut doubt = doubt.over(request.vote.leader_id.term);
+    let mut pending_vote = pending_vote.over(request.vote.leader_id.term);
     tokio::spawn(async move {
         let Ok(reply) = replica.raft.vote(request).await else {
             return responder.status(Status::DiskFailed);
         };
         if !reply.vote_granted {
-            doubt.refused();
+            pending_vote.refused();
         }
-        drop(doubt);
+        drop(pending_vote);
         responder.send(Status::Ok, &codec::encode_vote_reply(&reply), Bytes::new());
     });
 }
 
 /// Admits a vote request to the core, unless a lease that the core does not know is still valid.
-fn let_through(replica: &Arc<Replica>, request: &VoteRequest, now: Instant) -> Option<Doubt> {
+fn let_through(replica: &Arc<Replica>, request: &VoteRequest, now: Instant) -> Option<PendingVote> {
     if request.leadership_transfer {
         return Some(replica.authorized());
     }
     if replica.leads_surely(now) {
         return None;
     }
-    replica.ballot(now)
+    replica.admit_vote(now)
 }
 
 fn transfer(replica: &Arc<Replica>, message: &[u8], responder: Responder) {
@@ -173,17 +182,17 @@ fn transfer(replica: &Arc<Replica>, message: &[u8], responder: Responder) {
         Err(error) => return refuse(replica, Opcode::RaftTransfer, &error, responder),
     };
     let raft = replica.raft.clone();
-    let doubt = replica.authorized();
+    let pending_vote = replica.authorized();
     tokio::spawn(async move {
         let result = raft.handle_transfer_leader(request).await;
-        drop(doubt);
+        drop(pending_vote);
         answer(responder, result, codec::encode_transfer_reply);
     });
 }
 
 fn fetch(replica: &Arc<Replica>, request: Bytes, responder: Responder) {
-    replica.proposals.keep_in_step();
-    replica.deferred.deliver();
+    replica.keep_in_step();
+    replica.deliver_deferred();
     let replica = replica.clone();
     tokio::spawn(async move {
         match replica.fetch.fetch(request).await {

@@ -1,4 +1,4 @@
-//! The Raft layer of chunkservers and the MDS: a small facade that keeps openraft replaceable.
+//! The Raft layer of chunkservers and the MDS. No other crate names openraft.
 //!
 //! Each process has one [`RaftProcess`], which owns the write-ahead log, the peer connections and
 //! the timer that all groups share. It runs on one tokio runtime, usually current-thread.
@@ -7,47 +7,47 @@
 //!
 //! Invariants: a proposal is acknowledged only after a majority holds it durably and the leader has
 //! applied it. A read barrier succeeds only while no other leader can exist.
+//!
+//! Modules import only from their own row and from rows below it, and never in a cycle:
+//!
+//! | modules | what |
+//! | --- | --- |
+//! | `process`, `ticker`, `heartbeat` | all replicas of a process |
+//! | `group`, `propose`, `inbound`, `snapshot`, `replica` | one replica |
+//! | `transport` | connections and outgoing requests |
+//! | `steady` | the fast path (`docs/internals/fast-path.md`) |
+//! | `state`, `storage`, `election` | status, log and state machine, timers and leases |
+//! | `api`, `types`, `codec` and the rest | shared types |
 
 pub mod api;
-mod append_stream;
-mod beat;
-mod beat_count;
 mod budget;
-mod catch_up;
 mod codec;
-mod deferred;
+mod election;
 #[doc(hidden)]
 pub mod fuzzing;
 mod group;
+mod heartbeat;
 mod inbound;
-mod lease;
-mod links;
-mod log_store;
-mod machine;
-mod network;
-mod placing;
+mod invariant;
 mod poll_once;
 mod process;
-mod promise;
-mod proposals;
-mod recall;
-mod repair;
+mod propose;
 mod replica;
-mod settled;
-mod short_logs;
 mod snapshot;
 mod state;
+mod steady;
+mod storage;
 mod ticker;
-mod trailing;
+mod transport;
 mod tuning;
 pub mod types;
 
 pub use api::*;
 pub use group::RaftGroup;
-pub use links::Identity;
 pub use ogee_wal::{Wal, WalError, WalErrorKind, WalOptions, WalPressure};
 pub use process::{OpenError, PeerConnection, RaftProcess};
-pub use settled::LogDivergence;
 pub use snapshot::ReplicaSource;
 pub use state::{GroupFailure, GroupState, GroupStatus, InitializeError, MembershipError};
-pub use tuning::{RaftTuning, TuningError};
+pub use storage::applied_prefix::LogDivergence;
+pub use transport::links::Identity;
+pub use tuning::{FastPath, RaftTuning, TuningError};

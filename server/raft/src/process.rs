@@ -6,25 +6,28 @@
 //! every group whose leader it concerns.
 
 use crate::api::{AddressBook, FetchHandler, StateMachine};
-use crate::beat;
-use crate::beat_count::BeatCount;
-use crate::catch_up::CatchUp;
-use crate::deferred::DeferredAppends;
+use crate::election::heartbeat_count::HeartbeatCount;
+use crate::election::timer::{ElectionTimer, ReplicaStart};
 use crate::group::RaftGroup;
+use crate::heartbeat;
 use crate::inbound;
-use crate::links::{Identity, LinkEvents, Links};
-use crate::log_store::LogStore;
-use crate::machine::{MachineAdapter, SharedMachine};
-use crate::network::{CoreMetrics, GroupNetwork};
 use crate::poll_once;
-use crate::proposals::Proposals;
-use crate::repair::{self, RepairError};
-use crate::replica::Replica;
+use crate::propose;
+use crate::replica::{Replica, Replicas};
 use crate::state::{FailureCause, GroupState, GroupStatus};
-use crate::ticker::{self, ElectionTimer, ReplicaStart};
-use crate::trailing::TrailingRounds;
+use crate::steady::deferred::DeferredAppends;
+use crate::steady::lazy::LazyReplication;
+use crate::steady::proposals::Proposals;
+use crate::steady::slot_log::SlotLog;
+use crate::storage::catch_up::CatchUp;
+use crate::storage::log_store::LogStore;
+use crate::storage::machine::{ApplyObserver, MachineAdapter, SharedMachine};
+use crate::storage::repair::{self, RepairError};
+use crate::ticker::Ticker;
+use crate::transport::links::{Identity, LinkEvents, Links};
+use crate::transport::peer::GroupNetwork;
 use crate::tuning::{RaftTuning, TuningError};
-use crate::types::{MetricsWatch, TypeConfig};
+use crate::types::{CoreMetrics, MetricsWatch, TypeConfig};
 use ogee_common::id::ReplicaId;
 use ogee_common::{clock, sim};
 use ogee_proto::data::{Frame, Opcode, RaftHeader, Status};
@@ -35,8 +38,7 @@ use openraft::errors::Fatal;
 use openraft::metrics::RaftServerMetrics;
 use openraft::type_config::alias::WatchReceiverOf;
 use openraft::{Raft, RaftLogReader as _};
-use parking_lot::RwLock;
-use std::collections::{BTreeMap, HashMap};
+use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Weak};
 use tokio::sync::{Notify, watch};
@@ -48,10 +50,10 @@ pub enum OpenError {
     #[error("group {0} is open already")]
     AlreadyOpen(u64),
     /// The timing settings are inconsistent.
-    #[error("check the times of raft")]
+    #[error("invalid Raft timing settings")]
     Tuning(#[source] TuningError),
     /// openraft rejects the timing settings.
-    #[error("check the times of raft")]
+    #[error("invalid Raft timing settings")]
     Config(#[source] Box<dyn std::error::Error + Send + Sync>),
     /// The log cannot hold another group.
     #[error("open the log of group {group}")]
@@ -89,12 +91,11 @@ pub struct RaftProcess {
     wal: Wal,
     links: Arc<Links>,
     tuning: RaftTuning,
-    /// `None` while a group is being opened.
-    groups: RwLock<HashMap<u64, Option<Arc<Replica>>>>,
+    groups: Replicas,
     /// An attempt to open a group has ended.
     open_ended: Notify,
     /// A peer disconnected, so the ticker must check all election timers.
-    hurry: AtomicBool,
+    has_lost_peer: AtomicBool,
     /// AppendEntries requests that have arrived.
     appends: AtomicU64,
 }
@@ -122,14 +123,14 @@ impl RaftProcess {
                 wal,
                 links,
                 tuning: tuning.clone(),
-                groups: RwLock::default(),
+                groups: Replicas::default(),
                 open_ended: Notify::new(),
-                hurry: AtomicBool::new(false),
+                has_lost_peer: AtomicBool::new(false),
                 appends: AtomicU64::new(0),
             }
         });
         if tuning.validate().is_ok() {
-            tokio::spawn(ticker::run(Arc::downgrade(&this), tuning));
+            tokio::spawn(run_ticker(Arc::downgrade(&this), tuning));
         }
         tokio::spawn(watch_log(this.wal.ended(), Arc::downgrade(&this)));
         this
@@ -144,19 +145,19 @@ impl RaftProcess {
         machine: S,
         fetch: Arc<dyn FetchHandler>,
     ) -> Result<RaftGroup, OpenError> {
-        let place = GroupReservation::take(self, group)?;
+        let reservation = GroupReservation::take(self, group)?;
         self.tuning.validate().map_err(OpenError::Tuning)?;
         let mut log = LogStore::open(self.wal.clone(), group)
             .map_err(|source| OpenError::Log { group, source })?;
-        if let Some(placer) = machine.wal_bypass() {
-            log.place_by(placer);
+        if let Some(bypass) = machine.wal_bypass() {
+            log.bypass_with(bypass);
         }
         let machine = SharedMachine::load((group, replica.0), machine)
             .await
             .map_err(|e| OpenError::load(group, e))?;
         let opened = Arc::new(self.start(group, replica, log, machine, fetch).await?);
-        Proposals::start(&opened);
-        place.fill(opened.clone());
+        propose::start_slot_tasks(&opened);
+        reservation.fill(opened.clone());
         Ok(RaftGroup(opened))
     }
 
@@ -168,21 +169,23 @@ impl RaftProcess {
         machine: Arc<SharedMachine>,
         fetch: Arc<dyn FetchHandler>,
     ) -> Result<Replica, OpenError> {
+        self.wal.report_flushes_as(group, id.0);
         let applied = machine.applied().await;
         repair::align(&mut log, applied).await.map_err(|e| OpenError::load(group, e))?;
-        log.keep_settled(machine.settled().clone());
+        log.protect_applied(machine.applied_prefix().clone());
         let vote = log.read_vote().await.map_err(|e| OpenError::load(group, e))?;
-        let promised = vote.is_some_and(|v| v.leader_id.term > 0);
-        let started = if promised { ReplicaStart::Again } else { ReplicaStart::Fresh };
-        let promise = if promised { self.tuning.lease() } else { std::time::Duration::ZERO };
+        let has_voted = vote.is_some_and(|v| v.leader_id.term > 0);
+        let started = if has_voted { ReplicaStart::Again } else { ReplicaStart::Fresh };
+        let vote_delay = if has_voted { self.tuning.lease() } else { std::time::Duration::ZERO };
         let config = self.tuning.openraft().validate().map_err(|e| OpenError::Config(e.into()))?;
         let published = CoreMetrics::default();
         let catch_up = CatchUp::new(published.clone());
-        let trailing = Arc::<TrailingRounds>::default();
+        let lazy = Arc::<LazyReplication>::default();
         log.whole_during(catch_up.clone());
-        let proposals =
-            Arc::new(Proposals::new(id.0, self.links.process(), log.clone(), trailing.clone()));
-        log.fill_by(proposals.clone());
+        let fast_path = self.tuning.fast_path;
+        let proposals = fast_path.reserved_slots.then(|| {
+            Arc::new(Proposals::new(id.0, self.links.process(), log.clone(), lazy.clone()))
+        });
         let net = GroupNetwork {
             links: self.links.clone(),
             group,
@@ -190,18 +193,22 @@ impl RaftProcess {
             machine: machine.clone(),
             timer: Arc::new(ElectionTimer::new(&self.tuning, started)),
             lease: Arc::default(),
-            // Tolerate one lost or late beat before all groups fall back to their own heartbeats.
+            // Tolerate one lost or late coalesced heartbeat before all groups fall back to their
+            // own heartbeats.
             fresh: self.tuning.heartbeat * 3,
             catch_up,
             published,
             gone: Arc::default(),
-            short: Arc::default(),
-            trailing,
+            reversions: Arc::default(),
+            lazy,
+            lazy_replication: fast_path.lazy_replication,
             proposals: proposals.clone(),
-            placer: log.wal_bypass(),
+            bypass: log.wal_bypass(),
         };
-        let adapter = MachineAdapter(machine, proposals);
-        let raft = Raft::new(id.0, Arc::new(config), net.clone(), log.clone(), adapter)
+        let observer = proposals.clone().map(|proposals| proposals as Arc<dyn ApplyObserver>);
+        let adapter = MachineAdapter { shared: machine, observer };
+        let store = SlotLog { log: log.clone(), proposals };
+        let raft = Raft::new(id.0, Arc::new(config), net.clone(), store, adapter)
             .await
             .map_err(|e| OpenError::load(group, e))?;
         // Cannot fail: nothing else sets it.
@@ -214,27 +221,30 @@ impl RaftProcess {
             group,
             id,
             metrics: raft.metrics(),
-            state,
-            deferred: DeferredAppends::new(raft.clone(), log, net.timer.clone()),
-            trailing: net.trailing,
+            state: state.clone(),
+            deferred: fast_path
+                .deferred_appends
+                .then(|| DeferredAppends::new(raft.clone(), log, net.timer.clone(), state)),
+            lazy: net.lazy,
             raft,
             machine: net.machine,
             fetch,
-            placer: net.placer,
+            bypass: net.bypass,
             links: net.links,
             wal: self.wal.clone(),
             timer: net.timer,
             tuning: self.tuning.clone(),
             lease: net.lease,
-            promise: Arc::default(),
-            beats: BeatCount::default(),
-            told: AtomicU64::new(0),
+            grants: Arc::default(),
+            heartbeats: HeartbeatCount::default(),
+            previous_commit: AtomicU64::new(0),
             gone: net.gone,
-            short: net.short,
-            votes_from: now + promise,
+            reversions: net.reversions,
+            votes_from: now + vote_delay,
             installing: watch::Sender::new(false),
             handed_over: AtomicU64::new(u64::MAX),
             proposals: net.proposals,
+            budget: Arc::default(),
             checkpointing: tokio::sync::Mutex::new(()),
         })
     }
@@ -244,7 +254,7 @@ impl RaftProcess {
     pub fn handle(&self, frame: Frame, responder: Responder) {
         let opcode = frame.header.opcode;
         if opcode == Opcode::RaftHeartbeat {
-            return beat::receive(self, frame.op_header(), responder);
+            return heartbeat::receive(&self.groups, frame.op_header(), responder);
         }
         self.appends.fetch_add(u64::from(opcode == Opcode::RaftAppend), Ordering::Relaxed);
         let head = frame.body.slice(..frame.op_header().len());
@@ -252,7 +262,7 @@ impl RaftProcess {
             Ok(head) => head,
             Err(error) => return responder.bad_request(&error),
         };
-        match self.replica(head.group) {
+        match self.groups.get(head.group) {
             Some(replica) => inbound::dispatch(&replica, opcode, head, frame.payload(), responder),
             None => responder.status(Status::NotReady),
         }
@@ -276,32 +286,14 @@ impl RaftProcess {
     /// Reports that an **incoming** connection from `process` closed; this layer watches outgoing
     /// ones itself. Groups led by that process start an election as soon as the lease allows.
     pub fn peer_lost(&self, process: u32) {
-        self.for_each(|replica| replica.process_lost(process));
-        self.hurry.store(true, Ordering::Release);
-    }
-
-    /// Whether a connection has ended since the last call.
-    pub(crate) fn take_hurry(&self) -> bool {
-        self.hurry.swap(false, Ordering::AcqRel)
-    }
-
-    /// A number that grows whenever a replica gets entries or learns of a commit.
-    pub(crate) fn activity(&self) -> u64 {
-        self.appends.load(Ordering::Relaxed) + self.wal.stats().entries
+        self.groups.for_each(|replica| replica.process_lost(process));
+        self.has_lost_peer.store(true, Ordering::Release);
     }
 
     /// The group of this number, if it is open.
     #[must_use]
     pub fn group(&self, group: u64) -> Option<RaftGroup> {
-        self.replica(group).map(RaftGroup)
-    }
-
-    pub(crate) fn replica(&self, group: u64) -> Option<Arc<Replica>> {
-        self.groups.read().get(&group).cloned().flatten()
-    }
-
-    pub(crate) fn links(&self) -> &Arc<Links> {
-        &self.links
+        self.groups.get(group).map(RaftGroup)
     }
 
     /// Purges entries outside the newest `keep_bytes` of the log, as far as checkpoints allow. Also
@@ -310,7 +302,7 @@ impl RaftProcess {
     pub async fn trim_log(&self, keep_bytes: u64) -> Vec<u64> {
         let mut held = vec![];
         let mut outside: BTreeMap<u64, u64> = self.wal.outside(keep_bytes).into_iter().collect();
-        self.for_each(|replica| {
+        self.groups.for_each(|replica| {
             let gone = replica.gone.load(Ordering::Relaxed);
             if gone > self.wal.group(replica.group).purged.map_or(0, |purged| purged.index) {
                 let upto = outside.entry(replica.group).or_default();
@@ -318,7 +310,7 @@ impl RaftProcess {
             }
         });
         for (group, upto) in outside {
-            let Some(replica) = self.replica(group) else { continue };
+            let Some(replica) = self.groups.get(group) else { continue };
             let (checkpoint, applied) = {
                 let metrics = replica.metrics.borrow_watched();
                 (metrics.snapshot.map(|at| at.index), metrics.last_applied.map(|at| at.index))
@@ -346,7 +338,7 @@ impl RaftProcess {
         let replica = loop {
             let ended = self.open_ended.notified();
             {
-                let mut groups = self.groups.write();
+                let mut groups = self.groups.0.write();
                 if !matches!(groups.get(&group), Some(None)) {
                     break groups.remove(&group).flatten();
                 }
@@ -360,22 +352,18 @@ impl RaftProcess {
 
     /// Stops all replicas and closes all connections.
     pub async fn shutdown(&self) {
-        let open: Vec<u64> = self.groups.read().keys().copied().collect();
+        let open: Vec<u64> = self.groups.0.read().keys().copied().collect();
         for group in open {
             self.close_group(group).await;
         }
         self.links.close();
-    }
-
-    pub(crate) fn for_each(&self, f: impl FnMut(&Arc<Replica>)) {
-        self.groups.read().values().flatten().for_each(f);
     }
 }
 
 impl LinkEvents for RaftProcess {
     fn peer_up(&self, process: u32) {
         // Resume any replication that is backing off from this peer.
-        self.for_each(|replica| {
+        self.groups.for_each(|replica| {
             let metrics = replica.metrics.borrow_watched();
             let nodes = metrics.membership_config.nodes();
             let here: Vec<u64> =
@@ -403,7 +391,7 @@ struct GroupReservation {
 
 impl GroupReservation {
     fn take(process: &Arc<RaftProcess>, group: u64) -> Result<Self, OpenError> {
-        let mut groups = process.groups.write();
+        let mut groups = process.groups.0.write();
         if groups.contains_key(&group) {
             return Err(OpenError::AlreadyOpen(group));
         }
@@ -414,16 +402,30 @@ impl GroupReservation {
 
     fn fill(mut self, replica: Arc<Replica>) {
         self.filled = true;
-        self.process.groups.write().insert(self.group, Some(replica));
+        self.process.groups.0.write().insert(self.group, Some(replica));
     }
 }
 
 impl Drop for GroupReservation {
     fn drop(&mut self) {
         if !self.filled {
-            self.process.groups.write().remove(&self.group);
+            self.process.groups.0.write().remove(&self.group);
         }
         self.process.open_ended.notify_waiters();
+    }
+}
+
+/// Ticks until the process is dropped.
+async fn run_ticker(process: Weak<RaftProcess>, tuning: RaftTuning) {
+    let mut ticks = tokio::time::interval(tuning.tick);
+    ticks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
+    let mut ticker = Ticker::new(tuning);
+    loop {
+        ticks.tick().await;
+        let Some(process) = process.upgrade() else { return };
+        let activity = process.appends.load(Ordering::Relaxed) + process.wal.stats().entries;
+        let has_lost_peer = process.has_lost_peer.swap(false, Ordering::AcqRel);
+        ticker.tick(&process.groups, &process.links, activity, has_lost_peer);
     }
 }
 
@@ -465,7 +467,7 @@ async fn watch_log(mut ended: watch::Receiver<Option<WalError>>, process: Weak<R
     }
     let Some(process) = process.upgrade() else { return };
     let mut replicas = Vec::new();
-    process.for_each(|replica| replicas.push(replica.clone()));
+    process.groups.for_each(|replica| replicas.push(replica.clone()));
     for replica in replicas {
         replica.fail(FailureCause::Log(why.clone())).await;
     }

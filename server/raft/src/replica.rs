@@ -4,19 +4,20 @@
 //! here. It is never granted after a leadership transfer or a possible vote for another replica.
 
 use crate::api::{FetchHandler, LeaderHint, RaftError, WalBypass};
-use crate::beat_count::BeatCount;
-use crate::codec::Beat;
-use crate::deferred::DeferredAppends;
-use crate::lease::LeaseClock;
-use crate::links::Links;
-use crate::machine::{MachineAdapter, SharedMachine};
+use crate::budget::ProposalBudget;
+use crate::codec::Heartbeat;
+use crate::election::grants::{Arrival, LeaseGrants, PendingVote};
+use crate::election::heartbeat_count::HeartbeatCount;
+use crate::election::lease::LeaseClock;
+use crate::election::timer::{ElectionTimer, Tick};
 use crate::poll_once;
-use crate::promise::{Arrival, Doubt, Promise};
-use crate::proposals::Proposals;
-use crate::short_logs::ShortLogs;
 use crate::state::{FailureCause, GroupFailure, GroupState, GroupStatus};
-use crate::ticker::{ElectionTimer, Tick};
-use crate::trailing::TrailingRounds;
+use crate::steady::deferred::DeferredAppends;
+use crate::steady::lazy::LazyReplication;
+use crate::steady::proposals::Proposals;
+use crate::storage::machine::{MachineAdapter, SharedMachine};
+use crate::transport::links::Links;
+use crate::transport::log_reversion::LogReversions;
 use crate::tuning::RaftTuning;
 use crate::types::{LogId, MetricsWatch, TypeConfig, Vote};
 use ogee_common::clock::{self, Instant};
@@ -28,9 +29,25 @@ use openraft::errors::LinearizableReadError as ReadRefusal;
 use openraft::errors::RaftError::{APIError, Fatal};
 use openraft::errors::{ForwardReason, ForwardToLeader};
 use openraft::{Raft, ServerState};
+use parking_lot::RwLock;
+use std::collections::HashMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use tokio::sync::watch;
+
+/// The replicas of a process, by group. `None` while a group is being opened.
+#[derive(Default)]
+pub(crate) struct Replicas(pub(crate) RwLock<HashMap<u64, Option<Arc<Replica>>>>);
+
+impl Replicas {
+    pub(crate) fn get(&self, group: u64) -> Option<Arc<Replica>> {
+        self.0.read().get(&group).cloned().flatten()
+    }
+
+    pub(crate) fn for_each(&self, f: impl FnMut(&Arc<Replica>)) {
+        self.0.read().values().flatten().for_each(f);
+    }
+}
 
 pub(crate) struct Replica {
     pub(crate) group: u64,
@@ -38,7 +55,7 @@ pub(crate) struct Replica {
     pub(crate) raft: Raft<TypeConfig, MachineAdapter>,
     pub(crate) machine: Arc<SharedMachine>,
     pub(crate) fetch: Arc<dyn FetchHandler>,
-    pub(crate) placer: Option<Arc<dyn WalBypass>>,
+    pub(crate) bypass: Option<Arc<dyn WalBypass>>,
     pub(crate) links: Arc<Links>,
     pub(crate) wal: Wal,
     pub(crate) tuning: RaftTuning,
@@ -46,35 +63,61 @@ pub(crate) struct Replica {
     pub(crate) state: watch::Sender<GroupState>,
     pub(crate) timer: Arc<ElectionTimer>,
     pub(crate) lease: Arc<LeaseClock>,
-    pub(crate) promise: Arc<Promise>,
-    pub(crate) deferred: DeferredAppends,
-    pub(crate) trailing: Arc<TrailingRounds>,
-    /// Beats accepted in the current term.
-    pub(crate) beats: BeatCount,
+    pub(crate) grants: Arc<LeaseGrants>,
+    /// `None` without deferred appends.
+    pub(crate) deferred: Option<DeferredAppends>,
+    pub(crate) lazy: Arc<LazyReplication>,
+    /// Heartbeats accepted in the current term.
+    pub(crate) heartbeats: HeartbeatCount,
     /// The highest index that another replica needed after its data was overwritten; 0 for none.
     pub(crate) gone: Arc<AtomicU64>,
     /// Followers that lost acknowledged entries.
-    pub(crate) short: Arc<ShortLogs>,
-    /// The commit index at the time of the previous beat.
-    pub(crate) told: AtomicU64,
-    /// The replica grants no vote before this time: it may have promised a lease before restarting.
+    pub(crate) reversions: Arc<LogReversions>,
+    /// The commit index at the time of the previous heartbeat.
+    pub(crate) previous_commit: AtomicU64,
+    /// The replica grants no vote before this time: it may have granted a lease before restarting.
     pub(crate) votes_from: Instant,
     /// A snapshot is being installed, which may take hours; the state machine does nothing else
     /// meanwhile.
     pub(crate) installing: watch::Sender<bool>,
     /// The last term in which this replica began a leadership transfer, which voids its read lease.
     pub(crate) handed_over: AtomicU64,
-    pub(crate) proposals: Arc<Proposals>,
+    /// `None` without reserved slots.
+    pub(crate) proposals: Option<Arc<Proposals>>,
+    pub(crate) budget: Arc<ProposalBudget>,
     pub(crate) checkpointing: tokio::sync::Mutex<()>,
 }
 
 impl Replica {
-    /// Stops permanently after a failure that openraft did not see.
-    pub(crate) async fn fail(&self, why: FailureCause) {
+    /// Stops permanently after a failure that openraft did not see. The call itself ends reads and
+    /// appends; the future stops the core.
+    pub(crate) fn fail(&self, why: FailureCause) -> impl Future<Output = ()> + Send + use<> {
         self.state.send_if_modified(|known| known.stop(GroupStatus::Failed(GroupFailure(why))));
-        self.proposals.stop();
+        self.shutdown()
+    }
+
+    pub(crate) fn shutdown(&self) -> impl Future<Output = ()> + Send + use<> {
+        if let Some(proposals) = &self.proposals {
+            proposals.stop();
+        }
+        let raft = self.raft.clone();
         // An error means that its task panicked; it has ended either way.
-        let _ = self.raft.shutdown().await;
+        async move { drop(raft.shutdown().await) }
+    }
+
+    /// Ends all batching for a moment, so that the replicas apply the same entries.
+    pub(crate) fn keep_in_step(&self) {
+        self.lazy.keep_in_step();
+        if let Some(proposals) = &self.proposals {
+            proposals.sync_core();
+        }
+    }
+
+    /// Puts all deferred appends into the core's queue, ahead of any later request.
+    pub(crate) fn deliver_deferred(&self) {
+        if let Some(deferred) = &self.deferred {
+            deferred.deliver();
+        }
     }
 
     /// Whether the replica takes part in its group.
@@ -84,22 +127,25 @@ impl Replica {
     }
 
     /// Call this before passing the core a vote request or an election that no leader authorized.
-    /// The core then gets that request after all logged entries. `None` while a promise is valid.
-    pub(crate) fn ballot(&self, now: Instant) -> Option<Doubt> {
-        self.promise.ballot(now, self.tuning.lease()).inspect(|_| self.deferred.deliver())
+    /// The core then gets that request after all logged entries. `None` while a lease grant is
+    /// valid.
+    pub(crate) fn admit_vote(&self, now: Instant) -> Option<PendingVote> {
+        self.grants.admit_vote(now, self.tuning.lease()).inspect(|_| self.deliver_deferred())
     }
 
-    /// Like [`Self::ballot`], for a leader's transfer or snapshot. Ignores the promise.
-    pub(crate) fn authorized(&self) -> Doubt {
-        let doubt = self.promise.authorized();
-        self.deferred.deliver();
-        doubt
+    /// Like [`Self::admit_vote`], for a leader's transfer or snapshot. Ignores the lease grant.
+    pub(crate) fn authorized(&self) -> PendingVote {
+        let pending_vote = self.grants.authorized();
+        self.deliver_deferred();
+        pending_vote
     }
 
     /// Follows up on recent entries: delivers deferred ones, and tells the log which ones this
     /// replica has applied and, if it leads, no follower lacks.
-    pub(crate) fn tidy(&self, now: Instant) {
-        self.deferred.tick(now);
+    pub(crate) fn maintain(&self, now: Instant) {
+        if let Some(deferred) = &self.deferred {
+            deferred.tick(now);
+        }
         let metrics = self.metrics.borrow_watched();
         let followers = metrics.replication.iter().flatten().filter(|(id, _)| **id != self.id.0);
         let done = followers.map(|(_, matching)| *matching).fold(metrics.last_applied, Ord::min);
@@ -125,30 +171,30 @@ impl Replica {
         if vote.leader_id.term >= self.metrics.borrow_watched().current_term {
             self.timer.heard();
         }
-        self.promise.arrival()
+        self.grants.arrival()
     }
 
-    /// Returns whether this replica accepts `beat`. If so, it promises the leader a lease from
+    /// Returns whether this replica accepts `heartbeat`. If so, it grants the leader a lease from
     /// `now`.
-    pub(crate) fn beaten(&self, beat: &Beat, now: Instant) -> bool {
-        if beat.target != self.id.0 || self.state.borrow().status != GroupStatus::Running {
+    pub(crate) fn accept_heartbeat(&self, heartbeat: &Heartbeat, now: Instant) -> bool {
+        if heartbeat.target != self.id.0 || self.state.borrow().status != GroupStatus::Running {
             return false;
         }
         let metrics = self.metrics.borrow_watched();
         let follows = metrics.running_state.is_ok()
             && matches!(metrics.state, ServerState::Follower | ServerState::Learner)
-            && metrics.current_term == beat.term
-            && metrics.local_committed.map_or(0, |id| id.index) >= beat.committed;
-        let accepted = follows && self.promise.renew(beat.term, now);
+            && metrics.current_term == heartbeat.term
+            && metrics.local_committed.map_or(0, |id| id.index) >= heartbeat.committed;
+        let accepted = follows && self.grants.renew(heartbeat.term, now);
         if accepted {
             self.timer.heard();
-            self.beats.heard(beat.term);
+            self.heartbeats.heard(heartbeat.term);
         }
         accepted
     }
 
-    /// If this replica leads, calls `say` with the process and beat of every other member.
-    pub(crate) fn beats(&self, mut say: impl FnMut(u32, Beat)) {
+    /// If this replica leads, calls `send` with the process and heartbeat of every other member.
+    pub(crate) fn heartbeats(&self, mut send: impl FnMut(u32, Heartbeat)) {
         let metrics = self.metrics.borrow_watched();
         let term = metrics.current_term;
         let leads = metrics.state == ServerState::Leader
@@ -162,16 +208,17 @@ impl Replica {
         if !leads || !alive {
             return;
         }
-        // Send the commit index as of the previous beat. Followers learn of commits slightly late
-        // and would refuse the current one.
-        let committed =
-            self.told.swap(metrics.cluster_committed.map_or(0, |id| id.index), Ordering::AcqRel);
+        // Send the commit index as of the previous heartbeat. Followers learn of commits slightly
+        // late and would refuse the current one.
+        let committed = self
+            .previous_commit
+            .swap(metrics.cluster_committed.map_or(0, |id| id.index), Ordering::AcqRel);
         for (id, node) in metrics.membership_config.nodes().filter(|(id, _)| **id != self.id.0) {
-            say(node.process, Beat { group: self.group, target: *id, term, committed });
+            send(node.process, Heartbeat { group: self.group, target: *id, term, committed });
         }
     }
 
-    /// Whether this replica leads and a majority has promised not to vote for another one at `now`.
+    /// Whether this replica leads and a majority has agreed not to vote for another one at `now`.
     pub(crate) fn leads_surely(&self, now: Instant) -> bool {
         let metrics = self.metrics.borrow_watched();
         let term = metrics.current_term;
@@ -197,7 +244,7 @@ impl Replica {
     pub(crate) fn tick(&self, tick: Tick) {
         let state = self.metrics.borrow_watched().state;
         match state {
-            ServerState::Leader if tick.beat => {
+            ServerState::Leader if tick.heartbeat => {
                 self.timer.heard();
                 if self.wants_heartbeat() {
                     // If the core's queue is full, it is busy enough not to need a heartbeat.
@@ -205,10 +252,10 @@ impl Replica {
                 }
             }
             ServerState::Follower | ServerState::Candidate
-                if !tick.stood_still && self.timer.due(tick.now) =>
+                if !tick.has_stalled && self.timer.due(tick.now) =>
             {
-                // Hold the doubt until the request is in the core's queue.
-                if let Some(_doubt) = self.ballot(tick.now) {
+                // Hold the pending vote until the request is in the core's queue.
+                if let Some(_pending_vote) = self.admit_vote(tick.now) {
                     let _ = poll_once::ready(self.raft.trigger().elect(true));
                 }
             }
@@ -229,7 +276,7 @@ impl Replica {
             metrics.membership_config.voter_ids().filter(|id| *id != leader).collect();
         drop(metrics);
         // A delivery renews the core's lease, so a later one would delay the election.
-        self.deferred.deliver();
+        self.deliver_deferred();
         voters.sort_unstable();
         let count = voters.len() as u64;
         if let Some(mine) = voters.iter().position(|id| *id == self.id.0) {
@@ -276,7 +323,7 @@ impl Replica {
         let since = self.lease.held(term, self.id.0, configs, now);
         let leased = since.is_some_and(|at| now < at + self.tuning.read_lease());
         let undisputed =
-            self.promise.may_lead(term) && self.handed_over.load(Ordering::Acquire) != term;
+            self.grants.may_lead(term) && self.handed_over.load(Ordering::Acquire) != term;
         if caught_up && undisputed && (leased || sim::injected(InjectedBug::IgnoreLease)) {
             LeaseRead::Granted(Term(term))
         } else {
@@ -288,9 +335,9 @@ impl Replica {
     /// majority, then waits until the entries are applied.
     pub(crate) async fn confirmed_read(&self) -> Result<Term, RaftError> {
         let lease = self.tuning.lease();
-        let patience = self.tuning.heartbeat * 2;
+        let timeout = self.tuning.heartbeat * 2;
         let option = openraft::LinearizerOption::new(Some(self.tuning.read_lease()), true)
-            .with_wait_timeout(patience);
+            .with_wait_timeout(timeout);
         let linearizer = match self.raft.get_read_linearizer(option).await {
             Ok(linearizer) => linearizer,
             Err(Fatal(_)) => return Err(RaftError::Stopped),
@@ -305,7 +352,7 @@ impl Replica {
         }
         // Our stricter clock decides; the same replies have advanced it. Loop because the applied
         // index may reach the metrics slightly later.
-        let deadline = clock::now() + patience;
+        let deadline = clock::now() + timeout;
         loop {
             match self.lease_read() {
                 LeaseRead::Granted(term) => return Ok(term),

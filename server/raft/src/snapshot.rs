@@ -5,15 +5,15 @@
 //! install may also take hours, which must not block openraft's state machine worker.
 //!
 //! Invariants: the installed state is committed, whoever sent it, and newer than the old state. A
-//! replica runs one install at a time. [`crate::repair`] handles a crash before the confirmation.
+//! replica runs one install at a time. [`crate::storage::repair`] handles a crash before the
+//! confirmation.
 
 use crate::api::{RaftSnapshot, SnapshotSource, StateMachineError};
 use crate::codec::{self, SnapshotHeader};
-use crate::links::Links;
-use crate::machine::{InstallOutcome, MachineFault, SnapshotMarker};
-use crate::proposals::Proposals;
 use crate::replica::Replica;
 use crate::state::{GroupState, GroupStatus};
+use crate::storage::machine::{InstallOutcome, MachineFault, SnapshotMarker};
+use crate::transport::links::Links;
 use crate::types::{SnapshotMeta, log_id_at};
 use bytes::Bytes;
 use ogee_common::id::{ReplicaId, Term};
@@ -22,7 +22,7 @@ use ogee_proto::data::{Opcode, RaftHeader, Status};
 use ogee_proto::link::Responder;
 use openraft::Snapshot;
 use smallvec::SmallVec;
-use std::sync::Arc;
+use std::sync::{Arc, Weak};
 use tokio::sync::watch;
 
 /// Fetches parts of another replica's state, to install its snapshot or to repair local damage.
@@ -31,34 +31,34 @@ pub struct ReplicaSource {
     process: u32,
     group: u64,
     replica: u64,
-    proposals: Arc<Proposals>,
+    own: Weak<Replica>,
     /// For a snapshot: the sending leader's term, and a watch to detect a later term.
-    reign: Option<(Term, watch::Receiver<GroupState>)>,
+    sender_term: Option<(Term, watch::Receiver<GroupState>)>,
 }
 
 impl ReplicaSource {
-    pub(crate) fn new(own: &Replica, replica: ReplicaId, process: u32) -> Self {
+    pub(crate) fn new(own: &Arc<Replica>, replica: ReplicaId, process: u32) -> Self {
         Self {
             links: own.links.clone(),
             process,
             group: own.group,
             replica: replica.0,
-            proposals: own.proposals.clone(),
-            reign: None,
+            own: Arc::downgrade(own),
+            sender_term: None,
         }
     }
 
     /// A source that fails once the sender's term is over. Otherwise a hung, deposed leader would
     /// block this replica until [`RAFT_FETCH_TIMEOUT`], and also a new leader that needs this
     /// replica for a majority.
-    fn leader(own: &Replica, head: &SnapshotHeader) -> Self {
-        let reign = Some((Term(head.vote.leader_id.term), own.state.subscribe()));
-        Self { reign, ..Self::new(own, ReplicaId(head.sender_replica), head.sender_process) }
+    fn leader(own: &Arc<Replica>, head: &SnapshotHeader) -> Self {
+        let sender_term = Some((Term(head.vote.leader_id.term), own.state.subscribe()));
+        Self { sender_term, ..Self::new(own, ReplicaId(head.sender_replica), head.sender_process) }
     }
 
     /// Resolves when the sender's term is over or this replica has stopped.
     async fn deposed(&self) {
-        let Some((term, state)) = &self.reign else { return std::future::pending().await };
+        let Some((term, state)) = &self.sender_term else { return std::future::pending().await };
         // An error means that the replica is gone.
         let _ = state
             .clone()
@@ -84,7 +84,7 @@ enum FetchError {
     Refused(Status),
     #[error("the sender did not answer in time")]
     Timeout,
-    #[error("the sender leads no more")]
+    #[error("the sender no longer leads")]
     Deposed,
 }
 
@@ -97,7 +97,9 @@ impl SnapshotSource for ReplicaSource {
         if request.len() > RAFT_FETCH_REQUEST_BYTES_MAX {
             return Err(failed(FetchError::TooLong(request.len())));
         }
-        self.proposals.keep_in_step();
+        if let Some(own) = self.own.upgrade() {
+            own.keep_in_step();
+        }
         let live = self.links.acquire(self.process).await.map_err(failed)?;
         let head =
             RaftHeader { group: self.group, target: self.replica, message: request }.encode();
@@ -183,7 +185,7 @@ enum InstallError {
 }
 
 async fn install(
-    replica: &Replica,
+    replica: &Arc<Replica>,
     head: &SnapshotHeader,
     snapshot: RaftSnapshot,
 ) -> Result<Bytes, InstallError> {
@@ -197,13 +199,13 @@ async fn install(
     let membership =
         codec::decode_stored_membership(&snapshot.applied.membership).map_err(fault)?;
     let source = ReplicaSource::leader(replica, head);
-    let done = replica.machine.install(snapshot, &source).await.map_err(InstallError::Machine)?;
+    let done = replica.machine.install(snapshot, source).await.map_err(InstallError::Machine)?;
     if done == InstallOutcome::Now {
         tracing::info!(target: "controlpath", group = replica.group, index = last.index, "raft snapshot installed");
     }
     let meta = SnapshotMeta { last_log_id: Some(last), last_membership: membership };
     let confirmed = Snapshot { meta, snapshot: SnapshotMarker };
-    let _doubt = replica.authorized();
+    let _pending_vote = replica.authorized();
     // Snapshots reach the core on a channel of their own and would overtake the delivery.
     replica.raft.with_raft_state(|_| ()).await.map_err(InstallError::Raft)?;
     let answer = replica.raft.install_full_snapshot(head.vote, confirmed).await;

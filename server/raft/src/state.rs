@@ -1,8 +1,9 @@
 //! The public state of a replica, and the errors of administrative operations.
 
 use crate::api::LeaderHint;
-use crate::machine::MachineFault;
-use crate::settled::LogDivergence;
+use crate::invariant::BrokenInvariant;
+use crate::storage::applied_prefix::LogDivergence;
+use crate::storage::machine::MachineFault;
 use crate::types::TypeConfig;
 use ogee_common::id::Term;
 use ogee_wal::WalError;
@@ -36,6 +37,9 @@ pub(crate) enum FailureCause {
     /// The state machine failed on an entry that the leader applied itself.
     #[error(transparent)]
     Machine(Arc<MachineFault>),
+    /// The fast path has found a bug in itself or in what it assumes of openraft.
+    #[error(transparent)]
+    Invariant(BrokenInvariant),
     /// The group rolled back entries that this replica has applied.
     #[error(transparent)]
     LogDivergence(LogDivergence),

@@ -31,9 +31,29 @@ pub struct RaftTuning {
     /// needs no snapshot. This bounds memory (100 bytes each); [`crate::RaftProcess::trim_log`]
     /// bounds disk space. Default 65,536, or 64 in a simulation to provoke snapshots.
     pub tail_entries: u64,
-    /// The most log positions that a busy leader reserves beyond those it needs (ADR 0022). Unused
-    /// ones become blank entries. Default 31.
-    pub spare_vacancies: u32,
+    /// Which shortcuts around openraft are used. Default: all.
+    pub fast_path: FastPath,
+}
+
+/// The switches of the fast path (`docs/internals/fast-path.md`). Any combination works, and the
+/// replicas of a group need not agree.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct FastPath {
+    /// A leader reserves log slots, and commits and applies their commands itself (ADR 0022).
+    pub reserved_slots: bool,
+    /// A follower logs and acknowledges entries before openraft sees them (ADR 0021).
+    pub deferred_appends: bool,
+    /// A leader batches the messages that no commit waits for (ADR 0021).
+    pub lazy_replication: bool,
+}
+
+impl FastPath {
+    /// For groups with many small commands.
+    pub const ON: Self =
+        Self { reserved_slots: true, deferred_appends: true, lazy_replication: true };
+    /// Plain openraft appends, commits and applies every entry.
+    pub const OFF: Self =
+        Self { reserved_slots: false, deferred_appends: false, lazy_replication: false };
 }
 
 impl Default for RaftTuning {
@@ -45,7 +65,7 @@ impl Default for RaftTuning {
             tick: Duration::from_millis(25),
             election_step: Duration::from_millis(60),
             tail_entries: if sim::running() { 64 } else { 65_536 },
-            spare_vacancies: 31,
+            fast_path: FastPath::ON,
         }
     }
 }

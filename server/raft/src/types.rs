@@ -10,10 +10,13 @@
 use crate::api::LogPos;
 use bytes::Bytes;
 use ogee_common::id::Term;
+use ogee_common::sim;
+use ogee_wal::LogPoint;
 use openraft::type_config::alias;
 use openraft::{EntryPayload, RaftMetrics};
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use std::fmt;
+use std::sync::{Arc, OnceLock};
 
 /// An encoded command of a state machine.
 #[derive(Clone, PartialEq, Eq, Default)]
@@ -32,12 +35,12 @@ pub enum CommandForm {
     Whole,
     /// A reference from a [`crate::api::WalBypass`], read from the local log.
     Reference,
-    /// Nothing yet: the leader reserves the position (`proposals.rs`).
-    Vacancy,
+    /// Nothing yet: the leader reserves the log slot.
+    Reserved,
 }
 
 impl Command {
-    pub(crate) const VACANCY: Self = Self { bytes: Bytes::new(), form: CommandForm::Vacancy };
+    pub(crate) const RESERVED: Self = Self { bytes: Bytes::new(), form: CommandForm::Reserved };
 }
 
 impl From<Bytes> for Command {
@@ -73,13 +76,15 @@ openraft::declare_raft_types!(
     /// The types openraft is instantiated with.
     pub TypeConfig:
         D = Command,
-        R = (),
+        R = Reply,
         NodeId = u64,
         Node = PeerNode,
         Term = u64,
         LeaderId = openraft::impls::leader_id_std::LeaderId<Self::Term, Self::NodeId>,
 );
 
+/// The state machine's reply to openraft. `None` if the entry had been applied before.
+pub type Reply = Option<Vec<u8>>;
 /// A log id: `(term, index)`.
 pub type LogId = alias::LogIdOf<TypeConfig>;
 /// A vote as openraft keeps it.
@@ -100,6 +105,22 @@ pub(crate) type TransferRequest = openraft::raft::TransferLeaderRequest<TypeConf
 pub(crate) type TransferResponse = openraft::raft::TransferLeaderResponse<TypeConfig>;
 pub(crate) type MetricsWatch = alias::WatchReceiverOf<TypeConfig, RaftMetrics<TypeConfig>>;
 pub(crate) type RpcError = openraft::errors::RPCError<TypeConfig>;
+
+/// The latest metrics of the replica's core. Set once the core has started.
+pub(crate) type CoreMetrics = Arc<OnceLock<MetricsWatch>>;
+
+pub(crate) const fn point(id: &LogId) -> LogPoint {
+    LogPoint { term: id.leader_id.term, index: id.index }
+}
+
+/// The voters of a membership, for the simulation.
+pub(crate) fn voter_sets(membership: &Membership) -> sim::VoterSets {
+    let mut sets = sim::VoterSets::default();
+    for (set, voters) in sets.iter_mut().zip(membership.get_joint_config()) {
+        set.iter_mut().zip(voters).for_each(|(slot, id)| *slot = *id);
+    }
+    sets
+}
 
 pub(crate) fn pos_of(id: &LogId) -> LogPos {
     LogPos { term: Term(id.leader_id.term), index: id.index }

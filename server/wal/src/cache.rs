@@ -39,7 +39,7 @@ impl PayloadCache {
         self.order.push_back((group, index, stamp));
     }
 
-    /// Requeues a payload under its new stamp, after placing delayed its write.
+    /// Requeues a payload under its new stamp, after a bypass write delayed its write.
     pub(super) fn moved(&mut self, group: u64, index: u64, stamp: u64) {
         self.order.push_back((group, index, stamp));
     }

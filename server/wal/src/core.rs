@@ -1,6 +1,6 @@
 //! The in-memory state of the log: groups, write queue, segments and entry cache. It does no IO and
 //! never waits. The handles and the writer use it under one mutex. Invariants:
-//! - Records reach the disk in queue order. A group that is placing data delays only its own
+//! - Records reach the disk in queue order. A group that writes bypassed data delays only its own
 //!   records, which stay in order.
 //! - A purge or truncation releases space only once its record is durable.
 //! - Segments are freed and reused oldest first, and only once the newest has a durable head.
@@ -33,7 +33,8 @@ struct QueuedRecord {
     stamp: u64,
     releases: Releases,
     done: Option<Completion>,
-    /// The entry's data is being placed. This record and the group's later ones must wait.
+    /// The entry's data is being written outside the log. This record and the group's later ones
+    /// must wait.
     held: bool,
 }
 
@@ -44,13 +45,14 @@ pub(super) struct Segment {
     pub(super) file: Arc<LogFile>,
     /// Live entries in it.
     pub(super) live: u64,
-    /// Bytes of placed data that its entries refer to beyond [`Tail::outside`]; 0 after a restart.
+    /// Bytes of bypassed data that its entries refer to beyond [`Tail::outside`]; 0 after a
+    /// restart.
     pub(super) excess: u64,
 }
 
-/// With plenty of space, a segment is full when it refers to this many times its size in placed
+/// With plenty of space, a segment is full when it refers to this many times its size in bypassed
 /// data. Otherwise large writes mostly create segments that stay empty.
-const PLACED_PER_BYTE: u64 = 8;
+const BYPASSED_PER_BYTE: u64 = 8;
 
 /// Whether the log accepts work.
 #[derive(Debug, Clone, Default)]
@@ -79,12 +81,12 @@ pub(super) struct Tail {
     pub(super) number: u64,
     pub(super) file: Arc<LogFile>,
     pub(super) offset: u64,
-    /// Bytes of placed data that count as this segment's content.
+    /// Bytes of bypassed data that count as this segment's content.
     pub(super) outside: u64,
 }
 
 impl Tail {
-    /// Whether the segment's content and its placed data add up to at least `bytes`.
+    /// Whether the segment's content and its bypassed data add up to at least `bytes`.
     pub(super) fn covers(&self, bytes: u64) -> bool {
         self.offset + self.outside >= bytes
     }
@@ -119,6 +121,8 @@ pub(super) struct WalCore {
     pub(super) has_plenty_of_space: bool,
     /// Bytes of a segment that was prepared for the next roll.
     pub(super) prepared_bytes: u64,
+    /// The replica id of each group. Empty outside a simulation.
+    pub(super) simulated_replicas: BTreeMap<u64, u64>,
 }
 
 impl WalCore {
@@ -164,14 +168,19 @@ impl WalCore {
         }
     }
 
-    /// Releases a held entry. If `placed` is set, the record stores it instead of the payload. The
-    /// group's unblocked records move to the end of the queue. Returns the payload bytes saved.
-    pub(super) fn settle(&mut self, group: u64, stamp: u64, placed: Option<Bytes>) -> usize {
+    /// Releases a held entry. If `bypassed` is set, the record stores it instead of the payload.
+    /// The group's unblocked records move to the end of the queue. Returns the payload bytes saved.
+    pub(super) fn release_held(
+        &mut self,
+        group: u64,
+        stamp: u64,
+        bypassed: Option<Bytes>,
+    ) -> usize {
         let Some(waiting) = self.waiting.get_mut(&group) else { return 0 };
         let before = self.queue_bytes;
         if let Some(item) = waiting.iter_mut().find(|item| item.held && item.stamp == stamp) {
             item.held = false;
-            if let (Some(reference), WalRecord::Entry { point, .. }) = (placed, item.record) {
+            if let (Some(reference), WalRecord::Entry { point, .. }) = (bypassed, item.record) {
                 self.queue_bytes = self.queue_bytes + reference.len() - item.payload.len();
                 item.record = WalRecord::Entry { kind: EntryKind::Reference, point };
                 item.payload = reference;
@@ -201,14 +210,14 @@ impl WalCore {
         saved
     }
 
-    /// Whether records wait for data to be placed.
+    /// Whether records wait for their bypassed data.
     pub(super) fn is_waiting(&self) -> bool {
         !self.waiting.is_empty()
     }
 
     /// Appends entries. They are readable at once, and `done` runs when all are durable. Entries
-    /// with an index in `held` block the group's records until [`WalCore::settle`] receives the
-    /// returned stamps.
+    /// with an index in `held` block the group's records until [`WalCore::release_held`] receives
+    /// the returned stamps.
     pub(super) fn append(
         &mut self,
         group: u64,
@@ -309,8 +318,8 @@ impl WalCore {
         tail.offset + need.next_multiple_of(ALIGN) as u64 <= tail.file.bytes()
     }
 
-    /// Whether the tail is full when its placed data is counted. References are short and trimming
-    /// frees only whole segments, so the writer then rolls early, unless the disk is full.
+    /// Whether the tail is full when its bypassed data is counted. References are short and
+    /// trimming frees only whole segments, so the writer then rolls early, unless the disk is full.
     pub(super) fn is_covered(&self) -> bool {
         !self.no_space && self.tail.as_ref().is_some_and(|tail| tail.covers(tail.file.bytes()))
     }
@@ -348,7 +357,7 @@ impl WalCore {
                 break;
             }
             bytes = with;
-            count = count + 1;
+            count += 1;
         }
         if buf.capacity() < bytes.next_multiple_of(ALIGN) {
             *buf = AlignedBuf::in_huge_pages(bytes);
@@ -379,9 +388,9 @@ impl WalCore {
         Some((file, start, flight))
     }
 
-    /// Encodes a mark, which is an empty batch at the tail. Neither tail nor sequence advances, so
-    /// the next batch overwrites it. Returns `None` if there is no room or no tail.
-    pub(super) fn mark(&self, buf: &mut AlignedBuf) -> Option<(Arc<LogFile>, u64)> {
+    /// Encodes an end marker, which is an empty batch at the tail. Neither tail nor sequence
+    /// advances, so the next batch overwrites it. Returns `None` if there is no room or no tail.
+    pub(super) fn end_marker(&self, buf: &mut AlignedBuf) -> Option<(Arc<LogFile>, u64)> {
         let has_room = |t: &&Tail| t.offset > 0 && t.offset + ALIGN as u64 <= t.file.bytes();
         let tail = self.tail.as_ref().filter(has_room)?;
         let id = BatchId { log: self.log, segment: tail.number, sequence: self.sequence + 1 };
@@ -406,15 +415,15 @@ impl WalCore {
             // live.
             if let Some(slot) = slot.filter(|s| s.stamp == item.stamp) {
                 slot.location = Some(location);
-                let placed = slot.len.saturating_sub(slot.stored) as u64;
+                let bypassed = slot.len.saturating_sub(slot.stored) as u64;
                 let counted =
-                    if self.has_plenty_of_space { placed / PLACED_PER_BYTE } else { placed };
+                    if self.has_plenty_of_space { bypassed / BYPASSED_PER_BYTE } else { bypassed };
                 if let Some(tail) = &mut self.tail {
                     tail.outside += counted;
                 }
                 if let Some(segment) = self.segments.back_mut() {
                     segment.live += 1;
-                    segment.excess += placed - counted;
+                    segment.excess += bypassed - counted;
                 }
             }
         }
@@ -439,17 +448,13 @@ impl WalCore {
 
     /// Reports each group's last durable entry to the simulation.
     pub(super) fn observe(&self) {
-        for (&group, entries) in self.groups.iter().take_while(|_| sim::running()) {
+        for (&group, &replica) in &self.simulated_replicas {
+            let Some(entries) = self.groups.get(&group) else { continue };
             let mut indexes = entries.base.unwrap_or(0)..entries.next().unwrap_or(0);
             let last = indexes.rfind(|index| self.is_durable(group, *index));
             if let Some((index, slot)) = last.and_then(|index| Some((index, entries.slot(index)?)))
             {
-                sim::record(|| sim::SimEvent::Flushed {
-                    group,
-                    log: self.log,
-                    term: slot.term,
-                    index,
-                });
+                sim::record(|| sim::SimEvent::Flushed { group, replica, term: slot.term, index });
             }
         }
     }

@@ -31,25 +31,25 @@ pub enum WalErrorKind {
 
 /// A failed log operation. `Display` shows the operation and position; the source is the cause.
 #[derive(Debug, Clone, thiserror::Error)]
-#[error("{op}{}: {kind:?}", place_text(*place))]
+#[error("{op}{}: {kind:?}", location_text(*location))]
 pub struct WalError {
     kind: WalErrorKind,
     op: &'static str,
     /// Segment number and byte offset of bad content.
-    place: Option<(u64, u64)>,
+    location: Option<(u64, u64)>,
     #[source]
     source: Option<Arc<DiskError>>,
 }
 
 pub(super) type Result<T, E = WalError> = std::result::Result<T, E>;
 
-fn place_text(place: Option<(u64, u64)>) -> String {
-    place.map_or_else(String::new, |(segment, at)| format!(" at segment {segment} offset {at}"))
+fn location_text(location: Option<(u64, u64)>) -> String {
+    location.map_or_else(String::new, |(segment, at)| format!(" at segment {segment} offset {at}"))
 }
 
 impl WalError {
     pub(crate) const fn new(kind: WalErrorKind, op: &'static str) -> Self {
-        Self { kind, op, place: None, source: None }
+        Self { kind, op, location: None, source: None }
     }
 
     pub(crate) const fn at(
@@ -58,7 +58,7 @@ impl WalError {
         segment: u64,
         offset: u64,
     ) -> Self {
-        Self { kind, op, place: Some((segment, offset)), source: None }
+        Self { kind, op, location: Some((segment, offset)), source: None }
     }
 
     pub(crate) fn disk(op: &'static str, source: DiskError) -> Self {
@@ -67,7 +67,7 @@ impl WalError {
             DiskErrorKind::Corrupt => WalErrorKind::Corrupt,
             _ => WalErrorKind::Io,
         };
-        Self { kind, op, place: None, source: Some(Arc::new(source)) }
+        Self { kind, op, location: None, source: Some(Arc::new(source)) }
     }
 
     /// The error that later callers get after this failure.

@@ -33,7 +33,7 @@ pub enum EntryKind {
     Blank,
     /// A command of the state machine.
     Command,
-    /// A reference to a command whose data was placed outside the log.
+    /// A reference to a command whose data lies outside the log.
     Reference,
     /// A membership.
     Membership,

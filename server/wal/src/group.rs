@@ -28,7 +28,7 @@ pub(super) struct Slot {
     pub(super) kind: EntryKind,
     /// Payload bytes.
     pub(super) len: usize,
-    /// Payload bytes of its record: fewer when its data were placed.
+    /// Payload bytes of its record: fewer when its data bypassed the log.
     pub(super) stored: usize,
     /// Log-wide append counter. Distinguishes entries with the same index.
     pub(super) stamp: u64,

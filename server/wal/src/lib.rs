@@ -141,9 +141,9 @@ impl Wal {
         if options.segment_bytes < 64 << 10 || !options.segment_bytes.is_multiple_of(ALIGN as u64) {
             return Err(WalError::new(WalErrorKind::TooBig, "choose segment size"));
         }
-        let place = segments::SegmentDir { dir: dir.clone(), sub: sub.to_owned() };
+        let segments = segments::SegmentDir { dir: dir.clone(), sub: sub.to_owned() };
         let segment_bytes = options.segment_bytes;
-        let (core, writer) = writer::WalWriter::prepare(place, options).await?;
+        let (core, writer) = writer::WalWriter::prepare(segments, options).await?;
         let shared = Arc::new(WalShared {
             core: Mutex::new(core),
             work: Notify::new(),
@@ -216,6 +216,16 @@ impl Wal {
     /// [`ogee_common::limits::WAL_GROUPS_MAX`] groups.
     pub fn open_group(&self, group: u64) -> Result<()> {
         self.shared().lock().open_group(group)
+    }
+
+    /// Reports the group's flushes to the simulation as those of `replica`, starting with what is
+    /// durable now. Does nothing outside a simulation.
+    pub fn report_flushes_as(&self, group: u64, replica: u64) {
+        if ogee_common::sim::running() {
+            let mut core = self.shared().lock();
+            core.simulated_replicas.insert(group, replica);
+            core.observe();
+        }
     }
 
     /// Durably removes a group with its entries and vote. The caller must stop the replica first.
@@ -337,8 +347,8 @@ impl Wal {
         }
     }
 
-    /// Like [`Wal::append`], but entries with an index in `held` wait for [`Wal::settle`]. Returns
-    /// their stamps, in order.
+    /// Like [`Wal::append`], but entries with an index in `held` wait for [`Wal::release_held`].
+    /// Returns their stamps, in order.
     pub fn append_held(
         &self,
         group: u64,
@@ -350,15 +360,14 @@ impl Wal {
     }
 
     /// Releases held entries by stamp. Each record stores its reference, or its payload for `None`.
-    pub fn settle(&self, group: u64, placed: Vec<(u64, Option<Bytes>)>) {
-        let settled = self.change(|core| {
-            let saved = placed.into_iter().map(|(stamp, placed)| core.settle(group, stamp, placed));
+    pub fn release_held(&self, group: u64, bypassed: Vec<(u64, Option<Bytes>)>) {
+        let saved = self.change(|core| {
+            let saved = bypassed
+                .into_iter()
+                .map(|(stamp, bypassed)| core.release_held(group, stamp, bypassed));
             Ok(saved.sum::<usize>())
         });
-        stats::WalCounters::add(
-            &self.shared().counters.bypassed_bytes,
-            settled.unwrap_or(0) as u64,
-        );
+        stats::WalCounters::add(&self.shared().counters.bypassed_bytes, saved.unwrap_or(0) as u64);
     }
 
     /// Saves a vote after the group's earlier records. `done` runs when it is durable. Fails with
@@ -393,7 +402,7 @@ impl Wal {
 
     /// Returns each group with live entries outside the newest `keep_bytes` of segments, and the
     /// index of its last such entry. Purging up to these indexes frees the older segments. The tail
-    /// segment always counts as inside. Placed data counts for the segment that refers to it.
+    /// segment always counts as inside. Bypassed data counts for the segment that refers to it.
     #[must_use]
     pub fn outside(&self, keep_bytes: u64) -> Vec<(u64, u64)> {
         let core = self.shared().lock();

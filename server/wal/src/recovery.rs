@@ -8,9 +8,9 @@
 //!   Anything after that was torn by an earlier, already recovered crash.
 //! - In the last segment, the first invalid batch starts the torn tail. An intact batch of this
 //!   segment after it proves damage, and recovery fails.
-//! - A mark (an empty batch that is not first in its segment) ends the replay and is not counted.
-//!   It was not flushed, so a power cut may lose it after a successor was started. The successor's
-//!   head reuses its sequence.
+//! - An end marker (an empty batch that is not first in its segment) ends the replay and is not
+//!   counted. It was not flushed, so a power cut may lose it after a successor was started. The
+//!   successor's head reuses its sequence.
 //! - The log must reach its watermark: the last acknowledged batch, in a segment of the right size.
 //!   Otherwise a segment was truncated, deleted or partly lost, which no crash does.
 //! - A new log gets its watermark, then its identity, then segments. If one of them is there, all
@@ -202,7 +202,7 @@ fn replay(
         };
         if batch.records.is_empty() && at > 0 {
             if next_head.is_some() {
-                return Err(corrupt("read mark before a segment's end", number, at as u64));
+                return Err(corrupt("read end marker before a segment's end", number, at as u64));
             }
             return refuse_later_batches(&bytes, at + batch.bytes, log, number, core.sequence);
         }

@@ -10,7 +10,7 @@ pub(super) struct WalCounters {
     pub(super) records: AtomicU64,
     pub(super) entries: AtomicU64,
     pub(super) bypassed_bytes: AtomicU64,
-    pub(super) marks: AtomicU64,
+    pub(super) end_markers: AtomicU64,
     pub(super) segments_created: AtomicU64,
     pub(super) segments_reused: AtomicU64,
 }
@@ -28,10 +28,10 @@ pub struct WalStats {
     pub records: u64,
     /// Entry records in durable batches.
     pub entries: u64,
-    /// Payload bytes that were placed instead of written to segments.
+    /// Payload bytes that bypassed the log.
     pub bypassed_bytes: u64,
-    /// Unflushed marks written after the last batch.
-    pub marks: u64,
+    /// Unflushed end markers written after the last batch.
+    pub end_markers: u64,
     /// Segments that were created.
     pub segments_created: u64,
     /// Segments that were reused.
@@ -52,7 +52,7 @@ impl WalCounters {
             records: get(&self.records),
             entries: get(&self.entries),
             bypassed_bytes: get(&self.bypassed_bytes),
-            marks: get(&self.marks),
+            end_markers: get(&self.end_markers),
             segments_created: get(&self.segments_created),
             segments_reused: get(&self.segments_reused),
         }

@@ -8,8 +8,8 @@ mod golden;
 use super::*;
 use futures_util::FutureExt as _;
 use ogee_disk::{DiskOp, Fault, FaultPlan, FaultRule, LogEngine, Watermark};
+use ogee_testkit::wait::until_async;
 use std::path::Path;
-use std::time::Duration;
 use tempfile::TempDir;
 
 pub(super) const SEGMENT: u64 = 64 << 10;
@@ -69,15 +69,6 @@ fn segment_files(path: &Path) -> Vec<String> {
     names
 }
 
-/// Polls a level; a test that waits for ever fails by this deadline.
-async fn until(what: &str, mut level: impl FnMut() -> bool) {
-    let deadline = ogee_common::clock::now() + Duration::from_secs(20);
-    while !level() {
-        assert!(ogee_common::clock::now() < deadline, "timed out waiting for: {what}");
-        tokio::time::sleep(Duration::from_millis(2)).await;
-    }
-}
-
 #[tokio::test]
 async fn appends_of_many_groups_share_a_flush() {
     let temp = temp();
@@ -91,7 +82,7 @@ async fn appends_of_many_groups_share_a_flush() {
     }
     assert_eq!(wal.stats().flushes - before, 1, "what is queued in one turn is one flush");
 
-    // Writers that each wait for their own append: while one flush is under way the others gather.
+    // Writers that each wait for their own append: while one flush is in flight the others gather.
     let before = wal.stats();
     let tasks: Vec<_> = (10..42u64)
         .map(|group| {
@@ -254,7 +245,7 @@ async fn with_plenty_of_space_large_writes_take_fewer_segments_and_are_trimmed_a
         let (done, durable) = completion();
         let stamps =
             wal.append_held(1, vec![entry(index, 1, 30_000)], &[index], done).expect("append");
-        wal.settle(1, vec![(stamps[0], Some(Bytes::from_static(b"there")))]);
+        wal.release_held(1, vec![(stamps[0], Some(Bytes::from_static(b"there")))]);
         durable.wait("append").await.expect("durable");
     }
     assert!(wal.pressure().bytes < 10 * SEGMENT, "{:?}", wal.pressure());
@@ -282,9 +273,10 @@ async fn with_plenty_of_space_a_log_that_has_shrunk_keeps_more_segments() {
         put_durably(&wal, 1, vec![entry(index, 1, 10)]).await;
     }
     // Besides the spare ones there are the tail and the next.
-    until("eight spare segments", || segment_files(temp.path()).len() == 2 + 8).await;
+    until_async("eight spare segments", || segment_files(temp.path()).len() == 2 + 8).await;
     wal.set_plenty_of_space(false);
-    until("four, although the log is idle", || segment_files(temp.path()).len() == 2 + 4).await;
+    until_async("four, although the log is idle", || segment_files(temp.path()).len() == 2 + 4)
+        .await;
 }
 
 /// Else a gigabyte of log would stand for more data than the disk has.
@@ -296,9 +288,10 @@ async fn a_segment_answers_for_what_its_references_name() {
         let (done, durable) = completion();
         let stamps =
             wal.append_held(1, vec![entry(index, 1, 30_000)], &[index], done).expect("append");
-        wal.settle(1, vec![(stamps[0], Some(Bytes::from_static(b"there")))]);
+        wal.release_held(1, vec![(stamps[0], Some(Bytes::from_static(b"there")))]);
         durable.wait("append").await.expect("durable");
-        until("the next segment to be prepared", || wal.pressure().room_bytes >= SEGMENT).await;
+        until_async("the next segment to be prepared", || wal.pressure().room_bytes >= SEGMENT)
+            .await;
     }
     assert!(wal.stats().bytes < SEGMENT, "{:?}", wal.stats());
     assert!((5..=7).contains(&wal.pressure().segments), "{:?}", wal.pressure());
@@ -322,7 +315,7 @@ async fn a_segment_answers_for_what_its_references_name() {
 }
 
 #[tokio::test]
-async fn what_lies_outside_the_newest_segments_is_told_for_each_group() {
+async fn what_lies_outside_the_newest_segments_is_reported_for_each_group() {
     let temp = temp();
     let wal = open(temp.path()).await;
     for index in 0..60 {
@@ -547,13 +540,13 @@ async fn a_full_disk_refuses_before_the_log_is_full_and_resumes() {
         waiting.push(put(&wal, 1, vec![entry(index, 2, DATA)]));
         index += 1;
     }
-    until("the log stalls", || wal.pressure().room_bytes < 2 * 4096).await;
+    until_async("the log stalls", || wal.pressure().room_bytes < 2 * 4096).await;
     assert!(wal.ended().borrow().is_none());
     plan.clear();
     for durable in waiting {
         durable.wait("append").await.expect("durable after space returned");
     }
-    until("the log sees the space", || wal.admit(DATA).is_ok()).await;
+    until_async("the log sees the space", || wal.admit(DATA).is_ok()).await;
     assert_eq!(all(&wal, 1).await.len() as u64, index);
 }
 
@@ -694,7 +687,7 @@ async fn a_torn_tail_is_cut_and_stays_cut() {
     let temp = temp();
     let count = three_segments(temp.path()).await;
     // The last batch with records of the last written segment: found by walking the batches. Its
-    // process did not come to write the mark.
+    // process did not come to write the end marker.
     let files = segment_files(temp.path());
     let identity = std::fs::read(temp.path().join("wal/identity")).expect("identity");
     let log = u64::from_le_bytes(identity[8..16].try_into().expect("eight bytes"));
@@ -759,11 +752,11 @@ async fn dropping_the_last_handle_closes_the_log() {
 async fn the_number_of_durable_batches_never_goes_back() {
     let temp = temp();
     let wal = open(temp.path()).await;
-    assert_eq!(wal.durable_batches(), 0, "a new log has promised nothing");
+    assert_eq!(wal.durable_batches(), 0, "a new log has flushed nothing");
     let mut said = 0;
     for index in 0..40 {
         put_durably(&wal, 1, vec![entry(index, 1, 8 << 10)]).await;
-        assert!(wal.durable_batches() > said, "an entry is a promise");
+        assert!(wal.durable_batches() > said, "an entry counts");
         said = wal.durable_batches();
         if index > 1 {
             wal.purge(1, LogPoint { term: 1, index: index - 1 }).expect("purge");
@@ -772,7 +765,7 @@ async fn the_number_of_durable_batches_never_goes_back() {
     let (done, durable) = completion();
     wal.save_vote(2, SavedVote { term: 3, replica: 4, committed: false }, done).expect("vote");
     durable.wait("save vote").await.expect("durable");
-    assert!(wal.durable_batches() > said, "a vote is a promise");
+    assert!(wal.durable_batches() > said, "a vote counts");
     said = wal.durable_batches();
     wal.close().await.expect("closed");
     drop(wal);

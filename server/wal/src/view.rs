@@ -50,7 +50,7 @@ pub struct WalPressure {
     pub segments: usize,
     /// Total size of those segments.
     pub bytes: u64,
-    /// Placed data that [`super::Wal::outside`] counts in addition.
+    /// Bypassed data that [`super::Wal::outside`] counts in addition.
     pub excess_bytes: u64,
     /// Bytes that can be written without allocating on the disk: the rest of the tail, the prepared
     /// and the freed segments.

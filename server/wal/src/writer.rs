@@ -10,9 +10,9 @@
 //! ```
 //! Recovery must tell damage in the last records from a torn tail. So the writer raises the log's
 //! [`Watermark`] before it acknowledges a batch. It flushes the watermark only once per segment, so
-//! after a power cut its sequence may be stale. For that case, the writer adds a *mark*, an empty
-//! batch, when the log closes or is idle for [`WAL_MARK_AFTER`]: everything before an intact batch
-//! was durable. A mark need not be durable, and the next batch overwrites it.
+//! after a power cut its sequence may be stale. For that case, the writer adds an *end marker*, an
+//! empty batch, when the log closes or is idle for [`WAL_MARK_AFTER`]: everything before an intact
+//! batch was durable. An end marker need not be durable, and the next batch overwrites it.
 //!
 //! Invariants: at most one write is in flight. A segment is written sequentially from its start,
 //! and only once its name is durable. However the task ends, it notifies all waiters. A full disk
@@ -50,8 +50,8 @@ pub(super) struct WalWriter {
     job: Option<JoinHandle<JobResult>>,
     /// When to retry after the disk was full.
     retry_at: Option<Instant>,
-    /// When the last batch gets its mark, if nothing follows it.
-    mark_at: Option<Instant>,
+    /// When the last batch gets its end marker, if nothing follows it.
+    end_marker_at: Option<Instant>,
 }
 
 impl WalWriter {
@@ -59,13 +59,15 @@ impl WalWriter {
     async fn write_batch(&mut self, shared: &WalShared) -> Result<(), Failure> {
         let encoded = shared.lock().encode(&mut self.buf);
         let Some((file, offset, flight)) = encoded else { return Ok(()) };
-        // A batch without records at the start of a segment is the mark of the segment before.
-        self.mark_at = (flight.records > 0).then(|| clock::now() + WAL_MARK_AFTER);
+        // A batch without records at the start of a segment is the end marker of the segment
+        // before.
+        self.end_marker_at = (flight.records > 0).then(|| clock::now() + WAL_MARK_AFTER);
         shared.drained.notify_waiters();
         let buf = std::mem::take(&mut self.buf);
         let bytes = buf.len() as u64;
         let began = clock::now();
-        // Durable when this returns (`RWF_DSYNC`, or `fdatasync`). `tell` then runs the callbacks.
+        // Durable when this returns (`RWF_DSYNC`, or `fdatasync`). `complete` then runs the
+        // callbacks.
         let (result, buf) = self.io.write(&file, offset, buf).await;
         WalCounters::add(&shared.counters.flush_micros, clock::micros(began.elapsed()));
         self.buf = buf;
@@ -84,7 +86,7 @@ impl WalWriter {
         WalCounters::add(&shared.counters.records, flight.records);
         WalCounters::add(&shared.counters.entries, flight.entries);
         let done = shared.lock().completed(flight);
-        tell(done, &Ok(()));
+        complete(done, &Ok(()));
         self.housekeeping(shared).map_err(alone)
     }
 
@@ -101,10 +103,9 @@ impl WalWriter {
             task.await.map_err(|_| WalError::new(WalErrorKind::Closed, "open log"))??;
         let RecoveredWal { mut core, watermark, next_number, empty } = recovered;
         core.prepared_bytes = empty.as_ref().map_or(0, |f| f.bytes());
-        core.observe();
         let buf = AlignedBuf::in_huge_pages(ALIGN);
-        // The recovered log may lack a mark if the previous process was killed while busy.
-        let mark_at = core.is_used().then(|| clock::now() + WAL_MARK_AFTER);
+        // The recovered log may lack an end marker if the previous process was killed while busy.
+        let end_marker_at = core.is_used().then(|| clock::now() + WAL_MARK_AFTER);
         let writer = Self {
             shared: None,
             segments,
@@ -116,7 +117,7 @@ impl WalWriter {
             ready: empty,
             job: None,
             retry_at: None,
-            mark_at,
+            end_marker_at,
         };
         Ok((core, writer))
     }
@@ -145,8 +146,8 @@ impl WalWriter {
     /// Waits for work and writes one batch; `false` when the log closes.
     async fn step(&mut self, shared: &WalShared) -> Result<bool, Failure> {
         if !self.wait_for_work(shared).await? {
-            if self.mark_at.is_some() {
-                self.mark(shared).await?;
+            if self.end_marker_at.is_some() {
+                self.end_marker(shared).await?;
             }
             return Ok(false);
         }
@@ -165,14 +166,14 @@ impl WalWriter {
         Ok(true)
     }
 
-    /// Writes a mark after the last batch. If the tail is full or this process has not written yet,
-    /// the head of a new segment serves as the mark.
-    async fn mark(&mut self, shared: &WalShared) -> Result<(), Failure> {
-        self.mark_at = None;
+    /// Writes an end marker after the last batch. If the tail is full or this process has not
+    /// written yet, the head of a new segment serves as the end marker.
+    async fn end_marker(&mut self, shared: &WalShared) -> Result<(), Failure> {
+        self.end_marker_at = None;
         if self.buf.capacity() < ALIGN {
             self.buf = AlignedBuf::in_huge_pages(ALIGN);
         }
-        let Some((file, offset)) = shared.lock().mark(&mut self.buf) else {
+        let Some((file, offset)) = shared.lock().end_marker(&mut self.buf) else {
             if self.roll(shared).await.map_err(alone)? {
                 self.write_batch(shared).await?;
             }
@@ -181,7 +182,7 @@ impl WalWriter {
         let buf = std::mem::take(&mut self.buf);
         let (result, buf) = self.io.write_unflushed(&file, offset, buf).await;
         self.buf = buf;
-        WalCounters::add(&shared.counters.marks, 1);
+        WalCounters::add(&shared.counters.end_markers, 1);
         result.map_err(|e| alone(WalError::disk("mark end of log", e)))
     }
 
@@ -196,8 +197,8 @@ impl WalWriter {
                     return Ok(false);
                 }
             }
-            if self.mark_at.is_some_and(|at| at <= clock::now()) {
-                self.mark(shared).await?;
+            if self.end_marker_at.is_some_and(|at| at <= clock::now()) {
+                self.end_marker(shared).await?;
             } else {
                 self.pause(shared).await.map_err(alone)?;
             }
@@ -217,7 +218,7 @@ impl WalWriter {
                 self.retry_at = None;
                 self.housekeeping(shared)
             }
-            () = until(self.mark_at) => Ok(()),
+            () = until(self.end_marker_at) => Ok(()),
             () = shared.less_space.notified() => self.housekeeping(shared),
         }
     }
@@ -230,7 +231,7 @@ impl WalWriter {
             // The states of all groups plus one record do not fit even in an empty segment.
             return Err(WalError::new(WalErrorKind::TooBig, "start segment"));
         }
-        self.mark_at = None;
+        self.end_marker_at = None;
         while self.ready.is_none() {
             if self.job.is_none() && self.retry_at.is_none() {
                 self.start_prepare(shared);
@@ -370,12 +371,12 @@ fn end(shared: &WalShared, why: WalError, flight: Option<InFlightBatch>) {
     }
     let waiting = core.end(why.clone(), flight);
     drop(core);
-    tell(waiting, &Err(why.clone()));
+    complete(waiting, &Err(why.clone()));
     shared.ended.send_replace(Some(why));
     shared.drained.notify_waiters();
 }
 
-fn tell(done: Vec<Completion>, result: &Result<()>) {
+fn complete(done: Vec<Completion>, result: &Result<()>) {
     for completion in done {
         completion(result.clone());
     }

@@ -42,10 +42,10 @@ pub(crate) struct AppendFrame {
 }
 
 /// Encodes a request as one frame, or as several in log order if its entries are many or large.
-/// `placer` may know the checksums of large commands.
+/// `bypass` may know the checksums of large commands.
 pub(crate) fn encode_append(
     request: AppendRequest,
-    placer: Option<&dyn WalBypass>,
+    bypass: Option<&dyn WalBypass>,
 ) -> SmallVec<[AppendFrame; 1]> {
     let mut frames = SmallVec::new();
     let mut prev = request.prev_log_id;
@@ -58,7 +58,7 @@ pub(crate) fn encode_append(
                 break;
             }
             let is_large = is_large_entry(bytes.len());
-            part.crc = continue_crc(part.crc, entry, placer);
+            part.crc = continue_crc(part.crc, entry, bypass);
             part.push(entry.log_id, kind, bytes);
             rest.next();
             if is_large {
@@ -130,24 +130,24 @@ fn entry_bytes(entry: &Entry) -> (u8, Bytes) {
     }
 }
 
-/// What `placer` says about an entry's checksum ([`WalBypass::checksum`]).
-fn carried_crc(before: u32, entry: &Entry, placer: Option<&dyn WalBypass>) -> Option<u32> {
+/// What `bypass` says about an entry's checksum ([`WalBypass::checksum`]).
+fn carried_crc(before: u32, entry: &Entry, bypass: Option<&dyn WalBypass>) -> Option<u32> {
     let EntryPayload::Normal(command) = &entry.payload else { return None };
-    placer?.checksum(before, &command.bytes)
+    bypass?.checksum(before, &command.bytes)
 }
 
 /// Continues a frame's checksum with an entry. Reads its data only if it carries no checksums.
-fn continue_crc(before: u32, entry: &Entry, placer: Option<&dyn WalBypass>) -> u32 {
-    carried_crc(before, entry, placer)
+fn continue_crc(before: u32, entry: &Entry, bypass: Option<&dyn WalBypass>) -> u32 {
+    carried_crc(before, entry, bypass)
         .unwrap_or_else(|| crc32c_append(before, &entry_bytes(entry).1))
 }
 
 /// Decodes a frame; commands are slices of `payload`. The payload must match the frame's checksum,
-/// and each command must match its own checksums, if `placer` knows them.
+/// and each command must match its own checksums, if `bypass` knows them.
 pub(crate) fn decode_append(
     message: &[u8],
     payload: &Bytes,
-    placer: Option<&dyn WalBypass>,
+    bypass: Option<&dyn WalBypass>,
 ) -> Result<AppendRequest> {
     let mut r = Reader(message);
     if r.u8("version")? != VERSION {
@@ -197,8 +197,8 @@ pub(crate) fn decode_append(
         return Err(CodecError::Trailing(payload.len() - offset));
     }
     // An older leader computes the frame's checksum from the data, even if that is damaged.
-    if entries.iter().any(|entry| carried_crc(0, entry, placer).is_some())
-        && entries.iter().fold(0, |before, entry| continue_crc(before, entry, placer)) != crc
+    if entries.iter().any(|entry| carried_crc(0, entry, bypass).is_some())
+        && entries.iter().fold(0, |before, entry| continue_crc(before, entry, bypass)) != crc
     {
         return Err(CodecError::Checksum);
     }

@@ -6,12 +6,12 @@
 //! no position beyond the vote's term. openraft asserts some of this and would crash the replica.
 
 mod append;
-mod beat;
+mod heartbeat;
 mod messages;
 mod reader;
 
 pub(crate) use append::*;
-pub(crate) use beat::*;
+pub(crate) use heartbeat::*;
 pub(crate) use messages::*;
 pub(crate) use reader::{CodecError, decode_stored_membership, encode_stored_membership};
 

@@ -48,29 +48,35 @@ fn sample_append() -> AppendRequest {
     }
 }
 
-fn sample_beats() -> Vec<Beat> {
-    (1..=3).map(|n| Beat { group: n, target: 10 * n, term: 7, committed: 100 + n }).collect()
+fn sample_heartbeats() -> Vec<Heartbeat> {
+    (1..=3).map(|n| Heartbeat { group: n, target: 10 * n, term: 7, committed: 100 + n }).collect()
 }
 
 #[test]
-fn beats_survive_the_way_and_garbage_does_not() {
-    let beats = sample_beats();
-    let bytes = encode_beats(&sample_beats());
-    assert_eq!(decode_beats(&bytes), Ok(beats));
+fn heartbeats_survive_the_way_and_garbage_does_not() {
+    let heartbeats = sample_heartbeats();
+    let bytes = encode_heartbeats(&sample_heartbeats());
+    assert_eq!(decode_heartbeats(&bytes), Ok(heartbeats));
     for end in 0..bytes.len() {
-        assert!(decode_beats(&bytes[..end]).is_err(), "cut at {end}");
+        assert!(decode_heartbeats(&bytes[..end]).is_err(), "cut at {end}");
     }
-    assert_eq!(decode_beats(&[&bytes[..], &[0]].concat()), Err(CodecError::Trailing(1)));
-    assert_eq!(decode_beats(&u32::MAX.to_le_bytes()), Err(CodecError::OutOfRange("beats")));
-    assert_eq!(decode_beats(&[1, 0, 0, 0, 0]), Err(CodecError::Short("beats")));
-    let far = Beat { group: 1, target: 2, term: 1 << 60, committed: 0 };
-    assert_eq!(decode_beats(&encode_beats(&[far])), Err(CodecError::OutOfRange("term")));
-    assert_eq!(decode_beats_reply(&encode_beats_reply(&[0, 2]), 3), Ok(vec![0, 2]));
+    assert_eq!(decode_heartbeats(&[&bytes[..], &[0]].concat()), Err(CodecError::Trailing(1)));
+    assert_eq!(
+        decode_heartbeats(&u32::MAX.to_le_bytes()),
+        Err(CodecError::OutOfRange("heartbeats"))
+    );
+    assert_eq!(decode_heartbeats(&[1, 0, 0, 0, 0]), Err(CodecError::Short("heartbeats")));
+    let far = Heartbeat { group: 1, target: 2, term: 1 << 60, committed: 0 };
+    assert_eq!(decode_heartbeats(&encode_heartbeats(&[far])), Err(CodecError::OutOfRange("term")));
+    assert_eq!(decode_heartbeats_reply(&encode_heartbeats_reply(&[0, 2]), 3), Ok(vec![0, 2]));
     let wrong: [&[u32]; 4] = [&[0, 3], &[1, 1], &[1, 0], &[0, 1, 2, 3]];
     for refused in wrong {
-        assert!(decode_beats_reply(&encode_beats_reply(refused), 3).is_err(), "{refused:?}");
+        assert!(
+            decode_heartbeats_reply(&encode_heartbeats_reply(refused), 3).is_err(),
+            "{refused:?}"
+        );
     }
-    assert!(decode_beats_reply(&[1, 0, 0, 0], 3).is_err());
+    assert!(decode_heartbeats_reply(&[1, 0, 0, 0], 3).is_err());
 }
 
 fn one_frame(request: AppendRequest) -> (Bytes, Bytes) {
@@ -99,11 +105,11 @@ impl WalBypass for UniformCommands {
     }
 
     fn command_bytes(&self, _: &Bytes) -> usize {
-        unreachable!("nothing is placed")
+        unreachable!("nothing bypasses the log")
     }
 
     fn read_back(&self, _: Bytes) -> BoxFuture<'_, Option<Bytes>> {
-        unreachable!("nothing is placed")
+        unreachable!("nothing bypasses the log")
     }
 }
 
@@ -171,8 +177,8 @@ fn golden_messages() {
     );
     let mut vote = VoteRequest::new(Vote::new(9, 4), Some(id(5, 41)));
     vote.leadership_transfer = true;
-    check_golden("raft-beat-v1", &encode_beats(&sample_beats()));
-    check_golden("raft-beat-reply-v1", &encode_beats_reply(&[0, 2]));
+    check_golden("raft-heartbeat-v1", &encode_heartbeats(&sample_heartbeats()));
+    check_golden("raft-heartbeat-reply-v1", &encode_heartbeats_reply(&[0, 2]));
     check_golden("raft-vote-v1", &encode_vote(&vote));
     check_golden(
         "raft-vote-reply-v1",

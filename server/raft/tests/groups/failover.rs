@@ -1,25 +1,34 @@
 //! Loss of processes: what was acknowledged survives, and how long nobody leads.
 
-use crate::cluster::{Cluster, DEADLINE, Setup, now, numbered, wait};
+use crate::harness::{ELECTION_MESSAGES, RaftHarness, STEP, Setup, advance, now, numbered, wait};
 use bytes::Bytes;
+use ogee_common::limits::RAFT_RECONNECT_MAX;
 use ogee_raft::{MembershipError, RaftError, RaftTuning};
+use ogee_testkit::wait::WATCHDOG;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 /// Proposes to whoever leads until it is acknowledged, and says how long that took.
-fn insist(cluster: &Cluster, group: u64, command: &[u8]) -> Duration {
+fn propose_until_committed(cluster: &RaftHarness, group: u64, command: &[u8]) -> Duration {
     let start = now();
     loop {
-        assert!(start.elapsed() < DEADLINE, "nobody takes the command");
+        assert!(start.elapsed() < WATCHDOG, "nobody takes the command");
         for node in cluster.nodes.values() {
             if node.group(group).is_leader() && node.propose(group, command, None).is_ok() {
                 return start.elapsed();
             }
         }
-        std::thread::sleep(Duration::from_millis(1));
+        advance(Duration::from_millis(1));
     }
 }
 
-fn assert_holds(cluster: &Cluster, acknowledged: &[Bytes]) {
+/// After a closed connection, followers wait for the lease. The second then waits one step more,
+/// with a quarter of jitter, and for its tick. It wins if the first lacks entries.
+fn failover_bound(tuning: &RaftTuning) -> Duration {
+    tuning.election_max + tuning.election_step * 5 / 4 + tuning.tick + ELECTION_MESSAGES
+}
+
+fn assert_holds(cluster: &RaftHarness, acknowledged: &[Bytes]) {
     wait("all to hold what was acknowledged", || {
         cluster.nodes.values().all(|n| {
             let held = n.commands(1);
@@ -32,8 +41,8 @@ fn assert_holds(cluster: &Cluster, acknowledged: &[Bytes]) {
 
 #[test]
 fn a_killed_leader_is_replaced_soon_and_nothing_acknowledged_is_lost() {
-    crate::cluster::logs();
-    let mut cluster = Cluster::start(Setup::default());
+    crate::harness::logs();
+    let mut cluster = RaftHarness::start(Setup::default());
     let mut acknowledged = Vec::new();
     let mut stalls = Vec::new();
     for round in 0..5 {
@@ -42,27 +51,26 @@ fn a_killed_leader_is_replaced_soon_and_nothing_acknowledged_is_lost() {
             cluster.node(leader).propose(1, &command, None).expect("acknowledged");
             acknowledged.push(command);
         }
-        // Some are under way when it dies: their fate is open, but it must be the same everywhere.
-        let group = cluster.node(leader).group(1);
-        let open: Vec<_> = numbered(1000 + round * 10..1000 + round * 10 + 10);
-        let calls: Vec<_> = open.into_iter().map(|c| group.propose(c, None)).collect();
-        drop((calls, group));
+        // Some are in flight when it dies: their fate is open, but it must be the same everywhere.
+        for command in numbered(1000 + round * 10..1000 + round * 10 + 10) {
+            cluster.node(leader).submit(1, command);
+        }
+        advance(STEP * (round % 2));
         cluster.kill(leader);
         let marker = Bytes::from(format!("after {round}"));
-        stalls.push(insist(&cluster, 1, &marker));
+        stalls.push(propose_until_committed(&cluster, 1, &marker));
         acknowledged.push(marker);
         cluster.boot(leader);
         wait("the restarted one to follow", || cluster.node(leader).group(1).leader().process != 0);
     }
     assert_holds(&cluster, &acknowledged);
-    stalls.sort();
-    println!("stalls after kill: {stalls:?}");
-    assert!(stalls[2] < Duration::from_millis(1500), "typically below 1.5 s: {stalls:?}");
+    let bound = failover_bound(&cluster.setup.tuning);
+    assert!(stalls.iter().all(|stall| *stall <= bound), "{stalls:?} exceeds {bound:?}");
 }
 
 #[test]
 fn a_hung_leader_is_replaced_and_finds_its_way_back() {
-    let cluster = Cluster::start(Setup::default());
+    let cluster = RaftHarness::start(Setup::default());
     let mut stalls = Vec::new();
     let mut acknowledged = Vec::new();
     for round in 0..3 {
@@ -81,14 +89,17 @@ fn a_hung_leader_is_replaced_and_finds_its_way_back() {
         drop(resume);
         wait("the old leader to step down", || !cluster.node(leader).group(1).is_leader());
     }
-    println!("stalls after hang: {stalls:?}");
     cluster.converged(1, &acknowledged);
-    assert!(stalls.iter().all(|s| *s < Duration::from_secs(3)), "{stalls:?}");
+    // Followers deliver deferred entries on a tick after 50 ms. Then follow the lease, the election
+    // timeout and another tick.
+    let RaftTuning { election_max, tick, .. } = cluster.setup.tuning;
+    let bound = Duration::from_millis(50) + (election_max + tick) * 2 + ELECTION_MESSAGES;
+    assert!(stalls.iter().all(|s| *s <= bound), "{stalls:?}");
 }
 
 #[test]
 fn the_death_of_a_follower_is_not_felt() {
-    let mut cluster = Cluster::start(Setup::default());
+    let mut cluster = RaftHarness::start(Setup::default());
     let leader = cluster.leader(1);
     let term = cluster.node(leader).read(1).expect("leads");
     let follower = cluster.all().into_iter().find(|p| *p != leader).expect("three");
@@ -103,16 +114,16 @@ fn the_death_of_a_follower_is_not_felt() {
             .propose(1, b"during", Some(term))
             .expect("two of three, in the same term");
         longest = longest.max(one.elapsed());
-        std::thread::sleep(Duration::from_millis(1));
+        advance(Duration::from_millis(50));
     }
-    println!("longest proposal beside a dead follower: {longest:?}");
-    assert!(longest < Duration::from_millis(500), "{longest:?}");
-    // With nothing to do but to try, it tries at a measured pace.
-    let busy = cluster.node(leader).cpu();
-    let start = now();
-    wait("a second to pass", || start.elapsed() > Duration::from_secs(1));
-    let busy = cluster.node(leader).cpu() - busy;
-    assert!(busy < Duration::from_millis(200), "a dead peer costs {busy:?} of CPU in a second");
+    // If the other follower was lazy, the leader notices after 1 ms plus two usual commits. The third
+    // commit time is that of the write itself.
+    let commit = STEP * 2;
+    assert!(longest <= STEP + commit * 3, "{longest:?}");
+    let before = cluster.net.lookups.load(Ordering::Relaxed);
+    advance(RAFT_RECONNECT_MAX * 4);
+    let attempts = (cluster.net.lookups.load(Ordering::Relaxed) - before) / 2;
+    assert!((1..=8).contains(&attempts), "jitter at most halves the backoff: {attempts}");
     cluster.boot(follower);
     let expected = cluster.node(leader).commands(1);
     cluster.converged(1, &expected);
@@ -121,7 +132,7 @@ fn the_death_of_a_follower_is_not_felt() {
 
 #[test]
 fn without_a_majority_nothing_is_taken_and_it_resumes_by_itself() {
-    let mut cluster = Cluster::start(Setup::default());
+    let mut cluster = RaftHarness::start(Setup::default());
     let leader = cluster.leader(1);
     cluster.node(leader).propose(1, b"before", None).expect("acknowledged");
     let others: Vec<u32> = cluster.all().into_iter().filter(|p| *p != leader).collect();
@@ -140,7 +151,7 @@ fn without_a_majority_nothing_is_taken_and_it_resumes_by_itself() {
         matches!(call, Ok(Err(RaftError::NoQuorum | RaftError::NotLeader(_))))
     });
     others.iter().for_each(|p| cluster.boot(*p));
-    insist(&cluster, 1, b"after");
+    propose_until_committed(&cluster, 1, b"after");
     let first = cluster.node(leader).commands(1);
     assert!(first.contains(&Bytes::from_static(b"before")));
     wait("the same everywhere", || {
@@ -152,20 +163,19 @@ fn without_a_majority_nothing_is_taken_and_it_resumes_by_itself() {
 
 #[test]
 fn a_healthy_group_keeps_its_leader() {
-    let cluster = Cluster::start(Setup::default());
+    let cluster = RaftHarness::start(Setup::default());
     let leader = cluster.leader(1);
     let term = cluster.node(leader).read(1).expect("leads");
     let start = now();
     while start.elapsed() < Duration::from_secs(5) {
         assert_eq!(cluster.node(leader).read(1), Ok(term), "a lease is renewed in time, always");
-        std::thread::sleep(Duration::from_millis(5));
+        advance(Duration::from_millis(5));
     }
 }
 
 #[test]
 fn the_lead_is_handed_over_quickly() {
-    let cluster = Cluster::start(Setup::default());
-    let mut fastest = Duration::MAX;
+    let cluster = RaftHarness::start(Setup::default());
     for _ in 0..4 {
         let leader = cluster.leader(1);
         cluster.node(leader).propose(1, b"x", None).expect("acknowledged");
@@ -174,44 +184,41 @@ fn the_lead_is_handed_over_quickly() {
         let start = now();
         cluster
             .node(leader)
-            .run(async move { group.transfer_leader(crate::cluster::replica(1, next)).await });
+            .run(async move { group.transfer_leader(crate::harness::replica(1, next)).await });
         assert!(cluster.node(leader).read(1).is_err(), "it refuses reads from then on");
         wait("the other to lead", || cluster.node(next).read(1).is_ok());
-        println!("handed over in {:?}", start.elapsed());
-        fastest = fastest.min(start.elapsed());
+        assert!(
+            start.elapsed() <= ELECTION_MESSAGES,
+            "it waited for a timer: {:?}",
+            start.elapsed()
+        );
     }
-    assert!(fastest < Duration::from_millis(700), "without waiting for a lease: {fastest:?}");
 }
 
 #[test]
 fn a_closed_connection_is_noticed_without_the_timer() {
-    // A patience so long that only a closed connection can cut it: then the lease alone is waited
-    // for.
+    // The election timeout alone would take seconds longer than the bound.
     let tuning = RaftTuning {
         election_min: Duration::from_secs(4),
         election_max: Duration::from_millis(4100),
         ..RaftTuning::default()
     };
-    let mut cluster = Cluster::start(Setup { tuning: tuning.clone(), ..Setup::default() });
+    let mut cluster = RaftHarness::start(Setup { tuning: tuning.clone(), ..Setup::default() });
     let leader = cluster.leader(1);
     cluster.node(leader).propose(1, b"before", None).expect("acknowledged");
     cluster.kill(leader);
-    let took = insist(&cluster, 1, b"after");
-    println!("replaced after {took:?}");
-    // By the timer at the earliest: the lease, counted from a heartbeat before the end, and half of
-    // a patience.
-    let timer = tuning.election_max + tuning.election_min / 2 - tuning.heartbeat;
-    assert!(took < timer, "not before the timer: {took:?} of {timer:?}");
+    let took = propose_until_committed(&cluster, 1, b"after");
+    assert!(took <= failover_bound(&tuning), "{took:?}");
 }
 
 #[test]
 fn a_leader_hands_over_before_it_is_removed() {
-    let cluster = Cluster::start(Setup::default());
+    let cluster = RaftHarness::start(Setup::default());
     let old = cluster.leader(1);
     cluster.node(old).propose(1, b"before", None).expect("acknowledged");
     let others: Vec<u32> = cluster.all().into_iter().filter(|p| *p != old).collect();
     let voters: std::collections::BTreeSet<_> =
-        others.iter().map(|p| crate::cluster::replica(1, *p)).collect();
+        others.iter().map(|p| crate::harness::replica(1, *p)).collect();
     let remove = |process: u32| {
         let group = cluster.node(process).group(1);
         let voters = voters.clone();

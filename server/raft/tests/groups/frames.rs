@@ -1,7 +1,7 @@
 //! Frames as a stranger might send them: to a replica that is not here any more, or was never.
 
-use crate::cluster::{CLUSTER, Cluster, Setup, replica};
-use crate::vacancies::get_busy;
+use crate::fast_path::get_busy;
+use crate::harness::{CLUSTER, RaftHarness, Setup, replica};
 use bytes::{BufMut, Bytes, BytesMut};
 use ogee_common::checksum::crc32c;
 use ogee_common::id::{ConnectionGeneration, SessionId};
@@ -31,16 +31,16 @@ fn vote_with_log(term: u64, candidate: u64, last: (u64, u64)) -> Bytes {
     message.freeze()
 }
 
-fn ask(cluster: &Cluster, process: u32, opcode: Opcode, target: u64, message: Bytes) -> Status {
+fn ask(cluster: &RaftHarness, process: u32, opcode: Opcode, target: u64, message: Bytes) -> Status {
     Status::parse(call(cluster, process, opcode, target, message).header.status)
 }
 
-fn call(cluster: &Cluster, process: u32, opcode: Opcode, target: u64, message: Bytes) -> Frame {
+fn call(cluster: &RaftHarness, process: u32, opcode: Opcode, target: u64, message: Bytes) -> Frame {
     send(cluster, process, opcode, RaftHeader { group: 1, target, message }, Bytes::new())
 }
 
 fn send(
-    cluster: &Cluster,
+    cluster: &RaftHarness,
     process: u32,
     opcode: Opcode,
     head: RaftHeader,
@@ -65,7 +65,7 @@ fn send(
 
 #[test]
 fn a_frame_for_another_replica_of_the_group_is_refused() {
-    let cluster = Cluster::start(Setup::default());
+    let cluster = RaftHarness::start(Setup::default());
     let leader = cluster.leader(1);
     let term = cluster.node(leader).read(1).expect("leads");
     let foreign = replica(1, leader).0 + 50;
@@ -94,7 +94,7 @@ fn a_frame_for_another_replica_of_the_group_is_refused() {
 fn a_follower_gives_no_vote_to_a_candidate_that_lacks_what_it_has_just_acknowledged() {
     /// The reply starts with the voter's own vote.
     const GRANTED_AT: usize = 17;
-    let mut cluster = Cluster::start(Setup::default());
+    let mut cluster = RaftHarness::start(Setup::default());
     let leader = cluster.leader(1);
     let follower = leader % 3 + 1;
     let candidate = (leader + 1) % 3 + 1;
@@ -113,7 +113,7 @@ fn a_follower_gives_no_vote_to_a_candidate_that_lacks_what_it_has_just_acknowled
 }
 
 /// Offers `process` an empty state at `index` of `term`, from a leader of that term.
-fn offer_snapshot(cluster: &Cluster, process: u32, term: u64, index: u64) -> Status {
+fn offer_snapshot(cluster: &RaftHarness, process: u32, term: u64, index: u64) -> Status {
     let sender = process % 3 + 1;
     let no_parts = Bytes::from_static(&[0; 8]);
     let mut message = BytesMut::new();
@@ -133,7 +133,7 @@ fn offer_snapshot(cluster: &Cluster, process: u32, term: u64, index: u64) -> Sta
 /// A busy leader has usually applied entries that its core does not know to be committed.
 #[test]
 fn a_leader_refuses_a_snapshot_that_would_replace_what_it_has_applied() {
-    let cluster = Cluster::start(Setup::default());
+    let cluster = RaftHarness::start(Setup::default());
     let leader = cluster.leader(1);
     let node = cluster.node(leader);
     let mut commands = get_busy(&cluster, leader);

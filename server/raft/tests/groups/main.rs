@@ -1,12 +1,12 @@
-//! Tests of whole groups: real sockets, real logs, processes that die and hang. One binary, because
+//! Tests of whole groups: virtual time, real logs, processes that die and hang. One binary, because
 //! linking costs more than running.
 
-mod cluster;
 mod failover;
+mod fast_path;
 mod frames;
+mod harness;
 mod many_groups;
-mod placing;
 mod reads;
 mod recovery;
 mod replication;
-mod vacancies;
+mod wal_bypass;

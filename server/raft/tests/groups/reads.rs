@@ -1,14 +1,15 @@
 //! Who may serve reads: never two at once with different data.
 
-use crate::cluster::{Cluster, DEADLINE, Setup, now, wait};
+use crate::harness::{RaftHarness, Setup, VirtualInstant, advance, now, wait};
 use bytes::Bytes;
 use ogee_raft::RaftError;
+use ogee_testkit::wait::WATCHDOG;
 use std::time::Duration;
 
 #[test]
 fn a_deposed_leader_refuses_reads_before_another_can_write() {
-    crate::cluster::logs();
-    let cluster = Cluster::start(Setup::default());
+    crate::harness::logs();
+    let cluster = RaftHarness::start(Setup::default());
     for round in 0..3u32 {
         let old = cluster.leader(1);
         let others: Vec<u32> = cluster.all().into_iter().filter(|p| *p != old).collect();
@@ -23,7 +24,7 @@ fn a_deposed_leader_refuses_reads_before_another_can_write() {
         let fresh = format!("new {round}");
         let mut written = false;
         while !written {
-            assert!(start.elapsed() < DEADLINE, "nobody takes over");
+            assert!(start.elapsed() < WATCHDOG, "nobody takes over");
             let before = others.iter().any(|p| cluster.node(*p).group(1).is_leader());
             let read = cluster.node(old).read(1);
             assert!(!(before && read.is_ok()), "a stale read: another leads already");
@@ -34,8 +35,7 @@ fn a_deposed_leader_refuses_reads_before_another_can_write() {
                 }
             }
         }
-        println!("took over after {:?}", start.elapsed());
-        // One of the two has just promised its vote to the old leader.
+        // One of the two has just granted a lease to the old leader.
         assert!(start.elapsed() >= cluster.setup.tuning.election_max, "a lease was cut short");
         assert!(matches!(
             cluster.node(old).read(1),
@@ -66,7 +66,7 @@ fn a_deposed_leader_refuses_reads_before_another_can_write() {
 
 #[test]
 fn a_read_after_the_election_sees_what_the_last_leader_acknowledged() {
-    let mut cluster = Cluster::start(Setup::default());
+    let mut cluster = RaftHarness::start(Setup::default());
     for round in 0..3u32 {
         let leader = cluster.leader(1);
         let command = Bytes::from(format!("acknowledged {round}"));
@@ -75,7 +75,7 @@ fn a_read_after_the_election_sees_what_the_last_leader_acknowledged() {
         // `leader` is whoever grants the first read: at that moment its state must be complete.
         let start = now();
         let next = loop {
-            assert!(start.elapsed() < DEADLINE);
+            assert!(start.elapsed() < WATCHDOG);
             let granted = cluster.nodes.values().find(|n| n.read(1).is_ok());
             if let Some(node) = granted {
                 break node;
@@ -88,7 +88,7 @@ fn a_read_after_the_election_sees_what_the_last_leader_acknowledged() {
 
 #[test]
 fn an_isolated_follower_does_not_disturb_when_it_returns() {
-    let cluster = Cluster::start(Setup::default());
+    let cluster = RaftHarness::start(Setup::default());
     let leader = cluster.leader(1);
     let term = cluster.node(leader).read(1).expect("leads");
     let away = cluster.all().into_iter().find(|p| *p != leader).expect("three");
@@ -97,7 +97,7 @@ fn an_isolated_follower_does_not_disturb_when_it_returns() {
     let start = now();
     while start.elapsed() < Duration::from_secs(4) {
         cluster.node(leader).propose(1, b"without it", Some(term)).expect("two of three");
-        std::thread::sleep(Duration::from_millis(20));
+        advance(Duration::from_millis(20));
     }
     cluster.net.heal();
     let expected = cluster.node(leader).commands(1);
@@ -106,29 +106,29 @@ fn an_isolated_follower_does_not_disturb_when_it_returns() {
 }
 
 #[test]
-fn a_restart_forgets_no_promise() {
-    let mut cluster = Cluster::start(Setup::default());
+fn a_restart_forgets_no_lease_grant() {
+    let mut cluster = RaftHarness::start(Setup::default());
     let lease = cluster.setup.tuning.election_max;
     let leader = cluster.leader(1);
     let others: Vec<u32> = cluster.all().into_iter().filter(|p| *p != leader).collect();
     let loyal = others[0];
     let rival = others[1];
-    // The rival has the whole log and hears nothing of the leader: only the promise of the third
-    // keeps it from the lead.
+    // The rival has the whole log and hears nothing of the leader: only the lease grant of the
+    // third keeps it from the lead.
     cluster.node(leader).propose(1, b"everybody has this", None).expect("acknowledged");
     cluster.converged(1, &[Bytes::from_static(b"everybody has this")]);
     cluster.net.isolate(leader, [rival]);
     let start = now();
     wait("the rival's lease to end", || start.elapsed() > lease * 2);
-    cluster.node(leader).read(1).expect("by the promise of the loyal one");
+    cluster.node(leader).read(1).expect("by the lease grant of the loyal one");
     // The loyal one restarts, and hears nothing of the leader afterwards.
     cluster.kill(loyal);
     cluster.net.isolate(leader, others.clone());
     let booted = now();
     cluster.boot(loyal);
-    let mut asked = None::<std::time::Instant>;
+    let mut asked = None::<VirtualInstant>;
     loop {
-        assert!(booted.elapsed() < DEADLINE, "nobody takes over");
+        assert!(booted.elapsed() < WATCHDOG, "nobody takes over");
         // Often, but not so often that one attempt ends the one before.
         if asked.is_none_or(|at| at.elapsed() > Duration::from_millis(100)) {
             asked = Some(now());
@@ -142,13 +142,12 @@ fn a_restart_forgets_no_promise() {
             break;
         }
     }
-    println!("took over {:?} after the restart began", booted.elapsed());
-    assert!(booted.elapsed() >= lease, "a promise was forgotten");
+    assert!(booted.elapsed() >= lease, "a lease grant was forgotten");
 }
 
 #[test]
 fn a_new_leader_serves_no_read_before_it_has_applied() {
-    let cluster = Cluster::start(Setup::default());
+    let cluster = RaftHarness::start(Setup::default());
     let old = cluster.leader(1);
     let next = cluster.all().into_iter().find(|p| *p != old).expect("three");
     cluster.node(next).watched[&1].held.send_replace(true);
@@ -156,7 +155,7 @@ fn a_new_leader_serves_no_read_before_it_has_applied() {
     let group = cluster.node(old).group(1);
     cluster
         .node(old)
-        .run(async move { group.transfer_leader(crate::cluster::replica(1, next)).await });
+        .run(async move { group.transfer_leader(crate::harness::replica(1, next)).await });
     wait("the other to lead", || cluster.node(next).group(1).is_leader());
     // The first waits for what is committed to be applied; by the second the lease is certainly
     // held.
@@ -171,20 +170,20 @@ fn a_new_leader_serves_no_read_before_it_has_applied() {
 }
 
 #[test]
-fn a_promise_that_openraft_does_not_know_of_keeps_a_rival_out() {
-    let cluster = Cluster::start(Setup::default());
+fn a_lease_grant_that_openraft_does_not_know_of_keeps_a_rival_out() {
+    let cluster = RaftHarness::start(Setup::default());
     let leader = cluster.leader(1);
     cluster.node(leader).propose(1, b"everybody has this", None).expect("acknowledged");
     cluster.converged(1, &[Bytes::from_static(b"everybody has this")]);
     let term = cluster.node(leader).read(1).expect("leads");
     let rival = cluster.all().into_iter().find(|p| *p != leader).expect("three");
-    // Nothing is written, so the third hears only the common heartbeat, and the rival hears
+    // Nothing is written, so the third hears only the coalesced heartbeat, and the rival hears
     // nothing. The rival has the whole log and asks all the time: it is the third that must refuse,
     // long after its core last heard of a leader.
     cluster.net.isolate(leader, [rival]);
     let lease = cluster.setup.tuning.election_max;
     let start = now();
-    let mut asked = None::<std::time::Instant>;
+    let mut asked = None::<VirtualInstant>;
     while start.elapsed() < lease * 5 {
         if asked.is_none_or(|at| at.elapsed() > Duration::from_millis(100)) {
             asked = Some(now());
@@ -192,10 +191,10 @@ fn a_promise_that_openraft_does_not_know_of_keeps_a_rival_out() {
             cluster.node(rival).run(async move { group.elect().await });
         }
         assert_eq!(cluster.node(leader).read(1), Ok(term), "after {:?}", start.elapsed());
-        std::thread::sleep(Duration::from_millis(5));
+        advance(Duration::from_millis(5));
     }
-    // The leader is not heard of any more: then the promise ends, and with it the leader's lease.
-    let silent = now();
+    // The leader is not heard of any more: then the lease grant ends, and with it the leader's
+    // lease.
     cluster.net.isolate(leader, cluster.all());
     let others: Vec<u32> = cluster.all().into_iter().filter(|p| *p != leader).collect();
     wait("another leader", || {
@@ -204,12 +203,11 @@ fn a_promise_that_openraft_does_not_know_of_keeps_a_rival_out() {
         assert!(!(deposed && read.is_ok()), "a stale read: another leads already");
         deposed
     });
-    println!("took over after {:?}", silent.elapsed());
 }
 
 #[test]
 fn a_leader_whose_state_machine_fails_is_replaced() {
-    let cluster = Cluster::start(Setup::default());
+    let cluster = RaftHarness::start(Setup::default());
     let old = cluster.leader(1);
     cluster.node(old).watched[&1].broken.store(true, std::sync::atomic::Ordering::Relaxed);
     let outcome = cluster.node(old).propose(1, b"fate unknown", None);

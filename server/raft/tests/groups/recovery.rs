@@ -1,7 +1,7 @@
 //! Restarts from logs and checkpoints, snapshots for those that fell behind, failures of disk and
 //! state machine.
 
-use crate::cluster::{Cluster, Setup, numbered, propose_all, replica, wait};
+use crate::harness::{RaftHarness, STEP, Setup, advance, numbered, propose_all, replica, wait};
 use bytes::Bytes;
 use ogee_disk::{DiskOp, Fault, FaultRule};
 use ogee_raft::{GroupStatus, RaftError, RaftTuning};
@@ -13,8 +13,8 @@ fn short_tail() -> Setup {
 
 #[test]
 fn all_restart_from_log_and_checkpoint() {
-    crate::cluster::logs();
-    let mut cluster = Cluster::start(short_tail());
+    crate::harness::logs();
+    let mut cluster = RaftHarness::start(short_tail());
     let expected = numbered(0..100);
     let leader = cluster.leader(1);
     propose_all(&cluster, leader, &expected[..60]);
@@ -41,7 +41,7 @@ fn all_restart_from_log_and_checkpoint() {
 
 #[test]
 fn a_checkpoint_purges_all_but_the_tail() {
-    let cluster = Cluster::start(short_tail());
+    let cluster = RaftHarness::start(short_tail());
     let leader = cluster.leader(1);
     propose_all(&cluster, leader, &numbered(0..100));
     let node = cluster.node(leader);
@@ -58,7 +58,7 @@ fn a_checkpoint_purges_all_but_the_tail() {
 fn a_log_is_trimmed_up_to_the_checkpoint_and_from_its_old_end() {
     let wal =
         ogee_raft::WalOptions { segment_bytes: 256 << 10, ..ogee_raft::WalOptions::default() };
-    let cluster = Cluster::start(Setup { processes: 1, wal, ..Setup::default() });
+    let cluster = RaftHarness::start(Setup { processes: 1, wal, ..Setup::default() });
     let node = cluster.node(cluster.leader(1));
     let fill = || {
         (0..100).for_each(|_| drop(node.propose(1, &[7; 10 << 10], None).expect("acknowledged")))
@@ -68,7 +68,7 @@ fn a_log_is_trimmed_up_to_the_checkpoint_and_from_its_old_end() {
         node.run(async move { raft.trim_log(keep).await })
     };
     fill();
-    assert_eq!(trim(u64::MAX), [], "all of it may stay");
+    assert!(trim(u64::MAX).is_empty(), "all of it may stay");
     assert_eq!(trim(0), [1], "without a checkpoint nothing may go");
     assert_eq!(node.group(1).purged_index(), 0);
     node.checkpoint(1).expect("checkpoint");
@@ -81,7 +81,7 @@ fn a_log_is_trimmed_up_to_the_checkpoint_and_from_its_old_end() {
 }
 
 /// A follower is down while the others purge what it lacks.
-fn leave_behind(cluster: &mut Cluster) -> (u32, u32) {
+fn leave_behind(cluster: &mut RaftHarness) -> (u32, u32) {
     let leader = cluster.leader(1);
     let behind = cluster.all().into_iter().find(|p| *p != leader).expect("three");
     propose_all(cluster, leader, &numbered(0..10));
@@ -98,7 +98,7 @@ fn leave_behind(cluster: &mut Cluster) -> (u32, u32) {
 
 #[test]
 fn a_follower_behind_the_log_fetches_a_snapshot() {
-    let mut cluster = Cluster::start(short_tail());
+    let mut cluster = RaftHarness::start(short_tail());
     let (leader, behind) = leave_behind(&mut cluster);
     cluster.boot(behind);
     cluster.converged(1, &numbered(0..200));
@@ -119,7 +119,7 @@ fn a_follower_behind_the_log_fetches_a_snapshot() {
 
 #[test]
 fn a_snapshot_that_cannot_be_fetched_is_tried_again() {
-    let mut cluster = Cluster::start(short_tail());
+    let mut cluster = RaftHarness::start(short_tail());
     let (leader, behind) = leave_behind(&mut cluster);
     for node in cluster.nodes.values() {
         node.watched[&1].withhold.store(true, Ordering::Relaxed);
@@ -146,24 +146,25 @@ fn a_snapshot_that_cannot_be_fetched_is_tried_again() {
 /// notice.
 #[test]
 fn a_leader_that_steps_down_finishes_the_snapshot_it_has_begun() {
-    let mut cluster = Cluster::start(short_tail());
+    let mut cluster = RaftHarness::start(short_tail());
     let (leader, behind) = leave_behind(&mut cluster);
     let watched = cluster.node(leader).watched[&1].clone();
-    watched.undescribed.send_replace(true);
+    watched.snapshot_paused.send_replace(true);
     cluster.boot(behind);
     wait("the snapshot to begin", || watched.waiting.load(Ordering::Relaxed));
-    let heir = cluster.all().into_iter().find(|p| *p != leader && *p != behind).expect("three");
+    let successor =
+        cluster.all().into_iter().find(|p| *p != leader && *p != behind).expect("three");
     let group = cluster.node(leader).group(1);
-    cluster.node(leader).run(async move { group.transfer_leader(replica(1, heir)).await });
-    wait("the lead to move", || cluster.node(heir).read(1).is_ok());
-    wait("the old leader to follow", || cluster.node(leader).group(1).leader().process == heir);
-    // The future that openraft drops ends on the node's own thread, at its next turn.
-    cluster
-        .node(leader)
-        .run(async { tokio::time::sleep(std::time::Duration::from_millis(50)).await });
-    watched.undescribed.send_replace(false);
-    cluster.node(heir).propose(1, b"more", None).expect("acknowledged");
-    let expected = cluster.node(heir).commands(1);
+    cluster.node(leader).run(async move { group.transfer_leader(replica(1, successor)).await });
+    wait("the lead to move", || cluster.node(successor).read(1).is_ok());
+    wait("the old leader to follow", || {
+        cluster.node(leader).group(1).leader().process == successor
+    });
+    // The old leader drops its replication tasks.
+    advance(STEP);
+    watched.snapshot_paused.send_replace(false);
+    cluster.node(successor).propose(1, b"more", None).expect("acknowledged");
+    let expected = cluster.node(successor).commands(1);
     cluster.converged(1, &expected);
 }
 
@@ -171,9 +172,10 @@ fn a_leader_that_steps_down_finishes_the_snapshot_it_has_begun() {
 /// up once there is another leader.
 #[test]
 fn a_deposed_leader_is_not_asked_for_the_rest_of_its_snapshot() {
-    let mut cluster = Cluster::start(short_tail());
+    let mut cluster = RaftHarness::start(short_tail());
     let (leader, behind) = leave_behind(&mut cluster);
-    let heir = cluster.all().into_iter().find(|p| *p != leader && *p != behind).expect("three");
+    let successor =
+        cluster.all().into_iter().find(|p| *p != leader && *p != behind).expect("three");
     let watched = cluster.node(leader).watched[&1].clone();
     watched.slow.send_replace(true);
     cluster.boot(behind);
@@ -182,14 +184,14 @@ fn a_deposed_leader_is_not_asked_for_the_rest_of_its_snapshot() {
         .node(behind)
         .checkpoint(1)
         .expect("who installs makes no checkpoint, and keeps nobody waiting");
-    let start = crate::cluster::now();
+    let start = crate::harness::now();
     let group = cluster.node(leader).group(1);
-    cluster.node(leader).run(async move { group.transfer_leader(replica(1, heir)).await });
-    wait("the lead to move", || cluster.node(heir).group(1).is_leader());
-    cluster.net.isolate(leader, [heir, behind]);
+    cluster.node(leader).run(async move { group.transfer_leader(replica(1, successor)).await });
+    wait("the lead to move", || cluster.node(successor).group(1).is_leader());
+    cluster.net.isolate(leader, [successor, behind]);
     // A new leader says `NoQuorum`, and proposes nothing, until its first entry is acknowledged.
     wait("the follower to make a majority", || {
-        cluster.node(heir).propose(1, b"more", None).is_ok()
+        cluster.node(successor).propose(1, b"more", None).is_ok()
     });
     let took = start.elapsed();
     assert!(
@@ -198,13 +200,13 @@ fn a_deposed_leader_is_not_asked_for_the_rest_of_its_snapshot() {
     );
     cluster.net.heal();
     watched.slow.send_replace(false);
-    let expected = cluster.node(heir).commands(1);
+    let expected = cluster.node(successor).commands(1);
     cluster.converged(1, &expected);
 }
 
 #[test]
 fn a_new_replica_joins_by_snapshot_and_takes_over() {
-    let mut cluster = Cluster::prepare(Setup { processes: 4, ..short_tail() });
+    let mut cluster = RaftHarness::prepare(Setup { processes: 4, ..short_tail() });
     (1..=3).for_each(|p| cluster.boot(p));
     let members: ogee_raft::Members = (1..=3).map(|p| (replica(1, p), p)).collect();
     for node in cluster.nodes.values() {
@@ -246,7 +248,7 @@ fn a_new_replica_joins_by_snapshot_and_takes_over() {
 
 #[test]
 fn a_state_machine_that_fails_stops_its_replica_only() {
-    let cluster = Cluster::start(Setup { groups: vec![1, 2], ..Setup::default() });
+    let cluster = RaftHarness::start(Setup { groups: vec![1, 2], ..Setup::default() });
     let leader = cluster.leader(1);
     let victim = cluster.all().into_iter().find(|p| *p != leader).expect("three");
     cluster.node(victim).watched[&1].broken.store(true, Ordering::Relaxed);
@@ -268,7 +270,7 @@ fn a_state_machine_that_fails_stops_its_replica_only() {
     wait("the other group to apply here too", || node.commands(2).len() == 1);
 }
 
-fn lead_by(cluster: &Cluster, group: u64, wanted: u32) {
+fn lead_by(cluster: &RaftHarness, group: u64, wanted: u32) {
     let leader = cluster.leader(group);
     if leader != wanted {
         let from = cluster.node(leader).group(group);
@@ -283,7 +285,7 @@ fn lead_by(cluster: &Cluster, group: u64, wanted: u32) {
 fn a_follower_with_a_full_disk_goes_on_with_the_segments_it_has() {
     let wal =
         ogee_raft::WalOptions { segment_bytes: 256 << 10, ..ogee_raft::WalOptions::default() };
-    let mut cluster = Cluster::prepare(Setup { wal, ..short_tail() });
+    let mut cluster = RaftHarness::prepare(Setup { wal, ..short_tail() });
     cluster.faulty = 2;
     cluster.all().into_iter().for_each(|p| cluster.boot(p));
     cluster.initialize();
@@ -323,7 +325,7 @@ fn a_follower_with_a_full_disk_goes_on_with_the_segments_it_has() {
 
 #[test]
 fn a_poisoned_log_stops_the_replicas_of_its_process() {
-    let mut cluster = Cluster::prepare(Setup { groups: vec![1, 2], ..Setup::default() });
+    let mut cluster = RaftHarness::prepare(Setup { groups: vec![1, 2], ..Setup::default() });
     cluster.faulty = 2;
     cluster.all().into_iter().for_each(|p| cluster.boot(p));
     cluster.initialize();
@@ -350,8 +352,8 @@ fn a_poisoned_log_stops_the_replicas_of_its_process() {
 
 #[test]
 fn a_group_is_open_once_and_can_be_closed() {
-    use crate::cluster::machine::{Machine, Parts, Watched};
-    let cluster = Cluster::start(Setup::default());
+    use crate::harness::machine::{Machine, Parts, Watched};
+    let cluster = RaftHarness::start(Setup::default());
     cluster.leader(1);
     let node = cluster.node(1);
     let watched = std::sync::Arc::new(Watched::default());
@@ -359,7 +361,7 @@ fn a_group_is_open_once_and_can_be_closed() {
     let raft = node.raft.clone();
     let parts = std::sync::Arc::new(Parts(watched.clone()));
     let opened = node.run(async move {
-        raft.open_group(1, replica(1, 1), Machine { watched, file, shelf: None }, parts).await
+        raft.open_group(1, replica(1, 1), Machine { watched, file, bypass: None }, parts).await
     });
     assert!(matches!(opened, Err(ogee_raft::OpenError::AlreadyOpen(1))));
     let raft = node.raft.clone();
@@ -370,14 +372,14 @@ fn a_group_is_open_once_and_can_be_closed() {
 
 /// What a crash leaves behind after a snapshot was installed and before openraft heard of it: a
 /// checkpoint ahead of the log.
-fn plant_checkpoint(cluster: &Cluster, from: u32, to: u32) {
+fn plant_checkpoint(cluster: &RaftHarness, from: u32, to: u32) {
     let file = |process: u32| cluster.dirs[process as usize - 1].path().join("checkpoint-1");
     std::fs::copy(file(from), file(to)).expect("copy the checkpoint");
 }
 
 #[test]
 fn a_checkpoint_beyond_the_end_of_the_log_is_where_a_replica_starts() {
-    let mut cluster = Cluster::start(short_tail());
+    let mut cluster = RaftHarness::start(short_tail());
     let (leader, behind) = leave_behind(&mut cluster);
     plant_checkpoint(&cluster, leader, behind);
     cluster.boot(behind);
@@ -393,19 +395,16 @@ fn a_checkpoint_beyond_the_end_of_the_log_is_where_a_replica_starts() {
 
 #[test]
 fn entries_that_a_checkpoint_contradicts_are_dropped() {
-    let mut cluster = Cluster::start(Setup::default());
+    let mut cluster = RaftHarness::start(Setup::default());
     let old = cluster.leader(1);
     let others: Vec<u32> = cluster.all().into_iter().filter(|p| *p != old).collect();
     propose_all(&cluster, old, &numbered(0..10));
     cluster.converged(1, &numbered(0..10));
     // The old leader writes entries that nobody else gets.
     cluster.net.isolate(old, others.clone());
-    let group = cluster.node(old).group(1);
     let written = cluster.node(old).wal.stats().entries;
-    let calls: Vec<_> =
-        (0..60).map(|i| group.propose(Bytes::from(format!("lost {i}")), None)).collect();
-    wait("them to be on its disk", || cluster.node(old).wal.stats().entries == written + 60);
-    drop((calls, group));
+    (0..60).for_each(|i| drop(cluster.node(old).submit(1, Bytes::from(format!("lost {i}")))));
+    wait("them to be on its disk", || cluster.node(old).wal.stats().entries >= written + 60);
     cluster.kill(old);
     cluster.net.heal();
     let new = cluster.leader(1);
@@ -423,8 +422,8 @@ fn entries_that_a_checkpoint_contradicts_are_dropped() {
 
 #[test]
 fn a_log_that_begins_after_its_checkpoint_is_refused() {
-    use crate::cluster::machine::{Machine, Parts, Watched};
-    let mut cluster = Cluster::start(short_tail());
+    use crate::harness::machine::{Machine, Parts, Watched};
+    let mut cluster = RaftHarness::start(short_tail());
     let leader = cluster.leader(1);
     propose_all(&cluster, leader, &numbered(0..100));
     let node = cluster.node(leader);
@@ -439,7 +438,7 @@ fn a_log_that_begins_after_its_checkpoint_is_refused() {
     let parts = std::sync::Arc::new(Parts(watched.clone()));
     let id = replica(1, leader);
     let opened = node.run(async move {
-        raft.open_group(1, id, Machine { watched, file, shelf: None }, parts).await
+        raft.open_group(1, id, Machine { watched, file, bypass: None }, parts).await
     });
     let error = opened.expect_err("the log and the checkpoint do not belong together");
     let source = std::error::Error::source(&error).expect("it says why").to_string();
@@ -461,7 +460,7 @@ fn copy_folder(from: &std::path::Path, to: &std::path::Path) {
 
 #[test]
 fn a_leader_names_a_follower_that_came_back_with_an_older_log() {
-    let mut cluster = Cluster::start(Setup::default());
+    let mut cluster = RaftHarness::start(Setup::default());
     let leader = cluster.leader(1);
     let follower = cluster.all().into_iter().find(|p| *p != leader).expect("three");
     propose_all(&cluster, leader, &numbered(0..10));
@@ -494,14 +493,14 @@ fn a_leader_names_a_follower_that_came_back_with_an_older_log() {
 /// One replica has applied 40 commands; the two others are restored from copies with ten, write
 /// `more` others and are then joined by it.
 fn restored_majority(more: u32) {
-    let mut cluster = Cluster::start(Setup::default());
+    let mut cluster = RaftHarness::start(Setup::default());
     let leader = cluster.leader(1);
     let others: Vec<u32> = cluster.all().into_iter().filter(|p| *p != leader).collect();
     propose_all(&cluster, leader, &numbered(0..10));
     cluster.converged(1, &numbered(0..10));
     others.iter().for_each(|p| cluster.kill(*p));
     let folder =
-        |cluster: &Cluster, process: u32| cluster.dirs[process as usize - 1].path().to_owned();
+        |cluster: &RaftHarness, process: u32| cluster.dirs[process as usize - 1].path().to_owned();
     let copies = tempfile::tempdir().expect("a folder");
     for p in &others {
         copy_folder(&folder(&cluster, *p), &copies.path().join(p.to_string()));
@@ -539,7 +538,7 @@ fn a_replica_that_knows_more_than_restored_ones_stops_before_anybody_writes() {
 }
 
 #[test]
-fn a_replica_whose_applied_entries_are_taken_back_stops() {
+fn a_replica_whose_applied_entries_are_rolled_back_stops() {
     restored_majority(10);
 }
 

@@ -1,6 +1,6 @@
 //! Election, replication, order, expected terms and reads of a healthy group.
 
-use crate::cluster::{Cluster, Setup, numbered, wait};
+use crate::harness::{RaftHarness, Setup, numbered, wait};
 use bytes::Bytes;
 use futures_util::future::join_all;
 use ogee_common::id::Term;
@@ -9,8 +9,8 @@ use ogee_raft::{RaftError, WalOptions};
 
 #[test]
 fn a_group_elects_and_replicates() {
-    crate::cluster::logs();
-    let cluster = Cluster::start(Setup::default());
+    crate::harness::logs();
+    let cluster = RaftHarness::start(Setup::default());
     let leader = cluster.leader(1);
     let expected = numbered(0..20);
     for (i, command) in expected.iter().enumerate() {
@@ -30,7 +30,7 @@ fn a_group_elects_and_replicates() {
 
 #[test]
 fn proposals_keep_the_order_of_calls_even_when_futures_are_polled_backwards() {
-    let cluster = Cluster::start(Setup::default());
+    let cluster = RaftHarness::start(Setup::default());
     let leader = cluster.node(cluster.leader(1));
     let expected = numbered(0..500);
     let group = leader.group(1);
@@ -51,7 +51,7 @@ fn proposals_keep_the_order_of_calls_even_when_futures_are_polled_backwards() {
 
 #[test]
 fn a_dropped_future_abandons_the_answer_only() {
-    let cluster = Cluster::start(Setup::default());
+    let cluster = RaftHarness::start(Setup::default());
     let leader = cluster.node(cluster.leader(1));
     let group = leader.group(1);
     leader.run(async move { drop(group.propose(Bytes::from_static(b"abandoned"), None)) });
@@ -60,7 +60,7 @@ fn a_dropped_future_abandons_the_answer_only() {
 
 #[test]
 fn another_term_than_the_expected_is_refused() {
-    let cluster = Cluster::start(Setup::default());
+    let cluster = RaftHarness::start(Setup::default());
     let leader = cluster.node(cluster.leader(1));
     let term = leader.read(1).expect("leads");
     leader.propose(1, b"right", Some(term)).expect("the term is right");
@@ -78,7 +78,7 @@ fn another_term_than_the_expected_is_refused() {
 
 #[test]
 fn followers_refuse_and_name_the_leader() {
-    let cluster = Cluster::start(Setup::default());
+    let cluster = RaftHarness::start(Setup::default());
     let leader = cluster.leader(1);
     for node in cluster.nodes.values().filter(|n| n.process != leader) {
         wait("the follower to know the leader", || node.group(1).leader().process == leader);
@@ -90,7 +90,7 @@ fn followers_refuse_and_name_the_leader() {
 
 #[test]
 fn large_commands_pass_and_larger_ones_are_refused() {
-    let cluster = Cluster::start(Setup::default());
+    let cluster = RaftHarness::start(Setup::default());
     let leader = cluster.node(cluster.leader(1));
     // Together far beyond one frame.
     let expected: Vec<Bytes> = (0..12u8)
@@ -108,7 +108,7 @@ fn large_commands_pass_and_larger_ones_are_refused() {
 
 #[test]
 fn too_much_at_once_is_refused_as_overload_and_never_reordered() {
-    let cluster = Cluster::start(Setup::default());
+    let cluster = RaftHarness::start(Setup::default());
     let leader = cluster.node(cluster.leader(1));
     let group = leader.group(1);
     let results = leader.run(async move {
@@ -125,7 +125,7 @@ fn too_much_at_once_is_refused_as_overload_and_never_reordered() {
 
 #[test]
 fn one_process_alone_is_a_group() {
-    let cluster = Cluster::start(Setup { processes: 1, ..Setup::default() });
+    let cluster = RaftHarness::start(Setup { processes: 1, ..Setup::default() });
     let node = cluster.node(cluster.leader(1));
     node.propose(1, b"alone", None).expect("a majority of one");
     node.read(1).expect("reads");
@@ -135,9 +135,9 @@ fn one_process_alone_is_a_group() {
 #[test]
 fn a_burst_reaches_every_state_machine_and_then_leaves_memory() {
     let wal = WalOptions { cache_bytes: 512 << 10, ..Setup::default().wal };
-    let cluster = Cluster::start(Setup { wal, ..Setup::default() });
+    let cluster = RaftHarness::start(Setup { wal, ..Setup::default() });
     let commands: Vec<Bytes> = (0..100u8).map(|i| Bytes::from(vec![i; 4096])).collect();
-    crate::cluster::propose_all(&cluster, cluster.leader(1), &commands);
+    crate::harness::propose_all(&cluster, cluster.leader(1), &commands);
     cluster.converged(1, &commands);
     // The cache is trimmed after each write.
     wait("the log's cache to shrink", || {

@@ -2,7 +2,7 @@
 //! read afterwards is what was written, or the log is refused. Nothing that was acknowledged is
 //! taken for a torn tail.
 
-use super::{all, entry, open, open_with, put_durably, segment_files, small, temp};
+use super::{all, entry, open_with, put_durably, segment_files, small, temp};
 use crate::{GroupView, LogEntry, LogPoint, SavedVote, Wal, WalErrorKind, completion};
 use ogee_disk::ALIGN;
 use std::path::Path;
@@ -77,6 +77,12 @@ async fn is_refused(log: &Path, name: &str, at: usize, expected: &Content) -> bo
     }
 }
 
+/// A paused clock stands still while the blocking pool works. It would not wait for io_uring.
+async fn open_blocking(path: &Path) -> Wal {
+    let options = crate::WalOptions { engine: ogee_disk::LogEngine::Blocking, ..small() };
+    open_with(path, options, None).await.expect("open log")
+}
+
 /// Flips bytes of all segments, most of them at the end. Counts (refused, without meaning).
 async fn flip(log: &Path, expected: &Content) -> (u32, u32) {
     let names: Vec<String> = segment_files(log)
@@ -85,17 +91,17 @@ async fn flip(log: &Path, expected: &Content) -> (u32, u32) {
         .collect();
     let (last, before) = names.split_last().expect("segments");
     assert!(!before.is_empty(), "more than one segment: {names:?}");
-    let mut places: Vec<(&String, usize)> = vec![];
+    let mut offsets: Vec<(&String, usize)> = vec![];
     for name in before {
-        places
+        offsets
             .extend((0..used_bytes(&log.join("wal").join(name))).step_by(509).map(|at| (name, at)));
     }
     // Headers of batches and records begin on pages; the rest by samples.
     let used = used_bytes(&log.join("wal").join(last));
-    places.extend((0..used).filter(|at| at % ALIGN < 112 || at % 61 == 0).map(|at| (last, at)));
+    offsets.extend((0..used).filter(|at| at % ALIGN < 112 || at % 61 == 0).map(|at| (last, at)));
     let mut refused = 0;
     let mut dead = 0;
-    for (name, at) in places {
+    for (name, at) in offsets {
         *(if is_refused(log, name, at, expected).await { &mut refused } else { &mut dead }) += 1;
     }
     (refused, dead)
@@ -104,20 +110,20 @@ async fn flip(log: &Path, expected: &Content) -> (u32, u32) {
 #[tokio::test]
 async fn a_flipped_byte_of_a_closed_log_is_refused_or_means_nothing() {
     let tmp = temp();
-    let wal = open(tmp.path()).await;
+    let wal = open_blocking(tmp.path()).await;
     let expected = fill(&wal).await;
     wal.close().await.expect("close");
     let (refused, dead) = flip(tmp.path(), &expected).await;
     assert!(refused > 300, "{refused} flips were refused, {dead} meant nothing");
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_flipped_byte_of_an_idle_log_that_loses_power_is_refused_or_means_nothing() {
     let tmp = temp();
-    let wal = open(tmp.path()).await;
+    let wal = open_blocking(tmp.path()).await;
     let expected = fill(&wal).await;
-    let marks = wal.stats().marks;
-    super::until("the mark", || wal.stats().marks > marks).await;
+    let end_markers = wal.stats().end_markers;
+    super::until_async("the end marker", || wal.stats().end_markers > end_markers).await;
     let killed = copy(tmp.path());
     super::lose_unflushed_watermark(killed.path());
     let (refused, dead) = flip(killed.path(), &expected).await;
@@ -125,10 +131,10 @@ async fn a_flipped_byte_of_an_idle_log_that_loses_power_is_refused_or_means_noth
     wal.close().await.expect("close");
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn an_opened_log_marks_what_it_found() {
     let tmp = temp();
-    let wal = open(tmp.path()).await;
+    let wal = open_blocking(tmp.path()).await;
     let expected = fill(&wal).await;
     let killed = copy(tmp.path());
     wal.close().await.expect("close");
@@ -138,22 +144,16 @@ async fn an_opened_log_marks_what_it_found() {
         .rfind(|n| used_bytes(&killed.path().join("wal").join(n)) > 0)
         .expect("a segment");
     let path = killed.path().join("wal").join(last);
-    let mut bytes = std::fs::read(&path).expect("read");
-    let mut page = (used_bytes(&path) - 1) / ALIGN * ALIGN;
-    // On a slow machine the process has written its mark. This one is killed before that.
-    if crate::format::u32_at(&bytes[page..], 36) == 0 {
-        bytes[page..].fill(0);
-        std::fs::write(&path, bytes).expect("write");
-        page -= ALIGN;
-    }
+    // No time has passed, so there is no end marker.
+    let page = (used_bytes(&path) - 1) / ALIGN * ALIGN;
     assert!(is_refused_with(killed.path(), last, page).await, "the watermark outlives a process");
     // A batch beyond the watermark is whatever a crash may have torn.
     ogee_disk::Watermark::create(&killed.path().join("wal"), [0; 3]).expect("written");
     assert!(!is_refused_with(killed.path(), last, page).await, "this is a torn tail");
     // Opened once and left idle, then killed again.
-    let wal = open(killed.path()).await;
+    let wal = open_blocking(killed.path()).await;
     let flushes = wal.stats().flushes;
-    super::until("the head of a new segment", || wal.stats().flushes > flushes).await;
+    super::until_async("the head of a new segment", || wal.stats().flushes > flushes).await;
     let again = copy(killed.path());
     assert!(is_refused(again.path(), last, page, &expected).await, "this was acknowledged");
     wal.close().await.expect("close");
@@ -169,47 +169,51 @@ async fn is_refused_with(log: &Path, name: &str, at: usize) -> bool {
     open_with(copy.path(), small(), None).await.is_err()
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn an_idle_log_marks_its_end_once_and_goes_on_over_the_mark() {
     let tmp = temp();
-    let wal = open(tmp.path()).await;
+    let wal = open_blocking(tmp.path()).await;
     for index in 1..=3 {
         put_durably(&wal, 1, vec![entry(index, 1, 100)]).await;
-        super::until("the mark", || wal.stats().marks == index).await;
+        super::until_async("the end marker", || wal.stats().end_markers == index).await;
         tokio::time::sleep(ogee_common::limits::WAL_MARK_AFTER * 2).await;
-        assert_eq!((wal.stats().marks, wal.stats().flushes), (index, index), "one mark is enough");
+        assert_eq!(
+            (wal.stats().end_markers, wal.stats().flushes),
+            (index, index),
+            "one end marker is enough"
+        );
     }
     let killed = copy(tmp.path());
-    assert_eq!(all(&open(killed.path()).await, 1).await.len(), 3);
+    assert_eq!(all(&open_blocking(killed.path()).await, 1).await.len(), 3);
     wal.close().await.expect("close");
     drop(wal);
-    let wal = open(tmp.path()).await;
+    let wal = open_blocking(tmp.path()).await;
     assert_eq!(all(&wal, 1).await.len(), 3);
     put_durably(&wal, 1, vec![entry(4, 1, 100)]).await;
     wal.close().await.expect("close");
     drop(wal);
-    assert_eq!(all(&open(tmp.path()).await, 1).await.len(), 4);
+    assert_eq!(all(&open_blocking(tmp.path()).await, 1).await.len(), 4);
 }
 
 #[tokio::test]
 async fn a_mark_that_a_power_cut_takes_after_a_restart_is_not_missed() {
     let tmp = temp();
-    let wal = open(tmp.path()).await;
+    let wal = open_blocking(tmp.path()).await;
     put_durably(&wal, 1, vec![entry(1, 1, 100)]).await;
-    super::until("the mark", || wal.stats().marks == 1).await;
+    super::until_async("the end marker", || wal.stats().end_markers == 1).await;
     let killed = copy(tmp.path());
     let name = segment_files(killed.path())[0].clone();
     let mark = used_bytes(&killed.path().join("wal").join(&name)) / ALIGN * ALIGN;
-    let wal_after = open(killed.path()).await;
+    let wal_after = open_blocking(killed.path()).await;
     put_durably(&wal_after, 1, vec![entry(2, 1, 100)]).await;
-    // Power fails: the new segment was flushed, the mark in the old one was not.
+    // Power fails: the new segment was flushed, the end marker in the old one was not.
     let cut = copy(killed.path());
     let path = cut.path().join("wal").join(&name);
     let mut bytes = std::fs::read(&path).expect("read");
-    assert_eq!(&bytes[mark..mark + 4], b"OGWB", "this is the mark");
+    assert_eq!(&bytes[mark..mark + 4], b"OGWB", "this is the end marker");
     bytes[mark..mark + ALIGN].fill(0);
     std::fs::write(&path, &bytes).expect("write");
-    assert_eq!(all(&open(cut.path()).await, 1).await.len(), 2);
+    assert_eq!(all(&open_blocking(cut.path()).await, 1).await.len(), 2);
     wal_after.close().await.expect("close");
     wal.close().await.expect("close");
 }

@@ -1,5 +1,5 @@
 //! Disasters: hosts whose disks come back old, empty or twice, and replicas that move away. Each is
-//! a script that the director follows from its first to its last line, while clients go on and
+//! a script that the driver follows from its first to its last line, while clients go on and
 //! every byte is checked.
 //!
 //! | disaster | what happens | what must hold |
@@ -13,13 +13,13 @@
 //!
 //! A world has a few of them in random order, with faults by chance between them, or a single one
 //! and no other faults ([`Profile`]). Those who act inside the world are the operator and the
-//! holder (`staff.rs`). Invariants: a script begins with a cluster that is whole, so that only one
-//! disk lies at a time; it gives every host its own newest disk back.
+//! guest (`operator.rs`). Invariants: a script begins with a cluster that is whole, so that only
+//! one disk lies at a time; it gives every host its own newest disk back.
 
 use crate::faults::Faults;
 use crate::hosts::DiskCopy;
 use crate::net::Host;
-use crate::staff::Errand;
+use crate::operator::Task;
 use crate::world::World;
 use anyhow::{Context, Result, ensure};
 use rand::Rng;
@@ -28,8 +28,8 @@ use rand::seq::{IndexedRandom, SliceRandom};
 
 /// The Raft group of the MDS (`server/mds/src/run.rs`).
 const MDS_GROUP: u64 = 1 << 32;
-/// An errand that is done by then was not hindered; milliseconds.
-const PATIENCE_MS: u64 = 120_000;
+/// A task that is done by then was not hindered; milliseconds.
+const TIMEOUT_MS: u64 = 120_000;
 /// The clone of a chunkserver is the host with this much higher a number.
 pub(crate) const CLONE: Host = 50;
 
@@ -89,14 +89,14 @@ impl Profile {
     }
 }
 
-/// The director of the disasters of one world.
-pub(crate) struct Director<'a> {
+/// The driver of the disasters of one world.
+pub(crate) struct DisasterScript<'a> {
     pub(crate) world: &'a mut World,
     pub(crate) faults: &'a mut Faults,
     pub(crate) rng: &'a mut StdRng,
 }
 
-impl Director<'_> {
+impl DisasterScript<'_> {
     /// Everything that the profile wants.
     ///
     /// # Errors
@@ -115,7 +115,7 @@ impl Director<'_> {
                 let length = self.rng.random_range(500..4_000);
                 self.pass(length, true)?;
             }
-            self.make_whole()?;
+            self.heal_cluster()?;
             let now = self.now();
             self.faults.note(now, "disaster", &disaster);
             match disaster {
@@ -128,7 +128,7 @@ impl Director<'_> {
                 Disaster::OldDisk => self.old_disk()?,
             }
         }
-        self.make_whole()
+        self.heal_cluster()
     }
 
     fn now(&self) -> u64 {
@@ -157,12 +157,12 @@ impl Director<'_> {
         self.world.step()
     }
 
-    /// Has an errand done; false if that takes too long.
-    fn ask(&mut self, errand: Errand, patience_ms: u64, chance: bool) -> Result<bool> {
-        let end = self.now() + patience_ms;
-        let number = self.world.desk().ask(errand);
+    /// Has a task done; false if that takes too long.
+    fn ask(&mut self, task: Task, timeout_ms: u64, chance: bool) -> Result<bool> {
+        let end = self.now() + timeout_ms;
+        let number = self.world.tasks().ask(task);
         while self.now() < end {
-            if self.world.desk().is_done(number) {
+            if self.world.tasks().is_done(number) {
                 return Ok(true);
             }
             self.turn(chance)?;
@@ -171,22 +171,22 @@ impl Director<'_> {
     }
 
     /// Ends all faults and waits until every copyset has all its replicas.
-    fn make_whole(&mut self) -> Result<()> {
+    fn heal_cluster(&mut self) -> Result<()> {
         let plan = self.world.plan();
         self.faults.heal(&mut self.world.hosts, &plan)?;
         ensure!(
-            self.ask(Errand::Mend, PATIENCE_MS, false)?,
-            "the cluster is not whole within {PATIENCE_MS} simulated ms: {}",
-            self.world.desk().news()
+            self.ask(Task::Repair, TIMEOUT_MS, false)?,
+            "the cluster is not whole within {TIMEOUT_MS} simulated ms: {}",
+            self.world.tasks().status()
         );
         Ok(())
     }
 
     fn moved_replicas(&mut self, chance: bool) -> Result<()> {
         let count = self.rng.random_range(1..=3);
-        // With faults it may take long: the next errand takes back who is out.
-        let done = self.ask(Errand::MoveReplicas { count }, PATIENCE_MS / 4, chance)?;
-        ensure!(done || chance, "replicas do not move: {}", self.world.desk().news());
+        // With faults it may take long: the next task takes back who is out.
+        let done = self.ask(Task::MoveReplicas { count }, TIMEOUT_MS / 4, chance)?;
+        ensure!(done || chance, "replicas do not move: {}", self.world.tasks().status());
         Ok(())
     }
 
@@ -195,11 +195,11 @@ impl Director<'_> {
         let yesterday = self.copies(&nodes)?;
         // What happens after the copy: a guest starts, a volume is made, a copyset moves as a
         // whole.
-        for errand in [Errand::Reattach, Errand::NewVolume, Errand::MoveReplicas { count: 3 }] {
+        for task in [Task::Reattach, Task::NewVolume, Task::MoveReplicas { count: 3 }] {
             ensure!(
-                self.ask(errand, PATIENCE_MS, false)?,
-                "{errand:?} is not done: {}",
-                self.world.desk().news()
+                self.ask(task, TIMEOUT_MS, false)?,
+                "{task:?} is not done: {}",
+                self.world.tasks().status()
             );
         }
         self.kill(&nodes)?;
@@ -209,13 +209,13 @@ impl Director<'_> {
             self.say("metadata of yesterday", &nodes);
             self.kill(&nodes)?;
             self.exchange(&nodes, &yesterday)?;
-            self.world.desk().ask(Errand::NewVolume);
+            self.world.tasks().ask(Task::NewVolume);
             let length = self.rng.random_range(4_000..9_000);
             self.pass(length, false)?;
-            let before = self.world.desk().requests();
+            let before = self.world.tasks().requests();
             self.pass(2_000, false)?;
             ensure!(
-                self.world.desk().requests() > before,
+                self.world.tasks().requests() > before,
                 "a guest that runs stands still while the metadata is old"
             );
         }
@@ -234,9 +234,9 @@ impl Director<'_> {
         self.say("away", &away);
         self.kill(&[away])?;
         ensure!(
-            self.ask(Errand::NewVolume, PATIENCE_MS, false)?,
+            self.ask(Task::NewVolume, TIMEOUT_MS, false)?,
             "two of three nodes make no volume: {}",
-            self.world.desk().news()
+            self.world.tasks().status()
         );
         // What no chunkserver heard of within a second is lost with the nodes that knew it.
         self.pass(1_500, false)?;
@@ -252,7 +252,7 @@ impl Director<'_> {
         self.may_refuse(&[forgetful, knows], true)?;
         self.world.hosts.start(away)?;
         self.world.hosts.start(forgetful)?;
-        self.world.desk().ask(Errand::NewVolume);
+        self.world.tasks().ask(Task::NewVolume);
         let length = self.rng.random_range(4_000..8_000);
         self.pass(length, false)?;
         self.say("comes back", &knows);
@@ -282,11 +282,11 @@ impl Director<'_> {
                 self.kill(&[node])?;
             }
             self.say("is taken out", &node);
-            let done = self.ask(Errand::RemoveNode { host: node }, PATIENCE_MS / 2, chance)?;
+            let done = self.ask(Task::RemoveNode { host: node }, TIMEOUT_MS / 2, chance)?;
             ensure!(
                 done || chance,
                 "MDS node {node} is not taken out: {}",
-                self.world.desk().news()
+                self.world.tasks().status()
             );
             self.kill(&[node])?;
             if self.rng.random_bool(0.5) {
@@ -302,12 +302,12 @@ impl Director<'_> {
             self.world.hosts.start(node)?;
             if !done {
                 // The operator gives up, or he would take out the new node on this host.
-                self.world.desk().ask(Errand::Nothing);
+                self.world.tasks().ask(Task::Nothing);
                 // A voter has lost its disk, and counts as up for four more seconds. If the cluster
                 // looked whole now, this script would wipe a second one of three (seed 195).
                 self.pass(5_000, false)?;
             }
-            self.make_whole()?;
+            self.heal_cluster()?;
         }
         Ok(())
     }
@@ -322,7 +322,7 @@ impl Director<'_> {
     fn cloned_host(&mut self) -> Result<()> {
         let [original, away, knows] = self.members()?;
         let clone = original + CLONE;
-        self.world.place_clone(clone);
+        self.world.add_clone(clone);
         self.say("away", &away);
         self.isolate(away, true);
         self.pass(2_500, false)?;
@@ -372,7 +372,7 @@ impl Director<'_> {
 
     /// The hosts of a copyset, in random order.
     fn members(&mut self) -> Result<[Host; 3]> {
-        let copysets = self.world.desk().copysets();
+        let copysets = self.world.tasks().copysets();
         let mut members = copysets.choose(self.rng).context("no copyset")?.clone();
         members.shuffle(self.rng);
         members.try_into().map_err(|m| anyhow::anyhow!("a copyset of {m:?}"))
@@ -403,7 +403,7 @@ impl Director<'_> {
                 if off {
                     self.world.hosts.net.hold(from, to)
                 } else {
-                    self.world.hosts.net.let_go(from, to)
+                    self.world.hosts.net.release(from, to)
                 }
             }
         }

@@ -4,26 +4,20 @@
 //!
 //! Invariants: on a thread that was not seeded both functions do what the system does; a seeded
 //! thread draws from one stream, in the order of execution, which is the same in every run because
-//! the simulation has one thread. Absent: cryptography, of which the simulation has none.
+//! the simulation has one thread.
 #![allow(unsafe_code)]
 
-use std::cell::Cell;
+use rand::rngs::StdRng;
+use rand::{Rng, SeedableRng};
+use std::cell::RefCell;
 
 thread_local! {
-    static STATE: Cell<Option<u64>> = const { Cell::new(None) };
+    static RNG: RefCell<Option<StdRng>> = const { RefCell::new(None) };
 }
 
 /// From now on this thread draws its random bytes from `seed`.
 pub(crate) fn seed(seed: u64) {
-    STATE.set(Some(seed));
-}
-
-fn next(state: u64) -> (u64, u64) {
-    // SplitMix64 (Steele, Lea, Flood 2014).
-    let state = state.wrapping_add(0x9e37_79b9_7f4a_7c15);
-    let mut z = (state ^ (state >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
-    z = (z ^ (z >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
-    (state, z ^ (z >> 31))
+    RNG.set(Some(StdRng::seed_from_u64(seed)));
 }
 
 /// The C library's function of this name.
@@ -34,18 +28,16 @@ fn next(state: u64) -> (u64, u64) {
 // `buf` and says how many.
 #[unsafe(no_mangle)]
 pub(crate) unsafe extern "C" fn getrandom(buf: *mut u8, len: usize, flags: u32) -> isize {
-    let Some(mut state) = STATE.get() else {
+    let Some(mut rng) = RNG.take() else {
         // SAFETY: the caller's promise is the system call's.
         let rc = unsafe { libc::syscall(libc::SYS_getrandom, buf, len, flags) };
         return isize::try_from(rc).unwrap_or(-1);
     };
     for i in 0..len {
-        let (new, word) = next(state);
-        state = new;
         // SAFETY: `i` is below `len`.
-        unsafe { *buf.add(i) = word.to_le_bytes()[0] };
+        unsafe { *buf.add(i) = rng.random() };
     }
-    STATE.set(Some(state));
+    RNG.set(Some(rng));
     isize::try_from(len).unwrap_or(-1)
 }
 
@@ -60,7 +52,7 @@ pub(crate) unsafe extern "C" fn clock_gettime(
     clock: libc::clockid_t,
     time: *mut libc::timespec,
 ) -> libc::c_int {
-    let simulated = STATE.get().and_then(|_| ogee_common::sim::tick_ns());
+    let simulated = RNG.with_borrow(Option::is_some).then(ogee_common::sim::tick_ns).flatten();
     let Some(now) = simulated else {
         // SAFETY: the caller's promise is the system call's.
         let rc = unsafe { libc::syscall(libc::SYS_clock_gettime, clock, time) };

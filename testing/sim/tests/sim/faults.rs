@@ -5,7 +5,7 @@
 
 use crate::hosts::Hosts;
 use crate::net::Host;
-use crate::races::Flavour;
+use crate::races::RaceKind;
 use crate::world::Plan;
 use anyhow::Result;
 use ogee_disk::{DiskOp, Fault, FaultRule};
@@ -82,10 +82,10 @@ impl Faults {
         let other = everybody[rng.random_range(0..everybody.len())];
         let storage = plan.chunkservers[rng.random_range(0..plan.chunkservers.len())];
         let back = now + rng.random_range(20..2_500);
-        if plan.flavour != Flavour::Plain && rng.random_bool(0.6) {
+        if plan.race_kind != RaceKind::Plain && rng.random_bool(0.6) {
             let client = plan.clients[rng.random_range(0..plan.clients.len())];
-            return match plan.flavour {
-                Flavour::OldLeaders => self.old_leader(
+            return match plan.race_kind {
+                RaceKind::OldLeaders => self.old_leader(
                     hosts,
                     plan,
                     (storage, client),
@@ -254,7 +254,7 @@ impl Faults {
 fn undo(hosts: &mut Hosts, what: Later) -> Result<()> {
     match what {
         Later::Start(host) => hosts.start(host)?,
-        Later::LetGo(from, to) => hosts.net.let_go(from, to),
+        Later::LetGo(from, to) => hosts.net.release(from, to),
         Later::Thaw(host) => hosts.machine(host)?.frozen = false,
         Later::Replace(host) => {
             // A disk that failed ended replicas or the process: an operator starts it again.

@@ -3,7 +3,7 @@
 //!
 //! Invariants: a host runs only in [`Hosts::step`], with its own network and disk; ending its
 //! runtime drops every task at once, which is a SIGKILL; loss of power is that and the loss of what
-//! was not flushed. Clocks of hosts run at slightly different paces. A disk can be copied at any
+//! was not flushed. Clocks of hosts run at slightly different rates. A disk can be copied at any
 //! moment, since nobody runs then, and put back while its host is down.
 
 use crate::net::{self, Host, Net};
@@ -23,15 +23,15 @@ use tokio::time::Instant;
 /// One step of time.
 pub(crate) const STEP_NS: u64 = 1_000_000;
 
-/// The life of a process.
-pub(crate) type Life = Pin<Box<dyn Future<Output = Result<()>> + Send>>;
+/// The main future of a process.
+pub(crate) type ProcessMain = Pin<Box<dyn Future<Output = Result<()>> + Send>>;
 
 /// What it needs to know to begin one: how often it has begun before.
-pub(crate) type Begin = Box<dyn Fn(u32) -> Life>;
+pub(crate) type Begin = Box<dyn Fn(u32) -> ProcessMain>;
 
 struct Running {
     runtime: Runtime,
-    life: JoinHandle<Result<()>>,
+    main: JoinHandle<Result<()>>,
     start: Instant,
     steps: u64,
 }
@@ -43,7 +43,7 @@ pub(crate) struct Machine {
     running: Option<Running>,
     disk: SimulatedDisk,
     /// Steps per step of the world.
-    pace: f64,
+    clock_rate: f64,
     behind: f64,
     /// It is stopped and does not run.
     pub(crate) frozen: bool,
@@ -87,13 +87,13 @@ impl Hosts {
     }
 
     /// Adds a host and starts it.
-    pub(crate) fn add(&mut self, host: Host, pace: f64, begin: Begin) -> Result<()> {
-        self.place(host, pace, begin);
+    pub(crate) fn add(&mut self, host: Host, clock_rate: f64, begin: Begin) -> Result<()> {
+        self.add_stopped(host, clock_rate, begin);
         self.start(host)
     }
 
     /// Adds a host with an empty disk that is not started.
-    pub(crate) fn place(&mut self, host: Host, pace: f64, begin: Begin) {
+    pub(crate) fn add_stopped(&mut self, host: Host, clock_rate: f64, begin: Begin) {
         let disk = SimulatedDisk { faults: new_plan(), meta: Arc::new(MemStore::new()) };
         let frozen = false;
         let may_end = false;
@@ -103,7 +103,7 @@ impl Hosts {
             begun: 0,
             running: None,
             disk,
-            pace,
+            clock_rate,
             behind: 0.0,
             frozen,
             may_end,
@@ -161,11 +161,11 @@ impl Hosts {
         machine.begun += 1;
         machine.frozen = false;
         machine.may_end = false;
-        let life = inside(wire, &machine.disk.clone(), || {
-            let life = (machine.begin)(begun);
-            runtime.block_on(async { (tokio::spawn(life), Instant::now()) })
+        let main = inside(wire, &machine.disk.clone(), || {
+            let main = (machine.begin)(begun);
+            runtime.block_on(async { (tokio::spawn(main), Instant::now()) })
         });
-        machine.running = Some(Running { runtime, life: life.0, start: life.1, steps: 0 });
+        machine.running = Some(Running { runtime, main: main.0, start: main.1, steps: 0 });
         Ok(())
     }
 
@@ -206,7 +206,7 @@ impl Hosts {
         self.net.step(self.now);
         let mut ended = vec![];
         for (host, machine) in &mut self.machines {
-            machine.behind += machine.pace;
+            machine.behind += machine.clock_rate;
             let Some(running) = machine.running.as_mut().filter(|_| !machine.frozen) else {
                 continue;
             };
@@ -227,7 +227,7 @@ impl Hosts {
                     running.runtime.block_on(async { tokio::time::sleep_until(until).await });
                 }
             });
-            if running.life.is_finished() {
+            if running.main.is_finished() {
                 ended.push(*host);
             }
         }
@@ -237,7 +237,7 @@ impl Hosts {
     fn ended(&mut self, host: Host) -> Result<()> {
         let machine = self.machine(host)?;
         let Some(running) = machine.running.as_mut() else { return Ok(()) };
-        let result = running.runtime.block_on(&mut running.life);
+        let result = running.runtime.block_on(&mut running.main);
         let allowed = machine.may_end || machine.may_refuse;
         self.kill(host)?;
         match result.context("a process panicked")? {

@@ -8,24 +8,24 @@
 //! | `net.rs` | connections, delays, holds, cuts |
 //! | `entropy.rs` | random bytes and time of day |
 //! | `faults.rs` | what goes wrong by chance |
-//! | `races.rs`, `actors.rs` | what goes wrong by plan |
-//! | `disasters.rs`, `staff.rs` | disks that come back old, empty or twice; replicas that move |
+//! | `races.rs`, `race_clients.rs` | what goes wrong by plan |
+//! | `disasters.rs`, `operator.rs` | disks that come back old, empty or twice; replicas that move |
 //! | `invariants/` | what must hold |
 //! | `runs.rs` | many seeds, each in a process of its own; injected bugs; what CI runs |
 //!
 //! It has a `main` of its own because each seed gets a fresh process (this program again): counters
 //! that a process has once, tokio's among them, would else carry over from one seed to the next.
 
-mod actors;
 mod disasters;
 mod entropy;
 mod faults;
 mod hosts;
 mod invariants;
 mod net;
+mod operator;
+mod race_clients;
 mod races;
 mod runs;
-mod staff;
 mod world;
 
 /// As in the daemons.

@@ -3,8 +3,8 @@
 //!
 //! Invariants, those of TCP: bytes of one direction arrive in order, once, or the connection ends;
 //! nothing is promised between connections. A held link delays what is on it until it is let go, as
-//! retransmission does; a cut loses what is under way. Time passes only by [`Net::step`]. Absent:
-//! bandwidth.
+//! retransmission does; a cut loses what is in flight. Time passes only by [`Net::step`]. Bandwidth
+//! is not simulated.
 
 use bytes::{Buf, Bytes};
 use ogee_proto::net::{Connecting, Pipe, Port, Wire};
@@ -22,7 +22,7 @@ use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 /// Number of a host: the last byte of its address.
 pub(crate) type Host = u8;
 
-/// Bytes under way in one direction before a writer waits.
+/// Bytes in flight in one direction before a writer waits.
 const WINDOW: usize = 1 << 20;
 /// A connection attempt through a held link looks again after so long.
 const RETRY: Duration = Duration::from_millis(20);
@@ -165,10 +165,10 @@ impl Net {
                 {
                     continue;
                 }
-                let mut news = false;
+                let mut has_arrived = false;
                 while way.flying.front().is_some_and(|(at, _)| *at <= now) {
                     let Some((_, bytes)) = way.flying.pop_front() else { break };
-                    news = true;
+                    has_arrived = true;
                     notes.push([
                         now,
                         *id,
@@ -183,7 +183,7 @@ impl Net {
                         None => way.ended = true,
                     }
                 }
-                if news && let Some(reader) = way.reader.take() {
+                if has_arrived && let Some(reader) = way.reader.take() {
                     reader.wake();
                 }
             }
@@ -208,11 +208,11 @@ impl Net {
     }
 
     /// Lets one link go.
-    pub(crate) fn let_go(&self, from: Host, to: Host) {
+    pub(crate) fn release(&self, from: Host, to: Host) {
         self.lock().held.remove(&(from, to));
     }
 
-    /// Breaks the connections between two hosts; what is under way is lost.
+    /// Breaks the connections between two hosts; what is in flight is lost.
     pub(crate) fn cut(&self, a: Host, b: Host) {
         let mut state = self.lock();
         for connection in

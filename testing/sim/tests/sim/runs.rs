@@ -1,14 +1,18 @@
-//! Many seeds: each in a process of its own, several at a time; injected bugs; the words of the command
-//! line.
+//! The command line and the tests. Each seed runs in a process of its own.
 //!
-//! `one SEED [BUG] [PROFILE]` runs one world here; `--seeds N [--from M] [--jobs J] [--bug
-//! NAME] [--profile NAME]` runs many; without words: what CI runs. A bug has a profile of its
-//! own, in which its guard matters.
+//! - `one SEED [BUG] [PROFILE]` runs one seed in this process.
+//! - `--seeds N [--from M] [--jobs J] [--bug NAME] [--profile NAME]` runs many.
+//! - Anything else goes to the test harness. Each test uses one core.
+//!
+//! An injected bug has a default profile, in which the code that it breaks matters.
 
 use crate::disasters::Profile;
 use crate::faults::Faults;
+use crate::invariants::flushed;
 use crate::world;
 use anyhow::{Context, Result, bail, ensure};
+use clap::Parser;
+use libtest_mimic::{Arguments, Trial};
 use ogee_common::sim::InjectedBug;
 use std::collections::BTreeMap;
 use std::process::{Command, Stdio};
@@ -17,10 +21,9 @@ use std::sync::{Mutex, PoisonError};
 
 /// A bug must be found within so many seeds.
 const SEEDS: u64 = 200;
-/// Worlds with faults in the gate; `make torture` runs more.
-const GATE_SEEDS: u64 = 60;
-/// Worlds with disasters in CI; each takes five seconds.
-const DISASTERS: u64 = 12;
+/// Each test runs this many seeds; `make sim` runs more.
+const FAULT_SEEDS: u64 = 10;
+const DISASTER_SEEDS: u64 = 3;
 /// The injected bugs: name, and the profile in which they are looked for.
 const BUGS: [(&str, InjectedBug, Profile); 10] = [
     ("ack-before-flush", InjectedBug::AckBeforeFlush, Profile::Faults),
@@ -37,23 +40,23 @@ const BUGS: [(&str, InjectedBug, Profile); 10] = [
 
 /// Profile and bug of a world, from their names in any order; without a profile that of the
 /// bug.
-fn cast(names: &[&str]) -> Result<(Profile, Option<InjectedBug>)> {
+fn parse_names(names: &[&str]) -> Result<(Profile, Option<InjectedBug>)> {
     let mut profile = None;
-    let mut planted = None;
+    let mut injected = None;
     for name in names {
         match BUGS.iter().find(|(known, ..)| known == name) {
-            Some(bug) => planted = Some(bug),
+            Some(bug) => injected = Some(bug),
             None => {
                 let known = BUGS.map(|(n, ..)| n);
                 let found = Profile::parse(name).with_context(|| {
-                    format!("no bug and no profile {name:?}; injected bugs are {known:?}")
+                    format!("unknown bug or profile {name:?}; injected bugs are {known:?}")
                 })?;
                 profile = Some(found);
             }
         }
     }
-    let own = planted.map_or(Profile::Faults, |(_, _, own)| *own);
-    Ok((profile.unwrap_or(own), planted.map(|(_, bug, _)| *bug)))
+    let own = injected.map_or(Profile::Faults, |(_, _, own)| *own);
+    Ok((profile.unwrap_or(own), injected.map(|(_, bug, _)| *bug)))
 }
 
 /// Reads the command line and does it.
@@ -61,53 +64,74 @@ fn cast(names: &[&str]) -> Result<(Profile, Option<InjectedBug>)> {
 /// # Errors
 /// A violation; a bug that was not found.
 pub(crate) fn main() -> Result<()> {
-    let words: Vec<String> = std::env::args().skip(1).collect();
-    if words.iter().any(|w| w == "--list") {
-        println!("sim: test");
-        return Ok(());
+    let args: Vec<String> = std::env::args().skip(1).collect();
+    if args.first().is_some_and(|w| w == "one") {
+        let seed = args.get(1).context("missing seed")?.parse().context("invalid seed")?;
+        let names: Vec<&str> = args.iter().skip(2).map(String::as_str).collect();
+        return one(seed, parse_names(&names)?);
     }
-    if words.first().is_some_and(|w| w == "one") {
-        let seed = words
-            .get(1)
-            .context("one: which seed?")?
-            .parse()
-            .context("one: the seed is a number")?;
-        let names: Vec<&str> = words.iter().skip(2).map(String::as_str).collect();
-        return one(seed, cast(&names)?);
+    if !args.iter().any(|arg| arg == "--seeds") {
+        libtest_mimic::run(&Arguments::from_args(), trials()).exit();
     }
-    let number = |name: &str, default: u64| -> Result<u64> {
-        let at = words.iter().position(|w| w == name);
-        let value = at.and_then(|i| words.get(i + 1));
-        value.map_or(Ok(default), |v| {
-            v.parse().with_context(|| format!("{name}: {v:?} is no number"))
-        })
-    };
-    let jobs = number("--jobs", 2)?;
-    let from = number("--from", 1)?;
-    let seeds = number("--seeds", GATE_SEEDS)?;
-    let after = |name: &str| {
-        words.iter().position(|w| w == name).and_then(|i| words.get(i + 1)).map(String::as_str)
-    };
-    let profile = after("--profile");
-    cast(profile.as_slice())?;
-    if let Some(name) = after("--bug") {
-        let names: Vec<&str> = [name].into_iter().chain(profile).collect();
-        cast(&names)?;
-        return find(&names, from, seeds, jobs)
-            .map(|seed| println!("bug {name}: found by seed {seed}"));
+    let SeedRange { seeds, from, jobs, bug, profile } = SeedRange::parse();
+    let names: Vec<&str> = bug.iter().chain(&profile).map(String::as_str).collect();
+    parse_names(&names)?;
+    if bug.is_some() {
+        find_bug(&names, from, seeds, jobs)
+    } else {
+        run_seeds(from, seeds, jobs, &names).map(drop)
     }
-    let traces = many(from, seeds, jobs, profile.as_slice())?;
-    if words.iter().any(|w| w == "--seeds") {
-        return Ok(());
+}
+
+/// Simulates a range of seeds
+#[derive(Parser)]
+struct SeedRange {
+    /// Number of seeds
+    #[arg(long)]
+    seeds: u64,
+    /// First seed
+    #[arg(long, default_value_t = 1)]
+    from: u64,
+    /// Seeds that run at the same time
+    #[arg(long, default_value_t = 2)]
+    jobs: u64,
+    /// Inject this bug, and succeed once a seed finds it
+    #[arg(long)]
+    bug: Option<String>,
+    /// faults, disasters, or the name of one disaster
+    #[arg(long)]
+    profile: Option<String>,
+}
+
+fn trial(name: &str, test: impl FnOnce() -> Result<()> + Send + 'static) -> Trial {
+    Trial::test(name.replace('-', "_"), || test().map_err(|error| format!("{error:#}").into()))
+}
+
+fn trials() -> Vec<Trial> {
+    let mut system_tests = vec![];
+    for (profile, batches, seeds) in
+        [(Profile::Faults, 6, FAULT_SEEDS), (Profile::Disasters, 4, DISASTER_SEEDS)]
+    {
+        let profile = profile.name();
+        for from in (0..batches).map(|batch| 1 + batch * seeds) {
+            let name = format!("{profile}::seeds_{from}_to_{}", from + seeds - 1);
+            system_tests
+                .push(trial(&name, move || run_seeds(from, seeds, 1, &[profile]).map(drop)));
+        }
+        system_tests.push(trial(&format!("{profile}::a_seed_repeats_itself"), move || {
+            ensure!(
+                run_seeds(1, 1, 1, &[profile])? == run_seeds(1, 1, 1, &[profile])?,
+                "the traces differ"
+            );
+            Ok(())
+        }));
     }
-    let (seed, first) = traces.first_key_value().context("no seed ran")?;
-    let again = start(*seed, &[])?;
-    ensure!(trace_of(&again.1) == Some(*first), "seed {seed} does not repeat itself");
-    many(from, DISASTERS, jobs, &[Profile::Disasters.name()])?;
-    for (name, ..) in &BUGS {
-        println!("bug {name}: found by seed {}", find(&[name], 1, SEEDS, jobs)?);
+    for (bug, ..) in BUGS {
+        system_tests
+            .push(trial(&format!("finds_bug::{bug}"), move || find_bug(&[bug], 1, SEEDS, 1)));
     }
-    Ok(())
+    let unit_test = trial("the_majority_check_is_exact", flushed::test_the_check);
+    system_tests.into_iter().map(|test| test.with_ignored_flag(true)).chain([unit_test]).collect()
 }
 
 /// One world, in this process.
@@ -133,10 +157,10 @@ fn one(seed: u64, (profile, bug): (Profile, Option<InjectedBug>)) -> Result<()> 
     )?;
     let Ok((result, log)) = thread.join() else { bail!("the simulation itself panicked") };
     match result {
-        Ok(shown) => {
+        Ok(summary) => {
             println!(
                 "trace {:016x} operations {} snapshots {} ms {} faults {:?}",
-                shown.trace, shown.operations, shown.snapshots, shown.steps, shown.faults
+                summary.trace, summary.operations, summary.snapshots, summary.steps, summary.faults
             );
             Ok(())
         }
@@ -150,8 +174,8 @@ fn one(seed: u64, (profile, bug): (Profile, Option<InjectedBug>)) -> Result<()> 
     }
 }
 
-/// Runs a seed in a process of its own, with the named profile and bug: whether it held, and
-/// what was said.
+/// Runs a seed in a process of its own, with the named profile and bug: whether it passed, and
+/// its output.
 fn start(seed: u64, names: &[&str]) -> Result<(bool, String)> {
     let program = std::env::current_exe().context("find this program")?;
     let mut command = Command::new(program);
@@ -178,12 +202,12 @@ fn trace_of(text: &str) -> Option<u64> {
 }
 
 /// Runs seeds until all are done or one of them ends the search.
-fn each(
+fn for_each_seed(
     from: u64,
     seeds: u64,
     jobs: u64,
     names: &[&str],
-    see: &(dyn Fn(u64, bool, &str) -> bool + Sync),
+    on_result: &(dyn Fn(u64, bool, &str) -> bool + Sync),
 ) -> Result<()> {
     let next = AtomicU64::new(from);
     let work = || -> Result<()> {
@@ -192,8 +216,8 @@ fn each(
             if seed >= from + seeds {
                 return Ok(());
             }
-            let (held, text) = start(seed, names)?;
-            if !see(seed, held, &text) {
+            let (passed, text) = start(seed, names)?;
+            if !on_result(seed, passed, &text) {
                 next.store(from + seeds, Ordering::Relaxed);
             }
         }
@@ -207,13 +231,13 @@ fn each(
 }
 
 /// Runs seeds that must hold; the traces by seed.
-fn many(from: u64, seeds: u64, jobs: u64, names: &[&str]) -> Result<BTreeMap<u64, u64>> {
+fn run_seeds(from: u64, seeds: u64, jobs: u64, names: &[&str]) -> Result<BTreeMap<u64, u64>> {
     let failed = Mutex::new(BTreeMap::new());
     let traces = Mutex::new(BTreeMap::new());
     let operations = AtomicU64::new(0);
     let done = AtomicU64::new(0);
-    each(from, seeds, jobs, names, &|seed, held, text| {
-        if let Some(trace) = trace_of(text).filter(|_| held) {
+    for_each_seed(from, seeds, jobs, names, &|seed, passed, text| {
+        if let Some(trace) = trace_of(text).filter(|_| passed) {
             traces.lock().unwrap_or_else(PoisonError::into_inner).insert(seed, trace);
             let count = text
                 .split("operations ")
@@ -241,15 +265,15 @@ fn many(from: u64, seeds: u64, jobs: u64, names: &[&str]) -> Result<BTreeMap<u64
     Ok(traces.into_inner().unwrap_or_else(PoisonError::into_inner))
 }
 
-/// The first seed that finds a planted bug, the first of the names. It must hold without it.
-fn find(names: &[&str], from: u64, seeds: u64, jobs: u64) -> Result<u64> {
+/// Looks for a seed that fails with the injected bug, the first of `names`, and passes without it.
+fn find_bug(names: &[&str], from: u64, seeds: u64, jobs: u64) -> Result<()> {
     let found = Mutex::new(None);
-    each(from, seeds, jobs, names, &|seed, held, text| {
-        if !held {
+    for_each_seed(from, seeds, jobs, names, &|seed, passed, text| {
+        if !passed {
             println!("{}", text.lines().find(|l| l.starts_with("Error")).unwrap_or_default());
             *found.lock().unwrap_or_else(PoisonError::into_inner) = Some(seed);
         }
-        held
+        passed
     })?;
     let found = found.into_inner().unwrap_or_else(PoisonError::into_inner);
     let seed = found.with_context(|| format!("bug {} was not found by {seeds} seeds", names[0]))?;
@@ -258,7 +282,8 @@ fn find(names: &[&str], from: u64, seeds: u64, jobs: u64) -> Result<u64> {
         .iter()
         .find(|(known, ..)| *known == names[0])
         .map_or("faults", |(_, _, profile)| profile.name());
-    let (held, text) = start(seed, &[names.get(1).copied().unwrap_or(profile)])?;
-    ensure!(held, "seed {seed} fails without the bug {} as well\n{text}", names[0]);
-    Ok(seed)
+    let (passed, text) = start(seed, &[names.get(1).copied().unwrap_or(profile)])?;
+    ensure!(passed, "seed {seed} fails without the bug {} as well\n{text}", names[0]);
+    println!("bug {}: found by seed {seed}", names[0]);
+    Ok(())
 }

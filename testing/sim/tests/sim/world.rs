@@ -4,15 +4,15 @@
 //! Clients and the administrator are those of the torture (`testing/torture/src`), with the same
 //! checker. Invariant: everything that happens follows from the seed.
 
-use crate::actors::{self, ActorArgs};
-use crate::disasters::{CLONE, Director, Profile};
+use crate::disasters::{CLONE, DisasterScript, Profile};
 use crate::entropy;
 use crate::faults::Faults;
 use crate::hosts::{Hosts, address, folder};
 use crate::invariants::Invariants;
 use crate::net::{Host, Net, addr};
-use crate::races::{Flavour, Races, Scene, Script};
-use crate::staff::{self, Desk, Errand, StaffArgs};
+use crate::operator::{self, OperatorArgs, Task, TaskBoard};
+use crate::race_clients::{self, ActorArgs};
+use crate::races::{RaceKind, RaceStep, Races, Script};
 use anyhow::{Context, Result, bail, ensure};
 use ogee_chunkserver::ChunkserverConfig;
 use ogee_common::sim::{self, InjectedBug};
@@ -34,7 +34,7 @@ const STEPS_MAX: u64 = 240_000;
 
 /// What a world showed.
 #[derive(Debug, Default)]
-pub(crate) struct Shown {
+pub(crate) struct RunSummary {
     /// Hash of everything that was delivered, applied and recorded.
     pub(crate) trace: u64,
     /// Operations checked.
@@ -59,18 +59,18 @@ pub(crate) struct Plan {
     /// The administrator.
     pub(crate) admin: Host,
     /// What this world has more of than others.
-    pub(crate) flavour: Flavour,
-    /// Witness and writer of its scripted races, if it has any.
+    pub(crate) race_kind: RaceKind,
+    /// Reader and writer of its scripted races, if it has any.
     pub(crate) actors: Option<[Host; 2]>,
-    /// Operator and holder of a world with disasters.
-    pub(crate) staff: Option<[Host; 2]>,
+    /// Operator and guest of a world with disasters.
+    pub(crate) operator_and_guest: Option<[Host; 2]>,
     /// Copysets.
     pub(crate) copysets: u32,
 }
 
-/// What the hosts share with the director.
+/// What the hosts share with the driver.
 #[derive(Debug)]
-struct Stage {
+struct SharedState {
     root: PathBuf,
     plan: Plan,
     seed: u64,
@@ -80,10 +80,10 @@ struct Stage {
     admin_stop: Arc<AtomicBool>,
     admin_done: AtomicBool,
     script: Arc<Script>,
-    desk: Arc<Desk>,
+    tasks: Arc<TaskBoard>,
 }
 
-impl Stage {
+impl SharedState {
     fn history(&self) -> (u32, String) {
         let number = self.numbers.fetch_add(1, Ordering::Relaxed);
         let path = self.root.join(format!("history-{number}"));
@@ -99,15 +99,15 @@ impl Stage {
 fn plan(rng: &mut StdRng) -> Plan {
     let mds = if rng.random_bool(0.4) { 1 } else { 3 };
     let chunkservers = if rng.random_bool(0.7) { 3 } else { 4 };
-    let flavour = Flavour::draw(rng);
+    let race_kind = RaceKind::draw(rng);
     Plan {
         mds: (1..=mds).collect(),
         chunkservers: (11..11 + chunkservers).collect(),
         clients: (21..=23).collect(),
         admin: 31,
-        flavour,
-        actors: (flavour != Flavour::Plain).then_some([41, 42]),
-        staff: None,
+        race_kind,
+        actors: (race_kind != RaceKind::Plain).then_some([41, 42]),
+        operator_and_guest: None,
         copysets: 3,
     }
 }
@@ -122,21 +122,21 @@ fn plan_of(profile: Profile, rng: &mut StdRng) -> Plan {
     Plan {
         mds: (1..=3).collect(),
         chunkservers: (11..=16).collect(),
-        flavour: Flavour::Plain,
+        race_kind: RaceKind::Plain,
         actors: None,
-        staff: Some([51, 52]),
+        operator_and_guest: Some([51, 52]),
         copysets: if profile == Profile::Disasters { 2 } else { 1 },
         ..plan
     }
 }
 
-async fn run_mds(stage: Arc<Stage>, host: Host, begun: u32) -> Result<()> {
+async fn run_mds(shared: Arc<SharedState>, host: Host, begun: u32) -> Result<()> {
     let peers =
-        stage.plan.mds.iter().map(|h| PeerConfig { id: u32::from(*h), addr: addr(*h) }).collect();
+        shared.plan.mds.iter().map(|h| PeerConfig { id: u32::from(*h), addr: addr(*h) }).collect();
     let config = MdsConfig {
         node: u32::from(host),
         cluster: "sim".to_owned(),
-        data_dir: folder(&stage.root, host),
+        data_dir: folder(&shared.root, host),
         listen: addr(host),
         bootstrap: begun == 0,
         metrics: None,
@@ -149,13 +149,13 @@ async fn run_mds(stage: Arc<Stage>, host: Host, begun: u32) -> Result<()> {
     Ok(ogee_mds::run(config, std::future::pending()).await?)
 }
 
-async fn run_chunkserver(stage: Arc<Stage>, host: Host) -> Result<()> {
+async fn run_chunkserver(shared: Arc<SharedState>, host: Host) -> Result<()> {
     // A clone's configuration is a copy too, but for its address.
     let name = if host > CLONE + 10 { host - CLONE } else { host };
     let config = ChunkserverConfig {
-        data_dir: folder(&stage.root, host),
+        data_dir: folder(&shared.root, host),
         listen: addr(host),
-        mds: stage.plan.mds.iter().map(|h| addr(*h)).collect(),
+        mds: shared.plan.mds.iter().map(|h| addr(*h)).collect(),
         pool: "default".to_owned(),
         zone: format!("zone-{name}"),
         host: format!("host-{name}"),
@@ -174,70 +174,70 @@ async fn run_chunkserver(stage: Arc<Stage>, host: Host) -> Result<()> {
     Ok(ogee_chunkserver::run(config, std::future::pending()).await?)
 }
 
-async fn run_client(stage: Arc<Stage>, host: Host, begun: u32) -> Result<()> {
-    let (number, file) = stage.history();
-    let volume = admin::VOLUMES[usize::from(host == stage.plan.clients[2])].to_owned();
-    let seed = stage.seed ^ (u64::from(host) << 32) ^ u64::from(begun);
+async fn run_client(shared: Arc<SharedState>, host: Host, begun: u32) -> Result<()> {
+    let (number, file) = shared.history();
+    let volume = admin::VOLUMES[usize::from(host == shared.plan.clients[2])].to_owned();
+    let seed = shared.seed ^ (u64::from(host) << 32) ^ u64::from(begun);
     // Disasters take long, and what they hurt shows with few requests too.
-    let workers = if stage.plan.staff.is_some() { 2 } else { client::WORKERS };
+    let workers = if shared.plan.operator_and_guest.is_some() { 2 } else { client::WORKERS };
     client::run(
-        ClientArgs { number, mds: stage.mds(), volume, seed, file, workers },
-        stage.clients_stop.clone(),
+        ClientArgs { number, mds: shared.mds(), volume, seed, file, workers },
+        shared.clients_stop.clone(),
     )
     .await
 }
 
-async fn run_actor(stage: Arc<Stage>, host: Host) -> Result<()> {
-    let (number, file) = stage.history();
+async fn run_actor(shared: Arc<SharedState>, host: Host) -> Result<()> {
+    let (number, file) = shared.history();
     let args = ActorArgs {
         number,
-        mds: stage.mds(),
-        seed: stage.seed ^ (u64::from(host) << 32),
+        mds: shared.mds(),
+        seed: shared.seed ^ (u64::from(host) << 32),
         file: file.into(),
-        script: stage.script.clone(),
+        script: shared.script.clone(),
     };
-    let is_witness = stage.plan.actors.is_some_and(|[witness, _]| witness == host);
-    if is_witness { actors::witness(args).await } else { actors::writer(args).await }
+    let is_reader = shared.plan.actors.is_some_and(|[reader, _]| reader == host);
+    if is_reader { race_clients::reader(args).await } else { race_clients::writer(args).await }
 }
 
-async fn run_staff(stage: Arc<Stage>, host: Host) -> Result<()> {
-    let is_operator = stage.plan.staff.is_some_and(|[operator, _]| operator == host);
+async fn run_operator_and_guest(shared: Arc<SharedState>, host: Host) -> Result<()> {
+    let is_operator = shared.plan.operator_and_guest.is_some_and(|[operator, _]| operator == host);
     // The operator records nothing.
-    let (number, file) = if is_operator { Default::default() } else { stage.history() };
-    let seed = stage.seed ^ (u64::from(host) << 32);
-    let chunkservers = u32::try_from(stage.plan.chunkservers.len())?;
-    let args = StaffArgs {
+    let (number, file) = if is_operator { Default::default() } else { shared.history() };
+    let seed = shared.seed ^ (u64::from(host) << 32);
+    let chunkservers = u32::try_from(shared.plan.chunkservers.len())?;
+    let args = OperatorArgs {
         number,
-        mds: stage.mds(),
+        mds: shared.mds(),
         seed,
         file: file.into(),
         chunkservers,
-        desk: stage.desk.clone(),
+        tasks: shared.tasks.clone(),
     };
-    if is_operator { staff::operator(args).await } else { staff::holder(args).await }
+    if is_operator { operator::operator(args).await } else { operator::guest(args).await }
 }
 
-async fn run_admin(stage: Arc<Stage>) -> Result<()> {
-    let (number, file) = stage.history();
+async fn run_admin(shared: Arc<SharedState>) -> Result<()> {
+    let (number, file) = shared.history();
     let args = AdminArgs {
         number,
-        mds: stage.mds(),
-        seed: stage.seed,
+        mds: shared.mds(),
+        seed: shared.seed,
         file,
-        chunkservers: u32::try_from(stage.plan.chunkservers.len())?,
+        chunkservers: u32::try_from(shared.plan.chunkservers.len())?,
         size_bytes: VOLUME_BYTES,
-        copysets: stage.plan.copysets,
+        copysets: shared.plan.copysets,
         speaks: false,
     };
-    admin::run(args, stage.admin_stop.clone()).await?;
-    stage.admin_done.store(true, Ordering::Relaxed);
+    admin::run(args, shared.admin_stop.clone()).await?;
+    shared.admin_done.store(true, Ordering::Relaxed);
     Ok(())
 }
 
-/// The director of one world.
+/// The driver of one world.
 pub(crate) struct World {
     pub(crate) hosts: Hosts,
-    stage: Arc<Stage>,
+    shared: Arc<SharedState>,
     pub(crate) invariants: Invariants,
     began: u64,
 }
@@ -249,30 +249,30 @@ impl World {
     /// A violation.
     pub(crate) fn step(&mut self) -> Result<()> {
         self.hosts.step()?;
-        for seen in sim::take_events() {
-            self.hosts.net.note(crate::invariants::parts(&seen));
-            self.invariants.record(seen)?;
+        for event in sim::take_events() {
+            self.hosts.net.note(crate::invariants::parts(&event));
+            self.invariants.record(event)?;
         }
         Ok(())
     }
 
     /// Which hosts there are.
     pub(crate) fn plan(&self) -> Plan {
-        self.stage.plan.clone()
+        self.shared.plan.clone()
     }
 
-    /// Where operator and holder are told what to do.
-    pub(crate) fn desk(&self) -> &Desk {
-        &self.stage.desk
+    /// Where operator and guest are told what to do.
+    pub(crate) fn tasks(&self) -> &TaskBoard {
+        &self.shared.tasks
     }
 
     /// Makes room for the clone of a chunkserver, which is not started.
-    pub(crate) fn place_clone(&mut self, host: Host) {
-        let stage = self.stage.clone();
-        self.hosts.place(
+    pub(crate) fn add_clone(&mut self, host: Host) {
+        let shared = self.shared.clone();
+        self.hosts.add_stopped(
             host,
             1.0,
-            Box::new(move |_| Box::pin(run_chunkserver(stage.clone(), host))),
+            Box::new(move |_| Box::pin(run_chunkserver(shared.clone(), host))),
         );
     }
 
@@ -281,37 +281,37 @@ impl World {
     }
 
     fn start(&mut self, rng: &mut StdRng) -> Result<()> {
-        let plan = self.stage.plan.clone();
-        let pace = |rng: &mut StdRng| {
+        let plan = self.shared.plan.clone();
+        let clock_rate = |rng: &mut StdRng| {
             if rng.random_bool(0.5) { 1.0 } else { rng.random_range(0.98..1.02) }
         };
         for host in plan.mds {
-            let stage = self.stage.clone();
+            let shared = self.shared.clone();
             self.hosts.add(
                 host,
-                pace(rng),
-                Box::new(move |begun| Box::pin(run_mds(stage.clone(), host, begun))),
+                clock_rate(rng),
+                Box::new(move |begun| Box::pin(run_mds(shared.clone(), host, begun))),
             )?;
         }
         for host in plan.chunkservers {
-            let stage = self.stage.clone();
+            let shared = self.shared.clone();
             self.hosts.add(
                 host,
-                pace(rng),
-                Box::new(move |_| Box::pin(run_chunkserver(stage.clone(), host))),
+                clock_rate(rng),
+                Box::new(move |_| Box::pin(run_chunkserver(shared.clone(), host))),
             )?;
         }
-        let stage = self.stage.clone();
-        self.hosts.add(plan.admin, 1.0, Box::new(move |_| Box::pin(run_admin(stage.clone()))))
+        let shared = self.shared.clone();
+        self.hosts.add(plan.admin, 1.0, Box::new(move |_| Box::pin(run_admin(shared.clone()))))
     }
 
     fn start_clients(&mut self) -> Result<()> {
-        for host in self.stage.plan.clients.clone() {
-            let stage = self.stage.clone();
+        for host in self.shared.plan.clients.clone() {
+            let shared = self.shared.clone();
             self.hosts.add(
                 host,
                 1.0,
-                Box::new(move |begun| Box::pin(run_client(stage.clone(), host, begun))),
+                Box::new(move |begun| Box::pin(run_client(shared.clone(), host, begun))),
             )?;
         }
         Ok(())
@@ -319,28 +319,28 @@ impl World {
 
     /// Starts the actors, if there are any, and waits until they are ready.
     fn start_actors(&mut self) -> Result<()> {
-        let Some(actors) = self.stage.plan.actors else { return Ok(()) };
+        let Some(actors) = self.shared.plan.actors else { return Ok(()) };
         for host in actors {
-            let stage = self.stage.clone();
+            let shared = self.shared.clone();
             self.hosts.add(
                 host,
                 1.0,
-                Box::new(move |_| Box::pin(run_actor(stage.clone(), host))),
+                Box::new(move |_| Box::pin(run_actor(shared.clone(), host))),
             )?;
         }
-        self.until("set the stage", |w| {
-            !matches!(w.stage.script.scene(), Scene::Begin | Scene::Made)
+        self.until("prepare the races", |w| {
+            !matches!(w.shared.script.race_step(), RaceStep::Begin | RaceStep::Made)
         })
     }
 
-    /// Starts operator and holder, if there are any.
-    fn start_staff(&mut self) -> Result<()> {
-        for host in self.stage.plan.staff.into_iter().flatten() {
-            let stage = self.stage.clone();
+    /// Starts operator and guest, if there are any.
+    fn start_operator_and_guest(&mut self) -> Result<()> {
+        for host in self.shared.plan.operator_and_guest.into_iter().flatten() {
+            let shared = self.shared.clone();
             self.hosts.add(
                 host,
                 1.0,
-                Box::new(move |_| Box::pin(run_staff(stage.clone(), host))),
+                Box::new(move |_| Box::pin(run_operator_and_guest(shared.clone(), host))),
             )?;
         }
         Ok(())
@@ -375,7 +375,7 @@ fn faults_and_races(
 ) -> Result<()> {
     let end = world.steps() + rng.random_range(8_000..16_000);
     let mut races =
-        Races::new(world.stage.script.clone(), world.hosts.now / crate::hosts::STEP_NS, rng);
+        Races::new(world.shared.script.clone(), world.hosts.now / crate::hosts::STEP_NS, rng);
     while world.steps() < end {
         races.step(&mut world.hosts, plan, faults, rng)?;
         faults.step(&mut world.hosts, plan, rng)?;
@@ -395,11 +395,11 @@ pub(crate) fn run(
     bug: Option<InjectedBug>,
     root: &Path,
     faults: &mut Faults,
-) -> Result<Shown> {
+) -> Result<RunSummary> {
     entropy::seed(seed);
     let mut rng = StdRng::seed_from_u64(seed);
     let plan = plan_of(profile, &mut rng);
-    let stage = Arc::new(Stage {
+    let shared = Arc::new(SharedState {
         root: root.to_owned(),
         plan: plan.clone(),
         seed,
@@ -408,8 +408,8 @@ pub(crate) fn run(
         clients_stop: Arc::default(),
         admin_stop: Arc::default(),
         admin_done: AtomicBool::new(false),
-        script: Arc::new(Script::new(plan.flavour)),
-        desk: Arc::default(),
+        script: Arc::new(Script::new(plan.race_kind)),
+        tasks: Arc::default(),
     });
     let hosts = Hosts::new(Net::new(rng.random()), root.to_owned());
     sim::set_ns(hosts.now);
@@ -417,32 +417,32 @@ pub(crate) fn run(
         sim::inject(bug);
     }
     let began = hosts.now;
-    let mut world = World { hosts, stage, invariants: Invariants::default(), began };
+    let mut world = World { hosts, shared, invariants: Invariants::default(), began };
     world.start(&mut rng)?;
     let root = root.to_owned();
     world.until("make the cluster", |w| w.steps() % 50 == 0 && volumes_exist(&root))?;
     world.start_actors()?;
-    world.start_staff()?;
+    world.start_operator_and_guest()?;
     world.start_clients()?;
     if profile == Profile::Faults {
         faults_and_races(&mut world, &plan, faults, &mut rng)?;
     } else {
-        Director { world: &mut world, faults, rng: &mut rng }.run(profile)?;
+        DisasterScript { world: &mut world, faults, rng: &mut rng }.run(profile)?;
     }
     faults.heal(&mut world.hosts, &plan)?;
-    world.stage.desk.ask(Errand::End);
-    world.stage.clients_stop.store(true, Ordering::Relaxed);
+    world.shared.tasks.ask(Task::End);
+    world.shared.clients_stop.store(true, Ordering::Relaxed);
     let clients: Vec<Host> = plan
         .clients
         .iter()
         .copied()
-        .chain(plan.actors.into_iter().chain(plan.staff).flatten())
+        .chain(plan.actors.into_iter().chain(plan.operator_and_guest).flatten())
         .collect();
     world.until("end the clients", |w| clients.iter().all(|c| !w.hosts.is_up(*c)))?;
-    world.stage.admin_stop.store(true, Ordering::Relaxed);
-    world.until("read everything", |w| w.stage.admin_done.load(Ordering::Relaxed))?;
+    world.shared.admin_stop.store(true, Ordering::Relaxed);
+    world.until("read everything", |w| w.shared.admin_done.load(Ordering::Relaxed))?;
     let steps = world.steps();
-    let histories = world.stage.histories.lock().unwrap_or_else(PoisonError::into_inner).clone();
+    let histories = world.shared.histories.lock().unwrap_or_else(PoisonError::into_inner).clone();
     for host in plan.mds.iter().chain(&plan.chunkservers) {
         world.hosts.kill(*host)?;
     }
@@ -460,7 +460,7 @@ pub(crate) fn run(
         bail!("only {} operations: the load did not get going", checked.operations);
     }
     let faults = std::mem::take(&mut faults.counts);
-    Ok(Shown {
+    Ok(RunSummary {
         trace: world.hosts.net.trace(),
         operations: checked.operations,
         snapshots: checked.snapshots,

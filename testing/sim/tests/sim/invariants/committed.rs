@@ -16,8 +16,8 @@ impl Committed {
     ///
     /// # Errors
     /// Two different entries.
-    pub(crate) fn record(&mut self, seen: SimEvent) -> Result<()> {
-        if let SimEvent::Applied { group, index, term, crc, replica } = seen {
+    pub(crate) fn record(&mut self, event: SimEvent) -> Result<()> {
+        if let SimEvent::Applied { group, index, term, crc, replica } = event {
             let (first_term, first_crc, first) =
                 *self.0.entry((group, index)).or_insert((term, crc, replica));
             ensure!(

@@ -33,33 +33,34 @@ impl Invariants {
     ///
     /// # Errors
     /// The violation.
-    pub(crate) fn record(&mut self, seen: SimEvent) -> Result<()> {
-        self.leaders.record(seen)?;
-        self.committed.record(seen)?;
-        self.flushed.record(seen)?;
-        self.needed.record(seen)
+    pub(crate) fn record(&mut self, event: SimEvent) -> Result<()> {
+        self.leaders.record(event)?;
+        self.committed.record(event)?;
+        self.flushed.record(event)?;
+        self.needed.record(event)
     }
 
     /// The disks of all replicas of a group were exchanged: it has another past now.
     pub(crate) fn forget(&mut self, group: u64) {
         self.leaders.forget(group);
         self.committed.forget(group);
-        self.flushed.forget(group);
     }
 }
 
 /// An event, for the trace.
-pub(crate) fn parts(seen: &SimEvent) -> [u64; 4] {
-    match *seen {
+pub(crate) fn parts(event: &SimEvent) -> [u64; 4] {
+    match *event {
         SimEvent::Leads { group, term, replica } => [1, group, term, replica],
         SimEvent::Members { group, index, voters } => [
             2,
             group,
             index,
-            voters.iter().fold(0_u64, |all, v| all.wrapping_mul(31).wrapping_add(*v)),
+            voters.iter().flatten().fold(0_u64, |all, v| all.wrapping_mul(31).wrapping_add(*v)),
         ],
         SimEvent::Deleted { group, replica, damaged } => [3, group, replica, damaged.into()],
         SimEvent::Flushed { group, term, index, .. } => [4, group, term, index],
+        SimEvent::MembersAppended { group, term, index, .. } => [5, group, term, index],
+        SimEvent::Committed { group, term, index, .. } => [6, group, term, index],
         SimEvent::Applied { group, index, term, crc, replica } => {
             [group, index, (term << 32) | u64::from(crc), replica]
         }

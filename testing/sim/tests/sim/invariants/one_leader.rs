@@ -13,8 +13,8 @@ impl OneLeader {
     ///
     /// # Errors
     /// A second leader.
-    pub(crate) fn record(&mut self, seen: SimEvent) -> Result<()> {
-        if let SimEvent::Leads { group, term, replica } = seen {
+    pub(crate) fn record(&mut self, event: SimEvent) -> Result<()> {
+        if let SimEvent::Leads { group, term, replica } = event {
             let first = *self.0.entry((group, term)).or_insert(replica);
             ensure!(
                 first == replica,

@@ -1,0 +1,75 @@
+//! [`CatchUp`] keeps large commands in the leader's log while a member catches up from a snapshot.
+//!
+//! A reference is useless to a follower once its data is overwritten; the follower then needs
+//! another snapshot. Under load this could repeat forever. So the log keeps whole commands while a
+//! snapshot is being sent and until the receiver has nearly caught up.
+//! [`crate::transport::network`] sets the state and [`crate::storage::log_store`] reads it.
+
+use crate::types::CoreMetrics;
+use openraft::async_runtime::{Instant as _, WatchReceiver as _};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
+use std::time::Duration;
+
+/// A member at most this many entries behind receives them before they are overwritten.
+const CLOSE_ENTRIES: u64 = 64;
+/// A member that is silent this long needs a snapshot anyway, so nothing is kept for it.
+const AWAY: Duration = Duration::from_secs(10);
+
+/// The catch-up state of one replica. Only relevant on the leader.
+#[derive(Default)]
+pub(crate) struct CatchUp {
+    sending: AtomicUsize,
+    /// A snapshot was sent, and no check since has found all members nearly caught up.
+    is_open: AtomicBool,
+    published: CoreMetrics,
+}
+
+/// A snapshot that is being sent.
+pub(crate) struct SnapshotSendGuard(Arc<CatchUp>);
+
+impl CatchUp {
+    pub(crate) fn new(published: CoreMetrics) -> Arc<Self> {
+        Arc::new(Self { published, ..Self::default() })
+    }
+
+    /// Marks a snapshot as being sent until the returned guard is dropped.
+    pub(crate) fn begin(self: &Arc<Self>) -> SnapshotSendGuard {
+        self.is_open.store(true, Ordering::Relaxed);
+        self.sending.fetch_add(1, Ordering::Relaxed);
+        SnapshotSendGuard(Arc::clone(self))
+    }
+
+    /// Whether this replica leads, as far as its core has said.
+    pub(crate) fn is_leader(&self) -> bool {
+        self.published.get().is_some_and(|core| core.borrow_watched().state.is_leader())
+    }
+
+    /// Whether a member is still catching up, and so will read new entries late.
+    pub(crate) fn is_active(&self) -> bool {
+        if self.sending.load(Ordering::Relaxed) > 0 {
+            return true;
+        }
+        if !self.is_open.load(Ordering::Relaxed) {
+            return false;
+        }
+        let is_close = self.published.get().is_none_or(|core| {
+            let metrics = core.borrow_watched();
+            let last = metrics.last_log_index.unwrap_or(0);
+            let answered = |id| metrics.heartbeat.as_ref()?.get(id).copied().flatten();
+            let is_away = |id| answered(id).is_none_or(|at| at.into_inner().elapsed() >= AWAY);
+            // `replication` is `None` unless this replica leads.
+            let mut members = metrics.replication.iter().flatten();
+            members
+                .all(|(id, at)| at.map_or(0, |at| at.index) + CLOSE_ENTRIES >= last || is_away(id))
+        });
+        self.is_open.store(!is_close, Ordering::Relaxed);
+        !is_close
+    }
+}
+
+impl Drop for SnapshotSendGuard {
+    fn drop(&mut self) {
+        self.0.sending.fetch_sub(1, Ordering::Relaxed);
+    }
+}

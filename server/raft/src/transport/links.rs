@@ -1,0 +1,315 @@
+//! One connection to each peer process, shared by all groups.
+//!
+//! Used by [`crate::transport::network`] and by snapshot installs. The states of a peer:
+//!
+//! ```text
+//!   Down(retry at, failures) --acquire, after retry at--> Connecting --hello answered--> Up
+//!            ^                                              |                            |
+//!            +-------------- failed: failures + 1 ----------+     closed or stalled -----+
+//! ```
+//! Invariants: each peer has at most one connection attempt at a time, which continues even if its
+//! caller gives up. While a peer is down, calls fail immediately. Each disconnect is reported once
+//! to [`LinkEvents`]. This module does not retry requests.
+
+use crate::api::AddressBook;
+use bytes::Bytes;
+use ogee_common::clock::{self, Instant};
+use ogee_common::id::{ConnectionGeneration, SessionId};
+use ogee_common::limits::{RAFT_LINK_STALL, RAFT_RECONNECT_MAX, RAFT_RECONNECT_MIN};
+use ogee_common::rng;
+use ogee_proto::data::{Frame, HelloHeader, Opcode, Role};
+use ogee_proto::link::{Link, LinkError};
+use ogee_proto::net::Network;
+use parking_lot::Mutex;
+use smallvec::SmallVec;
+use std::collections::HashMap;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Duration;
+use tokio::sync::{Notify, watch};
+
+/// Why there is no connection to a peer now.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
+pub(crate) enum PeerDown {
+    /// The address book does not know the process.
+    #[error("the address of process {0} is unknown")]
+    NoAddress(u32),
+    /// The current or a very recent connection attempt failed.
+    #[error("process {0} cannot be reached")]
+    Unreachable(u32),
+}
+
+/// Receives connection events.
+pub(crate) trait LinkEvents: Send + Sync {
+    /// A connection to `process` was made.
+    fn peer_up(&self, process: u32);
+    /// The connection to `process` ended.
+    fn peer_down(&self, process: u32);
+}
+
+/// A connection that was usable a moment ago.
+#[derive(Clone)]
+pub(crate) struct LiveLink {
+    link: Link,
+    generation: u64,
+    process: u32,
+    /// Time of the last reply, in milliseconds since `Links::epoch`.
+    answered: Arc<AtomicU64>,
+    /// Set when the connection is replaced, so that calls without a timeout end.
+    torn: watch::Sender<bool>,
+    epoch: Instant,
+}
+
+impl LiveLink {
+    /// Queues a request immediately. The returned future keeps the connection alive.
+    pub(crate) fn call(
+        &self,
+        opcode: Opcode,
+        head: &[u8],
+        payload: SmallVec<[Bytes; 2]>,
+    ) -> impl Future<Output = Result<Frame, LinkError>> + Send + 'static + use<> {
+        let call = self.link.call(opcode, head, payload);
+        let live = self.clone();
+        async move {
+            let answer = call.await;
+            if answer.is_ok() {
+                live.answered.store(since_ms(live.epoch), Ordering::Relaxed);
+            }
+            answer
+        }
+    }
+
+    /// Like [`LiveLink::call`], for requests that may take hours. Also fails if the connection is
+    /// abandoned.
+    pub(crate) async fn long_call(
+        &self,
+        opcode: Opcode,
+        head: &[u8],
+        payload: SmallVec<[Bytes; 2]>,
+    ) -> Result<Frame, LinkError> {
+        let mut torn = self.torn.subscribe();
+        let call = self.call(opcode, head, payload);
+        tokio::select! {
+            answer = call => answer,
+            _ = torn.wait_for(|torn| *torn) => Err(LinkError::Closed),
+        }
+    }
+}
+
+fn since_ms(epoch: Instant) -> u64 {
+    u64::try_from(clock::now().saturating_duration_since(epoch).as_millis()).unwrap_or(u64::MAX)
+}
+
+enum PeerState {
+    Down { retry_at: Option<Instant>, failures: u32 },
+    Connecting { failures: u32 },
+    Up(LiveLink),
+}
+
+struct Peer {
+    process: u32,
+    state: Mutex<PeerState>,
+    changed: Notify,
+}
+
+/// How this process identifies itself in a hello, and how it connects.
+#[derive(Debug, Clone)]
+pub struct Identity {
+    /// The chunkserver id or the number of the MDS node.
+    pub process: u32,
+    /// The role of this process.
+    pub role: Role,
+    /// The cluster id. Peers of another cluster refuse the hello. [`AddressBook::identity`] can
+    /// override it per peer.
+    pub cluster: [u8; 16],
+    /// The transport to peers.
+    pub network: Network,
+}
+
+/// All connections of this process to its peers.
+pub(crate) struct Links {
+    identity: Identity,
+    book: Arc<dyn AddressBook>,
+    events: std::sync::Weak<dyn LinkEvents>,
+    peers: Mutex<HashMap<u32, Arc<Peer>>>,
+    generation: AtomicU64,
+    epoch: Instant,
+}
+
+impl Links {
+    pub(crate) fn new(
+        identity: Identity,
+        book: Arc<dyn AddressBook>,
+        events: std::sync::Weak<dyn LinkEvents>,
+    ) -> Arc<Self> {
+        let peers = Mutex::default();
+        let generation = AtomicU64::new(1);
+        Arc::new(Self { identity, book, events, peers, generation, epoch: clock::now() })
+    }
+
+    pub(crate) fn process(&self) -> u32 {
+        self.identity.process
+    }
+
+    /// The next multiple of `period` on a clock that all groups of this process share.
+    pub(crate) fn next_multiple(&self, period: Duration) -> Instant {
+        let period = u64::try_from(period.as_millis()).unwrap_or(u64::MAX).max(1);
+        self.epoch + Duration::from_millis((since_ms(self.epoch) / period + 1) * period)
+    }
+
+    fn peer(&self, process: u32) -> Arc<Peer> {
+        let mut peers = self.peers.lock();
+        let new = || {
+            let state = Mutex::new(PeerState::Down { retry_at: None, failures: 0 });
+            Arc::new(Peer { process, state, changed: Notify::new() })
+        };
+        peers.entry(process).or_insert_with(new).clone()
+    }
+
+    /// Returns the connection to `process`, connecting if needed. Fails immediately during backoff.
+    pub(crate) async fn acquire(self: &Arc<Self>, process: u32) -> Result<LiveLink, PeerDown> {
+        let peer = self.peer(process);
+        let mut waited = false;
+        loop {
+            let changed = peer.changed.notified();
+            tokio::pin!(changed);
+            changed.as_mut().enable();
+            {
+                let mut state = peer.state.lock();
+                match &*state {
+                    PeerState::Up(live) if !live.link.is_closed() => return Ok(live.clone()),
+                    // Its watcher is about to notice.
+                    PeerState::Up(_) => return Err(PeerDown::Unreachable(process)),
+                    PeerState::Down { .. } if waited => return Err(PeerDown::Unreachable(process)),
+                    PeerState::Down { retry_at: Some(at), .. } if clock::now() < *at => {
+                        return Err(PeerDown::Unreachable(process));
+                    }
+                    PeerState::Down { failures, .. } => {
+                        if self.book.addr(process).is_none() {
+                            return Err(PeerDown::NoAddress(process));
+                        }
+                        *state = PeerState::Connecting { failures: *failures };
+                        tokio::spawn(self.clone().connect(peer.clone()));
+                    }
+                    PeerState::Connecting { .. } => {}
+                }
+            }
+            waited = true;
+            changed.await;
+        }
+    }
+
+    /// Makes a connection and then watches it until it ends.
+    async fn connect(self: Arc<Self>, peer: Arc<Peer>) {
+        let link = match self.attempt(peer.process).await {
+            Ok(link) => link,
+            Err(error) => {
+                let mut state = peer.state.lock();
+                if let PeerState::Connecting { failures } = *state {
+                    let failures = failures.saturating_add(1);
+                    let retry_at = Some(clock::now() + backoff(failures));
+                    *state = PeerState::Down { retry_at, failures };
+                    if failures == 1 {
+                        let error = &*error as &dyn std::error::Error;
+                        tracing::info!(process = peer.process, error, "cannot connect to peer");
+                    }
+                }
+                drop(state);
+                peer.changed.notify_waiters();
+                return;
+            }
+        };
+        let process = peer.process;
+        let generation = self.generation.fetch_add(1, Ordering::Relaxed);
+        let closed = link.closed();
+        let torn = watch::Sender::new(false);
+        let mut torn_watch = torn.subscribe();
+        let answered = Arc::new(AtomicU64::new(since_ms(self.epoch)));
+        let live = LiveLink { link, generation, process, answered, torn, epoch: self.epoch };
+        *peer.state.lock() = PeerState::Up(live);
+        peer.changed.notify_waiters();
+        tracing::debug!(process, "connected to peer");
+        let events = self.events.clone();
+        if let Some(events) = events.upgrade() {
+            events.peer_up(process);
+        }
+        // Do not keep the connection or the peer table alive while waiting.
+        drop(self);
+        tokio::select! {
+            () = closed => {}
+            _ = torn_watch.wait_for(|torn| *torn) => {}
+        }
+        end(&peer, generation);
+        tracing::debug!(process, "connection to peer ended");
+        if let Some(events) = events.upgrade() {
+            events.peer_down(process);
+        }
+    }
+
+    async fn attempt(
+        &self,
+        process: u32,
+    ) -> Result<Link, Box<dyn std::error::Error + Send + Sync>> {
+        let addr = self.book.addr(process).ok_or(PeerDown::NoAddress(process))?;
+        let hello = HelloHeader {
+            version_min: 1,
+            version_max: 1,
+            role: self.identity.role,
+            process: self.identity.process,
+            target: process,
+            session: SessionId(0),
+            generation: ConnectionGeneration(0),
+            cluster: self.book.identity(process).unwrap_or(self.identity.cluster),
+        };
+        let link = Link::connect(&self.identity.network, addr, &hello).await?;
+        // An address may have been taken over by another process of the cluster.
+        if link.process() == process {
+            Ok(link)
+        } else {
+            Err(PeerDown::Unreachable(process).into())
+        }
+    }
+
+    /// Reports a timeout on `live`. Abandons the connection if no reply at all has arrived for
+    /// [`RAFT_LINK_STALL`], because after a partition TCP may wait minutes before it retransmits.
+    pub(crate) fn suspect(&self, live: &LiveLink) {
+        let silent = since_ms(self.epoch).saturating_sub(live.answered.load(Ordering::Relaxed));
+        if Duration::from_millis(silent) >= RAFT_LINK_STALL {
+            let peer = self.peer(live.process);
+            if end(&peer, live.generation) {
+                tracing::warn!(
+                    process = live.process,
+                    silent_ms = silent,
+                    "peer does not answer, connecting anew"
+                );
+            }
+            live.torn.send_replace(true);
+        }
+    }
+
+    /// Closes all connections, for shutdown.
+    pub(crate) fn close(&self) {
+        let mut peers = self.peers.lock();
+        for (_, peer) in peers.drain() {
+            let down = PeerState::Down { retry_at: None, failures: 0 };
+            if let PeerState::Up(live) = std::mem::replace(&mut *peer.state.lock(), down) {
+                live.torn.send_replace(true);
+            }
+        }
+    }
+}
+
+/// Takes a connection out of its slot; `false` if it was no longer there.
+fn end(peer: &Peer, generation: u64) -> bool {
+    let mut state = peer.state.lock();
+    let current = matches!(&*state, PeerState::Up(live) if live.generation == generation);
+    if current {
+        *state = PeerState::Down { retry_at: None, failures: 0 };
+    }
+    current
+}
+
+fn backoff(failures: u32) -> Duration {
+    let doubled = RAFT_RECONNECT_MIN.saturating_mul(1 << failures.min(10));
+    rng::jitter(doubled.min(RAFT_RECONNECT_MAX))
+}

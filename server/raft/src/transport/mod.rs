@@ -1,0 +1,8 @@
+//! Connections to other processes, and the requests that a replica sends over them.
+
+pub(crate) mod append_stream;
+pub(crate) mod links;
+pub(crate) mod log_reversion;
+pub(crate) mod network;
+pub(crate) mod peer;
+pub(crate) mod read_back;

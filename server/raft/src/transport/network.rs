@@ -1,0 +1,211 @@
+//! openraft's network for one group. Each task and target has a [`PeerClient`]; all share
+//! the connections.
+//!
+//! Invariants: each frame carries the target's id, so a request reaches the intended replica or
+//! fails. Calls to a peer that is down fail immediately with `Unreachable`, and openraft retries
+//! with backoff. openraft also applies the timeouts for votes.
+
+use crate::api::MANIFEST_BYTES_MAX;
+use crate::codec::{self, CodecError, SnapshotHeader};
+use crate::storage::machine::{MarkerSnapshot, SnapshotMarker};
+use crate::transport::append_stream::AppendStream;
+use crate::transport::peer::{GroupNetwork, PeerClient, PeerRefused, unreachable};
+use crate::types::{
+    AppendRequest, AppendResponse, PeerNode, RpcError, TransferRequest, TransferResponse,
+    TypeConfig, Vote, VoteRequest, VoteResponse,
+};
+use futures_util::{Stream, StreamExt, stream};
+use ogee_common::clock;
+use ogee_proto::data::Opcode;
+use openraft::async_runtime::WatchReceiver as _;
+use openraft::base::{BoxFuture, BoxStream};
+use openraft::errors::{ReplicationClosed, StreamingError};
+use openraft::network::RPCOption;
+use openraft::raft::{SnapshotResponse, StreamAppendResult};
+use openraft::{
+    ErrorSubject, ErrorVerb, OptionalSend, RaftNetworkFactory, RaftNetworkV2, StorageError,
+};
+use smallvec::SmallVec;
+use std::future::ready;
+use std::time::Duration;
+
+/// How long a snapshot waits at most for the whole log to be applied.
+const APPLY_TIMEOUT: Duration = Duration::from_secs(5);
+/// Replicas that are silent this long are not expected to help commit entries.
+const SILENT: Duration = Duration::from_secs(1);
+
+type Result<T, E = RpcError> = std::result::Result<T, E>;
+/// The replies to a stream of AppendEntries.
+type Answers<'a> = BoxStream<'a, Result<StreamAppendResult<TypeConfig>>>;
+
+impl RaftNetworkFactory<TypeConfig> for GroupNetwork {
+    type Network = PeerClient;
+
+    async fn new_client(&mut self, target: u64, node: &PeerNode) -> PeerClient {
+        PeerClient { net: self.clone(), target, process: node.process, fresh: None }
+    }
+
+    async fn new_heartbeat_client(&mut self, target: u64, node: &PeerNode) -> PeerClient {
+        PeerClient { net: self.clone(), target, process: node.process, fresh: Some(self.fresh) }
+    }
+}
+
+fn decoded<T>(result: Result<T, CodecError>) -> Result<T> {
+    result.map_err(|e| unreachable(&e))
+}
+
+impl RaftNetworkV2<TypeConfig> for PeerClient {
+    type SnapshotData = SnapshotMarker;
+
+    async fn append_entries(
+        &mut self,
+        rpc: AppendRequest,
+        option: RPCOption,
+    ) -> Result<AppendResponse> {
+        let requests = Box::pin(stream::once(ready(rpc)));
+        let target = self.target;
+        let mut answers = self.stream_append(requests, option).await?;
+        match answers.next().await {
+            Some(result) => Ok(AppendResponse::from(result?)),
+            None => Err(unreachable(&PeerRefused::NoAnswer(target))),
+        }
+    }
+
+    fn stream_append<'s, S>(
+        &'s mut self,
+        mut input: S,
+        _option: RPCOption,
+    ) -> BoxFuture<'s, Result<Answers<'s>>>
+    where
+        S: Stream<Item = AppendRequest> + OptionalSend + Unpin + 'static,
+    {
+        Box::pin(async move {
+            // Take the request before connecting, because openraft backs off while producing it.
+            // Failing earlier would retry in a busy loop while the peer is down.
+            let Some(first) = input.next().await else {
+                return Ok(stream::empty().boxed());
+            };
+            if self.is_known(&first) {
+                return Ok(stream::once(ready(Ok(Ok(first.prev_log_id)))).boxed());
+            }
+            let live = self.acquire().await?;
+            Ok(AppendStream::new(self, live, first, input).boxed())
+        })
+    }
+
+    async fn vote(&mut self, rpc: VoteRequest, _option: RPCOption) -> Result<VoteResponse> {
+        let frame = self.ask(Opcode::RaftVote, codec::encode_vote(&rpc)).await?;
+        decoded(codec::decode_vote_reply(frame.op_header()))
+    }
+
+    async fn pre_vote(&mut self, rpc: VoteRequest, _option: RPCOption) -> Result<VoteResponse> {
+        let frame = self.ask(Opcode::RaftPreVote, codec::encode_vote(&rpc)).await?;
+        let reply = decoded(codec::decode_vote_reply(frame.op_header()))?;
+        self.net.timer.probed(reply.vote_granted);
+        Ok(reply)
+    }
+
+    async fn full_snapshot(
+        &mut self,
+        vote: Vote,
+        _snapshot: MarkerSnapshot,
+        cancel: impl Future<Output = ReplicationClosed> + OptionalSend + 'static,
+        _option: RPCOption,
+    ) -> Result<SnapshotResponse<TypeConfig>, StreamingError<TypeConfig>> {
+        tokio::select! {
+            result = self.send_snapshot(vote) => result,
+            closed = cancel => Err(StreamingError::Closed(closed)),
+        }
+    }
+
+    async fn transfer_leader(
+        &mut self,
+        req: TransferRequest,
+        _option: RPCOption,
+    ) -> Result<TransferResponse> {
+        let frame = self.ask(Opcode::RaftTransfer, codec::encode_transfer(&req)).await?;
+        decoded(codec::decode_transfer_reply(frame.op_header()))
+    }
+}
+
+impl PeerClient {
+    /// Whether the follower recently accepted a [`crate::heartbeat`] that makes this heartbeat
+    /// redundant.
+    fn is_known(&self, request: &AppendRequest) -> bool {
+        let since = self.fresh.and_then(|fresh| clock::now().checked_sub(fresh));
+        let committed = request.leader_commit.map_or(0, |id| id.index);
+        request.entries.is_empty()
+            && since.is_some_and(|at| {
+                self.net.lease.knows(request.vote.leader_id.term, self.target, at, committed)
+            })
+    }
+
+    /// Waits until the current log is applied. Large commands from before the catch-up began are
+    /// references, so the snapshot should include them. Gives up if there is no majority without
+    /// the receiver, because nothing can be applied then. The receiver may need a second snapshot.
+    async fn wait_until_applied(&self) {
+        let Some(mut core) = self.net.published.get().cloned() else { return };
+        match &self.net.proposals {
+            Some(proposals) => _ = proposals.sync_core(),
+            None => self.net.lazy.end(),
+        }
+        let last = core.borrow_watched().last_log_index;
+        let begun = clock::now();
+        loop {
+            let now = clock::now();
+            let until = {
+                let metrics = core.borrow_watched();
+                if metrics.last_applied.map(|id| id.index) >= last {
+                    return;
+                }
+                let configs = metrics.membership_config.get_joint_config();
+                let me = (metrics.current_term, self.net.replica);
+                let held = self.net.lease.held_without(Some(self.target), me, configs, now);
+                (held.map_or(begun, |at| at.max(begun)) + SILENT).min(begun + APPLY_TIMEOUT)
+            };
+            // After a timeout, check again: new replies may have extended the deadline.
+            let changed =
+                tokio::time::timeout(until.saturating_duration_since(now), core.changed());
+            if now >= until || matches!(changed.await, Ok(Err(_))) {
+                return;
+            }
+        }
+    }
+
+    /// Sends a fresh manifest and waits, maybe for hours, until it is installed. openraft's
+    /// snapshot is only a marker: by the time it is sent the state machine may have a later one.
+    async fn send_snapshot(
+        &self,
+        vote: Vote,
+    ) -> Result<SnapshotResponse<TypeConfig>, StreamingError<TypeConfig>> {
+        let live = self.acquire().await?;
+        let _sending = self.net.catch_up.begin();
+        self.wait_until_applied().await;
+        let snapshot = self.net.machine.snapshot().await.map_err(|e| {
+            StorageError::from_io_error(ErrorSubject::StateMachine, ErrorVerb::Read, e)
+        })?;
+        let sender_process = self.net.links.process();
+        let sender_replica = self.net.replica;
+        let head = SnapshotHeader { vote, sender_process, sender_replica };
+        let Some(message) = head.encode(&snapshot) else {
+            return Err(ReplicationClosed::new("the state machine has nothing to send").into());
+        };
+        let bytes = snapshot.manifest.len();
+        if bytes > MANIFEST_BYTES_MAX {
+            let error = PeerRefused::ManifestTooLong { target: self.target, bytes };
+            tracing::error!(target: "controlpath", group = self.net.group, %error, "cannot send raft snapshot");
+            return Err(unreachable(&error).into());
+        }
+        tracing::info!(
+            target: "controlpath",
+            group = self.net.group,
+            to = self.target,
+            manifest_bytes = bytes,
+            "sending raft snapshot"
+        );
+        let payload = SmallVec::from_iter([snapshot.manifest]);
+        let result = live.long_call(Opcode::RaftSnapshot, &self.head(message), payload).await;
+        let frame = self.answer(result)?;
+        Ok(SnapshotResponse::new(decoded(codec::decode_vote_only(frame.op_header()))?))
+    }
+}

@@ -1,0 +1,129 @@
+//! What a replica needs to send requests to one other replica of its group.
+
+use crate::api::WalBypass;
+use crate::election::lease::LeaseClock;
+use crate::election::timer::ElectionTimer;
+use crate::steady::lazy::LazyReplication;
+use crate::steady::proposals::Proposals;
+use crate::storage::catch_up::CatchUp;
+use crate::storage::machine::SharedMachine;
+use crate::transport::links::{Links, LiveLink};
+use crate::transport::log_reversion::LogReversions;
+use crate::types::{CoreMetrics, LogId, RpcError, matching};
+use bytes::Bytes;
+use ogee_common::clock::{self, Instant};
+use ogee_proto::data::{Frame, Opcode, RaftHeader, Status};
+use ogee_proto::link::LinkError;
+use openraft::async_runtime::WatchReceiver as _;
+use openraft::errors::Unreachable;
+use smallvec::SmallVec;
+use std::sync::Arc;
+use std::sync::atomic::AtomicU64;
+use std::time::Duration;
+
+/// A slower reply makes the connection suspect. Followers flush before they reply, so this is far
+/// longer than a slow flush.
+pub(crate) const ANSWER_TIMEOUT: Duration = Duration::from_secs(3);
+
+type Result<T, E = RpcError> = std::result::Result<T, E>;
+
+/// Why a request to a peer failed.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum PeerRefused {
+    #[error("replica {target} answered {status:?}")]
+    Status { target: u64, status: Status },
+    /// The manifest does not fit a frame.
+    #[error("the manifest for replica {target} has {bytes} bytes")]
+    ManifestTooLong { target: u64, bytes: usize },
+    /// The peer lacks an entry whose data was overwritten here, so it needs a snapshot.
+    #[error("entry {index}, which replica {target} lacks, is gone")]
+    Gone { target: u64, index: u64 },
+    /// The reply stream was empty.
+    #[error("replica {0} gave no answer")]
+    NoAnswer(u64),
+}
+
+pub(crate) fn unreachable(error: &(impl std::error::Error + 'static)) -> RpcError {
+    RpcError::Unreachable(Unreachable::new(error))
+}
+
+/// What the clients of one group share.
+#[derive(Clone)]
+pub(crate) struct GroupNetwork {
+    pub(crate) links: Arc<Links>,
+    pub(crate) group: u64,
+    /// The local replica.
+    pub(crate) replica: u64,
+    pub(crate) machine: Arc<SharedMachine>,
+    pub(crate) timer: Arc<ElectionTimer>,
+    /// Records replies to AppendEntries.
+    pub(crate) lease: Arc<LeaseClock>,
+    /// An accepted coalesced heartbeat up to this age counts as a heartbeat reply.
+    pub(crate) fresh: Duration,
+    pub(crate) published: CoreMetrics,
+    /// The highest index that another replica needed after its data was overwritten.
+    pub(crate) gone: Arc<AtomicU64>,
+    pub(crate) reversions: Arc<LogReversions>,
+    pub(crate) catch_up: Arc<CatchUp>,
+    pub(crate) lazy: Arc<LazyReplication>,
+    /// The switch of that name in [`crate::FastPath`].
+    pub(crate) lazy_replication: bool,
+    pub(crate) proposals: Option<Arc<Proposals>>,
+    /// Reads back commands that the log stores by reference.
+    pub(crate) bypass: Option<Arc<dyn WalBypass>>,
+}
+
+/// openraft's client of one other replica.
+pub(crate) struct PeerClient {
+    pub(crate) net: GroupNetwork,
+    /// The remote replica.
+    pub(crate) target: u64,
+    pub(super) process: u32,
+    /// Heartbeat clients only: an accepted coalesced heartbeat up to this age counts as a heartbeat
+    /// reply.
+    pub(super) fresh: Option<Duration>,
+}
+
+impl PeerClient {
+    /// The head of a frame with `message`.
+    pub(crate) fn head(&self, message: Bytes) -> Bytes {
+        RaftHeader { group: self.net.group, target: self.target, message }.encode()
+    }
+
+    /// Whether the core knows that `at` is committed.
+    pub(crate) fn is_committed(&self, at: &LogId) -> bool {
+        self.net.published.get().is_some_and(|core| {
+            core.borrow_watched().cluster_committed.is_some_and(|upto| upto >= *at)
+        })
+    }
+
+    /// Records that the target refused a frame of `term`, sent at `sent`, that began after `prev`.
+    pub(crate) fn refused(&self, term: u64, prev: &LogId, sent: Instant) {
+        let Some(core) = self.net.published.get() else { return };
+        let matching = matching(&core.borrow_watched(), self.target);
+        self.net.reversions.refused(
+            (term, self.target),
+            prev,
+            matching.as_ref(),
+            (sent, clock::now()),
+        );
+    }
+
+    /// Returns the reply frame if its status is `Ok`.
+    pub(crate) fn answer(&self, result: Result<Frame, LinkError>) -> Result<Frame> {
+        let frame = result.map_err(|e| unreachable(&e))?;
+        match Status::parse(frame.header.status) {
+            Status::Ok => Ok(frame),
+            status => Err(unreachable(&PeerRefused::Status { target: self.target, status })),
+        }
+    }
+
+    pub(super) async fn acquire(&self) -> Result<LiveLink> {
+        self.net.links.acquire(self.process).await.map_err(|e| unreachable(&e))
+    }
+
+    pub(crate) async fn ask(&self, opcode: Opcode, message: Bytes) -> Result<Frame> {
+        let live = self.acquire().await?;
+        self.answer(live.call(opcode, &self.head(message), SmallVec::new()).await)
+    }
+}
