@@ -251,6 +251,21 @@ impl Faults {
     }
 }
 
+/// Makes a few log flushes of each chunkserver slow, one host after the other. Otherwise a leader
+/// nearly always flushes before a follower replies, which hides a commit that does not wait for it.
+pub(crate) fn slow_flushes(hosts: &mut Hosts, plan: &Plan) -> Result<()> {
+    for (order, host) in (1..).zip(&plan.chunkservers) {
+        hosts.faults(*host)?.add(FaultRule {
+            op: DiskOp::Sync,
+            path_contains: "segment-".to_owned(),
+            skip: 20 * order,
+            times: 8,
+            fault: Fault::Delay(std::time::Duration::from_millis(15)),
+        });
+    }
+    Ok(())
+}
+
 fn undo(hosts: &mut Hosts, what: Later) -> Result<()> {
     match what {
         Later::Start(host) => hosts.start(host)?,

@@ -6,7 +6,7 @@
 
 use crate::disasters::{CLONE, DisasterScript, Profile};
 use crate::entropy;
-use crate::faults::Faults;
+use crate::faults::{Faults, slow_flushes};
 use crate::hosts::{Hosts, address, folder};
 use crate::invariants::Invariants;
 use crate::net::{Host, Net, addr};
@@ -373,6 +373,7 @@ fn faults_and_races(
     faults: &mut Faults,
     rng: &mut StdRng,
 ) -> Result<()> {
+    slow_flushes(&mut world.hosts, plan)?;
     let end = world.steps() + rng.random_range(8_000..16_000);
     let mut races =
         Races::new(world.shared.script.clone(), world.hosts.now / crate::hosts::STEP_NS, rng);
