@@ -20,7 +20,23 @@ use std::sync::Arc;
 use tokio::sync::Semaphore;
 
 /// Names and contents of the page's files.
-const FILES: &[(&str, &str)] = include!(concat!(env!("OUT_DIR"), "/files.rs"));
+const FILES: &[(&str, &str)] = &[
+    ("htm.js", include_str!("../vendor/htm.js")),
+    ("preact.js", include_str!("../vendor/preact.js")),
+    ("action.js", include_str!("../web/action.js")),
+    ("api.js", include_str!("../web/api.js")),
+    ("app.js", include_str!("../web/app.js")),
+    ("hosts.js", include_str!("../web/hosts.js")),
+    ("index.html", include_str!("../web/index.html")),
+    ("lineage.js", include_str!("../web/lineage.js")),
+    ("logo.svg", include_str!("../web/logo.svg")),
+    ("overview.js", include_str!("../web/overview.js")),
+    ("style.css", include_str!("../web/style.css")),
+    ("tasks.js", include_str!("../web/tasks.js")),
+    ("tree.js", include_str!("../web/tree.js")),
+    ("ui.js", include_str!("../web/ui.js")),
+    ("volumes.js", include_str!("../web/volumes.js")),
+];
 /// Commands that run at once. Reads and changes have a limit each, so viewers cannot block admins.
 const COMMANDS_MAX: usize = 16;
 /// This program, even after a package upgrade has replaced its file.
