@@ -14,7 +14,9 @@ die() { echo "deb: $*" >&2; exit 1; }
 for tool in dpkg-deb dpkg-shlibdeps strip; do
 	command -v $tool >/dev/null || die "no $tool; install it: apt-get install dpkg-dev binutils"
 done
-[ -x "$binary" ] || die "$binary is no program"
+[ -x "$binary" ] || die "$binary is not executable"
+[[ $("$binary" --version) != *test-hooks* ]] ||
+	die "$binary was built for tests; package a release build: make deb"
 
 version=$(sed -n 's/^version = "\(.*\)"/\1/p' Cargo.toml | head -n 1)
 architecture=$(dpkg --print-architecture)

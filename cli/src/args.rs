@@ -12,6 +12,12 @@ use ogee_bench::BenchArgs;
 use ogee_cli_support::fail;
 use std::ffi::OsString;
 
+const VERSION: &str = if ogee_common::TEST_HOOKS {
+    concat!(env!("CARGO_PKG_VERSION"), " (", env!("BUILD_COMMIT"), ", test-hooks)")
+} else {
+    concat!(env!("CARGO_PKG_VERSION"), " (", env!("BUILD_COMMIT"), ")")
+};
+
 const AFTER_HELP: &str = "\
 Names: a volume is name or folder/name; a snapshot is volume@snapshot. Sizes: 4096, 512MiB, 64G (powers of two).
 Durations: 90s, 1h30m, 1w; a timeout without a unit is in seconds.
@@ -40,7 +46,7 @@ Try it:
 
 /// Replicated block storage for virtual machines.
 #[derive(Debug, Parser)]
-#[command(name = "ogee", version, propagate_version = true, after_help = AFTER_HELP, arg_required_else_help = true)]
+#[command(name = "ogee", version = VERSION, propagate_version = true, after_help = AFTER_HELP, arg_required_else_help = true)]
 pub(crate) struct Cli {
     /// Options of every command.
     #[command(flatten)]
