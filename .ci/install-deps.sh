@@ -1,32 +1,43 @@
 #!/bin/bash
-# Installs what `make test` and `make demo` need on a fresh Debian 12 machine: Debian packages only.
+# Installs the Debian packages that a job needs, with sudo when not root. On other systems it checks
+# for the tools and names the missing ones.
 #
-#   .ci/install-deps.sh           install what is missing (with sudo when not root)
-#   .ci/install-deps.sh --tests   also what only tests need: a browser
-#   .ci/install-deps.sh --check   only say what is missing; exit code 1 when something is
+#   .ci/install-deps.sh build   compilers
+#   .ci/install-deps.sh demo    also QEMU and the tools that make a guest image
+#   .ci/install-deps.sh         everything that `make test` needs
 #
-# When everything is there it asks dpkg once and touches neither the network nor apt's locks. A Rust toolchain is not
-# installed here; see README.md. The guest kernel and busybox are not installed on this machine either: the image script
-# (vm-tests/scripts/mkimage.sh) unpacks them into its cache.
+# When nothing is missing it touches neither the network nor apt's locks. It does not install Rust.
 set -euo pipefail
 
-# To build: bindgen (RocksDB) needs libclang, the tonic build scripts need protoc.
-build=(gcc g++ make cmake clang libclang-dev pkg-config protobuf-compiler curl ca-certificates python3)
-# To make guest images without root: partition table, FAT, ext4, boot loader, initial RAM disk, and an assembler for the MBR.
-image=(fdisk dosfstools mtools syslinux syslinux-common e2fsprogs cpio gzip xz-utils zstd binutils)
-# To run guests. setpriv (util-linux) ties the life of a QEMU to the test that started it.
-qemu=(qemu-system-x86 qemu-utils util-linux)
-# libvirtd alone, without its services, firewall and network: 20 MB. The whole (libvirt-daemon-system) pulls in systemd.
-libvirt=(libvirt-daemon libvirt-daemon-driver-qemu libvirt-clients)
-# A server for the tests of backups: scripts/moto.sh.
-s3=(python3-venv)
-# Clients of the NBD server; file systems on them, with ACLs and extended attributes.
-nbd=(libnbd-bin python3-libnbd nbd-client fio xfsprogs acl attr)
-# For the torture: network namespaces, clocks that jump. (unshare, nsenter, fsfreeze and mkfs.ext4 come with util-linux and e2fsprogs.)
-torture=(iproute2 mount libfaketime)
-[ "${1:-}" != --tests ] || torture+=(chromium)
-
 die() { echo "install-deps: $*" >&2; exit 1; }
+
+# Each entry is PACKAGE:COMMAND. The command shows, on any system, that the package is installed.
+# bindgen (for RocksDB) needs libclang, and tonic needs protoc.
+build=(gcc:gcc g++:g++ clang:clang libclang-dev: pkg-config:pkg-config protobuf-compiler:protoc
+    binutils:ar util-linux:flock python3:python3)
+# The guest's kernel and busybox are unpacked from Debian packages, so the image needs apt.
+demo=(qemu-system-x86:qemu-system-x86_64 qemu-utils:qemu-img apt:apt-get fdisk:sfdisk
+    dosfstools:mkfs.vfat mtools:mcopy syslinux:syslinux syslinux-common: e2fsprogs:mke2fs
+    cpio:cpio gzip:gzip xz-utils:xz zstd:zstd)
+tests=(
+    # libvirtd without its services: libvirt-daemon-system would bring a firewall and a network.
+    libvirt-daemon:libvirtd libvirt-daemon-driver-qemu: libvirt-clients:virsh
+    # NBD clients, and file systems on them.
+    libnbd-bin:nbdinfo python3-libnbd:nbdsh nbd-client:nbd-client fio:fio xfsprogs:mkfs.xfs
+    acl:setfacl attr:setfattr
+    # Network namespaces, and clocks that jump.
+    iproute2:ip mount:mount libfaketime:
+    # The S3 server and the console's browser.
+    python3-venv: chromium:chromium curl:curl ca-certificates:
+)
+case ${1:-test} in
+    build) needed=("${build[@]}") ;;
+    demo) needed=("${build[@]}" "${demo[@]}") ;;
+    test) needed=("${build[@]}" "${demo[@]}" "${tests[@]}") ;;
+    *) die "unknown job $1; type build, demo or test" ;;
+esac
+
+command -v cargo >/dev/null || die "cargo is missing; install Rust 1.95 or later with rustup"
 
 missing_of() { # prints those of the named packages that are not installed
     local package
@@ -37,15 +48,17 @@ missing_of() { # prints those of the named packages that are not installed
     for package in "$@"; do [ -n "${have[$package]:-}" ] || echo "$package"; done
 }
 
-command -v dpkg-query >/dev/null && command -v apt-get >/dev/null ||
-    die "this is not a Debian system (no apt-get); install these by hand: ${build[*]} ${image[*]} ${qemu[*]} ${libvirt[*]} ${nbd[*]} ${s3[*]} ${torture[*]}"
-
-mapfile -t missing < <(missing_of "${build[@]}" "${image[@]}" "${qemu[@]}" "${libvirt[@]}" "${nbd[@]}" "${s3[@]}" "${torture[@]}")
-[ ${#missing[@]} -gt 0 ] || exit 0
-if [ "${1:-}" = --check ]; then
-    echo "missing packages: ${missing[*]}"
-    exit 1
+if [ ! -e /etc/debian_version ] || ! command -v apt-get >/dev/null; then
+    missing=()
+    for tool in "${needed[@]#*:}"; do
+        PATH=$PATH:/usr/sbin command -v "${tool:-true}" >/dev/null || missing+=("$tool")
+    done
+    [ ${#missing[@]} -eq 0 ] || die "missing tools: ${missing[*]}; install them and run make again"
+    exit 0
 fi
+
+mapfile -t missing < <(missing_of "${needed[@]%:*}")
+[ ${#missing[@]} -gt 0 ] || exit 0
 
 as_root=()
 if [ "$(id -u)" -ne 0 ]; then

@@ -14,7 +14,7 @@ kept=${OGEE_PROFILE:-$HOME/.cache/ogee-profile/$( (rustc -vV; cat Cargo.lock) | 
 
 build() {
 	# With --target the flags are not those of build scripts.
-	RUSTFLAGS=$1 cargo build --profile dist --locked --workspace --bin ogee --target "$host"
+	RUSTFLAGS=$1 cargo build --release --locked --bin ogee --target "$host"
 }
 
 # Only the compiler's own version of LLVM is sure to read its counts.
@@ -44,7 +44,7 @@ take_profile() {
 	rm -rf "$raw"
 	echo "dist: taking a profile (once; about 20 minutes on two cores)" >&2
 	build "-Cprofile-generate=$raw"
-	scripts/dist-loads.sh "$CARGO_TARGET_DIR/$host/dist/ogee"
+	scripts/dist-loads.sh "$CARGO_TARGET_DIR/$host/release/ogee"
 	mkdir -p "$kept"
 	"$profdata" merge -o "$kept/new" "$raw"
 	# Its name says what is in it: cargo builds anew when the flags change, not when a file does.
@@ -59,4 +59,4 @@ else
 	build "-Cprofile-use=$(ls -t "$kept"/*.profdata | head -n 1) -Cllvm-args=-no-pgo-warn-mismatch"
 fi
 mkdir -p "$CARGO_TARGET_DIR/dist"
-ln -f "$CARGO_TARGET_DIR/$host/dist/ogee" "$CARGO_TARGET_DIR/dist/ogee"
+ln -f "$CARGO_TARGET_DIR/$host/release/ogee" "$CARGO_TARGET_DIR/dist/ogee"

@@ -3,7 +3,7 @@
 #
 #   s3-servers.sh install DIR             install the four from conda-forge (needs micromamba)
 #   s3-servers.sh run DIR NAME COMMAND... start one, run the command, remove it
-#   s3-servers.sh test DIR CARGO-TEST...  run `cargo test ...` with each, and print what came of it
+#   s3-servers.sh test DIR CARGO-TEST...  run `cargo test ... --` with each, and print what came of it
 #
 # NAME is minio, seaweedfs, garage or rclone. The command gets OGEE_TEST_S3=HOST:PORT and
 # OGEE_TEST_S3_KEYS=ID:SECRET; there is a bucket named `bucket`.
@@ -150,7 +150,7 @@ test_all() { # each in a shell of its own, which cleans up
                 ;;
             *)
                 result='every test passed'
-                "$0" run "$DIR" "$name" "$@" s3:: -- --test-threads 1
+                "$0" run "$DIR" "$name" "$@" s3:: --test-threads 1
                 ;;
         esac || { result=FAILED; failed=1; }
         printf '%-12s %-12s %s\n' "$name" "$(version "$name")" "$result" >>"$DIR/results"

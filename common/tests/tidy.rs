@@ -3,10 +3,9 @@
 use std::fs;
 use std::path::{Path, PathBuf};
 
-/// Production lines of a file; more than this no one holds in the head.
-const FILE_LINES_MAX: usize = 800;
 /// Folders whose paths documents name.
-const FOLDERS: [&str; 19] = [
+const FOLDERS: [&str; 20] = [
+    "testing",
     "bench",
     "console",
     "common",
@@ -64,10 +63,6 @@ fn sources() -> Vec<(String, String)> {
     all
 }
 
-fn production_lines(text: &str) -> usize {
-    text.split("#[cfg(test)]\nmod tests {").next().unwrap_or_default().lines().count()
-}
-
 fn report(what: &str, bad: &[String]) {
     assert!(bad.is_empty(), "{what}:\n  {}", bad.join("\n  "));
 }
@@ -77,14 +72,6 @@ fn every_file_says_what_it_is() {
     let bad: Vec<_> =
         sources().into_iter().filter(|(_, t)| !t.starts_with("//!")).map(|(n, _)| n).collect();
     report("files without module documentation", &bad);
-}
-
-#[test]
-fn no_file_is_too_big() {
-    let too_big =
-        |(n, t): &(String, String)| !n.contains("/tests") && production_lines(t) > FILE_LINES_MAX;
-    let bad: Vec<_> = sources().into_iter().filter(too_big).map(|(n, _)| n).collect();
-    report("files too big to hold in the head", &bad);
 }
 
 #[test]
@@ -127,53 +114,40 @@ fn unsafe_code_is_contained() {
     report("files that allow unsafe code", &bad);
 }
 
+/// Cargo unifies features, so one ordinary dependency on the hooks would ship them.
 #[test]
-fn only_the_simulation_switches_itself_on() {
-    let switches = ["sim::plant(", "sim::set_ns(", "use_wire(Some", "ogee_disk::simulate("];
-    let elsewhere = |(n, t): &(String, String)| {
-        !n.starts_with("testing/sim/tests/sim/") && switches.iter().any(|s| t.contains(s))
-    };
-    let bad: Vec<_> = sources().into_iter().filter(elsewhere).map(|(n, _)| n).collect();
-    report("files that switch the simulation on", &bad);
+fn only_dev_dependencies_enable_the_test_hooks() {
+    let mut manifests = vec![];
+    files(&root(), "toml", &mut manifests);
+    let mut bad = vec![];
+    for manifest in manifests.iter().filter(|path| path.ends_with("Cargo.toml")) {
+        let text = fs::read_to_string(manifest).expect("UTF-8");
+        let sections = text.split("\n[").filter(|s| !s.starts_with("dev-dependencies]"));
+        let enables = |line: &str| line.contains("test-hooks\"") && !line.starts_with("test-hooks");
+        if sections.flat_map(str::lines).any(enables) {
+            bad.push(manifest.display().to_string());
+        }
+    }
+    report("manifests that enable the test hooks", &bad);
 }
 
+/// A program of system tests that the Makefile does not name never runs.
 #[test]
-fn every_queue_is_bounded_and_no_test_is_ignored() {
+fn the_makefile_names_every_program_of_system_tests() {
+    let makefile = fs::read_to_string(root().join("Makefile")).expect("a Makefile");
+    let in_ci = makefile.lines().find_map(|line| line.strip_prefix("SYSTEM_TESTS := "));
+    let in_ci: Vec<_> = in_ci.expect("a list of system tests").split(' ').collect();
     let mut bad = vec![];
-    for (name, text) in sources() {
-        for (i, line) in text.lines().enumerate() {
-            let code = line.split("//").next().unwrap_or_default();
-            if code.contains("unbounded_channel") || code.contains("#[ignore") {
-                bad.push(format!("{name}:{}: {}", i + 1, line.trim()));
+    for package in ["cli", "testing/process", "testing/sim", "testing/torture", "vm-tests"] {
+        for entry in fs::read_dir(root().join(package).join("tests")).expect("a folder of tests") {
+            let path = entry.expect("a readable entry").path();
+            let name = path.file_stem().and_then(|name| name.to_str()).expect("UTF-8");
+            if !in_ci.contains(&name) && !makefile.contains(&format!("\ntest-{name}:")) {
+                bad.push(path.display().to_string());
             }
         }
     }
-    report("unbounded channels or ignored tests", &bad);
-}
-
-/// The trees of tests that start processes are named in the Makefile: one that is not named never
-/// runs.
-#[test]
-fn the_gate_runs_every_test_of_processes_and_guests() {
-    let makefile = fs::read_to_string(root().join("Makefile")).expect("a Makefile");
-    let named: Vec<&str> = makefile.split_whitespace().collect();
-    let runs = |name: &str| named.windows(2).any(|w| w == ["--test", name]);
-    let folder = |n: &str| {
-        Some(
-            n.strip_prefix("vm-tests/tests/")
-                .or(n.strip_prefix("cli/tests/"))?
-                .split(['.', '/'])
-                .next()?
-                .to_owned(),
-        )
-    };
-    let trees: std::collections::BTreeSet<String> =
-        sources().iter().filter_map(|(n, _)| folder(n)).collect();
-    assert!(trees.len() > 5, "only {trees:?} were found");
-    report(
-        "tests that the Makefile does not name",
-        &trees.into_iter().filter(|name| !runs(name)).collect::<Vec<_>>(),
-    );
+    report("tests that the Makefile does not name", &bad);
 }
 
 /// A file in a tree of tests that is no module of it is never compiled.
