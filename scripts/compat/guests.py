@@ -163,7 +163,7 @@ def command_line(chroot, machine, socket_name):
     memory = f"memory-backend-memfd,id=mem,size={MEMORY_MIB}M,share=on"
     options = machine.options.split()
     options[1] += ",memory-backend=mem"
-    command = [machine.binary, *options, "-accel", "tcg,thread=multi", "-smp", 2]
+    command = [machine.binary, *options, "-accel", "tcg,thread=single", "-smp", 2]
     command += ["-m", MEMORY_MIB, "-object", memory, "-nodefaults", "-display", "none"]
     command += ["-serial", "stdio", "-qmp", f"unix:{INSIDE}/qmp,server=on,wait=off"]
     command += ["-chardev", f"socket,id=disk,path={INSIDE}/{socket_name},{reconnect}"]
