@@ -140,7 +140,8 @@ impl<'a> Transmission<'a> {
                         }
                         NextRequest::Handled => progress = true,
                         NextRequest::Incomplete(missing) => {
-                            if !self.poll_receive(cx, missing) {
+                            let is_idle = in_flight.is_empty() && fresh.is_empty();
+                            if !self.poll_receive(cx, missing, is_idle) {
                                 break;
                             }
                             progress = true;
@@ -238,8 +239,8 @@ impl<'a> Transmission<'a> {
         NextRequest::Handled
     }
 
-    /// Reads from the socket. Returns whether it made progress.
-    fn poll_receive(&mut self, cx: &mut Context<'_>, missing: usize) -> bool {
+    /// Reads from the socket. Returns whether it made progress. `is_idle`: no request is running.
+    fn poll_receive(&mut self, cx: &mut Context<'_>, missing: usize, is_idle: bool) -> bool {
         let spare = self.input.capacity() - self.input.len();
         if spare < missing || spare < SPARE_BYTES_MIN {
             self.input.reserve(missing.max(self.buffer_bytes));
@@ -250,6 +251,15 @@ impl<'a> Transmission<'a> {
             Poll::Ready(Ok(0)) if self.input.is_empty() => self.close(Ok(())),
             Poll::Ready(Ok(0)) => self.close(Err(ConnectionError::Truncated)),
             Poll::Ready(Ok(_)) => {}
+            // A close arrives as a reset if the client left data unread, or from some proxies.
+            // Between requests, that is just a client that has left.
+            Poll::Ready(Err(error))
+                if error.kind() == io::ErrorKind::ConnectionReset
+                    && is_idle
+                    && self.input.is_empty() =>
+            {
+                self.close(Ok(()))
+            }
             Poll::Ready(Err(source)) => self.close(Err(io_error("receive requests")(source))),
         }
         true

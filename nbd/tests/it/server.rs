@@ -555,6 +555,26 @@ async fn broken_clients_end_alone() {
 }
 
 #[tokio::test]
+async fn a_reset_is_a_failure_only_in_the_middle_of_a_request() {
+    for is_mid_request in [false, true] {
+        let running = start(vec![("disk", MemoryDevice::new(SIZE))], |_| {});
+        let mut client = Client::connect(&running, "disk", Form::Simple).await;
+        // The rest of this reply stays unread, so the close resets the connection.
+        client.send(1, FLUSH, 0, (0, 0), &[]).await;
+        client.stream.read_u8().await.unwrap();
+        if is_mid_request {
+            client.send(2, WRITE, 0, (0, 512), &[1; 100]).await;
+        }
+        drop(client);
+        while running.stats.now().connections_open > 0 {
+            tokio::task::yield_now().await;
+        }
+        assert_eq!(running.stats.now().failed(Stage::Transmission), u64::from(is_mid_request));
+        running.end().await;
+    }
+}
+
+#[tokio::test]
 async fn connections_are_bounded() {
     let running = start(vec![("disk", MemoryDevice::new(SIZE))], |c| c.connections_max = 1);
     let mut good = Client::connect(&running, "disk", Form::Simple).await;
