@@ -39,6 +39,8 @@ fn file_system(cluster: &Cluster, kind: &str, uri: &str, certificates: &str) -> 
             // nbdfuse 1.14 counts a request that is answered before it was counted, and ends: its
             // fault, seen on a busy machine.
             Err(error) if tries > 0 && format!("{error:#}").contains(NBDFUSE_FAULT) => {
+                // It died with requests in flight, which the server rightly reports.
+                cluster.logs().expect("NBD connection closed");
                 eprintln!("nbdfuse failed, once more: {NBDFUSE_FAULT}")
             }
             said => break said?,
