@@ -566,9 +566,12 @@ async fn a_reset_is_a_failure_only_in_the_middle_of_a_request() {
             client.send(2, WRITE, 0, (0, 512), &[1; 100]).await;
         }
         drop(client);
-        while running.stats.now().connections_open > 0 {
-            tokio::task::yield_now().await;
-        }
+        let closed = async {
+            while running.stats.now().connections_open > 0 {
+                tokio::time::sleep(Duration::from_millis(1)).await;
+            }
+        };
+        tokio::time::timeout(Duration::from_secs(60), closed).await.expect("the server closes");
         assert_eq!(running.stats.now().failed(Stage::Transmission), u64::from(is_mid_request));
         running.end().await;
     }
