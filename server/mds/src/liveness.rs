@@ -225,6 +225,12 @@ impl Liveness {
         }
     }
 
+    /// Forgets who led a copyset that goes on from older copies. Its terms have gone back, so the
+    /// last report would outrank every new one, and clients would wait for a term that never comes.
+    pub(crate) fn forget_leader(&self, copyset: CopysetId) {
+        self.0.lock().leaders.remove(&copyset);
+    }
+
     pub(crate) fn applies(&self, copyset: CopysetId, id: ChunkserverId, index: u64) {
         let mut state = self.0.lock();
         let before = state.applied.insert((copyset, id), index);

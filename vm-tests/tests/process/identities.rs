@@ -281,7 +281,12 @@ fn a_disk_that_knows_more_than_the_accepted_copies_takes_over_their_content() ->
     kill(&cluster)?;
     (1..=2).try_for_each(|n| copy(&data(&cluster, n), &copy_of(&cluster, n)))?;
     cluster.revive()?;
-    cluster.ok(&write)?;
+    // Elections make the terms that the MDS knows higher than those of the copies.
+    for _ in 0..3 {
+        kill(&cluster)?;
+        cluster.revive()?;
+        cluster.ok(&write)?;
+    }
     kill(&cluster)?;
     (1..=2).try_for_each(|n| copy(&copy_of(&cluster, n), &data(&cluster, n)))?;
     let mut accepted = vec![];

@@ -152,6 +152,9 @@ impl Core {
             holder.row.as_ref().is_some_and(|row| row.addr == new.addr && row.uuid == new.uuid);
         let accepted = if r.accept_older { self.without_majority(id)? } else { vec![] };
         self.go_on_without_absent(id, &accepted).await?;
+        for copyset in &accepted {
+            self.live.forget_leader(CopysetId(*copyset));
+        }
         if is_known
             && identity.incarnation == r.incarnation
             && r.promised >= identity.promised.max(remembered)
