@@ -141,7 +141,9 @@ async fn write_sector(volume: &Volume, page: u64) -> Result<()> {
 }
 
 async fn check_page(volume: &Volume, page: u64) -> Result<()> {
-    let found = volume.read(page * PAGE as u64, u32::try_from(PAGE)?).await?.to_vec();
+    let read = volume.read(page * PAGE as u64, u32::try_from(PAGE)?);
+    let read = tokio::time::timeout(Duration::from_secs(120), read).await;
+    let found = read.with_context(|| format!("the read of page {page} hangs"))??.to_vec();
     ensure!(found[..512] == [2; 512] && found[512..] == [1; PAGE - 512], "page {page} is wrong");
     Ok(())
 }
@@ -158,10 +160,12 @@ async fn partial_writes_around_a_restart_do_not_hide_rot() -> Result<()> {
     cluster.revive()?;
     // Page 2: rot and write come after it has caught up.
     wait_settled(&cluster)?;
+    // cs-2 must die before this write. A replay would leave its copy of the page unverified, and
+    // the read would rightly wait for cs-3.
+    cluster.kill("cs-2")?;
     rot_page(&cluster, 1, 2)?;
     write_sector(&volume, 2).await?;
     // Only cs-1 and cs-3 have the whole log, and cs-3 stays away. So cs-1 must lead.
-    cluster.kill("cs-2")?;
     write_sector(&volume, 3).await?;
     cluster.kill("cs-3")?;
     let mut second = tied(cluster.program())
