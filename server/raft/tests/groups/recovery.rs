@@ -391,7 +391,9 @@ fn a_checkpoint_beyond_the_end_of_the_log_is_where_a_replica_starts() {
 
 #[test]
 fn entries_that_a_checkpoint_contradicts_are_dropped() {
-    let mut cluster = Cluster::start(Setup::default());
+    // This test counts entries, and unused vacancies would add blank ones.
+    let tuning = RaftTuning { spare_vacancies: 0, ..RaftTuning::default() };
+    let mut cluster = Cluster::start(Setup { tuning, ..Setup::default() });
     let old = cluster.leader(1);
     let others: Vec<u32> = cluster.all().into_iter().filter(|p| *p != old).collect();
     propose_all(&cluster, old, &numbered(0..10));
@@ -399,6 +401,8 @@ fn entries_that_a_checkpoint_contradicts_are_dropped() {
     // The old leader writes entries that nobody else gets.
     cluster.net.isolate(old, others.clone());
     let group = cluster.node(old).group(1);
+    // The two followers alone may have committed the last command.
+    wait("its own flush", || cluster.node(old).wal.stats().entries > group.applied_index());
     let written = cluster.node(old).wal.stats().entries;
     let calls: Vec<_> =
         (0..60).map(|i| group.propose(Bytes::from(format!("lost {i}")), None)).collect();
