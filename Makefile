@@ -96,20 +96,22 @@ deny: ## check the dependencies' licences, sources and advisories (needs the net
 
 # ONLY selects tests by name or by a filter of nextest: ONLY=rot:: or ONLY="-E 'binary(vm)'".
 test-unit: deps rocksdb ## unit and component tests, also those that need other tools
-	cargo nextest run $(ALL) --run-ignored all $(ONLY)
+	OGEE_ALL_HISTORIES=1 cargo nextest run $(ALL) --run-ignored all $(ONLY)
 
+# With --examples the dependencies get the same features as for clippy, and are not checked again.
 test-doc: rocksdb ## doctests, and rustdoc without warnings
 	cargo test $(ALL) --doc
-	RUSTDOCFLAGS="-D warnings" cargo doc $(ALL) --no-deps --lib
+	RUSTDOCFLAGS="-D warnings" cargo doc $(ALL) --no-deps --lib --examples
 
 test-system: deps rocksdb ## the simulation, real processes, mounts, guests and scenarios (root)
 	$(AS_ROOT) cargo nextest run $(ALL) --cargo-profile quick $(addprefix --test ,$(SYSTEM_TESTS)) \
 		--profile system --run-ignored all --test-threads $$((2 * $$(nproc))) $(ONLY)
 
-# make power-cuts POWER_CUTS_ARGS='--cuts 20 --on xfs --seed 7'
-POWER_CUTS_ARGS ?= --cuts 150
+# make power-cuts CUTS=20 SEED=7 ONLY=xfs
+CUTS ?= 150
 power-cuts: deps quick ## 300 power cuts under load, on ext4 and XFS (root)
-	$(AS_ROOT) cargo test $(QUICK) --test power_cuts -- $(POWER_CUTS_ARGS)
+	$(AS_ROOT) OGEE_POWER_CUTS=$(CUTS) $(if $(SEED),OGEE_SEED=$(SEED)) \
+		cargo test $(QUICK) --test power_cuts -- --ignored --test-threads 1 $(ONLY)
 
 # In a folder of a real disk: the OSDs use direct IO.
 test-radosgw: deps rocksdb ## the tests of S3 against Ceph's radosgw
@@ -142,9 +144,6 @@ torture: deps quick ## real processes under kills, stops, partitions and full di
 STEPS ?= 2000
 operator: quick ## all volume commands in random order at a real cluster under kills, every page compared
 	"$(QUICK_DIR)/operator" $(or $(SEED),1) $(STEPS)
-
-stalls: quick ## how long IO stands still when a chunkserver dies or hangs, held to its bars: on a quiet machine
-	OGEE_STALL_BARS=1 cargo test $(QUICK) --test process stall:: -- --nocapture
 
 # make sim SEEDS=2000 FROM=1 JOBS=2; make sim SEED=7 replays one (with RUST_LOG=debug it talks); BUG=skip-fence plants a bug.
 # PROFILE=disasters: replicas that move, old metadata, lost and cloned disks (testing/sim/tests/sim/disasters.rs).

@@ -27,6 +27,8 @@ tests=(
     acl:setfacl attr:setfattr user-mode-linux:linux.uml kmod:modprobe
     # Network namespaces, and clocks that jump.
     iproute2:ip mount:mount libfaketime:
+    # The packaging tests verify the units.
+    systemd:systemd-analyze
     # The S3 server and the console's browser.
     python3-venv: chromium:chromium curl:curl ca-certificates:
 )

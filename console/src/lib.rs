@@ -1,6 +1,6 @@
 //! The web console: the page in `web/`, and the API behind it.
 //!
-//! The API runs `ogee --json` with one of the [`commands`] and passes its output on. So the console
+//! The API runs `ogee --json` with one of the `commands` and passes its output on. So the console
 //! has the same checks and refusals as the command line, and keeps no state. Every API request
 //! needs a token in its `Authorization` header; there are no cookies that another site could use.
 

@@ -4,17 +4,17 @@
 
 use ogee_cli_support::error::{CliError, ErrorKind, Result};
 use ogee_client::{LATENCY_BUCKETS, OpStats, Volume, VolumeStats};
-use ogee_metrics::{Figures, Latencies, MetricsServer, Page};
+use ogee_metrics::{Latencies, MetricSource, MetricsServer, Page};
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::sync::Arc;
 
 /// Selects the statistics for one kind of IO.
-type FiguresOf = fn(&VolumeStats) -> &OpStats;
+type StatsOf = fn(&VolumeStats) -> &OpStats;
 
 /// Serves metrics until the returned server is dropped. Fails if the address cannot be bound
 /// ([`ErrorKind::Conflict`] if it is in use).
-pub fn serve_figures(addr: SocketAddr, figures: Arc<dyn Figures>) -> Result<MetricsServer> {
+pub fn serve_metrics(addr: SocketAddr, figures: Arc<dyn MetricSource>) -> Result<MetricsServer> {
     MetricsServer::start(addr, figures).map_err(|error| {
         let is_taken = error.source.kind() == std::io::ErrorKind::AddrInUse;
         let kind = if is_taken { ErrorKind::Conflict } else { ErrorKind::Failure };
@@ -23,7 +23,7 @@ pub fn serve_figures(addr: SocketAddr, figures: Arc<dyn Figures>) -> Result<Metr
 }
 
 /// The kinds of IO, by their names in metrics and replies.
-pub(crate) const KINDS: [(&str, FiguresOf); 5] = [
+pub(crate) const KINDS: [(&str, StatsOf); 5] = [
     ("read", |s| &s.read),
     ("write", |s| &s.write),
     ("flush", |s| &s.flush),
@@ -65,7 +65,7 @@ pub fn fill(volumes: &[Volume], page: &mut Page<'_>) -> std::fmt::Result {
     let stats: Vec<VolumeStats> = volumes.iter().map(Volume::stats).collect();
     let sum = |value: fn(&VolumeStats) -> u64| stats.iter().map(value).sum::<u64>();
     for (name, meaning, value) in OF_KIND {
-        let of = |of_kind: FiguresOf| stats.iter().map(|s| value(of_kind(s))).sum();
+        let of = |of_kind: StatsOf| stats.iter().map(|s| value(of_kind(s))).sum();
         page.counters(name, meaning, "kind", KINDS.map(|(kind, of_kind)| (kind, of(of_kind))))?;
     }
     page.gauge(IN_FLIGHT.0, IN_FLIGHT.1, sum(|s| s.inflight))?;
@@ -138,7 +138,7 @@ mod tests {
     #[derive(Debug)]
     struct Two;
 
-    impl Figures for Two {
+    impl MetricSource for Two {
         fn fill(&self, page: &mut Page<'_>) -> std::fmt::Result {
             let of = |ops, inflight| VolumeStats {
                 read: OpStats { ops, ..OpStats::default() },
@@ -152,7 +152,7 @@ mod tests {
 
     #[test]
     fn figures_have_the_name_of_their_volume_once() {
-        let figures: Arc<dyn Figures> = Arc::new(Two);
+        let figures: Arc<dyn MetricSource> = Arc::new(Two);
         let page = ogee_metrics::render(&figures).expect("rendered");
         for line in [
             "ogee_volume_ios_total{volume=\"b@s\",kind=\"read\"} 7",

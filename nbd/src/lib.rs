@@ -50,4 +50,4 @@ pub use protection::TlsOffer;
 pub use reply::{Replies, ReplyTo, RequestOutcome};
 pub use request::{Command, RequestError, RequestHeader, RequestRefusal, check};
 pub use server::{Export, NbdConfig, NbdListening, NbdServer, NbdTls, ServeError, TlsMode};
-pub use stats::{CommandFigures, CommandKind, NbdFigures, NbdStats, Stage};
+pub use stats::{CommandKind, CommandTotals, NbdStats, NbdTotals, Stage};

@@ -98,7 +98,7 @@ impl Stage {
 
 /// Counters for one request type.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub struct CommandFigures {
+pub struct CommandTotals {
     /// Completed requests, including failed ones.
     pub requests: u64,
     /// Requests that were answered with an error.
@@ -189,7 +189,7 @@ pub struct NbdStats {
 
 /// [`NbdStats`] at one moment.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub struct NbdFigures {
+pub struct NbdTotals {
     /// Connections accepted.
     pub connections: u64,
     /// Connections currently open.
@@ -201,17 +201,17 @@ pub struct NbdFigures {
     /// Requests in flight.
     pub in_flight: u64,
     failed: [u64; Stage::ALL.len()],
-    commands: [CommandFigures; CommandKind::ALL.len()],
+    commands: [CommandTotals; CommandKind::ALL.len()],
 }
 
-impl NbdFigures {
+impl NbdTotals {
     /// Connections that ended in an error.
     pub const fn failed(&self, stage: Stage) -> u64 {
         self.failed[stage as usize]
     }
 
     /// Requests of this kind.
-    pub const fn of(&self, kind: CommandKind) -> CommandFigures {
+    pub const fn of(&self, kind: CommandKind) -> CommandTotals {
         self.commands[kind as usize]
     }
 }
@@ -231,9 +231,8 @@ impl NbdStats {
     }
 
     /// Sums the counters of all threads.
-    pub fn now(&self) -> NbdFigures {
-        let mut sum =
-            NbdFigures { connections_refused: get(&self.refused), ..NbdFigures::default() };
+    pub fn now(&self) -> NbdTotals {
+        let mut sum = NbdTotals { connections_refused: get(&self.refused), ..NbdTotals::default() };
         for thread in self.threads.iter() {
             // Read the end counters first, so that they do not exceed the start counters.
             let ended = get(&thread.connections_ended);

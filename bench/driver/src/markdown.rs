@@ -272,7 +272,7 @@ mod tests {
             first.starts_with("# Benchmarks")
                 && first.ends_with("<!-- make bench: begin -->\none\n<!-- make bench: end -->\n")
         );
-        let edited = format!("{}## By hand\n", first);
+        let edited = format!("{first}## By hand\n");
         let second = file(Some(&edited), MAIN, "two\n");
         assert!(
             second.contains("two")

@@ -10,7 +10,7 @@ use ogee_cli_support::fail::{self, ErrorContext, OnFile};
 use ogee_common::name::VolumeRef;
 use ogee_common::size::ByteLen;
 use ogee_host::vhost::protocol::{
-    Attach, Detach, Figures, KindFigures, Listed, Reply, Request, Which,
+    Attach, Detach, DiskStats, Listed, Reply, Request, RequestStats, Which,
 };
 use ogee_host::vhost::spec::Spec;
 use ogee_host::vhost_control::ask;
@@ -126,7 +126,7 @@ fn list_table(volumes: &[Listed]) -> String {
         .to_string()
 }
 
-fn stats_table(volumes: &[Figures]) -> String {
+fn stats_table(volumes: &[DiskStats]) -> String {
     let kinds = volumes.iter().flat_map(|it| it.kinds.iter().map(move |of| (it, of)));
     table(&kinds.filter(|(_, of)| of.ios > 0).collect::<Vec<_>>())
         .column("VOLUME", |(it, _)| &it.volume)
@@ -141,7 +141,7 @@ fn stats_table(volumes: &[Figures]) -> String {
 }
 
 /// Estimates a latency percentile from the histogram buckets.
-fn percentile(of: &KindFigures, percent: u64) -> String {
+fn percentile(of: &RequestStats, percent: u64) -> String {
     let total: u64 = of.latency_us_log2.iter().sum();
     let wanted = u128::from(total) * u128::from(percent);
     let mut below = 0_u128;
@@ -162,8 +162,8 @@ fn percentile(of: &KindFigures, percent: u64) -> String {
 mod tests {
     use super::*;
 
-    fn kind(latency: &[u64]) -> KindFigures {
-        KindFigures {
+    fn kind(latency: &[u64]) -> RequestStats {
+        RequestStats {
             kind: "read".to_owned(),
             ios: 1,
             errors: 0,
@@ -206,7 +206,7 @@ mod tests {
                 && table.contains("  ro  "),
             "{table}"
         );
-        let figures = Figures {
+        let figures = DiskStats {
             volume: "vm1".to_owned(),
             socket: "/s".into(),
             connections: 1,
@@ -215,7 +215,7 @@ mod tests {
             throttled: 0,
             kinds: vec![
                 kind(&[0, 1]),
-                KindFigures { kind: "flush".to_owned(), ios: 0, ..kind(&[]) },
+                RequestStats { kind: "flush".to_owned(), ios: 0, ..kind(&[]) },
             ],
         };
         let table = stats_table(&[figures]);

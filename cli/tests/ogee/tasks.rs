@@ -324,14 +324,14 @@ fn scheduled(cluster: &Cluster) {
     wait("two backups", &|tasks| tasks.iter().filter(|t| t["state"] == "done").count() >= 2);
     let schedules = cluster.answer(&["backup", "schedule", "ls"]);
     assert_eq!(schedules.as_array().map(Vec::len), Some(2));
-    cluster.answer(&["volume", "rename", "golden", "aside"]);
+    cluster.answer(&["volume", "rename", "golden", "renamed"]);
     assert!(
         cluster
             .answer(&["backup", "schedule", "ls"])
             .to_string()
-            .contains(r#""volume":"aside","volumes":["aside"]"#)
+            .contains(r#""volume":"renamed","volumes":["renamed"]"#)
     );
-    cluster.answer(&["volume", "rename", "aside", "golden"]);
+    cluster.answer(&["volume", "rename", "renamed", "golden"]);
     assert_eq!(
         cluster.answer(&["backup", "schedule", "ls"])[0]["volumes"],
         schedules[0]["volumes"]

@@ -74,7 +74,7 @@ pub(crate) async fn extents(
         if plain.copyset(chunk, Unplaced::Fine).await?.is_none() {
             runs.push(segment_end - at, ExtentKind::Hole, since.is_none());
             at = segment_end;
-            segments = segments + 1;
+            segments += 1;
             continue;
         }
         let stop = segment_end.min((u64::from(chunk.0) + ahead as u64) * u64::from(CHUNK_BYTES));
@@ -91,7 +91,7 @@ pub(crate) async fn extents(
         let maps: Vec<(ChunkSpan, PageMapReply)> = maps.try_collect().await?;
         maps.iter().for_each(|(span, map)| runs.push_span(span, map, since.is_some()));
         at = stop;
-        chunks = chunks + maps.len();
+        chunks += maps.len();
         ahead = EXTENT_CHUNKS_PARALLEL.min(ahead * 2);
     }
     Ok(runs.0)

@@ -8,7 +8,7 @@
 use super::file_device::FileDevice;
 use crate::served::{ServedRecord, VolumeVersion};
 use crate::socket_lock::SocketLock;
-use crate::volume_metrics::{self, serve_figures};
+use crate::volume_metrics::{self, serve_metrics};
 use ogee_cli_support::error::{CliError, ErrorKind, Result};
 use ogee_cli_support::fail::{self, ErrorContext, OnFile, OrError};
 use ogee_cli_support::logging;
@@ -21,9 +21,9 @@ use ogee_client::{BlockDevice, Cluster, OpenMode, SnapshotPosition, Volume};
 use ogee_common::id::VolumeId;
 use ogee_common::limits::NBD_CHANGED_CONTEXTS_MAX;
 use ogee_common::name::{VolumePath, VolumeRef};
-use ogee_metrics::{Figures, MetricsServer, Page};
+use ogee_metrics::{MetricSource, MetricsServer, Page};
 use ogee_nbd::{
-    CommandFigures, CommandKind, Export, ListenError, ListenOn, NbdConfig, NbdListening, NbdStats,
+    CommandKind, CommandTotals, Export, ListenError, ListenOn, NbdConfig, NbdListening, NbdStats,
     NbdTls, ServeError, Stage, TlsMode,
 };
 use ogee_proto::mds::{ListSnapshotsRequest, Snapshot};
@@ -198,7 +198,7 @@ async fn serve(launcher: &dyn NbdLauncher, config: &NbdServeConfig) -> Result<()
 struct NbdListeners {
     listening: NbdListening,
     metrics: Option<MetricsServer>,
-    figures: Arc<ServedFigures>,
+    figures: Arc<ExportMetrics>,
 }
 
 impl NbdListeners {
@@ -209,9 +209,9 @@ impl NbdListeners {
         server.tls = tls;
         let listening = NbdListening::open(names, server).map_err(serve_failed)?;
         let figures =
-            Arc::new(ServedFigures { stats: listening.stats(), volumes: OnceLock::new() });
+            Arc::new(ExportMetrics { stats: listening.stats(), volumes: OnceLock::new() });
         let metrics =
-            config.metrics.map(|addr| serve_figures(addr, figures.clone())).transpose()?;
+            config.metrics.map(|addr| serve_metrics(addr, figures.clone())).transpose()?;
         Ok(Self { listening, metrics, figures })
     }
 }
@@ -494,20 +494,20 @@ fn serve_failed(error: ServeError) -> CliError {
 /// Invariant: a scrape only reads counters and never touches the IO path. The NBD counters have no
 /// export or client labels.
 #[derive(Debug)]
-struct ServedFigures {
+struct ExportMetrics {
     stats: NbdStats,
     /// Set after the metrics address is bound. Binding comes first, so that a daemon never steals a
     /// volume and then exits because the address is in use.
     volumes: OnceLock<Vec<Volume>>,
 }
 
-impl ServedFigures {
+impl ExportMetrics {
     fn volumes(&self) -> &[Volume] {
         self.volumes.get().map_or(&[], Vec::as_slice)
     }
 }
 
-impl Figures for ServedFigures {
+impl MetricSource for ExportMetrics {
     fn fill(&self, page: &mut Page<'_>) -> std::fmt::Result {
         let now = self.stats.now();
         page.counter("nbd_connections", "Accepted connections", now.connections)?;
@@ -519,7 +519,7 @@ impl Figures for ServedFigures {
         let failed = Stage::ALL.iter().map(|stage| (stage.name(), now.failed(*stage)));
         let ended = "Connections that ended in an error";
         page.counters("nbd_connections_failed", ended, "stage", failed)?;
-        let of = |value: fn(&CommandFigures) -> u64| {
+        let of = |value: fn(&CommandTotals) -> u64| {
             CommandKind::ALL.iter().map(move |kind| (kind.name(), value(&now.of(*kind))))
         };
         let requests = "Completed requests, including failed ones";

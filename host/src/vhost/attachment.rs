@@ -19,7 +19,7 @@
 use super::daemon::{DaemonContext, DaemonMode};
 use super::guests::Guest;
 use super::known::{AttachHistory, LaterWriter};
-use super::protocol::{ControlRefusal, Figures, KindFigures, Listed, Phase};
+use super::protocol::{ControlRefusal, DiskStats, Listed, Phase, RequestStats};
 use super::running::{Disk, ServedVolume, ServerThread, reserve};
 use super::spec::Spec;
 use super::state::SavedAttachment;
@@ -568,14 +568,14 @@ impl Attachment {
     }
 
     /// Returns the statistics for a `stats` reply.
-    pub(super) fn figures(&self) -> Option<Figures> {
+    pub(super) fn figures(&self) -> Option<DiskStats> {
         let (io, front_ends) = self.volume_stats()?;
         let kinds = KINDS.map(|(kind, of_kind)| {
             let OpStats { ops, errors, bytes, latency_us_log2, .. } = *of_kind(&io);
             let latency_us_log2 = latency_us_log2.to_vec();
-            KindFigures { kind: kind.to_owned(), ios: ops, errors, bytes, latency_us_log2 }
+            RequestStats { kind: kind.to_owned(), ios: ops, errors, bytes, latency_us_log2 }
         });
-        Some(Figures {
+        Some(DiskStats {
             volume: self.name().to_string(),
             socket: self.spec.socket.clone(),
             connections: front_ends.connections(),

@@ -8,7 +8,7 @@ use super::attachment::{Attachment, AttachmentEnd, ResumeWhen, StartReason};
 use super::guests::{self, Guest};
 use super::known::AttachHistory;
 use super::protocol::{
-    Attach, ControlRefusal, Detach, Figures, Listed, Phase, Reply, Request, Which,
+    Attach, ControlRefusal, Detach, DiskStats, Listed, Phase, Reply, Request, Which,
 };
 use super::single::SingleVolumeState;
 use super::spec::Spec;
@@ -369,7 +369,7 @@ impl Daemon {
         self.table().all()
     }
 
-    fn figures(&self) -> Vec<Figures> {
+    fn figures(&self) -> Vec<DiskStats> {
         self.attachments().iter().filter_map(|attachment| attachment.figures()).collect()
     }
 
@@ -407,7 +407,7 @@ impl Daemon {
 ///
 /// Invariant: this only reads counters and does not affect the IO path. Attachments with the same
 /// name are summed. A reattached volume restarts at 0, which Prometheus treats as a counter reset.
-impl ogee_metrics::Figures for Daemon {
+impl ogee_metrics::MetricSource for Daemon {
     fn fill(&self, page: &mut Page<'_>) -> fmt::Result {
         use Phase::{Fenced, Leaving, Serving, Starting, Waiting};
         let mut phases = vec![];

@@ -88,7 +88,7 @@ pub enum Reply {
     /// The attached volumes, sorted by socket.
     List(Vec<Listed>),
     /// Statistics for each volume, sorted by socket.
-    Stats(Vec<Figures>),
+    Stats(Vec<DiskStats>),
     /// The request was refused or failed.
     Error(ControlRefusal),
 }
@@ -149,7 +149,7 @@ pub struct Listed {
 
 /// A volume's statistics since it was attached.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Figures {
+pub struct DiskStats {
     /// The volume's name.
     pub volume: String,
     /// The vhost-user socket.
@@ -163,12 +163,12 @@ pub struct Figures {
     /// IOs delayed by the volume's rate limits.
     pub throttled: u64,
     /// By kind of IO: read, write, flush, discard, write_zeroes.
-    pub kinds: Vec<KindFigures>,
+    pub kinds: Vec<RequestStats>,
 }
 
 /// A volume's statistics for one kind of IO.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct KindFigures {
+pub struct RequestStats {
     /// The kind of IO.
     pub kind: String,
     /// Completed IOs, including failed ones.

@@ -12,7 +12,7 @@ use super::control::ControlSocket;
 use super::daemon::{Daemon, DaemonMode};
 use super::state::{PersistentTable, SavedAttachment, StateFile, TableStore};
 use crate::socket_lock::SocketLock;
-use crate::volume_metrics::serve_figures;
+use crate::volume_metrics::serve_metrics;
 use ogee_cli_support::beside;
 use ogee_cli_support::error::Result;
 use ogee_cli_support::fail;
@@ -115,6 +115,6 @@ fn prepare(launcher: &dyn Launcher, config: &ServeConfig, client: u64) -> Result
         records: config.state.as_ref().map(|state| beside(state, ".sockets")),
     };
     let daemon = Daemon::new(mode, cluster, PersistentTable::new(state.map(TableStore::State)));
-    let metrics = config.metrics.map(|addr| serve_figures(addr, daemon.clone())).transpose()?;
+    let metrics = config.metrics.map(|addr| serve_metrics(addr, daemon.clone())).transpose()?;
     Ok(PreparedDaemon { daemon, control, metrics, volumes })
 }

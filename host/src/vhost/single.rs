@@ -14,7 +14,7 @@ use super::spec::Spec;
 use super::state::{PersistentTable, SavedAttachment, TableStore};
 use super::{Launcher, take_over};
 use crate::socket_lock::{Follows, SocketLock};
-use crate::volume_metrics::serve_figures;
+use crate::volume_metrics::serve_metrics;
 use ogee_cli_support::error::{CliError, ErrorKind, Result};
 use ogee_cli_support::fail;
 use ogee_cli_support::open::{look_up_known, look_up_served};
@@ -119,7 +119,7 @@ pub async fn run(launcher: &dyn Launcher, config: &SingleConfig) -> Result<Optio
     // The attach comes last: it may take the volume from a guest elsewhere.
     let start = async {
         let addr = config.metrics.filter(|_| late_metrics.is_none());
-        let metrics = addr.map(|addr| serve_figures(addr, daemon.clone())).transpose()?;
+        let metrics = addr.map(|addr| serve_metrics(addr, daemon.clone())).transpose()?;
         daemon.start_only(&attachment, begin).await.map(|()| metrics)
     };
     let metrics = start.await.inspect_err(|_| single.socket_lock.lock().not_attached())?;
@@ -200,7 +200,7 @@ async fn resolve_volume(
 async fn metrics_when_free(addr: Option<SocketAddr>, daemon: &Arc<Daemon>) -> Infallible {
     let mut attempts = METRICS_ATTEMPTS;
     let _server = loop {
-        match addr.map(|addr| serve_figures(addr, daemon.clone())).transpose() {
+        match addr.map(|addr| serve_metrics(addr, daemon.clone())).transpose() {
             Ok(server) => break server,
             Err(error) if error.kind() == ErrorKind::Conflict && attempts > 0 => attempts -= 1,
             Err(error) => {

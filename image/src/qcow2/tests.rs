@@ -346,7 +346,6 @@ fn a_header_that_asks_for_a_huge_table_is_refused_before_room_is_made() {
     bytes[36..40].copy_from_slice(&u32::MAX.to_be_bytes());
     assert!(matches!(Header::parse(&bytes), Err(Qcow2Error::OutOfRange { field: "l1_size", .. })));
     // A table that would fit the limit but is not in the file.
-    static IMAGE: std::sync::LazyLock<Vec<u8>> = std::sync::LazyLock::new(small_image);
     let mut bytes = IMAGE.clone();
     bytes[24..32].copy_from_slice(&(64u64 << 40).to_be_bytes());
     bytes[36..40].copy_from_slice(&(1u32 << 20).to_be_bytes());

@@ -10,7 +10,7 @@ use ogee_common::limits::NBD_CONNECTION_REQUESTS_MAX;
 use ogee_nbd::client::ClientError;
 use ogee_nbd::wire::transmission_flag;
 use ogee_nbd::{
-    CommandFigures, CommandKind, Export, ListenError, ListenOn, NbdConfig, NbdServer, NbdStats,
+    CommandKind, CommandTotals, Export, ListenError, ListenOn, NbdConfig, NbdServer, NbdStats,
     NbdTls, ServeError, Stage, TlsMode,
 };
 use ogee_proto::net::ClientProof;
@@ -26,22 +26,22 @@ use tokio::task::JoinHandle;
 
 const SIZE: usize = 4 << 20;
 
-/// A device whose writes of sector 8 wait until the gate is opened, and that counts how many run at
+/// A device whose writes of sector 8 wait for a permit, and that counts how many run at
 /// once.
 #[derive(Debug, Clone)]
-struct Gated {
+struct HeldDevice {
     inner: MemoryDevice,
-    gate: Arc<Semaphore>,
+    permits: Arc<Semaphore>,
     waiting: Arc<AtomicUsize>,
     /// The runtime of the server's thread that got the first client.
     runtime: Arc<OnceLock<tokio::runtime::Handle>>,
 }
 
-impl Gated {
+impl HeldDevice {
     fn new(inner: MemoryDevice) -> Self {
         Self {
             inner,
-            gate: Arc::new(Semaphore::new(0)),
+            permits: Arc::new(Semaphore::new(0)),
             waiting: Arc::default(),
             runtime: Arc::default(),
         }
@@ -63,7 +63,7 @@ impl Gated {
     }
 }
 
-impl BlockDevice for Gated {
+impl BlockDevice for HeldDevice {
     async fn renewed(&self) -> Option<Self> {
         self.runtime.get_or_init(tokio::runtime::Handle::current);
         None
@@ -81,7 +81,7 @@ impl BlockDevice for Gated {
     async fn write(&self, offset: u64, data: Bytes) -> Result<(), IoError> {
         if offset == 4096 {
             self.waiting.fetch_add(1, Ordering::SeqCst);
-            self.gate.acquire().await.expect("never closed").forget();
+            self.permits.acquire().await.expect("never closed").forget();
         }
         self.inner.write(offset, data).await
     }
@@ -389,7 +389,7 @@ async fn read_only_exports_refuse_and_others_are_apart() {
 
 #[tokio::test]
 async fn requests_run_concurrently_and_are_answered_as_they_end() {
-    let device = Gated::new(MemoryDevice::new(SIZE));
+    let device = HeldDevice::new(MemoryDevice::new(SIZE));
     let running = start(vec![("disk", device.clone())], |_| {});
     let mut client = Client::connect(&running, "disk", Form::Simple).await;
     client.send(1, WRITE, 0, (4096, 512), &[5; 512]).await;
@@ -403,14 +403,14 @@ async fn requests_run_concurrently_and_are_answered_as_they_end() {
     }
     cookies.sort_unstable();
     assert_eq!(cookies, (2..200).collect::<Vec<_>>(), "all but the one that waits");
-    device.gate.add_permits(1);
+    device.permits.add_permits(1);
     assert_eq!(client.reply(0).await, (1, 0, vec![]));
     running.end().await;
 }
 
 #[tokio::test]
 async fn a_repeated_write_waits_for_the_first_one_even_when_its_client_is_gone() {
-    let device = Gated::new(MemoryDevice::new(SIZE));
+    let device = HeldDevice::new(MemoryDevice::new(SIZE));
     let running = start(vec![("disk", device.clone())], |_| {});
     let mut first = Client::connect(&running, "disk", Form::Simple).await;
     first.send(1, WRITE, 0, (4096, 512), &[1; 512]).await;
@@ -421,9 +421,9 @@ async fn a_repeated_write_waits_for_the_first_one_even_when_its_client_is_gone()
     second.send(3, WRITE, 0, (0, 512), &[3; 512]).await;
     assert_eq!(second.reply(0).await.0, 3, "the other sector does not wait");
     assert_eq!(device.waiting.load(Ordering::SeqCst), 1, "the repeated write has not begun");
-    device.gate.add_permits(2);
+    device.permits.add_permits(2);
     assert_eq!(second.reply(0).await, (2, 0, vec![]));
-    device.gate.add_permits(1);
+    device.permits.add_permits(1);
     assert_eq!(second.ask(WRITE, 0, 4096, 512, &[4; 512]).await.0, 0);
     assert_eq!(device.inner.read(4096, 512).await.unwrap().to_vec(), vec![4; 512]);
     running.end().await;
@@ -435,7 +435,7 @@ async fn a_repeated_write_waits_for_the_first_one_even_when_its_client_is_gone()
 /// flight.
 #[tokio::test]
 async fn what_a_cut_connection_left_unread_is_never_carried_out() {
-    let device = Gated::new(MemoryDevice::new(SIZE));
+    let device = HeldDevice::new(MemoryDevice::new(SIZE));
     let running = start(vec![("disk", device.clone())], |c| c.connections_max = 2);
     let mut first = Client::connect(&running, "disk", Form::Simple).await;
     for cookie in 0..NBD_CONNECTION_REQUESTS_MAX as u64 {
@@ -449,7 +449,7 @@ async fn what_a_cut_connection_left_unread_is_never_carried_out() {
     assert_eq!(second.ask(WRITE, 0, 8192, 512, &[0xcc; 512]).await.0, 0);
     // Now the old connection's requests end one after the other, and the server would read on. It
     // is done with it when a third client is let in.
-    device.gate.add_permits(NBD_CONNECTION_REQUESTS_MAX);
+    device.permits.add_permits(NBD_CONNECTION_REQUESTS_MAX);
     loop {
         let mut third = UnixStream::connect(&running.socket).await.unwrap();
         if third.read_exact(&mut [0; 18]).await.is_ok() {
@@ -517,7 +517,9 @@ async fn half_a_close_and_a_goodbye_lose_nothing() {
     polite.send(8, WRITE, 0, (1024, 512), &[8; 512]).await;
     polite.send(9, DISC, 0, (0, 0), &[]).await;
     drop(polite);
+    let watchdog = wait::Watchdog::new("the write");
     while device.read(1024, 512).await.unwrap().to_vec() != vec![8; 512] {
+        watchdog.check().unwrap();
         tokio::task::yield_now().await;
     }
     running.end().await;
@@ -525,16 +527,18 @@ async fn half_a_close_and_a_goodbye_lose_nothing() {
 
 #[tokio::test]
 async fn a_stop_answers_what_was_taken() {
-    let device = Gated::new(MemoryDevice::new(SIZE));
+    let device = HeldDevice::new(MemoryDevice::new(SIZE));
     let running = start(vec![("disk", device.clone())], |_| {});
     let mut client = Client::connect(&running, "disk", Form::Simple).await;
     client.send(1, WRITE, 0, (4096, 512), &[5; 512]).await;
     device.until_waiting(1).await;
     running.stop.send(()).unwrap();
+    let watchdog = wait::Watchdog::new("the listener to close");
     while UnixStream::connect(&running.socket).await.is_ok() {
+        watchdog.check().unwrap();
         tokio::task::yield_now().await;
     }
-    device.gate.add_permits(1);
+    device.permits.add_permits(1);
     assert_eq!(client.reply(0).await, (1, 0, vec![]));
     assert!(client.closes().await);
     running.server.await.unwrap().unwrap();
@@ -542,7 +546,7 @@ async fn a_stop_answers_what_was_taken() {
 
 #[tokio::test]
 async fn a_stop_has_an_end() {
-    let device = Gated::new(MemoryDevice::new(SIZE));
+    let device = HeldDevice::new(MemoryDevice::new(SIZE));
     let running =
         start(vec![("disk", device.clone())], |c| c.drain_timeout = Duration::from_millis(50));
     let mut client = Client::connect(&running, "disk", Form::Simple).await;
@@ -583,7 +587,9 @@ async fn a_reset_is_a_failure_only_in_the_middle_of_a_request() {
             client.send(2, WRITE, 0, (0, 512), &[1; 100]).await;
         }
         drop(client);
+        let watchdog = wait::Watchdog::new("the connection to close");
         while running.stats.now().connections_open > 0 {
+            watchdog.check().unwrap();
             tokio::task::yield_now().await;
         }
         assert_eq!(running.stats.now().failed(Stage::Transmission), u64::from(is_mid_request));
@@ -842,7 +848,7 @@ async fn the_handshake_timeout_closes_silent_clients_at_every_stage_and_no_other
     let authority = Authority::new();
     let tls = authority.client();
     let certificates = Arc::new(authority.server(ClientProof::Certificate));
-    let device = Gated::new(MemoryDevice::new(SIZE));
+    let device = HeldDevice::new(MemoryDevice::new(SIZE));
     let running = start(vec![("disk", device.clone())], |c| {
         c.tls = Some(NbdTls { certificates, mode: TlsMode::Required });
         c.threads = 1;
@@ -866,7 +872,7 @@ async fn the_handshake_timeout_closes_silent_clients_at_every_stage_and_no_other
 #[tokio::test]
 async fn a_stop_under_tls_answers_what_was_taken() {
     let authority = Authority::new();
-    let device = Gated::new(MemoryDevice::new(SIZE));
+    let device = HeldDevice::new(MemoryDevice::new(SIZE));
     let running = start_tls_server(device.clone(), &authority, TlsMode::Required);
     let client =
         Client::greeted(&running, Form::Simple).await.start_tls(&authority.client()).await.unwrap();
@@ -874,10 +880,12 @@ async fn a_stop_under_tls_answers_what_was_taken() {
     client.send(1, WRITE, 0, (4096, 512), &[5; 512]).await;
     device.until_waiting(1).await;
     running.stop.send(()).unwrap();
+    let watchdog = wait::Watchdog::new("the listener to close");
     while UnixStream::connect(&running.socket).await.is_ok() {
+        watchdog.check().unwrap();
         tokio::task::yield_now().await;
     }
-    device.gate.add_permits(1);
+    device.permits.add_permits(1);
     assert_eq!(client.reply(0).await, (1, 0, vec![]));
     assert!(client.closes().await);
     running.server.await.unwrap().unwrap();
@@ -886,7 +894,7 @@ async fn a_stop_under_tls_answers_what_was_taken() {
 #[tokio::test]
 async fn what_is_done_is_counted() {
     let authority = Authority::new();
-    let device = Gated::new(MemoryDevice::new(SIZE));
+    let device = HeldDevice::new(MemoryDevice::new(SIZE));
     let running = start_tls_server(device.clone(), &authority, TlsMode::Allowed);
     let stats = running.stats.clone();
     let mut client = Client::connect(&running, "disk", Form::Structured).await;
@@ -907,7 +915,7 @@ async fn what_is_done_is_counted() {
     client.send(1, WRITE, 0, (4096, 512), &[5; 512]).await;
     device.until_waiting(1).await;
     assert_eq!(stats.now().in_flight, 1);
-    device.gate.add_permits(1);
+    device.permits.add_permits(1);
     assert_eq!(client.reply(0).await, (1, 0, vec![]));
     let now = stats.now();
     assert_eq!(now.in_flight, 0);
@@ -924,7 +932,7 @@ async fn what_is_done_is_counted() {
         let figures = now.of(kind);
         assert_eq!(
             figures,
-            CommandFigures { requests, errors, bytes, microseconds: figures.microseconds },
+            CommandTotals { requests, errors, bytes, microseconds: figures.microseconds },
             "{kind:?}"
         );
     }

@@ -1,7 +1,7 @@
 //! The network seam: nothing outside this module names `tokio::net`, so a simulation can replace
 //! it.
 //!
-//! [`Network`] connects and accepts over plain TCP or mutual TLS 1.3 ([`tls`]). Invariants: once a
+//! [`Network`] connects and accepts over plain TCP or mutual TLS 1.3 (`tls`). Invariants: once a
 //! certificate is configured, no plaintext is exchanged with other hosts. Loopback is plain unless
 //! configured otherwise. Both ends make the same choice, because it depends only on the peer's
 //! address.

@@ -156,7 +156,7 @@ impl DataFile {
             let (step, behind) = rest.split_at(rest.len().min(room));
             self.file.write_all_at(step, at)?;
             rest = behind;
-            at = at + step.len() as u64;
+            at += step.len() as u64;
         }
         Ok(())
     }

@@ -9,7 +9,7 @@ use crate::rebuild::{CandidateDisk, ClusterScene};
 use crate::service::Core;
 use crate::service::convert::count_of;
 use ogee_common::id::ChunkserverId;
-use ogee_metrics::{Figures, MetricsServer, Page};
+use ogee_metrics::{MetricSource, MetricsServer, Page};
 use ogee_proto::mds::DiskLoad;
 use ogee_raft::{RaftGroup, Wal};
 use std::fmt;
@@ -37,7 +37,7 @@ impl fmt::Debug for Metrics {
     }
 }
 
-impl Figures for Metrics {
+impl MetricSource for Metrics {
     fn fill(&self, page: &mut Page<'_>) -> fmt::Result {
         let is_leader = self.group.state().borrow().is_leader;
         page.gauge("mds_leader", "1 if this node leads", is_leader.into())?;

@@ -43,8 +43,8 @@ pub(crate) fn choose(candidates: &[CandidateCopyset], seed: u64) -> Option<Vec<C
         let mut round = 0;
         while taken < chunks && start + taken * total < reached {
             rounds.entry(round).or_default().push(candidate.id);
-            round = round + 1;
-            taken = taken + 1;
+            round += 1;
+            taken += 1;
         }
     }
     Some(rounds.into_values().flatten().collect())

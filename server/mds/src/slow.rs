@@ -69,7 +69,7 @@ impl SlowVerdict {
             return;
         };
         let is_slow = own / FACTOR >= peers && own - peers >= MARGIN_MICROS;
-        self.against = self.against + 1;
+        self.against += 1;
         self.without_evidence = 0;
         if is_slow == self.slow.is_some() || self.against >= WINDOWS {
             *self = Self { slow: is_slow.then(|| symptom.describe(own, peers)), ..Self::default() };

@@ -1,6 +1,6 @@
 //! The daemons' `/metrics` endpoint. It serves OpenMetrics text for Prometheus over HTTP/1.1.
 //!
-//! The daemons and `ogee vhost-blk` implement [`Figures`] over their existing counters and start a
+//! The daemons and `ogee vhost-blk` implement [`MetricSource`] over their existing counters and start a
 //! [`MetricsServer`]. Invariants: this crate keeps no counters; each scrape reads current values.
 //! Scrapes run on a dedicated thread, never on the daemon's event loop. The server handles one
 //! connection at a time, for at most [`CONNECTION_TIMEOUT`], so clients cannot tie up memory or
@@ -8,12 +8,12 @@
 //!
 //! ```no_run
 //! # use std::sync::Arc;
-//! use ogee_metrics::{Figures, MetricsServer, Page};
+//! use ogee_metrics::{MetricSource, MetricsServer, Page};
 //!
 //! #[derive(Debug)]
 //! struct Mine;
 //!
-//! impl Figures for Mine {
+//! impl MetricSource for Mine {
 //!     fn fill(&self, page: &mut Page<'_>) -> std::fmt::Result {
 //!         page.counter("wal_flushes", "Durable writes of the log", 17)
 //!     }
@@ -24,5 +24,5 @@
 mod page;
 mod server;
 
-pub use page::{Figures, Latencies, Page, render};
+pub use page::{Latencies, MetricSource, Page, render};
 pub use server::{CONNECTION_TIMEOUT, MetricsError, MetricsServer};

@@ -13,7 +13,7 @@ use std::fmt::{self, Debug};
 use std::sync::Arc;
 
 /// A source of metrics. The server thread calls it once per scrape; it must not block for long.
-pub trait Figures: Debug + Send + Sync + 'static {
+pub trait MetricSource: Debug + Send + Sync + 'static {
     /// Writes all metrics to the page. Should fail only if a [`Page`] method fails.
     fn fill(&self, page: &mut Page<'_>) -> fmt::Result;
 }
@@ -140,7 +140,7 @@ impl Page<'_> {
 }
 
 #[derive(Debug)]
-struct Adapter(Arc<dyn Figures>);
+struct Adapter(Arc<dyn MetricSource>);
 
 impl Collector for Adapter {
     fn encode(&self, encoder: DescriptorEncoder<'_>) -> fmt::Result {
@@ -149,9 +149,9 @@ impl Collector for Adapter {
 }
 
 /// Renders the text of a scrape.
-pub fn render(figures: &Arc<dyn Figures>) -> Result<String, fmt::Error> {
+pub fn render(metrics: &Arc<dyn MetricSource>) -> Result<String, fmt::Error> {
     let mut registry = Registry::with_prefix("ogee");
-    registry.register_collector(Box::new(Adapter(figures.clone())));
+    registry.register_collector(Box::new(Adapter(metrics.clone())));
     let mut out = String::new();
     text::encode(&mut out, &registry)?;
     Ok(out)
@@ -164,7 +164,7 @@ mod tests {
     #[derive(Debug)]
     struct Sample;
 
-    impl Figures for Sample {
+    impl MetricSource for Sample {
         fn fill(&self, page: &mut Page<'_>) -> fmt::Result {
             page.counter("wal_flushes", "Durable writes of the log", 17)?;
             page.counters(
@@ -186,8 +186,8 @@ mod tests {
 
     #[test]
     fn a_page_is_what_prometheus_reads() {
-        let figures: Arc<dyn Figures> = Arc::new(Sample);
-        let text = render(&figures).expect("rendered");
+        let metrics: Arc<dyn MetricSource> = Arc::new(Sample);
+        let text = render(&metrics).expect("rendered");
         let expected = "\
 # HELP ogee_wal_flushes Durable writes of the log
 # TYPE ogee_wal_flushes counter

@@ -3,7 +3,7 @@
 //! Invariants: the port is bound when [`MetricsServer::start`] returns; the thread ends when the
 //! server is dropped.
 
-use crate::page::{Figures, render};
+use crate::page::{MetricSource, render};
 use bytes::Bytes;
 use http_body_util::Full;
 use hyper::body::Incoming;
@@ -50,7 +50,7 @@ pub struct MetricsServer {
 
 impl MetricsServer {
     /// Binds the address and serves it from a dedicated thread. Port 0 picks a free port.
-    pub fn start(addr: SocketAddr, figures: Arc<dyn Figures>) -> Result<Self, MetricsError> {
+    pub fn start(addr: SocketAddr, metrics: Arc<dyn MetricSource>) -> Result<Self, MetricsError> {
         let fail = |source| MetricsError { addr, source };
         let listener = std::net::TcpListener::bind(addr).map_err(fail)?;
         listener.set_nonblocking(true).map_err(fail)?;
@@ -61,7 +61,7 @@ impl MetricsServer {
         let serve = move || {
             runtime.block_on(async {
                 tokio::select! {
-                    () = accept_all(listener, figures) => {}
+                    () = accept_all(listener, metrics) => {}
                     // An error means that the server was dropped, so stop in that case too.
                     _ = stopped => {}
                 }
@@ -89,7 +89,7 @@ impl Drop for MetricsServer {
     }
 }
 
-async fn accept_all(listener: std::net::TcpListener, figures: Arc<dyn Figures>) {
+async fn accept_all(listener: std::net::TcpListener, metrics: Arc<dyn MetricSource>) {
     let listener = match TcpListener::from_std(listener) {
         Ok(listener) => listener,
         Err(error) => {
@@ -100,7 +100,7 @@ async fn accept_all(listener: std::net::TcpListener, figures: Arc<dyn Figures>) 
     loop {
         match listener.accept().await {
             Ok((stream, peer)) => {
-                if tokio::time::timeout(CONNECTION_TIMEOUT, serve(stream, &figures)).await.is_err()
+                if tokio::time::timeout(CONNECTION_TIMEOUT, serve(stream, &metrics)).await.is_err()
                 {
                     tracing::debug!(%peer, "a scrape took too long");
                 }
@@ -114,9 +114,9 @@ async fn accept_all(listener: std::net::TcpListener, figures: Arc<dyn Figures>) 
 }
 
 /// Answers one request.
-async fn serve(stream: TcpStream, figures: &Arc<dyn Figures>) {
+async fn serve(stream: TcpStream, metrics: &Arc<dyn MetricSource>) {
     let service =
-        service_fn(|request| std::future::ready(Ok::<_, Infallible>(answer(&request, figures))));
+        service_fn(|request| std::future::ready(Ok::<_, Infallible>(answer(&request, metrics))));
     let mut http = hyper::server::conn::http1::Builder::new();
     http.timer(TokioTimer::new()).keep_alive(false).max_buf_size(HEAD_BYTES_MAX);
     if let Err(error) = http.serve_connection(TokioIo::new(stream), service).await {
@@ -124,7 +124,7 @@ async fn serve(stream: TcpStream, figures: &Arc<dyn Figures>) {
     }
 }
 
-fn answer(request: &Request<Incoming>, figures: &Arc<dyn Figures>) -> Response<Full<Bytes>> {
+fn answer(request: &Request<Incoming>, metrics: &Arc<dyn MetricSource>) -> Response<Full<Bytes>> {
     let plain = |status: StatusCode, text: &'static str| {
         let mut response = Response::new(Full::from(text));
         *response.status_mut() = status;
@@ -136,7 +136,7 @@ fn answer(request: &Request<Incoming>, figures: &Arc<dyn Figures>) -> Response<F
     if !matches!(*request.method(), Method::GET | Method::HEAD) {
         return plain(StatusCode::METHOD_NOT_ALLOWED, "GET /metrics\n");
     }
-    match render(figures) {
+    match render(metrics) {
         Ok(text) => {
             let mut response = Response::new(Full::from(text));
             response.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static(TEXT));
@@ -156,7 +156,7 @@ mod tests {
     #[derive(Debug, Default)]
     struct Counting(AtomicU64);
 
-    impl Figures for Counting {
+    impl MetricSource for Counting {
         fn fill(&self, page: &mut Page<'_>) -> std::fmt::Result {
             page.counter("scrapes", "Scrapes so far", self.0.fetch_add(1, Ordering::Relaxed) + 1)
         }

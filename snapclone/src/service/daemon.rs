@@ -17,7 +17,7 @@ use super::config::{ApiConfig, CurveConfig, SnapcloneConfig};
 use super::failure::{Result, TaskFailure, chain};
 use super::lease::{Lease, LeaseState};
 use super::listen::{HttpListener, ListenError};
-use super::metrics::{ServiceFigures, watch_repositories};
+use super::metrics::{ServiceMetrics, watch_repositories};
 use super::task::{InitTask, KINDS, TaskNote, Work};
 use super::{backup, curve, group, hydrate, maintenance, restore};
 use crate::backend::RepoLocation;
@@ -72,20 +72,20 @@ pub async fn run(
     let limit = config.tasks;
     let metrics = config.metrics;
     let daemon = Rc::new(Daemon::new(config)?);
-    let _metrics = metrics.and_then(|addr| daemon.figures.serve(addr));
+    let _metrics = metrics.and_then(|addr| daemon.metrics.serve(addr));
     let mds = daemon.cluster.mds();
     let locations = &daemon.locations;
-    let figures = &daemon.figures;
-    let _watch = AbortOnDrop(tokio::spawn(watch_repositories(locations.clone(), figures.clone())));
+    let metrics = &daemon.metrics;
+    let _watch = AbortOnDrop(tokio::spawn(watch_repositories(locations.clone(), metrics.clone())));
     let stop = watch::Sender::new(false);
     let mut serving = JoinSet::new();
     if let Some((listener, tokens)) = api_listener {
-        let api = Api::new(mds.clone(), locations.clone(), tokens, figures.clone());
+        let api = Api::new(mds.clone(), locations.clone(), tokens, metrics.clone());
         serving.spawn(listener.serve(api::router(Arc::new(api)), stop.subscribe()));
     }
     if let Some(listener) = curve_listener {
         serving
-            .spawn(listener.serve(curve::router(mds.clone(), figures.clone()), stop.subscribe()));
+            .spawn(listener.serve(curve::router(mds.clone(), metrics.clone()), stop.subscribe()));
     }
     tracing::info!(target: "controlpath", owner = daemon.owner, repositories = daemon.locations.len(), "snapclone serves");
     notify_ready();
@@ -108,7 +108,7 @@ struct Daemon {
     cluster: Cluster,
     locations: BTreeMap<String, RepoLocation>,
     owner: u64,
-    figures: Arc<ServiceFigures>,
+    metrics: Arc<ServiceMetrics>,
 }
 
 impl Daemon {
@@ -125,7 +125,7 @@ impl Daemon {
             backups: Some(Arc::new(Repositories::new(locations.clone()))),
             ..ClusterConfig::default()
         })?;
-        Ok(Self { cluster, locations, owner: rng::nonzero_u64(), figures: Arc::default() })
+        Ok(Self { cluster, locations, owner: rng::nonzero_u64(), metrics: Arc::default() })
     }
 
     async fn serve(self: Rc<Self>, limit: usize, shutdown: impl Future<Output = ()>) {
@@ -189,14 +189,14 @@ impl Daemon {
             Err(error) => {
                 let lease = Lease::new(mds, &task, TaskNote::default(), asked);
                 said(&lease, "failed", lease.end("failed", bounded(chain(&error))).await);
-                self.figures.ended("other", "failed");
+                self.metrics.ended("other", "failed");
                 return;
             }
         };
         let lease = Arc::new(Lease::new(mds, &task, note, asked));
         let kept = lease.clone();
         let renewer = AbortOnDrop(tokio::spawn(async move { kept.keep().await }));
-        let _running = self.figures.begin(work.kind());
+        let _running = self.metrics.begin(work.kind());
         let cluster = &self.cluster;
         let repository = &task.repository;
         let job = Job { daemon: &self, cluster, repository, lease: &lease, work: &work };
@@ -371,7 +371,7 @@ impl Job<'_> {
 
     async fn end(&self, end: &'static str, result: String) {
         let ended = self.lease.end(end, bounded(result)).await;
-        self.daemon.figures.ended(self.work.kind(), if ended.is_ok() { end } else { "lost" });
+        self.daemon.metrics.ended(self.work.kind(), if ended.is_ok() { end } else { "lost" });
         said(self.lease, end, ended);
     }
 }

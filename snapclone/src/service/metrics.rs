@@ -10,7 +10,7 @@ use crate::backend::{Backend, RepoLocation};
 use crate::error::RepoError;
 use crate::repository::Repository;
 use ogee_common::rng;
-use ogee_metrics::{Figures, MetricsServer, Page};
+use ogee_metrics::{MetricSource, MetricsServer, Page};
 use parking_lot::Mutex;
 use std::collections::BTreeMap;
 use std::fmt;
@@ -19,7 +19,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 #[derive(Debug, Default)]
-pub(super) struct ServiceFigures {
+pub(super) struct ServiceMetrics {
     running: Mutex<BTreeMap<&'static str, u64>>,
     ended: Mutex<BTreeMap<(&'static str, &'static str), u64>>,
     /// By route and status.
@@ -30,22 +30,22 @@ pub(super) struct ServiceFigures {
 /// Counts a task as running until dropped.
 #[derive(Debug)]
 pub(super) struct RunningTask {
-    figures: Arc<ServiceFigures>,
+    metrics: Arc<ServiceMetrics>,
     kind: &'static str,
 }
 
 impl Drop for RunningTask {
     fn drop(&mut self) {
-        let mut running = self.figures.running.lock();
+        let mut running = self.metrics.running.lock();
         let count = running.entry(self.kind).or_default();
         *count = count.saturating_sub(1);
     }
 }
 
-impl ServiceFigures {
+impl ServiceMetrics {
     pub(super) fn begin(self: &Arc<Self>, kind: &'static str) -> RunningTask {
         *self.running.lock().entry(kind).or_default() += 1;
-        RunningTask { figures: self.clone(), kind }
+        RunningTask { metrics: self.clone(), kind }
     }
 
     /// Counts a task that ended or was released.
@@ -73,7 +73,7 @@ impl ServiceFigures {
     }
 }
 
-impl Figures for ServiceFigures {
+impl MetricSource for ServiceMetrics {
     fn fill(&self, page: &mut Page<'_>) -> fmt::Result {
         let running = self.running.lock().clone();
         page.gauges(
@@ -110,14 +110,14 @@ const WATCH_EVERY: Duration = Duration::from_secs(60);
 /// Invariant: the check writes nothing except the S3 probe, once per process.
 pub(super) async fn watch_repositories(
     locations: BTreeMap<String, RepoLocation>,
-    figures: Arc<ServiceFigures>,
+    metrics: Arc<ServiceMetrics>,
 ) {
     let mut watched: Vec<WatchedRepository> =
         locations.into_iter().map(WatchedRepository::from).collect();
     loop {
         for repository in &mut watched {
             let is_usable = repository.look().await;
-            figures.repository(&repository.name, is_usable);
+            metrics.repository(&repository.name, is_usable);
         }
         tokio::time::sleep(rng::jitter(WATCH_EVERY)).await;
     }
@@ -172,15 +172,15 @@ mod tests {
 
     #[test]
     fn every_figure_moves() {
-        let figures = Arc::new(ServiceFigures::default());
-        let running = figures.begin("backup");
-        drop(figures.begin("gc"));
-        figures.ended("gc", "done");
-        figures.repository("main", true);
-        figures.repository("main", false);
-        figures.answered("GET /v1/tasks", 200);
-        figures.answered("GET /v1/tasks", 200);
-        let shown: Arc<dyn Figures> = figures.clone();
+        let metrics = Arc::new(ServiceMetrics::default());
+        let running = metrics.begin("backup");
+        drop(metrics.begin("gc"));
+        metrics.ended("gc", "done");
+        metrics.repository("main", true);
+        metrics.repository("main", false);
+        metrics.answered("GET /v1/tasks", 200);
+        metrics.answered("GET /v1/tasks", 200);
+        let shown: Arc<dyn MetricSource> = metrics.clone();
         let text = ogee_metrics::render(&shown).expect("rendered");
         for line in [
             "ogee_snapclone_tasks_running{kind=\"backup\"} 1\n",

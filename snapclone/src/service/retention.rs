@@ -111,7 +111,7 @@ fn keep_newest(stays: &mut [bool], times_unix_ms: &[u64], (count, period): (u32,
         if of != current && left > 0 {
             *stays = true;
             current = of;
-            left = left - 1;
+            left -= 1;
         }
     }
 }

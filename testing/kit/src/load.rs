@@ -115,7 +115,7 @@ impl Load {
         }
     }
 
-    /// Adds occasional page-aligned writes of up to [`LARGE_PAGES`] pages. They exercise the
+    /// Adds occasional page-aligned writes of up to `LARGE_PAGES` pages. They exercise the
     /// chunkservers' write-once path (`large_write_kib`).
     #[must_use]
     pub fn with_large_writes(self) -> Self {

@@ -286,7 +286,7 @@ proptest! {
                     let mut sum = 0;
                     let mut largest = 0;
                     for (at, cost) in &passes[first..] {
-                        sum = sum + parts(*cost);
+sum += parts(*cost);
                         largest = largest.max(parts(*cost));
                         let allowed = bucket.rate * nanos(*at - *from) + bucket.capacity.max(largest);
                         prop_assert!(sum <= allowed, "{kind:?} {limit:?}: {sum} parts from {from:?} to {at:?}, {allowed} allowed");

@@ -67,14 +67,14 @@ fn answers_are_these() {
         since_unix_ms: 0,
         reason: Some("why".to_owned()),
     };
-    let kind = KindFigures {
+    let kind = RequestStats {
         kind: "read".to_owned(),
         ios: 1,
         errors: 0,
         bytes: 512,
         latency_us_log2: vec![0, 1],
     };
-    let figures = Figures {
+    let figures = DiskStats {
         volume: "a".to_owned(),
         socket: "/s".into(),
         connections: 1,

@@ -178,7 +178,7 @@ impl CopysetMachine {
             return Ok(());
         }
         if let Some(task) = self.writeback.take() {
-            let _hurry = self.store.process().writeback.make_urgent();
+            let _urgent = self.store.process().writeback.make_urgent();
             task.await.map_err(|_| ChunkStoreError::Stopped)??;
         }
         self.writeback = Some(tokio::spawn(self.store.write_back()));

@@ -108,7 +108,7 @@ impl Maintenance {
         let watch = async {
             loop {
                 let is_full = self.control.refresh_space() == SpaceState::Full;
-                let _hurry = is_full.then(|| writeback.make_urgent());
+                let _urgent = is_full.then(|| writeback.make_urgent());
                 writeback.set_step(Some(due.step_bytes(self.logged_bytes())));
                 tokio::time::sleep(TICK).await;
                 self.end_failed_replicas().await;

@@ -9,7 +9,7 @@ use super::sessions::Sessions;
 use crate::store::SpaceState;
 use ogee_common::limits::WAL_SEGMENT_BYTES;
 use ogee_disk::MetaStore;
-use ogee_metrics::{Figures, MetricsServer, Page};
+use ogee_metrics::{MetricSource, MetricsServer, Page};
 use ogee_raft::Wal;
 use std::fmt;
 use std::net::SocketAddr;
@@ -46,7 +46,7 @@ fn count(n: usize) -> u64 {
     n as u64
 }
 
-impl Figures for Metrics {
+impl MetricSource for Metrics {
     fn fill(&self, page: &mut Page<'_>) -> fmt::Result {
         page.gauge("chunkserver_id", "Number of this chunkserver", self.control.own.into())?;
         self.log(page)?;

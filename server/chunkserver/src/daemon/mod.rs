@@ -2,9 +2,9 @@
 //!
 //! `ogee chunkserver` calls [`run`]. Everything runs on one current-thread runtime, so a request
 //! stays on the thread that received it (ADR 0003). Invariants: a data directory keeps one identity
-//! for life ([`superblock`]). An empty replica is created only when the MDS says that it never
-//! existed ([`copysets`]). Once a session opens a newer connection, requests on its older ones are
-//! refused ([`sessions`]).
+//! for life (`superblock`). An empty replica is created only when the MDS says that it never
+//! existed (`copysets`). Once a session opens a newer connection, requests on its older ones are
+//! refused (`sessions`).
 
 mod catalog;
 pub mod config;

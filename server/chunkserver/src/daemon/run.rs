@@ -189,7 +189,7 @@ impl Process {
             }
             why = log_end(self.wal.ended()) => Err(Kind::Disk.error("write log in", path, why)),
         };
-        let _hurry = store.writeback.make_urgent();
+        let _urgent = store.writeback.make_urgent();
         tasks.shutdown().await;
         for hosted in copysets.all() {
             if outcome.is_ok() {

@@ -79,7 +79,7 @@ impl CopysetStore {
     /// Makes all applied entries durable and returns the position. Waits if the disk is full. The
     /// caller must not apply entries meanwhile.
     pub(crate) async fn checkpoint(self: &Arc<Self>) -> Result<Applied> {
-        let _hurry = self.process.writeback.make_urgent();
+        let _urgent = self.process.writeback.make_urgent();
         let exclusive = Arc::clone(&self.checkpointing).lock_owned().await;
         let guard = self.write_lock.lock().await;
         let begun = self.gather(&guard, exclusive);

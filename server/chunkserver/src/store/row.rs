@@ -12,7 +12,7 @@
 //!
 //! A data file has two *slots* for every page: A in its first half, B in its second. One bit per
 //! page selects the *active* slot, initially A. Only a shadow write *flips* that bit
-//! ([`super::wal_bypass`]). All other writes go to the active slot.
+//! (`super::wal_bypass`). All other writes go to the active slot.
 //!
 //! Invariants: data and zero pages are disjoint, pages without a checksum are a subset of data
 //! pages, and `last_index` never decreases.

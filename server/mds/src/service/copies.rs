@@ -22,7 +22,7 @@ const INTERVAL_MIN: Duration = Duration::from_secs(2);
 /// Copying may take 1/`SHARE` of the leader's time.
 const SHARE: u32 = 50;
 /// Number of chunkservers that always have the newest copy.
-const KEEPERS: usize = 5;
+const PRIMARY_HOLDERS: usize = 5;
 /// The other chunkservers get a copy this many times less often.
 const OTHERS_SLOWER: u32 = 20;
 
@@ -56,7 +56,7 @@ impl Copies {
         now: MetadataVersion,
     ) -> bool {
         let mut state = self.0.lock();
-        let slower = if rank < KEEPERS { 1 } else { OTHERS_SLOWER };
+        let slower = if rank < PRIMARY_HOLDERS { 1 } else { OTHERS_SLOWER };
         let interval = INTERVAL_MIN.max(state.took * SHARE) * slower;
         if has == now || state.given.get(&id).is_some_and(|at| at.elapsed() < interval) {
             return false;

@@ -110,7 +110,7 @@ fn states(core: &Core) -> Vec<(String, SnapshotState)> {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_leader_finishes_what_another_left_half_made() {
+async fn a_leader_finishes_what_another_left_unfinished() {
     let mut bench = Bench::with_pool(2);
     bench.create("a", GIB).expect("create");
     bench.attach("a", 1);
@@ -172,7 +172,7 @@ async fn who_fell_silent_just_now_may_be_dead() {
 
 #[tokio::test(start_paused = true)]
 async fn a_group_that_another_leader_left_is_dropped_whole() {
-    let half_made = || {
+    let unfinished = || {
         let mut bench = Bench::with_pool(2);
         for path in ["a", "b", "c"] {
             bench.create(path, GIB).expect("create");
@@ -184,7 +184,7 @@ async fn a_group_that_another_leader_left_is_dropped_whole() {
         let volume = bench.row("b").0;
         (service(bench).0, volume)
     };
-    let (core, b) = half_made();
+    let (core, b) = unfinished();
     {
         let _turns =
             (core.ops.wait(b).await, core.ops.wait(core.volume_at("a").expect("volume")).await);
@@ -194,11 +194,11 @@ async fn a_group_that_another_leader_left_is_dropped_whole() {
     round(&core).await;
     assert!(states(&core).is_empty());
     // Who comes before the leader task is not told of a name that nobody has.
-    let (core, _) = half_made();
+    let (core, _) = unfinished();
     let single = |path: &str| CreateSnapshotRequest { path: path.into(), name: "s".into() };
     let made = core.create_snapshot(None, single("b")).await.expect("snapshot");
     assert_eq!((made.group, states(&core).len()), (0, 1));
-    let (core, _) = half_made();
+    let (core, _) = unfinished();
     let request = CreateSnapshotGroupRequest { members: vec![single("c"), single("b")] };
     let made = core.create_snapshot_group(None, request).await.expect("group");
     assert!(

@@ -215,7 +215,7 @@ fn a_silent_chunkserver_is_given_up_and_told_to_delete_when_it_is_back() {
         assert_eq!(pool.check_stop(&mut c, &[]).await, (8, false), "nobody has been up for long");
         assert_eq!(pool.check_stop(&mut c, &others).await, (8, true), "no reason to say yes");
         wait::for_value_async("everybody to be up for a while", async || {
-            (pool.check_stop(&mut c, &[victim]).await == (0, false)).then_some(())
+            (Box::pin(pool.check_stop(&mut c, &[victim])).await == (0, false)).then_some(())
         })
         .await;
         assert_eq!(pool.check_stop(&mut c, &others[..2]).await, (0, true), "two of four");

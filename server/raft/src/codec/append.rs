@@ -171,11 +171,11 @@ pub(crate) fn decode_append(
     if [&prev_log_id, &leader_commit].into_iter().flatten().any(|id| id.leader_id.term > newest) {
         return Err(CodecError::OutOfRange("term beyond the vote"));
     }
-    let mut index = prev_log_id.as_ref().map_or(0, |id| id.index + 1);
+    let first = prev_log_id.as_ref().map_or(0, |id| id.index + 1);
     let mut oldest = prev_log_id.as_ref().map_or(0, |id| id.leader_id.term);
     let mut offset = 0;
     let mut entries = Vec::with_capacity(count);
-    for _ in 0..count {
+    for index in (first..).take(count) {
         let term = r.counter("entry term")?;
         let kind = r.u8("entry kind")?;
         let end = offset + r.u32("entry length")? as usize;
@@ -189,7 +189,6 @@ pub(crate) fn decode_append(
         let log_id = LogId::new(term.into(), index);
         entries.push(Entry { log_id, payload: decode_payload(kind, bytes)? });
         oldest = term;
-        index = index + 1;
         offset = end;
     }
     r.finish()?;

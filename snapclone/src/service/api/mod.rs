@@ -31,7 +31,7 @@ pub(super) use router::router;
 pub use tokens::{TokenRole, Tokens, TokensError};
 
 use self::problem::{Problem, ProblemKind};
-use super::metrics::ServiceFigures;
+use super::metrics::ServiceMetrics;
 use crate::backend::RepoLocation;
 use axum::extract::State;
 use ogee_client::MdsClient;
@@ -47,7 +47,7 @@ pub(super) struct Api {
     locations: BTreeMap<String, RepoLocation>,
     /// `None` disables authentication.
     tokens: Option<Tokens>,
-    figures: Arc<ServiceFigures>,
+    metrics: Arc<ServiceMetrics>,
     /// Time and result of the last MDS health check.
     health: Mutex<Option<(Instant, bool)>>,
 }
@@ -57,9 +57,9 @@ impl Api {
         mds: MdsClient,
         locations: BTreeMap<String, RepoLocation>,
         tokens: Option<Tokens>,
-        figures: Arc<ServiceFigures>,
+        metrics: Arc<ServiceMetrics>,
     ) -> Self {
-        Self { mds, locations, tokens, figures, health: Mutex::new(None) }
+        Self { mds, locations, tokens, metrics, health: Mutex::new(None) }
     }
 
     /// The location of a repository that the configuration names.

@@ -102,7 +102,7 @@ async fn attend(State(api): State<Arc<Api>>, mut request: Request, next: Next) -
         Err(problem) => Err(problem),
     };
     let response = answer.into_response();
-    api.figures.answered(&route, response.status().as_u16());
+    api.metrics.answered(&route, response.status().as_u16());
     response
 }
 

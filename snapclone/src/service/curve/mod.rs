@@ -19,7 +19,7 @@ mod ids;
 mod params;
 mod snapshots;
 
-use super::metrics::ServiceFigures;
+use super::metrics::ServiceMetrics;
 use axum::Router;
 use axum::extract::{Query, Request, State};
 use axum::http::{StatusCode, header};
@@ -42,7 +42,7 @@ type Reply = Result<Value>;
 pub(super) struct Curve {
     mds: MdsClient,
     paths: Paths,
-    figures: Arc<ServiceFigures>,
+    metrics: Arc<ServiceMetrics>,
 }
 
 type Action = for<'a> fn(&'a Curve, &'a Params) -> BoxFuture<'a, Reply>;
@@ -62,8 +62,8 @@ const ACTIONS: [(&str, Action); 12] = [
     ("GetCloneRefStatus", |curve, params| Box::pin(curve.ref_status(params))),
 ];
 
-pub(super) fn router(mds: MdsClient, figures: Arc<ServiceFigures>) -> Router {
-    let curve = Arc::new(Curve { mds, paths: Paths::default(), figures });
+pub(super) fn router(mds: MdsClient, metrics: Arc<ServiceMetrics>) -> Router {
+    let curve = Arc::new(Curve { mds, paths: Paths::default(), metrics });
     Router::new()
         .route("/SnapshotCloneService", get(serve))
         .fallback(|| async { (StatusCode::NOT_FOUND, "the only page is /SnapshotCloneService\n") })
@@ -86,7 +86,7 @@ async fn serve(State(curve): State<Arc<Curve>>, request: Request) -> Response {
         tracing::info!(target: "controlpath", action, code = code.number(), "a request of Curve's API was refused");
     }
     let status = done.as_ref().map_or_else(|code| code.status(), |_| 200);
-    curve.figures.answered(&format!("curve {action}"), status);
+    curve.metrics.answered(&format!("curve {action}"), status);
     answer(status, done)
 }
 

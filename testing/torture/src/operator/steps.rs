@@ -545,17 +545,17 @@ impl Operator {
         if !can {
             return Ok(());
         }
-        let aside = if let Some(answer) = done.filter(|answer| !answer.is_null()) {
+        let renamed = if let Some(answer) = done.filter(|answer| !answer.is_null()) {
             answer["replaced"].as_str().map(str::to_owned)
         } else {
             // The reply was lost. A restore adds one name: `path`, or that of the replaced volume.
             let Some(added) = self.model.unknown_path(&self.sdk).await? else { return Ok(()) };
             Some(added)
         };
-        if let (Some(disk), Some(aside)) =
-            (old.and_then(|number| self.model.volumes.get_mut(&number)), aside)
+        if let (Some(disk), Some(renamed)) =
+            (old.and_then(|number| self.model.volumes.get_mut(&number)), renamed)
         {
-            disk.path = aside;
+            disk.path = renamed;
         }
         self.model.add(&path, content);
         Ok(())

@@ -61,7 +61,7 @@ impl FaultDevice {
         self.arrivals.lock().unwrap().clone()
     }
 
-    async fn gate(&self, verb: &'static str, offset: u64, len: u64) -> Result<(), IoError> {
+    async fn admit(&self, verb: &'static str, offset: u64, len: u64) -> Result<(), IoError> {
         self.offsets.lock().unwrap().push(offset);
         self.started.fetch_add(1, Ordering::SeqCst);
         self.held.subscribe().wait_for(|held| !held).await.expect("the device holds the sender");
@@ -80,28 +80,28 @@ impl BlockDevice for FaultDevice {
     }
 
     async fn read(&self, offset: u64, len: u32) -> Result<ReadData, IoError> {
-        self.gate("read", offset, u64::from(len)).await?;
+        self.admit("read", offset, u64::from(len)).await?;
         let short = *self.short_reads.borrow();
         self.memory.read(offset, if short { len - 512 } else { len }).await
     }
 
     async fn write(&self, offset: u64, data: Bytes) -> Result<(), IoError> {
-        self.gate("write", offset, data.len() as u64).await?;
+        self.admit("write", offset, data.len() as u64).await?;
         self.memory.write(offset, data).await
     }
 
     async fn flush(&self) -> Result<(), IoError> {
-        self.gate("flush", 0, 0).await?;
+        self.admit("flush", 0, 0).await?;
         self.memory.flush().await
     }
 
     async fn discard(&self, offset: u64, len: u64) -> Result<(), IoError> {
-        self.gate("discard", offset, len).await?;
+        self.admit("discard", offset, len).await?;
         self.memory.discard(offset, len).await
     }
 
     async fn write_zeroes(&self, offset: u64, len: u64) -> Result<(), IoError> {
-        self.gate("write zeroes", offset, len).await?;
+        self.admit("write zeroes", offset, len).await?;
         self.memory.write_zeroes(offset, len).await
     }
 

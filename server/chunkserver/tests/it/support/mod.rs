@@ -37,9 +37,10 @@ impl Rng {
 }
 
 /// Settings for `cases` random histories. An unoptimised build needs about half a second of CPU for
-/// each, so it runs an eighth of them. `PROPTEST_CASES` overrides the number.
+/// each, so it runs an eighth of them, unless `OGEE_ALL_HISTORIES` is set as in `make test`.
 pub fn histories(cases: u32) -> proptest::test_runner::Config {
-    let cases = if cfg!(debug_assertions) { cases / 8 } else { cases };
+    let is_short = cfg!(debug_assertions) && std::env::var_os("OGEE_ALL_HISTORIES").is_none();
+    let cases = if is_short { cases / 8 } else { cases };
     proptest::test_runner::Config { cases, failure_persistence: None, ..Default::default() }
 }
 

@@ -425,8 +425,8 @@ impl Replica {
             for seqs in pages {
                 let data = seqs.iter().filter(|(_, is_data)| *is_data).count() as u64;
                 let is_newest = u64::from(seqs.last().is_some_and(|(_, is_data)| *is_data));
-                newest = newest + 4096 * is_newest;
-                older = older + 4096 * (data - is_newest);
+                newest += 4096 * is_newest;
+                older += 4096 * (data - is_newest);
             }
             assert_eq!(
                 space.newest_bytes + space.older_bytes + space.unread_bytes,

@@ -619,7 +619,7 @@ impl World {
                     (id + 1000, CopysetId(copyset)),
                 ];
                 self.bench.run(Command::TasksDone { done }).expect("done");
-                count = count - 1;
+                count -= 1;
                 any = true;
             }
         }

@@ -121,14 +121,14 @@ fn schedules_follow_their_volume() {
     bench
         .run(Command::RenameVolume {
             path: path.clone(),
-            new_path: "aside".into(),
+            new_path: "renamed".into(),
             create_parents: true,
             with_schedules: false,
         })
         .expect("rename");
     bench
         .run(Command::RenameVolume {
-            path: "aside".into(),
+            path: "renamed".into(),
             new_path: path.clone(),
             create_parents: true,
             with_schedules: false,

@@ -1,4 +1,4 @@
-//! Service tasks against a model: any mixture of creators, takers, owners that come late,
+//! Service tasks against a model: any mixture of creators, workers, owners that come late,
 //! cancellations. After every step the rows are those of the model, and nobody but the one who took
 //! a task last has changed it.
 
@@ -105,7 +105,7 @@ impl World {
                 }
                 if !again {
                     task.holder = Some(owner);
-                    task.fence = task.fence + 1;
+                    task.fence += 1;
                     task.state =
                         if task.state == State::Queued { State::Running } else { task.state };
                 }
