@@ -25,7 +25,7 @@ pub(crate) fn of(tx: &Tx<'_>) -> Result<u32, RowError> {
     Ok(tx.get::<LevelRow>(&())?.map_or(BASE, |LevelRow(level)| level))
 }
 
-/// Fails with `TooOld`, which stops the replica, if only a newer build knows `level`.
+/// Fails with `TooOld` if only a newer build knows `level`.
 pub(crate) fn check(level: u32) -> Result<(), RowError> {
     if level > feature_level() { Err(RowError::TooOld { level }) } else { Ok(()) }
 }

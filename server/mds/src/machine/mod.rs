@@ -59,7 +59,9 @@ pub(crate) mod version;
 
 use self::command::{CommandOutcome, Envelope, encode_answer};
 use self::dump::Dump;
-use self::row::{AppliedRow, ClusterRow, CounterRow, LeadRow, MetadataVersion, Row, VersionRow};
+use self::row::{
+    AppliedRow, ClusterRow, CounterRow, LeadRow, LevelRow, MetadataVersion, Row, VersionRow,
+};
 use self::tx::{RowError, Tx, decode_row};
 use crate::refusal::CommandRefusal;
 use bytes::Bytes;
@@ -309,11 +311,13 @@ impl StateMachine for MdsMachine {
         let rows = dump::receive(snapshot.manifest, source).await?;
         let shared = self.shared.clone();
         let row = blocking("install metadata", move || {
+            // A replica goes on after a failed install, so a refusal must leave its rows alone.
+            if let Some(row) = rows.iter().find(|row| row.table == LevelRow::TABLE.number) {
+                level::check(decode_row::<LevelRow>(&row.value)?.0)?;
+            }
             let _guard = shared.lock.write();
             shared.store.replace_all(row::TABLES, rows)?;
-            let tx = Tx::new(&*shared.store);
-            level::check(level::of(&tx)?)?;
-            tx.expect::<AppliedRow>(&())
+            Tx::new(&*shared.store).expect::<AppliedRow>(&())
         });
         self.applied = row.await?;
         Ok(())

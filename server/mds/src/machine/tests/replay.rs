@@ -163,7 +163,7 @@ async fn a_command_of_a_newer_build_stops_the_replica() {
 }
 
 #[tokio::test]
-async fn a_replica_stops_at_a_level_that_its_build_does_not_know() {
+async fn a_replica_refuses_a_level_that_its_build_does_not_know() {
     let level = ogee_proto::feature_level() + 1;
     let is_too_old = |error: StateMachineError| error.source.to_string().contains("a newer ogee");
     let raise = Envelope { now_unix_ms: 1, request: None, command: Command::RaiseLevel { level } };
@@ -178,6 +178,8 @@ async fn a_replica_stops_at_a_level_that_its_build_does_not_know() {
     assert!(newer.machine.load().await.is_err_and(is_too_old), "in its rows");
 
     let snapshot = newer.machine.snapshot().await.expect("snapshot");
-    let installed = Bench::empty().machine.install(snapshot, &Sender(newer.shared.clone())).await;
+    let mut older = Bench::empty();
+    let installed = older.machine.install(snapshot, &Sender(newer.shared.clone())).await;
     assert!(installed.is_err_and(is_too_old), "in a Raft snapshot");
+    assert_eq!(older.shared.count::<LevelRow>().expect("count"), 0, "nothing was installed");
 }

@@ -283,9 +283,7 @@ fn a_clone_refers_to_placements_and_writes_few_rows_whatever_its_size() {
     let snapshot = b.snapshot("golden", Some("v1"), Consistency::Quiesced).expect("snapshot");
     let segments = SegmentRow::TABLE.number;
     let before = (b.rows().len(), b.count(segments));
-    let began = ogee_common::clock::now();
     let clone = b.clone_of(&snapshot, "vm/disk0").expect("clone");
-    let cloned = began.elapsed();
     assert_eq!(b.count(segments), before.1);
     assert!(b.rows().len() <= before.0 + 8, "a clone writes a fixed number of rows");
     assert_eq!((clone.allocated_segments, clone.size_bytes, clone.depth), (64, size, 1));
@@ -295,15 +293,12 @@ fn a_clone_refers_to_placements_and_writes_few_rows_whatever_its_size() {
     }
     let mine = b.snapshot("vm/disk0", Some("s"), Consistency::Quiesced).expect("snapshot");
     let before = b.rows().len();
-    let began = ogee_common::clock::now();
     let back = b.rollback("vm/disk0", "s").expect("rollback");
-    let rolled = began.elapsed();
     // Beside them two tasks, which every copyset does once: one refuses those who read the old
     // head, one frees it.
     let tasks = 2 * (1 + 8);
     assert!(b.rows().len() <= before + 8 + tasks, "a rollback writes a fixed number of rows");
     assert_eq!((back.allocated_segments, back.depth, mine.children), (64, 2, 0));
-    println!("64 GiB, all placed: clone {cloned:?}, rollback {rolled:?}");
 }
 
 #[test]
