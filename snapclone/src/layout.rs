@@ -17,7 +17,7 @@ pub(crate) const REMOVALS: &str = "removals/";
 /// Suffix of a decision's key.
 const DECISION: &str = "-decision";
 /// Prefix of pins, followed by the backup's run, a cluster and a random number.
-pub(crate) const PINS: &str = "pins/";
+pub(crate) const PINS: &str = "claims/";
 /// Prefix of the records of open runs.
 pub(crate) const RUNS: &str = "runs/";
 /// Prefix of boot profiles, followed by the backup's run.

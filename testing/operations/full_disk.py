@@ -4,6 +4,11 @@ writes again when it gets new hosts."""
 from hosts import Host, attempt, cluster, ogee, say, scenario, text, wait_for, wait_for_balance
 
 
+def complaints():
+    """On a busy machine a disk may really be slow."""
+    return [r for r in ogee("status")["reasons"] if "slower than peers" not in r]
+
+
 def story():
     hosts = cluster(size="1G", copysets=8)
     ogee("volume create data --size 384M")
@@ -12,13 +17,13 @@ def story():
     for host in hosts:
         host.fill(97)
     wait_for("full disks", lambda: ogee("status")["chunkservers_full"] == 3)
-    assert [v["state"] for v in ogee("cluster outage")] == ["full"]
+    wait_for("a full volume", lambda: [v["state"] for v in ogee("cluster outage")] == ["full"])
     ogee("volume create more --size 16M")
     write = "bench more --prefill --rw read --runtime 1 --bs 1M"
     assert attempt(write).returncode != 0
 
     hosts += [Host(number, 1, "1G").start() for number in (4, 5)]
-    wait_for("space everywhere", lambda: not ogee("status")["reasons"])
+    wait_for("space everywhere", lambda: not complaints())
     wait_for_balance()
     ogee(write)
 

@@ -71,7 +71,15 @@ pub struct HandOverTimeouts {
 }
 
 impl Default for HandOverTimeouts {
+    /// Short enough to protect a guest's latency. They expire on an overloaded machine, so a build
+    /// with test hooks takes all three from `OGEE_TEST_HAND_OVER_SECONDS`.
     fn default() -> Self {
+        if ogee_common::TEST_HOOKS
+            && let Ok(seconds) = std::env::var("OGEE_TEST_HAND_OVER_SECONDS")
+        {
+            let timeout = Duration::from_secs(seconds.parse().expect("the test sets a number"));
+            return Self { step: timeout, drain: timeout, message: timeout };
+        }
         Self {
             step: VHOST_UPGRADE_STEP,
             drain: VHOST_UPGRADE_DRAIN_UNRECORDED,

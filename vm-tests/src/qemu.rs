@@ -5,11 +5,8 @@
 //! create virtual machines but not run an ordinary kernel. The result is cached per QEMU version
 //! and host boot.
 //!
-//! Under TCG, all CPUs of a guest must share one thread. A CPU's TLB holds indexes into the memory
-//! map. Since QEMU's commit 2865bf1c (also in Debian's 10.0.2), it looks them up in the newest map,
-//! although the TLB is flushed only later. A CPU that runs while another one changes the map then
-//! reaches the wrong device, or fails an assertion in `iotlb_to_section`. One thread flushes all
-//! TLBs before it runs the next CPU.
+//! Under TCG, all CPUs of a guest share one thread. With a thread for each, Debian's QEMU 10.0.2
+//! sometimes ends with a failed assertion of its own, in `iotlb_to_section`.
 
 use crate::image::{Image, PROBE_ARGUMENT, PROBE_MARKER};
 use anyhow::{Context, Result};

@@ -544,7 +544,8 @@ impl Attachment {
             AttachmentView::Starting => {}
             AttachmentView::Leaving => listed.state = Phase::Leaving,
             AttachmentView::Waiting { reason } => {
-                (listed.state, listed.reason) = (Phase::Waiting, Some(reason.clone()))
+                listed.state = Phase::Waiting;
+                listed.reason = Some(reason.clone());
             }
             AttachmentView::Serving { disk, stats, since_unix_ms } => {
                 let is_fenced = disk.volume().is_some_and(|volume| volume.is_fenced());

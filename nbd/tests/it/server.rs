@@ -688,6 +688,7 @@ async fn tcp_clients_are_served_with_keepalive() {
     client.read_exact(&mut greeting).await.unwrap();
     assert_eq!(&greeting[..16], b"NBDMAGICIHAVEOPT");
     // The kernel shows the timer of the server's side: 02 is keepalive (proc_net_tcp).
+    // The crate procfs leaves that column out.
     let ports =
         format!(":{:04X} 0100007F:{:04X} 01 ", addr.port(), client.local_addr().unwrap().port());
     // Until the greeting is acknowledged, it shows the retransmission timer instead.

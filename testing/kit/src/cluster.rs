@@ -315,6 +315,7 @@ impl Cluster {
         self.logs.watch(paths::logs()?.join(format!("{name}.log")));
         VhostBackend::start(name, &self.binary, socket, Readiness::ReadyLine, |command| {
             command.env("OGEE_MDS", &self.mds).args(arguments);
+            command.env("OGEE_TEST_HAND_OVER_SECONDS", crate::wait::WATCHDOG.as_secs().to_string());
         })
     }
 

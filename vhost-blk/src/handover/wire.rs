@@ -26,7 +26,7 @@ use std::os::unix::net::UnixStream;
 use std::time::Duration;
 
 /// The only protocol version that this build supports.
-pub(crate) const VERSION: u16 = 1;
+pub(crate) const VERSION: u16 = 2;
 const MAGIC: [u8; 4] = *b"OGUP";
 const HEADER_BYTES: usize = 16;
 /// Enough for 509 regions of 32 bytes and 64 queues of 46 bytes, with room to spare.
@@ -227,7 +227,7 @@ mod tests {
         send(&ours, FrameKind::Welcome, &[7, 8], &[]).unwrap();
         let mut bytes = [0; 18];
         theirs.read_exact(&mut bytes).unwrap();
-        assert_eq!(bytes, *b"OGUP\x01\x00\x03\x00\x02\x00\x00\x00\x00\x00\x00\x00\x07\x08");
+        assert_eq!(bytes, *b"OGUP\x02\x00\x03\x00\x02\x00\x00\x00\x00\x00\x00\x00\x07\x08");
     }
 
     #[test]
@@ -268,11 +268,11 @@ mod tests {
         };
         assert!(matches!(said(b"GET / HTTP/1.1\r\n", WATCHDOG), Err(WireError::Foreign)));
         let header = |len: u32, files: u32| {
-            [&b"OGUP\x02\x00\x63\x00"[..], &len.to_le_bytes(), &files.to_le_bytes()].concat()
+            [&b"OGUP\x07\x00\x63\x00"[..], &len.to_le_bytes(), &files.to_le_bytes()].concat()
         };
         assert_eq!(
             said(&header(0, 0), WATCHDOG).unwrap(),
-            (2, None),
+            (7, None),
             "another version, told to the caller"
         );
         assert!(matches!(said(&header(1 << 20, 0), WATCHDOG), Err(WireError::TooLarge { .. })));

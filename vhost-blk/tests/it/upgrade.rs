@@ -285,6 +285,9 @@ fn without_in_flight_memory_requests_are_answered_first_or_the_old_daemon_goes_o
     assert_eq!(read(&guest, &mut ring, 8), 9);
 }
 
+/// The version of the hand-over protocol.
+const VERSION: u16 = 2;
+
 /// A frame of the protocol, by hand: see `handover/wire.rs`.
 fn frame(version: u16, kind: u16, body: &[u8]) -> Vec<u8> {
     let len = u32::try_from(body.len()).unwrap();
@@ -336,7 +339,7 @@ fn when_the_new_daemon_dies_before_it_has_accepted_the_old_one_goes_on() {
         let (status, _) = ring.submit(OUT, 8, &[(data, 512, 0)], false);
         ring.kick_if_wanted();
         wait::until("at the device", || device.started() == started + 1);
-        let mut dying = peer(&upgrades(&dir), &frame(1, 1, &hello()));
+        let mut dying = peer(&upgrades(&dir), &frame(VERSION, 1, &hello()));
         if step > 0 {
             loop {
                 match answer(&mut dying) {
@@ -344,11 +347,11 @@ fn when_the_new_daemon_dies_before_it_has_accepted_the_old_one_goes_on() {
                     // The one before is not forgotten yet.
                     refused => assert_eq!(refused, (REFUSED, vec![2, 0])),
                 }
-                dying = peer(&upgrades(&dir), &frame(1, 1, &hello()));
+                dying = peer(&upgrades(&dir), &frame(VERSION, 1, &hello()));
             }
         }
         if step > 1 {
-            dying.write_all(&frame(1, 4, &[])).unwrap();
+            dying.write_all(&frame(VERSION, 4, &[])).unwrap();
         }
         if step > 2 {
             assert_eq!(answer(&mut dying).0, STATE);
@@ -383,11 +386,11 @@ fn what_is_not_understood_or_not_the_same_is_refused_with_a_reason() {
     let mut ring = Ring::start(&mut front, &guest, 0, FEATURES);
     let other = [&[3, 0, 128, 0][..], SUBJECT.as_bytes()].concat();
     let cases = [
-        (frame(2, 1, &hello()), 1_u8),
-        (frame(1, 99, &hello()), 1),
-        (frame(1, 1, &[]), 1),
-        (frame(1, 1, &[hello(), vec![b'x']].concat()), 3),
-        (frame(1, 1, &other), 4),
+        (frame(VERSION + 1, 1, &hello()), 1_u8),
+        (frame(VERSION, 99, &hello()), 1),
+        (frame(VERSION, 1, &[]), 1),
+        (frame(VERSION, 1, &[hello(), vec![b'x']].concat()), 3),
+        (frame(VERSION, 1, &other), 4),
     ];
     for (bytes, reason) in cases {
         assert_eq!(
@@ -398,7 +401,7 @@ fn what_is_not_understood_or_not_the_same_is_refused_with_a_reason() {
     }
     // Noise, half a frame, and silence end themselves.
     drop(peer(&upgrades(&dir), b"GET / HTTP/1.1\r\n\r\n"));
-    drop(peer(&upgrades(&dir), &frame(1, 1, &hello())[..10]));
+    drop(peer(&upgrades(&dir), &frame(VERSION, 1, &hello())[..10]));
     drop(peer(&upgrades(&dir), &[]));
     write(&guest, &mut ring, 0, 1);
 

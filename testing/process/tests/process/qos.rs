@@ -116,11 +116,14 @@ impl Writers {
 async fn snapshot_of(cluster: &Cluster, writers: &Writers, name: &str) -> Result<String> {
     let before = writers.acknowledged();
     let made = cluster.json(&["snapshot", "create", name, "--json"])?;
-    let after = writers.acknowledged();
     let consistency = made["consistency"].as_str().context("consistency")?.to_owned();
     if made["ready"] != true {
-        return Ok(consistency);
+        let volume = name.split_once('@').context("a snapshot's name")?.0;
+        wait::for_value("the snapshot to be sealed", || {
+            Ok((!cluster.ok(&["snapshot", "ls", volume])?.contains("sealing")).then_some(()))
+        })?;
     }
+    let after = writers.acknowledged();
     let snapshot = open(cluster, name, OpenMode::ReadOnly).await?;
     for (lane, (before, after)) in (0..).zip(before.iter().zip(after)) {
         let page = snapshot.read(lane * PAGE, 4096).await?.to_vec();

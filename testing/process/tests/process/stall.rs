@@ -1,5 +1,5 @@
-//! IO does not wait for the return of a chunkserver that is dead or hangs. `make bench-scale`
-//! measures how long it stalls.
+//! IO does not wait for the return of a chunkserver that is dead or hangs. The simulation's profile
+//! `failover` bounds the stall, and `make bench-scale` measures it.
 
 use anyhow::Result;
 use ogee_client::Volume;

@@ -341,6 +341,9 @@ fn every_request_is_completed_exactly_once_across_upgrades_without_a_reconnectio
     cluster.shut_down()
 }
 
+/// The version of the hand-over protocol.
+const VERSION: u16 = 2;
+
 /// A frame of the hand-over protocol: `vhost-blk/src/handover/wire.rs`.
 fn frame(version: u16, kind: u16, body: &[u8]) -> Result<Vec<u8>> {
     let len = u32::try_from(body.len())?;
@@ -391,7 +394,10 @@ fn an_upgrade_that_fails_leaves_the_old_daemon_serving() -> Result<()> {
         };
         // Another version, another volume, another shape: refused, in one line and with an exit
         // code.
-        ensure!(answer(&mut send(&frame(2, 1, &hello)?)?)? == (2, 1), "version 2 is refused");
+        ensure!(
+            answer(&mut send(&frame(VERSION + 1, 1, &hello)?)?)? == (2, 1),
+            "another version is refused"
+        );
         let path = socket.to_string_lossy();
         let refused = [
             (
@@ -412,17 +418,27 @@ fn an_upgrade_that_fails_leaves_the_old_daemon_serving() -> Result<()> {
         }
         // A successor that has been accepted keeps others out. It dies at the worst time: the rings
         // have stopped, and it has received their state.
+        let accepted = || {
+            wait::for_value("the previous successor to be forgotten", || {
+                let mut stream = send(&frame(VERSION, 1, &hello)?)?;
+                match answer(&mut stream)? {
+                    (3, _) => Ok(Some(stream)),
+                    (2, 2) => Ok(None),
+                    other => anyhow::bail!("{other:?} is neither welcome nor busy"),
+                }
+            })
+        };
         for _ in 0..5 {
-            let mut dying = send(&frame(1, 1, &hello)?)?;
-            ensure!(answer(&mut dying)?.0 == 3, "welcome");
+            let mut dying = accepted()?;
             let error = cluster.refused(&["vhost-blk", "disk", "--socket", &path, "--upgrade"])?;
             ensure!(error.contains("another daemon is taking over"), "{error}");
-            dying.write_all(&frame(1, 4, &[])?)?;
+            dying.write_all(&frame(VERSION, 4, &[])?)?;
             ensure!(answer(&mut dying)?.0 == 5, "state");
             drop(dying);
             load.goes_on()?;
         }
-        // And one that does not fail.
+        // One that dies while it prepares, and one that does not fail.
+        drop(accepted()?);
         let next = cluster.serve_with("disk", &socket, &["--upgrade"])?;
         std::mem::replace(&mut backend, next).handed_over()?;
         load.goes_on()

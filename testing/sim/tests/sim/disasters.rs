@@ -30,6 +30,9 @@ use rand::seq::{IndexedRandom, SliceRandom};
 const MDS_GROUP: u64 = 1 << 32;
 /// A task that is done by then was not hindered; milliseconds.
 const TIMEOUT_MS: u64 = 120_000;
+/// The longest that a guest may wait after one chunkserver has died, or has begun to hang.
+const STALL_DEAD_MS: u64 = 2_000;
+const STALL_HUNG_MS: u64 = 4_000;
 /// The clone of a chunkserver is the host with this much higher a number.
 pub(crate) const CLONE: Host = 50;
 
@@ -65,6 +68,8 @@ pub(crate) enum Profile {
     Disasters,
     /// A single disaster and nothing else.
     Only(Disaster),
+    /// One chunkserver at a time dies or hangs, and the guest must not wait long.
+    Failover,
 }
 
 impl Profile {
@@ -73,6 +78,7 @@ impl Profile {
         match self {
             Self::Faults => "faults",
             Self::Disasters => "disasters",
+            Self::Failover => "failover",
             Self::Only(disaster) => {
                 ALL.iter().find(|(_, d)| *d == disaster).map_or("", |(name, _)| name)
             }
@@ -82,7 +88,7 @@ impl Profile {
     /// The profile of a name.
     pub(crate) fn parse(name: &str) -> Option<Self> {
         let only = ALL.iter().map(|(_, disaster)| Self::Only(*disaster));
-        [Self::Faults, Self::Disasters]
+        [Self::Faults, Self::Disasters, Self::Failover]
             .into_iter()
             .chain(only)
             .find(|profile| profile.name() == name)
@@ -104,6 +110,7 @@ impl DisasterScript<'_> {
     pub(crate) fn run(&mut self, profile: Profile) -> Result<()> {
         let chosen = match profile {
             Profile::Faults => return Ok(()),
+            Profile::Failover => return self.failover(),
             Profile::Only(disaster) => vec![disaster],
             Profile::Disasters => {
                 let count = self.rng.random_range(2..=3);
@@ -179,6 +186,36 @@ impl DisasterScript<'_> {
             "the cluster is not whole within {TIMEOUT_MS} simulated ms: {}",
             self.world.tasks().status()
         );
+        Ok(())
+    }
+
+    /// Each chunkserver takes its turn, so the leader of the only copyset is among the victims.
+    fn failover(&mut self) -> Result<()> {
+        for (hangs, limit_ms) in [(false, STALL_DEAD_MS), (true, STALL_HUNG_MS)] {
+            for victim in self.world.plan().chunkservers {
+                self.heal_cluster()?;
+                let calm_ms = self.rng.random_range(2_000..3_000);
+                self.pass(calm_ms, false)?;
+                self.faults.note(self.now(), if hangs { "freeze" } else { "kill" }, &victim);
+                if hangs {
+                    self.world.hosts.machine(victim)?.frozen = true;
+                } else {
+                    self.world.hosts.kill(victim)?;
+                }
+                (0..100).try_for_each(|_| self.next_request_within(limit_ms))?;
+                self.world.hosts.machine(victim)?.frozen = false;
+            }
+        }
+        self.heal_cluster()
+    }
+
+    fn next_request_within(&mut self, limit_ms: u64) -> Result<()> {
+        let deadline = self.now() + limit_ms;
+        let before = self.world.tasks().requests();
+        while self.world.tasks().requests() == before {
+            ensure!(self.now() < deadline, "the guest has waited for {limit_ms} simulated ms");
+            self.world.step()?;
+        }
         Ok(())
     }
 

@@ -98,7 +98,7 @@ struct SeedRange {
     /// Inject this bug, and succeed once a seed finds it
     #[arg(long)]
     bug: Option<String>,
-    /// faults, disasters, or the name of one disaster
+    /// faults, disasters, failover, or the name of one disaster
     #[arg(long)]
     profile: Option<String>,
 }
@@ -126,6 +126,9 @@ fn trials() -> Vec<Trial> {
             Ok(())
         }));
     }
+    system_tests.push(trial("failover::a_guest_waits_only_briefly", || {
+        run_seeds(1, DISASTER_SEEDS, 1, &[Profile::Failover.name()]).map(drop)
+    }));
     for (bug, ..) in BUGS {
         system_tests
             .push(trial(&format!("finds_bug::{bug}"), move || find_bug(&[bug], 1, SEEDS, 1)));

@@ -121,7 +121,7 @@ fn plan_of(profile: Profile, rng: &mut StdRng) -> Plan {
     }
     Plan {
         mds: (1..=3).collect(),
-        chunkservers: (11..=16).collect(),
+        chunkservers: (11..=if profile == Profile::Failover { 13 } else { 16 }).collect(),
         race_kind: RaceKind::Plain,
         actors: None,
         operator_and_guest: Some([51, 52]),

@@ -4,9 +4,8 @@ use super::model::{NOISE, PAGE, page_bytes};
 use anyhow::{Context, Result, ensure};
 use bytes::Bytes;
 use ogee_client::{BlockDevice, Cluster as Sdk, ClusterConfig, OpenMode, Volume};
-use ogee_common::clock;
 use ogee_common::name::VolumeRef;
-use ogee_testkit::wait::WATCHDOG;
+use ogee_testkit::wait::{WATCHDOG, Watchdog};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
@@ -53,14 +52,14 @@ impl Client {
     /// Checks that the client still has its volume and its writes make progress.
     pub(super) async fn goes_on(&self) -> Result<()> {
         let before = self.written.load(Ordering::SeqCst);
-        let began = clock::now();
+        let watchdog = Watchdog::new("the writes of a guest");
         while self.written.load(Ordering::SeqCst) < before + 2 {
             ensure!(
                 !self.task.is_finished(),
                 "a guest lost its disk, or a write of it failed: {:?}",
                 self.volume.attach_info()
             );
-            ensure!(began.elapsed() < WATCHDOG, "a guest's write waits for more than {WATCHDOG:?}");
+            watchdog.check()?;
             tokio::time::sleep(PAUSE).await;
         }
         Ok(())
@@ -68,12 +67,9 @@ impl Client {
 
     /// Waits until the client sees the new size.
     pub(super) async fn grows_to(&self, size_bytes: u64) -> Result<()> {
-        let began = clock::now();
+        let watchdog = Watchdog::new(&format!("a guest to see {size_bytes} bytes"));
         while self.volume.info().size_bytes != size_bytes {
-            ensure!(
-                began.elapsed() < WATCHDOG,
-                "a guest does not see that its disk grew to {size_bytes} bytes"
-            );
+            watchdog.check()?;
             tokio::time::sleep(PAUSE).await;
         }
         Ok(())
