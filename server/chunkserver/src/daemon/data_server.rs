@@ -18,7 +18,7 @@ use ogee_proto::data::{
     ZeroHeader,
 };
 use ogee_proto::link::{Handler, Responder};
-use ogee_raft::{LeaderHint, Proposed, RaftError, RaftProcess};
+use ogee_raft::{LeaderHint, PeerConnection, Proposed, RaftError, RaftProcess};
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 
@@ -34,34 +34,41 @@ pub(super) struct DataServer {
 /// One connection.
 pub(super) struct Connection {
     server: Arc<DataServer>,
-    /// `None` for another chunkserver.
-    session: Option<SessionGuard>,
+    caller: Caller,
+}
+
+enum Caller {
+    Client(SessionGuard),
+    Chunkserver(PeerConnection),
 }
 
 impl Handler for Connection {
     fn handle(&self, frame: Frame, responder: Responder) {
-        match (&self.session, frame.header.opcode) {
-            (None, Opcode::RaftAppend | Opcode::RaftVote | Opcode::RaftPreVote)
-            | (
-                None,
-                Opcode::RaftSnapshot
-                | Opcode::RaftTransfer
-                | Opcode::RaftHeartbeat
-                | Opcode::FetchPages,
-            ) => {
-                self.server.process.handle(frame, responder);
+        match &self.caller {
+            Caller::Chunkserver(peer) if RaftProcess::handles(frame.header.opcode) => {
+                return peer.handle(frame, responder);
             }
-            (Some(session), _) if !session.is_current() => responder.status(Status::OldGeneration),
-            (Some(_), Opcode::Write) => self.write(&frame, responder),
-            (Some(_), Opcode::Zero) => self.zero(&frame, responder),
-            (Some(_), Opcode::OpenLayer) => self.open_layer(&frame, responder),
-            (Some(_), Opcode::Read) => self.read(&frame, responder),
-            (Some(_), Opcode::PageMap) => self.page_map(&frame, responder),
-            (Some(_), Opcode::CopyUp) => self.copy_up(&frame, responder),
-            (Some(_), Opcode::Status) => self.status(&frame, responder),
-            (_, opcode) => {
-                responder.bad_request(&format_args!("{opcode:?} is not for this connection"))
-            }
+            Caller::Chunkserver(_) => return responder.bad_request(&"not a Raft request"),
+            Caller::Client(session) if session.is_current() => {}
+            Caller::Client(_) => return responder.status(Status::OldGeneration),
+        }
+        match frame.header.opcode {
+            Opcode::Write => self.write(&frame, responder),
+            Opcode::Zero => self.zero(&frame, responder),
+            Opcode::OpenLayer => self.open_layer(&frame, responder),
+            Opcode::Read => self.read(&frame, responder),
+            Opcode::PageMap => self.page_map(&frame, responder),
+            Opcode::CopyUp => self.copy_up(&frame, responder),
+            Opcode::Status => self.status(&frame, responder),
+            opcode => responder.bad_request(&format_args!("{opcode:?} is not for this connection")),
+        }
+    }
+
+    fn closed(&self) {
+        // A follower may have no connection of its own to its leader. This is then the only sign
+        // that the leader has died.
+        if let Caller::Chunkserver(peer) = &self.caller {
+            peer.closed();
         }
     }
 }
@@ -231,15 +238,17 @@ impl DataServer {
         if hello.cluster != self.cluster || wrong_target {
             return Err(Status::WrongTarget);
         }
-        let session = match hello.role {
+        let caller = match hello.role {
             Role::Client => {
                 let session = self.sessions.hello(hello.session, hello.generation);
-                Some(session.ok_or(Status::OldGeneration)?)
+                Caller::Client(session.ok_or(Status::OldGeneration)?)
             }
-            Role::Chunkserver => None,
+            Role::Chunkserver => {
+                Caller::Chunkserver(PeerConnection::new(self.process.clone(), hello.process))
+            }
             Role::Mds => return Err(Status::WrongTarget),
         };
-        Ok(Connection { server: self.clone(), session })
+        Ok(Connection { server: self.clone(), caller })
     }
 }
 
