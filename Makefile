@@ -105,7 +105,7 @@ test-doc: rocksdb ## doctests, and rustdoc without warnings
 
 test-system: deps rocksdb ## the simulation, real processes, mounts, guests and scenarios (root)
 	$(AS_ROOT) cargo nextest run $(ALL) --cargo-profile quick $(addprefix --test ,$(SYSTEM_TESTS)) \
-		--profile system --run-ignored all --test-threads $$((2 * $$(nproc))) $(ONLY)
+		--profile system --run-ignored all --test-threads $$((3 * $$(nproc))) $(ONLY)
 
 # make power-cuts CUTS=20 SEED=7 ONLY=xfs
 CUTS ?= 150

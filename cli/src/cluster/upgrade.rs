@@ -120,7 +120,7 @@ mod tests {
         let new = daemon(1, true);
         let silent = daemon(1, false);
         assert!(line(0, vec![old.clone(), new.clone()]).starts_with("1 daemon to upgrade"));
-        assert!(line(0, vec![new.clone(), silent]).starts_with("1 daemon silent"));
+        assert!(line(0, vec![new.clone(), silent]).starts_with("1 daemon not responding"));
         assert!(line(0, vec![new.clone()]).ends_with("ogee cluster upgrade --finalize"));
         assert!(line(1, vec![new]).starts_with("finalised"));
     }

@@ -191,7 +191,7 @@ fn refusals(cluster: &Cluster) {
     assert!(
         cluster
             .fails(&["image", "import", "disk.raw", "golden", "--format", "raw"], 4)
-            .contains("golden exists")
+            .contains("golden already exists")
     );
     assert!(cluster.fails(&["volume", "info", "nobody"], 3).contains("nobody"));
     assert!(cluster.fails(&["checksum", "golden@none"], 3).contains("none"));
