@@ -24,6 +24,7 @@ AS_ROOT := $(if $(SUDO),CARGO_TARGET_$(HOST_TRIPLE)_RUNNER="$(SUDO)")
 
 help: ## list the targets
 	@grep -E '^[a-z0-9-]+:.*##' Makefile | sed -E 's/:.*## /\t/' | expand -t 17
+	@echo; echo 'CARGO_TARGET_DIR is $(CARGO_TARGET_DIR), and PREFIX is $(PREFIX).'
 
 deps: nextest ## install everything that `make test` needs
 	@.ci/install-deps.sh test
@@ -72,7 +73,7 @@ install-units: ## put the systemd units, their user, the folder of sockets and t
 deb: $(if $(OGEE_BINARY),,dist) ## make the Debian package: $(CARGO_TARGET_DIR)/deb/ogee_*.deb
 	scripts/deb.sh "$(or $(OGEE_BINARY),$(CARGO_TARGET_DIR)/dist/ogee)" "$(CARGO_TARGET_DIR)/deb"
 
-test-deb: deb ## install the package in a fresh Debian: on three hosts in containers, and in a guest (root)
+test-deb: deb ## install the package in three Debian containers and in a guest (root)
 	scripts/try-deb.sh "$(CARGO_TARGET_DIR)"/deb/ogee_*.deb
 	scripts/try-guest.sh "$(CARGO_TARGET_DIR)"/deb/ogee_*.deb
 
@@ -127,13 +128,14 @@ test-s3-servers: deps rocksdb ## the same against MinIO, SeaweedFS, Garage and r
 test-postgres: deps quick ## PostgreSQL on a mounted volume through kills (root; install postgresql)
 	$(AS_ROOT) cargo test $(QUICK) --test postgres -- --include-ignored --nocapture
 
-# make compat ROWS='qemu-sid nbd' runs some; OGEE_BINARY=path tests that binary, and nothing is compiled.
-compat: $(if $(OGEE_BINARY),,deps quick) ## QEMU, libvirt and NBD clients of three Debian releases on volumes: docs/guide/compatibility.md (root)
+# Updates docs/guide/compatibility.md. ROWS='qemu-sid nbd' selects rows. OGEE_BINARY=path tests that
+# binary, and nothing is compiled.
+compat: $(if $(OGEE_BINARY),,deps quick) ## QEMU, libvirt and NBD of three Debian releases (root)
 	$(SUDO) scripts/compat/compat.py --ogee "$(or $(OGEE_BINARY),$(QUICK_DIR)/ogee)" $(ROWS)
 
-# TORTURE_ARGS is for the torture: `make torture TORTURE_ARGS='--seconds 90 --runs 20 --seed 7'`. It needs root.
+# make torture TORTURE_ARGS='--seconds 90 --runs 20 --seed 7'
 TORTURE_ARGS ?= --minutes 20
-torture: deps quick ## real processes under kills, stops, partitions and full disks, the whole history checked; then the long searches
+torture: deps quick ## real processes under random faults, then the other long searches (root)
 	$(SUDO) "$(QUICK_DIR)/torture" $(TORTURE_ARGS)
 	"$(QUICK_DIR)/operator" $(or $(SEED),1) $(STEPS)
 	$(MAKE) sim SEEDS=500
@@ -142,27 +144,35 @@ torture: deps quick ## real processes under kills, stops, partitions and full di
 
 # make operator SEED=7 STEPS=2000; the same seed types the same commands.
 STEPS ?= 2000
-operator: quick ## all volume commands in random order at a real cluster under kills, every page compared
+operator: quick ## random volume commands under kills, compared with a model
 	"$(QUICK_DIR)/operator" $(or $(SEED),1) $(STEPS)
 
-# make sim SEEDS=2000 FROM=1 JOBS=2; make sim SEED=7 replays one (with RUST_LOG=debug it talks); BUG=skip-fence plants a bug.
-# PROFILE=disasters: replicas that move, old metadata, lost and cloned disks (testing/sim/tests/sim/disasters.rs).
+# make sim SEEDS=2000 FROM=1 JOBS=2. SEED=7 replays one seed; RUST_LOG=debug shows its log.
+# docs/internals/testing.md explains BUG=skip-fence and PROFILE=disasters.
 SEEDS ?= 1000000
 FROM ?= 1
 JOBS ?= 2
+SEED_RANGE := --from $(FROM) --seeds $(SEEDS) --jobs $(JOBS) \
+	$(if $(BUG),--bug $(BUG)) $(if $(PROFILE),--profile $(PROFILE))
 sim: rocksdb ## simulate seed after seed, without end unless SEEDS= is given
-	cargo test --no-fail-fast $(QUICK) --test sim -- $(if $(SEED),one $(SEED) $(BUG) $(PROFILE),--from $(FROM) --seeds $(SEEDS) --jobs $(JOBS) $(if $(BUG),--bug $(BUG)) $(if $(PROFILE),--profile $(PROFILE)))
+	cargo test $(QUICK) --test sim -- $(if $(SEED),one $(SEED) $(BUG) $(PROFILE),$(SEED_RANGE))
 
 fuzz: rocksdb ## libFuzzer on each decoder for a minute (CI replays what it found)
 	scripts/fuzz.sh
 
-# BENCH_ARGS is for the driver: `make bench BENCH_ARGS='--only ogee/ --reps 3 --keep'`; bench/driver/src says what there is.
+# An optimised `ogee` with test hooks, for the benchmarks that inject delays.
+HOOKS_DIR := $(CARGO_TARGET_DIR)/hooks
+hooks: rocksdb
+	cargo build --locked --release --features ogee-cli/test-hooks --target-dir "$(HOOKS_DIR)"
+
+# Each benchmark updates its part of BENCHMARKS.md. BENCH_ARGS replaces its default arguments, which
+# bench/driver/src/main.rs explains: make bench BENCH_ARGS='--only ogee/ --reps 3 --keep'
 BENCH_ARGS ?=
-BENCH := OGEE_BIN="$(CARGO_TARGET_DIR)/dist/ogee" OGEE_HOOKS_BIN="$(QUICK_DIR)/ogee" \
+BENCH := OGEE_BIN="$(CARGO_TARGET_DIR)/dist/ogee" OGEE_HOOKS_BIN="$(HOOKS_DIR)/release/ogee" \
 	"$(QUICK_DIR)/ogee-bench-driver"
 # BASELINE names the commit to compare with. It is built once.
 WITH_BASELINE := baseline=$$(scripts/bench/baseline.sh $(BASELINE)) && OGEE_BASELINE_BIN=$$baseline
-bench: dist quick ## measure Ogee beside its earlier build, Ceph, qemu-storage-daemon and the raw disk: BENCHMARKS.md, target/bench.json
+bench: dist quick hooks ## Ogee beside its baseline, Ceph, qemu-storage-daemon and the raw disk
 	scripts/bench/install-deps.sh
 	$(WITH_BASELINE) $(BENCH) $(BENCH_ARGS)
 
@@ -170,34 +180,33 @@ bench-quick: dist quick ## Ogee and the raw disk alone, in about five minutes
 	scripts/bench/install-deps.sh --quick
 	$(BENCH) --quick $(BENCH_ARGS)
 
-# BENCH_ARGS takes the place of these arguments as a whole.
 BENCH_BASELINE_ARGS := --only baseline --keep --reps 6 --seconds 3
-bench-baseline: dist quick ## Ogee beside its earlier build in 12 pairs of runs, in about 20 minutes: its part of BENCHMARKS.md
+bench-baseline: dist quick ## Ogee beside its baseline commit, in 12 pairs of runs (20 minutes)
 	$(WITH_BASELINE) $(BENCH) $(or $(BENCH_ARGS),$(BENCH_BASELINE_ARGS))
 
 BENCH_NBD_ARGS := --only nbd --keep --reps 5 --seconds 3 --size-mib 1024
-bench-nbd: dist quick ## `ogee nbd serve` beside `ogee vhost-blk` and qemu-nbd alone, in about seven minutes: its part of BENCHMARKS.md
+bench-nbd: dist quick ## `ogee nbd serve` beside `ogee vhost-blk` and qemu-nbd (7 minutes)
 	scripts/bench/install-deps.sh --nbd
 	$(BENCH) $(or $(BENCH_ARGS),$(BENCH_NBD_ARGS))
 
-# `make bench-scale BENCH_ARGS='--only scale-copysets,scale-tail --keep --reps 5 --seconds 4'` takes parts of it.
+# make bench-scale BENCH_ARGS='--only scale-copysets,scale-tail --keep --reps 5 --seconds 4'
 BENCH_SCALE_ARGS := --only scale --keep --reps 3 --seconds 2 --size-mib 1024
-bench-scale: dist quick ## more of everything, slow disks, kills, clones and snapshots, in about 20 minutes: its part of BENCHMARKS.md
+bench-scale: dist quick hooks ## scaling, slow disks, kills, clones and snapshots (20 minutes)
 	$(BENCH) $(or $(BENCH_ARGS),$(BENCH_SCALE_ARGS))
 
-bench-lists: dist quick ## snapshot, clone and list calls with 10,000 volumes and 100,000 snapshots recorded: its part of BENCHMARKS.md
+bench-lists: dist quick ## metadata calls with 10,000 volumes and 100,000 snapshots
 	$(BENCH) --lists $(BENCH_ARGS)
 
-bench-recovery: dist quick ## how long `ogee mds recover` takes after all metadata is lost: its part of BENCHMARKS.md
+bench-recovery: dist quick ## how long `ogee mds recover` takes after all metadata is lost
 	$(BENCH) --recovery $(BENCH_ARGS)
 
-bench-backups: dist ## `ogee backup` beside restic and borg, which must be installed: its part of BENCHMARKS.md
+bench-backups: dist ## `ogee backup` beside restic and borg, which must be installed
 	OGEE_BIN="$(CARGO_TARGET_DIR)/dist/ogee" scripts/bench/backups.sh $(BENCH_ARGS)
 
-bench-balance: dist ## a fifth disk is filled, by Ogee and by Ceph: its part of BENCHMARKS.md
+bench-balance: dist ## a fifth disk is filled, by Ogee and by Ceph
 	scripts/bench/install-deps.sh
 	OGEE_BIN="$(CARGO_TARGET_DIR)/dist/ogee" python3 scripts/bench/balance.py
 
 # Each read of the repository takes 25 ms longer, as from a server over a network.
-bench-boots: dist quick ## guests that boot from a backup, with and without a boot profile, beside a local clone: its part of BENCHMARKS.md
+bench-boots: dist quick hooks ## boots from a backup, with and without a profile, and from a clone
 	$(BENCH) --boots $(BENCH_ARGS)

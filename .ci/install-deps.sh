@@ -12,11 +12,11 @@ set -euo pipefail
 die() { echo "install-deps: $*" >&2; exit 1; }
 
 # Each entry is PACKAGE:COMMAND. The command shows, on any system, that the package is installed.
+# Libraries have none.
 # bindgen (for RocksDB) needs libclang, and tonic needs protoc.
 build=(gcc:gcc g++:g++ clang:clang libclang-dev: pkg-config:pkg-config protobuf-compiler:protoc
     binutils:ar util-linux:flock python3:python3)
-# The guest's kernel and busybox are unpacked from Debian packages, so the image needs apt.
-demo=(qemu-system-x86:qemu-system-x86_64 qemu-utils:qemu-img apt:apt-get fdisk:sfdisk
+demo=(qemu-system-x86:qemu-system-x86_64 qemu-utils:qemu-img fdisk:sfdisk
     dosfstools:mkfs.vfat mtools:mcopy syslinux:syslinux syslinux-common: e2fsprogs:mke2fs
     cpio:cpio gzip:gzip xz-utils:xz zstd:zstd)
 tests=(
@@ -52,9 +52,19 @@ missing_of() { # prints those of the named packages that are not installed
 
 if [ ! -e /etc/debian_version ] || ! command -v apt-get >/dev/null; then
     missing=()
-    for tool in "${needed[@]#*:}"; do
-        PATH=$PATH:/usr/sbin command -v "${tool:-true}" >/dev/null || missing+=("$tool")
+    unchecked=()
+    for entry in "${needed[@]}"; do
+        tool=${entry#*:}
+        if [ -z "$tool" ]; then
+            unchecked+=("${entry%:}")
+        elif ! PATH=$PATH:/usr/sbin command -v "$tool" >/dev/null; then
+            missing+=("$tool")
+        fi
     done
+    echo "install-deps: cannot check for these libraries (Debian's names): ${unchecked[*]}" >&2
+    [ "${1:-test}" = build ] || command -v apt-get >/dev/null ||
+        echo "install-deps: the demo and some system tests unpack Debian packages, and will fail" \
+            "without apt-get; run those in a Debian container" >&2
     [ ${#missing[@]} -eq 0 ] || die "missing tools: ${missing[*]}; install them and run make again"
     exit 0
 fi

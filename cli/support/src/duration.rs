@@ -5,6 +5,9 @@
 
 use std::ops::RangeInclusive;
 
+/// No useful duration is longer, and the parser of humantime 2.4.0 can panic.
+const TEXT_BYTES_MAX: usize = 24;
+
 /// Why the value of an option is not a usable duration.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("invalid duration {text:?}: {problem}")]
@@ -19,8 +22,8 @@ enum Problem {
     Syntax,
     #[error("M is ambiguous; use m for minutes, or d for days")]
     CapitalM,
-    #[error("expected a whole number of {0}")]
-    Fraction(&'static str),
+    #[error("expected a whole number of {unit}, such as {near}{unit:.1}")]
+    Fraction { unit: &'static str, near: u64 },
     #[error("expected {min} to {max} {unit}")]
     Range { min: u32, max: u32, unit: &'static str },
 }
@@ -58,13 +61,17 @@ impl Unit {
     }
 
     fn convert(self, text: &str) -> Result<u64, Problem> {
+        if text.len() > TEXT_BYTES_MAX {
+            return Err(Problem::Syntax);
+        }
         let duration = humantime::parse_duration(text).map_err(|_| Problem::Syntax)?;
         // humantime reads `5M` as five months. Such a slip must not stop somebody's backups.
         if text.contains('M') {
             return Err(Problem::CapitalM);
         }
         if duration.subsec_nanos() != 0 || !duration.as_secs().is_multiple_of(self.seconds) {
-            return Err(Problem::Fraction(self.name));
+            let near = (duration.as_secs() / self.seconds).max(1);
+            return Err(Problem::Fraction { unit: self.name, near });
         }
         Ok(duration.as_secs() / self.seconds)
     }
@@ -99,6 +106,7 @@ mod tests {
 
     #[test]
     fn ambiguous_fractional_and_extreme_durations_are_refused() {
+        let long = "1s".repeat(TEXT_BYTES_MAX);
         let problem = |text| timeout_seconds(text).expect_err(text).problem;
         for text in ["", "h", "-1h", "é", "99999999999999999999d"] {
             assert_eq!(problem(text), Problem::Syntax, "{text}");
@@ -107,8 +115,11 @@ mod tests {
             assert!(matches!(problem(text), Problem::Range { .. }), "{text}");
         }
         assert_eq!(problem("5M"), Problem::CapitalM);
-        assert_eq!(problem("1500ms"), Problem::Fraction("seconds"));
-        assert_eq!(HOURS.count("90m", &(1..=9)), Err(Problem::Fraction("hours")));
+        assert_eq!(problem("1500ms"), Problem::Fraction { unit: "seconds", near: 1 });
+        // A year has 365.25 days.
+        let year = DAYS.count("1y", &(1..=999)).unwrap_err();
+        assert_eq!(year.to_string(), "expected a whole number of days, such as 365d");
+        assert_eq!(problem(&long), Problem::Syntax);
         assert!(interval_seconds("60").is_err());
     }
 }
