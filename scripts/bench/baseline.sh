@@ -37,10 +37,8 @@ if [ ! -x "$binary" ]; then
     git clone --quiet --shared --no-checkout . "$build"
     cd "$build"
     git checkout --quiet --detach "$commit"
-    # In older commits, `release` is a test build and `dist` has the settings of today's `release`.
-    profile=release
-    if grep -q '^\[profile\.dist\]' Cargo.toml; then profile=dist; fi
-    cargo build --locked --profile $profile --target-dir target -p ogee-cli --bin ogee >&2 9>&-
-    mv "target/$profile/ogee" "$binary"
+    # The current build has PGO, so the baseline needs it too, with a profile of its own.
+    CARGO_TARGET_DIR=$build/target OGEE_PROFILE=$build/profile scripts/dist.sh >&2 9>&-
+    mv target/dist/ogee "$binary"
 fi
 echo "$binary"
