@@ -16,7 +16,8 @@ pub(crate) const REMOVED: &str = "removed/";
 pub(crate) const REMOVALS: &str = "removals/";
 /// Suffix of a decision's key.
 const DECISION: &str = "-decision";
-/// Prefix of pins, followed by the backup's run, a cluster and a random number.
+/// Prefix of pins, followed by the backup's run, a cluster and a random number. Another prefix
+/// needs a new repository format: existing pins would be missed, and their backups removed.
 pub(crate) const PINS: &str = "claims/";
 /// Prefix of the records of open runs.
 pub(crate) const RUNS: &str = "runs/";
