@@ -1,6 +1,7 @@
 # Two commands do everything on a fresh machine: `make demo` and `make test`.
 # Plain cargo works too. make adds the system packages, and a RocksDB that is compiled once for all
-# profiles (scripts/rocksdb.sh). Build products live outside the checkout, so clones share them.
+# profiles (scripts/rocksdb.sh). Build products live outside the checkout, so clones share the
+# compiled dependencies.
 export CARGO_TARGET_DIR ?= $(HOME)/.cache/ogee-target
 ROCKSDB_VERSION := $(shell sed -n '/^name = "librocksdb-sys"/{n;s/version = "\(.*\)"/\1/p}' Cargo.lock)
 export ROCKSDB_LIB_DIR ?= $(HOME)/.cache/ogee-rocksdb/$(ROCKSDB_VERSION)
@@ -34,8 +35,10 @@ deps: nextest ## install everything that `make test` needs
 nextest:
 	@cargo nextest --version >/dev/null 2>&1 || cargo install --locked cargo-nextest@0.9.143
 
+# Every target that compiles depends on this one.
 rocksdb:
 	@.ci/install-deps.sh build
+	@scripts/claim-target.sh
 	@scripts/rocksdb.sh "$(ROCKSDB_LIB_DIR)"
 
 build: rocksdb ## build the optimised `ogee`: $(CARGO_TARGET_DIR)/release/ogee
