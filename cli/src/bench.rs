@@ -8,7 +8,7 @@ use std::time::Duration;
 
 impl BenchContext for Context {
     fn cluster(&self, io_timeout: Duration) -> Result<Cluster> {
-        self.cluster_as(None, Some(io_timeout))
+        self.cluster_with_timeout(io_timeout)
     }
 
     fn daemons(&self) -> Result<Vec<Process>> {

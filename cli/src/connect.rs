@@ -11,7 +11,7 @@ use crate::output::{Output, Progress};
 use clap::Args;
 use ogee_cli_support::fail::{self, ErrorContext, OrError};
 use ogee_client::{
-    BackupOpener, Cluster, ClusterConfig, LimitsPolicy, MdsClient, OpenMode, Volume,
+    BackupOpener, Cluster, ClusterConfig, LimitsPolicy, MdsClient, OpenMode, Volume, Workload,
 };
 use ogee_common::name::VolumeRef;
 use ogee_proto::net::{Network, TlsConfig};
@@ -99,13 +99,19 @@ impl Context {
         connect(ClusterConfig { limits: LimitsPolicy::Ignore, ..config })
     }
 
-    /// Like [`Context::cluster`], with a given client id. Without `io_timeout`, IO waits forever.
+    /// Like [`Context::cluster`], with another IO timeout.
+    pub(crate) fn cluster_with_timeout(&self, io_timeout: Duration) -> Result<Cluster> {
+        connect(ClusterConfig { io_timeout: Some(io_timeout), ..self.config()? })
+    }
+
+    /// Connects for a daemon that serves guests, with a given client id. Without `io_timeout`, IO
+    /// waits forever, also for space.
     pub(crate) fn cluster_as(
         &self,
         client: Option<NonZeroU64>,
         io_timeout: Option<Duration>,
     ) -> Result<Cluster> {
-        connect(ClusterConfig { client, io_timeout, ..self.config()? })
+        connect(ClusterConfig { client, io_timeout, workload: Workload::Guest, ..self.config()? })
     }
 
     fn config(&self) -> Result<ClusterConfig> {
@@ -122,6 +128,7 @@ impl Context {
             io_timeout,
             backups,
             never_polls,
+            workload: Workload::Bulk,
             ..Default::default()
         })
     }

@@ -11,6 +11,7 @@ use crate::limits::throttle::{self, Throttle};
 use crate::path::admission::Admission;
 use crate::path::attempt::IoFailure;
 use crate::path::fence::FenceTable;
+use crate::path::full_pool::SpaceQueues;
 use crate::path::layout::LayoutCache;
 use crate::path::write_order::WriteOrder;
 use crate::stats::Stats;
@@ -52,6 +53,7 @@ pub(crate) struct Attachment {
     pub(crate) order: Arc<WriteOrder>,
     pub(crate) layout: LayoutCache,
     pub(crate) fences: FenceTable,
+    pub(crate) space_queues: SpaceQueues,
     pub(crate) size: watch::Sender<u64>,
     pub(crate) stats: Arc<Stats>,
     /// Wakes the control task to ask the MDS for the current state.
@@ -81,6 +83,7 @@ impl Attachment {
             order: Arc::default(),
             layout,
             fences: FenceTable::default(),
+            space_queues: SpaceQueues::default(),
             size: watch::Sender::new(size_bytes),
             stats: Arc::default(),
             resubscribe: Arc::default(),

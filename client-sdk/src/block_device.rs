@@ -118,7 +118,7 @@ pub enum IoErrorKind {
     ReadOnly,
     /// Another client attached the volume; this handle may not be used any more.
     Fenced,
-    /// The cluster has no space for new data.
+    /// There is no space for new data. A volume reports this only to [`crate::Workload::Bulk`].
     NoSpace,
     /// The IO timeout expired. The outcome of a write is unknown.
     TimedOut,
@@ -182,9 +182,9 @@ pub trait BlockDevice: Clone + Send + Sync + 'static {
     /// `ReadOnly`. Even after `NoSpace`, parts of the data may have been written.
     ///
     /// # Cancellation
-    /// Dropping the future also leaves the outcome unknown. On a [`crate::Volume`], whatever such a
-    /// write changes, it changes before any later read or write of that range and before any later
-    /// flush, through any handle.
+    /// Dropping the future also leaves the outcome unknown. Whatever such a write changes, it must
+    /// change before any later read or write of that range and before any later flush, through any
+    /// handle. Front ends rely on this when their client is gone.
     fn write(&self, offset: u64, data: Bytes) -> impl Future<Output = IoResult<()>> + Send;
 
     /// Waits until every write completed before the call is durable.

@@ -19,15 +19,16 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::runtime::Handle;
 
-/// How a write behaves when the cluster is full.
+/// What a client writes for. This decides what happens when a pool runs out of space.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
-pub enum NoSpacePolicy {
-    /// The write fails with [`crate::IoErrorKind::NoSpace`], and the front end or guest decides
-    /// what to do. This is the default, because a file system can react to an error but not a hang.
+pub enum Workload {
+    /// A disk in use. Its writes may take all space, and then wait for more, or for the IO timeout.
+    /// An error would make a file system abort its journal.
     #[default]
-    Fail,
-    /// The write waits until there is space, or until the IO timeout.
-    Wait,
+    Guest,
+    /// Work that can be repeated, such as an import. Its writes fail with
+    /// [`crate::IoErrorKind::NoSpace`] while there is still space for guests.
+    Bulk,
 }
 
 /// Whether a client enforces a volume's rate limits.
@@ -58,7 +59,7 @@ pub struct ClusterConfig {
     /// ever.
     pub io_timeout: Option<Duration>,
     /// How a write behaves when the cluster is full.
-    pub no_space: NoSpacePolicy,
+    pub workload: Workload,
     /// Whether this client enforces rate limits.
     pub limits: LimitsPolicy,
     /// The repositories this client can read. If `None`, the MDS refuses it any volume that still

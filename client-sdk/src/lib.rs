@@ -54,7 +54,7 @@ pub use block_device::{
     Arrival, BlockDevice, DeviceInfo, Extent, ExtentKind, IoError, IoErrorKind, ReadData,
     ReadPiece, SnapshotPosition,
 };
-pub use cluster::{Cluster, ClusterConfig, LimitsPolicy, NoSpacePolicy};
+pub use cluster::{Cluster, ClusterConfig, LimitsPolicy, Workload};
 pub use extent_walk::ExtentWalk;
 pub use incoming::{IncomingEnd, IncomingVolume};
 pub use mds_client::{MdsCallError, MdsClient};

@@ -62,7 +62,7 @@ impl BlockDevice for Volume {
         let len = data.len() as u64;
         let io = async {
             self.check_write(offset, len, LEN_MAX)?;
-            // Waits while a snapshot pauses writes. Flush, quiesce and detach wait for the permit.
+            // Waits while a snapshot pauses writes. Quiesce and detach wait for the permit.
             let permit = self.at.admission.enter_write().await?;
             // Waits for earlier overlapping writes, so that their retries cannot undo this one.
             let queued = self.at.order.enter(offset..offset + len);
@@ -106,13 +106,12 @@ impl BlockDevice for Volume {
         self.timed(IoKind::Read, offset, u64::from(len), io).await
     }
 
-    /// A write is durable when it completes. So this only waits for the writes of all handles that
-    /// started before, including those that were cancelled or timed out.
+    /// A write is durable when it completes. So this only settles the writes of all handles that
+    /// were cancelled or timed out. It does not wait for writes in flight, which may lack space.
     async fn flush(&self) -> IoResult<()> {
         let io = async {
             // Settling sends requests, so a detach must wait for it.
             let _permit = self.at.admission.enter_read()?;
-            self.at.admission.settle().await?;
             self.path().settle_abandoned().await
         };
         self.timed(IoKind::Flush, 0, 0, io).await

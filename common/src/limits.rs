@@ -135,15 +135,19 @@ pub const VHOST_LOG_BYTES_MAX: u64 = 1 << 30;
 /// Descriptors per request. Like QEMU's own devices, we refuse longer chains and tell drivers to
 /// stay below the limit.
 pub const VHOST_CHAIN_DESCRIPTORS_MAX: usize = 1024;
-/// Payload bytes in flight of one virtqueue before further requests wait in the ring; one request
-/// may exceed it.
+/// Bytes in flight of one virtqueue's reads, and again of its writes, before further ones wait; one
+/// request may exceed it.
 pub const VHOST_QUEUE_BYTES_MAX: usize = 64 << 20;
+/// A write of up to this size starts even beyond [`VHOST_QUEUE_BYTES_MAX`]: 64 KiB. A whole queue
+/// of them takes that much memory once more.
+pub const VHOST_SMALL_WRITE_BYTES: usize =
+    VHOST_QUEUE_BYTES_MAX / VHOST_QUEUE_REQUESTS_MAX as usize;
 /// Ranges of one discard or write-zeroes request.
 pub const VHOST_ZERO_RANGES_MAX: u32 = 16;
 /// Sectors of one range of a discard or write-zeroes request: 1 GiB.
 pub const VHOST_ZERO_SECTORS_MAX: u32 = (1 << 30) / SECTOR_BYTES;
-/// A stopping vhost-user-blk daemon waits this long for requests in flight, then leaves them
-/// unanswered.
+/// A vhost-user-blk daemon that stops, or whose front end is gone, waits this long for requests in
+/// flight. Then it cancels them.
 pub const VHOST_STOP_DRAIN: Duration = Duration::from_secs(5);
 /// How long a vhost-user-blk daemon waits for its successor to get ready. The guest keeps running.
 pub const VHOST_UPGRADE_PREPARE: Duration = Duration::from_secs(60);
@@ -343,6 +347,11 @@ pub const WRITEBACK_LAG_MAX: u64 = 4;
 /// Free bytes below which a chunkserver takes no write that would allocate: room for logs,
 /// checkpoints and entries that were already proposed (1 GiB).
 pub const SPACE_RESERVE_BYTES: u64 = 1 << 30;
+/// Bulk work stops when a disk has less than this many times its reserve free. The space in between
+/// is for guests.
+pub const BULK_RESERVE_FACTOR: u64 = 4;
+/// While a volume's writes wait for space in a copyset, one of them is sent again this often.
+pub const SPACE_PROBE_INTERVAL: Duration = Duration::from_millis(500);
 
 /// The default space reserve for a disk of this size: 5 %, up to [`SPACE_RESERVE_BYTES`].
 #[must_use]

@@ -42,7 +42,7 @@ pub(crate) enum ConnectionError {
     #[error("the client closed the connection in the middle of a message")]
     Truncated,
     /// The client hung up with requests pending, and may have retried them elsewhere.
-    #[error("the client closed the connection; dropped {requests} unread requests")]
+    #[error("the client closed the connection; dropped {requests} unanswered requests")]
     Cut { requests: usize },
     #[error("{verb}")]
     Io { verb: &'static str, source: io::Error },

@@ -18,7 +18,6 @@ use ogee_common::limits::{
     REQUEST_BYTES_MAX,
 };
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
 
 /// One server thread's view of an export.
 #[derive(Debug)]
@@ -73,16 +72,15 @@ impl RequestWork {
     }
 }
 
-/// Executes a request. `gone` means that the client has left, so multi-step work may stop early.
+/// Executes a request.
 pub(crate) async fn execute<D: BlockDevice>(
     export: &OpenExport<D>,
     work: RequestWork,
-    gone: &AtomicBool,
 ) -> RequestOutcome {
     if let Some(queued) = &work.queued {
         queued.ready().await;
     }
-    call(export, work.command, work.payload, gone).await.unwrap_or_else(|error| {
+    call(export, work.command, work.payload).await.unwrap_or_else(|error| {
         tracing::debug!(target: "datapath", %error, "request failed");
         RequestOutcome::Failed(refusal(error.kind))
     })
@@ -93,7 +91,6 @@ async fn call<D: BlockDevice>(
     export: &OpenExport<D>,
     command: Command,
     payload: Bytes,
-    gone: &AtomicBool,
 ) -> Result<RequestOutcome, IoError> {
     let device = &export.device;
     let sector = export.sector_bytes;
@@ -126,13 +123,13 @@ async fn call<D: BlockDevice>(
             let len = sectors.end - sectors.start;
             match len {
                 0 => {}
-                _ if allocate => return write_real_zeros(device, sectors.start, len, gone).await,
+                _ if allocate => write_real_zeros(device, sectors.start, len).await?,
                 _ => device.write_zeroes(sectors.start, len).await?,
             }
         }
         Command::Cache { offset, len } => {
             let sectors = odd_range::whole(offset..offset + len, sector);
-            read_ahead(device, sectors.start, sectors.end - sectors.start, gone).await?;
+            read_ahead(device, sectors.start, sectors.end - sectors.start).await?;
         }
         Command::BlockStatus { offset, len, one, contexts } => {
             let mut reported = Vec::new();
@@ -180,14 +177,13 @@ async fn write_real_zeros<D: BlockDevice>(
     device: &D,
     offset: u64,
     len: u64,
-    gone: &AtomicBool,
-) -> Result<RequestOutcome, IoError> {
+) -> Result<(), IoError> {
     let zeros = BytesMut::zeroed(REQUEST_BYTES_MAX as usize).freeze();
     let mut at = offset;
     let end = offset + len;
     let mut writes = FuturesUnordered::new();
     let mut result = Ok(());
-    while at < end && result.is_ok() && !gone.load(Ordering::Relaxed) {
+    while at < end && result.is_ok() {
         let part = usize::try_from(end - at).unwrap_or(usize::MAX).min(zeros.len());
         writes.push(device.write(at, zeros.slice(..part)));
         at += part as u64;
@@ -199,24 +195,14 @@ async fn write_real_zeros<D: BlockDevice>(
     while let Some(write) = writes.next().await {
         result = result.and(write);
     }
-    result?;
-    Ok(if at < end {
-        failed(Errno::Shutdown, "the connection ended")
-    } else {
-        RequestOutcome::Done
-    })
+    result
 }
 
 /// Reads and discards the range, to warm the chunkservers' caches.
-async fn read_ahead<D: BlockDevice>(
-    device: &D,
-    offset: u64,
-    len: u64,
-    gone: &AtomicBool,
-) -> Result<(), IoError> {
+async fn read_ahead<D: BlockDevice>(device: &D, offset: u64, len: u64) -> Result<(), IoError> {
     let mut at = offset;
     let end = offset + len.min(NBD_CACHE_BYTES_MAX);
-    while at < end && !gone.load(Ordering::Relaxed) {
+    while at < end {
         let part = u32::try_from(end - at).unwrap_or(u32::MAX).min(REQUEST_BYTES_MAX);
         drop(device.read(at, part).await?);
         at += u64::from(part);
@@ -224,7 +210,7 @@ async fn read_ahead<D: BlockDevice>(
     Ok(())
 }
 
-fn failed(errno: Errno, reason: &'static str) -> RequestOutcome {
+pub(crate) fn failed(errno: Errno, reason: &'static str) -> RequestOutcome {
     RequestOutcome::Failed(RequestRefusal { errno, reason })
 }
 
@@ -234,7 +220,7 @@ fn refusal(kind: IoErrorKind) -> RequestRefusal {
         IoErrorKind::ReadOnly => (Errno::Perm, "the volume is read-only"),
         IoErrorKind::Fenced => (Errno::Shutdown, "another client took the volume"),
         IoErrorKind::NoSpace => (Errno::NoSpc, "the cluster has no space for new data"),
-        IoErrorKind::TimedOut => (Errno::Io, "too few replicas answer"),
+        IoErrorKind::TimedOut => (Errno::Io, "too few replicas answer, or the pool is full"),
         IoErrorKind::Corrupt => (Errno::Io, "data failed its checksum on every replica"),
         IoErrorKind::Closed => (Errno::Shutdown, "the volume was detached"),
         IoErrorKind::Gone => (Errno::Shutdown, "it was deleted, or the volume was rolled back"),
@@ -246,6 +232,7 @@ fn refusal(kind: IoErrorKind) -> RequestRefusal {
 mod tests {
     use super::*;
     use ogee_client::MemoryDevice;
+    use std::sync::atomic::Ordering;
 
     #[test]
     fn every_kind_of_failure_has_an_errno() {
@@ -264,7 +251,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn zeros_without_a_hole_are_written_and_end_early_when_nobody_waits() {
+    async fn zeros_without_a_hole_are_written() {
         let device = MemoryDevice::with_data(vec![7; 20 << 20], false);
         let export = OpenExport {
             device: device.clone(),
@@ -274,16 +261,10 @@ mod tests {
         };
         let zeroes = |offset, len| Command::WriteZeroes { offset, len, allocate: true };
         let work = RequestWork::new(zeroes(512, (18 << 20) - 512), Bytes::new(), &export);
-        assert_eq!(execute(&export, work, &AtomicBool::new(false)).await, RequestOutcome::Done);
+        assert_eq!(execute(&export, work).await, RequestOutcome::Done);
         let data = device.read(0, 20 << 20).await.unwrap().to_vec();
         assert!(data[..512].iter().all(|b| *b == 7) && data[18 << 20..].iter().all(|b| *b == 7));
         assert!(data[512..18 << 20].iter().all(|b| *b == 0));
         assert_eq!(device.counters().writes.load(Ordering::Relaxed), 18);
-        let work = RequestWork::new(zeroes(0, 20 << 20), Bytes::new(), &export);
-        let outcome = execute(&export, work, &AtomicBool::new(true)).await;
-        assert!(
-            matches!(outcome, RequestOutcome::Failed(r) if r.errno == Errno::Shutdown),
-            "{outcome:?}"
-        );
     }
 }

@@ -9,8 +9,9 @@
 //! Invariants:
 //! - Requests run concurrently and are answered in any order.
 //! - A request is accepted once it has its slot in the SDK's `WriteOrder` while the client is
-//!   still connected. It then runs to its end even if the client leaves (`WriteOrder` explains
-//!   why).
+//!   still connected. If the client hangs up without DISC, its requests are cancelled, and the
+//!   device orders them before later IO. Otherwise they would pile up while the device waits: the
+//!   kernel repeats its requests on a new connection after every timeout.
 //! - A client that hangs up may retry elsewhere at once, so requests it left in the socket or
 //!   buffer must never run. We check for a hang-up after entering the write order and before
 //!   starting them. A UNIX socket shows a hang-up immediately.
@@ -19,12 +20,13 @@
 //! - Shutdown accepts no more requests and closes the connection. An unanswered request never ran.
 
 use crate::connection::{ConnectionError, io_error};
-use crate::execute::{OpenExport, RequestWork, execute};
+use crate::execute::{OpenExport, RequestWork, execute, failed};
 use crate::handshake::Agreement;
 use crate::reply::{Replies, ReplyTo, RequestOutcome};
 use crate::request::{Command, RequestHeader, check};
 use crate::stats::{Counters, RequestStart};
 use crate::stream::Stream;
+use crate::wire::Errno;
 use bytes::{Buf, BytesMut};
 use futures_util::stream::{FuturesUnordered, StreamExt};
 use ogee_client::BlockDevice;
@@ -35,15 +37,19 @@ use ogee_common::limits::{
 use std::future::poll_fn;
 use std::io;
 use std::pin::{Pin, pin};
-use std::sync::atomic::{AtomicBool, Ordering};
 use std::task::{Context, Poll};
+use std::time::Duration;
 use tokio::io::{AsyncReadExt, AsyncWrite};
 use tokio::sync::watch;
+use tokio::time::MissedTickBehavior;
+use tokio_util::sync::CancellationToken;
 
 /// With less free space than this, a read allocates a new buffer.
 const SPARE_BYTES_MIN: usize = 4096;
 /// A new buffer holds this many writes of the most recent size.
 const WRITES_IN_BUFFER: usize = 8;
+/// How often a connection that reads no requests checks whether its client has hung up.
+const HANG_UP_POLL: Duration = Duration::from_secs(1);
 
 /// What the connection keeps of a request until it answers it.
 struct RequestReceipt {
@@ -111,7 +117,9 @@ impl<'a> Transmission<'a> {
         export: &OpenExport<D>,
         mut stop: watch::Receiver<bool>,
     ) -> Result<(), ConnectionError> {
-        let gone = AtomicBool::new(false);
+        let gone = CancellationToken::new();
+        let mut hang_up_poll = tokio::time::interval(HANG_UP_POLL);
+        hang_up_poll.set_missed_tick_behavior(MissedTickBehavior::Delay);
         let mut stopped = pin!(async move {
             // A dropped sender also means that the server has stopped.
             let _ = stop.wait_for(|stop| *stop).await;
@@ -150,11 +158,22 @@ impl<'a> Transmission<'a> {
                 }
                 self.drop_if_cut(&mut fresh);
                 for (receipt, work) in fresh.drain(..) {
-                    let work = execute(export, work, &gone);
-                    in_flight.push(async move { (receipt, work.await) });
+                    let gone = &gone;
+                    in_flight.push(async move {
+                        let outcome = gone.run_until_cancelled(execute(export, work)).await;
+                        (
+                            receipt,
+                            outcome.unwrap_or(failed(Errno::Shutdown, "the connection ended")),
+                        )
+                    });
                 }
-                if matches!(self.closing, Some(Err(_))) {
-                    gone.store(true, Ordering::Relaxed);
+                if !in_flight.is_empty() && !self.takes_requests(in_flight.len()) {
+                    while hang_up_poll.poll_tick(cx).is_ready() {
+                        if !self.disconnected && self.stream.is_cut() {
+                            self.close(Err(ConnectionError::Cut { requests: in_flight.len() }));
+                            gone.cancel();
+                        }
+                    }
                 }
                 if !progress {
                     let is_sent = self.replies.bytes() == 0 && !self.unflushed;

@@ -56,7 +56,7 @@ groups:
         expr: max(ogee_mds_chunkservers_full) > 0
         labels: {severity: page}
         annotations:
-          summary: "{{ $value }} chunkservers are full: guests get ENOSPC for new data"
+          summary: "{{ $value }} chunkservers are full: writes of new data wait"
           action: >-
             ogee cluster outage names the volumes. Add disks, or delete what nobody needs any more:
             ogee trash ls

@@ -360,7 +360,7 @@ pub async fn serve<H: Handler>(
     let version = hello.version_max.min(PROTOCOL_MAX);
     let outcome = if version < hello.version_min.max(PROTOCOL_MIN) {
         Err(Status::Version)
-    } else if peer == Peer::Client && hello.role != Role::Client {
+    } else if peer == Peer::Client && !matches!(hello.role, Role::Client | Role::BulkClient) {
         tracing::warn!(target: "datapath", role = ?hello.role, process = hello.process, "refused a daemon's role to a peer with a client certificate");
         Err(Status::Forbidden)
     } else {

@@ -10,7 +10,7 @@
 //! | GET_VRING_BASE, SET_VRING_ENABLE 0 | completed before the reply, with no timeout |
 //! | daemon stopped | completed before the connection closes; dropped after `drain_timeout` |
 //! | hand-over | completed if they finish quickly, else left to the new daemon (`handover.rs`) |
-//! | front end disconnected | awaited before the next front end is served, but not answered |
+//! | front end disconnected | not answered; awaited for `drain_timeout`, then cancelled |
 //! | daemon killed | outcome unknown |
 //!
 //! If the front end keeps in-flight memory (`inflight.rs`), unanswered requests are recorded there

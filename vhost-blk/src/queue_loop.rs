@@ -3,7 +3,7 @@
 //! The queue's thread runs the loop from the start of the ring until it stops. One tokio runtime
 //! polls the kick, the requests in flight and the device's sockets. So a request stays on the
 //! thread that received it, and connections are serviced even while the guest is idle. One
-//! iteration of the loop is a *turn*: `take` pops descriptor chains from the ring, [`parse`] checks
+//! iteration of the loop is a *turn*: `take` pops descriptor chains from the ring, `parse` checks
 //! each, [`execute`] runs it, and `answer` completes it. The rest serves restarts and migration.
 //!
 //! Invariants:
@@ -21,20 +21,25 @@
 //!   chain that has none.
 //! - A turn that begins in phase `Holding` writes no guest memory and starts no request.
 //! - Chains in flight are limited by the ring size, the in-flight record's size (which may be
-//!   smaller) and [`VHOST_QUEUE_REQUESTS_MAX`]. Their payload is limited to
-//!   [`VHOST_QUEUE_BYTES_MAX`] plus one request. The rest waits in the ring.
+//!   smaller) and [`VHOST_QUEUE_REQUESTS_MAX`]. The rest waits in the ring.
+//! - Reads and writes each have a budget of [`VHOST_QUEUE_BYTES_MAX`]. A large write beyond it is
+//!   *deferred*, even a resubmitted one: its data stays in guest memory, and other requests pass
+//!   it. So writes that wait for space do not block the queue. Virtio does not order requests that
+//!   are in flight together.
 
 use crate::inflight::QueueRecord;
 use crate::queue_phase::{LoopPhase, QueuePhase, TurnLog};
 use crate::reply::{FinishedRequest, ReplyData, id_bytes};
 use crate::request::{
-    ByteRange, Operation, Parsed, Request, RequestRefusal, SHARE_MEMORY, Status, parse,
+    ByteRange, Operation, Parsed, Request, RequestRefusal, SHARE_MEMORY, Status, parse_up_to,
 };
 use crate::resubmit::Overlaps;
 use crate::stats::{RequestKind, VhostBlkStats};
 use futures_util::stream::{FuturesUnordered, StreamExt};
 use ogee_client::{BlockDevice, IoError};
-use ogee_common::limits::{VHOST_QUEUE_BYTES_MAX, VHOST_QUEUE_REQUESTS_MAX};
+use ogee_common::limits::{
+    VHOST_QUEUE_BYTES_MAX, VHOST_QUEUE_REQUESTS_MAX, VHOST_SMALL_WRITE_BYTES,
+};
 use std::cell::RefCell;
 use std::collections::VecDeque;
 use std::future::{Future, poll_fn};
@@ -81,6 +86,19 @@ enum RingState {
     Shut,
 }
 
+/// The payload bytes of the requests in flight.
+#[derive(Debug, Default)]
+struct PayloadBytes {
+    reads: usize,
+    writes: usize,
+}
+
+impl PayloadBytes {
+    fn of(&mut self, is_write: bool) -> &mut usize {
+        if is_write { &mut self.writes } else { &mut self.reads }
+    }
+}
+
 pub(crate) struct QueueLoop<'a, D> {
     pub(crate) index: usize,
     pub(crate) device: &'a D,
@@ -112,7 +130,8 @@ impl<D: BlockDevice> QueueLoop<'_, D> {
         let mut in_flight = FuturesUnordered::new();
         let mut waiting = VecDeque::new();
         let mut finished = Vec::new();
-        let mut payload_bytes = 0;
+        let mut deferred = VecDeque::new();
+        let mut payload = PayloadBytes::default();
         let mut ring = RingState::Open;
         let mut overlaps = Overlaps::default();
         loop {
@@ -128,25 +147,40 @@ impl<D: BlockDevice> QueueLoop<'_, D> {
                 LoopPhase::Discarding => {
                     again.clear();
                     waiting.clear();
+                    deferred.clear();
                 }
                 LoopPhase::Running if ring != RingState::Shut && all_resubmitted => {
                     // Requests that finished during `Holding` are unanswered, so they still count.
-                    ring = self.take(&mut waiting, in_flight.len() + finished.len());
+                    ring =
+                        self.take(&mut waiting, in_flight.len() + finished.len() + deferred.len());
                 }
                 LoopPhase::Idle | LoopPhase::Running | LoopPhase::Draining => {}
             }
-            if in_flight.is_empty() {
+            if in_flight.is_empty() && deferred.is_empty() {
                 overlaps.clear();
             }
             // 2. Start their requests. `overlaps` orders only those that a dead daemon left.
-            while payload_bytes < VHOST_QUEUE_BYTES_MAX {
-                let Some((chain, memory)) = overlaps.next(&mut again, &mut waiting) else { break };
+            while payload.reads < VHOST_QUEUE_BYTES_MAX {
+                let has_room = payload.writes < VHOST_QUEUE_BYTES_MAX;
+                let was_deferred = has_room && !deferred.is_empty();
+                let next: Option<TakenChain> = if was_deferred {
+                    deferred.pop_front()
+                } else {
+                    overlaps.next(&mut again, &mut waiting)
+                };
+                let Some((chain, memory)) = next else { break };
                 let head = chain.head_index();
-                // `parse` copies a write's data out of guest memory. This is the only copy on the
+                // Parsing copies a write's data out of guest memory. This is the only copy on the
                 // host, and the guest cannot change it any more.
-                match parse(chain) {
+                let bytes_max = (!has_room).then_some(VHOST_SMALL_WRITE_BYTES);
+                let Some(parsed) = parse_up_to(chain.clone(), bytes_max) else {
+                    deferred.push_back((chain, memory));
+                    continue;
+                };
+                match parsed {
                     Parsed::Request(request) => {
-                        payload_bytes += request.operation.payload_bytes();
+                        let is_write = matches!(request.operation, Operation::Write { .. });
+                        *payload.of(is_write) += request.operation.payload_bytes();
                         in_flight.push(execute(self.device, self.stats, head, request, memory));
                     }
                     Parsed::Refused { reply, refusal } => {
@@ -161,8 +195,9 @@ impl<D: BlockDevice> QueueLoop<'_, D> {
                     Parsed::Unanswerable(refusal) => {
                         self.stats.count_error(RequestKind::Malformed);
                         ring = self.broken(&RingError::NoStatus(refusal));
-                        // Resubmitted chains stay in the in-flight record instead.
-                        if all_resubmitted {
+                        // Resubmitted chains stay in the in-flight record instead. So does a
+                        // deferred one, which the driver must have changed since it was checked.
+                        if all_resubmitted && !was_deferred {
                             self.put_back(head, &mut waiting);
                         }
                         again.clear();
@@ -172,14 +207,16 @@ impl<D: BlockDevice> QueueLoop<'_, D> {
             let stopped = phase != LoopPhase::Running || ring == RingState::Shut;
             // 3. Wait. But if the last resubmitted request just started, check the ring first.
             if finished.is_empty() && (all_resubmitted || !again.is_empty()) {
-                if stopped && in_flight.is_empty() && waiting.is_empty() && again.is_empty() {
+                let all_started = waiting.is_empty() && again.is_empty() && deferred.is_empty();
+                if stopped && in_flight.is_empty() && all_started {
                     return Ok(());
                 }
                 self.wait(Some(&kick), changed.as_mut(), &mut in_flight, &mut finished).await;
             }
             // 4. Answer what has finished.
-            payload_bytes -=
-                finished.iter().map(|done: &FinishedRequest| done.payload_bytes).sum::<usize>();
+            for done in &finished {
+                *payload.of(done.is_write) -= done.payload_bytes;
+            }
             self.answer(&mut finished);
         }
     }
@@ -358,6 +395,7 @@ async fn execute<D: BlockDevice>(
 ) -> FinishedRequest {
     let payload_bytes = request.operation.payload_bytes();
     let kind = kind_of(&request.operation);
+    let is_write = matches!(kind, RequestKind::Write);
     let (status, data) = match call(device, request.operation).await {
         Ok((bytes, data)) => {
             stats.count_success(kind, bytes);
@@ -369,7 +407,7 @@ async fn execute<D: BlockDevice>(
             (Status::IoError, ReplyData::None)
         }
     };
-    FinishedRequest { head, payload_bytes, reply: request.reply, status, data, memory }
+    FinishedRequest { head, payload_bytes, is_write, reply: request.reply, status, data, memory }
 }
 
 /// Runs a request on the device.

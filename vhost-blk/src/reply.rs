@@ -25,6 +25,8 @@ pub(crate) struct FinishedRequest {
     pub(crate) head: u16,
     /// Payload bytes to return to the queue's budget.
     pub(crate) payload_bytes: usize,
+    /// Writes have a budget of their own.
+    pub(crate) is_write: bool,
     pub(crate) reply: ReplyArea,
     pub(crate) status: Status,
     pub(crate) data: ReplyData,
@@ -39,7 +41,15 @@ impl FinishedRequest {
         reply: ReplyArea,
         status: Status,
     ) -> Self {
-        Self { head, payload_bytes: 0, reply, status, data: ReplyData::None, memory }
+        Self {
+            head,
+            payload_bytes: 0,
+            is_write: false,
+            reply,
+            status,
+            data: ReplyData::None,
+            memory,
+        }
     }
 
     /// Writes data and status into guest memory and marks the pages in the dirty log, if there is

@@ -230,7 +230,19 @@ pub enum Parsed {
 
 /// Parses one chain.
 #[must_use]
-pub fn parse<M>(mut chain: DescriptorChain<M>) -> Parsed
+pub fn parse<M>(chain: DescriptorChain<M>) -> Parsed
+where
+    M: Deref,
+    M::Target: GuestMemory,
+{
+    parse_up_to(chain, None).expect("there is no limit")
+}
+
+/// Like [`parse`], but returns `None` for an answerable chain with more than `bytes_max` to copy.
+pub(crate) fn parse_up_to<M>(
+    mut chain: DescriptorChain<M>,
+    bytes_max: Option<usize>,
+) -> Option<Parsed>
 where
     M: Deref,
     M::Target: GuestMemory,
@@ -252,24 +264,30 @@ where
     }
     // The iterator stops silently at a descriptor that it cannot follow.
     if !complete {
-        return Parsed::Unanswerable(RequestRefusal::Truncated { descriptors });
+        return Some(Parsed::Unanswerable(RequestRefusal::Truncated { descriptors }));
     }
     if let Err(refusal) = checked {
         let status = last
             .filter(Descriptor::is_write_only)
             .and_then(|last| last.addr().checked_add(u64::from(last.len() - 1)))
             .filter(|status| chain.memory().check_range(*status, 1, Permissions::Write));
-        let Some(status) = status else { return Parsed::Unanswerable(refusal) };
-        return Parsed::Refused { reply: ReplyArea { data: Segments::default(), status }, refusal };
+        let Some(status) = status else { return Some(Parsed::Unanswerable(refusal)) };
+        return Some(Parsed::Refused {
+            reply: ReplyArea { data: Segments::default(), status },
+            refusal,
+        });
     }
     let Some(status) = buffers.writable.pop_last_byte() else {
-        return Parsed::Unanswerable(RequestRefusal::NoStatus);
+        return Some(Parsed::Unanswerable(RequestRefusal::NoStatus));
     };
+    if bytes_max.is_some_and(|max| buffers.readable.len() > (HEADER_BYTES + max) as u64) {
+        return None;
+    }
     let reply = ReplyArea { data: buffers.writable, status };
-    match operation(chain.memory(), &buffers.readable, reply.data.len()) {
+    Some(match operation(chain.memory(), &buffers.readable, reply.data.len()) {
         Ok(operation) => Parsed::Request(Request { operation, reply }),
         Err(refusal) => Parsed::Refused { reply, refusal },
-    }
+    })
 }
 
 /// The checked segments of a chain.

@@ -2,7 +2,7 @@
 //!
 //! The next front end waits in the socket's backlog until the current one disconnects (the guest
 //! powers off, or QEMU restarts or reconnects). Invariants: the next front end is served only after
-//! the device has finished all earlier requests, so a stale write cannot overwrite a new one; a
+//! all earlier requests have ended or are cancelled, so a stale write cannot overwrite a new one; a
 //! stop closes the connection only after requests in flight are answered or `drain_timeout`
 //! expires. Unanswered requests stay in the in-flight memory and are resubmitted when the front end
 //! reconnects. After a hand-over (`handover.rs`) the server exits without closing the connection or
@@ -41,7 +41,7 @@ use vmm_sys_util::event::EventConsumer;
 pub const NUM_QUEUES_DEFAULT: u16 = 8;
 /// Default ring size, the same as QEMU's for vhost-user-blk.
 pub const QUEUE_SIZE_DEFAULT: u16 = 128;
-/// How often to check for a stop while waiting for a disconnected front end's requests.
+/// How long to wait at a time for loops that have given up their requests.
 const GONE_POLL: Duration = Duration::from_millis(50);
 
 /// What to serve and where.
@@ -58,7 +58,7 @@ pub struct VhostBlkConfig {
     pub socket_mode: Option<u32>,
     /// The socket's group id, by default the process's. Only root may pick a group it is not in.
     pub socket_group: Option<u32>,
-    /// How long a stop waits for requests in flight.
+    /// How long a stop or a disconnect waits for requests in flight.
     pub drain_timeout: Duration,
     /// How long a hand-over to another daemon may pause the guest.
     pub hand_over_timeouts: HandOverTimeouts,
@@ -491,22 +491,19 @@ impl<D: BlockDevice> VhostBlkServer<D> {
         }
     }
 
-    /// Waits for a disconnected front end's requests to finish. Times out only after a stop.
+    /// Waits for a disconnected front end's requests to finish. Cancels them after the drain
+    /// timeout: on a full pool they would keep the volume in use, so that nobody could delete it.
     fn leave_front_end(&self, backend: &Backend<D>) {
         backend.close(PhaseEvent::Discard);
         self.stats.set_draining(true);
         if !self.stop.is_stopped() {
             self.device.guest_left();
         }
-        while !backend.wait_idle(GONE_POLL) {
-            if self.stop.is_stopped() {
-                if !backend.wait_idle(self.config.drain_timeout) {
-                    backend.close(PhaseEvent::GiveUp);
-                }
-                // The loops never block, so they exit promptly.
-                while !backend.wait_idle(GONE_POLL) {}
-            }
+        if !backend.wait_idle(self.config.drain_timeout) {
+            backend.close(PhaseEvent::GiveUp);
         }
+        // The loops never block, so they exit promptly.
+        while !backend.wait_idle(GONE_POLL) {}
     }
 }
 

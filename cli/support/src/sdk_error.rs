@@ -45,7 +45,10 @@ const fn advice(kind: MdsErrorKind) -> (ErrorKind, &'static str) {
 #[must_use]
 pub fn io_failed(error: IoError) -> CliError {
     let (kind, hint) = match error.kind {
-        IoErrorKind::NoSpace => (ErrorKind::NoSpace, "the cluster has no space for new data"),
+        IoErrorKind::NoSpace => (
+            ErrorKind::NoSpace,
+            "the pool is low on space; free some or add a disk (see: ogee cluster chunkservers)",
+        ),
         IoErrorKind::Fenced => (ErrorKind::Conflict, "another client took the volume"),
         IoErrorKind::ReadOnly => (ErrorKind::Conflict, "the volume is attached read-only"),
         IoErrorKind::TimedOut => {

@@ -71,9 +71,14 @@ impl AttachedBackup {
     pub(crate) fn start(self, at: &Arc<Attachment>, session: &ClientSession) {
         let weak = Arc::downgrade(at);
         let backup = Arc::downgrade(&self.lazy);
-        at.spawn(prefetch::copy_up_offers(weak.clone(), backup, session.another(), self.offers));
+        at.spawn(prefetch::copy_up_offers(
+            weak.clone(),
+            backup,
+            session.for_bulk_work(),
+            self.offers,
+        ));
         if !at.is_read_only() {
-            at.spawn(prefetch::run(weak, self.lazy, session.another()));
+            at.spawn(prefetch::run(weak, self.lazy, session.for_bulk_work()));
         }
     }
 }

@@ -9,7 +9,7 @@
 use crate::attachment::{AttachInfo, Attachment};
 use crate::backed::source::BackupParent;
 use crate::block_device::{IoError, IoErrorKind};
-use crate::cluster::Cluster;
+use crate::cluster::{Cluster, Workload};
 use crate::path::attempt::{DataPath, IoFailure};
 use crate::path::io::{Unplaced, chunk_at};
 use crate::path::layout::LayoutCache;
@@ -45,7 +45,8 @@ impl BackupLayer {
     pub fn new(cluster: &Cluster, identity: [u8; 16], parent: BackupParent) -> Self {
         let first = Self::attachment(cluster, &parent, FIRST_SEQ);
         let base = Self::attachment(cluster, &parent, BASE_SEQ);
-        let session = ClientSession::new(identity, cluster.0.config.network.clone());
+        let session =
+            ClientSession::new(identity, cluster.0.config.network.clone(), Workload::Bulk);
         Self { parent, first, base, session }
     }
 
@@ -109,7 +110,7 @@ impl BackupLayer {
     /// Copies a backup block up into the pages that the layer is missing.
     ///
     /// # Errors
-    /// `Closed` if the layer is gone; `NoSpace` and `TimedOut` according to the cluster's policy.
+    /// `Closed` if the layer is gone; `NoSpace` if the pool is low on space; `TimedOut`.
     pub async fn copy_up(&self, block: u64, content: &Bytes) -> Result<(), IoError> {
         let start = self.parent.block_start(block);
         let copy_up = async {

@@ -67,7 +67,7 @@ mod tests {
 
     #[test]
     fn a_write_that_is_abandoned_while_others_are_settled_stays() {
-        let session = ClientSession::new([0; 16], Default::default());
+        let session = ClientSession::new([0; 16], Default::default(), Default::default());
         let writes = AbandonedWrites::default();
         writes.add(CopysetId(1), &session, VolumeSeq(3));
         writes.add(CopysetId(2), &session, VolumeSeq(2));

@@ -39,7 +39,6 @@ use crate::path::session::ClientSession;
 use ogee_common::id::{CopysetId, VolumeSeq};
 use ogee_common::sim::{self, InjectedBug};
 use parking_lot::Mutex;
-use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU8, AtomicU64, AtomicUsize, Ordering};
 use tokio::sync::Notify;
@@ -64,10 +63,8 @@ struct Quiesce {
 #[derive(Debug, Default)]
 struct AdmissionState {
     quiesce: Option<Quiesce>,
-    /// Number of the next write.
-    next: u64,
-    /// Numbers of the writes that have no final outcome; bounded by what front ends have in flight.
-    inflight: BTreeSet<u64>,
+    /// Number of writes that have no final outcome.
+    inflight: usize,
     /// Number of tasks waiting for writes to end. At 0, the wakeup is skipped.
     watchers: usize,
 }
@@ -104,7 +101,7 @@ impl Admission {
             floor: AtomicU64::new(0),
             lifecycle: AtomicU8::new(RUNNING),
             reads: AtomicUsize::new(0),
-            state: Mutex::new(AdmissionState { next: 1, ..AdmissionState::default() }),
+            state: Mutex::default(),
             changed: Notify::new(),
             abandoned: AbandonedWrites::default(),
         }
@@ -186,10 +183,8 @@ impl Admission {
         if state.quiesce.is_some() {
             return Ok(None);
         }
-        let number = state.next;
-        state.next += 1;
-        state.inflight.insert(number);
-        Ok(Some(WritePermit { admission: self, number }))
+        state.inflight += 1;
+        Ok(Some(WritePermit { admission: self }))
     }
 
     /// Admits a read. Quiesces do not affect reads.
@@ -197,17 +192,6 @@ impl Admission {
         self.reads.fetch_add(1, Ordering::SeqCst);
         let permit = ReadPermit { admission: self };
         self.check_new().map(|()| permit)
-    }
-
-    /// Waits until every write that entered before the call has ended.
-    pub(crate) async fn settle(&self) -> Result<(), IoErrorKind> {
-        self.check_new()?;
-        let before = self.state.lock().next;
-        self.wait(|state| {
-            state.inflight.first().is_none_or(|first| *first >= before).then_some(())
-        })
-        .await;
-        self.check()
     }
 
     /// Refuses new IO. IO in flight may finish.
@@ -220,7 +204,7 @@ impl Admission {
     pub(crate) async fn close(&self) {
         self.refuse_new();
         self.wait(|state| {
-            (state.inflight.is_empty() && self.reads.load(Ordering::SeqCst) == 0).then_some(())
+            (state.inflight == 0 && self.reads.load(Ordering::SeqCst) == 0).then_some(())
         })
         .await;
     }
@@ -236,7 +220,7 @@ impl Admission {
     pub(crate) async fn drained(&self, token: u64) -> DrainOutcome {
         self.wait(|state| match &mut state.quiesce {
             Some(quiesce) if quiesce.token == token => {
-                if !state.inflight.is_empty() && !sim::injected(InjectedBug::EarlyQuiesceAck) {
+                if state.inflight > 0 && !sim::injected(InjectedBug::EarlyQuiesceAck) {
                     return None;
                 }
                 if self.has_abandoned_writes() {
@@ -337,7 +321,6 @@ const fn ended(lifecycle: u8) -> IoErrorKind {
 #[derive(Debug)]
 pub(crate) struct WritePermit<'a> {
     admission: &'a Admission,
-    number: u64,
 }
 
 impl WritePermit<'_> {
@@ -354,7 +337,7 @@ impl WritePermit<'_> {
 impl Drop for WritePermit<'_> {
     fn drop(&mut self) {
         let mut state = self.admission.state.lock();
-        state.inflight.remove(&self.number);
+        state.inflight -= 1;
         let wake = state.watchers > 0;
         drop(state);
         if wake {
@@ -483,7 +466,7 @@ mod tests {
 
     #[test]
     fn an_abandoned_write_forbids_acknowledging_until_the_seq_moved_on() {
-        let session = ClientSession::new([0; 16], Default::default());
+        let session = ClientSession::new([0; 16], Default::default(), Default::default());
         let admission = Admission::new(SEQ);
         let permit = enter(&admission);
         let mut part = permit.part(&session, CopysetId(1));
@@ -511,18 +494,6 @@ mod tests {
         admission.release(VolumeSeq(4));
         admission.quiesce(3);
         assert_eq!(admission.drained(3).now_or_never(), Some(DrainOutcome::Yes));
-    }
-
-    #[test]
-    fn settle_waits_for_earlier_writes_only() {
-        let admission = Admission::new(SEQ);
-        let earlier = enter(&admission);
-        let mut settle = Box::pin(admission.settle());
-        assert!(settle.as_mut().now_or_never().is_none());
-        let later = enter(&admission);
-        drop(earlier);
-        assert_eq!(settle.now_or_never(), Some(Ok(())));
-        drop(later);
     }
 
     #[test]

@@ -15,7 +15,6 @@
 
 use crate::attachment::Attachment;
 use crate::block_device::{IoError, IoErrorKind};
-use crate::cluster::NoSpacePolicy;
 use crate::path::admission::UnsettledAttempts;
 use crate::path::layout::LayoutQuery;
 use crate::path::request::{CopysetAction, Request, RequestOutcome, verified};
@@ -291,7 +290,8 @@ impl<'a> DataPath<'a> {
                 at.fences.of(copyset).invalidate(sent.round);
                 pauses.quick().await;
             }
-            AttemptVerdict::NoSpace if at.cluster.config.no_space == NoSpacePolicy::Wait => {
+            // Only a full log refuses a fence, and the next checkpoint makes room there.
+            AttemptVerdict::NoSpace if matches!(request.action, CopysetAction::Open) => {
                 pauses.pause().await
             }
             AttemptVerdict::NoSpace => return Err(failure(request, sent, IoErrorKind::NoSpace)),

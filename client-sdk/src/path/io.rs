@@ -9,10 +9,10 @@
 
 use crate::attachment::Attachment;
 use crate::block_device::{IoErrorKind, ReadData, ReadPiece, SnapshotPosition};
-use crate::cluster::NoSpacePolicy;
 use crate::mds_client::MdsCallError;
 use crate::path::admission::WritePermit;
 use crate::path::attempt::{DataPath, IoFailure, Result};
+use crate::path::full_pool::{SpaceNeed, SpaceWait};
 use crate::path::layout::LayoutLookup;
 use crate::path::request::{CopysetAction, Request};
 use bytes::Bytes;
@@ -69,11 +69,10 @@ impl ChunkDevice for DataPath<'_> {
         span: ChunkSpan,
         data: Bytes,
     ) -> Result<()> {
-        let _in_flight = self.session.admit(span.len).await;
         // This computes a checksum for each page.
         let mut request =
             Request { copyset, span, action: CopysetAction::write(span.offset, data) };
-        self.run(&mut request, Some(&mut permit.part(self.session, copyset))).await.map(drop)
+        self.change(&mut request, span.len, Some(&mut permit.part(self.session, copyset))).await
     }
 
     fn plain(&self) -> DataPath<'_> {
@@ -248,7 +247,14 @@ pub(crate) fn chunk_at(offset: u64) -> ChunkIndex {
 impl DataPath<'_> {
     /// The copyset of a chunk that is about to be changed. Places its segment if necessary.
     async fn copyset_to_change(self, chunk: ChunkIndex) -> Result<CopysetId> {
-        self.copyset(chunk, Unplaced::Place).await?.ok_or_else(|| IoErrorKind::ReadOnly.into())
+        let mut space = SpaceWait::new(self, SpaceNeed::Segment);
+        loop {
+            let result = self.copyset(chunk, Unplaced::Place).await;
+            if space.is_final(&result) {
+                return result?.ok_or_else(|| IoErrorKind::ReadOnly.into());
+            }
+            Box::pin(space.wait()).await;
+        }
     }
 
     /// Fetches up to `count` segments from `first` and confirms that this client is still the
@@ -322,9 +328,6 @@ impl Attachment {
     pub(crate) fn judge_mds(&self, error: MdsCallError) -> Result<()> {
         let kind = match error.kind {
             kind if kind.passes() => return Ok(()),
-            MdsErrorKind::NoSpace if self.cluster.config.no_space == NoSpacePolicy::Wait => {
-                return Ok(());
-            }
             MdsErrorKind::NoSpace => IoErrorKind::NoSpace,
             MdsErrorKind::Fenced | MdsErrorKind::Attached => {
                 self.end(true);

@@ -3,8 +3,8 @@
 //! ```text
 //!  admission ──> write_order ──> io ──────────> attempt ────────────> session
 //!  quiesces      overlaps        splits it      sends and retries     connections
-//!                                └ layout       ├ request, verdict, fence, abandoned
-//!                                               └ routing, resolve
+//!                                ├ layout       ├ request, verdict, fence, abandoned
+//!                                └ full_pool    └ routing, resolve
 //! ```
 //! Nothing here reads a backup; [`crate::backed`] lies on top.
 
@@ -13,6 +13,7 @@ pub(crate) mod admission;
 pub(crate) mod attempt;
 pub(crate) mod extents;
 pub(crate) mod fence;
+pub(crate) mod full_pool;
 pub(crate) mod io;
 pub(crate) mod layout;
 pub(crate) mod pages;

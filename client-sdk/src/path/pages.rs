@@ -71,9 +71,8 @@ impl DataPath<'_> {
         span: ChunkSpan,
         masks: bool,
     ) -> Result<()> {
-        let _in_flight = self.session.admit(0).await;
         let mut request = Request { copyset, span, action: CopysetAction::Zero { masks } };
-        self.run(&mut request, Some(&mut permit.part(self.session, copyset))).await.map(drop)
+        self.change(&mut request, 0, Some(&mut permit.part(self.session, copyset))).await
     }
 
     /// Fills those pages of `layer` that are still missing.
@@ -83,9 +82,9 @@ impl DataPath<'_> {
         layer: LayerId,
         CopyUp { chunk, pages, data }: CopyUp,
     ) -> Result<()> {
-        let _in_flight = self.session.admit(u32::try_from(data.len()).unwrap_or(u32::MAX)).await;
+        let bytes = u32::try_from(data.len()).unwrap_or(u32::MAX);
         let action = CopysetAction::CopyUp { layer, pages: Box::new(pages), data };
-        self.run(&mut Request { copyset, span: whole(chunk), action }, None).await.map(drop)
+        self.change(&mut Request { copyset, span: whole(chunk), action }, bytes, None).await
     }
 
     /// Sends an `action` whose reply is a page map.

@@ -31,6 +31,7 @@
 //!
 //! An abandoned write (IO timeout, dropped future) has no attempt B; see `abandoned.rs`.
 
+use crate::cluster::Workload;
 use crate::path::polling::Polling;
 use crate::path::routing::{LeaderTarget, ReplicaAddr};
 use ogee_common::clock::{self, Instant};
@@ -129,6 +130,7 @@ pub(crate) struct ClientSession {
     id: SessionId,
     cluster: [u8; 16],
     network: Network,
+    pub(crate) workload: Workload,
     slots: Mutex<HashMap<ChunkserverId, Arc<ConnectionSlot>>>,
     rounds: Mutex<HashMap<CopysetId, Round>>,
     requests: Semaphore,
@@ -152,11 +154,12 @@ pub(crate) struct InFlight<'a> {
 
 impl ClientSession {
     /// A session with a new identity and no connection.
-    pub(crate) fn new(cluster: [u8; 16], network: Network) -> Arc<Self> {
+    pub(crate) fn new(cluster: [u8; 16], network: Network, workload: Workload) -> Arc<Self> {
         Arc::new(Self {
             id: SessionId(rng::nonzero_u64()),
             cluster,
             network,
+            workload,
             slots: Mutex::default(),
             rounds: Mutex::default(),
             requests: Semaphore::new(INFLIGHT_REQUESTS_MAX),
@@ -172,7 +175,12 @@ impl ClientSession {
 
     /// A new session to the same cluster.
     pub(crate) fn another(&self) -> Arc<Self> {
-        Self::new(self.cluster, self.network.clone())
+        Self::new(self.cluster, self.network.clone(), self.workload)
+    }
+
+    /// A new session for work that no guest waits for.
+    pub(crate) fn for_bulk_work(&self) -> Arc<Self> {
+        Self::new(self.cluster, self.network.clone(), Workload::Bulk)
     }
 
     /// Waits for room for one request with `bytes` of payload. Permits are always taken in the same
@@ -244,7 +252,10 @@ impl ClientSession {
         let hello = HelloHeader {
             version_min: PROTOCOL_MIN,
             version_max: PROTOCOL_MAX,
-            role: Role::Client,
+            role: match self.workload {
+                Workload::Guest => Role::Client,
+                Workload::Bulk => Role::BulkClient,
+            },
             process: 0,
             target: to.chunkserver.0,
             session: self.id,
@@ -292,7 +303,7 @@ mod tests {
             chunkserver: ChunkserverId(1),
             addr: hung.local_addr().expect("an address"),
         };
-        let session = ClientSession::new([0; 16], Network::default());
+        let session = ClientSession::new([0; 16], Network::default(), Default::default());
         let start = clock::now();
         let all: futures_util::stream::FuturesUnordered<_> =
             (0..16).map(|_| session.connect(to)).collect();
@@ -327,7 +338,7 @@ mod tests {
         let runtime =
             tokio::runtime::Builder::new_current_thread().enable_time().build().expect("a runtime");
         let _inside = runtime.enter();
-        let session = ClientSession::new([0; 16], Network::default());
+        let session = ClientSession::new([0; 16], Network::default(), Default::default());
         let bytes = u32::try_from(INFLIGHT_BYTES_MAX / 2).expect("the limit fits");
         let first = session.admit(bytes).now_or_never().expect("there is room");
         let _second = session.admit(bytes).now_or_never().expect("there is room");

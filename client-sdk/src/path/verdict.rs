@@ -94,7 +94,11 @@ mod tests {
     fn only_a_sure_refusal_takes_an_attempt_back() {
         use futures_util::FutureExt;
         let seq = VolumeSeq(3);
-        let session = crate::path::session::ClientSession::new([0; 16], Default::default());
+        let session = crate::path::session::ClientSession::new(
+            [0; 16],
+            Default::default(),
+            Default::default(),
+        );
         // Whether a write whose only attempt got this answer may still land.
         let may_land = |next: AttemptVerdict| {
             let admission = crate::path::admission::Admission::new(seq);

@@ -202,7 +202,11 @@ impl Volume {
         let chain = grant.ancestry.iter().map(parent).collect();
         let layout = LayoutCache::new(layer, live_reader.then_some(info.volume));
         let at = Attachment::new(cluster.0.clone(), info, chain, layout, seq, grant.size_bytes);
-        let session = ClientSession::new(identity, cluster.0.config.network.clone());
+        let session = ClientSession::new(
+            identity,
+            cluster.0.config.network.clone(),
+            cluster.0.config.workload,
+        );
         Ok(Self { at, backup: None, session, serial: None })
     }
 }

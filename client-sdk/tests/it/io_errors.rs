@@ -4,7 +4,7 @@ use crate::chunkserver::Reaction;
 use crate::mds::{GIB, LAYER, SIZE};
 use crate::{Fixture, pattern, read, within, write};
 use bytes::Bytes;
-use ogee_client::{BlockDevice, IoError, IoErrorKind, NoSpacePolicy, OpenMode};
+use ogee_client::{BlockDevice, IoError, IoErrorKind, OpenMode, Workload};
 use ogee_proto::MdsErrorKind;
 use ogee_proto::data::{Opcode, Status};
 use ogee_proto::mds::Empty;
@@ -101,19 +101,13 @@ async fn fenced_by_the_mds() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn no_space_fails_or_waits_by_policy() {
-    let f = Fixture::new().await;
+async fn no_space_for_bulk_work() {
+    let f = Fixture::with(|c| c.workload = Workload::Bulk).await;
     let v = f.open().await;
     f.data.script(Opcode::Write, 1, status(Status::NoSpace));
     assert_eq!(kind(within(v.write(0, pattern(1, 512))).await), IoErrorKind::NoSpace);
     f.mds.inner().fail.insert("allocate_segment", MdsErrorKind::NoSpace);
     assert_eq!(kind(within(v.write(1 << 30, pattern(1, 512))).await), IoErrorKind::NoSpace);
-
-    let f = Fixture::with(|c| c.no_space = NoSpacePolicy::Wait).await;
-    let v = f.open().await;
-    f.data.script(Opcode::Write, 3, status(Status::NoSpace));
-    write(&v, 0, pattern(1, 512)).await;
-    assert_eq!(f.data.arrived(Opcode::Write), 4);
 }
 
 #[tokio::test(start_paused = true)]

@@ -8,6 +8,7 @@ mod abandoned;
 mod chunkserver;
 mod control_plane;
 mod extents;
+mod full_pool;
 mod incoming;
 mod io_errors;
 mod lazy;

@@ -125,10 +125,6 @@ async fn detach_waits_for_io_in_flight_and_then_tells_the_mds() {
         async move { v.write(0, pattern(1, 4096)).await }
     });
     until_async("the write", || f.data.arrived(Opcode::Write) > before).await;
-    let flush = tokio::spawn({
-        let v = v.clone();
-        async move { v.flush().await }
-    });
     let detach = tokio::spawn({
         let v = v.clone();
         async move { v.detach().await }
@@ -136,11 +132,10 @@ async fn detach_waits_for_io_in_flight_and_then_tells_the_mds() {
     crate::run_until_idle().await;
     let refused = within(v.write(8192, pattern(2, 4096))).await.expect_err("the detach has begun");
     assert_eq!(refused.kind, IoErrorKind::Closed);
-    assert!(!detach.is_finished() && !flush.is_finished());
+    assert!(!detach.is_finished());
     assert_eq!(f.mds.calls("detach_volume"), 0);
     release.notify_one();
     within(slow).await.expect("no panic").expect("what was in flight succeeds");
-    within(flush).await.expect("no panic").expect("the flush succeeds");
     within(detach).await.expect("no panic").expect("detaches");
     let log = f.data.log();
     let detached =

@@ -409,13 +409,12 @@ async fn requests_run_concurrently_and_are_answered_as_they_end() {
 }
 
 #[tokio::test]
-async fn a_repeated_write_waits_for_the_first_one_even_when_its_client_is_gone() {
+async fn a_repeated_write_waits_for_the_first_one_on_another_connection() {
     let device = HeldDevice::new(MemoryDevice::new(SIZE));
     let running = start(vec![("disk", device.clone())], |_| {});
     let mut first = Client::connect(&running, "disk", Form::Simple).await;
     first.send(1, WRITE, 0, (4096, 512), &[1; 512]).await;
     device.until_waiting(1).await;
-    drop(first);
     let mut second = Client::connect(&running, "disk", Form::Simple).await;
     second.send(2, WRITE, 0, (4096, 512), &[1; 512]).await;
     second.send(3, WRITE, 0, (0, 512), &[3; 512]).await;
@@ -426,6 +425,20 @@ async fn a_repeated_write_waits_for_the_first_one_even_when_its_client_is_gone()
     device.permits.add_permits(1);
     assert_eq!(second.ask(WRITE, 0, 4096, 512, &[4; 512]).await.0, 0);
     assert_eq!(device.inner.read(4096, 512).await.unwrap().to_vec(), vec![4; 512]);
+    running.end().await;
+}
+
+/// The kernel's client reconnects after every timeout for as long as the pool is full.
+#[tokio::test]
+async fn the_waiting_writes_of_clients_that_hung_up_do_not_pile_up() {
+    let device = HeldDevice::new(MemoryDevice::new(SIZE));
+    let running = start(vec![("disk", device.clone())], |_| {});
+    for round in 1..=5 {
+        let mut client = Client::connect(&running, "disk", Form::Simple).await;
+        client.send(1, WRITE, 0, (4096, 512), &[1; 512]).await;
+        // It overlaps the write of the round before, so it starts only when that has ended.
+        device.until_waiting(round).await;
+    }
     running.end().await;
 }
 
@@ -447,9 +460,7 @@ async fn what_a_cut_connection_left_unread_is_never_carried_out() {
     let mut second = Client::connect(&running, "disk", Form::Simple).await;
     assert_eq!(second.ask(WRITE, 0, 8192, 512, &[0xbb; 512]).await.0, 0);
     assert_eq!(second.ask(WRITE, 0, 8192, 512, &[0xcc; 512]).await.0, 0);
-    // Now the old connection's requests end one after the other, and the server would read on. It
-    // is done with it when a third client is let in.
-    device.permits.add_permits(NBD_CONNECTION_REQUESTS_MAX);
+    // The device still holds the old requests. The server cancels them and lets a third client in.
     loop {
         let mut third = UnixStream::connect(&running.socket).await.unwrap();
         if third.read_exact(&mut [0; 18]).await.is_ok() {
@@ -460,8 +471,8 @@ async fn what_a_cut_connection_left_unread_is_never_carried_out() {
     assert_eq!(device.inner.read(8192, 512).await.unwrap().to_vec(), vec![0xcc; 512]);
     assert_eq!(
         device.inner.read(4096, 512).await.unwrap().to_vec(),
-        vec![1; 512],
-        "what was taken is carried out"
+        vec![0; 512],
+        "what was taken is cancelled"
     );
 }
 

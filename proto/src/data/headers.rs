@@ -17,12 +17,14 @@ use ogee_common::limits::{ANCESTRY_DEPTH_MAX, CHUNK_BYTES, REQUEST_BYTES_MAX, SE
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[repr(u8)]
 pub enum Role {
-    /// An SDK session.
+    /// An SDK session that serves a guest.
     Client = 0,
     /// A chunkserver, for Raft.
     Chunkserver = 1,
     /// An MDS node, for Raft.
     Mds = 2,
+    /// An SDK session for bulk work. It must leave the last free space to guests.
+    BulkClient = 3,
 }
 
 /// First frame of a connection.
@@ -71,6 +73,7 @@ impl HelloHeader {
                 0 => Role::Client,
                 1 => Role::Chunkserver,
                 2 => Role::Mds,
+                3 => Role::BulkClient,
                 _ => return Err(DecodeError::OutOfRange("role")),
             },
             process: r.u32("process")?,

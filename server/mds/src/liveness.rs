@@ -29,6 +29,8 @@ pub(crate) struct Vitals {
     pub(crate) free_bytes: u64,
     /// The disk accepts no new data.
     pub(crate) full: bool,
+    /// The disk accepts no new data from bulk work.
+    pub(crate) low_space: bool,
     /// Empty: healthy.
     pub(crate) disk_error: String,
     /// Replicas that are damaged or missing although the disk works.
@@ -347,9 +349,18 @@ impl Liveness {
     /// Chunkservers that are up and full. A silent one must not block writes: it catches up when it
     /// returns.
     pub(crate) fn full(&self) -> HashSet<ChunkserverId> {
-        let full: Vec<ChunkserverId> =
-            self.0.lock().seen.iter().filter(|(_, (_, v))| v.full).map(|(id, _)| *id).collect();
-        full.into_iter().filter(|id| self.is_up(*id)).collect()
+        self.up_with(|vitals| vitals.full)
+    }
+
+    /// Chunkservers that are up and keep their free space for guests.
+    pub(crate) fn low_on_space(&self) -> HashSet<ChunkserverId> {
+        self.up_with(|vitals| vitals.low_space)
+    }
+
+    fn up_with(&self, holds: impl Fn(&Vitals) -> bool) -> HashSet<ChunkserverId> {
+        let found: Vec<ChunkserverId> =
+            self.0.lock().seen.iter().filter(|(_, (_, v))| holds(v)).map(|(id, _)| *id).collect();
+        found.into_iter().filter(|id| self.is_up(*id)).collect()
     }
 
     /// The last heartbeat and its age. Without a heartbeat, the age is how long this node has led.
@@ -373,6 +384,7 @@ mod tests {
             capacity_bytes: 10,
             free_bytes: 5,
             full: false,
+            low_space: false,
             disk_error: disk_error.to_owned(),
             failed: vec![],
             scrub: ScrubReport::default(),

@@ -23,7 +23,7 @@ use super::{backup, curve, group, hydrate, maintenance, restore};
 use crate::backend::RepoLocation;
 use crate::lazy::Repositories;
 use crate::repository::Repository;
-use ogee_client::{Cluster, ClusterConfig, MdsCallError};
+use ogee_client::{Cluster, ClusterConfig, MdsCallError, Workload};
 use ogee_common::clock::{self, Instant};
 use ogee_common::limits::{
     SERVICE_TASK_ATTEMPTS, SERVICE_TASK_RENEW, SERVICE_TASK_RETRY_PAUSE, SERVICE_TASK_TAKES_MAX,
@@ -121,6 +121,7 @@ impl Daemon {
             network: Network::new(config.tls.as_ref())?,
             description: format!("{} snapclone {}", host.trim(), std::process::id()),
             io_timeout: Some(IO_TIMEOUT),
+            workload: Workload::Bulk,
             // Needed to back up a volume whose parent is a backup.
             backups: Some(Arc::new(Repositories::new(locations.clone()))),
             ..ClusterConfig::default()

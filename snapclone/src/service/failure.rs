@@ -97,6 +97,9 @@ impl From<TransferError> for TaskFailure {
     fn from(error: TransferError) -> Self {
         match error {
             TransferError::Repo(error) => error.into(),
+            TransferError::Volume(error) if error.kind == IoErrorKind::NoSpace => Self::Final(
+                "the pool is low on space; free some or add a disk, then try again".to_owned(),
+            ),
             TransferError::Volume(error) => {
                 Self::of(error.kind == IoErrorKind::TimedOut, chain(&error))
             }

@@ -35,7 +35,7 @@ use ogee_common::limits::{HYDRATE_BLOCKS_PARALLEL, LAZY_RETRY_MAX, LAZY_RETRY_MI
 use ogee_common::rng;
 use ogee_proto::mds as m;
 use serde_json::{Value, json};
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
 /// The task fails after this many passes. In a healthy cluster the second finds nothing missing.
 const PASSES_MAX: usize = 16;
@@ -69,6 +69,8 @@ struct Hydrator<'a> {
     throttle: Throttle,
     congestion: CongestionWindow,
     read_bytes: AtomicU64,
+    /// Whether a pause for lack of space was logged.
+    has_paused: AtomicBool,
 }
 
 /// Runs the task, resuming an earlier owner's work.
@@ -96,7 +98,9 @@ async fn fill_layer(job: &Job<'_>, task: &HydrateTask) -> Result<Value> {
     });
     let congestion = CongestionWindow::new();
     let read_bytes = AtomicU64::new(0);
-    let filling = Hydrator { job, layer, source, data, throttle, congestion, read_bytes };
+    let has_paused = AtomicBool::new(false);
+    let filling =
+        Hydrator { job, layer, source, data, throttle, congestion, read_bytes, has_paused };
     let done = || Ok(result(task, filling.read_bytes.load(Ordering::Relaxed)));
     match filling.first(wanted).await {
         Err(PassError::Gone) => return Ok(result(task, 0)),
@@ -189,10 +193,8 @@ impl From<IoError> for PassError {
     fn from(error: IoError) -> Self {
         match error.kind {
             IoErrorKind::Closed | IoErrorKind::Gone => Self::Gone,
-            // Retry if a disk is full or the cluster is unreachable.
-            IoErrorKind::TimedOut | IoErrorKind::NoSpace => {
-                Self::Failed(TaskFailure::Passing(chain(&error)))
-            }
+            // Retry if the cluster is unreachable.
+            IoErrorKind::TimedOut => Self::Failed(TaskFailure::Passing(chain(&error))),
             _ => Self::Failed(TaskFailure::Final(chain(&error))),
         }
     }
@@ -252,16 +254,31 @@ impl Hydrator<'_> {
     async fn fill(&self, block: u64) -> Result<(), PassError> {
         let len = self.layer.parent().block_len(block) as u64;
         self.throttle.pass(len).await;
-        let in_flight = self.congestion.begin().await;
+        let mut in_flight = self.congestion.begin().await;
         let read = self
             .congestion
             .timed(LatencySource::Repository, with_retries(|| self.source.block(block)));
         // The block should hold data. If it is all zeros anyway, there is nothing to copy up.
         if let Some(content) = read.await.map_err(PassError::Failed)? {
             self.read_bytes.fetch_add(len, Ordering::Relaxed);
-            self.congestion
-                .timed(LatencySource::Chunkservers, self.layer.copy_up(block, &content))
-                .await?;
+            let copy_up = || {
+                self.congestion
+                    .timed(LatencySource::Chunkservers, self.layer.copy_up(block, &content))
+            };
+            // The volume needs this task, so it outwaits a lack of space.
+            while let Err(error) = copy_up().await {
+                if error.kind != IoErrorKind::NoSpace {
+                    return Err(error.into());
+                }
+                if !self.has_paused.swap(true, Ordering::Relaxed) {
+                    tracing::warn!(target: "controlpath", layer = self.layer.parent().layer.0,
+                        "the pool is low on space; a lazy restore pauses");
+                }
+                // The pause must not count as the time that the block took.
+                drop(in_flight);
+                tokio::time::sleep(LAZY_RETRY_MAX).await;
+                in_flight = self.congestion.begin().await;
+            }
         }
         in_flight.end().await;
         Ok(())

@@ -177,6 +177,21 @@ impl Cluster {
         self.revive_with(&[])
     }
 
+    /// Restarts all chunkservers with a reserve of this percentage of their free space. At 50 they
+    /// are low on space, at 200 full.
+    pub fn reserve_space(&mut self, percent: u64) -> Result<()> {
+        let disk = rustix::fs::statvfs(self.folder())?;
+        let reserve = format!("reserve_bytes = {}", disk.f_bavail * disk.f_frsize / 100 * percent);
+        for daemon in self.daemons().iter().filter(|daemon| daemon.name.starts_with("cs-")) {
+            let file = self.folder().join(format!("cluster/{}/chunkserver.toml", daemon.name));
+            let old = std::fs::read_to_string(&file)?;
+            let kept: Vec<_> = old.lines().filter(|l| !l.starts_with("reserve_bytes")).collect();
+            std::fs::write(&file, format!("{reserve}\n{}\n", kept.join("\n")))?;
+            self.kill(&daemon.name)?;
+        }
+        self.revive()
+    }
+
     /// Like [`Cluster::revive`], but a chunkserver with an empty folder starts as a new one.
     pub fn revive_on_new_disks(&mut self) -> Result<()> {
         self.up(&["--new-disks"], &[])

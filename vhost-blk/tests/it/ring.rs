@@ -136,6 +136,48 @@ fn a_full_ring_is_answered_completely_and_out_of_order_submission_wraps() {
 }
 
 #[test]
+fn writes_that_use_up_their_budget_let_other_requests_pass() {
+    let device = FaultDevice::new(MemoryDevice::new(16 * MIB));
+    let server = TestServer::start(device.clone(), 1);
+    let guest = Guest::new();
+    let mut front = connect(server.path(), &guest, VERSION_1);
+    let mut ring = Ring::start(&mut front, &guest, 0, VERSION_1);
+    let data = ring.data();
+    device.hold(true);
+    // Eight of them fit.
+    let mut sent: Vec<_> =
+        (0..10).map(|_| ring.submit(OUT, 0, &[(data, 8 << 20, 0)], false)).collect();
+    range(&guest, data, 20_001, 1, 0);
+    sent.push(ring.submit(IN, 20_000, &[(data + 4096, 512, WRITE)], false));
+    sent.push(ring.submit(DISCARD, 0, &[(data, 16, 0)], false));
+    sent.push(ring.submit(OUT, 20_002, &[(data, 512, 0)], false));
+    ring.kick();
+    wait::until("the small requests", || device.started() >= 11);
+    assert_eq!(device.offsets()[8..], [20_000 * 512, 20_001 * 512, 20_002 * 512]);
+    device.hold(false);
+    assert_eq!(front.get_vring_base(0).unwrap(), 13);
+    assert!(sent.iter().all(|(status, _)| guest.get::<u8>(*status) == OK));
+}
+
+#[test]
+fn the_waiting_writes_of_a_front_end_that_left_do_not_keep_the_device_in_use() {
+    let device = FaultDevice::new(MemoryDevice::new(MIB));
+    let server =
+        TestServer::start_with(device.clone(), |config| config.drain_timeout = Duration::ZERO);
+    let guest = Guest::new();
+    let mut front = connect(server.path(), &guest, VERSION_1);
+    let mut ring = Ring::start(&mut front, &guest, 0, VERSION_1);
+    let data = ring.data();
+    device.hold(true);
+    ring.submit(OUT, 0, &[(data, 512, 0)], false);
+    ring.kick();
+    wait::until("the write", || device.started() == 1);
+    drop(front);
+    wait::until("the device to be free", || !server.stats.is_connected());
+    assert_eq!(ring.used_idx(), 0);
+}
+
+#[test]
 fn a_request_that_comes_while_others_wait_is_taken_at_once() {
     let device = FaultDevice::new(MemoryDevice::new(MIB));
     let server = TestServer::start(device.clone(), 1);
@@ -367,7 +409,10 @@ fn get_vring_base_is_answered_after_the_requests_in_flight() {
 #[test]
 fn a_front_end_that_leaves_gets_no_late_answers() {
     let device = FaultDevice::new(MemoryDevice::new(MIB));
-    let server = TestServer::start(device.clone(), 1);
+    let server = TestServer::start_with(device.clone(), |config| {
+        config.num_queues = 1;
+        config.drain_timeout = wait::WATCHDOG;
+    });
     let guest = Guest::new();
     let mut front = connect(server.path(), &guest, VERSION_1);
     let mut ring = Ring::start(&mut front, &guest, 0, VERSION_1);

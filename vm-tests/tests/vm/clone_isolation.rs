@@ -1,8 +1,10 @@
 //! Two guests that run at the same time from clones of one image do not see each other's writes,
-//! and the image stays as it was.
+//! and the image stays as it was. Their file systems also outlast a full pool.
 
 use anyhow::{Result, ensure};
 use ogee_testkit::cluster::Cluster;
+use ogee_testkit::vhost::VhostBackend;
+use ogee_testkit::wait;
 use ogee_vm_tests::image::{Image, sha256};
 use ogee_vm_tests::qemu::QemuDisk;
 use ogee_vm_tests::vm::Vm;
@@ -27,6 +29,7 @@ fn two_clones_and_their_image_are_independent() -> Result<()> {
     let mut blue = Vm::start("clone-isolation-blue", &QemuDisk::of(&blue_backend))?;
     red.wait_ready()?;
     blue.wait_ready()?;
+    outlast_a_full_pool(&mut cluster, &mut red, &red_backend)?;
 
     // The same offsets on both disks: a raw sector range in the boot partition's free end, and the
     // same file name.
@@ -60,4 +63,21 @@ fn two_clones_and_their_image_are_independent() -> Result<()> {
     cluster.ok(&["export", "golden@released", &exported.to_string_lossy(), "--format", "raw"])?;
     ensure!(sha256(&exported)? == original, "the exported image is not the image");
     cluster.shut_down()
+}
+
+/// On a clone even ext4's journal needs new space, and an error there would abort it.
+fn outlast_a_full_pool(cluster: &mut Cluster, vm: &mut Vm, backend: &VhostBackend) -> Result<()> {
+    vm.run_ok("head -c 500000 /dev/urandom >/original")?;
+    cluster.reserve_space(200)?;
+    vm.spawn("cp /original /mnt/copy; sync; touch /synced")?;
+    wait::for_value("a write to wait for space", || {
+        let errors = vm.disk_errors()?;
+        ensure!(errors.is_empty(), "{errors}");
+        Ok(backend.output().contains("writes wait for space").then_some(()))
+    })?;
+    vm.run_ok("dd if=/dev/vda of=/dev/null bs=64k count=16 iflag=direct 2>&1")?;
+    vm.run_ok("test ! -e /synced")?;
+    cluster.reserve_space(0)?;
+    vm.wait_until("test -e /synced")?;
+    vm.run_ok("echo 3 >/proc/sys/vm/drop_caches && cmp /original /mnt/copy").map(drop)
 }

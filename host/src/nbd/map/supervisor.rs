@@ -11,10 +11,9 @@
 //!
 //! If the server dies, the kernel resends each request in flight on a new connection after
 //! `--timeout`. The new server attaches with a higher attach epoch before it serves, so the
-//! copysets reject late writes of the dead one. If only the connection died, the server orders a
-//! write that it has started before the retry (`WriteOrder`), and drops the others with the
-//! connection (`nbd/src/transmission.rs`). So each write is applied once, or twice with no newer
-//! write in between.
+//! copysets reject late writes of the dead one. If only the connection died, the server cancels its
+//! writes before their retries start (`WriteOrder`, `nbd/src/transmission.rs`). So each write is
+//! applied once, or twice with no newer write in between.
 //!
 //! Invariants: a lock ensures one supervisor per mapping. A socket is live only if the kernel
 //! accepted it and it has not hung up. The supervisor holds its own descriptors only to detect

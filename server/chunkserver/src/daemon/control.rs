@@ -141,7 +141,7 @@ impl Control {
         self.identity.is_known().await;
         self.addresses.replace(&reply.peers);
         self.mds.learn(&reply.mds).await;
-        self.copysets.note_full(&reply.full);
+        self.copysets.note_space(&reply.full, &reply.low_space);
         if let Err(error) = self.copysets.follow(self.own, &reply).await {
             tracing::error!(error = &error as &dyn std::error::Error, "make copyset replicas");
         }
@@ -227,6 +227,7 @@ impl Control {
             verify: Some(self.verify.report()),
             protocol: u32::from(PROTOCOL_MAX),
             full: self.refresh_space() == SpaceState::Full,
+            low_space: self.store.space_state() >= SpaceState::Low,
             seen: self.witness.seen(),
             copy: self.witness.copy(),
             cluster: registered.cluster,

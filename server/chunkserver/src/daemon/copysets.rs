@@ -14,7 +14,9 @@ use super::error::{Cause, DaemonError, DaemonErrorKind, Result};
 use super::older_copy::{self, TABLE_QUARANTINED};
 use crate::copyset::{CopysetFetch, CopysetMachine};
 use crate::store::error::with_causes;
-use crate::store::{ChunkStore, ChunkStoreError, ChunkStoreErrorKind, CopysetStore, ReplicaFault};
+use crate::store::{
+    ChunkStore, ChunkStoreError, ChunkStoreErrorKind, CopysetStore, ReplicaFault, SpaceState,
+};
 use ogee_common::id::{CopysetId, ReplicaId};
 use ogee_common::{clock, sim};
 use ogee_disk::{Batch, Durability, MetaStore, Table};
@@ -267,15 +269,27 @@ impl Copysets {
         }
     }
 
-    /// Records which copysets have a replica on a full disk, local or remote.
-    pub(super) fn note_full(&self, full: &[u32]) {
-        let note = |h: &&HostedReplica| h.store.note_full_replica(full.contains(&h.copyset.0));
-        let changed = self.table.lock().open.values().filter(note).count();
-        if changed > 0 {
+    /// Records which copysets have a replica on a disk, local or remote, that is `full` or `low` on
+    /// space.
+    pub(super) fn note_space(&self, full: &[u32], low: &[u32]) {
+        let space = |copyset: u32| match (full.contains(&copyset), low.contains(&copyset)) {
+            (true, _) => SpaceState::Full,
+            (false, true) => SpaceState::Low,
+            (false, false) => SpaceState::Available,
+        };
+        let note = |h: &&HostedReplica| h.store.note_fullest_replica(space(h.copyset.0));
+        if self.table.lock().open.values().filter(note).count() == 0 {
+            return;
+        }
+        if !full.is_empty() {
             tracing::warn!(
                 copysets = full.len(),
                 "copysets with a replica on a full disk: they take no new data"
             );
+        } else if !low.is_empty() {
+            tracing::warn!(copysets = low.len(), "copysets low on space: only guests may add data");
+        } else {
+            tracing::info!("all copysets have space again");
         }
     }
 

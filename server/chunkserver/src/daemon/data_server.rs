@@ -35,6 +35,8 @@ pub(super) struct DataServer {
 pub(super) struct Connection {
     server: Arc<DataServer>,
     caller: Caller,
+    /// The caller does bulk work, and must leave the last free space to guests.
+    is_bulk: bool,
 }
 
 enum Caller {
@@ -86,7 +88,7 @@ impl Connection {
         if !fragment_crcs(header.at.offset, &data).eq(header.crcs.iter().copied()) {
             return responder.status(Status::PayloadChecksum);
         }
-        if hosted.store.space_state() == SpaceState::Full && hosted.store.needs_space(&header.at) {
+        if !self.may_allocate(&hosted) && hosted.store.needs_space(&header.at) {
             return responder.status(Status::NoSpace);
         }
         if hosted.store.is_quiesced(&header.at) {
@@ -97,6 +99,16 @@ impl Connection {
         counters.write_bytes.fetch_add(data.len() as u64, Relaxed);
         // The frame's body becomes the log entry as it is. The fence is checked when it is applied.
         Self::propose(&hosted, frame.body.clone(), Some(header.at.term), responder);
+    }
+
+    /// Whether the copyset has space for new data of this caller.
+    fn may_allocate(&self, hosted: &HostedReplica) -> bool {
+        if !self.is_bulk {
+            return hosted.store.space_state() != SpaceState::Full;
+        }
+        // Bulk work can fill a small disk between two periodic checks. Those also log any error.
+        let _ = hosted.store.process().refresh_space();
+        hosted.store.space_state() == SpaceState::Available
     }
 
     /// Queues the proposal now and answers when it is applied.
@@ -201,7 +213,7 @@ impl Connection {
         if !pages.matches(&data) {
             return responder.status(Status::PayloadChecksum);
         }
-        if hosted.store.space_state() == SpaceState::Full {
+        if !self.may_allocate(&hosted) {
             return responder.status(Status::NoSpace);
         }
         Self::propose(&hosted, frame.body.clone(), None, responder);
@@ -239,7 +251,7 @@ impl DataServer {
             return Err(Status::WrongTarget);
         }
         let caller = match hello.role {
-            Role::Client => {
+            Role::Client | Role::BulkClient => {
                 let session = self.sessions.hello(hello.session, hello.generation);
                 Caller::Client(session.ok_or(Status::OldGeneration)?)
             }
@@ -248,7 +260,7 @@ impl DataServer {
             }
             Role::Mds => return Err(Status::WrongTarget),
         };
-        Ok(Connection { server: self.clone(), caller })
+        Ok(Connection { server: self.clone(), caller, is_bulk: hello.role == Role::BulkClient })
     }
 }
 

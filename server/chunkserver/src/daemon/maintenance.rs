@@ -58,8 +58,8 @@ impl Maintenance {
             }
             let space = self.control.refresh_space();
             let records = self.wal.stats().records;
-            let is_quiet = std::mem::replace(&mut written, records) == records
-                && space == SpaceState::Available;
+            let is_quiet =
+                std::mem::replace(&mut written, records) == records && space != SpaceState::Full;
             quiet = if is_quiet { quiet.wrapping_add(1) } else { 0 };
             if quiet > QUIET_TICKS && !quiet.is_multiple_of(QUIET_TICKS) {
                 continue;
@@ -67,10 +67,8 @@ impl Maintenance {
             self.end_failed_replicas().await;
             let part = match space {
                 SpaceState::Full => 1,
-                SpaceState::Available if quiet > QUIET_TICKS => {
-                    FREE_SPREAD_TICKS / QUIET_TICKS as usize
-                }
-                SpaceState::Available => FREE_SPREAD_TICKS,
+                _ if quiet > QUIET_TICKS => FREE_SPREAD_TICKS / QUIET_TICKS as usize,
+                _ => FREE_SPREAD_TICKS,
             };
             self.free_spare_slots(part).await;
             self.wal.set_plenty_of_space(budget.is_large() && space == SpaceState::Available);

@@ -52,8 +52,8 @@ pub struct CopysetStore {
     pub(crate) checkpoint_failed: AtomicBool,
     /// The first [`ReplicaFault`] that was noted.
     fault: OnceLock<ReplicaFault>,
-    /// Another replica's disk was last reported full.
-    full_replica: AtomicBool,
+    /// What the MDS last said of the fullest disk with a replica.
+    fullest_replica: Mutex<SpaceState>,
     /// The operator's limit, while this replica is the target of a move that is not urgent.
     pub(crate) move_throttle: Throttle,
     /// Bytes fetched from other replicas since this one was opened.
@@ -146,7 +146,7 @@ impl CopysetStore {
             recovering: tokio::sync::Mutex::default(),
             checkpoint_failed: AtomicBool::new(false),
             fault: OnceLock::new(),
-            full_replica: AtomicBool::new(false),
+            fullest_replica: Mutex::new(SpaceState::Available),
             move_throttle: Throttle::new(0),
             copied_bytes: AtomicU64::new(0),
         })
@@ -164,16 +164,12 @@ impl CopysetStore {
 
     /// Whether new data may be proposed. A committed entry needs room on every replica's disk.
     pub fn space_state(&self) -> SpaceState {
-        if self.full_replica.load(Ordering::Relaxed) {
-            SpaceState::Full
-        } else {
-            self.process.space_state()
-        }
+        self.process.space_state().max(*self.fullest_replica.lock())
     }
 
-    /// Records whether any replica's disk is full. Returns whether the value changed.
-    pub fn note_full_replica(&self, is_full: bool) -> bool {
-        self.full_replica.swap(is_full, Ordering::Relaxed) != is_full
+    /// Records the state of the fullest disk with a replica. Returns whether it changed.
+    pub fn note_fullest_replica(&self, space: SpaceState) -> bool {
+        std::mem::replace(&mut *self.fullest_replica.lock(), space) != space
     }
 
     pub(crate) fn state(&self) -> MutexGuard<'_, CopysetState> {

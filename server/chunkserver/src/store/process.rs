@@ -19,7 +19,7 @@ use ogee_common::{limits, sim};
 use ogee_disk::{Batch, ColdReads, DataDir, DataFile, Durability, MetaStore};
 use parking_lot::Mutex;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use std::time::Duration;
 use tokio::sync::watch;
 
@@ -123,13 +123,33 @@ pub struct StoreCounters {
     pub scrub_repaired_pages: AtomicU64,
 }
 
-/// Whether new data may be allocated.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+/// Whether new data may be allocated. Ordered from most free space to least.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum SpaceState {
     /// There is enough free space.
     Available,
+    /// What is left is kept for guests. Imports, restores and flattens may not allocate.
+    Low,
     /// Only operations that allocate nothing are allowed: overwrites, zeros, reads, deletes.
     Full,
+}
+
+impl SpaceState {
+    /// The next state of a disk. To leave a state takes a quarter of the reserve more than its
+    /// threshold, so that it does not flap.
+    #[must_use]
+    pub fn next(self, free_bytes: u64, reserve_bytes: u64) -> Self {
+        let is_below = |state: Self, threshold: u64| {
+            free_bytes < threshold.saturating_add(if self >= state { reserve_bytes / 4 } else { 0 })
+        };
+        if is_below(Self::Full, reserve_bytes) {
+            Self::Full
+        } else if is_below(Self::Low, reserve_bytes.saturating_mul(limits::BULK_RESERVE_FACTOR)) {
+            Self::Low
+        } else {
+            Self::Available
+        }
+    }
 }
 
 /// The chunk store of a process.
@@ -144,7 +164,7 @@ pub struct ChunkStore {
     pub(crate) dirty_files: AtomicUsize,
     /// Copysets that are open.
     pub(crate) copysets: AtomicUsize,
-    full: AtomicBool,
+    space: Mutex<SpaceState>,
     /// Throttles fetches for our installs.
     pub(crate) throttle: Throttle,
     /// Throttles replies to other replicas' installs.
@@ -185,7 +205,7 @@ impl ChunkStore {
             dirty_rows: AtomicUsize::new(0),
             dirty_files: AtomicUsize::new(0),
             copysets: AtomicUsize::new(0),
-            full: AtomicBool::new(false),
+            space: Mutex::new(SpaceState::Available),
             throttle,
             serving: Throttle::new(0),
             guests: GuestActivity::default(),
@@ -240,23 +260,18 @@ impl ChunkStore {
         note_first(&self.failure, error);
     }
 
-    /// Checks free space and decides whether new data may be allocated, with a quarter of the
-    /// reserve as hysteresis. Call it about once a second; it costs one system call.
+    /// Checks free space and decides whether new data may be allocated. Call it at least once a
+    /// second; it costs one system call.
     pub fn refresh_space(&self) -> Result<SpaceState> {
         let free = self.dir.usage()?.free_bytes;
-        let reserve = self.tuning.space_reserve_bytes;
-        let threshold = if self.full.load(Ordering::Relaxed) {
-            reserve.saturating_add(reserve / 4)
-        } else {
-            reserve
-        };
-        self.full.store(free < threshold, Ordering::Relaxed);
-        Ok(self.space_state())
+        let mut space = self.space.lock();
+        *space = space.next(free, self.tuning.space_reserve_bytes);
+        Ok(*space)
     }
 
     /// What [`ChunkStore::refresh_space`] last found.
     pub fn space_state(&self) -> SpaceState {
-        if self.full.load(Ordering::Relaxed) { SpaceState::Full } else { SpaceState::Available }
+        *self.space.lock()
     }
 
     /// Clean rows in memory.

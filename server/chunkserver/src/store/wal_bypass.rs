@@ -253,7 +253,7 @@ impl WalBypass for CopysetBypass {
 
     fn expect(&self, pos: LogPos, command: &Bytes) -> bool {
         let Some(header) = self.eligible(command) else { return false };
-        if self.store.process.space_state() != SpaceState::Available {
+        if self.store.process.space_state() == SpaceState::Full {
             return false;
         }
         let mut state = self.store.state();
@@ -611,7 +611,7 @@ impl CopysetStore {
     fn spare_slots(&self, state: &CopysetState) -> Vec<(VersionKey, Instant)> {
         let kept = match self.process.space_state() {
             SpaceState::Full => Duration::ZERO,
-            SpaceState::Available => self.process.tuning.spare_slot_retention,
+            SpaceState::Available | SpaceState::Low => self.process.tuning.spare_slot_retention,
         };
         let now = clock::now();
         let all = state.spare_slots.iter().map(|(version, since)| (*version, *since));

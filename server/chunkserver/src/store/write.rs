@@ -357,7 +357,7 @@ impl CopysetStore {
 
     /// Whether a Write would allocate blocks because the target version lacks data for some page.
     /// If so, do not propose it. This may block on a metadata read, so call it only when
-    /// [`CopysetStore::space_state`] is `Full`.
+    /// [`CopysetStore::space_state`] forbids allocating.
     #[must_use]
     pub fn needs_space(&self, at: &LayerHeader) -> bool {
         let target = Self::target(at);

@@ -144,6 +144,29 @@ fn a_checkpoint_waits_for_space() {
 }
 
 #[test]
+fn a_disk_is_low_before_it_is_full_and_does_not_flap() {
+    use SpaceState::{Available, Full, Low};
+    let filling = [(400, Available), (399, Low), (100, Low), (99, Full)];
+    let emptying = [(124, Full), (125, Low), (424, Low), (425, Available)];
+    let mut state = Available;
+    for (free, expected) in filling.into_iter().chain(emptying) {
+        state = state.next(free, 100);
+        assert_eq!(state, expected, "{free} bytes free");
+    }
+}
+
+#[test]
+fn a_flatten_pauses_while_any_replica_is_low_on_space() {
+    run(async {
+        let replica = Replica::new(tiny()).await;
+        for (space, may) in [(SpaceState::Low, false), (SpaceState::Available, true)] {
+            assert!(replica.store().note_fullest_replica(space));
+            assert_eq!(replica.store().may_flatten(), may);
+        }
+    });
+}
+
+#[test]
 fn a_full_disk_takes_only_overwrites() {
     run(async {
         let tuning = StoreTuning { space_reserve_bytes: u64::MAX, ..tiny() };

@@ -19,7 +19,7 @@ use ogee_common::limits::COPYSETS_PER_CHUNKSERVER_LIMIT;
 use ogee_common::rng;
 use ogee_proto::mds::{self, layer_task::Kind};
 use std::collections::btree_map::Entry;
-use std::collections::{BTreeMap, BTreeSet, HashMap};
+use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 
 /// Maximum copysets per call: enough for many segments.
 const COPYSETS_ASKED_MAX: usize = 4096;
@@ -71,6 +71,7 @@ impl Core {
             capacity_bytes: r.capacity_bytes,
             free_bytes: r.free_bytes,
             full: r.full,
+            low_space: r.low_space,
             disk_error: r.disk_error.clone(),
             failed: r.failed.iter().map(|f| ReplicaId(f.replica)).collect(),
             scrub: r.scrub.unwrap_or_default(),
@@ -168,12 +169,14 @@ impl Core {
                 .collect();
             let orders = self.move_orders(tx, id, &hosted, r, &addrs)?;
             let hand_overs = self.live.hand_overs_of(id).into_iter();
-            let full = self.live.full();
             let version = crate::machine::version::current(tx)?;
             let rank = addrs.keys().filter(|other| **other < id).count();
             let is_own = |row: &CopysetRow| row.replicas.iter().any(|r| r.chunkserver == id);
-            let is_full =
-                |row: &CopysetRow| row.replicas.iter().any(|r| full.contains(&r.chunkserver));
+            let hosted_on = |disks: HashSet<ChunkserverId>| -> Vec<u32> {
+                let is_on =
+                    |row: &CopysetRow| row.replicas.iter().any(|r| disks.contains(&r.chunkserver));
+                hosted.iter().filter(|(_, row)| is_on(row)).map(|(id, _)| id.0).collect()
+            };
             let own = hosted.iter().filter(|(_, row)| is_own(row));
             let peers =
                 addrs.iter().map(|(id, addr)| mds::Peer { chunkserver: id.0, addr: addr.clone() });
@@ -196,7 +199,8 @@ impl Core {
                 create,
                 tasks: work.into_values().collect(),
                 peers: peers.collect(),
-                full: hosted.iter().filter(|(_, row)| is_full(row)).map(|(id, _)| id.0).collect(),
+                full: hosted_on(self.live.full()),
+                low_space: hosted_on(self.live.low_on_space()),
                 ..orders
             })
         })

@@ -216,6 +216,9 @@ pub(crate) struct FakeChunkserver {
     pub(crate) full: AtomicBool,
     /// Copysets with a replica on a full disk, as it was told last.
     pub(crate) known_full: Mutex<Vec<u32>>,
+    /// The same two for a disk that is low on space.
+    pub(crate) low_space: AtomicBool,
+    pub(crate) known_low: Mutex<Vec<u32>>,
     /// Replicas that exist here: copyset and replica.
     pub(crate) replicas: Mutex<BTreeSet<(u32, u64)>>,
     /// Replicas that the MDS allowed to be made, each time it said so.
@@ -286,6 +289,7 @@ impl FakeChunkserver {
             disk_error: String::new(),
             held: vec![],
             full: self.full.load(Ordering::SeqCst),
+            low_space: self.low_space.load(Ordering::SeqCst),
             seen: self.seen.lock().expect("lock").clone(),
             cluster: self.cluster.clone(),
             ..heartbeat()
@@ -300,6 +304,7 @@ impl FakeChunkserver {
         *self.known_mds.lock().expect("lock") =
             reply.mds.iter().map(|a| a.parse().expect("an address")).collect();
         self.known_full.lock().expect("lock").clone_from(&reply.full);
+        self.known_low.lock().expect("lock").clone_from(&reply.low_space);
         for copyset in &reply.host {
             for replica in copyset.replicas.iter().filter(|r| r.chunkserver == self.id) {
                 if reply.create.contains(&replica.replica) {
@@ -343,6 +348,8 @@ impl FakeChunkservers {
                 stuck: AtomicBool::new(false),
                 full: AtomicBool::new(false),
                 known_full: Mutex::default(),
+                low_space: AtomicBool::new(false),
+                known_low: Mutex::default(),
                 replicas: Mutex::default(),
                 created: Mutex::default(),
                 done: Mutex::default(),

@@ -207,6 +207,11 @@ fn every_leader_hears_of_a_replica_on_a_full_disk() {
                 servers.iter().all(|s| s.known_full.lock().expect("lock").len() == n).then_some(())
             }
         };
+        fleet.servers[1].low_space.store(true, Ordering::SeqCst);
+        let is_known =
+            || fleet.servers.iter().all(|s| s.known_low.lock().expect("lock").len() == 4);
+        wait::until_async("all to know of the low disk", is_known).await;
+        assert!(all_know(0)().await.is_some(), "low is not full");
         for (full, copysets) in [(true, 4), (false, 0)] {
             fleet.servers[1].full.store(full, Ordering::SeqCst);
             wait::for_value_async("the word to get round", all_know(copysets)).await;

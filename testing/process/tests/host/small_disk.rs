@@ -1,10 +1,10 @@
-//! One disk is much smaller than the others and fills up. New data is refused although the leaders
+//! One disk is much smaller than the others and fills up. New data has to wait although the leaders
 //! have room. Old data can still be read and overwritten. Deleting a snapshot or a volume is enough
 //! to accept new data again.
 
 use anyhow::{Context, Result, ensure};
 use bytes::Bytes;
-use ogee_client::{BlockDevice as _, Cluster as Sdk, IoError, IoErrorKind, OpenMode, Volume};
+use ogee_client::{BlockDevice as _, Cluster as Sdk, IoError, OpenMode, Volume};
 use ogee_common::name::VolumeRef;
 use ogee_testkit::cluster::Cluster;
 use ogee_testkit::nbd::client;
@@ -55,30 +55,26 @@ impl Drop for SmallDisk {
     }
 }
 
-/// Writes from `offset` on until there is no space; says how far it came.
-async fn fill(volume: &Volume, mut offset: u64, piece: &Bytes) -> Result<u64> {
-    let error = loop {
+/// Writes from `offset` on until a write waits on a full disk; says how far it came.
+async fn fill(cluster: &Cluster, volume: &Volume, mut offset: u64, piece: &Bytes) -> Result<u64> {
+    loop {
         ensure!(offset < LARGE, "8 GiB fit on a disk of {DISK}");
-        match volume.write(offset, piece.clone()).await {
-            Ok(()) => offset += PIECE as u64,
-            Err(error) => break error,
+        let mut write = Box::pin(volume.write(offset, piece.clone()));
+        let watchdog = wait::Watchdog::new("a write to end or the disk to be full");
+        loop {
+            match tokio::time::timeout(Duration::from_secs(1), &mut write).await {
+                Ok(written) => break written?,
+                Err(_) if full(cluster)? == 1 => return Ok(offset),
+                Err(_) => watchdog.check()?,
+            }
         }
-    };
-    eprintln!("written up to {} MiB, then: {error}", offset >> 20);
-    ensure!(error.kind == IoErrorKind::NoSpace, "{error}");
-    Ok(offset)
+        offset += PIECE as u64;
+    }
 }
 
-/// Writes new data soon after there is space again: each leader hears of it with its next
-/// heartbeat.
 async fn write_when_accepted(volume: &Volume, offset: u64, piece: &Bytes) -> Result<()> {
-    let watchdog = wait::Watchdog::new("new data to be accepted");
-    while let Err(error) = volume.write(offset, piece.clone()).await {
-        ensure!(error.kind == IoErrorKind::NoSpace, "{error}");
-        watchdog.check()?;
-        tokio::time::sleep(Duration::from_millis(100)).await;
-    }
-    Ok(())
+    let write = Box::pin(volume.write(offset, piece.clone()));
+    Ok(wait::watched("new data to be accepted", write).await?)
 }
 
 fn full(cluster: &Cluster) -> Result<u64> {
@@ -136,8 +132,7 @@ async fn a_disk_that_is_full_before_the_others_holds_up_new_data_only() -> Resul
     for at in (0..SNAPPED).step_by(2) {
         large.write(at * PIECE as u64, piece.clone()).await?;
     }
-    let written = fill(&large, SNAPPED * PIECE as u64, &piece).await?;
-    wait::for_value("the MDS to see the full disk", || Ok((full(&cluster)? == 1).then_some(())))?;
+    let written = fill(&cluster, &large, SNAPPED * PIECE as u64, &piece).await?;
     for round in 2..=ROUNDS {
         overwrite(&kept, round).await?;
     }
@@ -149,7 +144,7 @@ async fn a_disk_that_is_full_before_the_others_holds_up_new_data_only() -> Resul
     cluster.ok(&["snapshot", "rm", "large@s", "--now"])?;
     wait::for_value("space from a deleted snapshot", || Ok((full(&cluster)? == 0).then_some(())))?;
     write_when_accepted(&large, written, &piece).await?;
-    let written = fill(&large, written + PIECE as u64, &piece).await?;
+    let written = fill(&cluster, &large, written + PIECE as u64, &piece).await?;
     for at in (0..written).step_by(PIECE) {
         ensure!(
             large.read(at, u32::try_from(PIECE)?).await?.to_vec() == piece,

@@ -1,0 +1,125 @@
+//! Lets a guest's requests wait while the pool has no space for them.
+//!
+//! Invariants:
+//! - A waiting request does not count against the session's limits, so other IO passes it. It keeps
+//!   its write permit and its place in the write order, like any request that is retried.
+//! - Only a request that was refused waits. The client cannot know which writes need space.
+//! - The requests that wait for one copyset take turns, one per `SPACE_PROBE_INTERVAL`. So the load
+//!   on a full pool does not grow with their number. When one gets another answer, all try again.
+
+use crate::block_device::IoErrorKind;
+use crate::cluster::Workload;
+use crate::path::admission::UnsettledAttempts;
+use crate::path::attempt::{DataPath, Result};
+use crate::path::request::Request;
+use ogee_common::clock::{self, Instant};
+use ogee_common::id::CopysetId;
+use ogee_common::limits::SPACE_PROBE_INTERVAL;
+use parking_lot::Mutex;
+use std::collections::HashMap;
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::sync::Notify;
+
+/// A volume warns at most this often that its writes wait.
+const WARNING_INTERVAL: Duration = Duration::from_secs(60);
+
+/// Where a request needs space.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
+pub(crate) enum SpaceNeed {
+    Copyset(CopysetId),
+    /// In any copyset: the MDS has to place a segment.
+    Segment,
+}
+
+/// The requests that wait with the same need.
+#[derive(Debug, Default)]
+struct SpaceQueue {
+    /// Held by the request that is sent next. The lock is fair.
+    turn: tokio::sync::Mutex<()>,
+    released: Notify,
+}
+
+/// The waiting requests of all handles of a volume.
+#[derive(Debug, Default)]
+pub(crate) struct SpaceQueues {
+    queues: Mutex<HashMap<SpaceNeed, Arc<SpaceQueue>>>,
+    warned: Mutex<Option<Instant>>,
+}
+
+impl SpaceQueues {
+    fn is_warning_due(&self) -> bool {
+        let mut warned = self.warned.lock();
+        let is_due = warned.is_none_or(|at| at.elapsed() >= WARNING_INTERVAL);
+        if is_due {
+            *warned = Some(clock::now());
+        }
+        is_due
+    }
+}
+
+/// One request's wait for space.
+pub(crate) struct SpaceWait<'a> {
+    path: DataPath<'a>,
+    need: SpaceNeed,
+    /// Set while the request probes for the others in this queue.
+    probes_for: Option<Arc<SpaceQueue>>,
+}
+
+impl<'a> SpaceWait<'a> {
+    pub(crate) fn new(path: DataPath<'a>, need: SpaceNeed) -> Self {
+        Self { path, need, probes_for: None }
+    }
+
+    /// Whether `result` stands. If not, call [`Self::wait`] and try again.
+    pub(crate) fn is_final<T>(&mut self, result: &Result<T>) -> bool {
+        let must_wait = self.path.session.workload == Workload::Guest
+            && result.as_ref().is_err_and(|failure| failure.kind == IoErrorKind::NoSpace);
+        if let Some(queue) = self.probes_for.take()
+            && !must_wait
+        {
+            queue.released.notify_waiters();
+        }
+        !must_wait
+    }
+
+    /// Waits until the request should be sent again.
+    pub(crate) async fn wait(&mut self) {
+        let at = self.path.at;
+        if at.space_queues.is_warning_due() {
+            tracing::warn!(target: "datapath", volume = %at.info.name,
+                "the pool is full: writes wait for space (see: ogee status)");
+        }
+        let queue = at.space_queues.queues.lock().entry(self.need).or_default().clone();
+        let turn = async {
+            let _turn = queue.turn.lock().await;
+            tokio::time::sleep(SPACE_PROBE_INTERVAL).await;
+        };
+        tokio::select! {
+            biased;
+            () = queue.released.notified() => {}
+            () = turn => self.probes_for = Some(queue.clone()),
+        }
+    }
+}
+
+impl DataPath<'_> {
+    /// Runs a request that changes a copyset. Its payload has `bytes`.
+    pub(crate) async fn change(
+        &self,
+        request: &mut Request,
+        bytes: u32,
+        mut account: Option<&mut UnsettledAttempts<'_>>,
+    ) -> Result<()> {
+        let mut space = SpaceWait::new(*self, SpaceNeed::Copyset(request.copyset));
+        loop {
+            let in_flight = self.session.admit(bytes).await;
+            let result = self.run(request, account.as_deref_mut()).await.map(drop);
+            drop(in_flight);
+            if space.is_final(&result) {
+                return result;
+            }
+            Box::pin(space.wait()).await;
+        }
+    }
+}
