@@ -84,9 +84,9 @@ pub(crate) enum Command {
     /// Verify every replica of a volume and repair any damage
     #[command(subcommand)]
     Verify(verify::VerifyCommand),
-    /// Create and list pools of chunkservers
+    /// Create, list, change and remove pools of chunkservers
     #[command(subcommand)]
-    Pool(cluster::PoolCommand),
+    Pool(crate::pool::PoolCommand),
     /// Create volumes from image files
     #[command(subcommand)]
     Image(image::ImageCommand),

@@ -1,4 +1,4 @@
-//! `ogee status`, `ogee cluster` and `ogee pool`: the cluster's members and health.
+//! `ogee status` and `ogee cluster`: the cluster's members and health.
 
 mod health;
 mod moves;
@@ -10,23 +10,20 @@ mod upgrade;
 
 use self::health::Health;
 use crate::mds::{MdsNodeView, margin};
-use crate::output::{Output, fields, joined, or_dash, table};
+use crate::output::{fields, joined, or_dash, table};
 use crate::space::SpaceView;
-use crate::{Context, Result, names};
+use crate::{Context, Result};
 use clap::{Args, Subcommand};
 use ogee_cli_support::fail::ErrorContext;
 use ogee_client::{MdsCallError, MdsClient};
 use ogee_common::clock::now;
-use ogee_common::limits::{HEARTBEAT_DOWN_AFTER, REPLICAS_DEFAULT};
+use ogee_common::limits::HEARTBEAT_DOWN_AFTER;
 use ogee_common::size::{ByteLen, parse_bytes};
 use ogee_proto::mds as m;
 use serde::Serialize;
 use serde_json::json;
 use std::time::Duration;
 
-/// How long `pool create` waits for a new pool to serve.
-const POOL_SERVES: Duration = Duration::from_secs(60);
-const POOL_POLL: Duration = Duration::from_millis(100);
 /// Poll interval while a new MDS leader waits for chunkserver heartbeats.
 const UNHEARD_PAUSE: Duration = Duration::from_millis(200);
 
@@ -151,25 +148,6 @@ pub(crate) struct UpgradeArgs {
     /// Ignore silent daemons; they must be gone for good or restart with the new version
     #[arg(long, requires = "finalize")]
     without_silent: bool,
-}
-
-#[derive(Debug, Clone, Subcommand)]
-pub(crate) enum PoolCommand {
-    /// Create a pool from the chunkservers that name it in their configuration
-    #[command(after_help = "Example:\n  ogee pool create default --replicas 3 --copysets 16")]
-    Create {
-        /// The pool
-        #[arg(value_parser = names::plain)]
-        name: String,
-        /// Replicas of each chunk, each in a different zone
-        #[arg(long, default_value_t = REPLICAS_DEFAULT)]
-        replicas: u32,
-        /// Number of copysets; 0 lets the MDS choose
-        #[arg(long, default_value_t = 0)]
-        copysets: u32,
-    },
-    /// List the pools
-    Ls,
 }
 
 #[derive(Debug, Clone, Serialize)]
@@ -386,29 +364,12 @@ impl From<m::Copyset> for CopysetView {
     }
 }
 
-#[derive(Debug, Serialize)]
-struct PoolView {
-    id: u32,
-    name: String,
-    replicas: u32,
-    copysets: u32,
-    chunkservers: u32,
-    zones: u32,
-}
-
-impl From<m::Pool> for PoolView {
-    fn from(p: m::Pool) -> Self {
-        let m::Pool { id, name, replicas, copysets, chunkservers, zones } = p;
-        Self { id, name, replicas, copysets, chunkservers, zones }
-    }
-}
-
 pub(crate) async fn run(context: &Context, command: ClusterCommand) -> Result<()> {
     match command {
         ClusterCommand::Status(args) => status(context, args).await,
         ClusterCommand::Chunkservers => chunkservers(context).await,
         ClusterCommand::Copysets => copysets(context).await,
-        ClusterCommand::Pools => run_pool(context, PoolCommand::Ls).await,
+        ClusterCommand::Pools => crate::pool::list(context).await,
         ClusterCommand::Out(ChunkserverArg { id }) => set_out(context, id, true).await,
         ClusterCommand::In(ChunkserverArg { id }) => set_out(context, id, false).await,
         ClusterCommand::Rm(ChunkserverArg { id }) => remove(context, id).await,
@@ -428,49 +389,6 @@ pub(crate) async fn status(context: &Context, args: StatusArgs) -> Result<()> {
         view.health.exit_unless_served();
     }
     Ok(())
-}
-
-/// Waits until each copyset of a new pool has a leader: volumes can be used from then on.
-async fn wait_led(mds: &MdsClient, out: Output, pool: &m::Pool) {
-    let deadline = now() + POOL_SERVES;
-    loop {
-        let list = mds.list_copysets().await.unwrap_or_default();
-        let led = list.copysets.iter().filter(|c| c.pool == pool.id && c.leader != 0).count();
-        if led >= pool.copysets as usize {
-            return;
-        }
-        if now() >= deadline {
-            let text = format!("{led} of its {} copysets have a leader so far", pool.copysets);
-            return out.warn(&format!("{text}: ogee status shows when guests are served"));
-        }
-        tokio::time::sleep(POOL_POLL).await;
-    }
-}
-
-pub(crate) async fn run_pool(context: &Context, command: PoolCommand) -> Result<()> {
-    let mds = context.mds()?;
-    match command {
-        PoolCommand::Create { name, replicas, copysets } => {
-            let request = m::CreatePoolRequest { name: name.clone(), replicas, copysets };
-            let pool = mds.create_pool(request).await.context(format!("create pool {name}"))?;
-            wait_led(&mds, context.out, &pool).await;
-            let text = |p: &PoolView| format!("created pool {name} with {} copysets", p.copysets);
-            context.out.result(&PoolView::from(pool), text)
-        }
-        PoolCommand::Ls => {
-            let reply = mds.list_pools().await.context("list pools")?;
-            let pools: Vec<PoolView> = reply.pools.into_iter().map(PoolView::from).collect();
-            context.out.result(&pools, |pools| {
-                table(pools)
-                    .column("NAME", |p| &p.name)
-                    .column("REPLICAS", |p| p.replicas)
-                    .column("COPYSETS", |p| p.copysets)
-                    .column("CHUNKSERVERS", |p| p.chunkservers)
-                    .column("ZONES", |p| p.zones)
-                    .counted("pool")
-            })
-        }
-    }
 }
 
 async fn chunkservers(context: &Context) -> Result<()> {

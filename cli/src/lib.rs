@@ -6,7 +6,8 @@
 //! | `connect.rs` | cluster selection |
 //! | `setup.rs` | `setup`: the configuration of a host |
 //! | `manual.rs` | the man pages and shell completion, for packages |
-//! | `cluster.rs` | `status`, `cluster`, `pool` |
+//! | `cluster.rs` | `status`, `cluster` |
+//! | `pool.rs` | `pool` |
 //! | `mds` | `mds ls`, `rm`, `backup`, `recover` |
 //! | `volume.rs`, `snapshot.rs` | `volume`; `snapshot`, `clone`, `rollback` |
 //! | `trash.rs` | `trash` |
@@ -49,6 +50,7 @@ mod mds;
 mod names;
 mod nbd;
 mod output;
+mod pool;
 mod qos;
 mod scrub;
 mod setup;
@@ -130,7 +132,7 @@ async fn act_as_client(context: Context, command: Command) -> Result<()> {
         Command::Cluster(command) => cluster::run(c, command).await,
         Command::Scrub(command) => scrub::run(c, command).await,
         Command::Verify(command) => verify::run(c, command).await,
-        Command::Pool(command) => cluster::run_pool(c, command).await,
+        Command::Pool(command) => pool::run(c, command).await,
         Command::Image(command) => image::run(c, command).await,
         Command::Export(args) => export::run(c, args).await,
         Command::ImportDiff(args) => Box::pin(import_diff::run(c, args)).await,

@@ -201,6 +201,12 @@ slow_rpcs! {
     /// Errors: `already-exists`, `no-space` (too few zones or chunkservers), `invalid-argument`,
     /// `unavailable`.
     pub create_pool(m::CreatePoolRequest) -> m::Pool;
+    /// Changes the number of replicas or copysets that a pool should have.
+    /// Errors: `not-found`, `no-space`, `limit`, `invalid-argument`, `unavailable`.
+    pub set_pool(m::SetPoolRequest) -> m::Pool;
+    /// Deletes a pool without volumes.
+    /// Errors: `not-found`, `in-use`, `unavailable`.
+    pub remove_pool(m::RemovePoolRequest) -> m::Empty;
     /// Watches the IO of a volume at its client and at the chunkservers for a few seconds.
     pub sample_io(m::SampleIoRequest) -> m::IoSample;
     /// Replaces the metadata with the recovered version, or previews the result.

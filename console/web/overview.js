@@ -91,7 +91,7 @@ function Moves({ data }) {
       ${moves.length + waiting > 0 ? html`<b>${outlook(data)}</b>`
         : html`<p class="empty">No replica is being moved or rebuilt.</p>`}
       ${moves.map((m) => html`<${Bar} value=${m.copied_bytes} max=${m.bytes} label=${html`
-        <span>Copyset ${m.copyset}, disk ${m.from} → ${m.to}, ${m.state}</span>
+        <span>Copyset ${m.copyset}, disk ${[m.from, m.to].filter(Boolean).join(" → ")}, ${m.state}</span>
         <span>${bytes(m.copied_bytes)} of ${bytes(m.bytes)}</span>`} />`)}
     <//>`;
 }

@@ -218,7 +218,7 @@ async fn ensure_pool(
     if let Some(pool) = list.pools.iter().find(|p| p.name == POOL && p.copysets > 0) {
         if copysets != 0 && copysets != pool.copysets {
             return Err(fail::conflict(format!(
-                "it has {} copysets, which cannot be changed; omit --copysets",
+                "it has {} copysets; omit --copysets, and see: ogee pool set --help",
                 pool.copysets
             )));
         }
@@ -227,7 +227,7 @@ async fn ensure_pool(
     let replicas = u32::try_from(chunkservers).unwrap_or(u32::MAX).min(REPLICAS_DEFAULT);
     if replicas < REPLICAS_DEFAULT {
         warn(&format!(
-            "{chunkservers} chunkservers keep {replicas} copies of the data; three survive the loss of one"
+            "{chunkservers} chunkservers keep {replicas} copies of the data, which survive no failure; three survive one"
         ));
     }
     let request = m::CreatePoolRequest { name: POOL.to_owned(), replicas, copysets };

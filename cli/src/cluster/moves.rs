@@ -2,7 +2,7 @@
 
 use crate::Result;
 use crate::connect::{Context, Mds};
-use crate::output::{Progress, counted, table};
+use crate::output::{Progress, counted, or_dash, table};
 use indicatif::HumanDuration;
 use ogee_cli_support::fail::ErrorContext;
 use ogee_common::clock;
@@ -30,7 +30,7 @@ pub(super) struct MoveView {
 #[derive(Debug, Serialize)]
 struct MovesView {
     moves: Vec<MoveView>,
-    /// Replicas on chunkservers that are out, which have no move yet.
+    /// Replicas to replace, add or remove, which have no move yet.
     waiting: u32,
     /// Those of them that no disk can take.
     stranded: u32,
@@ -52,8 +52,8 @@ impl From<m::Move> for MoveView {
 pub(super) fn listing(moves: &[MoveView]) -> String {
     table(moves)
         .column("COPYSET", |v| v.copyset)
-        .column("FROM", |v| v.from)
-        .column("TO", |v| v.to)
+        .column("FROM", |v| or_dash((v.from != 0).then_some(v.from)))
+        .column("TO", |v| or_dash((v.to != 0).then_some(v.to)))
         .column("STATE", |v| &v.state)
         .column("SECONDS", |v| v.seconds)
         .column("COPIED", |v| ByteLen(v.copied_bytes))

@@ -494,6 +494,12 @@ impl Mds for Node {
     async fn list_chunkservers(&self, _: Request<Empty>) -> Answer<ChunkserverList> {
         absent()
     }
+    async fn set_pool(&self, _: Request<SetPoolRequest>) -> Answer<Pool> {
+        absent()
+    }
+    async fn remove_pool(&self, _: Request<RemovePoolRequest>) -> Answer<Empty> {
+        absent()
+    }
     async fn create_pool(&self, _: Request<CreatePoolRequest>) -> Answer<Pool> {
         absent()
     }

@@ -20,6 +20,7 @@ mod config;
 mod error;
 #[doc(hidden)]
 pub mod fuzzing;
+mod growth;
 mod identity;
 mod leader_tasks;
 mod liveness;

@@ -31,7 +31,9 @@ pub(crate) struct Disk {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub(crate) enum PlacementError {
     /// Each replica needs its own zone, but only `zones` have a chunkserver.
-    #[error("{replicas} replicas need {replicas} zones with chunkservers, there are {zones}")]
+    #[error(
+        "{replicas} replicas need {replicas} zones with chunkservers, there are {zones}; add chunkservers in other zones"
+    )]
     TooFewZones { zones: usize, replicas: u32 },
     /// The fullest chunkserver of the plan would exceed its copyset limit.
     #[error(

@@ -114,7 +114,7 @@ impl ClusterScene {
         }
         let Transfer { copyset, replica, to, .. } = self.next_transfer()?;
         let (_, row) = self.copysets.iter().find(|(id, _)| *id == copyset)?;
-        Some(MoveAction::Start { copyset, conf_epoch: row.conf_epoch, removed: replica, to })
+        Some(MoveAction::Start { copyset, conf_epoch: row.conf_epoch, removed: Some(replica), to })
     }
 
     /// All moves that rebalancing would make if nothing else changed.
@@ -135,10 +135,9 @@ impl ClusterScene {
         let mut counts: BTreeMap<ChunkserverId, u64> =
             self.chunkservers.keys().map(|id| (*id, 0)).collect();
         for (copyset, row) in &self.copysets {
-            let moving = self.moves.get(copyset);
-            for replica in &row.replicas {
-                let successor = moving.map_or(*replica, |moving| moving.successor(*replica));
-                *counts.entry(successor.chunkserver).or_default() += 1;
+            let after = self.moves.get(copyset).map(|moving| moving.members_after(row));
+            for replica in after.as_ref().unwrap_or(&row.replicas) {
+                *counts.entry(replica.chunkserver).or_default() += 1;
             }
         }
         counts
@@ -189,10 +188,14 @@ impl ClusterScene {
             for (copyset, row) in &moving {
                 let step = &self.moves[copyset];
                 let bytes = sizes(*copyset);
-                if step.added.chunkserver == *id {
+                if step.target() == Some(*id) {
                     room = room.with(bytes);
                 }
-                if row.replicas.iter().any(|r| r.replica == step.removed && r.chunkserver == *id) {
+                if row
+                    .replicas
+                    .iter()
+                    .any(|r| Some(r.replica) == step.removed && r.chunkserver == *id)
+                {
                     room = room.without(bytes);
                 }
             }
@@ -201,7 +204,7 @@ impl ClusterScene {
         known.filter_map(load).collect()
     }
 
-    fn next_transfer(&self) -> Option<Transfer> {
+    pub(crate) fn next_transfer(&self) -> Option<Transfer> {
         let mut disks = self.balanced_disks();
         disks.sort_by(|a, b| a.cmp(a.replicas, b, b.replicas).then(a.id.cmp(&b.id)));
         let mut hosted: HashMap<ChunkserverId, Vec<(CopysetId, &CopysetRow, &ReplicaRow)>> =
@@ -214,7 +217,7 @@ impl ClusterScene {
         // Move from the fullest disk to the emptiest one that can take a replica.
         let sizes = self.sizes();
         // A disk that receives a replica looks fuller than it is: the copied part counts twice.
-        let receives = |id| self.moves.values().any(|moving| moving.added.chunkserver == id);
+        let receives = |id| self.moves.values().any(|moving| moving.target() == Some(id));
         for source in disks.iter().rev().filter(|disk| !receives(disk.id)) {
             for target in disks.iter().filter(|target| target.pool == source.pool) {
                 // No replica fits if the smallest possible one does not.
@@ -224,7 +227,8 @@ impl ClusterScene {
                 }
                 let own = hosted.get(&source.id).into_iter().flatten();
                 let fits = own.filter(|(id, row, replica)| {
-                    source.should_give(sizes(*id), target) && self.may_hold(target.id, row, replica)
+                    source.should_give(sizes(*id), target)
+                        && self.may_hold(target.id, row, Some(replica))
                 });
                 // Prefer followers: moving the leader briefly pauses the copyset.
                 let first =
@@ -366,15 +370,16 @@ mod tests {
         let added =
             ReplicaRow { replica: ReplicaId(9999), chunkserver: ChunkserverId(4), created: true };
         let row = MoveRow {
-            removed: ReplicaId(101),
-            added,
+            removed: Some(ReplicaId(101)),
+            added: Some(added),
             state: MoveState::Adding,
             started_unix_ms: 0,
         };
         grown.moves.insert(CopysetId(1), row);
         assert_eq!(grown.rebalance(), None);
         assert!(!grown.lacks_replicas(), "the operator's limit holds");
-        grown.moves.get_mut(&CopysetId(1)).expect("moving").added.chunkserver = ChunkserverId(1);
+        grown.moves.get_mut(&CopysetId(1)).expect("moving").added =
+            Some(ReplicaRow { chunkserver: ChunkserverId(1), ..added });
         assert!(grown.lacks_replicas(), "but not for a rebuild in place");
     }
 

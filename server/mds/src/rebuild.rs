@@ -1,5 +1,6 @@
-//! Plans the moves that replace failed replicas and replicas on chunkservers that are out. Pure;
-//! the leader calls it once a second.
+//! Plans the moves that give each copyset as many good replicas as its pool wants. They replace
+//! failed replicas and those on chunkservers that are out, add missing ones and remove surplus
+//! ones, one at a time. Pure; the leader calls it once a second.
 //!
 //! A failed replica (damaged or missing on a working disk) is rebuilt in place, as a new replica on
 //! the same chunkserver. The most degraded copysets come first and go to the least loaded targets.
@@ -8,10 +9,11 @@
 //!   same pool, below its copyset limit, and in a zone that no other replica of the copyset uses.
 //!   It has room for the replica, because a full disk stops the writes of all its copysets.
 //! - A move starts only while a majority of the copyset's replicas is up and healthy.
+//! - A replica that works is removed only if all others work too.
 //! - At most [`MOVES_MAX`] moves run at once, [`MOVES_PER_TARGET_MAX`] per target, so that rebuilds
 //!   do not starve guest IO.
 
-use crate::machine::row::{CopysetRow, MoveRow, MoveState, ReplicaRow};
+use crate::machine::row::{CopysetRow, MoveRow, MoveState, PoolRow, ReplicaRow};
 use crate::rebalance::DiskRoom;
 use ogee_common::id::{ChunkserverId, CopysetId, PoolId, ReplicaId};
 use std::collections::{BTreeMap, HashMap, HashSet};
@@ -41,6 +43,7 @@ pub(crate) struct CandidateDisk {
 #[derive(Debug, Clone, Default)]
 pub(crate) struct ClusterScene {
     pub(crate) chunkservers: BTreeMap<ChunkserverId, CandidateDisk>,
+    pub(crate) pools: BTreeMap<PoolId, PoolRow>,
     pub(crate) copysets: Vec<(CopysetId, CopysetRow)>,
     pub(crate) moves: HashMap<CopysetId, MoveRow>,
     /// Replicas that failed on chunkservers that are up.
@@ -57,8 +60,10 @@ pub(crate) struct ClusterScene {
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum MoveAction {
-    /// Begin to replace the replica `removed` with a new one on `to`.
-    Start { copyset: CopysetId, conf_epoch: u64, removed: ReplicaId, to: ChunkserverId },
+    /// Begin to add a replica on `to`, in the place of `removed` if there is one.
+    Start { copyset: CopysetId, conf_epoch: u64, removed: Option<ReplicaId>, to: ChunkserverId },
+    /// Begin to remove a replica, or remove this one instead of the one named before.
+    Remove { copyset: CopysetId, conf_epoch: u64, removed: ReplicaId },
     /// Cancel the move that was adding this replica.
     Cancel { copyset: CopysetId, added: ReplicaId },
 }
@@ -99,29 +104,42 @@ impl ClusterScene {
             .filter(|r| self.is_out(r.chunkserver) || self.failed.contains(&r.replica))
     }
 
-    fn missing(&self, row: &CopysetRow) -> usize {
-        self.to_replace(row).count()
+    /// The number of replicas that the copyset's pool wants.
+    pub(crate) fn wanted(&self, row: &CopysetRow) -> usize {
+        self.pools.get(&row.pool).map_or(row.replicas.len(), |pool| pool.replicas as usize)
+    }
+
+    /// The number of new replicas that the copyset needs.
+    pub(crate) fn missing(&self, row: &CopysetRow) -> usize {
+        (self.wanted(row) + self.to_replace(row).count()).saturating_sub(row.replicas.len())
+    }
+
+    fn surplus(&self, row: &CopysetRow) -> usize {
+        row.replicas.len().saturating_sub(self.wanted(row))
+    }
+
+    fn works(&self, replica: &ReplicaRow) -> bool {
+        self.is_up(replica.chunkserver) && !self.failed.contains(&replica.replica)
     }
 
     /// Number of healthy replicas on chunkservers that are up.
     pub(crate) fn working(&self, row: &CopysetRow) -> usize {
-        let up = row.replicas.iter().filter(|r| self.is_up(r.chunkserver));
-        up.filter(|r| !self.failed.contains(&r.replica)).count()
+        row.replicas.iter().filter(|r| self.works(r)).count()
     }
 
-    /// Whether a copyset has a replica that is down, damaged, or being rebuilt in place.
+    /// Whether a copyset has a replica that is missing, down, damaged, or being rebuilt in place.
     pub(crate) fn lacks_replicas(&self) -> bool {
         self.copysets.iter().any(|(id, row)| {
-            let target = self.moves.get(id).map(|moving| moving.added.chunkserver);
-            self.working(row) < row.replicas.len()
+            let target = self.moves.get(id).and_then(MoveRow::target);
+            self.working(row) < self.wanted(row)
                 || row.replicas.iter().any(|r| Some(r.chunkserver) == target)
         })
     }
 
-    /// Number of replicas that need replacing, in copysets without a move.
+    /// Number of replicas to replace, add or remove, in copysets without a move.
     pub(crate) fn waiting(&self) -> usize {
         let without = self.copysets.iter().filter(|(id, _)| !self.moves.contains_key(id));
-        without.map(|(_, row)| self.missing(row)).sum()
+        without.map(|(_, row)| self.missing(row) + self.surplus(row)).sum()
     }
 
     /// How many of the waiting replicas have no disk to go to.
@@ -129,9 +147,19 @@ impl ClusterScene {
         let mut loads = self.disk_loads();
         // They do not merely wait for their turn.
         loads.values_mut().for_each(|load| (load.moves, load.incoming_bytes) = (0, 0));
-        let without = self.copysets.iter().filter(|(id, _)| !self.moves.contains_key(id));
-        let lost = without.flat_map(|(id, row)| self.to_replace(row).map(move |r| (*id, row, r)));
-        lost.filter(|(id, row, lost)| self.target(*id, row, lost, &loads).is_none()).count()
+        let without = self
+            .copysets
+            .iter()
+            .filter(|(id, row)| !self.moves.contains_key(id) && self.surplus(row) == 0);
+        let gaps = without.flat_map(|(id, row)| self.gaps(row).map(move |lost| (*id, row, lost)));
+        gaps.filter(|(id, row, lost)| self.target(*id, row, *lost, &loads).is_none()).count()
+    }
+
+    /// For each new replica that the copyset needs, the one that it replaces. Most urgent first.
+    fn gaps<'a>(&'a self, row: &'a CopysetRow) -> impl Iterator<Item = Option<&'a ReplicaRow>> {
+        let (drained, lost): (Vec<_>, Vec<_>) = self.to_replace(row).partition(|r| self.works(r));
+        let absent = std::iter::repeat_n(None, self.wanted(row).saturating_sub(row.replicas.len()));
+        lost.into_iter().map(Some).chain(absent).chain(drained.into_iter().map(Some))
     }
 
     /// The size of a replica; 0 until it is counted, so that a guess never holds up a rebuild.
@@ -145,26 +173,30 @@ impl ClusterScene {
             loads.entry(replica.chunkserver).or_default().replicas += 1;
         }
         for (copyset, moving) in &self.moves {
-            loads.entry(moving.added.chunkserver).or_default().add(self.counted_bytes(*copyset));
+            if let Some(target) = moving.target() {
+                loads.entry(target).or_default().add(self.counted_bytes(*copyset));
+            }
         }
         loads
     }
 
     /// The moves to start or cancel now.
     pub(crate) fn plan(&self) -> Vec<MoveAction> {
-        let mut actions: Vec<MoveAction> = vec![];
+        let mut actions = self.removals();
         let mut loads = self.disk_loads();
         for (copyset, row) in &self.copysets {
             let Some(moving) = self.moves.get(copyset) else { continue };
-            let target = moving.added.chunkserver;
+            let Some(added) = moving.added else { continue };
+            let target = added.chunkserver;
             let room = self.chunkservers.get(&target).and_then(|c| c.room);
             // A rebuild in place has nowhere else to go.
             let is_full = room.is_some_and(|room| room.free_bytes == 0)
                 && row.replicas.iter().all(|r| r.chunkserver != target);
+            let is_unwanted = moving.removed.is_none() && row.replicas.len() >= self.wanted(row);
             if moving.state == MoveState::Adding
-                && (!self.is_up(target) || self.is_out(target) || is_full)
+                && (!self.is_up(target) || self.is_out(target) || is_full || is_unwanted)
             {
-                actions.push(MoveAction::Cancel { copyset: *copyset, added: moving.added.replica });
+                actions.push(MoveAction::Cancel { copyset: *copyset, added: added.replica });
             }
         }
         let mut wanting: Vec<&(CopysetId, CopysetRow)> =
@@ -172,27 +204,65 @@ impl ClusterScene {
         wanting.sort_by_key(|(id, row)| {
             (self.working(row), std::cmp::Reverse(self.missing(row)), *id)
         });
-        let mut moves = self.moves.len();
+        let mut moves = self.moves.values().filter(|moving| moving.added.is_some()).count();
         for &(copyset, ref row) in wanting {
             if moves >= MOVES_MAX {
                 break;
             }
-            // Replace a failed replica first. One that is only out may still work.
-            let lost = self.to_replace(row).max_by_key(|r| self.failed.contains(&r.replica));
-            let Some(lost) = lost else { continue };
-            let Some(to) = self.target(copyset, row, lost, &loads) else { continue };
+            let place = |lost| Some((lost, self.target(copyset, row, lost, &loads)?));
+            let Some((lost, to)) = self.gaps(row).find_map(place) else { continue };
             loads.entry(to).or_default().add(self.counted_bytes(copyset));
             let conf_epoch = row.conf_epoch;
-            let removed = lost.replica;
+            let removed = lost.map(|r| r.replica);
             actions.push(MoveAction::Start { copyset, conf_epoch, removed, to });
             moves += 1;
         }
         actions
     }
 
+    /// The removals to start now, and those that should take another replica because it has
+    /// stopped working. They copy nothing, so they take no turn from a rebuild.
+    fn removals(&self) -> Vec<MoveAction> {
+        let mut actions = vec![];
+        let mut counts = self.replicas_per_disk();
+        let running = self.moves.values().filter(|moving| moving.added.is_none()).count();
+        for &(copyset, ref row) in &self.copysets {
+            let is_due = match self.moves.get(&copyset) {
+                None => self.surplus(row) > 0 && running + actions.len() < MOVES_MAX,
+                Some(moving) => {
+                    let is_named = |r: &ReplicaRow| Some(r.replica) == moving.removed;
+                    moving.added.is_none()
+                        && self.working(row) < row.replicas.len()
+                        && row.replicas.iter().any(|r| is_named(r) && self.works(r))
+                }
+            };
+            if !is_due || 2 * self.working(row) <= row.replicas.len() {
+                continue;
+            }
+            let worst = row.replicas.iter().max_by_key(|r| {
+                let on = r.chunkserver;
+                let crowding = self.crowding(on, counts.get(&on).copied().unwrap_or(0));
+                (!self.works(r), self.is_out(on), crowding, self.leaders.get(&copyset) != Some(&on))
+            });
+            let Some(worst) = worst else { continue };
+            counts.entry(worst.chunkserver).and_modify(|n| *n = n.saturating_sub(1));
+            let conf_epoch = row.conf_epoch;
+            actions.push(MoveAction::Remove { copyset, conf_epoch, removed: worst.replica });
+        }
+        actions
+    }
+
+    /// A sort key for a disk with so many replicas: fewest per byte first, nearly full disks last.
+    pub(crate) fn crowding(&self, id: ChunkserverId, replicas: u64) -> (bool, u128) {
+        let room = self.chunkservers.get(&id).and_then(|c| c.room);
+        let capacity = u128::from(room.map_or(1, |room| room.capacity_bytes));
+        (room.is_some_and(|room| room.is_nearly_full()), (u128::from(replicas) << 64) / capacity)
+    }
+
     fn wants(&self, id: CopysetId, row: &CopysetRow) -> bool {
         !self.moves.contains_key(&id)
             && self.missing(row) > 0
+            && self.surplus(row) == 0
             && 2 * self.working(row) > row.replicas.len()
     }
 
@@ -200,13 +270,16 @@ impl ClusterScene {
         &self,
         copyset: CopysetId,
         row: &CopysetRow,
-        lost: &ReplicaRow,
+        lost: Option<&ReplicaRow>,
         loads: &HashMap<ChunkserverId, TargetLoad>,
     ) -> Option<ChunkserverId> {
         let load = |id: ChunkserverId| loads.get(&id).copied().unwrap_or_default();
         let room = |id: ChunkserverId| self.chunkservers.get(&id).and_then(|c| c.room);
-        let own = lost.chunkserver;
-        if self.failed.contains(&lost.replica) && self.is_up(own) && !self.is_out(own) {
+        if let Some(&ReplicaRow { replica, chunkserver: own, .. }) = lost
+            && self.failed.contains(&replica)
+            && self.is_up(own)
+            && !self.is_out(own)
+        {
             return (load(own).moves < MOVES_PER_TARGET_MAX).then_some(own);
         }
         let fits = |id: &ChunkserverId| {
@@ -217,20 +290,19 @@ impl ClusterScene {
                 && room(*id).is_none_or(|room| room.can_take(bytes))
         };
         let candidates = self.chunkservers.keys().copied().filter(fits);
-        // Fewest replicas per byte first, and nearly full disks last.
-        candidates.min_by_key(|id| {
-            let room = room(*id);
-            let capacity = u128::from(room.map_or(1, |room| room.capacity_bytes));
-            let density = ((load(*id).replicas as u128 + 1) << 64) / capacity;
-            (room.is_some_and(|room| room.is_nearly_full()), density, *id)
-        })
+        candidates.min_by_key(|id| (self.crowding(*id, load(*id).replicas as u64 + 1), *id))
     }
 
-    /// Whether a chunkserver could hold a replica of a copyset in the place of `lost`.
-    pub(crate) fn may_hold(&self, id: ChunkserverId, row: &CopysetRow, lost: &ReplicaRow) -> bool {
+    /// Whether a chunkserver could hold a replica of a copyset, in the place of `lost` if any.
+    pub(crate) fn may_hold(
+        &self,
+        id: ChunkserverId,
+        row: &CopysetRow,
+        lost: Option<&ReplicaRow>,
+    ) -> bool {
         let Some(new) = self.chunkservers.get(&id) else { return false };
         let zone_of = |r: &ReplicaRow| self.chunkservers.get(&r.chunkserver).map(|c| &c.zone);
-        let mut staying = row.replicas.iter().filter(|r| r.replica != lost.replica);
+        let mut staying = row.replicas.iter().filter(|r| Some(*r) != lost);
         new.up
             && !new.out
             && new.pool == Some(row.pool)
@@ -281,7 +353,12 @@ pub(crate) mod tests {
     pub(crate) fn moving(copyset: u32, from: u32, to: u32) -> MoveRow {
         let removed = replica(copyset, from).replica;
         let added = replica(copyset, to);
-        MoveRow { removed, added, state: MoveState::Adding, started_unix_ms: 0 }
+        MoveRow {
+            removed: Some(removed),
+            added: Some(added),
+            state: MoveState::Adding,
+            started_unix_ms: 0,
+        }
     }
 
     pub(crate) fn scene(zones: &[usize], copysets: &[&[u32]]) -> ClusterScene {
@@ -296,6 +373,11 @@ pub(crate) mod tests {
         }
     }
 
+    pub(crate) fn want(scene: &mut ClusterScene, replicas: u32, copysets_wanted: u32) {
+        let copysets = u32::try_from(scene.copysets.len()).expect("few");
+        scene.pools.insert(POOL, PoolRow { name: "p".into(), replicas, copysets, copysets_wanted });
+    }
+
     fn change(scene: &mut ClusterScene, id: u32, change: impl FnOnce(&mut CandidateDisk)) {
         change(scene.chunkservers.get_mut(&ChunkserverId(id)).expect("known"));
     }
@@ -308,7 +390,7 @@ pub(crate) mod tests {
         assert_eq!(s.plan(), vec![], "silence alone moves nothing");
         change(&mut s, 2, |c| c.out = true);
         let copyset = CopysetId(1);
-        let removed = ReplicaId(102);
+        let removed = Some(ReplicaId(102));
         let to = ChunkserverId(4);
         assert_eq!(s.plan(), vec![MoveAction::Start { copyset, conf_epoch: 1, removed, to }]);
         change(&mut s, 3, |c| c.up = false);
@@ -323,7 +405,7 @@ pub(crate) mod tests {
         let mut s = scene(&[0, 1, 2], &[&[1, 2, 3]]);
         s.failed.insert(ReplicaId(102));
         let copyset = CopysetId(1);
-        let removed = ReplicaId(102);
+        let removed = Some(ReplicaId(102));
         let to = ChunkserverId(2);
         assert_eq!(s.plan(), vec![MoveAction::Start { copyset, conf_epoch: 1, removed, to }]);
         assert_eq!(s.waiting(), 1);
@@ -342,7 +424,7 @@ pub(crate) mod tests {
         let mut s = scene(&[0, 1, 2, 1], &[&[1, 2, 3]]);
         change(&mut s, 2, |c| c.out = true);
         let row = moving(1, 2, 4);
-        let added = row.added;
+        let added = row.added.expect("a new replica");
         s.moves.insert(CopysetId(1), row.clone());
         assert_eq!(s.plan(), vec![]);
         change(&mut s, 4, |c| c.up = false);
@@ -379,9 +461,46 @@ pub(crate) mod tests {
         change(&mut s, 2, |c| c.out = true);
         change(&mut s, 4, |c| (c.out, c.up) = (true, false));
         let copyset = |action: &MoveAction| match action {
-            MoveAction::Start { copyset, .. } | MoveAction::Cancel { copyset, .. } => copyset.0,
+            MoveAction::Start { copyset, .. }
+            | MoveAction::Remove { copyset, .. }
+            | MoveAction::Cancel { copyset, .. } => copyset.0,
         };
         assert_eq!(s.plan().iter().map(copyset).collect::<Vec<_>>(), [3, 4]);
+    }
+
+    #[test]
+    fn a_copyset_gains_as_many_of_its_missing_replicas_as_can_be_placed() {
+        let copyset = CopysetId(1);
+        let mut s = scene(&[0, 0, 1], &[&[1]]);
+        want(&mut s, 3, 0);
+        let to = ChunkserverId(3);
+        assert_eq!(s.plan(), [MoveAction::Start { copyset, conf_epoch: 1, removed: None, to }]);
+        s.moves.insert(copyset, MoveRow { removed: None, ..moving(1, 1, 3) });
+        assert_eq!(s.plan(), []);
+        want(&mut s, 1, 0);
+        assert_eq!(s.plan(), [MoveAction::Cancel { copyset, added: ReplicaId(103) }]);
+        let mut s = scene(&[0, 0, 1], &[&[1, 3]]);
+        want(&mut s, 3, 0);
+        assert_eq!((s.plan(), s.waiting(), s.stranded()), (vec![], 1, 1));
+    }
+
+    #[test]
+    fn a_copyset_loses_its_worst_replica() {
+        let remove = |copyset, removed| MoveAction::Remove {
+            copyset: CopysetId(copyset),
+            conf_epoch: 1,
+            removed: ReplicaId(removed),
+        };
+        let mut s = scene(&[0, 1, 2], &[&[1, 2, 3], &[1, 2, 3]]);
+        want(&mut s, 2, 0);
+        assert_eq!(s.plan(), [remove(1, 103), remove(2, 202)], "disks stay even");
+        s.moves.insert(CopysetId(1), MoveRow { added: None, ..moving(1, 3, 0) });
+        change(&mut s, 1, |c| c.out = true);
+        assert_eq!(s.plan(), [remove(2, 201)]);
+        change(&mut s, 2, |c| c.up = false);
+        assert_eq!(s.plan(), [remove(1, 102), remove(2, 202)], "the running removal too");
+        change(&mut s, 3, |c| c.up = false);
+        assert_eq!(s.plan(), [], "no majority");
     }
 
     #[test]
@@ -420,7 +539,7 @@ pub(crate) mod tests {
                     *count += 1;
                     prop_assert!(*count <= MOVES_PER_TARGET_MAX);
                     let (_, row) = s.copysets.iter_mut().find(|(id, _)| *id == copyset).expect("known");
-                    let place = row.replicas.iter_mut().find(|r| r.replica == removed).expect("a replica");
+                    let place = row.replicas.iter_mut().find(|r| Some(r.replica) == removed).expect("a replica");
                     next += 1;
                     *place = ReplicaRow { replica: ReplicaId(next), chunkserver: to, created: true };
                     let zones: BTreeSet<&str> = row.replicas.iter().map(|r| &s.chunkservers[&r.chunkserver].zone[..]).collect();

@@ -169,6 +169,10 @@ fn copysets(tx: &mut Tx<'_>, facts: &[ChunkserverFacts], found: &mut RecoveryFin
         facts.iter().map(|f| (f.host.id, &f.host.pool[..])).collect();
     for replica in facts.iter().flat_map(|f| &f.replicas).filter(|r| !r.voters.is_empty()) {
         skip(tx, Counter::Replica, replica.replica.0)?;
+        // A retired replica knows only old members, perhaps of a pool that was removed.
+        if tx.has::<RetiredRow>(&(replica.copyset, replica.replica))? {
+            continue;
+        }
         let known = best.entry(replica.copyset).or_insert(replica);
         if replica.rank > known.rank {
             *known = replica;
@@ -193,8 +197,12 @@ fn pool_of(tx: &mut Tx<'_>, name: &str, replicas: usize) -> Step<PoolId> {
         None => PoolId(tx.next_id32(Counter::Pool)?),
     };
     let replicas = u32::try_from(replicas).unwrap_or(u32::MAX);
-    let row =
-        tx.get::<PoolRow>(&id)?.unwrap_or(PoolRow { name: name.to_owned(), replicas, copysets: 0 });
+    let row = tx.get::<PoolRow>(&id)?.unwrap_or(PoolRow {
+        name: name.to_owned(),
+        replicas,
+        copysets: 0,
+        copysets_wanted: 0,
+    });
     tx.put(&name.to_owned(), &PoolNameRow(id));
     tx.put(&id, &PoolRow { copysets: row.copysets + 1, ..row });
     Ok(id)
@@ -218,14 +226,22 @@ fn members(
         true => format!("{id}: it was made after the copy"),
         false => format!("{id}: its replicas had moved after the copy was made"),
     });
+    // An outdated number would make the MDS delete the new replicas.
+    let wanted: PoolRow = tx.expect(&pool)?;
+    if voters.len() > before.len().max(wanted.replicas as usize) {
+        let replicas = u32::try_from(voters.len()).unwrap_or(u32::MAX);
+        let name = &wanted.name;
+        found.changes.push(format!("pool {name}: it has {replicas} replicas now, as {id} has"));
+        tx.put(&pool, &PoolRow { replicas, ..wanted });
+    }
     for gone in old.replicas.iter().filter(|r| !voters.contains_key(&r.replica)) {
         // The committed membership lacks this replica, which proves that it was replaced.
         tx.put(&(id, gone.replica), &RetiredRow { chunkserver: gone.chunkserver });
         tx.delete::<HostedRow>(&(gone.chunkserver, id));
     }
     if let Some(moving) = tx.get::<MoveRow>(&id)? {
-        if !voters.contains_key(&moving.added.replica) {
-            tx.delete::<HostedRow>(&(moving.added.chunkserver, id));
+        if let Some(added) = moving.added.filter(|added| !voters.contains_key(&added.replica)) {
+            tx.delete::<HostedRow>(&(added.chunkserver, id));
         }
         tx.delete::<MoveRow>(&id);
     }

@@ -50,6 +50,10 @@ pub(crate) enum CommandRefusal {
     SnapshotTaken { path: String, name: String },
     #[error("pool {name:?} exists already")]
     PoolTaken { name: String },
+    #[error("it has volumes: {}; see: ogee volume ls, ogee trash ls", list(volumes, *more))]
+    PoolInUse { volumes: Vec<String>, more: bool },
+    #[error("it has {present} copysets, and a pool cannot lose any; ask for {present} or more")]
+    FewerCopysets { present: u32 },
     #[error("there are several pools; name one")]
     PoolNotNamed,
     #[error("{path:?} is a volume, not a folder")]
@@ -188,6 +192,7 @@ impl CommandRefusal {
             | Self::PoolTaken { .. }
             | Self::ServiceTaskKeyTaken(_) => Kind::AlreadyExists,
             Self::PoolNotNamed
+            | Self::FewerCopysets { .. }
             | Self::NotAFolder { .. }
             | Self::NotAVolume { .. }
             | Self::BadSize { .. }
@@ -203,6 +208,7 @@ impl CommandRefusal {
             Self::Fenced { .. } | Self::ServiceTaskFenced { .. } => Kind::Fenced,
             Self::HasSnapshots { .. }
             | Self::HasClones { .. }
+            | Self::PoolInUse { .. }
             | Self::FolderNotEmpty { .. }
             | Self::Hydrating { .. }
             | Self::ReplicaNeeded { .. }

@@ -114,6 +114,19 @@ impl RaftGroup {
         self.0.metrics.borrow_watched().state == ServerState::Leader
     }
 
+    /// Whether this replica leads and holds a lease, so that no newer leader can exist.
+    pub fn leads_surely(&self) -> bool {
+        self.0.leads_surely(clock::now())
+    }
+
+    /// Whether `replica` has answered this leader within the last lease, or is this one.
+    pub fn hears(&self, replica: ReplicaId) -> bool {
+        let term = self.0.metrics.borrow_watched().current_term;
+        let now = clock::now();
+        let heard = self.0.lease.held(term, self.0.id.0, &[BTreeSet::from([replica.0])], now);
+        heard.is_some_and(|at| now < at + self.0.tuning.lease())
+    }
+
     /// Index of the last entry applied here; 0 if none.
     pub fn applied_index(&self) -> u64 {
         self.0.machine.applied_prefix().index()
@@ -307,39 +320,47 @@ impl RaftGroup {
     /// group. Returns when the change is committed.
     ///
     /// A leader never removes itself. If it is not in `voters`, it transfers leadership to one of
-    /// them that already votes and returns `NotLeader`. The caller then retries on the new leader.
+    /// them and returns `NotLeader`. The caller then retries on the new leader. If none of them
+    /// votes yet, they first become voters beside the old ones.
     pub async fn change_voters(&self, voters: BTreeSet<ReplicaId>) -> Result<(), MembershipError> {
         if !voters.contains(&self.0.id) {
-            self.hand_over(&voters).await?;
+            if self.successor(&voters).is_none() {
+                let both = self.members().into_keys().chain(voters.iter().copied()).collect();
+                self.commit_voters(both).await?;
+            }
+            return Err(self.hand_over(&voters).await);
         }
+        self.commit_voters(voters).await
+    }
+
+    async fn commit_voters(&self, voters: BTreeSet<ReplicaId>) -> Result<(), MembershipError> {
         let ids: BTreeSet<u64> = voters.into_iter().map(|r| r.0).collect();
         let result =
             self.0.raft.change_membership(ChangeMembers::ReplaceAllVoters(ids), false).await;
         self.changed(result.err())
     }
 
-    /// Transfers leadership to the most up-to-date of `voters`. Returns `Ok` only on a non-leader.
-    async fn hand_over(&self, voters: &BTreeSet<ReplicaId>) -> Result<(), MembershipError> {
-        let (term, successor) = {
-            let metrics = self.0.metrics.borrow_watched();
-            if metrics.state != ServerState::Leader {
-                return Ok(());
-            }
-            let configs = metrics.membership_config.get_joint_config();
-            let eligible =
-                voters.iter().map(|id| id.0).filter(|id| configs.iter().all(|c| c.contains(id)));
-            (metrics.current_term, eligible.max_by_key(|id| matching(&metrics, *id)))
-        };
-        let successor = successor.ok_or(MembershipError::Refused)?;
+    /// The most up-to-date of `voters` that can be elected now.
+    fn successor(&self, voters: &BTreeSet<ReplicaId>) -> Option<ReplicaId> {
+        let metrics = self.0.metrics.borrow_watched();
+        let configs = metrics.membership_config.get_joint_config();
+        let eligible = voters.iter().filter(|id| configs.iter().all(|c| c.contains(&id.0)));
+        eligible.max_by_key(|id| matching(&metrics, id.0)).copied()
+    }
+
+    /// Transfers leadership to one of `voters`. Returns why this replica cannot go on.
+    async fn hand_over(&self, voters: &BTreeSet<ReplicaId>) -> MembershipError {
+        let Some(successor) = self.successor(voters) else { return MembershipError::Refused };
+        let term = self.leader().term.0;
         let mut state = self.0.state.subscribe();
-        self.transfer_leader(ReplicaId(successor)).await;
+        self.transfer_leader(successor).await;
         let over = state.wait_for(|s| {
             !s.is_leader || s.leader.term.0 > term || s.status != GroupStatus::Running
         });
         // A failed transfer is not retried: heartbeats stop, and the group elects a leader when the
         // lease expires.
         let _ = tokio::time::timeout(self.0.tuning.lease() * 2, over).await;
-        Err(MembershipError::NotLeader(self.leader()))
+        MembershipError::NotLeader(self.leader())
     }
 
     fn changed(

@@ -26,6 +26,7 @@ use parking_lot::Mutex;
 use std::collections::{BTreeMap, HashMap, HashSet};
 use std::path::PathBuf;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
 
 /// Replicas of this process: key copyset id (4 bytes, big endian), value format version (1 byte)
 /// and replica id (8 bytes, little endian).
@@ -47,6 +48,8 @@ pub(super) struct HostedReplica {
     pub(super) replica: ReplicaId,
     pub(super) group: RaftGroup,
     pub(super) store: Arc<CopysetStore>,
+    /// The `conf_epoch` of the last move order. It tells the MDS that a report is newer.
+    pub(super) ordered_at: Arc<AtomicU64>,
 }
 
 impl HostedReplica {
@@ -209,7 +212,7 @@ impl Copysets {
         let fetch = Arc::new(CopysetFetch::new(store.clone()));
         let group = self.process.open_group(u64::from(copyset.0), replica, machine, fetch).await;
         let group = group.map_err(|e| self.fail("open copyset replica in", e))?;
-        let hosted = HostedReplica { copyset, replica, group, store };
+        let hosted = HostedReplica { copyset, replica, group, store, ordered_at: Arc::default() };
         self.table.lock().open.insert(copyset, hosted.clone());
         Ok(hosted)
     }
@@ -421,7 +424,8 @@ impl Copysets {
         ready
             .map(|h| {
                 let leader = h.group.leader();
-                let settled = if h.group.is_leader() { h.group.settled_members() } else { None };
+                // A deposed leader may not know the current members.
+                let settled = if h.group.leads_surely() { h.group.settled_members() } else { None };
                 let (voters, learners) = settled.unwrap_or_default();
                 let ids = |members: Members| members.into_keys().map(|replica| replica.0).collect();
                 mds::CopysetReport {
@@ -432,8 +436,8 @@ impl Copysets {
                     leader: leader.process,
                     term: leader.term.0,
                     applied: h.group.applied_index(),
-                    conf_epoch: 0,
-                    copied_bytes: h.store.copied_bytes.load(std::sync::atomic::Ordering::Relaxed),
+                    conf_epoch: h.ordered_at.load(Ordering::Relaxed),
+                    copied_bytes: h.store.copied_bytes.load(Ordering::Relaxed),
                 }
             })
             .collect()

@@ -4,6 +4,7 @@
 //! from the group's current state. Invariants: a replica becomes a voter only after catching up. At
 //! most one step runs per copyset. A started change is finished before it is reversed, because a
 //! group in joint consensus needs a majority of both configurations.
+//! A change begins only if a majority of the new voters answers: the group would stop otherwise.
 
 use super::copysets::HostedReplica;
 use ogee_common::id::{CopysetId, ReplicaId};
@@ -12,6 +13,7 @@ use ogee_raft::MembershipError;
 use parking_lot::Mutex;
 use std::collections::{BTreeSet, HashSet};
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 
 /// A learner at most this many entries behind may become a voter.
 const CAUGHT_UP_ENTRIES: u64 = 256;
@@ -23,10 +25,13 @@ pub(super) struct Moves(Mutex<HashSet<CopysetId>>);
 #[derive(Debug, Clone, PartialEq, Eq)]
 enum MoveStep {
     /// Add the replica as a learner.
-    Add,
+    Add {
+        replica: ReplicaId,
+        process: u32,
+    },
     Vote(BTreeSet<ReplicaId>),
     /// Remove the learner.
-    Remove,
+    Remove(ReplicaId),
     /// Wait: nothing to do, or not yet.
     Wait,
 }
@@ -37,51 +42,52 @@ struct GroupMembership {
     learners: BTreeSet<ReplicaId>,
     /// No membership change is in progress.
     settled: bool,
-    /// Entries that the new replica lacks.
-    behind: Option<u64>,
+    /// The members that answer and have caught up.
+    current: BTreeSet<ReplicaId>,
 }
 
-fn next(group: &GroupMembership, added: ReplicaId, removed: ReplicaId, cancel: bool) -> MoveStep {
-    let mut after: BTreeSet<ReplicaId> =
-        group.voters.iter().copied().filter(|r| *r != removed).collect();
-    after.insert(added);
-    if group.voters.contains(&added) {
-        // The change has started or is complete. Finish it even if the move was cancelled.
-        return if group.settled && !group.voters.contains(&removed) {
-            MoveStep::Wait
-        } else {
-            MoveStep::Vote(after)
-        };
-    }
-    match (cancel, group.learners.contains(&added)) {
-        (true, true) => MoveStep::Remove,
-        (true, false) => MoveStep::Wait,
-        (false, false) => MoveStep::Add,
-        (false, true) if group.behind.is_some_and(|n| n <= CAUGHT_UP_ENTRIES) => {
-            MoveStep::Vote(after)
+fn next(group: &GroupMembership, order: &mds::MoveOrder) -> MoveStep {
+    let mut after = group.voters.clone();
+    after.remove(&ReplicaId(order.removed));
+    after.extend(order.added.as_ref().map(|added| ReplicaId(added.replica)));
+    let has_majority = 2 * after.intersection(&group.current).count() > after.len();
+    let is_due = match &order.added {
+        // The MDS may name another replica while a removal runs. Only one of them may leave.
+        None => {
+            has_majority && group.voters == order.members.iter().map(|r| ReplicaId(*r)).collect()
         }
-        (false, true) => MoveStep::Wait,
-    }
+        // The change has started or is complete. Finish it even if the move was cancelled.
+        Some(added) if group.voters.contains(&ReplicaId(added.replica)) => {
+            !group.settled || group.voters != after
+        }
+        Some(added) => {
+            let replica = ReplicaId(added.replica);
+            match (order.cancel, group.learners.contains(&replica)) {
+                (true, true) => return MoveStep::Remove(replica),
+                (true, false) => false,
+                (false, false) => return MoveStep::Add { replica, process: added.chunkserver },
+                (false, true) => has_majority && group.current.contains(&replica),
+            }
+        }
+    };
+    if is_due { MoveStep::Vote(after) } else { MoveStep::Wait }
 }
 
 impl Moves {
     /// Takes the next step of an order, in a task of its own.
     pub(super) fn follow(self: &Arc<Self>, hosted: HostedReplica, order: &mds::MoveOrder) {
-        let Some(added) = &order.added else { return };
+        hosted.ordered_at.store(order.conf_epoch, Ordering::Relaxed);
         if !hosted.group.is_leader() || !self.0.lock().insert(hosted.copyset) {
             return;
         }
-        let process = added.chunkserver;
         let this = self.clone();
-        let added = ReplicaId(added.replica);
-        let removed = ReplicaId(order.removed);
-        let cancel = order.cancel;
+        let order = order.clone();
         tokio::spawn(async move {
-            let step = next(&state(&hosted, added), added, removed, cancel);
+            let step = next(&state(&hosted), &order);
             if step != MoveStep::Wait {
-                tracing::info!(copyset = %hosted.copyset, ?step, %added, %removed, "change of members");
+                tracing::info!(copyset = %hosted.copyset, ?step, "change of members");
             }
-            if let Err(error) = take(&hosted, step, added, process).await {
+            if let Err(error) = take(&hosted, step).await {
                 tracing::info!(copyset = %hosted.copyset, %error, "membership change failed; will retry");
             }
             this.0.lock().remove(&hosted.copyset);
@@ -89,78 +95,81 @@ impl Moves {
     }
 }
 
-fn state(hosted: &HostedReplica, added: ReplicaId) -> GroupMembership {
-    GroupMembership {
-        voters: hosted.group.members().into_keys().collect(),
-        learners: hosted.group.learners().into_keys().collect(),
-        settled: hosted.group.settled_members().is_some(),
-        behind: hosted.group.behind(added),
-    }
+fn state(hosted: &HostedReplica) -> GroupMembership {
+    let group = &hosted.group;
+    let voters: BTreeSet<ReplicaId> = group.members().into_keys().collect();
+    let learners: BTreeSet<ReplicaId> = group.learners().into_keys().collect();
+    let is_current = |r: &ReplicaId| {
+        *r == hosted.replica
+            || group.hears(*r) && group.behind(*r).is_some_and(|n| n <= CAUGHT_UP_ENTRIES)
+    };
+    let current = voters.union(&learners).copied().filter(is_current).collect();
+    GroupMembership { voters, learners, settled: group.settled_members().is_some(), current }
 }
 
-async fn take(
-    hosted: &HostedReplica,
-    step: MoveStep,
-    added: ReplicaId,
-    process: u32,
-) -> Result<(), MembershipError> {
+async fn take(hosted: &HostedReplica, step: MoveStep) -> Result<(), MembershipError> {
     match step {
-        MoveStep::Add => {
+        MoveStep::Add { replica, process } => {
             hosted.group.purge_log_start().await;
-            hosted.group.add_learner(added, process).await
+            hosted.group.add_learner(replica, process).await
         }
         MoveStep::Vote(voters) => hosted.group.change_voters(voters).await,
-        MoveStep::Remove => hosted.group.remove_learner(added).await,
+        MoveStep::Remove(replica) => hosted.group.remove_learner(replica).await,
         MoveStep::Wait => Ok(()),
     }
 }
 
 #[cfg(test)]
 mod tests {
+    use super::MoveStep::{Add, Remove, Vote, Wait};
     use super::*;
 
     fn set(ids: &[u64]) -> BTreeSet<ReplicaId> {
         ids.iter().map(|id| ReplicaId(*id)).collect()
     }
 
-    fn group(
-        voters: &[u64],
-        learners: &[u64],
-        settled: bool,
-        behind: Option<u64>,
-    ) -> GroupMembership {
-        GroupMembership { voters: set(voters), learners: set(learners), settled, behind }
+    fn group(voters: &[u64], learners: &[u64], current: &[u64]) -> GroupMembership {
+        let [voters, learners, current] = [voters, learners, current].map(set);
+        GroupMembership { voters, learners, settled: true, current }
+    }
+
+    fn add_nine(removed: u64, cancel: bool) -> mds::MoveOrder {
+        let added = Some(mds::Replica { replica: 9, chunkserver: 4, ..Default::default() });
+        mds::MoveOrder { added, removed, cancel, ..Default::default() }
     }
 
     #[test]
     fn each_step_follows_from_the_membership() {
-        let step = |group, cancel| next(&group, ReplicaId(9), ReplicaId(2), cancel);
-        let vote = MoveStep::Vote(set(&[1, 3, 9]));
-        assert_eq!(step(group(&[1, 2, 3], &[], true, None), false), MoveStep::Add);
-        assert_eq!(step(group(&[1, 2, 3], &[9], true, None), false), MoveStep::Wait);
-        assert_eq!(
-            step(group(&[1, 2, 3], &[9], true, Some(CAUGHT_UP_ENTRIES + 1)), false),
-            MoveStep::Wait
-        );
-        assert_eq!(step(group(&[1, 2, 3], &[9], true, Some(3)), false), vote);
+        let step = |group, cancel| next(&group, &add_nine(2, cancel));
+        let replica = ReplicaId(9);
+        let vote = Vote(set(&[1, 3, 9]));
+        assert_eq!(step(group(&[1, 2, 3], &[], &[1, 3]), false), Add { replica, process: 4 });
+        assert_eq!(step(group(&[1, 2, 3], &[9], &[1, 3]), false), Wait);
+        assert_eq!(step(group(&[1, 2, 3], &[9], &[1, 3, 9]), false), vote);
+        let changing = |ids: &[u64]| GroupMembership { settled: false, ..group(ids, &[], &[]) };
         for cancel in [false, true] {
-            assert_eq!(
-                step(group(&[1, 2, 3, 9], &[], false, Some(0)), cancel),
-                vote,
-                "between two configurations"
-            );
-            assert_eq!(
-                step(group(&[1, 3, 9], &[], false, Some(0)), cancel),
-                vote,
-                "not committed yet"
-            );
-            assert_eq!(
-                step(group(&[1, 3, 9], &[], true, Some(0)), cancel),
-                MoveStep::Wait,
-                "through"
-            );
+            assert_eq!(step(changing(&[1, 2, 3, 9]), cancel), vote, "between two configurations");
+            assert_eq!(step(changing(&[1, 3, 9]), cancel), vote, "not committed yet");
+            assert_eq!(step(group(&[1, 3, 9], &[], &[]), cancel), Wait, "through");
+            assert_eq!(step(group(&[2, 9], &[], &[]), cancel), Vote(set(&[9])), "a sole replica");
         }
-        assert_eq!(step(group(&[1, 2, 3], &[9], true, Some(0)), true), MoveStep::Remove);
-        assert_eq!(step(group(&[1, 2, 3], &[], true, None), true), MoveStep::Wait);
+        assert_eq!(step(group(&[1, 2, 3], &[9], &[1, 3, 9]), true), Remove(replica));
+        assert_eq!(step(group(&[1, 2, 3], &[], &[]), true), Wait);
+    }
+
+    #[test]
+    fn a_group_grows_only_by_a_replica_that_answers() {
+        let step = |group| next(&group, &add_nine(0, false));
+        assert_eq!(step(group(&[1], &[9], &[1])), Wait);
+        assert_eq!(step(group(&[1], &[9], &[1, 9])), Vote(set(&[1, 9])));
+        assert_eq!(step(group(&[1, 9], &[], &[1, 9])), Wait);
+    }
+
+    #[test]
+    fn a_removal_takes_one_replica_and_leaves_a_majority() {
+        let order = mds::MoveOrder { removed: 3, members: vec![1, 2, 3], ..Default::default() };
+        assert_eq!(next(&group(&[1, 2, 3], &[], &[1, 2]), &order), Vote(set(&[1, 2])));
+        assert_eq!(next(&group(&[1, 2, 3], &[], &[1, 3]), &order), Wait, "2 has just died");
+        assert_eq!(next(&group(&[1, 3], &[], &[1, 3]), &order), Wait, "another has left");
     }
 }

@@ -13,7 +13,7 @@ use super::snapshots::NewSnapshot;
 use super::tx::{RowError, Tx};
 use super::{
     Halt, Step, attach, backups, clones, flatten, groups, identity, level, moves, namespace, nodes,
-    options, recovery, schedules, service_tasks, snapshots, taking, tasks, topology, trash,
+    options, pools, recovery, schedules, service_tasks, snapshots, taking, tasks, topology, trash,
     version,
 };
 use ogee_common::id::PoolId;
@@ -139,14 +139,18 @@ fn run(tx: &mut Tx<'_>, command: &Command, now_unix_ms: u64) -> Step {
             }
             Ok(CommandOutcome::Done)
         }
-        Command::CreatePool { name, replicas, copysets } => {
-            topology::create_pool(tx, name, *replicas, copysets)
-        }
+        Command::Pool(command) => pools::run(tx, command),
         Command::SetOut { chunkserver, reason } => {
             moves::set_out(tx, *chunkserver, *reason, now_unix_ms)
         }
         &Command::StartMove { copyset, conf_epoch, removed, to } => {
             moves::start(tx, copyset, conf_epoch, removed, to, now_unix_ms)
+        }
+        &Command::StartRemoval { copyset, conf_epoch, removed } => {
+            moves::start_removal(tx, copyset, conf_epoch, removed, now_unix_ms)
+        }
+        &Command::FinishRemoval { copyset, conf_epoch, removed } => {
+            moves::finish_removal(tx, copyset, conf_epoch, removed)
         }
         Command::CancelMove { copyset, added } => moves::cancel(tx, *copyset, *added),
         Command::FinishMove { copyset, added } => moves::finish(tx, *copyset, *added),

@@ -7,6 +7,7 @@
 use super::identity::IdentityCommand;
 use super::namespace::VolumeSelector;
 use super::nodes::NodeCommand;
+use super::pools::PoolCommand;
 use super::recovery::RecoveryCommand;
 use super::row::{
     BackupRow, Consistency, MetadataVersion, OutReason, ServiceTaskRow, VolumeOptionsRow,
@@ -136,8 +137,8 @@ pub(crate) enum Command {
     ReplicasCreated { replicas: Vec<(CopysetId, ReplicaId)> },
     /// These copysets have done these tasks.
     TasksDone { done: Vec<(u64, CopysetId)> },
-    /// Creates a pool with these copysets.
-    CreatePool { name: String, replicas: u32, copysets: Vec<Vec<ChunkserverId>> },
+    /// See [`super::pools`].
+    Pool(PoolCommand),
     /// Atomically snapshots several volumes at one consistency point.
     CreateGroup { parts: Vec<GroupPart> },
     /// Confirms that a group snapshot is exact.
@@ -146,8 +147,8 @@ pub(crate) enum Command {
     DropGroup { group: SnapshotGroupId },
     /// Marks a chunkserver out, or back in with `None`.
     SetOut { chunkserver: ChunkserverId, reason: Option<OutReason> },
-    /// Starts to replace a replica with a new one on `to`.
-    StartMove { copyset: CopysetId, conf_epoch: u64, removed: ReplicaId, to: ChunkserverId },
+    /// Starts to add a replica on `to`, in the place of `removed` if there is one.
+    StartMove { copyset: CopysetId, conf_epoch: u64, removed: Option<ReplicaId>, to: ChunkserverId },
     /// Starts to cancel a move.
     CancelMove { copyset: CopysetId, added: ReplicaId },
     /// The Raft group has committed the new membership.
@@ -200,6 +201,10 @@ pub(crate) enum Command {
     PauseRebalance { paused: bool },
     /// Limits moves for balance and drains. 0 lifts the limit.
     LimitRebalance { bytes_per_second: u64 },
+    /// Starts a move that only removes a replica, or names another replica for it.
+    StartRemoval { copyset: CopysetId, conf_epoch: u64, removed: ReplicaId },
+    /// The Raft group has committed a membership without this replica.
+    FinishRemoval { copyset: CopysetId, conf_epoch: u64, removed: ReplicaId },
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]

@@ -61,13 +61,15 @@ pub(crate) const fn needed(command: &Command) -> u32 {
         | C::AllocateSegment { .. }
         | C::ReplicasCreated { .. }
         | C::TasksDone { .. }
-        | C::CreatePool { .. }
+        | C::Pool(_)
         | C::ResumeAttach { .. }
         | C::CreateGroup { .. }
         | C::ConfirmGroup { .. }
         | C::DropGroup { .. }
         | C::SetOut { .. }
         | C::StartMove { .. }
+        | C::StartRemoval { .. }
+        | C::FinishRemoval { .. }
         | C::CancelMove { .. }
         | C::FinishMove { .. }
         | C::EndMove { .. }

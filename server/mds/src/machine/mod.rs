@@ -20,7 +20,7 @@
 //! | `taking` | deleting a volume that is attached |
 //! | `tasks` | work for copysets |
 //! | `service_tasks`, `schedules` | one-off and periodic work for daemons such as snapclone |
-//! | `topology` | chunkservers, pools, copysets, replica ids |
+//! | `topology`, `pools` | chunkservers, pools, copysets, replica ids |
 //! | `level` | what may be used during a rolling upgrade |
 //! | `version`, `recovery` | detecting and replacing outdated metadata |
 //! | `identity` | which process holds a chunkserver identity, and its disk's high-water mark |
@@ -43,6 +43,7 @@ pub(crate) mod moves;
 pub(crate) mod namespace;
 pub(crate) mod nodes;
 pub(crate) mod options;
+pub(crate) mod pools;
 pub(crate) mod recovery;
 pub(crate) mod row;
 pub(crate) mod schedules;

@@ -6,6 +6,9 @@
 //!                             │ CancelMove
 //!                             └──────────> Cancelling ── the leader reports the old members ──> EndMove: (no move)
 //! ```
+//! A move that only removes a replica goes from `StartRemoval` to `FinishRemoval`. It is never
+//! cancelled; `docs/internals/pools.md` says why.
+//!
 //! Invariants:
 //! - A copyset has at most one move, and its replicas stay in distinct zones.
 //! - The new replica gets a fresh id (INV) and is created empty only once.
@@ -16,7 +19,7 @@
 //! - Every command carries its preconditions and has no effect if they no longer hold.
 
 use super::row::{
-    ChunkserverRow, CopysetRow, Counter, HostedRow, MoveRow, MoveState, OutReason, OutRow,
+    ChunkserverRow, CopysetRow, Counter, HostedRow, MoveRow, MoveState, OutReason, OutRow, PoolRow,
     RebalancePausedRow, ReplicaRow, RetiredRow,
 };
 use super::{CommandOutcome, CommandRefusal, Step, Tx};
@@ -65,44 +68,71 @@ pub(crate) fn remove_chunkserver(tx: &mut Tx<'_>, id: ChunkserverId) -> Step {
     Ok(CommandOutcome::Done)
 }
 
-/// Begins to replace the replica `removed` with a new one on `to`. `conf_epoch` is the copyset's
-/// when the move was planned. Fails with `Unavailable` when the copyset or the chunkservers changed
-/// meanwhile.
+/// Begins to add a replica on `to`, in the place of `removed` if there is one. `conf_epoch` is the
+/// copyset's when the move was planned. Fails with `Unavailable` when the copyset, its pool or the
+/// chunkservers changed meanwhile.
 pub(crate) fn start(
     tx: &mut Tx<'_>,
     copyset: CopysetId,
     conf_epoch: u64,
-    removed: ReplicaId,
+    removed: Option<ReplicaId>,
     to: ChunkserverId,
     started_unix_ms: u64,
 ) -> Step {
     let row: CopysetRow = tx.get(&copyset)?.ok_or(CommandRefusal::PlanOutdated)?;
     let target: ChunkserverRow = tx.get(&to)?.ok_or(CommandRefusal::NoSuchChunkserver(to))?;
     let busy = tx.has::<MoveRow>(&copyset)? || tx.has::<OutRow>(&to)?;
-    let outdated =
-        row.conf_epoch != conf_epoch || row.replicas.iter().all(|r| r.replica != removed);
+    let is_needed = match removed {
+        Some(removed) => row.replicas.iter().any(|r| r.replica == removed),
+        None => row.replicas.len() < tx.expect::<PoolRow>(&row.pool)?.replicas as usize,
+    };
+    let outdated = row.conf_epoch != conf_epoch || !is_needed;
     let mut zones = vec![target.zone];
-    for stays in row.replicas.iter().filter(|r| r.replica != removed) {
+    for stays in row.replicas.iter().filter(|r| Some(r.replica) != removed) {
         zones.push(tx.expect::<ChunkserverRow>(&stays.chunkserver)?.zone);
     }
     zones.sort_unstable();
     let together = zones.windows(2).any(|pair| pair[0] == pair[1]);
     // Rebuilding a replica in place is allowed.
-    let hosts_already = row.replicas.iter().any(|r| r.chunkserver == to && r.replica != removed);
+    let hosts_already =
+        row.replicas.iter().any(|r| r.chunkserver == to && Some(r.replica) != removed);
     if busy || outdated || together || hosts_already {
         return Err(CommandRefusal::PlanOutdated.into());
     }
     let replica = ReplicaId(tx.next_id(Counter::Replica)?);
-    let added = ReplicaRow { replica, chunkserver: to, created: false };
+    let added = Some(ReplicaRow { replica, chunkserver: to, created: false });
     tx.put(&copyset, &MoveRow { removed, added, state: MoveState::Adding, started_unix_ms });
     tx.put(&(to, copyset), &HostedRow);
+    Ok(CommandOutcome::Done)
+}
+
+/// Begins to remove a replica that the pool does not want, or names another one for the removal in
+/// progress. Fails like [`start`].
+pub(crate) fn start_removal(
+    tx: &mut Tx<'_>,
+    copyset: CopysetId,
+    conf_epoch: u64,
+    removed: ReplicaId,
+    started_unix_ms: u64,
+) -> Step {
+    let row: CopysetRow = tx.get(&copyset)?.ok_or(CommandRefusal::PlanOutdated)?;
+    let is_needed = match tx.get::<MoveRow>(&copyset)? {
+        Some(moving) => moving.added.is_none(),
+        None => row.replicas.len() > tx.expect::<PoolRow>(&row.pool)?.replicas as usize,
+    };
+    let is_member = row.replicas.iter().any(|r| r.replica == removed);
+    if !is_needed || !is_member || row.conf_epoch != conf_epoch {
+        return Err(CommandRefusal::PlanOutdated.into());
+    }
+    let removed = Some(removed);
+    tx.put(&copyset, &MoveRow { removed, added: None, state: MoveState::Adding, started_unix_ms });
     Ok(CommandOutcome::Done)
 }
 
 /// The new replica exists on its disk.
 pub(crate) fn created(tx: &mut Tx<'_>, copyset: CopysetId, replica: ReplicaId) -> Step<()> {
     if let Some(mut row) = of(tx, copyset, replica)? {
-        row.added.created = true;
+        row.added = row.added.map(|added| ReplicaRow { created: true, ..added });
         tx.put(&copyset, &row);
     }
     Ok(())
@@ -118,15 +148,39 @@ pub(crate) fn cancel(tx: &mut Tx<'_>, copyset: CopysetId, added: ReplicaId) -> S
 
 /// Retires the old replica once the group has its new membership. A no-op if the move has ended.
 pub(crate) fn finish(tx: &mut Tx<'_>, copyset: CopysetId, added: ReplicaId) -> Step {
+    // The replica is a member, so it exists.
+    created(tx, copyset, added)?;
     let Some(ended) = of(tx, copyset, added)? else { return Ok(CommandOutcome::Done) };
-    let mut row: CopysetRow = tx.expect(&copyset)?;
-    for replica in row.replicas.iter_mut().filter(|r| r.replica == ended.removed) {
-        tx.delete::<HostedRow>(&(replica.chunkserver, copyset));
-        retire(tx, copyset, *replica);
-        // The replica is a member, so it exists.
-        *replica = ReplicaRow { created: true, ..ended.added };
+    adopt(tx, copyset, &ended)
+}
+
+/// Retires the replica that the group has removed. That may be one that the move named earlier. A
+/// no-op if the move has ended.
+pub(crate) fn finish_removal(
+    tx: &mut Tx<'_>,
+    copyset: CopysetId,
+    conf_epoch: u64,
+    removed: ReplicaId,
+) -> Step {
+    if let Some(ended) = tx.get::<MoveRow>(&copyset)?
+        && ended.added.is_none()
+        && tx.expect::<CopysetRow>(&copyset)?.conf_epoch == conf_epoch
+    {
+        return adopt(tx, copyset, &MoveRow { removed: Some(removed), ..ended });
     }
-    tx.put(&(ended.added.chunkserver, copyset), &HostedRow);
+    Ok(CommandOutcome::Done)
+}
+
+/// Gives the copyset's row the members after a move, and ends the move.
+fn adopt(tx: &mut Tx<'_>, copyset: CopysetId, ended: &MoveRow) -> Step {
+    let mut row: CopysetRow = tx.expect(&copyset)?;
+    if let Some(gone) = row.replicas.iter().find(|r| Some(r.replica) == ended.removed) {
+        if ended.target() != Some(gone.chunkserver) {
+            tx.delete::<HostedRow>(&(gone.chunkserver, copyset));
+        }
+        retire(tx, copyset, *gone);
+    }
+    row.replicas = ended.members_after(&row);
     row.conf_epoch += 1;
     tx.put(&copyset, &row);
     tx.delete::<MoveRow>(&copyset);
@@ -137,19 +191,20 @@ pub(crate) fn finish(tx: &mut Tx<'_>, copyset: CopysetId, added: ReplicaId) -> S
 pub(crate) fn end_cancelled(tx: &mut Tx<'_>, copyset: CopysetId, added: ReplicaId) -> Step {
     if let Some(ended) = of(tx, copyset, added)?
         && ended.state == MoveState::Cancelling
+        && let Some(added) = ended.added
     {
         let row: CopysetRow = tx.expect(&copyset)?;
-        if row.replicas.iter().all(|r| r.chunkserver != ended.added.chunkserver) {
-            tx.delete::<HostedRow>(&(ended.added.chunkserver, copyset));
+        if row.replicas.iter().all(|r| r.chunkserver != added.chunkserver) {
+            tx.delete::<HostedRow>(&(added.chunkserver, copyset));
         }
-        retire(tx, copyset, ended.added);
+        retire(tx, copyset, added);
         tx.delete::<MoveRow>(&copyset);
     }
     Ok(CommandOutcome::Done)
 }
 
-/// Records that a replica was replaced.
-fn retire(tx: &mut Tx<'_>, copyset: CopysetId, gone: ReplicaRow) {
+/// Records that a replica may be deleted.
+pub(super) fn retire(tx: &mut Tx<'_>, copyset: CopysetId, gone: ReplicaRow) {
     tx.put(&(copyset, gone.replica), &RetiredRow { chunkserver: gone.chunkserver });
 }
 
@@ -199,5 +254,5 @@ pub(crate) fn delete_orphan(
 }
 
 fn of(tx: &Tx<'_>, copyset: CopysetId, added: ReplicaId) -> Step<Option<MoveRow>> {
-    Ok(tx.get::<MoveRow>(&copyset)?.filter(|row| row.added.replica == added))
+    Ok(tx.get::<MoveRow>(&copyset)?.filter(|row| row.added.is_some_and(|r| r.replica == added)))
 }

@@ -423,10 +423,12 @@ pub(crate) struct ChunkserverUuidRow(pub(crate) ChunkserverId);
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct PoolRow {
     pub(crate) name: String,
-    /// Replicas of each copyset.
+    /// Replicas that each copyset should have. Moves bring the copysets there.
     pub(crate) replicas: u32,
     /// Number of copysets.
     pub(crate) copysets: u32,
+    /// The number of copysets that the operator has asked for. 0: it grows with the disks.
+    pub(crate) copysets_wanted: u32,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
@@ -455,25 +457,33 @@ pub(crate) struct HostedRow;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum MoveState {
-    /// The new replica is created, catches up and replaces the old one as a voter.
+    /// The new replica is created, catches up and becomes a voter. The old one leaves.
     Adding,
     /// The new replica must be removed from the group again.
     Cancelling,
 }
 
-/// A move in progress: a new replica replaces an old one.
+/// A move in progress: a copyset gains a replica, loses one, or both.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct MoveRow {
-    pub(crate) removed: ReplicaId,
-    pub(crate) added: ReplicaRow,
+    pub(crate) removed: Option<ReplicaId>,
+    pub(crate) added: Option<ReplicaRow>,
     pub(crate) state: MoveState,
     pub(crate) started_unix_ms: u64,
 }
 
 impl MoveRow {
-    /// The replica that has this one's place once the move is complete.
-    pub(crate) fn successor(&self, replica: ReplicaRow) -> ReplicaRow {
-        if replica.replica == self.removed { self.added } else { replica }
+    /// The replicas that the copyset has once the move is complete.
+    pub(crate) fn members_after(&self, row: &CopysetRow) -> Vec<ReplicaRow> {
+        let successor =
+            |r: &ReplicaRow| if Some(r.replica) == self.removed { self.added } else { Some(*r) };
+        let extra = self.added.filter(|_| self.removed.is_none());
+        row.replicas.iter().filter_map(successor).chain(extra).collect()
+    }
+
+    /// The chunkserver of the new replica.
+    pub(crate) fn target(&self) -> Option<ChunkserverId> {
+        self.added.map(|added| added.chunkserver)
     }
 }
 

@@ -1,19 +1,14 @@
-//! Chunkservers, pools and copysets.
+//! Chunkservers and the replicas that they host.
 //!
 //! Invariants: disk uuids and chunkserver ids map one to one, permanently. Replica ids come from
 //! one counter and are never reused (INV). A replica that was reported once is never created empty
-//! again (INV: a wiped disk can only join as a new learner). A copyset's replicas are in distinct
-//! zones, even if zones changed during planning.
+//! again (INV: a wiped disk can only join as a new learner).
 
 use super::command::{CommandOutcome, Registration};
 use super::moves;
-use super::row::{
-    ChunkserverRow, ChunkserverUuidRow, ClusterRow, CopysetRow, Counter, HostedRow, PoolNameRow,
-    PoolRow, ReplicaRow,
-};
+use super::row::{ChunkserverRow, ChunkserverUuidRow, ClusterRow, CopysetRow, Counter, HostedRow};
 use super::{CommandRefusal, Step, Tx};
-use ogee_common::id::{ChunkserverId, CopysetId, PoolId, ReplicaId};
-use std::collections::BTreeSet;
+use ogee_common::id::{ChunkserverId, CopysetId, ReplicaId};
 
 /// Sets the cluster id, unless it is already set.
 pub(crate) fn form(tx: &mut Tx<'_>, cluster: [u8; 16], now_unix_ms: u64) -> Step {
@@ -80,45 +75,6 @@ pub(crate) fn chunkservers_of(
     let mut rows = tx.all::<ChunkserverRow>()?;
     rows.retain(|(_, row)| row.pool == pool);
     Ok(rows)
-}
-
-/// Creates a pool with the planned copysets. Rechecks the plan, because earlier log entries may
-/// have invalidated it. Fails with `AlreadyExists`, or with `Unavailable` when the plan does not
-/// fit the chunkservers any more.
-pub(crate) fn create_pool(
-    tx: &mut Tx<'_>,
-    name: &str,
-    replicas: u32,
-    copysets: &[Vec<ChunkserverId>],
-) -> Step {
-    if tx.has::<PoolNameRow>(&name.to_owned())? {
-        return Err(CommandRefusal::PoolTaken { name: name.to_owned() }.into());
-    }
-    let pool = PoolId(tx.next_id32(Counter::Pool)?);
-    for hosts in copysets {
-        let mut zones = BTreeSet::new();
-        let mut rows = vec![];
-        for host in hosts {
-            let row: ChunkserverRow = tx.get(host)?.ok_or(CommandRefusal::PlanOutdated)?;
-            if row.pool != name || !zones.insert(row.zone) {
-                return Err(CommandRefusal::PlanOutdated.into());
-            }
-            let replica = ReplicaId(tx.next_id(Counter::Replica)?);
-            rows.push(ReplicaRow { replica, chunkserver: *host, created: false });
-        }
-        if rows.len() != replicas as usize {
-            return Err(CommandRefusal::PlanOutdated.into());
-        }
-        let id = CopysetId(tx.next_id32(Counter::Copyset)?);
-        for host in hosts {
-            tx.put(&(*host, id), &HostedRow);
-        }
-        tx.put(&id, &CopysetRow { pool, conf_epoch: 1, replicas: rows });
-    }
-    let copysets = u32::try_from(copysets.len()).expect("copyset ids have 32 bits");
-    tx.put(&pool, &PoolRow { name: name.to_owned(), replicas, copysets });
-    tx.put(&name.to_owned(), &PoolNameRow(pool));
-    Ok(CommandOutcome::Pool(pool))
 }
 
 pub(crate) fn created(tx: &mut Tx<'_>, replicas: &[(CopysetId, ReplicaId)]) -> Step {

@@ -115,6 +115,7 @@ pub(crate) fn is_of_client(command: &Command) -> bool {
             | C::ReplicasCreated { .. }
             | C::TasksDone { .. }
             | C::FinishMove { .. }
+            | C::FinishRemoval { .. }
             | C::EndMove { .. }
     );
     !of_chunkserver && !is_about_mds(command)

@@ -20,6 +20,7 @@ pub(crate) mod names;
 pub(crate) mod nodes;
 mod observed_replicas;
 pub(crate) mod ops;
+mod pools;
 pub(crate) mod quiesce;
 mod recovery;
 mod registration;

@@ -13,7 +13,7 @@ use crate::machine::Step;
 use crate::machine::command::Command;
 use crate::machine::moves::{ReplicaStatus, replica_status};
 use crate::machine::row::{
-    ChunkserverRow, CopysetRow, MoveRow, MoveState, OutReason, OutRow, PoolNameRow,
+    ChunkserverRow, CopysetRow, MoveRow, MoveState, OutReason, OutRow, PoolNameRow, PoolRow,
     RebalanceLimitRow, RebalancePausedRow, ReplicaRow,
 };
 use crate::machine::tx::Tx;
@@ -35,6 +35,7 @@ impl Core {
     pub(crate) fn scene(&self) -> Result<ClusterScene> {
         self.read(|tx| {
             let mut scene = ClusterScene {
+                pools: tx.all::<PoolRow>()?.into_iter().collect(),
                 copysets: tx.all::<CopysetRow>()?,
                 moves: tx.all::<MoveRow>()?.into_iter().collect(),
                 copysets_max: self.copysets_max,
@@ -94,19 +95,23 @@ impl Core {
         if actions.is_empty() {
             actions.extend(scene.rebalance());
         }
+        let growth = if actions.is_empty() { scene.growth() } else { None };
         let limit = self.row::<RebalanceLimitRow>(&())?;
         // Lift it for all moves, because rebuilds may wait for their slots.
         let limit = limit.filter(|_| !scene.lacks_replicas()).map_or(0, |row| row.0);
         let moves = (scene.moves.len() + actions.len()).max(1);
         self.move_limit.store(limit / moves as u64, Ordering::Relaxed);
-        for action in actions {
-            tracing::info!(target: "controlpath", ?action, "replica move");
-            let command = match action {
-                MoveAction::Start { copyset, conf_epoch, removed, to } => {
-                    Command::StartMove { copyset, conf_epoch, removed, to }
-                }
-                MoveAction::Cancel { copyset, added } => Command::CancelMove { copyset, added },
-            };
+        let command_of = |action: MoveAction| match action {
+            MoveAction::Start { copyset, conf_epoch, removed, to } => {
+                Command::StartMove { copyset, conf_epoch, removed, to }
+            }
+            MoveAction::Remove { copyset, conf_epoch, removed } => {
+                Command::StartRemoval { copyset, conf_epoch, removed }
+            }
+            MoveAction::Cancel { copyset, added } => Command::CancelMove { copyset, added },
+        };
+        for command in actions.into_iter().map(command_of).chain(growth.map(Command::Pool)) {
+            tracing::info!(target: "controlpath", ?command, "replica move");
             match self.propose(command).await {
                 // A refusal means that the plan was stale. The next round plans again.
                 Ok(_) | Err(CallError::Refused(_)) => {}
@@ -158,11 +163,13 @@ impl Core {
             for report in reports {
                 let copyset = CopysetId(report.copyset);
                 let Some(moving) = tx.get::<MoveRow>(&copyset)? else { continue };
-                let works_again = moving.added.chunkserver == id
-                    && moving.removed.0 == report.replica
-                    && !failed.contains(&moving.removed);
-                if works_again && moving.state == MoveState::Adding {
-                    commands.push(Command::CancelMove { copyset, added: moving.added.replica });
+                let replica = ReplicaId(report.replica);
+                let works_again = moving.removed == Some(replica) && !failed.contains(&replica);
+                if let Some(added) = moving.added.filter(|added| added.chunkserver == id)
+                    && works_again
+                    && moving.state == MoveState::Adding
+                {
+                    commands.push(Command::CancelMove { copyset, added: added.replica });
                 } else if report.leader == id.0 && !report.voters.is_empty() {
                     let row: CopysetRow = tx.expect(&copyset)?;
                     commands.extend(settled(copyset, &row, &moving, report));
@@ -184,7 +191,7 @@ impl Core {
         let age = Duration::from_millis(clock::unix_ms().saturating_sub(moving.started_unix_ms));
         let works = |r: &&ReplicaRow| {
             let (vitals, silent) = self.live.vitals(r.chunkserver);
-            r.replica != moving.removed
+            Some(r.replica) != moving.removed
                 && silent < age
                 && self.live.is_up(r.chunkserver)
                 && vitals.is_some_and(|vitals| !vitals.failed.contains(&r.replica))
@@ -207,23 +214,23 @@ impl Core {
         for (copyset, row) in hosted {
             // For a rebuild in place, the old replica is deleted first. It may be the last copy.
             let must_wait = |moving: &MoveRow| {
-                let old = mds::HeldReplica { copyset: copyset.0, replica: moving.removed.0 };
-                moving.added.chunkserver == id
-                    && r.held.contains(&old)
+                moving.target() == Some(id)
+                    && r.held.iter().any(|held| Some(ReplicaId(held.replica)) == moving.removed)
                     && (moving.state == MoveState::Cancelling
                         || !self.majority_outlived(row, moving))
             };
             let moving = tx.get::<MoveRow>(copyset)?.filter(|moving| !must_wait(moving));
-            let replaced = moving.as_ref().filter(|m| m.added.chunkserver == id).map(|m| m.removed);
+            let replaced =
+                moving.as_ref().filter(|m| m.target() == Some(id)).and_then(|m| m.removed);
             rebuilt.extend(replaced.map(|replica| (copyset.0, replica.0)));
             let of_row = row.replicas.iter().filter(|r| r.chunkserver == id).map(|r| r.replica);
             own.extend(of_row.filter(|r| Some(*r) != replaced).map(|r| (copyset.0, r.0)));
             let Some(moving) = moving else { continue };
-            if moving.added.chunkserver == id {
-                own.insert((copyset.0, moving.added.replica.0));
+            if let Some(added) = moving.added.filter(|added| added.chunkserver == id) {
+                own.insert((copyset.0, added.replica.0));
                 if moving.state == MoveState::Adding {
-                    let replica = moving.added.replica.0;
-                    let create = !moving.added.created;
+                    let replica = added.replica.0;
+                    let create = !added.created;
                     let bytes_per_second = self.move_limit.load(Ordering::Relaxed);
                     let copyset = copyset.0;
                     orders.join.push(mds::Join { copyset, replica, create, bytes_per_second });
@@ -234,10 +241,16 @@ impl Core {
             let Some(moving) = tx.get::<MoveRow>(&CopysetId(copyset))? else { continue };
             let cancel = moving.state == MoveState::Cancelling;
             // A replica that does not exist yet cannot answer.
-            if moving.added.created || cancel {
-                let added = Some(convert::replica(&moving.added, addrs));
-                let removed = moving.removed.0;
-                orders.moves.push(mds::MoveOrder { copyset, added, removed, cancel });
+            if moving.added.is_none_or(|added| added.created) || cancel {
+                let row: CopysetRow = tx.expect(&CopysetId(copyset))?;
+                orders.moves.push(mds::MoveOrder {
+                    copyset,
+                    added: moving.added.map(|added| convert::replica(&added, addrs)),
+                    removed: moving.removed.map_or(0, |removed| removed.0),
+                    cancel,
+                    members: row.replicas.iter().map(|r| r.replica.0).collect(),
+                    conf_epoch: row.conf_epoch,
+                });
             }
         }
         let mut orphans = vec![];
@@ -247,6 +260,10 @@ impl Core {
             let is_rebuilt = rebuilt.contains(&(held.copyset, held.replica));
             if is_rebuilt || replica_status(tx, copyset, replica)? == ReplicaStatus::Retired {
                 orders.drop.push(*held);
+                if !tx.has::<CopysetRow>(&copyset)? {
+                    // Its pool was removed.
+                    self.live.forget_leader(copyset);
+                }
             } else {
                 orphans.push((copyset, replica));
             }
@@ -355,8 +372,10 @@ impl Core {
             |(id, row): (&CopysetId, _)| self.show(*id, row, copysets.get(id).copied(), sizes(*id));
         let mut moves: Vec<mds::Move> = scene.moves.iter().map(show).collect();
         moves.sort_by_key(|m| (m.started_unix_ms, m.copyset));
-        let queued = scene.copysets.iter().filter(|(id, _)| !scene.moves.contains_key(id));
-        let queued = queued.map(|(id, row)| sizes(*id) * scene.to_replace(row).count() as u64);
+        let queued = scene.copysets.iter().map(|(id, row)| {
+            let running = usize::from(scene.moves.get(id).is_some_and(|m| m.added.is_some()));
+            sizes(*id) * scene.missing(row).saturating_sub(running) as u64
+        });
         let loads = scene.chunkservers.keys().filter_map(|id| self.live.load(*id));
         let rate = loads.map(|load| load.copy_rate).sum();
         mds::MoveList {
@@ -376,25 +395,27 @@ impl Core {
         bytes: u64,
     ) -> mds::Move {
         let from = copyset
-            .and_then(|c| c.replicas.iter().find(|r| r.replica == row.removed))
+            .and_then(|c| c.replicas.iter().find(|r| Some(r.replica) == row.removed))
             .map_or(0, |r| r.chunkserver.0);
-        let state = match (row.state, row.added.created) {
-            (MoveState::Cancelling, _) => "cancelling",
-            (MoveState::Adding, false) => "waiting",
-            (MoveState::Adding, true) => "copying",
+        let (state, bytes) = match (row.state, row.added.map(|added| added.created)) {
+            (_, None) => ("removing", 0),
+            (MoveState::Cancelling, _) => ("cancelling", bytes),
+            (MoveState::Adding, Some(false)) => ("waiting", bytes),
+            (MoveState::Adding, Some(true)) => ("copying", bytes),
         };
+        let to = row.target().unwrap_or(ChunkserverId(0));
         let applied = |chunkserver| self.live.applied(id, chunkserver);
-        let copied = self.live.vitals(row.added.chunkserver).0.unwrap_or_default().copied;
+        let copied = self.live.vitals(to).0.unwrap_or_default().copied;
         let copied = copied.iter().find(|(copyset, _)| *copyset == id).map_or(0, |(_, n)| *n);
         mds::Move {
             bytes,
             copied_bytes: copied.min(bytes),
             copyset: id.0,
             from,
-            to: row.added.chunkserver.0,
+            to: to.0,
             started_unix_ms: row.started_unix_ms,
             state: state.to_owned(),
-            applied: applied(row.added.chunkserver),
+            applied: applied(to),
             leader_applied: applied(self.live.leader(id).chunkserver),
         }
     }
@@ -408,12 +429,22 @@ fn settled(
     report: &mds::CopysetReport,
 ) -> Option<Command> {
     let voters: BTreeSet<ReplicaId> = report.voters.iter().map(|v| ReplicaId(*v)).collect();
-    let added = moving.added.replica;
-    if voters == row.replicas.iter().map(|r| moving.successor(*r).replica).collect() {
+    let old: BTreeSet<ReplicaId> = row.replicas.iter().map(|r| r.replica).collect();
+    let Some(ReplicaRow { replica: added, .. }) = moving.added else {
+        // A late report from before the group grew would look the same, but for its epoch.
+        let conf_epoch = row.conf_epoch;
+        let removed = *old.difference(&voters).next()?;
+        let one_left = voters.is_subset(&old) && voters.len() + 1 == old.len();
+        return (one_left && report.conf_epoch == conf_epoch).then_some(Command::FinishRemoval {
+            copyset,
+            conf_epoch,
+            removed,
+        });
+    };
+    if voters == moving.members_after(row).iter().map(|r| r.replica).collect() {
         // Finish even a cancelled move: the cancellation came too late.
         return Some(Command::FinishMove { copyset, added });
     }
-    let old: BTreeSet<ReplicaId> = row.replicas.iter().map(|r| r.replica).collect();
     let gone = !report.learners.contains(&added.0);
     (moving.state == MoveState::Cancelling && voters == old && gone)
         .then_some(Command::EndMove { copyset, added })
@@ -437,8 +468,12 @@ mod tests {
             conf_epoch: 1,
             replicas: vec![replica(1), replica(2), replica(3)],
         };
-        let moving =
-            |state| MoveRow { removed: ReplicaId(2), added: replica(9), state, started_unix_ms: 0 };
+        let moving = |state| MoveRow {
+            removed: Some(ReplicaId(2)),
+            added: Some(replica(9)),
+            state,
+            started_unix_ms: 0,
+        };
         let report = |voters: &[u64], learners: &[u64]| mds::CopysetReport {
             voters: voters.to_vec(),
             learners: learners.to_vec(),
@@ -456,5 +491,15 @@ mod tests {
         assert_eq!(settled(copyset, &row, &adding, &report(&[1, 2, 3], &[])), None);
         let ended = settled(copyset, &row, &cancelling, &report(&[1, 2, 3], &[]));
         assert_eq!(ended, Some(Command::EndMove { copyset, added }));
+
+        let removal = MoveRow { added: None, ..adding };
+        let after = |voters: &[u64], conf_epoch| {
+            let report = mds::CopysetReport { conf_epoch, ..report(voters, &[]) };
+            settled(copyset, &row, &removal, &report)
+        };
+        let done = Command::FinishRemoval { copyset, conf_epoch: 1, removed: ReplicaId(3) };
+        assert_eq!(after(&[1, 2], 1), Some(done), "the move had named that one before");
+        assert_eq!(after(&[1, 2], 0), None, "a report from before the order");
+        assert_eq!(after(&[1, 2, 3], 1), None);
     }
 }

@@ -234,7 +234,7 @@ impl Core {
         let scene = self.scene()?;
         let is_up = |id| self.live.is_up(id);
         let is_alone = |(copyset, row): &(CopysetId, CopysetRow)| {
-            let moving = scene.moves.get(copyset).filter(|moving| moving.added.created);
+            let added = scene.moves.get(copyset).and_then(|m| m.added).filter(|r| r.created);
             // Hosts come back one by one, so a rebuild may have begun that can never go on. But a
             // new replica that has received anything may be a voter that the copies do not know.
             let may_have_data = |target| {
@@ -242,16 +242,15 @@ impl Core {
                     || !self.live.heard_of(target)
                     || self.live.applied(*copyset, target) > 0
             };
-            let is_deleted = |r: &ReplicaRow| {
-                moving.is_some_and(|moving| moving.added.chunkserver == r.chunkserver)
-            };
+            let is_deleted =
+                |r: &ReplicaRow| added.is_some_and(|added| added.chunkserver == r.chunkserver);
             let works = |r: &&ReplicaRow| {
                 r.chunkserver != id
                     && is_up(r.chunkserver)
                     && !scene.failed.contains(&r.replica)
                     && !is_deleted(r)
             };
-            !moving.is_some_and(|moving| may_have_data(moving.added.chunkserver))
+            !added.is_some_and(|added| may_have_data(added.chunkserver))
                 && 2 * row.replicas.iter().filter(works).count() <= row.replicas.len()
         };
         let hosted = self.read(|tx| topology::hosted(tx, id))?;

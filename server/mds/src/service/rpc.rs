@@ -92,6 +92,8 @@ calls! {
         delete_snapshot(DeleteSnapshotRequest) -> Empty;
         clone_volume(CloneVolumeRequest) -> Volume;
         create_pool(CreatePoolRequest) -> Pool;
+        set_pool(SetPoolRequest) -> Pool;
+        remove_pool(RemovePoolRequest) -> Empty;
         create_lazy_volume(CreateLazyVolumeRequest) -> Volume;
         take_and_delete_volume(DeleteVolumeRequest) -> Empty;
         trash_volume(TrashVolumeRequest) -> Trashed;

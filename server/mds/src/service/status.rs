@@ -20,6 +20,7 @@ use crate::placement::PlacementError;
 use crate::refusal::{self, CommandRefusal, USERS_SHOWN_MAX};
 use ogee_common::id::ChunkserverId;
 use ogee_common::name::NameError;
+use ogee_common::size::ByteLen;
 use ogee_proto::{ERROR_METADATA, LEADER_METADATA, MdsErrorKind};
 use ogee_raft::RaftError;
 use std::error::Error;
@@ -48,6 +49,8 @@ pub(crate) enum CallError {
     TooMany { what: &'static str, max: usize },
     #[error("plan copysets")]
     Placement(#[source] PlacementError),
+    #[error("the new replicas need {}, and its disks lack the room; add disks first", ByteLen(*bytes))]
+    NoRoomForReplicas { bytes: u64 },
     /// Every copyset has at least one full disk.
     #[error("no copyset has room for another segment")]
     NoRoom,
@@ -173,6 +176,7 @@ impl CallError {
             Self::Placement(PlacementError::TooFewZones { .. }) | Self::NoRoom => {
                 MdsErrorKind::NoSpace
             }
+            Self::NoRoomForReplicas { .. } => MdsErrorKind::NoSpace,
             Self::NotLeader { .. } => MdsErrorKind::NotLeader,
             Self::NoSuchQuiesce | Self::NoSuchOrphan { .. } => MdsErrorKind::NotFound,
             Self::NotAttached => MdsErrorKind::Fenced,

@@ -76,8 +76,7 @@ fn effect_of_stop(
             |members: &[ReplicaRow]| members.iter().any(is_hit) && lacks_majority(members, stopped);
         // During a move, the group may already have its new voters.
         let moving = scene.moves.get(copyset);
-        let successor = |r: &ReplicaRow| moving.map_or(*r, |moving| moving.successor(*r));
-        let after: Vec<ReplicaRow> = row.replicas.iter().map(successor).collect();
+        let after = moving.map_or_else(Vec::new, |moving| moving.members_after(row));
         reply.copysets += 1;
         reply.stopped_now += u32::from(lacks_majority(&row.replicas, &HashSet::new()));
         reply.stopped_then += u32::from(stops(&row.replicas) || stops(&after));

@@ -1,25 +1,21 @@
-//! Calls about chunkservers, pools and copysets, and the heartbeats by which chunkservers learn
+//! Calls about chunkservers and copysets, and the heartbeats by which chunkservers learn
 //! what to do.
 
 use super::convert::count_of;
 use super::freshness::{self, Witness};
-use super::{CallError, Core, RequestId, Result, convert, names};
+use super::{Core, Result, convert, names};
 use crate::liveness::{ReportedLeader, Vitals};
 use crate::machine::command::Command;
 use crate::machine::row::{
-    ChunkserverRow, CopysetRow, MoveRow, OutRow, PoolNameRow, PoolRow, TaskKind, TaskRow,
-    TaskTodoRow,
+    ChunkserverRow, CopysetRow, MoveRow, OutRow, TaskKind, TaskRow, TaskTodoRow,
 };
 use crate::machine::tx::Tx;
 use crate::machine::{Step, layers, tasks, topology};
-use crate::placement::{self, Disk, PlacementError};
-use crate::refusal::CommandRefusal;
 use ogee_common::id::{ChunkserverId, CopysetId, ReplicaId, Term};
 use ogee_common::limits::COPYSETS_PER_CHUNKSERVER_LIMIT;
-use ogee_common::rng;
 use ogee_proto::mds::{self, layer_task::Kind};
 use std::collections::btree_map::Entry;
-use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
+use std::collections::{BTreeMap, HashMap, HashSet};
 
 /// Maximum copysets per call: enough for many segments.
 const COPYSETS_ASKED_MAX: usize = 4096;
@@ -107,7 +103,7 @@ impl Core {
         let replicas = self.read(|tx| {
             let mut created = vec![];
             for (copyset, row) in &hosted {
-                let joining = tx.get::<MoveRow>(copyset)?.map(|moving| moving.added);
+                let joining = tx.get::<MoveRow>(copyset)?.and_then(|moving| moving.added);
                 for new in row.replicas.iter().chain(&joining).filter(|replica| !replica.created) {
                     if new.chunkserver == id && reported.get(&copyset.0) == Some(&new.replica.0) {
                         created.push((*copyset, new.replica));
@@ -243,7 +239,14 @@ impl Core {
         let rows = self.read(|tx| {
             let mut rows = vec![];
             for id in r.ids.iter().map(|id| CopysetId(*id)) {
-                rows.extend(tx.get::<CopysetRow>(&id)?.map(|row| (id, row)));
+                let Some(mut row) = tx.get::<CopysetRow>(&id)? else { continue };
+                // A new replica may lead before the move ends, so clients need its address.
+                if let Some(added) = tx.get::<MoveRow>(&id)?.and_then(|moving| moving.added)
+                    && row.replicas.iter().all(|r| r.chunkserver != added.chunkserver)
+                {
+                    row.replicas.push(added);
+                }
+                rows.push((id, row));
             }
             Ok(rows)
         })?;
@@ -293,69 +296,5 @@ impl Core {
             }
         };
         Ok(mds::ChunkserverList { chunkservers: rows.into_iter().map(show).collect() })
-    }
-
-    pub(crate) async fn create_pool(
-        &self,
-        id: RequestId,
-        r: mds::CreatePoolRequest,
-    ) -> Result<mds::Pool> {
-        let name = names::name("pool", &r.name)?;
-        self.lead().await?;
-        if self.answered(id)?.is_some() {
-            return self.pool(name);
-        }
-        let disks = self.read(|tx| {
-            if tx.has::<PoolNameRow>(&name)? {
-                return Err(CommandRefusal::PoolTaken { name: name.clone() }.into());
-            }
-            let mut disks = vec![];
-            for (id, row) in topology::chunkservers_of(tx, &name)? {
-                if !tx.has::<OutRow>(&id)? {
-                    disks.push(Disk { id, zone: row.zone });
-                }
-            }
-            Ok(disks)
-        })?;
-        let max = self.copysets_max;
-        let wanted = match r.copysets {
-            0 => placement::default_copysets(disks.len(), r.replicas),
-            n if n as usize > disks.len() * max as usize => {
-                let needed = n as usize / disks.len().max(1);
-                return Err(CallError::Placement(PlacementError::TooManyCopysets { needed, max }));
-            }
-            n => n,
-        };
-        let plan = placement::plan(&disks, r.replicas, wanted, max, rng::nonzero_u64())
-            .map_err(CallError::Placement)?;
-        let command =
-            Command::CreatePool { name: name.clone(), replicas: r.replicas, copysets: plan };
-        self.propose_once(id, command).await?;
-        self.pool(name)
-    }
-
-    fn pool(&self, name: String) -> Result<mds::Pool> {
-        let pool = self.pools()?.into_iter().find(|p| p.name == name);
-        pool.ok_or_else(|| CommandRefusal::NoSuchPool { name }.into())
-    }
-
-    fn pools(&self) -> Result<Vec<mds::Pool>> {
-        self.read(|tx| {
-            let mut pools = vec![];
-            for (id, row) in tx.all::<PoolRow>()? {
-                let servers = topology::chunkservers_of(tx, &row.name)?;
-                let zones: BTreeSet<&str> = servers.iter().map(|(_, s)| &s.zone[..]).collect();
-                let chunkservers = count_of(servers.len());
-                let zones = count_of(zones.len());
-                let PoolRow { name, replicas, copysets } = row;
-                pools.push(mds::Pool { id: id.0, name, replicas, copysets, chunkservers, zones });
-            }
-            Ok(pools)
-        })
-    }
-
-    pub(crate) async fn list_pools(&self) -> Result<mds::PoolList> {
-        self.lead_even_if_outdated().await?;
-        Ok(mds::PoolList { pools: self.pools()? })
     }
 }

@@ -239,3 +239,29 @@ fn a_leader_hands_over_before_it_is_removed() {
     cluster.node(next).propose(1, b"after", None).expect("two of two");
     assert!(!cluster.node(old).group(1).is_leader() && cluster.node(old).read(1).is_err());
 }
+
+#[test]
+fn the_only_voter_hands_its_group_to_a_learner() {
+    let mut cluster = RaftHarness::prepare(Setup { processes: 2, ..Setup::default() });
+    (1..=2).for_each(|p| cluster.boot(p));
+    let [old, new] = [1, 2].map(|p| crate::harness::replica(1, p));
+    let node = cluster.node(1);
+    let group = node.group(1);
+    node.run(async move { group.initialize([(old, 1)].into()).await }).expect("initialize");
+    wait("a leader", || node.read(1).is_ok());
+    node.propose(1, b"before", None).expect("one of one");
+    let group = node.group(1);
+    node.run(async move { group.add_learner(new, 2).await }).expect("a learner is added");
+    advance(RaftTuning::default().election_max * 5);
+    let group = node.group(1);
+    assert!(node.run(async move { group.hears(new) }), "even when the group is idle");
+    let replace = |process: u32| {
+        let group = cluster.node(process).group(1);
+        cluster.node(process).run(async move { group.change_voters([new].into()).await }).is_ok()
+    };
+    wait("the learner to take over", || replace(1) || replace(2));
+    assert!(node.read(1).is_err());
+    cluster.kill(1);
+    cluster.node(2).propose(1, b"after", None).expect("one of one");
+    assert_eq!(cluster.node(2).commands(1).len(), 2);
+}

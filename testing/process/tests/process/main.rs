@@ -20,6 +20,7 @@ mod nbd_clients;
 mod nbd_map;
 mod old_metadata;
 mod operator;
+mod pools;
 mod qos;
 mod readers;
 mod rollback_fence;

@@ -9,6 +9,7 @@ use super::super::command::{
 use super::super::identity::{Claim, IdentityCommand};
 use super::super::key::KeyPart;
 use super::super::nodes::NodeCommand;
+use super::super::pools::PoolCommand;
 use super::super::recovery::RecoveryCommand;
 use super::super::row::*;
 use super::super::schedules::ScheduleCommand;
@@ -176,7 +177,10 @@ fn other_rows(l: &mut Lines) {
     };
     l.row(&ChunkserverId(1), &chunkserver);
     l.row(b"fedcba9876543210", &ChunkserverUuidRow(ChunkserverId(1)));
-    l.row(&PoolId(1), &PoolRow { name: "p".into(), replicas: 3, copysets: 24 });
+    l.row(
+        &PoolId(1),
+        &PoolRow { name: "p".into(), replicas: 3, copysets: 24, copysets_wanted: 32 },
+    );
     l.row(&"p".into(), &PoolNameRow(PoolId(1)));
     let replica =
         |n| ReplicaRow { replica: ReplicaId(n), chunkserver: ChunkserverId(1), created: n == 1 };
@@ -197,8 +201,8 @@ fn other_rows(l: &mut Lines) {
         vec![member(8, Consistency::Quiesced, None), member(9, Consistency::Bypassed, Some(6))];
     l.row(&SnapshotGroupId(2), &SnapshotGroupRow { members });
     l.row(&VolumeSnapshotId(8), &GroupedRow(SnapshotGroupId(2)));
-    let removed = ReplicaId(2);
-    let added = replica(9);
+    let removed = Some(ReplicaId(2));
+    let added = Some(replica(9));
     for (copyset, state) in [(1, MoveState::Adding), (2, MoveState::Cancelling)] {
         l.row(&CopysetId(copyset), &MoveRow { removed, added, state, started_unix_ms: 1000 });
     }
@@ -363,11 +367,16 @@ fn commands() -> Vec<Command> {
         },
         Command::ReplicasCreated { replicas: vec![(CopysetId(1), ReplicaId(2))] },
         Command::TasksDone { done: vec![(6, CopysetId(1))] },
-        Command::CreatePool {
+        super::create_pool("p", vec![vec![ChunkserverId(1)]]),
+        Command::Pool(PoolCommand::Set {
             name: "p".into(),
-            replicas: 3,
-            copysets: vec![vec![ChunkserverId(1)]],
-        },
+            replicas: Some(3),
+            copysets_wanted: None,
+        }),
+        Command::Pool(PoolCommand::Grow { pool: PoolId(1), present: 2, copysets: vec![] }),
+        Command::Pool(PoolCommand::Remove { name: "p".into() }),
+        Command::StartRemoval { copyset: CopysetId(1), conf_epoch: 2, removed: ReplicaId(3) },
+        Command::FinishRemoval { copyset: CopysetId(1), conf_epoch: 2, removed: ReplicaId(3) },
         Command::CreateGroup { parts },
         Command::ConfirmGroup { group },
         Command::DropGroup { group },
@@ -375,7 +384,7 @@ fn commands() -> Vec<Command> {
         Command::StartMove {
             copyset: CopysetId(1),
             conf_epoch: 2,
-            removed: ReplicaId(3),
+            removed: Some(ReplicaId(3)),
             to: ChunkserverId(4),
         },
         Command::CancelMove { copyset: CopysetId(1), added: ReplicaId(9) },

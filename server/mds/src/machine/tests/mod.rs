@@ -10,6 +10,7 @@ mod moves;
 mod nodes;
 mod options;
 mod oracle;
+mod pools;
 mod recovery;
 mod replay;
 mod rules;
@@ -24,6 +25,7 @@ use super::command::{
     decode_answer,
 };
 use super::identity::{Claim, IdentityCommand};
+use super::pools::PoolCommand;
 use super::row::{Consistency, TABLES, VolumeRow};
 use super::tx::Tx;
 use super::{MdsMachine, SharedRows, Step, attach, namespace};
@@ -38,6 +40,11 @@ use std::sync::Arc;
 
 pub(crate) const GIB: u64 = 1 << 30;
 pub(crate) const CLUSTER: [u8; 16] = *b"test cluster 123";
+
+fn create_pool(name: &str, copysets: Vec<Vec<ChunkserverId>>) -> Command {
+    let name = name.into();
+    Command::Pool(PoolCommand::Create { name, replicas: 3, copysets_wanted: 0, copysets })
+}
 
 /// A state machine on a store in memory, and the log that it was given.
 pub(crate) struct Bench {
@@ -66,7 +73,7 @@ impl Bench {
         }
         let hosts: Vec<ChunkserverId> = (1..=3).map(ChunkserverId).collect();
         let copysets = vec![hosts; copysets as usize];
-        bench.run(Command::CreatePool { name: "p".into(), replicas: 3, copysets }).expect("pool");
+        bench.run(create_pool("p", copysets)).expect("pool");
         bench
     }
 

@@ -33,7 +33,7 @@ fn start(
     to: ChunkserverId,
 ) -> Result<CommandOutcome, CommandRefusal> {
     let conf_epoch = row(b).conf_epoch;
-    b.run(Command::StartMove { copyset: COPYSET, conf_epoch, removed, to })
+    b.run(Command::StartMove { copyset: COPYSET, conf_epoch, removed: Some(removed), to })
 }
 
 #[test]
@@ -46,7 +46,7 @@ fn a_move_replaces_one_replica_by_one_with_a_new_id() {
         matches!(start(&mut b, before.replicas[0].replica, NEW), Err(CommandRefusal::PlanOutdated)),
         "one at a time"
     );
-    let added = moving(&b).expect("a move").added;
+    let added = moving(&b).and_then(|m| m.added).expect("a move");
     assert_eq!((added.chunkserver, added.created), (NEW, false));
     assert!(
         added.replica > before.replicas.iter().map(|r| r.replica).max().expect("three"),
@@ -55,7 +55,7 @@ fn a_move_replaces_one_replica_by_one_with_a_new_id() {
     assert_eq!(row(&b), before, "the members are the old ones until the group says otherwise");
     assert!(hosted(&b, NEW) && hosted(&b, lost.chunkserver));
     b.run(Command::ReplicasCreated { replicas: vec![(COPYSET, added.replica)] }).expect("created");
-    assert!(moving(&b).expect("a move").added.created);
+    assert!(moving(&b).and_then(|m| m.added).expect("a move").created);
     let other = ReplicaId(added.replica.0 + 1);
     b.run(Command::FinishMove { copyset: COPYSET, added: other })
         .expect("of another move: nothing");
@@ -82,7 +82,7 @@ fn a_replica_rebuilt_in_its_place_gets_a_new_id_and_its_chunkserver_keeps_the_co
         let before = row(&b);
         let failed = before.replicas[1];
         start(&mut b, failed.replica, failed.chunkserver).expect("started");
-        let added = moving(&b).expect("a move").added;
+        let added = moving(&b).and_then(|m| m.added).expect("a move");
         assert!(
             added.replica > before.replicas.iter().map(|r| r.replica).max().expect("three"),
             "never used before"
@@ -108,7 +108,7 @@ fn a_cancelled_move_ends_as_the_group_decides() {
         let mut b = bench();
         let before = row(&b);
         start(&mut b, before.replicas[1].replica, NEW).expect("started");
-        let added = moving(&b).expect("a move").added.replica;
+        let added = moving(&b).and_then(|m| m.added).expect("a move").replica;
         b.run(Command::EndMove { copyset: COPYSET, added }).expect("nothing: it was not cancelled");
         assert!(moving(&b).is_some());
         b.run(Command::CancelMove { copyset: COPYSET, added }).expect("cancelled");
@@ -133,11 +133,16 @@ fn a_move_that_does_not_fit_is_refused() {
         |result| assert!(matches!(result, Err(CommandRefusal::PlanOutdated)), "{result:?}");
     outdated(start(&mut b, ReplicaId(999), NEW));
     outdated(start(&mut b, lost, replicas[0].chunkserver));
-    outdated(b.run(Command::StartMove { copyset: COPYSET, conf_epoch: 9, removed: lost, to: NEW }));
+    outdated(b.run(Command::StartMove {
+        copyset: COPYSET,
+        conf_epoch: 9,
+        removed: Some(lost),
+        to: NEW,
+    }));
     outdated(b.run(Command::StartMove {
         copyset: CopysetId(77),
         conf_epoch: 1,
-        removed: lost,
+        removed: Some(lost),
         to: NEW,
     }));
     assert!(matches!(
@@ -154,7 +159,7 @@ fn a_move_that_does_not_fit_is_refused() {
     let other = b.run(Command::StartMove {
         copyset: CopysetId(2),
         conf_epoch: 1,
-        removed: ReplicaId(5),
+        removed: Some(ReplicaId(5)),
         to: NEW,
     });
     outdated(other);

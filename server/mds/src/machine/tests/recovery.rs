@@ -2,10 +2,11 @@
 //! place of all rows.
 
 use super::super::command::{Command, Registration};
+use super::super::pools::PoolCommand;
 use super::super::recovery::{RecoveryCommand, is_taken};
 use super::super::row::{
-    Consistency, CopysetRow, CounterRow, DeletedVolumeRow, LayerRow, MetadataVersion, Row as _,
-    TABLES, VolumeRow,
+    Consistency, CopysetRow, CounterRow, DeletedVolumeRow, LayerRow, MetadataVersion, PoolRow,
+    Row as _, TABLES, VolumeRow,
 };
 use super::super::trash::TrashCommand;
 use super::super::tx::Tx;
@@ -88,6 +89,20 @@ fn a_copy_that_is_still_true_changes_only_in_numbers() {
         "nobody gets an epoch that somebody may have seen"
     );
     assert!(bench.create("b", GIB).expect("a volume").layer > LayerId(layer.0 + 1000));
+}
+
+#[test]
+fn replicas_that_a_pool_gained_after_the_copy_are_kept() {
+    let bench = Bench::with_pool(1);
+    corrected(&bench, &reports(&[(1, 1), (2, 2), (3, 3), (4, 4), (5, 5)], &[]));
+    assert_eq!(bench.read(|tx| Ok(tx.all::<PoolRow>()?))[0].1.replicas, 5);
+}
+
+#[test]
+fn retired_replicas_do_not_bring_a_removed_pool_back() {
+    let mut bench = Bench::with_pool(1);
+    bench.run(Command::Pool(PoolCommand::Remove { name: "p".into() })).expect("removed");
+    assert_eq!(corrected(&bench, &reports(&MEMBERS, &[])), RecoveryFindings::default());
 }
 
 #[test]

@@ -748,8 +748,7 @@ fn disks_keep_their_identity() {
 fn pools_are_planned_on_what_is_there() {
     let mut b = Bench::with_pool(2);
     let hosts = |ids: [u32; 3]| ids.map(ChunkserverId).to_vec();
-    let create =
-        |name: &str, copysets| Command::CreatePool { name: name.into(), replicas: 3, copysets };
+    let create = super::create_pool;
     assert!(matches!(b.run(create("p", vec![])), Err(CommandRefusal::PoolTaken { .. })));
     assert_eq!(
         b.run(create("q", vec![hosts([1, 2, 3])])),

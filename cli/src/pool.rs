@@ -1,0 +1,181 @@
+//! `ogee pool`: creates, lists, changes and removes pools.
+
+use crate::output::{Output, counted, table};
+use crate::{Context, Result, names};
+use clap::Subcommand;
+use ogee_cli_support::fail::ErrorContext;
+use ogee_client::MdsClient;
+use ogee_common::clock::now;
+use ogee_common::limits::REPLICAS_DEFAULT;
+use ogee_proto::mds as m;
+use serde::Serialize;
+use serde_json::json;
+use std::time::Duration;
+
+/// How long `pool create` waits for a new pool to serve.
+const POOL_SERVES: Duration = Duration::from_secs(60);
+const POOL_POLL: Duration = Duration::from_millis(100);
+
+#[derive(Debug, Clone, Subcommand)]
+pub(crate) enum PoolCommand {
+    /// Create a pool from the chunkservers that name it in their configuration
+    #[command(after_help = "Example:\n  ogee pool create default --replicas 3 --copysets 16")]
+    Create {
+        /// The pool
+        #[arg(value_parser = names::plain)]
+        name: String,
+        /// Replicas of each chunk, each in a different zone; 1 and 2 survive no failure
+        #[arg(long, default_value_t = REPLICAS_DEFAULT)]
+        replicas: u32,
+        /// Number of copysets; with 0 the MDS chooses, and adds more as the pool gains disks
+        #[arg(long, default_value_t = 0)]
+        copysets: u32,
+    },
+    /// List the pools
+    Ls,
+    /// Change the number of replicas or copysets while guests run
+    #[command(
+        after_help = "Examples:\n  ogee pool set default --replicas 3\n  ogee pool set default --copysets 64"
+    )]
+    Set {
+        /// The pool
+        #[arg(value_parser = names::plain)]
+        name: String,
+        /// Replicas of each chunk, each in a different zone; 1 and 2 survive no failure
+        #[arg(long, required_unless_present = "copysets")]
+        replicas: Option<u32>,
+        /// Number of copysets, which can only rise; with 0 it follows the number of disks
+        #[arg(long)]
+        copysets: Option<u32>,
+    },
+    /// Remove a pool that has no volumes, not even in the trash
+    #[command(after_help = "Example:\n  ogee pool rm scratch")]
+    Rm {
+        /// The pool
+        #[arg(value_parser = names::plain)]
+        name: String,
+    },
+}
+
+#[derive(Debug, Serialize)]
+struct PoolView {
+    id: u32,
+    name: String,
+    replicas: u32,
+    /// Zones that may fail without stopping guests, once no copyset is changing.
+    failures_survived: u32,
+    copysets: u32,
+    /// 0: the number grows with the disks.
+    copysets_wanted: u32,
+    /// Copysets that still have fewer or more than `replicas`.
+    copysets_changing: u32,
+    chunkservers: u32,
+    zones: u32,
+}
+
+impl From<m::Pool> for PoolView {
+    fn from(p: m::Pool) -> Self {
+        Self {
+            id: p.id,
+            name: p.name,
+            replicas: p.replicas,
+            failures_survived: p.replicas.saturating_sub(1) / 2,
+            copysets: p.copysets,
+            copysets_wanted: p.copysets_wanted,
+            copysets_changing: p.copysets_changing,
+            chunkservers: p.chunkservers,
+            zones: p.zones,
+        }
+    }
+}
+
+impl PoolView {
+    /// What is still to do, or else whether the pool is fragile.
+    fn note(&self) -> String {
+        if self.copysets_changing > 0 {
+            let changing = counted(self.copysets_changing, "copyset");
+            format!("{changing} still to change: ogee cluster moves --watch")
+        } else if self.copysets_wanted > self.copysets {
+            let wanted = self.copysets_wanted;
+            format!("grows to {wanted} copysets when balanced: ogee cluster rebalance")
+        } else if self.failures_survived == 0 {
+            "survives no failure".to_owned()
+        } else {
+            format!("survives {}", counted(self.failures_survived, "failure"))
+        }
+    }
+}
+
+pub(crate) async fn run(context: &Context, command: PoolCommand) -> Result<()> {
+    match command {
+        PoolCommand::Create { name, replicas, copysets } => {
+            let mds = context.mds()?;
+            let request = m::CreatePoolRequest { name: name.clone(), replicas, copysets };
+            let pool = mds.create_pool(request).await.context(format!("create pool {name}"))?;
+            warn_if_fragile(context.out, &pool);
+            wait_led(&mds, context.out, &pool).await;
+            let text = |p: &PoolView| format!("created pool {name} with {} copysets", p.copysets);
+            context.out.result(&PoolView::from(pool), text)
+        }
+        PoolCommand::Ls => list(context).await,
+        PoolCommand::Set { name, replicas, copysets } => {
+            let request = m::SetPoolRequest { name: name.clone(), replicas, copysets };
+            let pool = context.mds()?.set_pool(request).await;
+            let pool = pool.context(format!("change pool {name}"))?;
+            warn_if_fragile(context.out, &pool);
+            context.out.result(&PoolView::from(pool), |p| {
+                format!("pool {name}: {}; {}", counted(p.replicas, "replica"), p.note())
+            })
+        }
+        PoolCommand::Rm { name } => {
+            let request = m::RemovePoolRequest { name: name.clone() };
+            context.mds()?.remove_pool(request).await.context(format!("remove pool {name}"))?;
+            context.out.result(&json!({"removed": name}), |_| format!("removed pool {name}"))
+        }
+    }
+}
+
+pub(crate) async fn list(context: &Context) -> Result<()> {
+    let reply = context.mds()?.list_pools().await.context("list pools")?;
+    let pools: Vec<PoolView> = reply.pools.into_iter().map(PoolView::from).collect();
+    context.out.result(&pools, |pools| {
+        table(pools)
+            .column("NAME", |p| &p.name)
+            .column("REPLICAS", |p| p.replicas)
+            .column("COPYSETS", |p| p.copysets)
+            .column("CHUNKSERVERS", |p| p.chunkservers)
+            .column("ZONES", |p| p.zones)
+            .column("NOTE", PoolView::note)
+            .counted("pool")
+    })
+}
+
+fn warn_if_fragile(out: Output, pool: &m::Pool) {
+    let why = match pool.replicas {
+        1 => "the data of a lost disk is gone",
+        2 => "IO needs both, so guests stall while one disk is down",
+        _ => return,
+    };
+    out.warn(&format!(
+        "a pool with {} survives no failure: {why}; with three zones: ogee pool set {} --replicas 3",
+        counted(pool.replicas, "replica"),
+        pool.name
+    ));
+}
+
+/// Waits until each copyset of a new pool has a leader: volumes can be used from then on.
+async fn wait_led(mds: &MdsClient, out: Output, pool: &m::Pool) {
+    let deadline = now() + POOL_SERVES;
+    loop {
+        let list = mds.list_copysets().await.unwrap_or_default();
+        let led = list.copysets.iter().filter(|c| c.pool == pool.id && c.leader != 0).count();
+        if led >= pool.copysets as usize {
+            return;
+        }
+        if now() >= deadline {
+            let text = format!("{led} of its {} copysets have a leader so far", pool.copysets);
+            return out.warn(&format!("{text}: ogee status shows when guests are served"));
+        }
+        tokio::time::sleep(POOL_POLL).await;
+    }
+}

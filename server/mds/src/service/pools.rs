@@ -1,0 +1,166 @@
+//! Calls that create, change, list and remove pools.
+//!
+//! Invariant: the MDS refuses a pool that its disks cannot hold, but never a step down.
+
+use super::convert::count_of;
+use super::{CallError, Core, RequestId, Result, names};
+use crate::machine::command::Command;
+use crate::machine::pools::PoolCommand;
+use crate::machine::row::{CopysetRow, OutRow, PoolNameRow, PoolRow};
+use crate::machine::{namespace, topology};
+use crate::placement::{self, Disk, PlacementError};
+use crate::rebalance::DiskRoom;
+use crate::refusal::CommandRefusal;
+use ogee_common::id::{ChunkserverId, PoolId};
+use ogee_common::rng;
+use ogee_proto::mds;
+use std::collections::BTreeSet;
+
+impl Core {
+    pub(crate) async fn create_pool(
+        &self,
+        id: RequestId,
+        r: mds::CreatePoolRequest,
+    ) -> Result<mds::Pool> {
+        let name = names::name("pool", &r.name)?;
+        self.lead().await?;
+        if self.answered(id)?.is_some() {
+            return self.pool(name);
+        }
+        if self.row::<PoolNameRow>(&name)?.is_some() {
+            return Err(CommandRefusal::PoolTaken { name }.into());
+        }
+        let command = PoolCommand::Create {
+            name: name.clone(),
+            replicas: r.replicas,
+            copysets_wanted: r.copysets,
+            copysets: self.plan_pool(&name, r.replicas, r.copysets)?,
+        };
+        self.propose_once(id, Command::Pool(command)).await?;
+        self.pool(name)
+    }
+
+    pub(crate) async fn set_pool(
+        &self,
+        id: RequestId,
+        r: mds::SetPoolRequest,
+    ) -> Result<mds::Pool> {
+        let name = names::name("pool", &r.name)?;
+        self.lead().await?;
+        if self.answered(id)?.is_some() {
+            return self.pool(name);
+        }
+        let (pool, row) = self.read(|tx| {
+            let pool = namespace::pool(tx, &name)?;
+            Ok((pool, tx.expect::<PoolRow>(&pool)?))
+        })?;
+        let replicas = r.replicas.unwrap_or(row.replicas);
+        if !(1..=row.replicas).contains(&replicas) || r.copysets > Some(row.copysets) {
+            // A new pool of this shape must be possible.
+            let copysets = r.copysets.unwrap_or(row.copysets_wanted).max(row.copysets);
+            self.plan_pool(&name, replicas, copysets)?;
+            self.check_room_for_replicas(pool, replicas)?;
+        }
+        let command = PoolCommand::Set {
+            name: name.clone(),
+            replicas: r.replicas,
+            copysets_wanted: r.copysets,
+        };
+        self.propose_once(id, Command::Pool(command)).await?;
+        self.pool(name)
+    }
+
+    pub(crate) async fn remove_pool(
+        &self,
+        id: RequestId,
+        r: mds::RemovePoolRequest,
+    ) -> Result<mds::Empty> {
+        let name = names::name("pool", &r.name)?;
+        self.propose_once(id, Command::Pool(PoolCommand::Remove { name })).await?;
+        Ok(mds::Empty {})
+    }
+
+    pub(crate) async fn list_pools(&self) -> Result<mds::PoolList> {
+        self.lead_even_if_outdated().await?;
+        Ok(mds::PoolList { pools: self.pools()? })
+    }
+
+    /// Plans a new pool on the disks that name it. With 0 copysets, their number follows the disks.
+    fn plan_pool(
+        &self,
+        name: &str,
+        replicas: u32,
+        copysets: u32,
+    ) -> Result<Vec<Vec<ChunkserverId>>> {
+        let disks = self.read(|tx| {
+            let mut disks = vec![];
+            for (id, row) in topology::chunkservers_of(tx, name)? {
+                if !tx.has::<OutRow>(&id)? {
+                    disks.push(Disk { id, zone: row.zone });
+                }
+            }
+            Ok(disks)
+        })?;
+        let max = self.copysets_max;
+        let wanted = match copysets {
+            0 => placement::default_copysets(disks.len(), replicas),
+            n if n as usize > disks.len() * max as usize => {
+                let needed = n as usize / disks.len().max(1);
+                return Err(CallError::Placement(PlacementError::TooManyCopysets { needed, max }));
+            }
+            n => n,
+        };
+        placement::plan(&disks, replicas, wanted, max, rng::nonzero_u64())
+            .map_err(CallError::Placement)
+    }
+
+    /// Refuses replicas that would fill the pool's disks, and so stop its guests.
+    fn check_room_for_replicas(&self, pool: PoolId, replicas: u32) -> Result<()> {
+        let scene = self.scene()?;
+        let mut bytes = 0;
+        for (id, row) in scene.copysets.iter().filter(|(_, row)| row.pool == pool) {
+            let new = u64::from(replicas).saturating_sub(row.replicas.len() as u64);
+            bytes += new * scene.replica_bytes.get(id).copied().unwrap_or(0);
+        }
+        let disks = scene.chunkservers.values().filter(|c| c.pool == Some(pool) && !c.out);
+        let room = disks.filter_map(|c| c.room).reduce(|a, b| DiskRoom {
+            capacity_bytes: a.capacity_bytes + b.capacity_bytes,
+            free_bytes: a.free_bytes + b.free_bytes,
+            data_bytes: a.data_bytes + b.data_bytes,
+        });
+        if bytes > 0 && room.is_some_and(|room| !room.can_take(bytes)) {
+            return Err(CallError::NoRoomForReplicas { bytes });
+        }
+        Ok(())
+    }
+
+    fn pool(&self, name: String) -> Result<mds::Pool> {
+        let pool = self.pools()?.into_iter().find(|p| p.name == name);
+        pool.ok_or_else(|| CommandRefusal::NoSuchPool { name }.into())
+    }
+
+    fn pools(&self) -> Result<Vec<mds::Pool>> {
+        self.read(|tx| {
+            let copysets = tx.all::<CopysetRow>()?;
+            let mut pools = vec![];
+            for (id, row) in tx.all::<PoolRow>()? {
+                let servers = topology::chunkservers_of(tx, &row.name)?;
+                let zones: BTreeSet<&str> = servers.iter().map(|(_, s)| &s.zone[..]).collect();
+                let own = copysets.iter().filter(|(_, c)| c.pool == id);
+                let changing =
+                    own.filter(|(_, c)| c.replicas.len() != row.replicas as usize).count();
+                pools.push(mds::Pool {
+                    id: id.0,
+                    name: row.name,
+                    replicas: row.replicas,
+                    copysets: row.copysets,
+                    chunkservers: count_of(servers.len()),
+                    zones: count_of(zones.len()),
+                    copysets_wanted: row.copysets_wanted,
+                    copysets_changing: count_of(changing),
+                });
+            }
+            Ok(pools)
+        })
+    }
+}

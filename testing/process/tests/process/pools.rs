@@ -1,0 +1,69 @@
+//! A pool changes its replicas and copysets under verified load, and goes when it is empty.
+
+use anyhow::{Context, Result, ensure};
+use ogee_testkit::cluster::Cluster;
+use ogee_testkit::corrupt::{data_files, wait_rebuilt};
+use ogee_testkit::load::Load;
+use ogee_testkit::wait;
+
+fn set_replicas(cluster: &Cluster, replicas: usize) -> Result<()> {
+    let set = cluster.ogee(&["pool", "set", "default", "--replicas", &replicas.to_string()])?;
+    ensure!(set.code == 0, "{set:?}");
+    ensure!(set.stderr.contains("survives no failure") == (replicas < 3), "{set:?}");
+    cluster.ok(&["cluster", "moves", "--watch"])?;
+    let list = cluster.json(&["cluster", "copysets"])?;
+    for copyset in list.as_array().context("a list")? {
+        ensure!(copyset["replicas"].as_array().map(Vec::len) == Some(replicas), "{copyset}");
+    }
+    Ok(())
+}
+
+/// Moves all replicas off a chunkserver that has some.
+fn drain_one(cluster: &Cluster) -> Result<()> {
+    let id = cluster.json(&["cluster", "copysets"])?[0]["replicas"][0]["chunkserver"].to_string();
+    cluster.ok(&["cluster", "out", &id])?;
+    cluster.ok(&["cluster", "moves", "--watch"])?;
+    cluster.ok(&["cluster", "in", &id]).map(drop)
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "system test"]
+async fn a_pool_changes_under_load_and_goes_when_it_is_empty() -> Result<()> {
+    let mut cluster = Cluster::start_with("pools", 3, 1, &["--copysets", "2"])?;
+    cluster.logs().begin_faults()?;
+    cluster.ok(&["cluster", "rebalance", "--pause"])?;
+    cluster.ok(&["volume", "create", "disk", "--size", "32M"])?;
+    let volume = cluster.attach("disk").await?;
+    let load = Load::new(32 << 20, 2, 5).with_large_writes();
+    let running = load.start(&volume, 0);
+    for replicas in [2, 1] {
+        load.goes_on(&running, 100).await?;
+        set_replicas(&cluster, replicas)?;
+        drain_one(&cluster)?;
+    }
+    load.goes_on(&running, 100).await?;
+    ensure!(cluster.refused(&["pool", "set", "default", "--replicas", "4"])?.contains("4 zones"));
+    set_replicas(&cluster, 3)?;
+    cluster.ok(&["pool", "set", "default", "--copysets", "3"])?;
+    wait::for_value("a new copyset with a leader", || {
+        Ok((cluster.json(&["cluster", "copysets"])?[2]["leader"].as_u64() > Some(0)).then_some(()))
+    })?;
+    wait_rebuilt(&cluster)?;
+    cluster.kill("cs-1")?;
+    load.goes_on(&running, 100).await?;
+    running.finish().await?;
+    load.verify(&volume).await?;
+    volume.detach().await?;
+
+    cluster.revive()?;
+    ensure!(cluster.refused(&["pool", "rm", "default"])?.contains("it has volumes: disk"));
+    cluster.ok(&["volume", "rm", "disk", "--now"])?;
+    cluster.ok(&["pool", "rm", "default"])?;
+    for n in 1..=3 {
+        wait::for_value("an empty disk", || Ok(data_files(&cluster, n)?.is_empty().then_some(())))?;
+    }
+    let created =
+        cluster.ogee(&["pool", "create", "default", "--replicas", "2", "--copysets", "1"])?;
+    ensure!(created.code == 0 && created.stderr.contains("survives no failure"), "{created:?}");
+    cluster.shut_down()
+}
