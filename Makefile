@@ -150,6 +150,10 @@ STEPS ?= 2000
 operator: quick ## random volume commands under kills, compared with a model
 	"$(QUICK_DIR)/operator" $(or $(SEED),1) $(STEPS)
 
+clone-cycles: rocksdb ## 500,000 clones come and go; memory, disk and rebuilds must not grow
+	OGEE_CLONE_CYCLES=$(or $(CYCLES),500000) cargo test $(ALL) --lib --test it -- \
+		--nocapture clone_cycles
+
 # make sim SEEDS=2000 FROM=1 JOBS=2. SEED=7 replays one seed; RUST_LOG=debug shows its log.
 # docs/internals/testing.md explains BUG=skip-fence and PROFILE=disasters.
 SEEDS ?= 1000000

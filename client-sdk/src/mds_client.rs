@@ -194,8 +194,9 @@ impl MdsClient {
         let at = nodes.current;
         let node = nodes.list.get_mut(at)?;
         if node.client.is_none() {
-            node.client =
-                Some(Grpc::new(channel(&self.0.network, &node.addr, MDS_ATTEMPT_TIMEOUT)?));
+            let grpc = Grpc::new(channel(&self.0.network, &node.addr, MDS_ATTEMPT_TIMEOUT)?);
+            // Some replies grow with the cluster: the trash, the findings of a recovery.
+            node.client = Some(grpc.max_decoding_message_size(usize::MAX));
         }
         node.client.clone()
     }

@@ -11,6 +11,7 @@ use super::headers::{Ancestor, OpenLayerHeader, WriteHeader, ZeroHeader, put_cha
 use bytes::{BufMut, Bytes, BytesMut};
 use ogee_common::id::{ChunkIndex, LayerId, VolumeSeq};
 use ogee_common::limits::ROWS_PER_CHUNK;
+use std::ops::RangeInclusive;
 
 /// A seal with this seq retires a layer as a volume's head and fences all its attaches. No write
 /// uses this seq.
@@ -25,7 +26,7 @@ pub const NOBODY_READS: VolumeSeq = VolumeSeq(u64::MAX);
 pub struct SealHeader {
     /// The layer.
     pub layer: LayerId,
-    /// Lowest seq that is still accepted. For DropLayer: 0.
+    /// Lowest seq that is still accepted.
     pub seq: VolumeSeq,
 }
 
@@ -64,8 +65,8 @@ pub enum Command {
     OpenLayer(OpenLayerHeader),
     /// The MDS's seal.
     Seal(SealHeader),
-    /// The MDS's order to delete a layer.
-    DropLayer(LayerId),
+    /// Delete the layers with these ids, at least one. The MDS has committed each deletion.
+    DropLayers(RangeInclusive<LayerId>),
     /// The leader's order to copy pages of a layer's ancestors into it.
     Flatten(FlattenHeader),
     /// One step of the MDS's order to merge versions.
@@ -85,7 +86,7 @@ impl Command {
             Self::Zero(header) => header.encode(),
             Self::OpenLayer(header) => header.encode(),
             Self::Seal(s) => encode_u64s(Opcode::Seal, &[s.layer.0, s.seq.0]),
-            Self::DropLayer(layer) => encode_u64s(Opcode::DropLayer, &[layer.0]),
+            Self::DropLayers(ids) => encode_u64s(Opcode::DropLayers, &[ids.start().0, ids.end().0]),
             Self::Flatten(header) => header.encode(),
             Self::Merge(header) => header.encode(),
             Self::Reclaim(header) => header.encode(),
@@ -121,7 +122,11 @@ impl Command {
                 let seq = VolumeSeq(r.u64("seq")?);
                 Ok(Self::Seal(SealHeader { layer, seq }))
             }),
-            Opcode::DropLayer => whole(fields, |r| Ok(Self::DropLayer(LayerId(r.u64("layer")?)))),
+            Opcode::DropLayers => whole(fields, |r| {
+                let ids = LayerId(r.u64("first layer")?)..=LayerId(r.u64("last layer")?);
+                reject_if(ids.is_empty(), "last layer")?;
+                Ok(Self::DropLayers(ids))
+            }),
             other => Err(DecodeError::Opcode(other as u8)),
         }
     }

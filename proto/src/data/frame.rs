@@ -60,8 +60,8 @@ opcodes! {
     CopyUp = 0x08,
     /// Only in the Raft log: refuse writes below a seq.
     Seal = 0x10,
-    /// Only in the Raft log: delete a layer.
-    DropLayer = 0x11,
+    /// Only in the Raft log: delete a span of layers.
+    DropLayers = 0x11,
     /// Only in the Raft log: copy pages of a chunk from the ancestors into the layer.
     Flatten = 0x13,
     /// Only in the Raft log: merge versions of one chunk, a row at a time.
@@ -74,7 +74,7 @@ opcodes! {
     RaftVote = 0x21,
     /// Raft Pre-Vote.
     RaftPreVote = 0x22,
-    /// Raft snapshot manifest.
+    /// A part of a Raft snapshot's manifest.
     RaftSnapshot = 0x23,
     /// Raft TransferLeader.
     RaftTransfer = 0x24,

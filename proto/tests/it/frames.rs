@@ -250,7 +250,7 @@ fn all_commands() -> Vec<(&'static str, Command)> {
         ),
         ("command_write", Command::Write(write, data)),
         ("command_seal", Command::Seal(SealHeader { layer, seq: VolumeSeq(5) })),
-        ("command_drop_layer", Command::DropLayer(layer)),
+        ("command_drop_layer", Command::DropLayers(layer..=LayerId(14))),
         (
             "command_flatten",
             Command::Flatten(FlattenHeader {

@@ -55,7 +55,8 @@ pub(crate) struct Layer {
     pub(crate) fence: AttachEpoch,
     pub(crate) min_seq: VolumeSeq,
     pub(crate) newest_seq: VolumeSeq,
-    pub(crate) gone: bool,
+    /// A tombstone: all ids from `layer` up to this one are deleted.
+    pub(crate) deleted_through: Option<LayerId>,
     pub(crate) parent: Option<LayerId>,
     pub(crate) chunks: Vec<ChunkIndex>,
     /// First and last seq of each span that was merged away: their snapshots were deleted.
@@ -115,9 +116,11 @@ pub(crate) fn reconcile(
         chunkserver(tx, &facts.host, now_unix_ms, &mut found)?;
     }
     copysets(tx, facts, &mut found)?;
-    let known = known_layers(facts);
+    let mut known = known_layers(facts);
+    mark_deleted(tx, facts, &mut known)?;
     // Skip first: the steps below create layers, snapshots and tasks.
-    let highest = known.keys().map(|id| id.0).max().unwrap_or(0);
+    let reports = facts.iter().flat_map(|f| &f.layers);
+    let highest = reports.map(|l| l.deleted_through.unwrap_or(l.layer).0).max().unwrap_or(0);
     skip_numbers(tx, highest)?;
     // Volumes whose clients may have cached placements that are lost. They must attach again.
     let mut ended = BTreeSet::new();
@@ -266,12 +269,26 @@ fn known_layers(facts: &[ChunkserverFacts]) -> Layers {
         known.min_seq = known.min_seq.max(report.min_seq);
         known.newest_seq = known.newest_seq.max(report.newest_seq);
         known.left |= report.fence.0 == u64::MAX;
-        known.gone |= report.gone;
         known.parent = known.parent.or(report.parent);
         known.merged.extend(&report.merged);
         known.chunks.extend(report.chunks.iter().map(|chunk| (*chunk, report.copyset)));
     }
     layers
+}
+
+/// Marks each layer of the copy or of a report that any tombstone covers.
+fn mark_deleted(tx: &Tx<'_>, facts: &[ChunkserverFacts], known: &mut Layers) -> Step<()> {
+    let of_copy = tx.all::<LayerRow>()?.into_iter().map(|(id, _)| id);
+    let mut unmarked: BTreeSet<LayerId> = of_copy.chain(known.keys().copied()).collect();
+    for report in facts.iter().flat_map(|f| &f.layers) {
+        let Some(last) = report.deleted_through else { continue };
+        while let Some(id) = unmarked.range(report.layer..).next().copied().filter(|id| *id <= last)
+        {
+            unmarked.remove(&id);
+            known.entry(id).or_default().gone = true;
+        }
+    }
+    Ok(())
 }
 
 fn unknown_layer(tx: &Tx<'_>, id: LayerId, known: &LayerSummary) -> Step<String> {

@@ -58,12 +58,12 @@ pub struct ApplyEntry {
 pub struct RaftSnapshot {
     /// Position and membership of the state.
     pub applied: Applied,
-    /// The state machine's own description; at most [`MANIFEST_BYTES_MAX`] bytes.
+    /// The state machine's own description, of any length.
     pub manifest: Bytes,
 }
 
-/// Maximum size of a manifest, which must fit in one frame.
-pub const MANIFEST_BYTES_MAX: usize = 7 << 20;
+/// Maximum size of the reply to a [`SnapshotSource::fetch`], which must fit in one frame.
+pub const FETCH_REPLY_BYTES_MAX: usize = 7 << 20;
 
 /// A fatal state machine failure. The replica stops and reports it without retrying.
 #[derive(Debug, thiserror::Error)]
@@ -79,7 +79,7 @@ pub struct StateMachineError {
 type Result<T, E = StateMachineError> = std::result::Result<T, E>;
 
 /// Fetches parts of the sender's state during a snapshot install. The state machine defines the
-/// formats. A request is at most 64 KiB, a reply at most [`MANIFEST_BYTES_MAX`].
+/// formats. A request is at most 64 KiB, a reply at most [`FETCH_REPLY_BYTES_MAX`].
 pub trait SnapshotSource: Send + Sync {
     /// Sends a request to the replica that sent the snapshot.
     ///

@@ -12,7 +12,7 @@ pub fn raft_messages(data: &[u8]) {
     let _ = codec::decode_append_reply(data, None);
     let _ = codec::decode_transfer(data);
     let _ = codec::decode_stored_membership(data);
-    let _ = codec::SnapshotHeader::decode(message, Bytes::copy_from_slice(payload));
+    let _ = codec::SnapshotPart::decode(message, Bytes::copy_from_slice(payload));
     let _ = codec::decode_fetch_reply(message, payload);
     let _ = codec::decode_heartbeats_reply(data, half);
     if let Ok(vote) = codec::decode_vote(data) {

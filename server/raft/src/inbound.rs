@@ -8,7 +8,7 @@
 //! - Entries that do not fit on a full disk are refused, and the leader resends them. An append
 //!   that waited for space would block the purges that free it.
 
-use crate::api::MANIFEST_BYTES_MAX;
+use crate::api::FETCH_REPLY_BYTES_MAX;
 use crate::codec;
 use crate::election::grants::PendingVote;
 use crate::poll_once;
@@ -51,9 +51,9 @@ pub(crate) fn dispatch(
         Opcode::RaftVote => vote(replica, &head.message, VoteKind::Binding, responder),
         Opcode::RaftPreVote => vote(replica, &head.message, VoteKind::Probe, responder),
         Opcode::RaftTransfer => transfer(replica, &head.message, responder),
-        Opcode::RaftSnapshot => match codec::SnapshotHeader::decode(&head.message, payload) {
-            Ok((from, snapshot)) => {
-                tokio::spawn(snapshot::receive(replica.clone(), from, snapshot, responder));
+        Opcode::RaftSnapshot => match codec::SnapshotPart::decode(&head.message, payload) {
+            Ok(part) => {
+                tokio::spawn(snapshot::receive(replica.clone(), part, responder));
             }
             Err(error) => refuse(replica, opcode, &error, responder),
         },
@@ -196,7 +196,7 @@ fn fetch(replica: &Arc<Replica>, request: Bytes, responder: Responder) {
     let replica = replica.clone();
     tokio::spawn(async move {
         match replica.fetch.fetch(request).await {
-            Ok(part) if part.len() > MANIFEST_BYTES_MAX => {
+            Ok(part) if part.len() > FETCH_REPLY_BYTES_MAX => {
                 tracing::error!(target: "controlpath", group = replica.group, bytes = part.len(), "part is too long");
                 responder.status(Status::BadRequest);
             }

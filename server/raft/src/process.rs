@@ -242,6 +242,7 @@ impl RaftProcess {
             reversions: net.reversions,
             votes_from: now + vote_delay,
             installing: watch::Sender::new(false),
+            manifest: Default::default(),
             handed_over: AtomicU64::new(u64::MAX),
             proposals: net.proposals,
             budget: Arc::default(),

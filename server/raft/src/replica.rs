@@ -6,6 +6,7 @@
 use crate::api::{FetchHandler, LeaderHint, RaftError, WalBypass};
 use crate::budget::ProposalBudget;
 use crate::codec::Heartbeat;
+use crate::codec::ManifestBuffer;
 use crate::election::grants::{Arrival, LeaseGrants, PendingVote};
 use crate::election::heartbeat_count::HeartbeatCount;
 use crate::election::lease::LeaseClock;
@@ -29,7 +30,7 @@ use openraft::errors::LinearizableReadError as ReadRefusal;
 use openraft::errors::RaftError::{APIError, Fatal};
 use openraft::errors::{ForwardReason, ForwardToLeader};
 use openraft::{Raft, ServerState};
-use parking_lot::RwLock;
+use parking_lot::{Mutex, RwLock};
 use std::collections::HashMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -80,6 +81,8 @@ pub(crate) struct Replica {
     /// A snapshot is being installed, which may take hours; the state machine does nothing else
     /// meanwhile.
     pub(crate) installing: watch::Sender<bool>,
+    /// The manifest that a leader is sending.
+    pub(crate) manifest: Mutex<ManifestBuffer>,
     /// The last term in which this replica began a leadership transfer, which voids its read lease.
     pub(crate) handed_over: AtomicU64,
     /// `None` without reserved slots.

@@ -9,7 +9,7 @@
 //! confirmation.
 
 use crate::api::{RaftSnapshot, SnapshotSource, StateMachineError};
-use crate::codec::{self, SnapshotHeader};
+use crate::codec::{self, SnapshotHeader, SnapshotPart};
 use crate::replica::Replica;
 use crate::state::{GroupState, GroupStatus};
 use crate::storage::machine::{InstallOutcome, MachineFault, SnapshotMarker};
@@ -139,17 +139,30 @@ impl Drop for InstallGuard {
     }
 }
 
-/// Installs a leader's snapshot and replies with this replica's vote.
-pub(crate) async fn receive(
-    replica: Arc<Replica>,
-    head: SnapshotHeader,
-    snapshot: RaftSnapshot,
-    responder: Responder,
-) {
+/// Takes a part of a leader's snapshot, and installs the snapshot after the last one. Replies with
+/// this replica's vote.
+pub(crate) async fn receive(replica: Arc<Replica>, part: SnapshotPart, responder: Responder) {
+    let head = part.head().clone();
     let known = replica.vote();
     if known > head.vote {
         return responder.send(Status::Ok, &codec::encode_vote_only(&known), Bytes::new());
     }
+    // Refuse at the first part, so that the leader does not send the others in vain.
+    if *replica.installing.borrow() {
+        return responder.status(Status::Overloaded);
+    }
+    let added = replica.manifest.lock().add(part);
+    let snapshot = match added {
+        Ok(Some(snapshot)) => snapshot,
+        Ok(None) => {
+            return responder.send(Status::Ok, &codec::encode_vote_only(&known), Bytes::new());
+        }
+        Err(error) => {
+            let group = replica.group;
+            tracing::warn!(target: "controlpath", group, %error, "raft snapshot must start again");
+            return responder.bad_request(&error);
+        }
+    };
     let Some(installing) = InstallGuard::begin(&replica) else {
         return responder.status(Status::Overloaded);
     };

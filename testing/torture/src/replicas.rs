@@ -2,7 +2,9 @@
 //! It fetches them like a replica that installs a Raft snapshot. No client may write meanwhile.
 
 use anyhow::{Context, Result, bail, ensure};
-use ogee_chunkserver::copyset::fetch::{FetchRequest, FetchedRow, ListAnswer, RowsAnswer};
+use ogee_chunkserver::copyset::fetch::{
+    FetchRequest, FetchedRow, ListAnswer, RowsAnswer, column_start,
+};
 use ogee_chunkserver::store::key::VersionKey;
 use ogee_chunkserver::store::row::PageState;
 use ogee_client::Cluster;
@@ -82,7 +84,7 @@ impl Peer {
     /// or has yet to confirm pages after a crash.
     async fn content(&self) -> Result<Option<(u64, Content)>> {
         let mut content = Content::new();
-        let mut from = Some(ChunkIndex(0));
+        let mut from = Some(column_start(ChunkIndex(0)));
         let mut applied = None;
         while let Some(begin) = from {
             let list = ListAnswer::decode(

@@ -29,10 +29,10 @@ const FLAG_GONE: u8 = 1;
 /// A request for a part of the sender's state.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum FetchRequest {
-    /// Which versions exist, for chunks from `from` to `to` inclusive.
+    /// Which versions exist, in order of chunk, layer and seq.
     List {
-        /// First chunk.
-        from: ChunkIndex,
+        /// Where to begin: a [`column_start`] or a [`ListAnswer::next`].
+        from: VersionKey,
         /// Last chunk.
         to: ChunkIndex,
     },
@@ -98,8 +98,8 @@ pub struct Column {
 pub struct ListAnswer {
     /// Index applied by the sender.
     pub applied: u64,
-    /// First chunk that did not fit.
-    pub next: Option<ChunkIndex>,
+    /// First version that did not fit. It may belong to the last column.
+    pub next: Option<VersionKey>,
     /// Columns with at least one version.
     pub columns: BTreeMap<ChunkIndex, Column>,
 }
@@ -127,6 +127,17 @@ pub struct RowsAnswer {
     pub next_row: u8,
     /// The rows.
     pub rows: Vec<FetchedRow>,
+}
+
+/// The position in a listing before all versions of a chunk.
+#[must_use]
+pub const fn column_start(chunk: ChunkIndex) -> VersionKey {
+    VersionKey::new(LayerId(0), chunk, VolumeSeq(0))
+}
+
+/// The sort key of a listing.
+pub(crate) const fn list_order(key: &VersionKey) -> (ChunkIndex, VersionKey) {
+    (key.at.chunk, *key)
 }
 
 /// Verifies a message's checksum and reads it. A failure is a fetch error, not local damage.
@@ -178,7 +189,7 @@ impl FetchRequest {
         match self {
             Self::List { from, to } => {
                 out.push(1);
-                out.extend_from_slice(&from.0.to_le_bytes());
+                put_version(from, &mut out);
                 out.extend_from_slice(&to.0.to_le_bytes());
             }
             Self::Rows { version, from_index, from_row } => {
@@ -205,7 +216,7 @@ impl FetchRequest {
     /// Decodes a request.
     pub fn decode(message: &[u8]) -> Result<Self> {
         open("fetch request", message, |f| match f.u8()? {
-            1 => Ok(Self::List { from: ChunkIndex(f.u32()?), to: ChunkIndex(f.u32()?) }),
+            1 => Ok(Self::List { from: take_version(f)?, to: ChunkIndex(f.u32()?) }),
             2 => {
                 let from_row = f.u8()?;
                 let version = take_version(f)?;
@@ -224,7 +235,7 @@ impl ListAnswer {
     pub fn encode(&self) -> Bytes {
         let mut out = vec![FORMAT, u8::from(self.next.is_some())];
         out.extend_from_slice(&self.applied.to_le_bytes());
-        out.extend_from_slice(&self.next.unwrap_or_default().0.to_le_bytes());
+        put_version(&self.next.unwrap_or(column_start(ChunkIndex(0))), &mut out);
         put_count(self.columns.len(), &mut out);
         for (chunk, column) in &self.columns {
             out.extend_from_slice(&chunk.0.to_le_bytes());
@@ -246,7 +257,7 @@ impl ListAnswer {
     fn take(f: &mut FieldReader<'_>) -> Result<Self> {
         let has_next = f.u8()? == 1;
         let applied = f.u64()?;
-        let next = ChunkIndex(f.u32()?);
+        let next = take_version(f)?;
         let mut columns = BTreeMap::new();
         for _ in 0..f.count(8)? {
             let chunk = ChunkIndex(f.u32()?);

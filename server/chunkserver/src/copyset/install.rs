@@ -22,6 +22,13 @@
 //!   whose parent is gone. A version created during the fetch is left to replay: all its writes
 //!   came after the listing, hence above S, and the versions beneath it are present.
 //!
+//! A refetch keeps each version that has not changed since the listing before: fetching it again
+//! would give the same. So the attempts get shorter, and end although clones keep being deleted.
+//!
+//! A listing comes in parts, and a column may span several. Pages only ever move to a higher seq or
+//! to a child, and both come later in a listing. So a version that is gone when its turn comes has
+//! left its pages in one that is listed.
+//!
 //! The receiver removes versions that the sender lacks. If they were merged away, their pages
 //! arrive with the target: unless the receiver's versions of a layer are a prefix of the sender's,
 //! it fetches all of that layer's rows in the column, however old.
@@ -43,7 +50,8 @@
 //! committed entries, hence `install_high`, before its first lease read.
 
 use super::fetch::{
-    Column, FetchRequest, FetchedRow, ListAnswer, RowsAnswer, by_layer, decode_manifest, pages_sent,
+    Column, FetchRequest, FetchedRow, ListAnswer, RowsAnswer, by_layer, column_start,
+    decode_manifest, list_order, pages_sent,
 };
 use crate::store::CopysetStore;
 use crate::store::copyset_store::WriteGuard;
@@ -65,6 +73,10 @@ use ogee_raft::api::{Applied, RaftSnapshot, SnapshotSource, StateMachineError};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
+
+/// An install flushes when it has written to this many files. Each stays open until then, and a
+/// column has a file for every clone and snapshot.
+const UNFLUSHED_FILES_MAX: usize = 256;
 
 /// Why an install ended early.
 #[derive(Debug, thiserror::Error)]
@@ -100,22 +112,14 @@ pub(crate) async fn install(
     let applied = store.applied();
     let install = Install { store, source, from_index: applied.pos.map_or(0, |p| p.index + 1) };
     store.begin_install().await?;
-    let mut from = Some(ChunkIndex(0));
-    while let Some(first) = from {
-        let list = install.list(first, ChunkIndex(u32::MAX)).await?;
-        if list.next.is_some_and(|next| next <= first) {
-            return Err(ChunkStoreError::Fetch { what: "list of versions" }.into());
+    let list = install.list(ChunkIndex(0), ChunkIndex(u32::MAX)).await?;
+    for chunk in store.chunk_indexes() {
+        if !list.columns.contains_key(&chunk) {
+            install.column(chunk, Column::default(), list.applied).await?;
         }
-        let last = list.next.map_or(u32::MAX, |next| next.0 - 1);
-        for chunk in store.chunks_between(first, ChunkIndex(last)) {
-            if !list.columns.contains_key(&chunk) {
-                install.column(chunk, Column::default()).await?;
-            }
-        }
-        from = list.next;
-        for (chunk, column) in list.columns {
-            install.column(chunk, column).await?;
-        }
+    }
+    for (chunk, column) in list.columns {
+        install.column(chunk, column, list.applied).await?;
     }
     Ok(store.finish_install(&snapshot.applied, layers).await?)
 }
@@ -141,54 +145,93 @@ impl<S: SnapshotSource> Install<'_, S> {
         Ok(answer)
     }
 
+    /// All parts of a listing, with the applied index of the first.
     async fn list(&self, from: ChunkIndex, to: ChunkIndex) -> Result<ListAnswer, InstallError> {
-        Ok(ListAnswer::decode(&self.ask(FetchRequest::List { from, to }).await?)?)
+        let mut all = self.list_part(column_start(from), to).await?;
+        while let Some(from) = all.next {
+            let part = self.list_part(from, to).await?;
+            all.next = part.next;
+            for (chunk, column) in part.columns {
+                all.columns.entry(chunk).or_default().versions.extend(column.versions);
+            }
+        }
+        Ok(all)
     }
 
-    /// Fetches a column as a unit and makes it durable.
-    async fn column(&self, chunk: ChunkIndex, mut column: Column) -> Result<(), InstallError> {
+    async fn list_part(
+        &self,
+        from: VersionKey,
+        to: ChunkIndex,
+    ) -> Result<ListAnswer, InstallError> {
+        let part = ListAnswer::decode(&self.ask(FetchRequest::List { from, to }).await?)?;
+        if part.next.is_some_and(|next| list_order(&next) <= list_order(&from)) {
+            return Err(ChunkStoreError::Fetch { what: "list of versions" }.into());
+        }
+        Ok(part)
+    }
+
+    /// Fetches a column as a unit and makes it durable. The sender listed it at index `listed_at`.
+    async fn column(
+        &self,
+        chunk: ChunkIndex,
+        mut column: Column,
+        mut listed_at: u64,
+    ) -> Result<(), InstallError> {
+        let mut draft = ColumnDraft { chunk, ..ColumnDraft::default() };
         for _ in 0..COLUMN_FETCH_ATTEMPTS {
-            let draft = self.fetch_column(chunk, &column).await?;
-            let now = self.list(chunk, chunk).await?;
+            let is_whole = self.fetch_column(&column, &mut draft).await?;
+            let mut list = self.list(chunk, chunk).await?;
             // This listing is at least as new as every fetched row.
-            self.store.raise_install_high(now.applied).await?;
-            let now = now.columns.get(&chunk).cloned().unwrap_or_default();
+            self.store.raise_install_high(list.applied).await?;
+            let now = list.columns.remove(&chunk).unwrap_or_default();
             let remains = |v: &VersionKey| now.versions.binary_search_by_key(v, |n| n.0).is_ok();
-            if let Some(draft) = draft
-                && column.versions.iter().all(|(version, _)| remains(version))
-            {
+            if is_whole && column.versions.iter().all(|(version, _)| remains(version)) {
                 let _batch = self.store.process().throttle.work(&self.store.process().guests);
                 return Ok(self.store.commit_column(draft).await?);
             }
+            for listed in &column.versions {
+                // A version that was ahead of the sender's log may change under the same index.
+                if listed.1 > listed_at || now.versions.binary_search(listed).is_err() {
+                    draft.fetched.remove(&listed.0);
+                }
+            }
             column = now;
+            listed_at = list.applied;
         }
         Err(ChunkStoreError::Fetch { what: "column (its versions keep changing)" }.into())
     }
 
-    /// Writes a column's data to the files and returns its rows; `None` if a version vanished.
+    /// Fetches what `draft` lacks of a column, and writes the data to the files. Returns `false` if
+    /// a version vanished.
     async fn fetch_column(
         &self,
-        chunk: ChunkIndex,
         column: &Column,
-    ) -> Result<Option<ColumnDraft>, InstallError> {
-        let ours = by_layer(self.store.column_versions(chunk).into_iter());
+        draft: &mut ColumnDraft,
+    ) -> Result<bool, InstallError> {
+        let ours = by_layer(self.store.column_versions(draft.chunk).into_iter());
         let theirs = by_layer(column.versions.iter().map(|v| v.0));
-        let versions = column.versions.iter().map(|v| v.0).collect();
-        let mut draft = ColumnDraft { chunk, versions, ..ColumnDraft::default() };
+        draft.versions = column.versions.iter().map(|v| v.0).collect();
+        // Whether a part of a version is enough depends on the listing, so keep only whole ones.
+        draft.fetched.retain(|_, whole| *whole);
+        draft.rows.retain(|(key, _)| draft.fetched.contains_key(&key.version));
+        let mut is_whole = true;
         for (version, last_index) in &column.versions {
             let have = ours.get(&version.at).map_or(&[][..], Vec::as_slice);
             let is_prefix = theirs.get(&version.at).is_some_and(|t| t.starts_with(have));
             let incremental = is_prefix && have.contains(&version.seq);
-            if incremental && *last_index < self.from_index {
+            if draft.fetched.contains_key(version) || incremental && *last_index < self.from_index {
                 continue;
             }
             let from_index = if incremental { self.from_index } else { 0 };
-            draft.fetched.insert(*version, !incremental);
-            if !self.fetch_version(*version, from_index, &mut draft).await? {
-                return Ok(None);
+            draft.written.insert(*version);
+            if self.fetch_version(*version, from_index, draft).await? {
+                draft.fetched.insert(*version, !incremental);
+            } else {
+                is_whole = false;
             }
+            self.store.limit_unflushed_files().await?;
         }
-        Ok(Some(draft))
+        Ok(is_whole)
     }
 
     async fn fetch_version(
@@ -230,6 +273,8 @@ struct ColumnDraft {
     /// Versions with fetched rows. `true` means that the version has no other rows.
     fetched: BTreeMap<VersionKey, bool>,
     rows: Vec<(RowKey, Row)>,
+    /// Versions whose files any attempt may have written.
+    written: BTreeSet<VersionKey>,
 }
 
 /// The changes that commit a column, computed before anything is written.
@@ -243,11 +288,27 @@ struct ColumnChange {
 }
 
 impl CopysetStore {
-    /// Chunks of any layer in a range.
-    fn chunks_between(&self, first: ChunkIndex, last: ChunkIndex) -> BTreeSet<ChunkIndex> {
-        let state = self.state();
-        let chunks = state.all_versions().map(|(key, _)| key.at.chunk);
-        chunks.filter(|chunk| (first..=last).contains(chunk)).collect()
+    /// Chunks of any layer.
+    fn chunk_indexes(&self) -> BTreeSet<ChunkIndex> {
+        self.state().all_versions().map(|(key, _)| key.at.chunk).collect()
+    }
+
+    /// Flushes and releases the files that an install has written, if they are many.
+    async fn limit_unflushed_files(self: &Arc<Self>) -> Result<()> {
+        let _guard = self.write_lock.lock().await;
+        let (keys, files): (Vec<_>, Vec<_>) = {
+            let state = self.state();
+            if state.dirty_files.len() < UNFLUSHED_FILES_MAX.min(self.process.tuning.open_files) {
+                return Ok(());
+            }
+            state.dirty_files.iter().map(|(key, dirty)| (*key, Arc::clone(&dirty.file))).unzip()
+        };
+        let store = Arc::clone(self);
+        blocking(move || store.flush_files(files.iter(), true)).await?;
+        let mut state = self.state();
+        keys.into_iter().for_each(|key| self.clean_file(&mut state, key));
+        self.recount(&mut state);
+        Ok(())
     }
 
     /// Our versions of a chunk index, of all layers, in order.
@@ -326,7 +387,8 @@ impl CopysetStore {
     }
 
     fn column_change(&self, _guard: &WriteGuard<'_>, draft: &ColumnDraft) -> ColumnChange {
-        let ours = self.column_versions(draft.chunk);
+        let mut ours = draft.written.clone();
+        ours.extend(self.column_versions(draft.chunk));
         let state = self.state();
         let record = |key: &VersionKey| state.record_to_store(*key);
         let gone = ours.iter().filter(|key| !draft.versions.contains(key));
@@ -371,6 +433,8 @@ impl CopysetStore {
         for (key, _) in &change.removed {
             self.forget_version(guard, &mut state, *key);
             state.removed.remove(key);
+            // A version that vanished during the fetch has a file, but never had a record.
+            state.dirty_files.remove(key);
         }
         // Queue bad pages for repair now: the sender may lose its disk before the next read.
         for (key, _) in draft.rows.iter().filter(|(_, row)| row.needs_repair()) {
@@ -409,11 +473,11 @@ impl CopysetStore {
             for (run, slot_b) in slot_runs(key.row, unused.split(row.slot_b())) {
                 self.punch(guard, key.version, run, slot_b).await?;
             }
+            // The holes need not be durable: nothing reads there.
+            let mut state = self.state();
+            self.clean_file(&mut state, key.version);
+            self.recount(&mut state);
         }
-        // The holes need not be durable: nothing reads there.
-        let mut state = self.state();
-        draft.fetched.keys().for_each(|key| self.clean_file(&mut state, *key));
-        self.recount(&mut state);
         Ok(())
     }
 

@@ -79,7 +79,7 @@ impl CopysetMachine {
             },
             Command::Zero(header) => self.store.zero(pos.index, &header).await?,
             Command::CopyUp(header, data) => self.store.copy_up(pos.index, &header, &data).await?,
-            Command::DropLayer(layer) => self.store.drop_layer(layer).await,
+            Command::DropLayers(ids) => self.store.drop_layers(&ids).await,
             Command::Flatten(header) => self.store.flatten(pos.index, &header).await?,
             Command::Merge(header) => self.store.merge_part(pos.index, &header).await?,
             Command::Reclaim(header) => self.store.reclaim(pos.index, &header).await?,
@@ -108,8 +108,8 @@ impl CopysetMachine {
             Command::CopyUp(header, _) => {
                 own(header.copyset).and_then(|()| state.layers.check_not_gone(header.layer))
             }
-            Command::DropLayer(layer) => {
-                state.layers.drop_layer(*layer);
+            Command::DropLayers(ids) => {
+                state.layers.drop_layers(ids);
                 Ok(())
             }
             Command::Reclaim(header) => state.layers.check_not_gone(header.layer),
@@ -248,8 +248,7 @@ impl StateMachine for CopysetMachine {
 
     async fn snapshot(&mut self) -> Result<RaftSnapshot, StateMachineError> {
         self.checkpoint().await?;
-        let result = self.store.raft_snapshot();
-        self.judge("describe a copyset", result)
+        Ok(self.store.raft_snapshot())
     }
 
     async fn install(

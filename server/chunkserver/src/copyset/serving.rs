@@ -51,7 +51,9 @@
 //! pages as they are, as unverified, and the receiver replays the same log over them. Sending them
 //! as damaged would leave their last copy on our disk.
 
-use super::fetch::{Column, FetchRequest, FetchedRow, ListAnswer, RowsAnswer, encode_manifest};
+use super::fetch::{
+    Column, FetchRequest, FetchedRow, ListAnswer, RowsAnswer, encode_manifest, list_order,
+};
 use crate::store::copyset_store::RowReader;
 use crate::store::error::{ChunkStoreError, ChunkStoreErrorKind, Result};
 use crate::store::key::{ChunkKey, VersionKey, first_page, pages_of_row};
@@ -69,7 +71,7 @@ use ogee_common::limits::{FETCH_BYTES_MAX, PAGE_BYTES, PAGES_PER_ROW, ROWS_PER_C
 use ogee_proto::data::{
     Ancestor, ChunkPages, LayerHeader, PageMapHeader, PageMapReply, ReadHeader, Status,
 };
-use ogee_raft::api::{FetchHandler, MANIFEST_BYTES_MAX, RaftSnapshot, StateMachineError};
+use ogee_raft::api::{FetchHandler, RaftSnapshot, StateMachineError};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -415,15 +417,11 @@ impl FetchHandler for CopysetFetch {
 }
 
 impl CopysetStore {
-    /// The state as of the last checkpoint, as a Raft snapshot. Fails if there are more layers than
-    /// a manifest holds.
-    pub(crate) fn raft_snapshot(&self) -> Result<RaftSnapshot> {
+    /// The state as of the last checkpoint, as a Raft snapshot.
+    pub(crate) fn raft_snapshot(&self) -> RaftSnapshot {
         let state = self.state();
         let manifest = encode_manifest(&state.layers);
-        if manifest.len() > MANIFEST_BYTES_MAX {
-            return Err(ChunkStoreError::Record { what: "manifest (too many layers)" });
-        }
-        Ok(RaftSnapshot { applied: state.checkpointed.clone(), manifest })
+        RaftSnapshot { applied: state.checkpointed.clone(), manifest }
     }
 
     /// Records that every entry committed before this process started has been applied, which ends
@@ -463,26 +461,18 @@ impl CopysetStore {
         }
     }
 
-    fn list(&self, from: ChunkIndex, to: ChunkIndex) -> ListAnswer {
+    fn list(&self, from: VersionKey, to: ChunkIndex) -> ListAnswer {
         let state = self.state();
+        let all = state.all_versions().map(|(key, version)| (key, version.record.last_index));
+        let is_wanted =
+            |key: &VersionKey| key.at.chunk <= to && list_order(key) >= list_order(&from);
+        let mut listed: Vec<_> = all.filter(|(key, _)| is_wanted(key)).collect();
+        listed.sort_by_key(|(key, _)| list_order(key));
+        let most = self.process.tuning.listed_versions;
+        let next = listed.get(most).map(|(key, _)| *key);
         let mut columns: BTreeMap<ChunkIndex, Column> = BTreeMap::new();
-        let listed = state.all_versions().filter(|(key, _)| (from..=to).contains(&key.at.chunk));
-        for (key, version) in listed {
-            let column = columns.entry(key.at.chunk).or_default();
-            column.versions.push((key, version.record.last_index));
-        }
-        let mut next = None;
-        let mut bytes = 0;
-        for (chunk, column) in &columns {
-            bytes += 8 + column.versions.len() * 24;
-            // Always send the first column. It is far below the frame size limit.
-            if bytes > FETCH_BYTES_MAX && Some(chunk) != columns.keys().next() {
-                next = Some(*chunk);
-                break;
-            }
-        }
-        if let Some(next) = next {
-            columns.split_off(&next);
+        for (key, last_index) in listed.into_iter().take(most) {
+            columns.entry(key.at.chunk).or_default().versions.push((key, last_index));
         }
         ListAnswer { applied: state.applied_index(), next, columns }
     }

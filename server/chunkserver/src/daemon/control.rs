@@ -13,6 +13,7 @@ use super::metadata_witness::MetadataWitness;
 use super::moves::Moves;
 use super::scrub::Scrub;
 use super::space::Space;
+use super::tombstones::TombstoneMerger;
 use crate::store::{ChunkStore, FlattenOrder, SpaceState};
 use ogee_common::id::{CopysetId, LayerId, ReplicaId, VolumeSeq};
 use ogee_common::limits::HEARTBEAT_INTERVAL;
@@ -89,6 +90,7 @@ pub(super) struct Control {
     pub(super) copying: Arc<Copying>,
     pub(super) load: Arc<LoadMeter>,
     pub(super) space: Arc<Space>,
+    pub(super) tombstones: Arc<TombstoneMerger>,
     pub(super) moves: Arc<Moves>,
     pub(super) tasks: Mutex<LayerTasks>,
 }
@@ -173,6 +175,9 @@ impl Control {
         if let Some(order) = &reply.verify {
             self.verify.apply_order(order);
         }
+        if let Some(page) = &reply.deleted {
+            self.tombstones.deliver(page);
+        }
         self.copying.follow(&reply.tasks);
         for task in reply.tasks {
             self.start(&task);
@@ -220,6 +225,7 @@ impl Control {
             free_bytes: free.min(capacity),
             copysets: self.copysets.reports(),
             done: std::mem::take(&mut self.tasks.lock().done),
+            deleted_from: self.tombstones.wanted(),
             disk_error,
             held: self.copysets.held(),
             failed: self.copysets.damaged(),
@@ -298,7 +304,7 @@ fn command_of(task: &mds::LayerTask) -> Option<Command> {
     let layer = LayerId(task.layer);
     Some(match task.kind.as_ref()? {
         Kind::Seal(seq) => Command::Seal(SealHeader { layer, seq: VolumeSeq(*seq) }),
-        Kind::DropLayer(_) => Command::DropLayer(layer),
+        Kind::DropLayer(_) => Command::DropLayers(layer..=layer),
         // These take many commands and are handled earlier. Only an invalid flatten gets here.
         Kind::Flatten(_) | Kind::DropVersion(_) => return None,
     })
@@ -317,7 +323,7 @@ mod tests {
         assert_eq!(command_of(&task(Some(Kind::Seal(5)))), Some(seal));
         assert_eq!(
             command_of(&task(Some(Kind::DropLayer(mds::Empty {})))),
-            Some(Command::DropLayer(layer))
+            Some(Command::DropLayers(layer..=layer))
         );
     }
 

@@ -81,7 +81,8 @@ impl MdsChannel {
     fn client(&self, addr: SocketAddr) -> Result<MdsClient<Channel>, Status> {
         let channel = channel(&self.network, &addr.to_string(), CALL_TIMEOUT);
         channel
-            .map(MdsClient::new)
+            // A reply lists the pending tasks. If it were refused as too long, none would ever end.
+            .map(|channel| MdsClient::new(channel).max_decoding_message_size(usize::MAX))
             .ok_or_else(|| Status::invalid_argument(format!("invalid address {addr}")))
     }
 

@@ -171,6 +171,9 @@ impl Metrics {
         let replaying = all.iter().filter(|hosted| hosted.store.may_be_ahead()).count();
         let meaning = "Of these, those that have not caught up since a restart or a Raft snapshot";
         page.gauge("raft_groups_replaying", meaning, count(replaying))?;
+        let records = all.iter().map(|hosted| hosted.store.layer_records()).sum();
+        let meaning = "Records of layers and tombstones, all replicas";
+        page.gauge("store_layer_records", meaning, count(records))?;
         let rows = all.iter().map(|hosted| hosted.store.rows_awaiting_repair()).sum();
         let meaning = "Ranges of 1 MiB with damaged or unverified pages that are queued for repair";
         page.gauge("store_rows_awaiting_repair", meaning, count(rows))?;

@@ -31,6 +31,7 @@ mod scrub;
 mod sessions;
 mod space;
 mod superblock;
+mod tombstones;
 
 pub use config::{ChunkserverConfig, LARGE_WRITE_KIB};
 pub use error::{DaemonError, DaemonErrorKind};

@@ -15,6 +15,8 @@ use tonic::Status;
 const MESSAGE_BYTES: usize = 1 << 20;
 /// Approximate size of a layer's fixed fields.
 const LAYER_BYTES: usize = 64;
+/// Maximum size of an ancestor or a span of seqs.
+const PAIR_BYTES: usize = 24;
 
 impl Control {
     /// Starts a report, unless one is already running.
@@ -43,7 +45,8 @@ impl Control {
         let mut bytes = 0;
         for hosted in self.copysets.all() {
             for layer in layers_of(&hosted) {
-                bytes += LAYER_BYTES + 4 * layer.chunks.len();
+                let pairs = layer.chain.len() + layer.merged.len();
+                bytes += LAYER_BYTES + 4 * layer.chunks.len() + PAIR_BYTES * pairs;
                 parts.last_mut().expect("there is one").layers.push(layer);
                 if bytes >= MESSAGE_BYTES {
                     // Later parts carry only the chunkserver id as their identity.
@@ -108,7 +111,7 @@ fn layers_of(hosted: &HostedReplica) -> Vec<mds::LayerFacts> {
             layer: id.0,
             fence: info.fence.0,
             min_seq: info.min_seq.0,
-            gone: info.gone,
+            deleted_through: info.deleted_through.map(LayerId::get),
             chain: chain.collect(),
             newest_seq: newest_seq.0,
             chunks: chunks.iter().map(|chunk| chunk.0).collect(),

@@ -146,6 +146,7 @@ impl Process {
             wake: Arc::default(),
             reporting: false.into(),
             space: Arc::default(),
+            tombstones: Arc::default(),
             moves: Arc::default(),
             tasks: Default::default(),
         });
@@ -169,6 +170,7 @@ impl Process {
         let mut tasks = JoinSet::new();
         tasks.spawn(reclaiming::run(copysets.clone(), copying.clone()));
         tasks.spawn(control.space.clone().run(dir.clone(), copysets.clone(), copying.clone()));
+        tasks.spawn(control.tombstones.clone().run(copysets.clone()));
         tasks.spawn(control.load.clone().run());
         tasks.spawn(control.clone().run());
         tasks.spawn(self.maintenance.run());

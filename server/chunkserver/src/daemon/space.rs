@@ -11,9 +11,8 @@ use ogee_common::id::{CopysetId, LayerId};
 use ogee_disk::DataDir;
 use ogee_proto::mds;
 use parking_lot::Mutex;
-use std::collections::{BTreeMap, HashMap};
+use std::collections::{BTreeMap, HashMap, VecDeque};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 /// Pause between two counts.
@@ -23,25 +22,38 @@ const SHARE: u32 = 50;
 /// Clear the cache after this many counts: it may stem from an earlier replica of the copyset.
 const CACHED_COUNTS_MAX: u32 = 100;
 /// One in this many heartbeats carries the report, so that a new MDS leader gets it soon.
-const HEARTBEATS: u64 = 5;
+const HEARTBEATS: usize = 5;
 /// Large reports are sent less often, averaging about this many layers per heartbeat.
-const LAYERS_PER_HEARTBEAT: u64 = 100;
+const LAYERS_PER_HEARTBEAT: usize = 100;
+/// Layers in one part of a report: at most 1 MiB, a quarter of gRPC's limit.
+const LAYERS_PER_PART: usize = 20_000;
 
 #[derive(Debug, Default)]
 pub(super) struct Space {
     last: Mutex<Option<mds::SpaceReport>>,
-    heartbeats: AtomicU64,
+    /// What each of the next heartbeats carries.
+    queue: Mutex<VecDeque<Option<mds::SpaceReport>>>,
 }
 
 impl Space {
-    /// Returns the report if this heartbeat should carry it.
+    /// The part of a report that this heartbeat should carry.
     pub(super) fn report(&self) -> Option<mds::SpaceReport> {
-        let last = self.last.lock();
-        let layers = last.as_ref()?.layers.len() as u64;
-        let heartbeat = self.heartbeats.fetch_add(1, Ordering::Relaxed);
-        heartbeat
-            .is_multiple_of(HEARTBEATS.max(layers / LAYERS_PER_HEARTBEAT))
-            .then(|| last.clone())?
+        let mut queue = self.queue.lock();
+        if queue.is_empty() {
+            let mut report = self.last.lock().clone()?;
+            let layers = std::mem::take(&mut report.layers);
+            for start in (0..layers.len().max(1)).step_by(LAYERS_PER_PART) {
+                let end = layers.len().min(start + LAYERS_PER_PART);
+                queue.push_back(Some(mds::SpaceReport {
+                    layers: layers[start..end].to_vec(),
+                    layers_before: start as u64,
+                    layers_after: (layers.len() - end) as u64,
+                    ..report.clone()
+                }));
+            }
+            queue.resize(HEARTBEATS.max(layers.len() / LAYERS_PER_HEARTBEAT), None);
+        }
+        queue.pop_front()?
     }
 
     /// Counts until dropped.
@@ -113,5 +125,23 @@ async fn count(
         log_bytes,
         metadata_bytes,
         copyset_bytes,
+        ..Default::default()
     })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_long_report_goes_in_parts() {
+        let space = Space::default();
+        let layers = vec![mds::LayerSpace::default(); 30_000];
+        *space.last.lock() = Some(mds::SpaceReport { layers, ..Default::default() });
+        let parts = (0..300).filter_map(|_| space.report());
+        let parts: Vec<_> =
+            parts.map(|p| (p.layers_before, p.layers.len(), p.layers_after)).collect();
+        assert_eq!(parts, [(0, 20_000, 10_000), (20_000, 10_000, 0)]);
+        assert!(space.report().is_some(), "the next round");
+    }
 }

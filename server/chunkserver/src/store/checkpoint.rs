@@ -42,7 +42,8 @@ struct CheckpointWork {
     writeback: Writeback,
     rows: Vec<(RowKey, Arc<Row>)>,
     versions: Vec<(VersionKey, VersionRecord)>,
-    layers: Vec<(LayerId, LayerInfo)>,
+    /// `None` for a record that a tombstone has replaced.
+    layers: Vec<(LayerId, Option<LayerInfo>)>,
     removed: Vec<(VersionKey, u16)>,
 }
 
@@ -181,7 +182,12 @@ impl CopysetStore {
         let forgotten = usize::from(sim::injected(InjectedBug::ForgetRow));
         let rows = work.rows.iter().skip(forgotten).map(|(key, row)| (key, &**row));
         self.put_records(&mut batch, rows, &work.versions);
-        work.layers.iter().for_each(|(layer, info)| self.put_layer(&mut batch, *layer, info));
+        for (layer, info) in &work.layers {
+            match info {
+                Some(info) => self.put_layer(&mut batch, *layer, info),
+                None => batch.delete(TABLE_LAYER, &layer_key(self.id, *layer)),
+            }
+        }
         batch
     }
 
@@ -313,7 +319,7 @@ impl CheckpointWork {
             writeback,
             rows: state.dirty_rows.iter().map(|(key, row)| (*key, Arc::clone(row))).collect(),
             versions: versions.filter_map(|key| Some((key, state.record_to_store(key)?))).collect(),
-            layers: layers.filter_map(|id| Some((id, state.layers.get(id)?.clone()))).collect(),
+            layers: layers.map(|id| (id, state.layers.get(id).cloned())).collect(),
             removed: std::mem::take(&mut state.removed).into_iter().collect(),
         }
     }

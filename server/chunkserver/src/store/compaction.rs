@@ -3,7 +3,7 @@
 //!
 //! # Merge
 //!
-//! Applies Merge and DropLayer entries, and splits the MDS's DropVersion into Merges.
+//! Applies Merge and DropLayers entries, and splits the MDS's DropVersion into Merges.
 //!
 //! The *sources* are the versions in `(after, seq]`; the *target* is the oldest in `(seq, next]`.
 //! Newest first, each source copies the pages that the target lacks and is then removed. A chunk
@@ -108,7 +108,7 @@ use ogee_proto::data::{
 };
 use ogee_raft::api::SnapshotSource;
 use std::collections::{BTreeMap, BTreeSet};
-use std::ops::Range;
+use std::ops::{Range, RangeInclusive};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
@@ -128,11 +128,30 @@ fn merging(
 }
 
 impl CopysetStore {
-    /// Deletes every version of a layer.
-    pub(crate) async fn drop_layer(&self, layer: LayerId) {
+    /// The entries that merge the records of `deleted`, a span of layers that the MDS has deleted
+    /// everywhere. None if that would gain nothing.
+    ///
+    /// They leave out any layer that has data here. Only a disaster makes the MDS and a copyset
+    /// disagree like that, and housekeeping must not decide it against the data.
+    pub fn tombstone_merges(&self, deleted: &RangeInclusive<LayerId>) -> Vec<Command> {
+        let state = self.state();
+        let mut spans = vec![];
+        let mut first = Some(deleted.start().0);
+        for at in state.chunks_in(deleted) {
+            spans.extend(first.zip(at.layer.0.checked_sub(1)));
+            first = at.layer.0.checked_add(1);
+        }
+        spans.extend(first.map(|first| (first, deleted.end().0)));
+        let spans = spans.into_iter().map(|(first, last)| LayerId(first)..=LayerId(last));
+        let useful = spans.filter(|ids| !ids.is_empty() && state.layers.can_merge(ids));
+        useful.map(Command::DropLayers).collect()
+    }
+
+    /// Deletes every version of these layers.
+    pub(crate) async fn drop_layers(&self, ids: &RangeInclusive<LayerId>) {
         let guard = self.write_lock.lock().await;
         let mut state = self.state();
-        for at in state.chunks_of(layer) {
+        for at in state.chunks_in(ids) {
             let seqs: Vec<_> = state.versions(at).iter().map(|v| v.seq).collect();
             for seq in seqs {
                 self.forget_version(&guard, &mut state, VersionKey { at, seq });

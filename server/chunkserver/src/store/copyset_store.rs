@@ -229,10 +229,15 @@ impl CopysetStore {
     /// Whether reads at the seqs that `order` merges away are refused. True for a deleted layer.
     #[must_use]
     pub fn is_merged(&self, order: &DropVersionHeader) -> bool {
-        self.state()
-            .layers
-            .get(order.layer)
-            .is_some_and(|info| info.gone || info.merged.covers(order))
+        match self.state().layers.live(order.layer) {
+            Ok(known) => known.is_some_and(|info| info.merged.covers(order)),
+            Err(_) => true,
+        }
+    }
+
+    /// The number of layer records, tombstones included.
+    pub fn layer_records(&self) -> usize {
+        self.state().layers.iter().len()
     }
 
     /// This copyset's record of a layer.

@@ -2,10 +2,13 @@
 //! calls it in log order, so all replicas make the same decisions.
 //!
 //! ```text
-//!             OpenLayer, Seal, or being an ancestor            DropLayer
+//!             OpenLayer, Seal, or being an ancestor            DropLayers
 //!   unknown ───────────────────────────────────────> known ───────────────> gone (for ever: ids are never reused)
-//!      └───────────────────────────── DropLayer ─────────────────────────────^
+//!      └───────────────────────────── DropLayers ────────────────────────────^
 //! ```
+//!
+//! One tombstone covers a whole span of deleted ids, and no other record lies inside it. So the
+//! table does not grow with the layers that ever existed (`docs/internals/tombstones.md`).
 //!
 //! Invariants: the fence and the minimum seq never decrease. Versions below a layer's minimum seq
 //! change only by merging, which preserves what every needed seq reads. Opening a layer with
@@ -38,6 +41,7 @@ use ogee_proto::data::{
     SEALED_FOR_GOOD, SealHeader, Status,
 };
 use std::collections::{BTreeMap, BTreeSet};
+use std::ops::RangeInclusive;
 use std::sync::Arc;
 
 /// A copyset's record of a layer.
@@ -49,8 +53,8 @@ pub struct LayerInfo {
     pub min_seq: VolumeSeq,
     /// Parents to read through to, nearest first.
     pub chain: Arc<[Ancestor]>,
-    /// Deleted; only the tombstone is left.
-    pub gone: bool,
+    /// Makes this record a tombstone: all ids from its own up to this one are deleted.
+    pub deleted_through: Option<LayerId>,
     /// Seqs that are no longer readable.
     pub merged: MergedSeqs,
 }
@@ -119,19 +123,19 @@ impl LayerRefusal {
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct LayerTable {
     layers: BTreeMap<LayerId, LayerInfo>,
-    /// Changed since the last checkpoint.
+    /// Records that were changed or removed since the last checkpoint.
     dirty: BTreeSet<LayerId>,
 }
 
 impl LayerTable {
-    /// Looks up a layer.
+    /// The record under this id. Most deleted layers have none: see [`Self::check_not_gone`].
     #[must_use]
     pub fn get(&self, layer: LayerId) -> Option<&LayerInfo> {
         self.layers.get(&layer)
     }
 
-    /// Every layer, in order.
-    pub fn iter(&self) -> impl Iterator<Item = (LayerId, &LayerInfo)> {
+    /// Every record, in order.
+    pub fn iter(&self) -> impl ExactSizeIterator<Item = (LayerId, &LayerInfo)> {
         self.layers.iter().map(|(id, info)| (*id, info))
     }
 
@@ -165,8 +169,22 @@ impl LayerTable {
         self.layers.entry(layer).or_default()
     }
 
+    /// The ids of the tombstone that covers a layer.
+    fn tombstone(&self, layer: LayerId) -> Option<RangeInclusive<LayerId>> {
+        let (first, info) = self.layers.range(..=layer).next_back()?;
+        info.deleted_through.filter(|last| layer <= *last).map(|last| *first..=last)
+    }
+
     pub(crate) fn is_gone(&self, layer: LayerId) -> bool {
-        self.layers.get(&layer).is_some_and(|l| l.gone)
+        self.tombstone(layer).is_some()
+    }
+
+    /// The record of a layer that is not deleted; `None` if the layer is unknown.
+    pub(crate) fn live(&self, layer: LayerId) -> Result<Option<&LayerInfo>, LayerRefusal> {
+        match self.layers.get(&layer) {
+            Some(info) if info.deleted_through.is_none() => Ok(Some(info)),
+            _ => self.check_not_gone(layer).map(|()| None),
+        }
     }
 
     /// Refuses a deleted layer. This is the only check of a copy-up or a reclaim: no fence applies.
@@ -175,10 +193,8 @@ impl LayerTable {
     }
 
     fn check_epoch(&self, layer: LayerId, epoch: AttachEpoch) -> Result<&LayerInfo, LayerRefusal> {
-        let info = self.layers.get(&layer).ok_or(LayerRefusal::LayerNotOpen)?;
-        if info.gone {
-            Err(LayerRefusal::LayerGone)
-        } else if epoch < info.fence && !sim::injected(InjectedBug::SkipFence) {
+        let info = self.live(layer)?.ok_or(LayerRefusal::LayerNotOpen)?;
+        if epoch < info.fence && !sim::injected(InjectedBug::SkipFence) {
             Err(LayerRefusal::Fenced)
         } else if epoch > info.fence {
             Err(LayerRefusal::LayerNotOpen)
@@ -211,8 +227,7 @@ impl LayerTable {
         if at.epoch.0 != 0 {
             return self.check_epoch(at.layer, at.epoch).map(|_| ());
         }
-        match self.layers.get(&at.layer) {
-            Some(info) if info.gone => Err(LayerRefusal::LayerGone),
+        match self.live(at.layer)? {
             Some(info) if info.merged.contains(at.seq) => Err(LayerRefusal::SeqGone(at.seq)),
             Some(info) if info.fence == FENCED_FOR_GOOD && at.seq >= LIVE_READ_SEQ => {
                 Err(LayerRefusal::LeftBehind)
@@ -265,8 +280,8 @@ impl LayerTable {
     fn protect(&mut self, chain: &[Ancestor]) {
         for ancestor in chain {
             let above = VolumeSeq(ancestor.seq.0.saturating_add(1));
-            let known = self.layers.get(&ancestor.layer);
-            if known.is_none_or(|l| !l.gone && l.min_seq < above) {
+            let known = self.live(ancestor.layer);
+            if known.is_ok_and(|known| known.is_none_or(|l| l.min_seq < above)) {
                 self.change(ancestor.layer).min_seq = above;
             }
         }
@@ -284,12 +299,25 @@ impl LayerTable {
         Ok(())
     }
 
-    /// Leaves a tombstone.
-    pub fn drop_layer(&mut self, layer: LayerId) {
-        let info = self.change(layer);
-        info.gone = true;
-        info.chain = Arc::new([]);
-        info.merged = MergedSeqs::default();
+    /// Replaces the records of these ids, and the tombstones next to them, with one tombstone.
+    pub fn drop_layers(&mut self, ids: &RangeInclusive<LayerId>) {
+        let below = self.tombstone(LayerId(ids.start().0.saturating_sub(1)));
+        let above = self.tombstone(LayerId(ids.end().0.saturating_add(1)));
+        let first = *below.as_ref().unwrap_or(ids).start();
+        let last = *above.as_ref().unwrap_or(ids).end();
+        while let Some(id) = self.layers.range(first..=last).next().map(|(id, _)| *id) {
+            self.layers.remove(&id);
+            self.dirty.insert(id);
+        }
+        self.change(first).deleted_through = Some(last);
+    }
+
+    /// Whether the table has more than a single tombstone for these ids.
+    pub(crate) fn can_merge(&self, ids: &RangeInclusive<LayerId>) -> bool {
+        let first = self.tombstone(*ids.start()).map_or(*ids.start(), |span| *span.start());
+        let mut records = self.layers.range(first..=*ids.end());
+        records.next().is_some_and(|(_, info)| info.deleted_through.is_none())
+            || records.next().is_some()
     }
 }
 
@@ -298,7 +326,10 @@ impl LayerInfo {
     pub(crate) fn put(&self, out: &mut Vec<u8>) {
         let depth =
             u16::try_from(self.chain.len()).expect("a chain is bounded by ANCESTRY_DEPTH_MAX");
-        out.push(u8::from(self.gone));
+        out.push(u8::from(self.deleted_through.is_some()));
+        if let Some(last) = self.deleted_through {
+            out.extend_from_slice(&last.0.to_le_bytes());
+        }
         out.extend_from_slice(&depth.to_le_bytes());
         out.extend_from_slice(&self.fence.0.to_le_bytes());
         out.extend_from_slice(&self.min_seq.0.to_le_bytes());
@@ -309,7 +340,7 @@ impl LayerInfo {
     }
 
     pub(crate) fn take(fields: &mut FieldReader<'_>) -> Result<Self> {
-        let gone = fields.u8()? == 1;
+        let deleted_through = if fields.u8()? == 1 { Some(LayerId(fields.u64()?)) } else { None };
         let depth = usize::from(fields.u16()?);
         let fence = AttachEpoch(fields.u64()?);
         let min_seq = VolumeSeq(fields.u64()?);
@@ -319,7 +350,13 @@ impl LayerInfo {
         let chain = (0..depth)
             .map(|_| Ok(Ancestor { layer: LayerId(fields.u64()?), seq: VolumeSeq(fields.u64()?) }))
             .collect::<Result<Vec<_>>>()?;
-        Ok(Self { fence, min_seq, chain: chain.into(), gone, merged: MergedSeqs::default() })
+        Ok(Self {
+            fence,
+            min_seq,
+            chain: chain.into(),
+            deleted_through,
+            merged: MergedSeqs::default(),
+        })
     }
 
     /// Encodes the record as it is stored under `key`.
@@ -346,6 +383,39 @@ impl LayerInfo {
 mod tests {
     use super::*;
     use ogee_common::id::{ChunkIndex, CopysetId};
+    use proptest::prelude::*;
+
+    proptest! {
+        #[test]
+        fn tombstones_refuse_exactly_the_deleted_ids(
+            steps in prop::collection::vec((1u64..30, 0u64..5, any::<bool>()), 0..25),
+        ) {
+            let mut table = LayerTable::default();
+            let mut stored = BTreeMap::new();
+            let mut deleted = BTreeSet::new();
+            for (id, more, deletes) in steps {
+                let layer = LayerId(id);
+                if deletes {
+                    table.drop_layers(&(layer..=LayerId(id + more)));
+                    deleted.extend(id..=id + more);
+                } else {
+                    let header = OpenLayerHeader { layer, ..open(1, 1, &[(id / 2, 1)]) };
+                    prop_assert_eq!(table.open(&header, Term(1)).is_err(), deleted.contains(&id));
+                }
+                for id in table.take_dirty() {
+                    stored.remove(&id);
+                    stored.extend(table.get(id).map(|info| (id, info.clone())));
+                }
+            }
+            prop_assert_eq!(&stored, &table.layers);
+            for id in 0..40 {
+                let read = table.admit_read(&LayerHeader { layer: LayerId(id), ..at(0, 1, 0) });
+                prop_assert_eq!(read.is_err(), deleted.contains(&id), "layer {}", id);
+            }
+            let spans = deleted.iter().filter(|id| !deleted.contains(&(*id + 1))).count();
+            prop_assert_eq!(stored.keys().filter(|id| deleted.contains(&id.0)).count(), spans);
+        }
+    }
 
     fn at(epoch: u64, seq: u64, term: u64) -> LayerHeader {
         LayerHeader {
@@ -422,7 +492,7 @@ mod tests {
             "a refused open changes nothing"
         );
         assert_eq!(t.open(&open(6, 9, &[]), Term(2)), Err(LayerRefusal::NotLeader(Term(2))));
-        t.drop_layer(LayerId(7));
+        t.drop_layers(&(LayerId(5)..=LayerId(7)));
         assert_eq!(t.admit_write(&at(5, 9, 1), term), Err(LayerRefusal::LayerGone));
         assert_eq!(t.admit_read(&at(0, 9, 1)), Err(LayerRefusal::LayerGone));
         assert_eq!(t.open(&open(9, 9, &[]), term), Err(LayerRefusal::LayerGone));

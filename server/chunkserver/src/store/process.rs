@@ -53,6 +53,8 @@ pub struct StoreTuning {
     pub spare_slot_retention: Duration,
     /// A version with at most this many needed pages is merged into the next one.
     pub fold_pages: usize,
+    /// Chunk versions in one part of the listing for an install; at least 1.
+    pub listed_versions: usize,
     /// Bytes per second that all installs together fetch from other replicas; 0: no limit.
     pub install_bytes_per_second: u64,
 }
@@ -75,6 +77,8 @@ impl Default for StoreTuning {
                 limits::SPARE_SLOT_RETENTION
             },
             fold_pages: limits::FOLD_PAGES,
+            // Each takes at most 32 bytes.
+            listed_versions: limits::FETCH_BYTES_MAX / 32,
             install_bytes_per_second: limits::INSTALL_BYTES_PER_SECOND,
         }
     }

@@ -24,7 +24,7 @@ use ogee_raft::api::Applied;
 use parking_lot::Mutex;
 use smallvec::SmallVec;
 use std::collections::{BTreeMap, BTreeSet, HashMap};
-use std::ops::Bound;
+use std::ops::{Bound, RangeInclusive};
 use std::sync::{Arc, Weak};
 
 /// A chunk version in memory.
@@ -159,6 +159,8 @@ impl CopysetState {
         let version = versions.remove(i);
         if versions.is_empty() {
             self.chunks.remove(&key.at);
+            // Only a leader sweeps, so a follower would keep this for ever.
+            self.unswept.remove(&key.at);
         }
         for row in rows_of(version.record.rows) {
             self.dirty_rows.remove(&key.row(row));
@@ -220,8 +222,14 @@ impl CopysetState {
 
     /// Chunks of a layer, in order.
     pub(crate) fn chunks_of(&self, layer: LayerId) -> Vec<ChunkKey> {
-        let from = ChunkKey { layer, chunk: ChunkIndex(0) };
-        self.chunks.range(from..).map(|(at, _)| *at).take_while(|at| at.layer == layer).collect()
+        self.chunks_in(&(layer..=layer))
+    }
+
+    /// Chunks of a span of layers, in order.
+    pub(crate) fn chunks_in(&self, ids: &RangeInclusive<LayerId>) -> Vec<ChunkKey> {
+        let from = ChunkKey { layer: *ids.start(), chunk: ChunkIndex(0) };
+        let chunks = self.chunks.range(from..).map(|(at, _)| *at);
+        chunks.take_while(|at| at.layer <= *ids.end()).collect()
     }
 
     /// Every version, in order of layer, chunk, seq.

@@ -412,8 +412,8 @@ impl CopysetStore {
             // A write that is sure to be refused may target a removed version. Replay may still
             // need that version, and we no longer know which of its slots are active.
             let state = self.state();
-            let layer = state.layers.get(header.at.layer);
-            let is_late = layer.is_none_or(|layer| layer.gone || header.at.seq < layer.min_seq);
+            let layer = state.layers.live(header.at.layer).ok().flatten();
+            let is_late = layer.is_none_or(|layer| header.at.seq < layer.min_seq);
             if is_late
                 || state.removed.contains_key(&version)
                 || !state.may_bypass()

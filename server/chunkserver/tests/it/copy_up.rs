@@ -156,7 +156,7 @@ fn sealed_fenced_and_unopened_layers_take_copy_ups_and_deleted_ones_do_not() {
         assert_eq!(thin(&replica, 1, 0..2).await, [Some(4), Some(5)]);
         let elsewhere = copy_up_to(CopysetId(COPYSET.0 + 1), LAYER, 2, &[6]);
         assert_eq!(refused(&mut replica, &elsewhere).await, Status::BadRequest);
-        replica.apply(&Command::DropLayer(LAYER)).await;
+        replica.apply(&Command::DropLayers(LAYER..=LAYER)).await;
         assert_eq!(refused(&mut replica, &copy_up(2, &[6])).await, Status::LayerGone);
         assert!(replica.store().versions().is_empty());
     });

@@ -78,13 +78,16 @@ fn recovery() {
     is_guarded(&key, &record, RecoveryRecord::decode);
 }
 
+const LAYER_FIELDS: &str =
+    "01 0600000000000000 0100 0100000000000000 0200000000000000 0300000000000000 0400000000000000";
+
 fn layer() -> LayerInfo {
     let chain = vec![Ancestor { layer: LayerId(3), seq: VolumeSeq(4) }];
     LayerInfo {
         fence: AttachEpoch(1),
         min_seq: VolumeSeq(2),
         chain: chain.into(),
-        gone: true,
+        deleted_through: Some(LayerId(6)),
         merged: MergedSeqs::default(),
     }
 }
@@ -93,11 +96,7 @@ fn layer() -> LayerInfo {
 fn layers() {
     let key = layer_key(COPYSET, LayerId(5));
     let record = layer().encode(&key);
-    golden(
-        &key,
-        &record,
-        "01 01 0100 0100000000000000 0200000000000000 0300000000000000 0400000000000000",
-    );
+    golden(&key, &record, &format!("01 {LAYER_FIELDS}"));
     assert_eq!(LayerInfo::decode(&key, &record).expect("decode"), layer());
     is_guarded(&key, &record, LayerInfo::decode);
 }
@@ -180,16 +179,15 @@ fn manifest() {
     let mut layers = LayerTable::default();
     layers.restore(LayerId(5), layer());
     let manifest = encode_manifest(&layers);
-    let info = "01 0100 0100000000000000 0200000000000000 0300000000000000 0400000000000000";
-    golden(&[], &manifest, &format!("01 01000000 0500000000000000 {info} 00000000"));
+    golden(&[], &manifest, &format!("01 01000000 0500000000000000 {LAYER_FIELDS} 00000000"));
     assert_eq!(decode_manifest(&manifest).expect("decode"), layers);
     is_guarded(&[], &manifest, |key, m| decode_manifest(if key.is_empty() { m } else { key }));
 }
 
 #[test]
 fn requests() {
-    let list = FetchRequest::List { from: ChunkIndex(1), to: ChunkIndex(0xFFFF_FFFF) };
-    golden(&[], &list.encode(), "01 01 01000000 ffffffff");
+    let list = FetchRequest::List { from: VERSION, to: ChunkIndex(0xFFFF_FFFF) };
+    golden(&[], &list.encode(), "01 01 2211000000000000 33000000 4400000000000000 ffffffff");
     assert_eq!(FetchRequest::decode(&list.encode()).expect("decode"), list);
     let rows = FetchRequest::Rows { version: VERSION, from_index: 0x0c0d, from_row: 3 };
     golden(
@@ -215,9 +213,14 @@ fn requests() {
 fn answers() {
     let columns =
         BTreeMap::from([(ChunkIndex(0x33), Column { versions: vec![(VERSION, 0x1234)] })]);
-    let list = ListAnswer { applied: 0x2000, next: Some(ChunkIndex(0x34)), columns };
+    let list = ListAnswer {
+        applied: 0x2000,
+        next: Some(VersionKey { seq: VolumeSeq(0x45), ..VERSION }),
+        columns,
+    };
+    let next = "2211000000000000 33000000 4500000000000000";
     let column = "33000000 01000000 2211000000000000 4400000000000000 3412000000000000";
-    golden(&[], &list.encode(), &format!("01 01 0020000000000000 34000000 01000000 {column}"));
+    golden(&[], &list.encode(), &format!("01 01 0020000000000000 {next} 01000000 {column}"));
     assert_eq!(ListAnswer::decode(&list.encode()).expect("decode"), list);
 
     let mut meta = Row::default();

@@ -4,9 +4,9 @@
 use crate::support;
 use bytes::Bytes;
 use ogee_chunkserver::copyset::fetch::{
-    FetchRequest, ListAnswer, RowsAnswer, decode_manifest, encode_manifest,
+    FetchRequest, ListAnswer, RowsAnswer, column_start, decode_manifest, encode_manifest,
 };
-use ogee_chunkserver::store::{ChunkStoreErrorKind, LayerTable};
+use ogee_chunkserver::store::{ChunkStoreErrorKind, LayerTable, StoreTuning};
 use ogee_common::id::ChunkIndex;
 use ogee_raft::api::{RaftSnapshot, SnapshotSource, StateMachineError};
 use proptest::prelude::*;
@@ -71,7 +71,8 @@ fn part(rng: &mut Rng, n: usize) -> usize {
 
 /// A replica that applied a part of the log, with a checkpoint somewhere, perhaps killed since.
 async fn lagging(world: &World, upto: usize, rng: &mut Rng) -> Replica {
-    let mut replica = Replica::new(tiny()).await;
+    let listed_versions = rng.pick(&[2, 5, 1000]);
+    let mut replica = Replica::new(StoreTuning { listed_versions, ..tiny() }).await;
     replica.catch_up(&world.log, part(rng, upto)).await;
     if rng.chance(2) {
         replica.checkpoint().await;
@@ -226,7 +227,8 @@ fn a_damaged_answer_is_refused() {
         (0..30).for_each(|_| world.event(&mut rng));
         let mut sender = Replica::new(tiny()).await;
         sender.catch_up(&world.log, world.log.len()).await;
-        let list = FetchRequest::List { from: ChunkIndex(0), to: ChunkIndex(9) }.encode();
+        let list =
+            FetchRequest::List { from: column_start(ChunkIndex(0)), to: ChunkIndex(9) }.encode();
         let answer = sender.store().serve_fetch(&list).await.expect("list");
         let (version, _) = ListAnswer::decode(&answer)
             .expect("list")
@@ -306,7 +308,8 @@ fn a_half_installed_replica_is_not_read() {
         };
         let error = receiver.read(&range).await.expect_err("not servable");
         assert_eq!(error.status(), ogee_proto::data::Status::NotReady);
-        let list = FetchRequest::List { from: ChunkIndex(0), to: ChunkIndex(9) }.encode();
+        let list =
+            FetchRequest::List { from: column_start(ChunkIndex(0)), to: ChunkIndex(9) }.encode();
         let error = receiver.store().serve_fetch(&list).await.expect_err("not servable");
         assert_eq!(error.kind(), ChunkStoreErrorKind::Busy);
         receiver.catch_up(&world.log, world.log.len()).await;

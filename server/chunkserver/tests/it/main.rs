@@ -6,6 +6,7 @@ mod copy_up;
 mod damage;
 mod formats;
 mod install;
+mod many_layers;
 mod merge;
 mod model;
 mod readers;

@@ -107,7 +107,7 @@ fn a_read_that_is_overtaken_by_a_deletion_is_refused() {
     run(async {
         for (deletion, refusal) in [
             (delete(), LayerRefusal::SeqGone(VolumeSeq(1))),
-            (Command::DropLayer(LAYER), LayerRefusal::LayerGone),
+            (Command::DropLayers(LAYER..=LAYER), LayerRefusal::LayerGone),
         ] {
             let read = loop {
                 let mut replica = with_snapshot().await;

@@ -11,16 +11,18 @@
 //! **Lifetime.** A layer lives while it is a head or has a snapshot row. Every child refers to a
 //! snapshot row, which may be hidden. An unused layer releases its parent at once. A task deletes
 //! its chunks in every copyset that may hold some, and then its rows. **INV** no rows of a layer
-//! remain after that task.
+//! remain after that task. Its id joins a span of deleted ids, by which copysets merge their
+//! tombstones (`docs/internals/tombstones.md`).
 
 use super::row::{
-    BackupRow, ChildRow, LayerRow, LayerSnapshotRow, ParentRef, PoolRow, SegmentRow, SnapshotRow,
-    TaskEffect, TaskKind, TaskRow,
+    BackupRow, ChildRow, DeletedLayersRow, LayerRow, LayerSnapshotRow, ParentRef, PoolRow,
+    SegmentRow, SnapshotRow, TaskEffect, TaskKind, TaskRow,
 };
 use super::{Step, Tx, flatten, snapshots, tasks};
 use ogee_common::id::{CopysetId, LayerId, PoolId, SegmentIndex, VolumeId, VolumeSeq};
 use ogee_proto::data::{NOBODY_READS, SEALED_FOR_GOOD};
 use std::collections::{BTreeMap, BTreeSet};
+use std::ops::RangeInclusive;
 
 /// Rows read at once.
 const PAGE_ROWS: usize = 512;
@@ -228,5 +230,32 @@ pub(crate) fn forget(tx: &mut Tx<'_>, id: LayerId) -> Step<()> {
         tx.delete::<SegmentRow>(&key);
     }
     tx.delete::<LayerRow>(&id);
+    note_deleted(tx, id)
+}
+
+/// Adds an id to the spans of deleted layers, and joins the spans on both sides of it.
+fn note_deleted(tx: &mut Tx<'_>, id: LayerId) -> Step<()> {
+    let mut first = id;
+    let mut last = id;
+    for span in deleted(tx, LayerId(id.0 - 1), 2)? {
+        if span.start().0 <= id.0 + 1 {
+            tx.delete::<DeletedLayersRow>(span.end());
+            first = first.min(*span.start());
+            last = last.max(*span.end());
+        }
+    }
+    tx.put(&last, &DeletedLayersRow { first });
     Ok(())
+}
+
+/// The first `limit` spans of deleted layers that end at or after `from`. An id that merely has no
+/// row is in none: after a recovery, it may be a layer that the metadata does not know.
+pub(crate) fn deleted(
+    tx: &Tx<'_>,
+    from: LayerId,
+    limit: usize,
+) -> Step<Vec<RangeInclusive<LayerId>>> {
+    let after = from.0.checked_sub(1).map(LayerId);
+    let rows = tx.scan::<DeletedLayersRow>(&(), after.as_ref(), limit)?;
+    Ok(rows.into_iter().map(|(last, row)| row.first..=last).collect())
 }

@@ -59,7 +59,6 @@ pub(crate) mod tx;
 pub(crate) mod version;
 
 use self::command::{CommandOutcome, Envelope, encode_answer};
-use self::dump::Dump;
 use self::row::{
     AppliedRow, ClusterRow, CounterRow, LeadRow, LevelRow, MetadataVersion, Row, VersionRow,
 };
@@ -75,7 +74,7 @@ use ogee_raft::{
     Applied, ApplyEntry, EntryKind, FetchHandler, LogPos, RaftSnapshot, SnapshotSource,
     StateMachine, StateMachineError,
 };
-use parking_lot::{Mutex, RwLock};
+use parking_lot::RwLock;
 use std::sync::Arc;
 
 /// Why a command stopped early.
@@ -117,13 +116,11 @@ pub(crate) struct SharedRows {
     store: Arc<dyn MetaStore>,
     /// Held for writing while a command changes the store.
     lock: RwLock<()>,
-    /// The last snapshot that was too large for one frame.
-    dump: Mutex<Option<Dump>>,
 }
 
 impl SharedRows {
     pub(crate) fn new(store: Arc<dyn MetaStore>) -> Arc<Self> {
-        Arc::new(Self { store, lock: RwLock::new(()), dump: Mutex::new(None) })
+        Arc::new(Self { store, lock: RwLock::new(()) })
     }
 
     /// Reads rows as they are between two commands. `read` must not block or wait.
@@ -134,10 +131,8 @@ impl SharedRows {
 
     /// Takes a Raft snapshot. With many volumes this takes a second, but does not block commands.
     async fn describe(self: Arc<Self>) -> Result<RaftSnapshot, StateMachineError> {
-        let shared = self.clone();
-        let (dump, applied) = blocking("dump metadata", move || Dump::take(&*shared.store)).await?;
-        let manifest = dump.manifest();
-        *self.dump.lock() = dump.keep();
+        let (manifest, applied) =
+            blocking("dump metadata", move || dump::manifest(&*self.store)).await?;
         Ok(RaftSnapshot { applied: applied.to_raft(), manifest })
     }
 
@@ -186,12 +181,11 @@ fn decode_found<R: Row>(value: Option<Vec<u8>>) -> Result<Option<R>, RowError> {
     value.map(|value| decode_row(&value)).transpose()
 }
 
+/// The manifest holds all rows, so there is nothing to fetch.
 impl FetchHandler for SharedRows {
-    fn fetch(&self, request: Bytes) -> BoxFuture<'_, Result<Bytes, StateMachineError>> {
-        let dump = self.dump.lock();
-        let page = dump::page(dump.as_ref(), &request)
-            .map_err(|e| failed("serve a page of a snapshot", e));
-        async move { page }.boxed()
+    fn fetch(&self, _request: Bytes) -> BoxFuture<'_, Result<Bytes, StateMachineError>> {
+        let unsupported = std::io::Error::from(std::io::ErrorKind::Unsupported);
+        std::future::ready(Err(failed("fetch from an MDS node", unsupported))).boxed()
     }
 }
 
@@ -307,9 +301,11 @@ impl StateMachine for MdsMachine {
     async fn install(
         &mut self,
         snapshot: RaftSnapshot,
-        source: &(impl SnapshotSource + 'static),
+        _source: &(impl SnapshotSource + 'static),
     ) -> Result<(), StateMachineError> {
-        let rows = dump::receive(snapshot.manifest, source).await?;
+        let verb = "read a metadata snapshot";
+        let rows = blocking(verb, move || Ok(dump::read_manifest(&snapshot.manifest))).await?;
+        let rows = rows.map_err(|e| failed(verb, e))?;
         let shared = self.shared.clone();
         let row = blocking("install metadata", move || {
             // A replica goes on after a failed install, so a refusal must leave its rows alone.

@@ -94,6 +94,7 @@ tables! {
     RebalancePausedRow = 49 "rebalance paused" key (),
     TrashTimeRow = 50 "trash times" key VolumeId,
     RebalanceLimitRow = 51 "rebalance limit" key (),
+    DeletedLayersRow = 65 "deleted layers" key LayerId,
 }
 
 /// How far the log is applied. Written in the batch of every entry.
@@ -252,6 +253,13 @@ impl SegmentRow {
     pub(crate) const fn for_all_children(copysets: Vec<CopysetId>) -> Self {
         Self { copysets, seq: VolumeSeq(0), sealing: None }
     }
+}
+
+/// A span of layers that all their copysets have deleted. The key is its last id. Spans neither
+/// overlap nor touch.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct DeletedLayersRow {
+    pub(crate) first: LayerId,
 }
 
 /// How a snapshot was made exact.

@@ -338,7 +338,7 @@ fn facts(parts: &[mds::RecoveryFacts]) -> Option<ChunkserverFacts> {
         fence: AttachEpoch(l.fence),
         min_seq: VolumeSeq(l.min_seq),
         newest_seq: VolumeSeq(l.newest_seq),
-        gone: l.gone,
+        deleted_through: l.deleted_through.map(LayerId),
         parent: l.chain.first().map(|a| LayerId(a.layer)),
         chunks: l.chunks.iter().map(|c| ChunkIndex(*c)).collect(),
         merged: l.merged.iter().map(|span| (VolumeSeq(span.first), VolumeSeq(span.last))).collect(),

@@ -23,7 +23,11 @@ const LAYERS_AT_ONCE: usize = 100;
 
 /// The last space report of each chunkserver.
 #[derive(Debug, Default)]
-pub(crate) struct Spaces(Mutex<BTreeMap<ChunkserverId, mds::SpaceReport>>);
+pub(crate) struct Spaces {
+    whole: Mutex<BTreeMap<ChunkserverId, mds::SpaceReport>>,
+    /// Reports whose last part has yet to come.
+    partial: Mutex<BTreeMap<ChunkserverId, mds::SpaceReport>>,
+}
 
 impl Spaces {
     /// For each copyset, the bytes of its largest replica on these chunkservers.
@@ -31,7 +35,7 @@ impl Spaces {
         &self,
         on: impl Fn(ChunkserverId) -> bool,
     ) -> HashMap<CopysetId, u64> {
-        let reports = self.0.lock();
+        let reports = self.whole.lock();
         let mut sizes = HashMap::new();
         for (_, report) in reports.iter().filter(|(id, _)| on(**id)) {
             for (copyset, bytes) in &report.copyset_bytes {
@@ -42,20 +46,35 @@ impl Spaces {
         sizes
     }
 
-    pub(super) fn note(&self, id: ChunkserverId, report: &mds::SpaceReport) {
-        self.0.lock().insert(id, report.clone());
+    /// Takes a part of a report. A report that lacks a part is ignored; the next one follows soon.
+    pub(super) fn note(&self, id: ChunkserverId, part: &mds::SpaceReport) {
+        let continues = |so_far: &mds::SpaceReport| {
+            so_far.counted_unix_ms == part.counted_unix_ms
+                && so_far.layers.len() as u64 == part.layers_before
+        };
+        let earlier = self.partial.lock().remove(&id).filter(continues);
+        let report = match earlier {
+            Some(mut so_far) => {
+                so_far.layers.extend_from_slice(&part.layers);
+                so_far
+            }
+            None if part.layers_before == 0 => part.clone(),
+            None => return,
+        };
+        let reports = if part.layers_after == 0 { &self.whole } else { &self.partial };
+        reports.lock().insert(id, report);
     }
 
     /// Bytes of all chunks on a chunkserver, if it has counted them.
     pub(super) fn data_bytes(&self, id: ChunkserverId) -> Option<u64> {
-        let reports = self.0.lock();
+        let reports = self.whole.lock();
         let layers = &reports.get(&id)?.layers;
         Some(layers.iter().map(|l| l.newest_bytes + l.older_bytes + l.unread_bytes).sum())
     }
 
     /// Sums the reports of these chunkservers, overall and per layer.
     fn of(&self, ids: &[ChunkserverId]) -> (mds::Space, BTreeMap<LayerId, mds::LayerSpace>) {
-        let mut reports = self.0.lock();
+        let mut reports = self.whole.lock();
         reports.retain(|id, _| ids.contains(id));
         let mut layers: BTreeMap<LayerId, mds::LayerSpace> = BTreeMap::new();
         for space in reports.values().flat_map(|report| &report.layers) {
@@ -200,5 +219,29 @@ impl Core {
             tokio::task::yield_now().await;
         }
         Ok(accounts)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_report_counts_only_when_all_its_parts_have_come() {
+        let spaces = Spaces::default();
+        let note = |count: u64, layer: u64| {
+            let part = mds::SpaceReport {
+                counted_unix_ms: count,
+                layers: vec![mds::LayerSpace { layer, newest_bytes: count, ..Default::default() }],
+                layers_before: layer,
+                layers_after: 2 - layer,
+                ..Default::default()
+            };
+            spaces.note(ChunkserverId(1), &part);
+            spaces.data_bytes(ChunkserverId(1))
+        };
+        assert_eq!([note(1, 0), note(1, 1), note(1, 2)], [None, None, Some(3)]);
+        assert_eq!([note(2, 0), note(2, 2)], [Some(3); 2], "a part is lost");
+        assert_eq!([note(3, 0), note(4, 1), note(4, 2)], [Some(3); 3], "parts of two counts");
     }
 }

@@ -11,7 +11,7 @@ use crate::machine::row::{
 };
 use crate::machine::tx::Tx;
 use crate::machine::{Step, layers, tasks, topology};
-use ogee_common::id::{ChunkserverId, CopysetId, ReplicaId, Term};
+use ogee_common::id::{ChunkserverId, CopysetId, LayerId, ReplicaId, Term};
 use ogee_common::limits::COPYSETS_PER_CHUNKSERVER_LIMIT;
 use ogee_proto::mds::{self, layer_task::Kind};
 use std::collections::btree_map::Entry;
@@ -23,6 +23,16 @@ const COPYSETS_ASKED_MAX: usize = 4096;
 const DONE_PER_HEARTBEAT_MAX: usize = 4096;
 /// Maximum copyset reports per heartbeat. Replicas that moved away are reported for a while too.
 const REPORTS_MAX: usize = 2 * COPYSETS_PER_CHUNKSERVER_LIMIT as usize;
+/// Maximum spans of deleted layers per heartbeat reply.
+const DELETED_SPANS_MAX: usize = 512;
+
+fn deleted_layers(tx: &Tx<'_>, from: u64) -> Step<mds::DeletedLayers> {
+    let spans = layers::deleted(tx, LayerId(from), DELETED_SPANS_MAX + 1)?;
+    let next = spans.get(DELETED_SPANS_MAX).map_or(0, |span| span.start().0);
+    let page = spans.iter().take(DELETED_SPANS_MAX);
+    let spans = page.map(|span| mds::LayerSpan { first: span.start().0, last: span.end().0 });
+    Ok(mds::DeletedLayers { spans: spans.collect(), next })
+}
 
 /// A task for a chunkserver, without its copysets.
 fn layer_task(tx: &Tx<'_>, id: u64, row: &TaskRow) -> Step<mds::LayerTask> {
@@ -194,6 +204,7 @@ impl Core {
                 host: own.map(|(id, row)| self.copyset(*id, row, &addrs)).collect(),
                 create,
                 tasks: work.into_values().collect(),
+                deleted: r.deleted_from.map(|from| deleted_layers(tx, from)).transpose()?,
                 peers: peers.collect(),
                 full: hosted_on(self.live.full()),
                 low_space: hosted_on(self.live.low_on_space()),

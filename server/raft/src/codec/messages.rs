@@ -5,7 +5,8 @@
 //! their reply        vote 17 | granted u8 | last log option(16)
 //! transfer           vote 17 | to u64 | last log option(16)
 //! its reply          0 | 1 expected vote 17, actual vote 17 | 2 expected option(16), actual option(16)
-//! snapshot           vote 17 | sender process u32 | sender replica u64 | position 16 | manifest crc32c u32 | membership
+//! snapshot           vote 17 | sender process u32 | sender replica u64 | position 16
+//!                    | manifest crc32c u32 | manifest length u64 | offset u64 | membership
 //! its reply          vote 17
 //! fetch              the state machine's own request; its reply's head is the payload's crc32c u32
 //! ```
@@ -14,13 +15,16 @@ use super::reader::{
     CodecError, Reader, Result, decode_stored_membership, put_log_id, put_option_log_id, put_vote,
     whole,
 };
-use crate::api::{Applied, MANIFEST_BYTES_MAX, RaftSnapshot};
+use crate::api::{Applied, RaftSnapshot};
 use crate::types::{
     LogId, TransferRequest, TransferResponse, Vote, VoteRequest, VoteResponse, log_id_at, pos_of,
 };
 use bytes::{BufMut, Bytes, BytesMut};
 use ogee_common::checksum::crc32c;
 use openraft::raft::TransferLeaderError;
+
+/// Bytes of a manifest in one frame. Other groups share the connection and wait behind each frame.
+const MANIFEST_PART_BYTES: usize = 1 << 20;
 
 pub(crate) fn encode_vote(request: &VoteRequest) -> Bytes {
     let mut out = BytesMut::with_capacity(35);
@@ -115,44 +119,104 @@ pub(crate) struct SnapshotHeader {
 }
 
 impl SnapshotHeader {
-    /// Encodes the head of a snapshot frame; the manifest is the payload. Returns `None` if the
-    /// snapshot has no position and there is nothing to send.
-    pub(crate) fn encode(&self, snapshot: &RaftSnapshot) -> Option<Bytes> {
-        let pos = snapshot.applied.pos?;
-        let mut out = BytesMut::with_capacity(49 + snapshot.applied.membership.len());
-        put_vote(&mut out, &self.vote);
-        out.put_u32_le(self.sender_process);
-        out.put_u64_le(self.sender_replica);
-        put_log_id(&mut out, &log_id_at(pos));
-        out.put_u32_le(crc32c(&snapshot.manifest));
-        out.put_slice(&snapshot.applied.membership);
-        Some(out.freeze())
+    /// The frames of a snapshot, at least one: each has a message and a part of the manifest.
+    /// Returns `None` if the snapshot has no position and there is nothing to send.
+    pub(crate) fn encode(&self, snapshot: &RaftSnapshot) -> Option<Vec<(Bytes, Bytes)>> {
+        let RaftSnapshot { applied, manifest } = snapshot;
+        let pos = applied.pos?;
+        let crc = crc32c(manifest);
+        let frame = |offset: usize| {
+            let mut out = BytesMut::with_capacity(65 + applied.membership.len());
+            put_vote(&mut out, &self.vote);
+            out.put_u32_le(self.sender_process);
+            out.put_u64_le(self.sender_replica);
+            put_log_id(&mut out, &log_id_at(pos));
+            out.put_u32_le(crc);
+            out.put_u64_le(manifest.len() as u64);
+            out.put_u64_le(offset as u64);
+            out.put_slice(&applied.membership);
+            let end = manifest.len().min(offset + MANIFEST_PART_BYTES);
+            (out.freeze(), manifest.slice(offset..end))
+        };
+        Some((0..manifest.len().max(1)).step_by(MANIFEST_PART_BYTES).map(frame).collect())
+    }
+}
+
+/// What all frames of one snapshot have in common.
+#[derive(Debug, PartialEq, Eq)]
+struct SnapshotIdentity {
+    head: SnapshotHeader,
+    applied: Applied,
+    manifest_crc: u32,
+    manifest_bytes: u64,
+}
+
+/// One frame of a snapshot.
+#[derive(Debug)]
+pub(crate) struct SnapshotPart {
+    of: SnapshotIdentity,
+    offset: u64,
+    bytes: Bytes,
+}
+
+impl SnapshotPart {
+    pub(crate) const fn head(&self) -> &SnapshotHeader {
+        &self.of.head
     }
 
-    pub(crate) fn decode(message: &[u8], manifest: Bytes) -> Result<(Self, RaftSnapshot)> {
+    pub(crate) fn decode(message: &[u8], bytes: Bytes) -> Result<Self> {
         let mut r = Reader(message);
-        let head = Self {
+        let head = SnapshotHeader {
             vote: r.vote()?,
             sender_process: r.u32("sender process")?,
             sender_replica: r.u64("sender replica")?,
         };
         let id: LogId = r.log_id()?;
-        let crc: u32 = r.u32("manifest crc")?;
+        let manifest_crc = r.u32("manifest crc")?;
+        let manifest_bytes = r.u64("manifest length")?;
+        let offset = r.u64("manifest offset")?;
         if !head.vote.committed || id.leader_id.term > head.vote.leader_id.term {
             return Err(CodecError::OutOfRange("term beyond the vote"));
         }
-        if manifest.len() > MANIFEST_BYTES_MAX {
+        if offset.checked_add(bytes.len() as u64).is_none_or(|end| end > manifest_bytes) {
             return Err(CodecError::OutOfRange("manifest length"));
-        }
-        if crc32c(&manifest) != crc {
-            return Err(CodecError::Checksum);
         }
         let stored = decode_stored_membership(r.0)?;
         if stored.log_id().is_some_and(|at| at > id) {
             return Err(CodecError::OutOfRange("membership log id"));
         }
         let applied = Applied { pos: Some(pos_of(&id)), membership: Bytes::copy_from_slice(r.0) };
-        Ok((head, RaftSnapshot { applied, manifest }))
+        let of = SnapshotIdentity { head, applied, manifest_crc, manifest_bytes };
+        Ok(Self { of, offset, bytes })
+    }
+}
+
+/// The parts of a manifest that have arrived so far. Memory grows only with the bytes received.
+#[derive(Debug, Default)]
+pub(crate) struct ManifestBuffer(Option<(SnapshotIdentity, Vec<u8>)>);
+
+impl ManifestBuffer {
+    /// Adds a part, and returns the snapshot after its last one. A first part replaces whatever an
+    /// earlier attempt left. Any other must continue the same snapshot without a gap.
+    pub(crate) fn add(&mut self, part: SnapshotPart) -> Result<Option<RaftSnapshot>> {
+        let SnapshotPart { of, offset, bytes } = part;
+        let earlier =
+            self.0.take_if(|(known, so_far)| *known == of && so_far.len() as u64 == offset);
+        let mut manifest = match earlier {
+            Some((_, so_far)) => so_far,
+            None if offset == 0 => vec![],
+            None => return Err(CodecError::OutOfRange("manifest offset")),
+        };
+        manifest.extend_from_slice(&bytes);
+        if of.manifest_bytes > manifest.len() as u64 {
+            self.0 = Some((of, manifest));
+            return Ok(None);
+        }
+        self.0 = None;
+        if crc32c(&manifest) != of.manifest_crc {
+            return Err(CodecError::Checksum);
+        }
+        Ok(Some(RaftSnapshot { applied: of.applied, manifest: manifest.into() }))
     }
 }
 

@@ -149,6 +149,34 @@ fn sample_snapshot() -> (SnapshotHeader, RaftSnapshot) {
     (head, RaftSnapshot { applied, manifest: Bytes::from_static(b"a manifest") })
 }
 
+fn frames_of(head: &SnapshotHeader, snapshot: &RaftSnapshot) -> Vec<(Bytes, Bytes)> {
+    head.encode(snapshot).expect("it has a position")
+}
+
+fn from_one_frame(message: &[u8], bytes: Bytes) -> Result<Option<RaftSnapshot>, CodecError> {
+    ManifestBuffer::default().add(SnapshotPart::decode(message, bytes)?)
+}
+
+#[test]
+fn parts_of_a_manifest_are_never_mixed_skipped_or_taken_twice() {
+    let (head, snapshot) = sample_snapshot();
+    let long = |fill: u8| RaftSnapshot { manifest: vec![fill; 3 << 20].into(), ..snapshot.clone() };
+    let [old, new] = [1, 2].map(|fill| frames_of(&head, &long(fill)));
+    let mut buffer = ManifestBuffer::default();
+    let mut add = |(message, bytes): &(Bytes, Bytes)| {
+        let part = SnapshotPart::decode(message, bytes.clone()).expect("a part");
+        assert_eq!(*part.head(), head);
+        buffer.add(part)
+    };
+    assert!(add(&old[1]).is_err(), "the receiver has restarted");
+    assert_eq!(add(&old[0]), Ok(None));
+    assert_eq!(add(&new[0]), Ok(None), "the sender starts again");
+    assert!(add(&old[1]).is_err() && add(&new[2]).is_err());
+    assert_eq!(add(&new[1]), Ok(None));
+    assert!(add(&new[1]).is_err());
+    assert!(add(&new[2]) == Ok(Some(long(2))));
+}
+
 fn check_golden(name: &str, bytes: &[u8]) {
     use std::fmt::Write as _;
     let path = std::path::PathBuf::from(env!("CARGO_MANIFEST_DIR"))
@@ -187,7 +215,7 @@ fn golden_messages() {
     let transfer = TransferRequest::new(Vote::new_committed(7, 3), 2, Some(id(7, 46)));
     check_golden("raft-transfer-v1", &encode_transfer(&transfer));
     let (head, snapshot) = sample_snapshot();
-    check_golden("raft-snapshot-v1", &head.encode(&snapshot).expect("it has a position"));
+    check_golden("raft-snapshot-v1", &frames_of(&head, &snapshot).remove(0).0);
 }
 
 #[test]
@@ -257,9 +285,9 @@ fn damaged_payloads_are_noticed() {
         );
     }
     let (head, snapshot) = sample_snapshot();
-    let message = head.encode(&snapshot).expect("it has a position");
+    let message = frames_of(&head, &snapshot).remove(0).0;
     assert_eq!(
-        SnapshotHeader::decode(&message, Bytes::from_static(b"A manifest")).err(),
+        from_one_frame(&message, Bytes::from_static(b"A manifest")).err(),
         Some(CodecError::Checksum)
     );
     assert!(decode_fetch_reply(&encode_fetch_reply(b"part"), b"part").is_ok());
@@ -296,9 +324,9 @@ fn what_no_leader_sends_is_refused() {
     assert!(decode_vote(&encode_vote(&VoteRequest::new(Vote::new_committed(9, 4), None))).is_err());
     let (mut head, snapshot) = sample_snapshot();
     head.vote = Vote::new_committed(5, 3);
-    let message = head.encode(&snapshot).expect("it has a position");
+    let message = frames_of(&head, &snapshot).remove(0).0;
     assert!(
-        SnapshotHeader::decode(&message, snapshot.manifest).is_err(),
+        from_one_frame(&message, snapshot.manifest).is_err(),
         "a snapshot from beyond the vote"
     );
 }
@@ -394,10 +422,9 @@ proptest! {
         let (mut head, mut snapshot) = sample_snapshot();
         head.vote = Vote::new_committed(term, 3);
         snapshot.manifest = Bytes::from(manifest);
-        let message = head.encode(&snapshot).expect("it has a position");
-        let back = SnapshotHeader::decode(&message, snapshot.manifest.clone());
-        let manifest = head;
-        prop_assert_eq!(back, Ok((manifest, snapshot)));
+        let message = frames_of(&head, &snapshot).remove(0).0;
+        let back = from_one_frame(&message, snapshot.manifest.clone());
+        prop_assert_eq!(back, Ok(Some(snapshot)));
     }
 
     #[test]
@@ -408,7 +435,7 @@ proptest! {
     ) {
         let (message, payload) = one_frame(sample_append());
         let (head, snapshot) = sample_snapshot();
-        let snapshot_message = head.encode(&snapshot).expect("it has a position");
+        let snapshot_message = frames_of(&head, &snapshot).remove(0).0;
         let sources: [&[u8]; 5] = [
             &message,
             &snapshot_message,
@@ -435,7 +462,7 @@ proptest! {
             let _ = decode_fetch_reply(&bytes, &payload);
             let _ = decode_stored_membership(&bytes);
             let _ = decode_membership(&bytes);
-            let _ = SnapshotHeader::decode(&bytes, snapshot.manifest.clone());
+            let _ = from_one_frame(&bytes, snapshot.manifest.clone());
         }
     }
 }

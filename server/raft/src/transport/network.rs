@@ -5,7 +5,6 @@
 //! fails. Calls to a peer that is down fail immediately with `Unreachable`, and openraft retries
 //! with backoff. openraft also applies the timeouts for votes.
 
-use crate::api::MANIFEST_BYTES_MAX;
 use crate::codec::{self, CodecError, SnapshotHeader};
 use crate::storage::machine::{MarkerSnapshot, SnapshotMarker};
 use crate::transport::append_stream::AppendStream;
@@ -187,15 +186,10 @@ impl PeerClient {
         let sender_process = self.net.links.process();
         let sender_replica = self.net.replica;
         let head = SnapshotHeader { vote, sender_process, sender_replica };
-        let Some(message) = head.encode(&snapshot) else {
+        let Some(frames) = head.encode(&snapshot) else {
             return Err(ReplicationClosed::new("the state machine has nothing to send").into());
         };
         let bytes = snapshot.manifest.len();
-        if bytes > MANIFEST_BYTES_MAX {
-            let error = PeerRefused::ManifestTooLong { target: self.target, bytes };
-            tracing::error!(target: "controlpath", group = self.net.group, %error, "cannot send raft snapshot");
-            return Err(unreachable(&error).into());
-        }
         tracing::info!(
             target: "controlpath",
             group = self.net.group,
@@ -203,9 +197,15 @@ impl PeerClient {
             manifest_bytes = bytes,
             "sending raft snapshot"
         );
-        let payload = SmallVec::from_iter([snapshot.manifest]);
-        let result = live.long_call(Opcode::RaftSnapshot, &self.head(message), payload).await;
-        let frame = self.answer(result)?;
-        Ok(SnapshotResponse::new(decoded(codec::decode_vote_only(frame.op_header()))?))
+        let mut theirs = vote;
+        for (message, part) in frames {
+            let payload = SmallVec::from_iter([part]);
+            let result = live.long_call(Opcode::RaftSnapshot, &self.head(message), payload).await;
+            theirs = decoded(codec::decode_vote_only(self.answer(result)?.op_header()))?;
+            if theirs > vote {
+                break;
+            }
+        }
+        Ok(SnapshotResponse::new(theirs))
     }
 }

@@ -32,9 +32,6 @@ type Result<T, E = RpcError> = std::result::Result<T, E>;
 pub(crate) enum PeerRefused {
     #[error("replica {target} answered {status:?}")]
     Status { target: u64, status: Status },
-    /// The manifest does not fit a frame.
-    #[error("the manifest for replica {target} has {bytes} bytes")]
-    ManifestTooLong { target: u64, bytes: usize },
     /// The peer lacks an entry whose data was overwritten here, so it needs a snapshot.
     #[error("entry {index}, which replica {target} lacks, is gone")]
     Gone { target: u64, index: u64 },

@@ -125,6 +125,8 @@ fn offer_snapshot(cluster: &RaftHarness, process: u32, term: u64, index: u64) ->
     message.put_u64_le(term);
     message.put_u64_le(index);
     message.put_u32_le(crc32c(&no_parts));
+    message.put_u64_le(no_parts.len() as u64);
+    message.put_u64_le(0);
     message.put_slice(&cluster.node(process).watched[&1].state().applied.membership);
     let head = RaftHeader { group: 1, target: replica(1, process).0, message: message.freeze() };
     Status::parse(send(cluster, process, Opcode::RaftSnapshot, head, no_parts).header.status)

@@ -97,6 +97,16 @@ fn leave_behind(cluster: &mut RaftHarness) -> (u32, u32) {
 }
 
 #[test]
+fn a_manifest_may_be_longer_than_a_frame() {
+    let mut cluster = RaftHarness::start(short_tail());
+    let (leader, behind) = leave_behind(&mut cluster);
+    cluster.node(leader).watched[&1].padding.store(20 << 20, Ordering::Relaxed);
+    cluster.boot(behind);
+    cluster.converged(1, &numbered(0..200));
+    assert_eq!(cluster.node(behind).watched[&1].padding.load(Ordering::Relaxed), 20 << 20);
+}
+
+#[test]
 fn a_follower_behind_the_log_fetches_a_snapshot() {
     let mut cluster = RaftHarness::start(short_tail());
     let (leader, behind) = leave_behind(&mut cluster);

@@ -29,6 +29,7 @@ mod short_log;
 mod space;
 mod stall;
 mod taking;
+mod tombstones;
 mod upgrade;
 mod verify;
 mod vhost_killed;

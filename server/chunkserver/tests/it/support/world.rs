@@ -521,7 +521,7 @@ impl World {
             return;
         }
         self.layers.get_mut(&id).expect("a layer").gone = true;
-        self.command(&Command::DropLayer(LayerId(id)), Status::Ok);
+        self.command(&Command::DropLayers(LayerId(id)..=LayerId(id)), Status::Ok);
         // A late client hears about it.
         let at = self.header(id, 0, 0, 4096);
         self.command(&Command::Zero(ZeroHeader { at, masks: false }), Status::LayerGone);

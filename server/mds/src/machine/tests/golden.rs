@@ -218,6 +218,7 @@ fn other_rows(l: &mut Lines) {
     version_rows(l);
     l.row(&(), &RebalancePausedRow { since_unix_ms: 1000 });
     l.row(&(), &RebalanceLimitRow(1000));
+    l.row(&LayerId(9), &DeletedLayersRow { first: LayerId(4) });
     l.row(&VolumeId(2), &TrashTimeRow { hours: 72 });
     let deleted_unix_ms = 1000;
     let until_unix_ms = 2000;

@@ -3,6 +3,7 @@
 //! snapshots (`replay`), of formats (`golden`).
 
 mod backups;
+mod clone_cycles;
 mod failed_reads;
 mod golden;
 mod groups;

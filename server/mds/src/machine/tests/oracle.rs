@@ -754,6 +754,8 @@ impl World {
             ])
         });
         assert_eq!(left, [0; 12], "rows are left");
+        let spans = self.bench.read(|tx| layers::deleted(tx, LayerId(0), 9));
+        assert!(spans.iter().all(|span| span.start().0 == 1), "ids are left out: {spans:?}");
         assert!(
             self.replicas.values().all(|r| r.data.is_empty()),
             "data of deleted layers is left"

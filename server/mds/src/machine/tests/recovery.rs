@@ -126,7 +126,7 @@ fn what_happened_after_the_copy_is_found_on_the_chunkservers() {
             chunks: vec![ChunkIndex(0), ChunkIndex(70)],
             ..one.clone()
         },
-        Layer { layer: gone, gone: true, ..one.clone() },
+        Layer { layer: gone, deleted_through: Some(gone), ..one.clone() },
         Layer { layer: LayerId(50), parent: Some(layer), chunks: vec![ChunkIndex(0)], ..one },
     ];
     let found = corrected(&bench, &reports(&[(1, 1), (2, 2), (9, 4)], &known));
@@ -256,11 +256,11 @@ fn came_back_beside(other: &str) {
         layer
     });
     bench.create(other, GIB).expect("another one of the name");
-    let known = |layer, epoch, gone| Layer {
+    let known = |layer: LayerId, epoch, gone: bool| Layer {
         copyset: CopysetId(1),
         layer,
         fence: AttachEpoch(epoch),
-        gone,
+        deleted_through: gone.then_some(layer),
         ..Layer::default()
     };
     let reported =
@@ -373,4 +373,30 @@ fn snapshots_that_are_too_many_to_restore_are_reported() {
     let known = Layer { copyset: CopysetId(1), layer, newest_seq, ..Layer::default() };
     let found = corrected(&bench, &reports(&MEMBERS, &[known]));
     assert!(found.unknown.concat().contains("a: up to 6 snapshots"), "{found:?}");
+}
+
+#[test]
+fn a_tombstone_counts_for_all_its_ids_and_unknown_layers_never_count_as_deleted() {
+    let mut bench = Bench::with_pool(1);
+    let [kept, first, _] =
+        ["kept", "a", "b"].map(|path| bench.create(path, GIB).expect("a volume").layer);
+    // More ids than a recovery skips.
+    let last = LayerId(5_000_000);
+    let one = Layer { copyset: CopysetId(1), ..Layer::default() };
+    let known = [
+        Layer { layer: first, deleted_through: Some(LayerId(49)), ..one.clone() },
+        // A replica that has yet to delete it.
+        Layer { layer: LayerId(40), chunks: vec![ChunkIndex(0)], ..one.clone() },
+        Layer { layer: LayerId(50), chunks: vec![ChunkIndex(0)], ..one.clone() },
+        Layer { layer: LayerId(51), deleted_through: Some(last), ..one },
+    ];
+    let found = corrected(&bench, &reports(&MEMBERS, &known));
+    let named: Vec<_> = found.unknown.iter().filter_map(|line| line.split(':').next()).collect();
+    assert_eq!(named, ["a", "b", "layer-50"]);
+    let new = bench.create("new", GIB).expect("a volume").layer;
+    assert!(new > last);
+    for path in ["kept", "a", "b", "new"] {
+        bench.delete(path).expect("deleted");
+    }
+    assert_eq!(bench.read(|tx| layers::deleted(tx, LayerId(0), 9)), [kept..=LayerId(3), new..=new]);
 }

@@ -10,7 +10,7 @@ use ogee_raft::{
     StateMachine, StateMachineError, WalBypass,
 };
 use std::path::PathBuf;
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard};
 use tokio::sync::watch;
 
@@ -34,6 +34,8 @@ pub struct Watched {
     /// Calls of apply.
     pub batches: AtomicU64,
     pub installs: AtomicU64,
+    /// Extra bytes in a manifest. An install takes over the number.
+    pub padding: AtomicUsize,
     /// Makes the next apply fail.
     pub broken: AtomicBool,
     /// Makes fetches wait while it is true.
@@ -225,10 +227,9 @@ impl StateMachine for Machine {
         std::mem::forget(given_up);
         let state = self.watched.saved().clone();
         let parts = state.commands.chunks(PART).count() as u64;
-        Ok(RaftSnapshot {
-            applied: state.applied,
-            manifest: Bytes::copy_from_slice(&parts.to_le_bytes()),
-        })
+        let padding = vec![7; self.watched.padding.load(Ordering::Relaxed)];
+        let manifest = [&parts.to_le_bytes()[..], &padding[..]].concat().into();
+        Ok(RaftSnapshot { applied: state.applied, manifest })
     }
 
     async fn install(
@@ -236,9 +237,10 @@ impl StateMachine for Machine {
         snapshot: RaftSnapshot,
         source: &(impl SnapshotSource + 'static),
     ) -> Result<(), StateMachineError> {
-        let parts = u64::from_le_bytes(
-            snapshot.manifest[..].try_into().map_err(|_| failed("bad manifest"))?,
-        );
+        let (parts, padding) =
+            snapshot.manifest.split_first_chunk::<8>().ok_or_else(|| failed("bad manifest"))?;
+        let parts = u64::from_le_bytes(*parts);
+        self.watched.padding.store(padding.len(), Ordering::Relaxed);
         let mut commands = Vec::new();
         for part in 0..parts {
             commands.extend(take_commands(

@@ -1,0 +1,74 @@
+//! Merges the tombstones of the copysets that are led here (`docs/internals/tombstones.md`).
+//!
+//! Heartbeats fetch the MDS's spans of deleted layers page by page, round and round. A span stays
+//! true for ever, so a lost, late or repeated page or entry is harmless, and nothing is persisted.
+
+use super::copying::proposed;
+use super::copysets::{Copysets, HostedReplica};
+use futures_util::future::join_all;
+use ogee_common::id::LayerId;
+use ogee_proto::mds;
+use parking_lot::Mutex;
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::sync::oneshot;
+
+/// Pause between two pages.
+const PAUSE: Duration = Duration::from_secs(2);
+/// Time for the entries of one page. A copyset without a majority must not hold up the others.
+const PAGE_TIMEOUT: Duration = Duration::from_secs(10);
+
+#[derive(Debug, Default)]
+pub(super) struct TombstoneMerger {
+    /// The id at which the wanted page begins, and where to deliver it.
+    wanted: Mutex<Option<(u64, oneshot::Sender<mds::DeletedLayers>)>>,
+}
+
+impl TombstoneMerger {
+    /// What the next heartbeat should ask for.
+    pub(super) fn wanted(&self) -> Option<u64> {
+        self.wanted.lock().as_ref().map(|(from, _)| *from)
+    }
+
+    pub(super) fn deliver(&self, page: &mds::DeletedLayers) {
+        if let Some((_, sender)) = self.wanted.lock().take() {
+            // An error means that the process is shutting down.
+            let _ = sender.send(page.clone());
+        }
+    }
+
+    /// Runs until dropped.
+    pub(super) async fn run(self: Arc<Self>, copysets: Arc<Copysets>) {
+        let mut from = 0;
+        loop {
+            tokio::time::sleep(PAUSE).await;
+            let (sender, page) = oneshot::channel();
+            *self.wanted.lock() = Some((from, sender));
+            let Ok(page) = page.await else { continue };
+            let mut led = copysets.all();
+            led.retain(|hosted| hosted.group.is_leader());
+            let merges = join_all(led.iter().map(|hosted| merge(hosted, &page.spans)));
+            // The next round does what is left.
+            let _ = tokio::time::timeout(PAGE_TIMEOUT, merges).await;
+            from = page.next;
+        }
+    }
+}
+
+async fn merge(hosted: &HostedReplica, spans: &[mds::LayerSpan]) {
+    let plan = |span: &mds::LayerSpan| {
+        hosted.store.tombstone_merges(&(LayerId(span.first)..=LayerId(span.last)))
+    };
+    // Without the barrier, a new leader might take a layer for empty that is not.
+    if spans.iter().all(|span| plan(span).is_empty()) || hosted.group.read_barrier().await.is_err()
+    {
+        return;
+    }
+    for span in spans {
+        for entry in plan(span) {
+            if !proposed(hosted, entry).await {
+                return;
+            }
+        }
+    }
+}
