@@ -3,7 +3,6 @@
 
 use crate::names::{self, SnapshotRef};
 use crate::output::{counted, date, elapsed_ms, joined, or_dash, table};
-use crate::sdk_error::call_failed;
 use crate::trash::how_to_restore;
 use crate::volume::VolumeDetails;
 use crate::{Context, Result};
@@ -239,10 +238,7 @@ pub(crate) async fn rollback(context: &Context, args: RollbackArgs) -> Result<()
     };
     let start = clock::now();
     let reply = mds.rollback_volume(request).await;
-    let reply = reply.map_err(|e| {
-        let error = call_failed(&format!("roll back to {snapshot}"), &e);
-        if e.kind == ogee_proto::MdsErrorKind::Attached { error.with_advice("stop that client first; --detach is for a client that is gone: a guest that runs there loses its disk") } else { error }
-    })?;
+    let reply = reply.context(format!("roll back to {snapshot}"))?;
     let resized = Some(before).filter(|before| *before != reply.size_bytes);
     let done = RollbackView { size_bytes_before: resized, result: VolumeDetails::from(reply) };
     let timed = Timed { result: done, elapsed_ms: elapsed_ms(start) };

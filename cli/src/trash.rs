@@ -131,9 +131,7 @@ impl TrashView {
 
 async fn list(mds: &MdsClient) -> Result<Vec<TrashView>> {
     let reply = mds.list_trash().await.context("list the trash")?;
-    let mut all: Vec<TrashView> = reply.items.into_iter().map(TrashView::from).collect();
-    all.sort_by_key(|item| item.deleted_unix_ms);
-    Ok(all)
+    Ok(reply.items.into_iter().map(TrashView::from).collect())
 }
 
 /// Finds the most recently deleted item that matches the name and the optional id.

@@ -20,6 +20,9 @@ use std::time::Duration;
 
 /// Poll interval of `flatten --wait`.
 const FLATTEN_POLL_INTERVAL: Duration = Duration::from_millis(500);
+/// What is left to do when the MDS has taken a volume but a copyset did not answer.
+const UNFENCED: &str = "some copysets do not refuse its old client yet; they will when they are \
+                        back (see: ogee status)";
 
 #[derive(Debug, Clone, Subcommand)]
 pub(crate) enum VolumeCommand {
@@ -50,6 +53,18 @@ pub(crate) enum VolumeCommand {
         after_help = "Examples:\n  ogee volume rm tenant-a/web/disk0\n  ogee volume rm golden.importing --force"
     )]
     Rm(RmArgs),
+    /// Take a volume from a client that is gone, so that this client can never write to it again
+    #[command(after_help = "Example:\n  ogee volume detach tenant-a/web/disk0\n\n\
+        A client is gone if it is dead or cut off from the MDS. A guest that still runs there, or\n\
+        waits for its daemon to restart, loses its disk.")]
+    Detach {
+        /// The volume
+        #[arg(value_parser = VolumePath::parse)]
+        volume: VolumePath,
+        /// Also take it from a client that is connected
+        #[arg(long)]
+        force: bool,
+    },
     /// Grow a volume; a running guest sees the new size
     #[command(after_help = "Example:\n  ogee volume resize tenant-a/web/disk0 --size 128G")]
     Resize {
@@ -225,6 +240,7 @@ pub(crate) async fn run(context: &Context, command: VolumeCommand) -> Result<()>
         }
         VolumeCommand::Info(args) => info(context, &mds, &args).await,
         VolumeCommand::Rm(args) => remove(&mds, out, args).await,
+        VolumeCommand::Detach { volume, force } => detach(&mds, out, &volume, force).await,
         VolumeCommand::Resize { volume, size } => {
             let path = volume.to_string();
             let request = m::ExtendVolumeRequest { path: path.clone(), size_bytes: size };
@@ -300,14 +316,34 @@ async fn remove(mds: &MdsClient, out: Output, args: RmArgs) -> Result<()> {
             mds.trash_volume(m::TrashVolumeRequest { path: path.clone(), owner, take }).await
         }
         (true, false) => mds.delete_volume(request).await.map(for_good),
-        (true, true) => mds.take_and_delete_volume(request).await.map(for_good),
+        (true, true) => mds.take_and_delete_volume(request).await,
     };
-    let until = done.map_err(|e| {
-        let error = call_failed(&format!("delete volume {path}"), &e);
-        if e.kind == MdsErrorKind::Attached { error.with_advice("stop that client first; --force is for a client that is gone: a guest that runs there loses its disk") } else { error }
+    let m::Trashed { until_unix_ms, unfenced } = done.context(format!("delete volume {path}"))?;
+    if unfenced {
+        out.warn(UNFENCED);
+    }
+    let result =
+        serde_json::json!({"deleted": path, "until_unix_ms": until_unix_ms, "unfenced": unfenced});
+    out.result(&result, |_| how_to_restore(&path, until_unix_ms))
+}
+
+async fn detach(mds: &MdsClient, out: Output, volume: &VolumePath, force: bool) -> Result<()> {
+    const CONNECTED: &str = "it is connected: stop that client first; with --force, a guest that \
+                             runs there loses its disk";
+    let path = volume.to_string();
+    let taken = mds.take_volume(m::TakeVolumeRequest { path: path.clone(), force }).await;
+    let m::TakeVolumeReply { client, unfenced } = taken.map_err(|e| {
+        let error = call_failed(&format!("detach volume {path}"), &e);
+        if e.kind == MdsErrorKind::Attached { error.with_advice(CONNECTED) } else { error }
     })?;
-    let result = serde_json::json!({"deleted": path, "until_unix_ms": until.until_unix_ms});
-    out.result(&result, |_| how_to_restore(&path, until.until_unix_ms))
+    if unfenced {
+        let again = format!("to check again: ogee volume detach {path}");
+        return Err(fail::unavailable(format!("{path} is detached, but {UNFENCED}; {again}")));
+    }
+    out.result(&serde_json::json!({"detached": path, "client": client}), |_| match &client {
+        Some(client) => format!("detached {path} from {client}, which cannot write to it any more"),
+        None => format!("{path} is not attached"),
+    })
 }
 
 /// Starts, stops or waits for a flatten.
@@ -346,12 +382,17 @@ fn listing(volumes: &[VolumeDetails]) -> String {
             table.row([format!("{}/", v.view.path)]);
             continue;
         }
+        let attached = match (v.view.attached, v.view.client_gone) {
+            (false, _) => "no",
+            (true, false) => "yes",
+            (true, true) => "gone",
+        };
         table.row([
             v.view.path.clone(),
             ByteLen(v.view.size_bytes).to_string(),
             v.view.owner.clone(),
             v.view.snapshots.to_string(),
-            if v.view.attached { "yes" } else { "no" }.to_owned(),
+            attached.to_owned(),
             v.view.parent.clone(),
             date(v.view.created_unix_ms),
         ]);
@@ -364,7 +405,11 @@ fn listing(volumes: &[VolumeDetails]) -> String {
 pub(crate) fn describe(v: &VolumeDetails) -> String {
     let dashed = |text: &str| or_dash((!text.is_empty()).then_some(text));
     let by = dashed(&v.attached_by);
-    let attached = if v.view.attached { format!("yes, by {by}") } else { "no".to_owned() };
+    let attached = match (v.view.attached, v.view.client_gone) {
+        (false, _) => "no".to_owned(),
+        (true, false) => format!("yes, by {by}"),
+        (true, true) => format!("by {by}, which is gone; see: ogee volume detach --help"),
+    };
     let flatten = match v.view.flatten_total {
         0 => "-".to_owned(),
         total => format!("in progress, {} of {total} copysets done", v.view.flatten_done),

@@ -191,6 +191,13 @@ slow_rpcs! {
     /// Deletes a volume, which can be brought back for a time if the cluster has a trash.
     /// Errors: `not-found`, `attached`, `in-use`, `wrong-owner`, `unavailable`.
     pub trash_volume(m::TrashVolumeRequest) -> m::Trashed;
+    /// Like [`MdsClient::delete_volume`], even if a client has the volume attached. If the MDS
+    /// refuses, that client keeps the volume.
+    /// Errors: `not-found`, `in-use`, `wrong-owner`, `unavailable`.
+    pub take_and_delete_volume(m::DeleteVolumeRequest) -> m::Trashed;
+    /// Takes a volume from its client and fences that client. Succeeds if nobody has it.
+    /// Errors: `not-found`, `attached` (the client is not gone, and no `force`), `unavailable`.
+    pub take_volume(m::TakeVolumeRequest) -> m::TakeVolumeReply;
     /// Deletes a snapshot, which can be brought back for a time if the cluster has a trash.
     /// Errors: `not-found`, `in-use`, `unavailable`.
     pub trash_snapshot(m::DeleteSnapshotRequest) -> m::Trashed;
@@ -239,16 +246,6 @@ impl MdsClient {
     pub async fn delete_volume(&self, request: m::DeleteVolumeRequest) -> MdsResult<()> {
         let ask = |mut client: Client, request| async move { client.delete_volume(request).await };
         self.call_once("delete_volume", request, ask).await.map(drop)
-    }
-
-    /// Like [`MdsClient::delete_volume`], even if a client has the volume attached. If the MDS
-    /// refuses, that client keeps the volume.
-    /// Errors: `not-found`, `in-use`, `wrong-owner`, `unavailable`.
-    pub async fn take_and_delete_volume(&self, request: m::DeleteVolumeRequest) -> MdsResult<()> {
-        let ask = |mut client: Client, request| async move {
-            client.take_and_delete_volume(request).await
-        };
-        self.call_once("take_and_delete_volume", request, ask).await.map(drop)
     }
 
     /// Deletes a snapshot that has no children.

@@ -62,6 +62,8 @@ function VolumeDetail({ volume: v, reveal }) {
         Limits: Object.entries(v.limits).map(limit).join(", "),
         Created: date(v.created_unix_ms), "Attached by": v.attached ? v.attached_by : "no client",
       }} />
+      ${v.client_gone && html`<p class="note warn">Its client is gone: dead, or cut off from the
+        MDS. If no guest runs there: <code>ogee volume detach ${v.path}</code></p>`}
       <div class="buttons">
         <${Action} route="snapshot" label="Snapshot" title="Snapshot ${v.path}"
           send=${({ name }) => ({ snapshot: `${v.path}@${name}` })}
@@ -108,7 +110,8 @@ function drawRow({ volume, name, snapshot, gone, clones }) {
   const size = (name ? snapshot : volume)?.size_bytes;
   return html`
     <span class="name ${name ? "snapshot" : ""}">${name ? `@${name}` : volume.path}</span>
-    ${!name && volume.attached && html`<${Tag} tone="good">attached<//>`}
+    ${!name && volume.attached && (volume.client_gone
+      ? html`<${Tag} tone="warn">client gone<//>` : html`<${Tag} tone="good">attached<//>`)}
     ${gone && html`<${Tag}>gone<//>`}
     <small class="counts">${counts.filter(([n]) => n).map((c) => counted(...c)).join(", ")}</small>
     <small class="size">${size && bytes(size)}</small>`;

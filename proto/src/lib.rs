@@ -102,3 +102,14 @@ impl MdsErrorKind {
         matches!(self, Self::Unavailable | Self::NotLeader | Self::Outdated)
     }
 }
+
+/// Says that the client `by` keeps a command from changing the volume `path`, and what to do.
+#[must_use]
+pub fn attached_text(path: &str, by: &str, is_gone: bool) -> String {
+    let advice = if is_gone {
+        ", which is gone (dead, or cut off from the MDS); if no guest runs there"
+    } else {
+        "; stop that client first, or if it has crashed"
+    };
+    format!("attached by {by}{advice}: ogee volume detach {path}")
+}

@@ -228,7 +228,7 @@ async fn try_out(
 /// Deletes the volume if it exists, even if it is still attached.
 async fn remove(cluster: &Cluster, path: &VolumePath) -> Result<()> {
     let request = m::DeleteVolumeRequest { path: path.to_string(), owner: String::new() };
-    match cluster.mds().take_and_delete_volume(request).await {
+    match cluster.mds().take_and_delete_volume(request).await.map(drop) {
         Err(e) if e.kind != ogee_proto::MdsErrorKind::NotFound => {
             let error = call_failed(&format!("delete volume {path}"), &e);
             Err(error.with_advice(&format!(

@@ -120,8 +120,8 @@ async fn look_first(
     }
     let old = look_up(cluster, &whole(&args.volume)).await?;
     if old.attached {
-        let text =
-            format!("{} is in use by {}; stop that client first", args.volume, old.attached_by);
+        let why = ogee_proto::attached_text(&old.path, &old.attached_by, old.client_gone);
+        let text = format!("{} is {why}", args.volume);
         return Err(fail::conflict(text).with_reason(MdsErrorKind::Attached.as_str()));
     }
     let owner = args.owner.clone().or(Some(old.owner).filter(|owner| !owner.is_empty()));

@@ -16,7 +16,7 @@ const DETACH_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// Advice for a volume that another client has attached.
 const STOP_IT_FIRST: &str = "stop that client first; a guest that migrates here needs vhost-blk \
-    --incoming; --steal (vhost-blk, nbd serve) is for a client that is dead: a guest that runs \
+    --incoming; --steal (vhost-blk, nbd serve) takes the volume by force: a guest that runs \
     there loses its disk";
 
 /// Looks up a volume by name. For a snapshot, returns its volume.

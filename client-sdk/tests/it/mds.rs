@@ -276,8 +276,12 @@ impl Mds for Node {
         found.map(|v| Response::new(v.volume.clone())).ok_or_else(|| refuse(MdsErrorKind::NotFound))
     }
 
-    async fn take_and_delete_volume(&self, r: Request<DeleteVolumeRequest>) -> Answer<Empty> {
-        self.delete_volume(r).await
+    async fn take_and_delete_volume(&self, r: Request<DeleteVolumeRequest>) -> Answer<Trashed> {
+        Ok(self.delete_volume(r).await?.map(|_| Trashed::default()))
+    }
+
+    async fn take_volume(&self, _: Request<TakeVolumeRequest>) -> Answer<TakeVolumeReply> {
+        absent()
     }
 
     async fn attach_volume(&self, r: Request<AttachVolumeRequest>) -> Answer<AttachGrant> {

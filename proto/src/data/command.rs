@@ -9,7 +9,7 @@ use super::copy_up::CopyUpHeader;
 use super::frame::Opcode;
 use super::headers::{Ancestor, OpenLayerHeader, WriteHeader, ZeroHeader, put_chain, take_chain};
 use bytes::{BufMut, Bytes, BytesMut};
-use ogee_common::id::{ChunkIndex, LayerId, VolumeSeq};
+use ogee_common::id::{AttachEpoch, ChunkIndex, LayerId, VolumeSeq};
 use ogee_common::limits::ROWS_PER_CHUNK;
 use std::ops::RangeInclusive;
 
@@ -67,6 +67,8 @@ pub enum Command {
     Seal(SealHeader),
     /// Delete the layers with these ids, at least one. The MDS has committed each deletion.
     DropLayers(RangeInclusive<LayerId>),
+    /// The MDS's order to refuse a layer's clients below this attach epoch.
+    Fence(LayerId, AttachEpoch),
     /// The leader's order to copy pages of a layer's ancestors into it.
     Flatten(FlattenHeader),
     /// One step of the MDS's order to merge versions.
@@ -85,6 +87,7 @@ impl Command {
             Self::Write(header, data) => [&header.encode()[..], &data[..]].concat().into(),
             Self::Zero(header) => header.encode(),
             Self::OpenLayer(header) => header.encode(),
+            Self::Fence(layer, epoch) => encode_u64s(Opcode::Fence, &[layer.0, epoch.0]),
             Self::Seal(s) => encode_u64s(Opcode::Seal, &[s.layer.0, s.seq.0]),
             Self::DropLayers(ids) => encode_u64s(Opcode::DropLayers, &[ids.start().0, ids.end().0]),
             Self::Flatten(header) => header.encode(),
@@ -117,6 +120,9 @@ impl Command {
             Opcode::Flatten => FlattenHeader::decode(bytes).map(Self::Flatten),
             Opcode::Merge => MergeHeader::decode(bytes).map(Self::Merge),
             Opcode::Reclaim => ReclaimHeader::decode(bytes).map(Self::Reclaim),
+            Opcode::Fence => whole(fields, |r| {
+                Ok(Self::Fence(LayerId(r.u64("layer")?), AttachEpoch(r.u64("epoch")?)))
+            }),
             Opcode::Seal => whole(fields, |r| {
                 let layer = LayerId(r.u64("layer")?);
                 let seq = VolumeSeq(r.u64("seq")?);

@@ -62,6 +62,8 @@ opcodes! {
     Seal = 0x10,
     /// Only in the Raft log: delete a span of layers.
     DropLayers = 0x11,
+    /// Only in the Raft log: refuse clients below an attach epoch.
+    Fence = 0x1A,
     /// Only in the Raft log: copy pages of a chunk from the ancestors into the layer.
     Flatten = 0x13,
     /// Only in the Raft log: merge versions of one chunk, a row at a time.

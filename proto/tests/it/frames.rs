@@ -249,6 +249,7 @@ fn all_commands() -> Vec<(&'static str, Command)> {
             ),
         ),
         ("command_write", Command::Write(write, data)),
+        ("command_fence", Command::Fence(layer, AttachEpoch(5))),
         ("command_seal", Command::Seal(SealHeader { layer, seq: VolumeSeq(5) })),
         ("command_drop_layer", Command::DropLayers(layer..=LayerId(14))),
         (

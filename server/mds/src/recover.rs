@@ -139,7 +139,7 @@ pub(crate) fn reconcile(
     }
     deleted_snapshots(tx, &known, &mut found)?;
     heads_left_behind(tx, &known, &mut found)?;
-    trash(tx, &known, now_unix_ms, &mut found)?;
+    trash(tx, &known, &mut found)?;
     attaches(tx, &known, &ended, &mut found)?;
     Ok(found)
 }
@@ -407,13 +407,9 @@ fn heads_left_behind(tx: &mut Tx<'_>, known: &Layers, found: &mut RecoveryFindin
 
 /// Keeps items in the copy's trash from expiring, because they may have been recovered and be in
 /// use. A volume with a newer client leaves the trash. For all others the retention starts again.
-fn trash(
-    tx: &mut Tx<'_>,
-    known: &Layers,
-    now_unix_ms: u64,
-    found: &mut RecoveryFindings,
-) -> Step<()> {
-    for (id, deleted) in tx.all::<DeletedVolumeRow>()? {
+fn trash(tx: &mut Tx<'_>, known: &Layers, found: &mut RecoveryFindings) -> Step<()> {
+    let now_ms = crate::machine::trash::clock_ms(tx)?;
+    for (id, mut deleted) in tx.all::<DeletedVolumeRow>()? {
         let volume: VolumeRow = tx.expect(&id)?;
         match known.get(&volume.layer) {
             // It was purged after the copy was made.
@@ -426,16 +422,14 @@ fn trash(
                 ));
             }
             _ => {
-                let until_unix_ms =
-                    now_unix_ms + deleted.until_unix_ms.saturating_sub(deleted.deleted_unix_ms);
-                tx.put(&id, &DeletedVolumeRow { until_unix_ms, ..deleted });
+                deleted.retention.since_ms = now_ms;
+                tx.put(&id, &deleted);
             }
         }
     }
-    for (id, deleted) in tx.all::<DeletedSnapshotRow>()? {
-        let until_unix_ms =
-            now_unix_ms + deleted.until_unix_ms.saturating_sub(deleted.deleted_unix_ms);
-        tx.put(&id, &DeletedSnapshotRow { until_unix_ms, ..deleted });
+    for (id, mut deleted) in tx.all::<DeletedSnapshotRow>()? {
+        deleted.retention.since_ms = now_ms;
+        tx.put(&id, &deleted);
     }
     Ok(())
 }

@@ -76,7 +76,7 @@ pub(super) async fn undo(job: &Job<'_>, task: &RestoreTask) -> Result<Option<Val
     job.lease.check().await?;
     // Our cancelled copy, or an earlier owner, may still hold the attach.
     let request = m::DeleteVolumeRequest { path: temporary.to_string(), owner: task.owner.clone() };
-    let deleted = job.cluster.mds().take_and_delete_volume(request).await;
+    let deleted = job.cluster.mds().take_and_delete_volume(request).await.map(drop);
     tolerate(deleted, NotFound, &format!("delete {temporary}")).map(|_| None)
 }
 

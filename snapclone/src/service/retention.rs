@@ -102,17 +102,12 @@ impl Keep {
     }
 }
 
-/// Marks the newest of each of the first `count` periods.
+/// Marks the newest of each of the first `count` periods. A period counts once, even if hosts with
+/// different clocks took turns.
 fn keep_newest(stays: &mut [bool], times_unix_ms: &[u64], (count, period): (u32, fn(u64) -> u64)) {
-    let mut left = count;
-    let mut current = None;
+    let mut seen = BTreeSet::new();
     for (stays, time) in stays.iter_mut().zip(times_unix_ms) {
-        let of = Some(period(*time));
-        if of != current && left > 0 {
-            *stays = true;
-            current = of;
-            left -= 1;
-        }
+        *stays |= seen.len() < count as usize && seen.insert(period(*time));
     }
 }
 
@@ -139,6 +134,12 @@ mod tests {
         for kinds in [keep(1, 0, 0, 0), keep(0, 1, 0, 0), keep(0, 0, 1, 0), keep(0, 0, 0, 1)] {
             assert!(!kinds.goes(&backups).contains(&4), "the newest stays: {kinds:?}");
         }
+    }
+
+    #[test]
+    fn clocks_that_take_turns_do_not_use_up_the_days() {
+        let times = [9, 400, 9, 400, 9, 8].map(|day| day * DAY_MS);
+        assert_eq!(keep(0, 0, 3, 0).stays(&times), [true, true, false, false, false, true]);
     }
 
     #[test]

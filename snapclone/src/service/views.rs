@@ -30,6 +30,8 @@ pub struct VolumeView {
     pub snapshots: u32,
     /// Whether a client has it attached for writing.
     pub attached: bool,
+    /// Whether that client is gone: dead, or cut off from the MDS.
+    pub client_gone: bool,
     /// Completed parts of the current flatten.
     pub flatten_done: u32,
     /// Total parts of the current flatten; 0 if none is running.
@@ -48,6 +50,7 @@ impl From<m::Volume> for VolumeView {
             depth: v.depth,
             snapshots: v.snapshots,
             attached: v.attached,
+            client_gone: v.client_gone,
             flatten_done: v.flatten_done,
             flatten_total: v.flatten_total,
         }

@@ -83,7 +83,7 @@ impl CopysetMachine {
             Command::Flatten(header) => self.store.flatten(pos.index, &header).await?,
             Command::Merge(header) => self.store.merge_part(pos.index, &header).await?,
             Command::Reclaim(header) => self.store.reclaim(pos.index, &header).await?,
-            Command::OpenLayer(_) | Command::Seal(_) => {}
+            Command::OpenLayer(_) | Command::Seal(_) | Command::Fence(..) => {}
         }
         Ok(Bytes::from_static(&const { Status::Ok.code().to_le_bytes() }))
     }
@@ -104,6 +104,7 @@ impl CopysetMachine {
                 own(header.copyset).and_then(|()| state.layers.open(header, pos.term))
             }
             Command::Seal(header) => state.layers.seal(header),
+            Command::Fence(layer, epoch) => state.layers.fence(*layer, *epoch),
             Command::Flatten(header) => state.layers.flatten(header.layer, &header.chain),
             Command::CopyUp(header, _) => {
                 own(header.copyset).and_then(|()| state.layers.check_not_gone(header.layer))

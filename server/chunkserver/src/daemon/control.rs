@@ -15,7 +15,7 @@ use super::scrub::Scrub;
 use super::space::Space;
 use super::tombstones::TombstoneMerger;
 use crate::store::{ChunkStore, FlattenOrder, SpaceState};
-use ogee_common::id::{CopysetId, LayerId, ReplicaId, VolumeSeq};
+use ogee_common::id::{AttachEpoch, CopysetId, LayerId, ReplicaId, VolumeSeq};
 use ogee_common::limits::HEARTBEAT_INTERVAL;
 use ogee_disk::DataDir;
 use ogee_proto::data::{Command, DropVersionHeader, PROTOCOL_MAX, PROTOCOL_MIN, SealHeader};
@@ -303,6 +303,7 @@ impl Control {
 fn command_of(task: &mds::LayerTask) -> Option<Command> {
     let layer = LayerId(task.layer);
     Some(match task.kind.as_ref()? {
+        Kind::Fence(epoch) => Command::Fence(layer, AttachEpoch(*epoch)),
         Kind::Seal(seq) => Command::Seal(SealHeader { layer, seq: VolumeSeq(*seq) }),
         Kind::DropLayer(_) => Command::DropLayers(layer..=layer),
         // These take many commands and are handled earlier. Only an invalid flatten gets here.

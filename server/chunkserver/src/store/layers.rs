@@ -287,6 +287,14 @@ impl LayerTable {
         }
     }
 
+    /// Refuses lower attach epochs from now on.
+    pub fn fence(&mut self, layer: LayerId, epoch: AttachEpoch) -> Result<(), LayerRefusal> {
+        self.check_not_gone(layer)?;
+        let info = self.change(layer);
+        info.fence = info.fence.max(epoch);
+        Ok(())
+    }
+
     /// Refuses lower seqs from now on. [`SEALED_FOR_GOOD`] fences every attach epoch: a rollback
     /// has taken the layer from its client, and only its snapshots stay readable.
     pub fn seal(&mut self, header: &SealHeader) -> Result<(), LayerRefusal> {
@@ -465,6 +473,17 @@ mod tests {
         let mut empty = LayerTable::default();
         empty.seal(&good).expect("sealed");
         assert_eq!(empty.open(&open(5, 2, &[]), term), Err(LayerRefusal::Fenced));
+    }
+
+    #[test]
+    fn a_fence_refuses_older_attaches_and_leaves_newer_ones_alone() {
+        let mut t = LayerTable::default();
+        t.fence(LayerId(7), AttachEpoch(6)).expect("a layer that was never opened here");
+        assert_eq!(t.open(&open(5, 2, &[]), Term(1)), Err(LayerRefusal::Fenced));
+        assert_eq!(t.admit_write(&at(5, 2, 1), Term(1)), Err(LayerRefusal::Fenced));
+        t.open(&open(7, 2, &[]), Term(1)).expect("the next client");
+        t.fence(LayerId(7), AttachEpoch(6)).expect("a late repetition");
+        assert_eq!(t.admit_write(&at(7, 2, 1), Term(1)), Ok(()));
     }
 
     #[test]

@@ -120,12 +120,13 @@ fn run(tx: &mut Tx<'_>, command: &Command, now_unix_ms: u64) -> Step {
         Command::RollbackVolume { path, snapshot, ends } => {
             clones::rollback(tx, path, snapshot, *ends)
         }
-        Command::AttachVolume { volume, client, description, takes_over } => {
-            attach::attach(tx, volume.find(tx)?, *client, description, *takes_over)
+        Command::AttachVolume { volume, client, description, takes_over, after_epoch } => {
+            attach::attach(tx, volume.find(tx)?, *client, description, *takes_over, *after_epoch)
         }
         Command::ResumeAttach { volume, client, description, epoch } => {
             attach::resume(tx, *volume, *client, description, *epoch)
         }
+        Command::TakeVolume { volume, ends } => taking::take(tx, *volume, *ends),
         Command::DetachVolume { volume, epoch, unclean } => {
             attach::detach(tx, *volume, *epoch, *unclean)
         }

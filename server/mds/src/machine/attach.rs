@@ -18,34 +18,43 @@ use super::row::{
     AttachRow, BackupRow, ClusterRow, CopysetRow, LayerRow, SegmentRow, SnapshotState, TaskEffect,
     TaskKind, VolumeRow,
 };
-use super::{CommandRefusal, Step, Tx, info, layers, namespace, snapshots, tasks};
+use super::{CommandRefusal, Step, Tx, info, layers, namespace, snapshots, taking, tasks};
 use ogee_common::id::{AttachEpoch, CopysetId, LayerId, PoolId, SegmentIndex, VolumeId, VolumeSeq};
 use ogee_common::limits::{CHUNKS_PER_SEGMENT, SEGMENT_BYTES};
 use std::collections::BTreeSet;
 
 /// Attaches a volume for writing. `takes_over` names the attach that is dead or being stolen. Fails
 /// with `Attached` if an attach other than `takes_over` holds the volume, or with `Unavailable`
-/// while copysets are still fencing a client that a rollback detached.
+/// while copysets are still fencing a client that a rollback detached. Fails with `Fenced` if
+/// `after_epoch` is given and is not the volume's last epoch.
 pub(crate) fn attach(
     tx: &mut Tx<'_>,
     (id, mut volume): (VolumeId, VolumeRow),
     client: u64,
     description: &str,
     takes_over: Option<AttachEpoch>,
+    after_epoch: Option<AttachEpoch>,
 ) -> Step {
+    if let Some(given) = after_epoch.filter(|after| *after != volume.epoch) {
+        return Err(CommandRefusal::Fenced { given, current: volume.epoch }.into());
+    }
     // The old client must not get a write acknowledged after one of the new client. Checked here
     // because the MDS leader that waited for the fence may have died.
     if !layers::is_fenced(tx, id)? {
         let by = "the client that a rollback took it from".to_owned();
         return Err(CommandRefusal::MaybeAttached { by }.into());
     }
+    volume.epoch = AttachEpoch(volume.epoch.0 + 1);
     if let Some(attached) = volume.attached.take() {
         if takes_over != Some(attached.epoch) {
             return Err(attached.refusal().into());
         }
         mark_unclean(tx, volume.layer)?;
+        // The new client raises the fence only in the copysets that it uses.
+        if attached.client != client {
+            taking::fence_older(tx, &volume)?;
+        }
     }
-    volume.epoch = AttachEpoch(volume.epoch.0 + 1);
     volume.attached =
         Some(AttachRow { epoch: volume.epoch, client, description: description.to_owned() });
     tx.put(&id, &volume);
@@ -65,7 +74,7 @@ pub(crate) fn resume(
     if row.attached.is_none() {
         return Err(CommandRefusal::Fenced { given: epoch, current: row.epoch }.into());
     }
-    attach(tx, (id, row), client, description, Some(epoch))
+    attach(tx, (id, row), client, description, Some(epoch), None)
 }
 
 /// Notes that writes to the layer may still be in flight.

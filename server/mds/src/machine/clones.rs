@@ -7,7 +7,7 @@
 
 use super::namespace::{self, NewVolume};
 use super::row::{Counter, LayerRow, SnapshotRow, SnapshotState, VolumeOptionsRow, VolumeRow};
-use super::{CommandRefusal, Step, Tx, info, layers, options, snapshots};
+use super::{CommandRefusal, Step, Tx, info, layers, options, snapshots, taking};
 use ogee_common::id::{AttachEpoch, LayerId, VolumeId, VolumeSnapshotId};
 use ogee_common::limits::ANCESTRY_DEPTH_MAX;
 
@@ -73,12 +73,13 @@ pub(crate) fn rollback(tx: &mut Tx<'_>, path: &str, name: &str, ends: Option<Att
         volume.epoch = AttachEpoch(volume.epoch.0 + 1);
     }
     let old = rebase_head(tx, (volume_id, volume), &snapshot)?;
-    if ends.is_some() {
+    let has_writer = ends.is_some() || taking::is_unfenced(tx, volume_id)?;
+    if has_writer {
         layers::fence_head(tx, old)?;
     }
     layers::retire_head(tx, old)?;
-    // If an attach ends, its fence already refuses the readers.
-    if ends.is_none() {
+    // A writer's fence already refuses the readers.
+    if !has_writer {
         layers::refuse_readers(tx, old)?;
     }
     layers::free_unread(tx, old)?;

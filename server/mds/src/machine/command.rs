@@ -119,6 +119,8 @@ pub(crate) enum Command {
         client: u64,
         description: String,
         takes_over: Option<AttachEpoch>,
+        /// Only if this is still the volume's last epoch.
+        after_epoch: Option<AttachEpoch>,
     },
     /// Like `AttachVolume`, but fails with `Fenced` if the attach `epoch` has ended. The content
     /// may have changed since then.
@@ -205,6 +207,8 @@ pub(crate) enum Command {
     StartRemoval { copyset: CopysetId, conf_epoch: u64, removed: ReplicaId },
     /// The Raft group has committed a membership without this replica.
     FinishRemoval { copyset: CopysetId, conf_epoch: u64, removed: ReplicaId },
+    /// Ends the attach `ends` without its client, and fences that client.
+    TakeVolume { volume: VolumeId, ends: Option<AttachEpoch> },
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]

@@ -144,20 +144,25 @@ pub(crate) fn free_unread(tx: &mut Tx<'_>, id: LayerId) -> Step<()> {
 
 /// Whether every [`fence_head`] task of the volume is done. Until then it cannot be attached.
 pub(crate) fn is_fenced(tx: &Tx<'_>, volume: VolumeId) -> Step<bool> {
+    let fences = |task: &TaskRow| {
+        task.kind == TaskKind::Seal(SEALED_FOR_GOOD) && task.effect == TaskEffect::None
+    };
+    Ok(!has_task(tx, volume, fences)?)
+}
+
+/// Whether a layer of the volume has a pending task that passes `test`.
+pub(crate) fn has_task(tx: &Tx<'_>, volume: VolumeId, test: fn(&TaskRow) -> bool) -> Step<bool> {
     let mut after = None;
     loop {
         let page = tx.scan::<TaskRow>(&(), after.as_ref(), PAGE_ROWS)?;
-        let fences = |task: &TaskRow| {
-            task.kind == TaskKind::Seal(SEALED_FOR_GOOD) && task.effect == TaskEffect::None
-        };
-        for (_, task) in page.iter().filter(|(_, task)| fences(task)) {
+        for (_, task) in page.iter().filter(|(_, task)| test(task)) {
             if tx.get::<LayerRow>(&task.layer)?.is_some_and(|layer| layer.volume == volume) {
-                return Ok(false);
+                return Ok(true);
             }
         }
         match page.last() {
             Some((key, _)) if page.len() == PAGE_ROWS => after = Some(*key),
-            _ => return Ok(true),
+            _ => return Ok(false),
         }
     }
 }

@@ -58,6 +58,7 @@ pub(crate) const fn needed(command: &Command) -> u32 {
         | C::RollbackVolume { .. }
         | C::AttachVolume { .. }
         | C::DetachVolume { .. }
+        | C::TakeVolume { .. }
         | C::AllocateSegment { .. }
         | C::ReplicasCreated { .. }
         | C::TasksDone { .. }

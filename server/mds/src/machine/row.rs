@@ -93,6 +93,7 @@ tables! {
     DeletedSnapshotRow = 46 "deleted snapshots" key VolumeSnapshotId,
     RebalancePausedRow = 49 "rebalance paused" key (),
     TrashTimeRow = 50 "trash times" key VolumeId,
+    TrashClockRow = 80 "trash clock" key (),
     RebalanceLimitRow = 51 "rebalance limit" key (),
     DeletedLayersRow = 65 "deleted layers" key LayerId,
 }
@@ -136,6 +137,8 @@ pub(crate) enum Counter {
     ServiceTask = 16,
     /// Position in the order in which service tasks ended.
     EndedServiceTask = 17,
+    /// Position in the order in which items entered the trash.
+    Trashed = 80,
     /// Numbers of MDS nodes: never reused (INV).
     MdsNode = 44,
 }
@@ -357,6 +360,8 @@ pub(crate) enum TaskKind {
         /// The lowest seq of the layer that is still read.
         needed: VolumeSeq,
     },
+    /// Refuse clients with a lower attach epoch.
+    Fence(AttachEpoch),
 }
 
 /// What happens when a task is done.
@@ -671,14 +676,28 @@ pub(crate) struct MdsNodeRow {
 
 // The trash. See `machine::trash`.
 
+/// The trash clock: milliseconds that leaders have measured while the trash held something.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct TrashClockRow(pub(crate) u64);
+
+/// When an item entered the trash, and how long it stays.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Retention {
+    /// Later deletions have higher numbers.
+    pub(crate) order: u64,
+    /// The leader's wall clock at the deletion. For display only.
+    pub(crate) deleted_unix_ms: u64,
+    /// The trash clock at the deletion.
+    pub(crate) since_ms: u64,
+    pub(crate) keep_ms: u64,
+}
+
 /// A volume in the trash. Its volume row and layers still exist.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct DeletedVolumeRow {
     /// Its path before the deletion.
     pub(crate) path: String,
-    pub(crate) deleted_unix_ms: u64,
-    /// When it will be purged.
-    pub(crate) until_unix_ms: u64,
+    pub(crate) retention: Retention,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -697,9 +716,7 @@ pub(crate) struct DeletedSnapshotRow {
     /// The name that it gets by default when it is recovered.
     pub(crate) name: String,
     pub(crate) why: DeletedWhy,
-    pub(crate) deleted_unix_ms: u64,
-    /// When it will be purged.
-    pub(crate) until_unix_ms: u64,
+    pub(crate) retention: Retention,
 }
 
 /// How long the trash keeps one volume and its snapshots. Overrides the cluster's default.

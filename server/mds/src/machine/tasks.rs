@@ -91,7 +91,7 @@ fn finish(tx: &mut Tx<'_>, id: Option<u64>, task: &TaskRow) -> Step<()> {
 }
 
 /// The tasks that a copyset may run now: all seals and flattens, and each layer's oldest merge and
-/// its deletion once no earlier seal of that layer is pending.
+/// its deletion once no earlier seal of that layer is pending. A fence counts as a seal.
 pub(crate) fn of_copyset(tx: &Tx<'_>, copyset: CopysetId) -> Step<Vec<(u64, TaskRow)>> {
     let mut sealed = BTreeSet::new();
     let mut merged = BTreeSet::new();
@@ -102,7 +102,7 @@ pub(crate) fn of_copyset(tx: &Tx<'_>, copyset: CopysetId) -> Step<Vec<(u64, Task
         let row: TaskRow = tx.expect(&id)?;
         let is_due = match row.kind {
             TaskKind::Flatten { .. } => true,
-            TaskKind::Seal(_) => {
+            TaskKind::Seal(_) | TaskKind::Fence(_) => {
                 sealed.insert(row.layer);
                 true
             }

@@ -12,13 +12,20 @@
 //! the trash is hidden. Invariants: trashing fails with the same errors as deleting. A clone in
 //! the trash does not block trashing its parent, which is then purged after the clone. Everything
 //! that keeps data for the trash has a row here, so it is eventually purged.
+//!
+//! **No wall clock decides when an item expires.** The *trash clock* does. A leader that has seen
+//! one value of it for a while adds that time, measured monotonically. A tick names the value that
+//! it starts from, so no time counts twice. Only the first tick after a deletion can include time
+//! from before it, and [`Retention::has_expired`] allows for that.
 
 use super::row::{
-    ChildRow, Consistency, DeletedSnapshotRow, DeletedVolumeRow, DeletedWhy, DirectoryRow,
-    LayerRow, SnapshotNameRow, SnapshotRow, TrashTimeRow, VolumeRow,
+    ChildRow, Consistency, Counter, DeletedSnapshotRow, DeletedVolumeRow, DeletedWhy, DirectoryRow,
+    LayerRow, Retention, SnapshotNameRow, SnapshotRow, TrashClockRow, TrashTimeRow, VolumeRow,
 };
 use super::snapshots::NewSnapshot;
-use super::{CommandOutcome, Step, Tx, attach, clones, info, namespace, snapshots, unless_refused};
+use super::{
+    CommandOutcome, Step, Tx, attach, clones, info, namespace, snapshots, taking, unless_refused,
+};
 use crate::refusal::{CommandRefusal, SNAPSHOTS_PER_VOLUME_MAX};
 use ogee_common::id::{AttachEpoch, DirectoryId, VolumeId, VolumeSnapshotId};
 use serde::{Deserialize, Serialize};
@@ -27,16 +34,18 @@ use serde::{Deserialize, Serialize};
 const TRASH: DirectoryId = DirectoryId(0);
 /// That folder's name in messages.
 const TRASH_NAME: &str = "(in the trash)";
+/// The most that one tick adds to the trash clock.
+pub(crate) const TICK_MS_MAX: u64 = 120_000;
 
 /// Commands on the trash. Add new variants at the end.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum TrashCommand {
     /// Moves a volume to the trash; with `takes`, even if attached. Deletes an empty folder.
-    TrashVolume { path: String, owner: String, takes: bool, until_unix_ms: u64 },
+    TrashVolume { path: String, owner: String, takes: bool, keep_ms: u64 },
     /// Moves a snapshot to the trash.
-    TrashSnapshot { path: String, name: String, until_unix_ms: u64 },
+    TrashSnapshot { path: String, name: String, keep_ms: u64 },
     /// Like `RollbackVolume`, but keeps the volume's previous contents in the trash.
-    Rollback { path: String, snapshot: String, ends: Option<AttachEpoch>, until_unix_ms: u64 },
+    Rollback { path: String, snapshot: String, ends: Option<AttachEpoch>, keep_ms: u64 },
     /// Recovers a volume to `path`, or to its old path if that is empty.
     RecoverVolume { volume: VolumeId, path: String },
     /// Recovers a snapshot as `name`, or under its old name if that is empty.
@@ -47,6 +56,8 @@ pub(crate) enum TrashCommand {
     PurgeSnapshot { snapshot: VolumeSnapshotId },
     /// Sets this volume's retention for future deletions; `None` for the cluster's default.
     SetTime { path: String, hours: Option<u32> },
+    /// Advances the trash clock, if it still shows `from_ms`.
+    Tick { from_ms: u64, by_ms: u64 },
 }
 
 /// Carries out a command.
@@ -56,16 +67,16 @@ pub(crate) enum TrashCommand {
 /// `AlreadyExists`.
 pub(crate) fn run(tx: &mut Tx<'_>, command: &TrashCommand, now_unix_ms: u64) -> Step {
     match command {
-        TrashCommand::TrashVolume { path, owner, takes, until_unix_ms } => {
-            let time = time_in_trash(tx, path, now_unix_ms, *until_unix_ms)?;
+        TrashCommand::TrashVolume { path, owner, takes, keep_ms } => {
+            let time = time_in_trash(tx, path, now_unix_ms, *keep_ms)?;
             trash_volume(tx, (path, owner, *takes), time)
         }
-        TrashCommand::TrashSnapshot { path, name, until_unix_ms } => {
-            let time = time_in_trash(tx, path, now_unix_ms, *until_unix_ms)?;
+        TrashCommand::TrashSnapshot { path, name, keep_ms } => {
+            let time = time_in_trash(tx, path, now_unix_ms, *keep_ms)?;
             trash_snapshot(tx, (path, name), time)
         }
-        TrashCommand::Rollback { path, snapshot, ends, until_unix_ms } => {
-            let time = time_in_trash(tx, path, now_unix_ms, *until_unix_ms)?;
+        TrashCommand::Rollback { path, snapshot, ends, keep_ms } => {
+            let time = time_in_trash(tx, path, now_unix_ms, *keep_ms)?;
             keep_head(tx, (path, snapshot), time)?;
             clones::rollback(tx, path, snapshot, *ends)?;
             // Even if the volume is detached, a guest with a stale page cache may be waiting for
@@ -79,6 +90,12 @@ pub(crate) fn run(tx: &mut Tx<'_>, command: &TrashCommand, now_unix_ms: u64) -> 
         TrashCommand::RecoverSnapshot { snapshot, name } => recover_snapshot(tx, *snapshot, name),
         TrashCommand::PurgeVolume { volume } => purge_volume(tx, *volume),
         TrashCommand::PurgeSnapshot { snapshot } => purge_snapshot(tx, *snapshot),
+        &TrashCommand::Tick { from_ms, by_ms } => {
+            if clock_ms(tx)? == from_ms {
+                tx.put(&(), &TrashClockRow(from_ms + by_ms.min(TICK_MS_MAX)));
+            }
+            Ok(CommandOutcome::Done)
+        }
         TrashCommand::SetTime { path, hours } => {
             let (id, _) = namespace::volume(tx, path)?;
             match *hours {
@@ -90,14 +107,37 @@ pub(crate) fn run(tx: &mut Tx<'_>, command: &TrashCommand, now_unix_ms: u64) -> 
     }
 }
 
-/// Start and end of the retention for the volume at `path`. The volume's own setting overrides the
-/// command's, because the path may have named another volume when the command was proposed.
-fn time_in_trash(tx: &Tx<'_>, path: &str, now_ms: u64, until_ms: u64) -> Step<(u64, u64)> {
+/// The trash clock.
+pub(crate) fn clock_ms(tx: &Tx<'_>) -> Step<u64> {
+    Ok(tx.get::<TrashClockRow>(&())?.map_or(0, |TrashClockRow(ms)| ms))
+}
+
+impl Retention {
+    /// The time left when the trash clock shows `clock_ms`, exact to a tick.
+    pub(crate) const fn left_ms(&self, clock_ms: u64) -> u64 {
+        self.keep_ms.saturating_sub(clock_ms.saturating_sub(self.since_ms))
+    }
+
+    /// Whether the item has certainly been in the trash for its whole time.
+    pub(crate) const fn has_expired(&self, clock_ms: u64) -> bool {
+        self.left_ms(clock_ms.saturating_sub(TICK_MS_MAX)) == 0
+    }
+}
+
+/// Starts a retention for the volume at `path`. The volume's own setting overrides the command's,
+/// because the path may have named another volume when the command was proposed.
+fn time_in_trash(tx: &mut Tx<'_>, path: &str, now_unix_ms: u64, keep_ms: u64) -> Step<Retention> {
     // The command itself reports a bad path.
-    let Some((id, _)) = unless_refused(namespace::volume(tx, path))? else {
-        return Ok((now_ms, until_ms));
+    let hours = match unless_refused(namespace::volume(tx, path))? {
+        Some((id, _)) => hours_of(tx, id)?,
+        None => None,
     };
-    Ok((now_ms, hours_of(tx, id)?.map_or(until_ms, |hours| now_ms + u64::from(hours) * 3_600_000)))
+    Ok(Retention {
+        order: tx.next_id(Counter::Trashed)?,
+        deleted_unix_ms: now_unix_ms,
+        since_ms: clock_ms(tx)?,
+        keep_ms: hours.map_or(keep_ms, |hours| u64::from(hours) * 3_600_000),
+    })
 }
 
 /// The volume's own trash time, if it has one.
@@ -131,30 +171,24 @@ pub(crate) fn has_clones(tx: &Tx<'_>, row: &SnapshotRow) -> Step<bool> {
 fn trash_volume(
     tx: &mut Tx<'_>,
     (path, owner, takes): (&str, &str, bool),
-    (deleted_unix_ms, until_unix_ms): (u64, u64),
+    retention: Retention,
 ) -> Step {
     let Some((id, mut row)) = unless_refused(namespace::volume(tx, path))? else {
         return namespace::delete(tx, path, owner);
     };
     namespace::refuse_deletion(tx, id, &row, owner, takes)?;
     let before = info::volume(tx, id, &row)?;
-    if row.attached.take().is_some() {
-        attach::mark_unclean(tx, row.layer)?;
-    }
+    taking::end_attach(tx, &mut row)?;
     namespace::forget_name(tx, &row);
     tx.put(&TRASH, &DirectoryRow { parent: namespace::ROOT, name: TRASH_NAME.to_owned() });
     row.directory = TRASH;
     row.name = path.to_owned();
     tx.put(&id, &row);
-    tx.put(&id, &DeletedVolumeRow { path: path.to_owned(), deleted_unix_ms, until_unix_ms });
+    tx.put(&id, &DeletedVolumeRow { path: path.to_owned(), retention });
     Ok(CommandOutcome::Volume(Box::new(before)))
 }
 
-fn trash_snapshot(
-    tx: &mut Tx<'_>,
-    (path, name): (&str, &str),
-    (deleted_unix_ms, until_unix_ms): (u64, u64),
-) -> Step {
+fn trash_snapshot(tx: &mut Tx<'_>, (path, name): (&str, &str), retention: Retention) -> Step {
     let (volume, _) = namespace::volume(tx, path)?;
     let (id, row) = snapshots::named(tx, volume, path, name)?;
     if has_clones(tx, &row)? {
@@ -163,22 +197,19 @@ fn trash_snapshot(
     }
     let name = name.to_owned();
     let why = DeletedWhy::Deleted;
-    tx.put(&id, &DeletedSnapshotRow { name, why, deleted_unix_ms, until_unix_ms });
+    tx.put(&id, &DeletedSnapshotRow { name, why, retention });
     snapshots::hide(tx, id, row)?;
     Ok(CommandOutcome::Done)
 }
 
 /// Snapshots the head into the trash. Skipped at the snapshot limit, so the rollback still works.
-fn keep_head(
-    tx: &mut Tx<'_>,
-    (path, to): (&str, &str),
-    (now_unix_ms, until_unix_ms): (u64, u64),
-) -> Step<()> {
+fn keep_head(tx: &mut Tx<'_>, (path, to): (&str, &str), retention: Retention) -> Step<()> {
     let (volume, row) = namespace::volume(tx, path)?;
     let layer: LayerRow = tx.expect(&row.layer)?;
     if layer.snapshots.max(row.snapshots) >= SNAPSHOTS_PER_VOLUME_MAX {
         return Ok(());
     }
+    let now_unix_ms = retention.deleted_unix_ms;
     let expected = attach::expected(tx, &row)?;
     // An attached client may keep writing until every copyset refuses it.
     let consistency =
@@ -190,7 +221,7 @@ fn keep_head(
     let CommandOutcome::Snapshot(kept) = made else { return Ok(()) };
     let name = format!("before-{to}-{}", now_unix_ms / 1000);
     let why = DeletedWhy::RolledBack { to: to.to_owned() };
-    let deleted = DeletedSnapshotRow { name, why, deleted_unix_ms: now_unix_ms, until_unix_ms };
+    let deleted = DeletedSnapshotRow { name, why, retention };
     tx.put(&kept.id, &deleted);
     snapshots::put(tx, kept.id, &tx.expect(&kept.id)?)
 }

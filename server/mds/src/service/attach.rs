@@ -5,7 +5,7 @@ use crate::client_registry::EventStream;
 use crate::machine::attach::{self, WantedSegment};
 use crate::machine::command::{Command, CommandOutcome, Grant};
 use crate::machine::namespace::VolumeSelector;
-use crate::machine::row::{ChunkserverRow, CopysetRow, LayerRow, VolumeRow};
+use crate::machine::row::{AttachRow, ChunkserverRow, CopysetRow, LayerRow, VolumeRow};
 use crate::machine::tx::Tx;
 use crate::machine::{layers, options};
 use crate::refusal::CommandRefusal;
@@ -68,13 +68,14 @@ impl Core {
             self.check_reads_backups(row.layer)?;
         }
         let client = names::id("client", r.client)?;
+        let after_epoch = r.after_epoch.map(AttachEpoch);
         let mut attempts = ATTEMPTS;
         loop {
             let takes_over =
                 if r.resume { None } else { self.takes_over(&which, client, r.steal)? };
             // An attach after the expected epoch may be this request's own, whose answer was lost.
-            let is_overtaken = match r.after_epoch {
-                Some(after) => self.read(|tx| which.find(tx))?.1.epoch.0 != after,
+            let is_overtaken = match after_epoch {
+                Some(after) => self.read(|tx| which.find(tx))?.1.epoch != after,
                 None => false,
             };
             let own = (r.resume || is_overtaken).then(|| self.own(&which, client)).transpose()?;
@@ -83,36 +84,36 @@ impl Core {
                 Some(OwnAttach { volume, epoch }) => {
                     Command::ResumeAttach { volume, client, description, epoch }
                 }
-                None => {
-                    Command::AttachVolume { volume: which.clone(), client, description, takes_over }
-                }
+                None => Command::AttachVolume {
+                    volume: which.clone(),
+                    client,
+                    description,
+                    takes_over,
+                    after_epoch,
+                },
             };
             attempts -= 1;
             match self.propose(command).await {
                 Ok(CommandOutcome::Attached(grant)) => {
                     self.clients.attached(grant.volume.id, grant.epoch);
-                    let is_as_expected = own.is_some()
-                        || r.after_epoch.is_none_or(|after| grant.epoch.0 == after + 1);
-                    let error = if !is_as_expected {
-                        // A rollback or another writer came between the check and the command.
-                        // Only `ResumeAttach` refuses that by itself.
-                        CallError::NotAttached
-                    } else if let Some(refusal) = unreadable(&grant, r.reads_backups) {
-                        // Another volume took this name after the check above.
-                        refusal.into()
-                    } else {
+                    let Some(refusal) = unreadable(&grant, r.reads_backups) else {
                         return self.granted(*grant);
                     };
+                    // Another volume took this name after the check above.
                     let volume = grant.volume.id;
                     let epoch = grant.epoch;
                     self.propose(Command::DetachVolume { volume, epoch, unclean: false }).await?;
                     self.clients.detached(volume, epoch);
-                    return Err(error);
+                    return Err(refusal.into());
                 }
                 Ok(_) => return Err(CallError::OTHER_OUTCOME),
                 // Another client attached or detached between the check and the command.
                 Err(CallError::Refused(r))
-                    if attempts > 0 && matches!(*r, CommandRefusal::Attached { .. }) => {}
+                    if attempts > 0
+                        && matches!(
+                            *r,
+                            CommandRefusal::Attached { .. } | CommandRefusal::Fenced { .. }
+                        ) => {}
                 Err(e) => return Err(e),
             }
         }
@@ -143,8 +144,19 @@ impl Core {
     ) -> Result<Option<AttachEpoch>> {
         let (volume, row) = self.read(|tx| which.find(tx))?;
         let Some(attached) = row.attached else { return Ok(None) };
-        if steal || attached.client == client || !self.clients.is_alive(volume, attached.epoch) {
-            return Ok(Some(attached.epoch));
+        let force = steal || attached.client == client;
+        self.may_end(volume, attached, force).map(Some)
+    }
+
+    /// The epoch of an attach that may be ended: by force, or because its client is gone.
+    pub(super) fn may_end(
+        &self,
+        volume: VolumeId,
+        attached: AttachRow,
+        force: bool,
+    ) -> Result<AttachEpoch> {
+        if force || !self.clients.is_alive(volume, attached.epoch) {
+            return Ok(attached.epoch);
         }
         if self.clients.is_connected(volume, attached.epoch) {
             return Err(attached.refusal().into());

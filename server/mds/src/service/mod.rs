@@ -33,6 +33,7 @@ pub(crate) mod snapshots;
 mod space;
 pub(crate) mod status;
 mod stops;
+mod taking;
 #[cfg(test)]
 mod tests;
 pub(crate) mod topology;
@@ -63,9 +64,10 @@ use crate::nodes::watch::NodeWatch;
 use futures_util::future::BoxFuture;
 use ogee_common::clock;
 use ogee_common::failpoint;
-use ogee_common::id::{LayerId, VolumeId};
+use ogee_common::id::{CopysetId, LayerId, ReplicaId, VolumeId};
 use ogee_raft::{AddressBook as _, RaftError};
 use parking_lot::Mutex;
+use std::collections::HashMap;
 use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
 use std::time::Duration;
@@ -108,6 +110,8 @@ pub(crate) struct Core {
     pub(crate) spaces: Spaces,
     /// Reported replica locations, used while the metadata is outdated.
     observed_replicas: ObservedReplicas,
+    /// The new replica of each copyset's latest move, and when this process first saw it.
+    moves_seen: Mutex<HashMap<CopysetId, (ReplicaId, clock::Instant)>>,
     /// Each move's share of the operator's limit, in bytes per second; 0 means no limit.
     move_limit: AtomicU64,
 }
@@ -135,6 +139,7 @@ impl Core {
             leases: Leases::default(),
             progress: watch::Sender::new(0),
             observed_replicas: ObservedReplicas::default(),
+            moves_seen: Mutex::default(),
             move_limit: AtomicU64::new(0),
             spaces: Spaces::default(),
             trash,

@@ -187,8 +187,13 @@ impl Core {
     /// Whether the staying replicas are a majority that has reported in good health since the move
     /// began. The planner cannot know that: a chunkserver counts as up for seconds after its death,
     /// and after the start of the MDS.
-    fn majority_outlived(&self, row: &CopysetRow, moving: &MoveRow) -> bool {
-        let age = Duration::from_millis(clock::unix_ms().saturating_sub(moving.started_unix_ms));
+    fn majority_outlived(&self, id: CopysetId, row: &CopysetRow, moving: &MoveRow) -> bool {
+        // The date in the row may come from another host's clock.
+        let new = (moving.added.replica, clock::now());
+        let seen = self.moves_seen.lock().get(&id).copied();
+        let seen = seen.filter(|(replica, _)| *replica == new.0).unwrap_or(new);
+        self.moves_seen.lock().insert(id, seen);
+        let age = seen.1.elapsed();
         let works = |r: &&ReplicaRow| {
             let (vitals, silent) = self.live.vitals(r.chunkserver);
             Some(r.replica) != moving.removed
@@ -217,7 +222,7 @@ impl Core {
                 moving.target() == Some(id)
                     && r.held.iter().any(|held| Some(ReplicaId(held.replica)) == moving.removed)
                     && (moving.state == MoveState::Cancelling
-                        || !self.majority_outlived(row, moving))
+                        || !self.majority_outlived(*copyset, row, moving))
             };
             let moving = tx.get::<MoveRow>(copyset)?.filter(|moving| !must_wait(moving));
             let replaced =

@@ -95,7 +95,8 @@ calls! {
         set_pool(SetPoolRequest) -> Pool;
         remove_pool(RemovePoolRequest) -> Empty;
         create_lazy_volume(CreateLazyVolumeRequest) -> Volume;
-        take_and_delete_volume(DeleteVolumeRequest) -> Empty;
+        take_and_delete_volume(DeleteVolumeRequest) -> Trashed;
+        take_volume(TakeVolumeRequest) -> TakeVolumeReply;
         trash_volume(TrashVolumeRequest) -> Trashed;
         trash_snapshot(DeleteSnapshotRequest) -> Trashed;
         recover_trash(RecoverTrashRequest) -> RecoverTrashReply;

@@ -141,15 +141,20 @@ impl Core {
             core.wait_ready(snapshot).await?;
             let row: VolumeRow = core.row(&volume)?.ok_or(CommandRefusal::VolumeGone)?;
             let ends = row.attached.filter(|_| r.detach).map(|a| a.epoch);
-            let command = match core.trash_until(&path)? {
-                Some(until_unix_ms) => {
-                    let rollback =
-                        TrashCommand::Rollback { path, snapshot: name, ends, until_unix_ms };
+            let command = match core.trash_keeps_ms(&path)? {
+                Some(keep_ms) => {
+                    let rollback = TrashCommand::Rollback {
+                        path: path.clone(),
+                        snapshot: name,
+                        ends,
+                        keep_ms,
+                    };
                     Command::Trash(rollback)
                 }
-                None => Command::RollbackVolume { path, snapshot: name, ends },
+                None => Command::RollbackVolume { path: path.clone(), snapshot: name, ends },
             };
-            core.finish_rollback(core.change_volume(id, command).await?, r.detach).await
+            let done = core.change_volume(id, command).await;
+            core.finish_rollback(done.map_err(|e| core.blame_client(&path, e))?, r.detach).await
         });
         self.described(info.await?)
     }

@@ -67,7 +67,7 @@ pub(crate) enum CallError {
     /// Two or more clients of a group did not quiesce, so they have no consistency point.
     #[error(
         "the clients of {} do not answer; a group can go round one such client only: stop or restart the others, or \
-         leave their volumes out",
+         leave their volumes out; for a client that is dead: ogee volume detach VOLUME",
         list(volumes.iter().map(|path| format!("{path:?}")))
     )]
     Unreachable { volumes: Vec<String> },
@@ -103,6 +103,9 @@ pub(crate) enum CallError {
     NeedsMdsNode { node: u32, missing: Vec<u32> },
     #[error("this quiesce is not in progress")]
     NoSuchQuiesce,
+    /// The command needs the volume detached.
+    #[error("{}", ogee_proto::attached_text(path, by, *is_gone))]
+    Attached { path: String, by: String, is_gone: bool },
     /// The client tried to resume an attach that has ended.
     #[error("this client does not have the volume attached any more")]
     NotAttached,
@@ -179,6 +182,7 @@ impl CallError {
             Self::NoRoomForReplicas { .. } => MdsErrorKind::NoSpace,
             Self::NotLeader { .. } => MdsErrorKind::NotLeader,
             Self::NoSuchQuiesce | Self::NoSuchOrphan { .. } => MdsErrorKind::NotFound,
+            Self::Attached { .. } => MdsErrorKind::Attached,
             Self::NotAttached => MdsErrorKind::Fenced,
             Self::Unreachable { .. }
             | Self::NeedsMdsNode { .. }

@@ -82,10 +82,15 @@ fn service(bench: Bench) -> (Arc<Core>, Arc<LocalLog>) {
     let next = AtomicU64::new(bench.log.len() as u64);
     let machine = Arc::new(Mutex::new(bench.machine));
     let log = Arc::new(LocalLog { machine, next, lead: watch::Sender::new(leads()) });
+    (node(bench.shared, log.clone()), log)
+}
+
+/// A process that leads over these rows.
+fn node(shared: Arc<SharedRows>, log: Arc<LocalLog>) -> Arc<Core> {
     let nodes = Arc::new(crate::nodes::roster_store::tests::roster_store(1, &[1, 2]));
     let core = Core::new(
-        bench.shared,
-        log.clone(),
+        shared,
+        log,
         nodes,
         std::time::Duration::from_secs(600),
         50,
@@ -94,7 +99,7 @@ fn service(bench: Bench) -> (Arc<Core>, Arc<LocalLog>) {
     // The chunkservers of a bench report nothing.
     core.freshness.enter(Term(1));
     core.freshness.confirm();
-    (core, log)
+    core
 }
 
 /// Lets the leader tasks run until they wait for the next round.
@@ -266,6 +271,7 @@ async fn a_snapshot_starts_again_when_the_volume_changes_under_it() {
         client: 9,
         description: String::new(),
         takes_over: None,
+        after_epoch: None,
     };
     assert!(matches!(core.propose(attached).await, Ok(CommandOutcome::Attached(_))));
     let stale = Command::CreateSnapshot {
@@ -303,7 +309,7 @@ async fn a_full_disk_empties_the_trash_step_by_step() {
             path: path.into(),
             owner: String::new(),
             takes: false,
-            until_unix_ms: u64::MAX,
+            keep_ms: u64::MAX,
         };
         bench.run(Command::Trash(to_trash)).expect("deleted");
     }
@@ -336,6 +342,7 @@ async fn a_resume_fails_if_another_writer_came_and_went_after_the_check() {
         client: 2,
         description: String::new(),
         takes_over: Some(own),
+        after_epoch: None,
     };
     let detach = Command::DetachVolume {
         volume,
@@ -482,30 +489,67 @@ async fn a_resume_that_races_with_a_rollback_is_never_granted() {
     assert_eq!(row().1.epoch, before.epoch, "a retry could resume even a brief attach");
 }
 
-/// The bench deletes in 1970, so the leader's clock is decades ahead of it.
 #[tokio::test(start_paused = true)]
-async fn a_clock_that_is_ahead_does_not_empty_the_trash_at_once() {
-    use crate::machine::row::DeletedVolumeRow;
+async fn the_trash_keeps_its_times_and_its_order_whatever_the_clocks_and_leaders() {
     use crate::machine::trash::TrashCommand;
+    const HOUR_MS: u64 = 3_600_000;
+    let today = ogee_common::clock::unix_ms();
     let mut bench = Bench::with_pool(1);
-    for (path, until_unix_ms) in
-        [("hour", 3_600_000), ("week", 168 * 3_600_000), ("later", u64::MAX)]
-    {
+    for (path, now_unix_ms, hours) in [("ahead", 2 * today, 1), ("behind", 1, 30)] {
         bench.create(path, GIB).expect("create");
-        let to_trash = TrashCommand::TrashVolume {
+        let command = Command::Trash(TrashCommand::TrashVolume {
             path: path.into(),
             owner: String::new(),
             takes: false,
-            until_unix_ms,
-        };
-        bench.run(Command::Trash(to_trash)).expect("deleted");
+            keep_ms: hours * HOUR_MS,
+        });
+        bench.apply(&Envelope { now_unix_ms, request: None, command }).expect("deleted");
     }
-    let (core, _) = service(bench);
-    for (minutes, left) in [(0, 3), (59, 3), (1, 2), (22 * 60, 2), (60, 1)] {
-        tokio::time::advance(std::time::Duration::from_mins(minutes)).await;
-        core.empty_trash().await.expect("looked");
-        assert_eq!(core.rows::<DeletedVolumeRow>().expect("rows").len(), left);
+    let (first, log) = service(bench);
+    let listed = first.list_trash().await.expect("listed").items;
+    let hours: Vec<_> = listed.iter().map(|item| (item.until_unix_ms - today) / HOUR_MS).collect();
+    assert_eq!(hours, [1, 30]);
+    // Each stage has a new leader, and the first one never learns that it was replaced.
+    for (minutes, left) in [(60, 2), (5, 1), (30 * 60 - 65, 1), (5, 0)] {
+        let core = node(first.shared.clone(), log.clone());
+        for _ in 0..minutes {
+            let (old, new) = tokio::join!(first.empty_trash(), core.empty_trash());
+            old.and(new).expect("looked");
+            tokio::time::advance(std::time::Duration::from_mins(1)).await;
+        }
+        assert_eq!(core.list_trash().await.expect("listed").items.len(), left);
     }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_gone_client_is_shown_and_only_its_own_attach_is_taken() {
+    use ogee_proto::mds as m;
+    let (core, _) = attached_with_snapshot();
+    let mds = rpc(&core);
+    let is_gone = async || {
+        let list = core.list_volumes(m::ListVolumesRequest::default()).await.expect("listed");
+        list.volumes[0].client_gone
+    };
+    let take = m::TakeVolumeRequest { path: "a".into(), force: false };
+    assert!(!is_gone().await, "a new leader gives it time");
+    mds.take_volume(attempt(1, &take)).await.expect_err("it may come back");
+    tokio::time::advance(crate::client_registry::ATTACH_GRACE).await;
+    assert!(is_gone().await);
+    let back = RollbackVolumeRequest { path: "a".into(), snapshot: "s".into(), detach: false };
+    let why = core.rollback_volume(None, back).await.expect_err("attached").to_string();
+    assert!(why.contains("is gone") && why.ends_with("ogee volume detach a"), "{why}");
+
+    for call in [1, 2] {
+        assert!(mds.take_volume(attempt(call, &take)).await.expect("taken").get_ref().unfenced);
+    }
+    let tasks = core.read(|tx| crate::machine::tasks::of_copyset(tx, CopysetId(1))).expect("tasks");
+    let done = tasks.iter().map(|(task, _)| (*task, CopysetId(1))).collect();
+    core.propose(Command::TasksDone { done }).await.expect("fenced");
+    let next = m::AttachVolumeRequest { path: "a".into(), client: 2, ..Default::default() };
+    core.attach_volume(next).await.expect("attached");
+    let retry = mds.take_volume(attempt(1, &take)).await.expect("recognised").into_inner();
+    assert_eq!(retry, m::TakeVolumeReply { client: Some("client 1".into()), unfenced: false });
+    assert!(core.current(core.volume_at("a").expect("volume")).is_some());
 }
 
 #[tokio::test(start_paused = true)]

@@ -37,6 +37,7 @@ fn deleted_layers(tx: &Tx<'_>, from: u64) -> Step<mds::DeletedLayers> {
 /// A task for a chunkserver, without its copysets.
 fn layer_task(tx: &Tx<'_>, id: u64, row: &TaskRow) -> Step<mds::LayerTask> {
     let kind = match row.kind {
+        TaskKind::Fence(epoch) => Kind::Fence(epoch.0),
         TaskKind::Seal(seq) => Kind::Seal(seq.0),
         TaskKind::DropLayer => Kind::DropLayer(mds::Empty {}),
         TaskKind::DropVersion { after, seq, next } => {

@@ -1,24 +1,22 @@
 //! Calls about the trash, and the leader task that empties it.
 //!
-//! A wall clock can be wrong, and a purge is final. So an item expires only when the monotonic
-//! clock agrees: this process has known it for its whole retention, or has seen it overdue for
-//! [`OVERDUE_MAX`].
+//! A wall clock can be wrong, and a purge is final. So items expire by the trash clock of
+//! [`crate::machine::trash`], and dates are only for display.
 
 use super::convert::count_of;
 use super::space::TrashEntry;
 use super::{CallError, Core, RequestId, Result, names};
 use crate::machine::command::{Command, CommandOutcome};
 use crate::machine::row::{
-    DeletedSnapshotRow, DeletedVolumeRow, DeletedWhy, SnapshotRow, VolumeRow,
+    DeletedSnapshotRow, DeletedVolumeRow, DeletedWhy, Retention, SnapshotRow, VolumeRow,
 };
-use crate::machine::trash::{TrashCommand, hours_of};
+use crate::machine::trash::{TICK_MS_MAX, TrashCommand, clock_ms, hours_of};
 use crate::machine::tx::Tx;
 use crate::machine::{Step, namespace};
 use ogee_common::clock::{self, Instant};
 use ogee_common::id::{VolumeId, VolumeSnapshotId};
 use ogee_proto::mds;
 use parking_lot::Mutex;
-use std::collections::HashMap;
 use std::time::Duration;
 
 /// How often to check the trash for expired items.
@@ -27,26 +25,16 @@ const POLL_INTERVAL: Duration = Duration::from_secs(10);
 const PURGED_MAX: usize = 64;
 /// While a disk is full, one item is purged early per this interval. Freeing its space takes time.
 const EARLY: Duration = Duration::from_secs(60);
-/// How long the wall clock alone must call an item expired. Without this bound, regular restarts
-/// would keep an item with a long retention for ever.
-const OVERDUE_MAX: Duration = Duration::from_hours(24);
-
-/// When an item was deleted and when it expires, in Unix milliseconds.
-type Retention = (u64, u64);
-
-/// When this process first saw an item, and since when the wall clock calls it expired.
-#[derive(Debug, Clone, Copy)]
-struct Observed {
-    first: Instant,
-    overdue: Option<Instant>,
-}
+/// How often the trash clock advances while the trash holds something.
+const TICK_MS: u64 = TICK_MS_MAX / 2;
 
 /// The default retention, and the time of the next check.
 #[derive(Debug)]
 pub(crate) struct Trash {
     keep: Duration,
     next: Mutex<Option<Instant>>,
-    observed: Mutex<HashMap<Retention, Observed>>,
+    /// A value of the trash clock, and when this process first saw it.
+    observed: Mutex<Option<(u64, Instant)>>,
 }
 
 impl Trash {
@@ -55,25 +43,12 @@ impl Trash {
         Self { keep, next: Mutex::new(None), observed: Mutex::default() }
     }
 
-    /// Notes the items that are in the trash now, and forgets all others.
-    fn observe(&self, items: impl Iterator<Item = Retention>) {
-        let now = clock::now();
-        let now_unix_ms = clock::unix_ms();
+    /// For how many milliseconds this process has known this value of the trash clock.
+    fn observe(&self, now_ms: u64) -> u64 {
         let mut observed = self.observed.lock();
-        let before = std::mem::take(&mut *observed);
-        for item @ (_, until) in items {
-            let known =
-                before.get(&item).copied().unwrap_or(Observed { first: now, overdue: None });
-            let overdue = (until <= now_unix_ms).then(|| known.overdue.unwrap_or(now));
-            observed.insert(item, Observed { overdue, ..known });
-        }
-    }
-
-    fn has_expired(&self, item @ (deleted, until): Retention) -> bool {
-        let observed = self.observed.lock().get(&item).copied();
-        let Some(Observed { first, overdue: Some(overdue) }) = observed else { return false };
-        let keep = Duration::from_millis(until.saturating_sub(deleted));
-        first.elapsed() >= keep || overdue.elapsed() >= OVERDUE_MAX
+        let known = observed.filter(|(ms, _)| *ms == now_ms);
+        let (_, since) = observed.insert(known.unwrap_or((now_ms, clock::now())));
+        clock::micros(since.elapsed()) / 1000
     }
 
     fn is_due(&self) -> bool {
@@ -86,24 +61,30 @@ impl Trash {
     }
 }
 
-/// All items in the trash, oldest first: deletion time, expiry time and purge command.
-fn everything(tx: &Tx<'_>) -> Step<Vec<(u64, u64, TrashCommand)>> {
+/// The date at which an item will expire, by this host's wall clock. It stays the date promised at
+/// the deletion while that is about right, so that it does not change with every listing.
+fn expiry_unix_ms(retention: Retention, now_ms: u64) -> u64 {
+    let promised = retention.deleted_unix_ms.saturating_add(retention.keep_ms);
+    let expected = clock::unix_ms().saturating_add(retention.left_ms(now_ms));
+    if promised.abs_diff(expected) <= 2 * TICK_MS_MAX { promised } else { expected }
+}
+
+/// All items in the trash, oldest first, each with its purge command.
+fn everything(tx: &Tx<'_>) -> Step<Vec<(Retention, TrashCommand)>> {
     let volumes = tx.all::<DeletedVolumeRow>()?.into_iter();
-    let volumes = volumes.map(|(volume, row)| {
-        (row.deleted_unix_ms, row.until_unix_ms, TrashCommand::PurgeVolume { volume })
-    });
+    let volumes =
+        volumes.map(|(volume, row)| (row.retention, TrashCommand::PurgeVolume { volume }));
     let snapshots = tx.all::<DeletedSnapshotRow>()?.into_iter();
-    let snapshots = snapshots.map(|(snapshot, row)| {
-        (row.deleted_unix_ms, row.until_unix_ms, TrashCommand::PurgeSnapshot { snapshot })
-    });
+    let snapshots =
+        snapshots.map(|(snapshot, row)| (row.retention, TrashCommand::PurgeSnapshot { snapshot }));
     let mut all: Vec<_> = volumes.chain(snapshots).collect();
-    all.sort_by_key(|(deleted, ..)| *deleted);
+    all.sort_by_key(|(retention, _)| retention.order);
     Ok(all)
 }
 
 impl Core {
-    /// When this volume or one of its snapshots would expire if deleted now; `None` if immediately.
-    pub(super) fn trash_until(&self, path: &str) -> Result<Option<u64>> {
+    /// How long the trash would keep this volume or one of its snapshots; `None` if not at all.
+    pub(super) fn trash_keeps_ms(&self, path: &str) -> Result<Option<u64>> {
         let hours = match self.volume_at(path) {
             Ok(volume) => self.read(|tx| hours_of(tx, volume))?,
             // The path is a folder, or this is a retry. The command handles both.
@@ -112,7 +93,7 @@ impl Core {
         };
         let keep = hours.map_or(self.trash.keep, |hours| Duration::from_hours(hours.into()));
         let keep = u64::try_from(keep.as_millis()).unwrap_or(u64::MAX);
-        Ok((keep > 0).then(|| clock::unix_ms().saturating_add(keep)))
+        Ok((keep > 0).then_some(keep))
     }
 
     pub(crate) async fn set_trash_time(&self, r: mds::SetTrashTimeRequest) -> Result<mds::Volume> {
@@ -131,24 +112,23 @@ impl Core {
         let owner = names::owner(&r.owner)?;
         let takes = r.take;
         self.lead().await?;
-        let Some(until_unix_ms) = self.trash_until(&path)? else {
+        let Some(keep_ms) = self.trash_keeps_ms(&path)? else {
             let request = mds::DeleteVolumeRequest { path, owner };
-            let done = if takes {
-                self.take_and_delete_volume(id, request).await
-            } else {
-                self.delete_volume(id, request).await
-            };
-            return done.map(|_| mds::Trashed::default());
+            if takes {
+                return self.take_and_delete_volume(id, request).await;
+            }
+            return self.delete_volume(id, request).await.map(|_| mds::Trashed::default());
         };
-        let command = TrashCommand::TrashVolume { path, owner, takes, until_unix_ms };
-        match self.propose_once(id, Command::Trash(command)).await? {
+        let command = TrashCommand::TrashVolume { path: path.clone(), owner, takes, keep_ms };
+        let outcome = self.propose_once(id, Command::Trash(command)).await;
+        match outcome.map_err(|error| self.blame_client(&path, error))? {
             CommandOutcome::Volume(info) => {
-                if info.attached_by.is_some() {
-                    self.clients.ended(info.id, info.epoch);
-                }
+                let unfenced = takes && !self.dismiss_client(&info).await?;
                 // Read the stored expiry: a retry cannot look up the volume's retention by path.
                 let row = self.row::<DeletedVolumeRow>(&info.id)?;
-                Ok(mds::Trashed { until_unix_ms: row.map_or(0, |row| row.until_unix_ms) })
+                let now_ms = self.read(clock_ms)?;
+                let until_unix_ms = row.map_or(0, |row| expiry_unix_ms(row.retention, now_ms));
+                Ok(mds::Trashed { until_unix_ms, unfenced })
             }
             // A folder.
             _ => Ok(mds::Trashed::default()),
@@ -164,54 +144,61 @@ impl Core {
         let path = names::path("path", &r.path)?;
         let name = names::snapshot(&r.name)?;
         self.lead().await?;
-        let Some(until_unix_ms) = self.trash_until(&path)? else {
+        let Some(keep_ms) = self.trash_keeps_ms(&path)? else {
             return self.delete_snapshot(id, r).await.map(|_| mds::Trashed::default());
         };
         let _op_guard = self.ops.wait(self.volume_at(&path)?).await;
-        let command = TrashCommand::TrashSnapshot { path, name, until_unix_ms };
+        let command = TrashCommand::TrashSnapshot { path, name, keep_ms };
         self.propose_once(id, Command::Trash(command)).await?;
-        Ok(mds::Trashed { until_unix_ms })
+        Ok(mds::Trashed {
+            until_unix_ms: clock::unix_ms().saturating_add(keep_ms),
+            unfenced: false,
+        })
     }
 
     pub(crate) async fn list_trash(&self) -> Result<mds::TrashList> {
         self.lead().await?;
         let held = self.held_by_trash().await?;
         let held_by = |entry| held.as_ref().map(|held| held.get(&entry).copied().unwrap_or(0));
-        let items = self.read(|tx| {
+        let mut items = self.read(|tx| {
+            let now_ms = clock_ms(tx)?;
             let mut items = vec![];
             for (volume, deleted) in tx.all::<DeletedVolumeRow>()? {
                 let row: VolumeRow = tx.expect(&volume)?;
-                items.push(mds::TrashItem {
+                let item = mds::TrashItem {
                     volume: volume.0,
                     held_bytes: held_by(TrashEntry::Volume(volume)),
                     path: deleted.path,
                     size_bytes: row.size_bytes,
-                    deleted_unix_ms: deleted.deleted_unix_ms,
-                    until_unix_ms: deleted.until_unix_ms,
+                    deleted_unix_ms: deleted.retention.deleted_unix_ms,
+                    until_unix_ms: expiry_unix_ms(deleted.retention, now_ms),
                     ..mds::TrashItem::default()
-                });
+                };
+                items.push((deleted.retention.order, item));
             }
             for (snapshot, deleted) in tx.all::<DeletedSnapshotRow>()? {
                 let row: SnapshotRow = tx.expect(&snapshot)?;
                 let of: VolumeRow = tx.expect(&row.volume)?;
-                items.push(mds::TrashItem {
+                let item = mds::TrashItem {
                     snapshot: snapshot.0,
                     held_bytes: held_by(TrashEntry::Snapshot(snapshot)),
                     path: namespace::path_of(tx, &of)?,
                     name: deleted.name,
                     size_bytes: row.size_bytes,
-                    deleted_unix_ms: deleted.deleted_unix_ms,
-                    until_unix_ms: deleted.until_unix_ms,
+                    deleted_unix_ms: deleted.retention.deleted_unix_ms,
+                    until_unix_ms: expiry_unix_ms(deleted.retention, now_ms),
                     rolled_back_to: match deleted.why {
                         DeletedWhy::RolledBack { to } => to,
                         DeletedWhy::Deleted => String::new(),
                     },
                     ..mds::TrashItem::default()
-                });
+                };
+                items.push((deleted.retention.order, item));
             }
             Ok(items)
         })?;
-        Ok(mds::TrashList { items })
+        items.sort_by_key(|(order, _)| *order);
+        Ok(mds::TrashList { items: items.into_iter().map(|(_, item)| item).collect() })
     }
 
     /// Recovers a volume or snapshot. Returns its path and, for a snapshot, its name.
@@ -271,6 +258,17 @@ impl Core {
         }
     }
 
+    /// Advances the trash clock if that is due, and returns what it showed before.
+    async fn tick_trash_clock(&self) -> Result<u64> {
+        let from_ms = self.read(clock_ms)?;
+        let by_ms = self.trash.observe(from_ms);
+        if by_ms >= TICK_MS {
+            self.propose(Command::Trash(TrashCommand::Tick { from_ms, by_ms })).await?;
+            self.trash.observe(self.read(clock_ms)?);
+        }
+        Ok(from_ms)
+    }
+
     /// Purges expired items, or the oldest one early if a disk is full. Failed purges are retried
     /// later.
     pub(crate) async fn empty_trash(&self) -> Result<()> {
@@ -279,10 +277,12 @@ impl Core {
         }
         self.trash.rest(POLL_INTERVAL);
         let all = self.read(everything)?;
-        self.trash.observe(all.iter().map(|&(deleted, until, _)| (deleted, until)));
-        let (due, early): (Vec<_>, Vec<_>) = all
-            .into_iter()
-            .partition(|&(deleted, until, _)| self.trash.has_expired((deleted, until)));
+        if all.is_empty() {
+            return Ok(());
+        }
+        let now_ms = self.tick_trash_clock().await?;
+        let (due, early): (Vec<_>, Vec<_>) =
+            all.into_iter().partition(|(retention, _)| retention.has_expired(now_ms));
         let is_early = due.is_empty() && !self.live.full().is_empty();
         let (wanted, most) = if is_early { (early, 1) } else { (due, PURGED_MAX) };
         let mut purged = 0;

@@ -35,7 +35,7 @@ impl Core {
         let options = self.read(|tx| options::of(tx, info.id))?;
         let backup = self.backup_below(info.layer)?;
         let trash_hours = self.read(|tx| hours_of(tx, info.id))?;
-        Ok(mds::Volume { backup, trash_hours, ..convert::volume(info, options) })
+        self.with_client(mds::Volume { backup, trash_hours, ..convert::volume(info, options) })
     }
 
     pub(super) async fn change_volume(
@@ -78,23 +78,25 @@ impl Core {
     ) -> Result<mds::Empty> {
         let path = names::path("path", &r.path)?;
         let owner = names::owner(&r.owner)?;
-        self.propose_once(id, Command::DeleteVolume { path, owner, takes: false }).await?;
+        let command = Command::DeleteVolume { path: path.clone(), owner, takes: false };
+        self.propose_once(id, command).await.map_err(|error| self.blame_client(&path, error))?;
         Ok(mds::Empty {})
     }
 
-    /// Deletes a volume even if it is attached, and notifies its client.
+    /// Deletes a volume even if it is attached, and fences its client.
     pub(crate) async fn take_and_delete_volume(
         &self,
         id: RequestId,
         r: mds::DeleteVolumeRequest,
-    ) -> Result<mds::Empty> {
+    ) -> Result<mds::Trashed> {
         let path = names::path("path", &r.path)?;
         let owner = names::owner(&r.owner)?;
         let command = Command::DeleteVolume { takes: true, path, owner };
-        if let CommandOutcome::Volume(info) = self.propose_once(id, command).await? {
-            self.clients.ended(info.id, info.epoch);
-        }
-        Ok(mds::Empty {})
+        let unfenced = match self.propose_once(id, command).await? {
+            CommandOutcome::Volume(before) => !self.dismiss_client(&before).await?,
+            _ => false,
+        };
+        Ok(mds::Trashed { until_unix_ms: 0, unfenced })
     }
 
     pub(crate) async fn rename_volume(
@@ -125,7 +127,7 @@ impl Core {
             let volume = with_progress(tx, info::volume(tx, id, &row)?)?;
             Ok((row.layer, mds::Volume { trash_hours: hours_of(tx, id)?, ..volume }))
         })?;
-        Ok(mds::Volume { backup: self.backup_below(layer)?, ..volume })
+        self.with_client(mds::Volume { backup: self.backup_below(layer)?, ..volume })
     }
 
     /// Starts or cancels flattening a volume. Idempotent.
@@ -133,7 +135,7 @@ impl Core {
         let command =
             Command::FlattenVolume { path: names::path("path", &r.path)?, cancels: r.cancel };
         let info = self.change_volume(None, command).await?;
-        self.read(|tx| with_progress(tx, info))
+        self.with_client(self.read(|tx| with_progress(tx, info))?)
     }
 
     pub(crate) async fn list_volumes(
@@ -149,7 +151,8 @@ impl Core {
         let listing = Listing { directory, recursive: r.recursive, start_after, limit };
         self.lead().await?;
         let (volumes, more) = self.read(|tx| info::list(tx, &listing))?;
-        Ok(mds::ListVolumesReply { volumes: volumes.into_iter().map(Into::into).collect(), more })
+        let volumes = volumes.into_iter().map(|entry| self.with_client(entry.into()));
+        Ok(mds::ListVolumesReply { volumes: volumes.collect::<Result<_>>()?, more })
     }
 
     pub(crate) async fn extend_volume(

@@ -1,5 +1,5 @@
-//! A rollback takes the volume from a client that the MDS cannot reach. Once the rollback returns,
-//! all writes of that client fail, and what it wrote after the snapshot is gone.
+//! A rollback, a detach or a deletion takes the volume from a client that the MDS cannot reach. Once
+//! the command returns, all writes of that client fail.
 
 use anyhow::{Context, Result, ensure};
 use bytes::Bytes;
@@ -73,5 +73,40 @@ async fn a_rollback_fences_a_client_that_cannot_reach_the_mds() -> Result<()> {
     }
     proxy.set_paused(false);
     now.detach().await?;
+    cluster.shut_down()
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "system test"]
+async fn rm_and_detach_fence_a_client_that_cannot_reach_the_mds() -> Result<()> {
+    let cluster = Cluster::start_with("detach-fence", 3, 1, &["--copysets", "2"])?;
+    cluster.ok(&["volume", "create", "disk", "--size", "128M"])?;
+    for (byte, deletes) in [(1, true), (2, false)] {
+        let proxy = Proxy::start(cluster.mds().remove(0)).await?;
+        let lost = open(proxy.addr.clone()).await?;
+        lost.write(0, block(9)).await?;
+        if deletes {
+            proxy.set_paused(true);
+            lost.write(0, block(byte)).await?;
+            cluster.ok(&["volume", "rm", "disk", "--force"])?;
+            cluster.ok(&["trash", "restore", "disk"])?;
+        } else {
+            let said = cluster.refused(&["volume", "detach", "disk"])?;
+            ensure!(said.contains("it is connected"), "{said}");
+            proxy.set_paused(true);
+            wait::for_value("the client to be listed as gone", || {
+                Ok(cluster.ok(&["volume", "ls"])?.contains(" gone ").then_some(()))
+            })?;
+            let said = cluster.refused(&["volume", "rm", "disk"])?;
+            ensure!(said.contains("is gone") && said.contains("volume detach disk"), "{said}");
+            lost.write(0, block(byte)).await.context("a gone client may still be running")?;
+            cluster.ok(&["volume", "detach", "disk"])?;
+        }
+        let late = wait::watched("a fenced write", lost.write(0, block(9))).await;
+        ensure!(late.is_err(), "the client still writes; deleted: {deletes}");
+        let next = cluster.attach("disk").await?;
+        ensure!(next.read(0, 4096).await?.to_vec() == [byte; 4096], "its last write is lost");
+        next.detach().await?;
+    }
     cluster.shut_down()
 }

@@ -179,6 +179,7 @@ fn granted(b: &mut Bench, path: &str) -> Grant {
         client: 5,
         description: String::new(),
         takes_over,
+        after_epoch: None,
     };
     match b.run(attach) {
         Ok(CommandOutcome::Attached(grant)) => *grant,

@@ -64,7 +64,7 @@ fn no_deletion_goes_on_after_a_failed_read() {
     let path = || "team/db".to_owned();
     let owner = String::new;
     let to_trash =
-        TrashCommand::TrashVolume { path: path(), owner: owner(), takes: true, until_unix_ms: 9 };
+        TrashCommand::TrashVolume { path: path(), owner: owner(), takes: true, keep_ms: 9 };
     for command in [
         Command::Trash(to_trash),
         Command::DeleteVolume { takes: true, path: path(), owner: owner() },

@@ -165,6 +165,7 @@ fn other_rows(l: &mut Lines) {
     l.row(&9, &task(TaskKind::DropVersion { after, seq, next }, TaskEffect::None));
     l.row(&10, &task(TaskKind::Flatten { needed: VolumeSeq(4) }, TaskEffect::Flattened));
     l.row(&11, &task(TaskKind::Seal(VolumeSeq(u64::MAX)), TaskEffect::ReadersRefused));
+    l.row(&80, &task(TaskKind::Fence(AttachEpoch(5)), TaskEffect::None));
     l.row(&(CopysetId(1), 6), &TaskTodoRow);
     let chunkserver = ChunkserverRow {
         uuid: *b"fedcba9876543210",
@@ -220,14 +221,11 @@ fn other_rows(l: &mut Lines) {
     l.row(&(), &RebalanceLimitRow(1000));
     l.row(&LayerId(9), &DeletedLayersRow { first: LayerId(4) });
     l.row(&VolumeId(2), &TrashTimeRow { hours: 72 });
-    let deleted_unix_ms = 1000;
-    let until_unix_ms = 2000;
-    l.row(&VolumeId(2), &DeletedVolumeRow { path: "f/a".into(), deleted_unix_ms, until_unix_ms });
+    l.row(&(), &TrashClockRow(1000));
+    let retention = Retention { order: 3, deleted_unix_ms: 1000, since_ms: 7, keep_ms: 2000 };
+    l.row(&VolumeId(2), &DeletedVolumeRow { path: "f/a".into(), retention });
     for why in [DeletedWhy::Deleted, DeletedWhy::RolledBack { to: "v0".into() }] {
-        l.row(
-            &VolumeSnapshotId(8),
-            &DeletedSnapshotRow { name: "v1".into(), why, deleted_unix_ms, until_unix_ms },
-        );
+        l.row(&VolumeSnapshotId(8), &DeletedSnapshotRow { name: "v1".into(), why, retention });
     }
 }
 
@@ -350,6 +348,7 @@ fn commands() -> Vec<Command> {
             client: 77,
             description: "vm".into(),
             takes_over: Some(epoch),
+            after_epoch: None,
         },
         Command::ResumeAttach { volume, client: 77, description: "vm".into(), epoch },
         Command::AttachVolume {
@@ -357,8 +356,10 @@ fn commands() -> Vec<Command> {
             client: 77,
             description: "vm".into(),
             takes_over: None,
+            after_epoch: None,
         },
         Command::DetachVolume { volume, epoch, unclean: false },
+        Command::TakeVolume { volume, ends: Some(epoch) },
         Command::AllocateSegment {
             volume,
             epoch,
@@ -423,29 +424,25 @@ fn other_commands() -> impl Iterator<Item = Command> {
         .chain([Command::LimitRebalance { bytes_per_second: 1000 }])
 }
 
-fn trash_commands() -> [TrashCommand; 8] {
+fn trash_commands() -> [TrashCommand; 9] {
     let path = String::from("f/a");
     let name = String::from("s");
-    let until_unix_ms = 2000;
+    let keep_ms = 2000;
     [
-        TrashCommand::TrashVolume {
-            path: path.clone(),
-            owner: "ann".into(),
-            takes: true,
-            until_unix_ms,
-        },
-        TrashCommand::TrashSnapshot { path: path.clone(), name: name.clone(), until_unix_ms },
+        TrashCommand::TrashVolume { path: path.clone(), owner: "ann".into(), takes: true, keep_ms },
+        TrashCommand::TrashSnapshot { path: path.clone(), name: name.clone(), keep_ms },
         TrashCommand::Rollback {
             path: path.clone(),
             snapshot: name.clone(),
             ends: Some(AttachEpoch(3)),
-            until_unix_ms,
+            keep_ms,
         },
         TrashCommand::RecoverVolume { volume: VolumeId(300), path },
         TrashCommand::RecoverSnapshot { snapshot: VolumeSnapshotId(300), name },
         TrashCommand::PurgeVolume { volume: VolumeId(300) },
         TrashCommand::PurgeSnapshot { snapshot: VolumeSnapshotId(300) },
         TrashCommand::SetTime { path: "f/a".into(), hours: Some(72) },
+        TrashCommand::Tick { from_ms: 7, by_ms: 1000 },
     ]
 }
 

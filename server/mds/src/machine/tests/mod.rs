@@ -188,6 +188,7 @@ impl Bench {
             client,
             description,
             takes_over,
+            after_epoch: None,
         };
         match self.run(attach)? {
             CommandOutcome::Attached(grant) => Ok(grant.epoch),

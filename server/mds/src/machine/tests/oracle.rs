@@ -178,6 +178,7 @@ impl Replica {
 
     fn carry_out(&mut self, kind: TaskKind) {
         match kind {
+            TaskKind::Fence(epoch) => self.fence = self.fence.max(epoch.0),
             TaskKind::Seal(SEALED_FOR_GOOD) => self.fence = u64::MAX,
             TaskKind::Seal(seq) => self.min_seq = self.min_seq.max(seq.0),
             TaskKind::DropLayer => {

@@ -245,7 +245,7 @@ fn came_back_beside(other: &str) {
         path: path.into(),
         owner: String::new(),
         takes: true,
-        until_unix_ms: 1100,
+        keep_ms: 1100,
     };
     let layers = ["a", "b", "c"].map(|path| {
         bench.create(path, GIB).expect("a volume");
@@ -255,6 +255,7 @@ fn came_back_beside(other: &str) {
         bench.run(Command::Trash(to_trash(path))).expect("deleted");
         layer
     });
+    bench.run(Command::Trash(TrashCommand::Tick { from_ms: 0, by_ms: 500 })).expect("ticked");
     bench.create(other, GIB).expect("another one of the name");
     let known = |layer: LayerId, epoch, gone: bool| Layer {
         copyset: CopysetId(1),
@@ -264,18 +265,18 @@ fn came_back_beside(other: &str) {
         ..Layer::default()
     };
     let reported =
-        [known(layers[0], 2, false), known(layers[1], 1, false), known(layers[2], 1, true)];
+        [known(layers[0], 3, false), known(layers[1], 2, false), known(layers[2], 1, true)];
     let found = corrected(&bench, &reports(&MEMBERS, &reported));
     assert_eq!((found.unknown, found.changes.len()), (vec![], 2), "{:?}", found.changes);
     let (volume, back) = bench.row("a-vol-1");
     assert_eq!(
         (volume.0, back.layer, back.attached.expect("the guest runs on").epoch),
-        (1, layers[0], AttachEpoch(2))
+        (1, layers[0], AttachEpoch(3))
     );
     let left: Vec<(u64, bool)> = bench
         .read(|tx| Ok(tx.scan::<DeletedVolumeRow>(&(), None, 10)?))
         .into_iter()
-        .map(|(id, row)| (id.0, row.until_unix_ms > 5000))
+        .map(|(id, row)| (id.0, row.retention.since_ms == 500))
         .collect();
     assert_eq!(left, [(2, true), (3, false)]);
 }
@@ -295,16 +296,16 @@ fn came_back_as(name: &str, taken: &[&str]) {
     let layer = bench.row(path).1.layer;
     let path = path.into();
     let owner = String::new();
-    let to_trash = TrashCommand::TrashVolume { path, owner, takes: true, until_unix_ms: 1100 };
+    let to_trash = TrashCommand::TrashVolume { path, owner, takes: true, keep_ms: 1100 };
     bench.run(Command::Trash(to_trash)).expect("deleted");
     bench.delete("team/dev").expect("an empty folder");
     let other = bench.create("team/dev", GIB).expect("a volume in its place");
-    let known = Layer { copyset: CopysetId(1), layer, fence: AttachEpoch(2), ..Layer::default() };
+    let known = Layer { copyset: CopysetId(1), layer, fence: AttachEpoch(3), ..Layer::default() };
     let found = corrected(&bench, &reports(&MEMBERS, &[known]));
     assert_eq!((found.unknown, found.changes.len()), (vec![], 2), "{:?}", found.changes);
     let (_, back) = bench.row(name);
     let epoch = back.attached.expect("the guest runs on").epoch;
-    assert_eq!((back.layer, epoch), (layer, AttachEpoch(2)));
+    assert_eq!((back.layer, epoch), (layer, AttachEpoch(3)));
     assert_eq!(bench.row("team/dev").0, other.id);
     assert!(bench.read(|tx| Ok(tx.all::<DeletedVolumeRow>()?)).is_empty());
 }

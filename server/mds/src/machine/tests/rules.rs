@@ -254,6 +254,7 @@ fn attaches_exclude_each_other() {
         client: 2,
         description: "other".into(),
         takes_over,
+        after_epoch: None,
     };
     assert!(
         matches!(b.run(attach(None)), Err(CommandRefusal::Attached { by, .. }) if by == "client 1")

@@ -1,11 +1,12 @@
 //! Commands that take a volume from its client: refused, they leave it where it is.
 
 use super::super::command::{Command, CommandOutcome};
-use super::super::row::Consistency;
+use super::super::row::{Consistency, TaskKind};
+use super::super::{tasks, trash::TrashCommand};
 use super::{Bench, GIB};
 use crate::machine::namespace::VolumeSelector;
 use crate::refusal::CommandRefusal;
-use ogee_common::id::VolumeId;
+use ogee_common::id::{AttachEpoch, CopysetId, VolumeId};
 
 fn take_and_delete(
     bench: &mut Bench,
@@ -80,6 +81,7 @@ fn a_volume_is_attached_by_its_number_whatever_has_its_name() {
         client: 1,
         description: "vm".into(),
         takes_over,
+        after_epoch: None,
     };
     let again = b.run(attach(number, Some(epoch)));
     let Ok(CommandOutcome::Attached(grant)) = again else { panic!("{again:?}") };
@@ -90,4 +92,59 @@ fn a_volume_is_attached_by_its_number_whatever_has_its_name() {
     assert_eq!(b.row("a"), other, "the one with the old name was not touched");
     assert!(matches!(b.run(attach(number, Some(epoch))), Err(CommandRefusal::Attached { .. })));
     assert!(matches!(b.run(attach(VolumeId(99), None)), Err(CommandRefusal::VolumeGone)));
+}
+
+/// A volume `a` with a segment and the client 1, whose epoch is 1.
+fn attached() -> Bench {
+    let mut b = Bench::with_pool(1);
+    b.create("a", GIB).expect("create");
+    b.attach("a", 1);
+    b.allocate("a", 0, 1).expect("placed");
+    b
+}
+
+fn steal(after_epoch: u64) -> Command {
+    Command::AttachVolume {
+        volume: VolumeSelector::Path("a".into()),
+        client: 2,
+        description: String::new(),
+        takes_over: Some(AttachEpoch(1)),
+        after_epoch: Some(AttachEpoch(after_epoch)),
+    }
+}
+
+const TAKE: Command = Command::TakeVolume { volume: VolumeId(1), ends: Some(AttachEpoch(1)) };
+
+#[test]
+fn every_way_to_take_a_volume_fences_its_client() {
+    let delete = Command::DeleteVolume { takes: true, path: "a".into(), owner: String::new() };
+    let owner = String::new();
+    let trash = TrashCommand::TrashVolume { path: "a".into(), owner, takes: true, keep_ms: 1 };
+    for command in [TAKE, steal(1), delete, Command::Trash(trash)] {
+        let mut b = attached();
+        b.run(command.clone()).expect("taken");
+        let due = b.read(|tx| tasks::of_copyset(tx, CopysetId(1)));
+        let kinds: Vec<_> = due.iter().map(|(_, task)| task.kind).collect();
+        assert_eq!(kinds, [TaskKind::Fence(AttachEpoch(2))], "{command:?}");
+    }
+}
+
+#[test]
+fn a_command_that_expects_another_epoch_changes_nothing() {
+    let mut b = attached();
+    let before = b.row("a");
+    assert!(matches!(b.run(steal(0)), Err(CommandRefusal::Fenced { .. })));
+    assert_eq!(b.row("a"), before);
+    b.run(steal(1)).expect("as expected");
+    assert!(matches!(b.run(TAKE), Err(CommandRefusal::Attached { .. })));
+}
+
+#[test]
+fn after_a_rollback_nobody_attaches_while_an_earlier_client_can_write() {
+    let mut b = attached();
+    let info = b.snapshot("a", Some("s"), Consistency::Quiesced).expect("snapshot");
+    b.run(Command::ConfirmSnapshot { snapshot: info.id }).expect("confirmed");
+    b.run(TAKE).expect("taken");
+    b.rollback("a", "s").expect("rolled back");
+    assert!(matches!(b.try_attach("a", 2), Err(CommandRefusal::MaybeAttached { .. })));
 }

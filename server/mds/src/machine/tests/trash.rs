@@ -11,7 +11,7 @@ use crate::machine::namespace::VolumeSelector;
 use crate::refusal::CommandRefusal;
 use ogee_common::id::{CopysetId, VolumeId, VolumeSnapshotId};
 
-const UNTIL: u64 = 5000;
+const KEEP_MS: u64 = 5000;
 
 fn run(b: &mut Bench, command: TrashCommand) -> Result<CommandOutcome, CommandRefusal> {
     b.run(Command::Trash(command))
@@ -24,16 +24,13 @@ fn trash_volume(b: &mut Bench, path: &str, takes: bool) -> Result<CommandOutcome
             path: path.into(),
             owner: String::new(),
             takes,
-            until_unix_ms: UNTIL,
+            keep_ms: KEEP_MS,
         },
     )
 }
 
 fn trash_snapshot(b: &mut Bench, path: &str, name: &str) -> Result<CommandOutcome, CommandRefusal> {
-    run(
-        b,
-        TrashCommand::TrashSnapshot { path: path.into(), name: name.into(), until_unix_ms: UNTIL },
-    )
+    run(b, TrashCommand::TrashSnapshot { path: path.into(), name: name.into(), keep_ms: KEEP_MS })
 }
 
 fn deleted_volumes(b: &Bench) -> Vec<VolumeId> {
@@ -118,6 +115,7 @@ fn a_deleted_volume_comes_back_as_it_was() {
         client: 1,
         description: "vm".into(),
         takes_over: None,
+        after_epoch: None,
     };
     assert_eq!(b.run(attach).err(), Some(CommandRefusal::VolumeGone));
     b.create("f/a", 2 * GIB).expect("another one of the name");
@@ -186,7 +184,7 @@ fn a_rollback_can_be_taken_back() {
         path: "f/a".into(),
         snapshot: "good".into(),
         ends: None,
-        until_unix_ms: UNTIL,
+        keep_ms: KEEP_MS,
     };
     run(&mut b, rollback()).expect("rolled back");
     assert!(
@@ -212,7 +210,7 @@ fn a_rollback_can_be_taken_back() {
             path: "f/a".into(),
             snapshot: "good".into(),
             ends,
-            until_unix_ms: UNTIL,
+            keep_ms: KEEP_MS,
         },
     )
     .expect("taken");
@@ -222,4 +220,17 @@ fn a_rollback_can_be_taken_back() {
     }
     trash_volume(&mut b, "f/a", false).expect("deleted");
     empty(&mut b);
+}
+
+#[test]
+fn no_time_counts_twice_and_none_from_before_the_deletion() {
+    let mut b = written_volume();
+    trash_volume(&mut b, "f/a", false).expect("deleted");
+    let retention = b.read(|tx| Ok(tx.all::<DeletedVolumeRow>()?))[0].1.retention;
+    for _ in 0..2 {
+        run(&mut b, TrashCommand::Tick { from_ms: 0, by_ms: u64::MAX }).expect("ticked");
+    }
+    let now_ms = b.read(crate::machine::trash::clock_ms);
+    assert!(!retention.has_expired(now_ms + KEEP_MS - 1));
+    assert!(retention.has_expired(now_ms + KEEP_MS));
 }
