@@ -6,8 +6,8 @@ use crate::signals::StopSignals;
 use clap::Args;
 use ogee_cli_support::fail::{self, OrError};
 use ogee_common::rng;
+use ogee_proto::net::Address;
 use ogee_snapclone::service::{HttpListener, ListenAddr, Tokens};
-use std::net::SocketAddr;
 use std::path::PathBuf;
 use tokio::sync::watch;
 
@@ -19,8 +19,8 @@ Examples:
 #[derive(Debug, Clone, Args)]
 pub(crate) struct ConsoleArgs {
     /// Address to listen on. Any but loopback needs --tokens
-    #[arg(long, value_name = "IP:PORT", default_value = "127.0.0.1:7080")]
-    listen: SocketAddr,
+    #[arg(long, value_name = "HOST:PORT", default_value = "127.0.0.1:7080")]
+    listen: Address,
     /// File with a line for each user: NAME viewer|operator|admin TOKEN
     #[arg(long, value_name = "FILE")]
     tokens: Option<PathBuf>,

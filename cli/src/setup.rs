@@ -3,8 +3,8 @@
 use crate::Result;
 use crate::connect::{Context, host_name};
 use clap::Args;
-use ogee_setup::{HostOptions, SetupReport, set_up, start_command};
-use std::net::IpAddr;
+use ogee_proto::net::Address;
+use ogee_setup::{HostOptions, SetupReport, mds_on, set_up, start_command};
 use std::path::PathBuf;
 
 pub(crate) const EXAMPLES: &str = "\
@@ -12,6 +12,7 @@ Examples:
   ogee setup 10.0.0.1 --one-host --start             # a cluster on one host, in three folders
   ogee setup 10.0.0.1 --disk /srv/disk1 --start      # the first of several hosts
   ogee setup 10.0.0.2 --disk /srv/disk1 --join 10.0.0.1 --start
+  ogee setup node3 --disk /srv/disk1 --join node1,node2 --start
   ogee setup 10.0.0.2 --disk /srv/disk2 --start      # one more disk in a host
 
 It writes mds.toml, client.conf and a file for each disk in /etc/ogee. They are yours to edit; a
@@ -20,16 +21,16 @@ Then make the pool, once: ogee pool create default";
 
 #[derive(Debug, Clone, Args)]
 pub(crate) struct SetupArgs {
-    /// The address at which other hosts reach this one
-    #[arg(value_name = "ADDRESS")]
-    address: IpAddr,
+    /// The name or IP address at which other hosts reach this one
+    #[arg(value_name = "ADDRESS", value_parser = mds_on)]
+    address: Address,
     /// Mount point of a disk for Ogee, which gets its own chunkserver; may be repeated. If no disk
     /// is ever given, data is stored in folders under /var/lib/ogee
     #[arg(long = "disk", value_name = "DIR")]
     disks: Vec<PathBuf>,
     /// Join the cluster of these hosts; by default a new cluster is created
-    #[arg(long, value_name = "ADDRESS", value_delimiter = ',')]
-    join: Vec<IpAddr>,
+    #[arg(long, value_name = "ADDRESS", value_parser = mds_on, value_delimiter = ',')]
+    join: Vec<Address>,
     /// Keep all three replicas on this host: each disk is a separate zone
     #[arg(long, conflicts_with_all = ["join", "zone"])]
     one_host: bool,

@@ -3,7 +3,7 @@
 use crate::{Context, Result};
 use clap::{Args, Subcommand};
 use ogee_cli_support::duration;
-use ogee_proto::net::{CA_FILE, CERTIFICATE_FILE, KEY_FILE};
+use ogee_proto::net::{Address, CA_FILE, CERTIFICATE_FILE, KEY_FILE};
 use ogee_setup::tls::{CA_KEY_FILE, Holder, authority, issue};
 use std::path::PathBuf;
 
@@ -27,7 +27,8 @@ pub(crate) enum TlsCommand {
         Copy the folder to the host and name it in the daemons' configuration:\n  [tls]\n  dir = \"/etc/ogee/tls\""
     )]
     Daemon {
-        /// Addresses and names by which others connect to the host
+        /// Addresses and names by which others connect to the host. If you give only names, their
+        /// current addresses are added
         #[arg(required = true, value_name = "ADDRESS")]
         addresses: Vec<String>,
         #[command(flatten)]
@@ -63,6 +64,22 @@ pub(crate) struct IssueArgs {
     days: u32,
 }
 
+/// Adds the IP addresses to a list of names: the hosts of a cluster connect to each other by those.
+fn with_ips(context: &Context, mut hosts: Vec<String>) -> Vec<String> {
+    let given: Vec<_> = hosts.iter().filter_map(|host| Address::of_host(host, 0).ok()).collect();
+    if given.iter().all(Address::is_name) {
+        for name in given {
+            match name.resolve() {
+                Ok(found) => hosts.extend(found.iter().map(|addr| addr.ip().to_string())),
+                Err(why) => {
+                    context.out.warn(&format!("the certificate lacks an IP address: {why}"))
+                }
+            }
+        }
+    }
+    hosts
+}
+
 pub(crate) fn run(context: &Context, command: TlsCommand) -> Result<()> {
     let certify = |args: IssueArgs, holder: Holder<'_>| {
         issue(&args.authority, &args.out, holder, args.days)
@@ -73,7 +90,9 @@ pub(crate) fn run(context: &Context, command: TlsCommand) -> Result<()> {
             authority(&folder)?;
             (folder, vec![CA_FILE, CA_KEY_FILE])
         }
-        TlsCommand::Daemon { addresses, issued } => certify(issued, Holder::Daemon(&addresses))?,
+        TlsCommand::Daemon { addresses, issued } => {
+            certify(issued, Holder::Daemon(&with_ips(context, addresses)))?
+        }
         TlsCommand::Client { name, issued } => certify(issued, Holder::Client(&name))?,
     };
     let dir = dir.display().to_string();

@@ -27,14 +27,15 @@ const BOOTSTRAP: &str = "bootstrap = true";
 /// Renders the configuration for the first start of a dev MDS node.
 pub(crate) fn mds_config(daemon: &DevDaemon<'_>) -> Result<String, toml::ser::Error> {
     let DevDaemon { number, data, listen, metrics, mds, tls } = *daemon;
-    let peers = (1u32..).zip(mds).map(|(id, addr)| PeerConfig { id, addr: *addr }).collect();
+    let peers =
+        (1u32..).zip(mds).map(|(id, addr)| PeerConfig { id, addr: (*addr).into() }).collect();
     let config = MdsConfig {
         node: number,
         cluster: "dev".to_owned(),
         data_dir: data.to_owned(),
-        listen,
+        listen: listen.into(),
         bootstrap: true,
-        metrics,
+        metrics: metrics.map(Into::into),
         rebuild_after_seconds: 600,
         trash_hours: 24,
         // A dev cluster also allows experiments that would be unwise in production.
@@ -65,8 +66,8 @@ pub(crate) fn chunkserver_config(daemon: &DevDaemon<'_>) -> Result<String, toml:
     let DevDaemon { number, data, listen, metrics, mds, tls } = *daemon;
     let config = ChunkserverConfig {
         data_dir: data.to_owned(),
-        listen,
-        mds: mds.to_vec(),
+        listen: listen.into(),
+        mds: mds.iter().copied().map(Into::into).collect(),
         pool: "default".to_owned(),
         zone: format!("zone-{number}"),
         host: format!("dev-{number}"),
@@ -79,7 +80,7 @@ pub(crate) fn chunkserver_config(daemon: &DevDaemon<'_>) -> Result<String, toml:
         compare_interval_hours: 24,
         scrub_mib_per_second: 32,
         flatten_mib_per_second: 32,
-        metrics,
+        metrics: metrics.map(Into::into),
         tls: tls.cloned(),
     };
     toml::to_string(&config)
@@ -104,10 +105,11 @@ mod tests {
         .expect("written");
         let config: MdsConfig = toml::from_str(&text).expect("read");
         config.validate().expect("valid");
-        assert_eq!((config.node, config.listen, config.bootstrap), (2, addr(2), true));
-        assert_eq!((config.metrics, &config.tls), (Some(addr(9)), &Some(tls)));
+        let addr = |port| ogee_proto::net::Address::Ip(addr(port));
+        assert_eq!((config.node, config.listen.clone(), config.bootstrap), (2, addr(2), true));
+        assert_eq!((config.metrics.clone(), &config.tls), (Some(addr(9)), &Some(tls)));
         assert_eq!(
-            config.peers.iter().map(|p| (p.id, p.addr)).collect::<Vec<_>>(),
+            config.peers.iter().map(|p| (p.id, p.addr.clone())).collect::<Vec<_>>(),
             vec![(1, addr(1)), (2, addr(2)), (3, addr(3))]
         );
         let settled = settled_config(&text).expect("a first start's configuration changes");
@@ -131,6 +133,7 @@ mod tests {
         .expect("written");
         let config: ChunkserverConfig = toml::from_str(&text).expect("read");
         config.validate().expect("valid");
+        let addr = |port| ogee_proto::net::Address::Ip(addr(port));
         assert_eq!((config.zone.as_str(), config.pool.as_str()), ("zone-2", "default"));
         assert_eq!((config.listen, config.mds), (addr(2), vec![addr(1)]));
         assert_eq!((config.metrics, &config.tls), (Some(addr(9)), &Some(tls)));

@@ -42,7 +42,7 @@ pub enum MetadataCopyError {
     #[error("not a copy of Ogee's metadata, or one of a newer build")]
     Foreign,
     /// Truncated or corrupt.
-    #[error("the copy of the metadata is damaged")]
+    #[error("the copy of the metadata is damaged; use another one, or those of the chunkservers")]
     Damaged,
 }
 

@@ -13,10 +13,11 @@ use self::plan::{Disk, HostFiles, SetupPlan, SetupRequest};
 use error::CliError;
 use ogee_cli_support::error;
 use ogee_cli_support::fail::{self, ErrorContext, OnFile, OrError};
+use ogee_proto::net::{Address, AddressError};
 use rustix::fs::{AtFlags, CWD, StatxAttributes, StatxFlags, statx};
 use serde::Serialize;
 use std::io;
-use std::net::{IpAddr, TcpListener};
+use std::net::TcpListener;
 use std::os::unix::fs::{DirBuilderExt, MetadataExt, chown};
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -30,14 +31,14 @@ const USER: &str = "ogee";
 /// What the user says about this host.
 #[derive(Debug)]
 pub struct HostOptions<'a> {
-    /// The address at which other hosts reach this one.
-    pub address: IpAddr,
+    /// Where other hosts reach this one's MDS node; see [`mds_on`].
+    pub address: Address,
     /// The host name.
     pub host: String,
     /// Mount points of its disks.
     pub disks: &'a [PathBuf],
     /// Other hosts that run an MDS node.
-    pub join: &'a [IpAddr],
+    pub join: &'a [Address],
     /// Give each new chunkserver its own zone.
     pub one_host: bool,
     /// The zone of new chunkservers, if it was named.
@@ -69,9 +70,11 @@ pub fn start_command(units: &str) -> String {
 /// Writes the configuration of this host, and starts its units if asked to.
 pub fn set_up(args: HostOptions<'_>) -> Result<SetupReport> {
     let config_dir = args.root.join(CONFIG_DIR);
-    if args.root == Path::new("/") {
-        check_address(args.address)?;
-    }
+    let join = if args.root == Path::new("/") {
+        check_addresses(&args.address, args.join)?
+    } else {
+        args.join.to_vec()
+    };
     let disks = args.disks.iter().map(|dir| disk(args.root, dir)).collect::<Result<Vec<_>, _>>()?;
     let files = HostFiles::read(&config_dir)?;
     let request = SetupRequest {
@@ -79,7 +82,7 @@ pub fn set_up(args: HostOptions<'_>) -> Result<SetupReport> {
         host: args.host,
         zone: args.zone,
         one_host: args.one_host,
-        join: args.join.to_vec(),
+        join,
         disks,
     };
     let SetupPlan { write, folders, units, new_units } =
@@ -101,14 +104,27 @@ pub fn set_up(args: HostOptions<'_>) -> Result<SetupReport> {
     Ok(SetupReport { written, units, new_units, started: args.start })
 }
 
-/// Checks that the address is local, so that the daemons can listen on it.
-fn check_address(address: IpAddr) -> Result<()> {
-    if address.is_unspecified() || TcpListener::bind((address, 0)).is_err() {
-        return Err(fail::usage(format!(
-            "{address} is not an address of this host; see: ip address"
-        )));
+/// The address of the MDS node on `host`, which is a name or an IP address.
+pub fn mds_on(host: &str) -> Result<Address, AddressError> {
+    Address::of_host(host, plan::MDS_PORT)
+}
+
+/// Checks that the daemons can listen on `own`, and that all names resolve. Returns `join` without
+/// this host.
+fn check_addresses(own: &Address, join: &[Address]) -> Result<Vec<Address>> {
+    let refused = |why: AddressError| fail::usage(why.to_string());
+    let own = own.local().map_err(refused)?;
+    let ip = own.ip();
+    if ip.is_unspecified() || TcpListener::bind((ip, 0)).is_err() {
+        return Err(fail::usage(format!("{ip} is not an address of this host; see: ip address")));
     }
-    Ok(())
+    let mut others = vec![];
+    for host in join {
+        if !host.resolve().map_err(refused)?.contains(&own) {
+            others.push(host.clone());
+        }
+    }
+    Ok(others)
 }
 
 /// Validates a `--disk` argument, which must be a mount point.

@@ -10,11 +10,11 @@ use ogee_cli_support::fail;
 use ogee_cli_support::text::read_if_exists;
 use ogee_common::name::check_name;
 use ogee_mds::{MdsConfig, PeerConfig};
+use ogee_proto::net::Address;
 use std::collections::{BTreeMap, BTreeSet};
-use std::net::{IpAddr, SocketAddr};
 use std::path::{Path, PathBuf};
 
-const MDS_PORT: u16 = 7000;
+pub(super) const MDS_PORT: u16 = 7000;
 /// Port of a host's first chunkserver; the others count up from it.
 const CHUNKSERVER_PORT: u16 = 7100;
 /// Default replica count of a pool.
@@ -50,14 +50,14 @@ impl Disk {
 
 #[derive(Debug, Clone)]
 pub(super) struct SetupRequest {
-    pub(super) address: IpAddr,
+    pub(super) address: Address,
     pub(super) host: String,
     /// The zone of new chunkservers, if it was named.
     pub(super) zone: Option<String>,
     /// Give each new chunkserver its own zone.
     pub(super) one_host: bool,
     /// Other hosts that run an MDS node.
-    pub(super) join: Vec<IpAddr>,
+    pub(super) join: Vec<Address>,
     /// Disks that are mounted.
     pub(super) disks: Vec<Disk>,
 }
@@ -149,13 +149,13 @@ fn chunkserver_path(name: &str) -> String {
 fn mds_file(
     request: &SetupRequest,
     present: Option<&str>,
-) -> Result<(Option<String>, Vec<SocketAddr>)> {
-    let own = SocketAddr::new(request.address, MDS_PORT);
-    let joined = request.join.iter().map(|ip| SocketAddr::new(*ip, MDS_PORT));
+) -> Result<(Option<String>, Vec<Address>)> {
+    let own = request.address.clone();
+    let joined = request.join.iter().cloned();
     let Some(present) = present else {
         let others = adding(&[], joined.filter(|addr| *addr != own));
         let peers: Vec<PeerConfig> =
-            others.iter().map(|addr| PeerConfig { id: 0, addr: *addr }).collect();
+            others.iter().map(|addr| PeerConfig { id: 0, addr: addr.clone() }).collect();
         let first = if peers.is_empty() { "node = 1\n" } else { "" };
         let text = format!(
             "# A node of the metadata service, written by `ogee setup`; yours to edit.\n\
@@ -168,17 +168,19 @@ fn mds_file(
         return Ok((Some(text), adding(&[own], others.into_iter())));
     };
     let config = read_mds(present)?;
-    if config.listen.ip() != request.address && !config.listen.ip().is_unspecified() {
+    if config.listen.host() != request.address.host() && config.listen.is_specific() {
         return Err(fail::conflict(format!(
             "{MDS_FILE} has listen = \"{}\", not {}: change it there first",
-            config.listen, request.address
+            config.listen,
+            request.address.host()
         )));
     }
-    let own = SocketAddr::new(request.address, config.listen.port());
-    let named: Vec<SocketAddr> = config.peers.iter().map(|peer| peer.addr).collect();
-    let nodes = adding(&[own], named.iter().copied().chain(joined));
+    let own = request.address.with_port(config.listen.port());
+    let named: Vec<Address> = config.peers.iter().map(|peer| peer.addr.clone()).collect();
+    let nodes = adding(&[own], named.iter().cloned().chain(joined));
     let missing = nodes.iter().skip(1).filter(|addr| !named.contains(addr));
-    let added: Vec<PeerConfig> = missing.map(|addr| PeerConfig { id: 0, addr: *addr }).collect();
+    let added: Vec<PeerConfig> =
+        missing.map(|addr| PeerConfig { id: 0, addr: addr.clone() }).collect();
     if added.is_empty() {
         return Ok((None, nodes));
     }
@@ -212,13 +214,13 @@ fn peers_text(peers: &[PeerConfig]) -> String {
     format!("[{}]", peers.iter().map(peer).collect::<Vec<_>>().join(", "))
 }
 
-fn mds_text(nodes: &[SocketAddr]) -> String {
+fn mds_text(nodes: &[Address]) -> String {
     let nodes: Vec<String> = nodes.iter().map(|addr| format!("\"{addr}\"")).collect();
     format!("[{}]", nodes.join(", "))
 }
 
 /// Appends `more` to `list`, skipping duplicates.
-fn adding(list: &[SocketAddr], more: impl Iterator<Item = SocketAddr>) -> Vec<SocketAddr> {
+fn adding(list: &[Address], more: impl Iterator<Item = Address>) -> Vec<Address> {
     let mut all = list.to_vec();
     for addr in more {
         if !all.contains(&addr) {
@@ -247,10 +249,10 @@ fn by_hand(file: &str, key: &str, value: &str) -> CliError {
 }
 
 /// The clients' file if it is new or changes.
-fn client_file(nodes: &[SocketAddr], present: Option<&str>) -> Result<Option<String>> {
+fn client_file(nodes: &[Address], present: Option<&str>) -> Result<Option<String>> {
     const KEY: &str = "OGEE_MDS";
     let list =
-        |nodes: &[SocketAddr]| nodes.iter().map(ToString::to_string).collect::<Vec<_>>().join(",");
+        |nodes: &[Address]| nodes.iter().map(ToString::to_string).collect::<Vec<_>>().join(",");
     let Some(present) = present else {
         let text =
             "# The cluster of this host, for `ogee` and its units; OGEE_TLS_DIR goes here too.";
@@ -262,16 +264,19 @@ fn client_file(nodes: &[SocketAddr], present: Option<&str>) -> Result<Option<Str
     let Some(set) = set else {
         return Ok(Some(format!("{}\n{KEY}={}\n", present.trim_end(), list(nodes))));
     };
-    // If the user wrote host names, leave the line alone.
     let named = set.trim().trim_matches('"').split(',').map(|addr| addr.trim().parse());
-    let Ok(named) = named.collect::<Result<Vec<SocketAddr>, _>>() else { return Ok(None) };
+    let Ok(named) = named.collect::<Result<Vec<Address>, _>>() else { return Ok(None) };
     if !named.iter().any(|addr| nodes.contains(addr)) {
+        // A name may stand for any of the addresses, so leave the line alone.
+        if named.iter().chain(nodes).any(Address::is_name) {
+            return Ok(None);
+        }
         return Err(fail::conflict(format!(
             "{CLIENT_FILE} names another cluster, {}: remove the line {KEY}= first",
             list(&named)
         )));
     }
-    let all = adding(&named, nodes.iter().copied());
+    let all = adding(&named, nodes.iter().cloned());
     Ok((all != named).then(|| with_line(present, KEY, &list(&all))).flatten())
 }
 
@@ -280,9 +285,9 @@ fn with_mds(
     file: &str,
     present: &str,
     config: &ChunkserverConfig,
-    nodes: &[SocketAddr],
+    nodes: &[Address],
 ) -> Result<Option<String>> {
-    let all = adding(&config.mds, nodes.iter().copied());
+    let all = adding(&config.mds, nodes.iter().cloned());
     if all == config.mds {
         return Ok(None);
     }
@@ -322,12 +327,12 @@ fn chunkserver_file(
     request: &SetupRequest,
     disk: &Disk,
     known: &BTreeMap<String, ChunkserverConfig>,
-    nodes: &[SocketAddr],
+    nodes: &[Address],
 ) -> Result<String> {
     let zone = zone(request, disk, known)?;
     let taken: BTreeSet<u16> = known.values().map(|config| config.listen.port()).collect();
     let port = (CHUNKSERVER_PORT..).find(|port| !taken.contains(port)).unwrap_or(CHUNKSERVER_PORT);
-    let listen = SocketAddr::new(request.address, port);
+    let listen = request.address.with_port(port);
     let data_dir = toml::Value::from(disk.data_dir.display().to_string());
     Ok(format!(
         "# The chunkserver of one disk, written by `ogee setup`; yours to edit.\n\

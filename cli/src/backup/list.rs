@@ -116,10 +116,11 @@ pub(crate) async fn verify(context: &Context, args: &VerifyArgs) -> Result<()> {
     if report.damaged > 0 {
         let objects = counted(report.damaged, "object");
         let text = format!("backup {} is damaged: {objects} missing or damaged", index.id);
-        return Err(match report.damage.into_iter().next() {
+        let error = match report.damage.into_iter().next() {
             Some(first) => repo_failed(first).within(text),
             None => fail::failure(text),
-        });
+        };
+        return Err(error.with_advice("make a new one: ogee backup create VOLUME --full"));
     }
     let result = serde_json::json!({
         "backup": index.id, "damaged": 0, "blocks": report.blocks, "bytes": report.bytes, "seconds": elapsed_seconds(start),

@@ -16,6 +16,7 @@ use ogee_common::size::ByteLen;
 use ogee_host::nbd::TlsOptions;
 use ogee_host::nbd::serve::{self, NbdLauncher, NbdReadyView, NbdServeConfig, ReadyExport};
 use ogee_nbd::TlsMode;
+use ogee_proto::net::Address;
 use std::net::SocketAddr;
 use std::num::NonZeroU64;
 use std::path::PathBuf;
@@ -71,8 +72,8 @@ pub(crate) struct ServeArgs {
     /// Permissions of the UNIX socket, octal; by default set by the umask
     #[arg(long, value_name = "MODE", value_parser = socket_mode, requires = "socket")]
     socket_mode: Option<u32>,
-    /// A TCP address to serve, ip:port; port 0 picks a free one
-    #[arg(long, value_name = "ADDR")]
+    /// A TCP address to serve, host:port; port 0 picks a free one
+    #[arg(long, value_name = "ADDR", value_parser = Address::parse_local)]
     listen: Option<SocketAddr>,
     /// Refuse writes
     #[arg(long)]
@@ -93,7 +94,7 @@ pub(crate) struct ServeArgs {
     #[command(flatten)]
     tls: NbdTlsArgs,
     /// Serve Prometheus metrics (GET /metrics) on this address; off by default
-    #[arg(long, value_name = "ADDR")]
+    #[arg(long, value_name = "ADDR", value_parser = Address::parse_local)]
     metrics: Option<SocketAddr>,
 }
 

@@ -19,6 +19,7 @@ use ogee_cli_support::duration;
 use ogee_cli_support::fail::{self, ErrorContext};
 use ogee_common::name::VolumeRef;
 use ogee_host::vhost::spec::serial;
+use ogee_proto::net::Address;
 use single::VhostBlkArgs;
 use std::net::SocketAddr;
 use std::path::PathBuf;
@@ -150,7 +151,7 @@ struct ServeArgs {
     #[arg(value_parser = duration::timeout_seconds)]
     io_timeout: Option<u64>,
     /// Serve per-volume Prometheus metrics (GET /metrics) on this address; off by default
-    #[arg(long, value_name = "ADDR")]
+    #[arg(long, value_name = "ADDR", value_parser = Address::parse_local)]
     metrics: Option<SocketAddr>,
 }
 

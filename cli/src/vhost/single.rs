@@ -14,6 +14,7 @@ use ogee_host::vhost::Launcher;
 use ogee_host::vhost::protocol::Listed;
 use ogee_host::vhost::single::{self, SingleConfig};
 use ogee_host::vhost::spec::{Spec, serial};
+use ogee_proto::net::Address;
 use ogee_snapclone::BootProfile;
 use ogee_vhost_blk::{
     LIBVIRT_MEMORY_BACKING, LibvirtDisk, QUEUE_SIZE_DEFAULT, QemuOptions, QemuReconnect, qemu_args,
@@ -73,7 +74,7 @@ pub(crate) struct VhostBlkArgs {
     #[arg(long, value_name = "FILE", conflicts_with_all = ["null", "incoming", "upgrade"])]
     record_profile: Option<PathBuf>,
     /// Serve the volume's Prometheus metrics (GET /metrics) on this address; off by default
-    #[arg(long, value_name = "ADDR", conflicts_with = "null")]
+    #[arg(long, value_name = "ADDR", conflicts_with = "null", value_parser = Address::parse_local)]
     metrics: Option<SocketAddr>,
 }
 

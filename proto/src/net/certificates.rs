@@ -48,6 +48,17 @@ pub enum TlsError {
         /// The cause.
         source: Box<dyn std::error::Error + Send + Sync>,
     },
+    /// A daemon's certificate lacks its name or its IP address.
+    #[error(
+        "the certificate must name both {name} and {ip}; make a new one: ogee tls daemon {name} \
+         {ip} --authority DIR --out DIR"
+    )]
+    OtherHost {
+        /// The daemon's host name.
+        name: String,
+        /// What that name resolves to.
+        ip: std::net::IpAddr,
+    },
     /// The certificate is valid only for clients, so every client would reject it from a server.
     #[error("the certificate in {dir} is for clients, not for servers")]
     ForClients {

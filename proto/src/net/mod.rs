@@ -6,6 +6,7 @@
 //! configured otherwise. Both ends make the same choice, because it depends only on the peer's
 //! address.
 
+mod address;
 mod certificates;
 mod channel;
 mod serve;
@@ -13,6 +14,7 @@ mod stream;
 mod tls;
 mod wire;
 
+pub use address::{Address, AddressError};
 pub use certificates::{CA_FILE, CERTIFICATE_FILE, KEY_FILE, TlsError};
 pub use channel::channel;
 pub use serve::{ClientProof, ServerTls, ServerTlsStream, TlsRefused};
@@ -82,6 +84,16 @@ impl Network {
         self.tls.as_deref().filter(|tls| tls.loopback || !peer.ip().to_canonical().is_loopback())
     }
 
+    /// Checks that this daemon's certificate is good for its name `own`, and for `addr`, at which
+    /// that name has it listen. Others connect to both.
+    pub fn check_own_name(&self, own: &Address, addr: SocketAddr) -> Result<(), TlsError> {
+        let Some(tls) = self.tls_with(addr).filter(|_| own.is_name()) else { return Ok(()) };
+        if tls.is_valid_for(&own.host()) && tls.is_valid_for(&addr.ip().to_string()) {
+            return Ok(());
+        }
+        Err(TlsError::OtherHost { name: own.host(), ip: addr.ip() })
+    }
+
     /// Connects to an address, with TCP_NODELAY. Under TLS the peer's certificate must name the
     /// address.
     ///
@@ -101,7 +113,8 @@ impl Network {
         let name = host.rsplit_once(':').map_or(host, |(name, _)| name).trim_matches(['[', ']']);
         let server = name.parse().map_or_else(|_| Server::Name(name.to_owned()), Server::Address);
         let mut last = io::Error::new(io::ErrorKind::NotFound, format!("{name} has no address"));
-        for addr in tokio::net::lookup_host(host).await? {
+        let unknown = |e: io::Error| io::Error::new(e.kind(), format!("resolve {name}: {e}"));
+        for addr in tokio::net::lookup_host(host).await.map_err(unknown)? {
             match self.connect_as(addr, server.clone(), plane).await {
                 Ok(stream) => return Ok(stream),
                 Err(error) => last = error,

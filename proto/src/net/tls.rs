@@ -8,8 +8,9 @@
 
 use super::certificates::{Identity, TlsError, Watched, verify_server};
 use super::{Peer, Plane, Stream};
+use rustls::client::verify_server_name;
 use rustls::pki_types::{CertificateDer, ServerName};
-use rustls::server::WebPkiClientVerifier;
+use rustls::server::{ParsedCertificate, WebPkiClientVerifier};
 use rustls::{CertificateError, ClientConfig, RootCertStore, ServerConfig, version};
 use serde::{Deserialize, Serialize};
 use std::io;
@@ -49,6 +50,7 @@ struct LoadedConfigs {
     control: Arc<ClientConfig>,
     server: Arc<ServerConfig>,
     roots: Arc<RootCertStore>,
+    own: CertificateDer<'static>,
 }
 
 /// Certificates in use.
@@ -62,6 +64,13 @@ impl Tls {
     pub(super) fn load(config: &TlsConfig) -> Result<Self, TlsError> {
         let files = Watched::load(&config.dir, LoadedConfigs::read)?;
         Ok(Self { loopback: config.loopback, files })
+    }
+
+    /// Whether this process's certificate names the host.
+    pub(super) fn is_valid_for(&self, host: &str) -> bool {
+        let loaded = self.files.current();
+        let Ok(own) = ParsedCertificate::try_from(&loaded.own) else { return false };
+        ServerName::try_from(host).is_ok_and(|host| verify_server_name(&own, &host).is_ok())
     }
 
     pub(super) async fn connect(
@@ -129,6 +138,7 @@ pub(super) fn explain(error: io::Error) -> io::Error {
 impl LoadedConfigs {
     fn read(dir: &Path) -> Result<Self, TlsError> {
         let Identity { roots, chain, key } = Identity::read(dir)?;
+        let own = chain[0].clone();
         let provider = Arc::new(rustls::crypto::ring::default_provider());
         let verifier =
             WebPkiClientVerifier::builder_with_provider(roots.clone(), provider.clone()).build();
@@ -154,7 +164,7 @@ impl LoadedConfigs {
         };
         let data = speaking(ALPN_DATA);
         let control = speaking(ALPN_CONTROL);
-        Ok(Self { data, control, server: Arc::new(server), roots })
+        Ok(Self { data, control, server: Arc::new(server), roots, own })
     }
 
     /// Classifies a verified peer as a client or a daemon by its certificate.

@@ -33,5 +33,5 @@ pub use meta::{
     Batch, Durability, KeyValue, MemStore, MetaCounters, MetaStore, RocksStore, Row, RowSink,
     StoreError, StoreErrorKind, Table,
 };
-pub use simulated::{SimulatedDisk, open_meta, simulate};
+pub use simulated::{SimulatedDisk, open_meta, require_meta, simulate};
 pub use watermark::{Watermark, WatermarkValue};

@@ -6,7 +6,7 @@
 
 use crate::fault::FaultPlan;
 use crate::fault_file;
-use crate::meta::{MemStore, MetaStore, RocksStore, StoreError};
+use crate::meta::{MemStore, MetaStore, RocksStore, StoreError, StoreErrorKind};
 use ogee_common::TEST_HOOKS;
 use std::cell::RefCell;
 use std::path::Path;
@@ -45,4 +45,14 @@ pub fn open_meta(path: &Path) -> Result<Arc<dyn MetaStore>, StoreError> {
         Some(meta) if TEST_HOOKS => Ok(meta),
         _ => Ok(Arc::new(RocksStore::open(path)?)),
     }
+}
+
+/// Fails with `Corrupt` unless there is a metadata store at `path`. Call it before [`open_meta`] if
+/// there was one: a new store would hide the loss.
+pub fn require_meta(path: &Path) -> Result<(), StoreError> {
+    if DISK.with_borrow(Option::is_some) || path.join(crate::watermark::FILE_NAME).exists() {
+        return Ok(());
+    }
+    let why = format!("{} or its watermark is missing", path.display());
+    Err(StoreError::new(StoreErrorKind::Corrupt, "open", why.into()))
 }

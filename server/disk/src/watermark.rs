@@ -21,7 +21,7 @@ use std::os::unix::fs::FileExt as _;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, Ordering};
 
-const FILE_NAME: &str = "watermark";
+pub(crate) const FILE_NAME: &str = "watermark";
 /// A crash in [`Watermark::create`] may leave this file.
 pub(crate) const TEMP_NAME: &str = "watermark.new";
 const SLOT_BYTES: usize = 28;

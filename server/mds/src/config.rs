@@ -8,10 +8,9 @@ use ogee_common::limits::{
     COPYSETS_PER_CHUNKSERVER_LIMIT, COPYSETS_PER_CHUNKSERVER_MAX, MDS_NODES_MAX,
 };
 use ogee_common::name::{NameError, check_name};
-use ogee_proto::net::TlsConfig;
+use ogee_proto::net::{Address, TlsConfig};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
-use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 
 /// Maximum number of initial nodes. Five survive two failures.
@@ -32,16 +31,16 @@ pub struct MdsConfig {
     pub cluster: String,
     /// Absolute path of this node's data directory. Created if missing.
     pub data_dir: PathBuf,
-    /// Where this node listens, for gRPC and for the other nodes' Raft: `ip:port`.
-    pub listen: SocketAddr,
+    /// Where this node listens, for gRPC and for the other nodes' Raft: `host:port`.
+    pub listen: Address,
     /// Lets a node start with an empty data directory: as an initial node, or with a new number if
     /// the cluster already exists. Safe to leave set. Default: false.
     #[serde(default)]
     pub bootstrap: bool,
-    /// Where to serve `GET /metrics` for Prometheus: `ip:port`. Default: off. The endpoint is
+    /// Where to serve `GET /metrics` for Prometheus: `host:port`. Default: off. The endpoint is
     /// unauthenticated and names the volumes that have backup schedules.
     #[serde(default)]
-    pub metrics: Option<SocketAddr>,
+    pub metrics: Option<Address>,
     /// Seconds of silence after which the MDS marks a chunkserver out and rebuilds its replicas
     /// elsewhere. Default: 600, at least 3. Planned restarts should be shorter than this.
     #[serde(default = "default_rebuild_after_seconds")]
@@ -82,7 +81,7 @@ pub struct PeerConfig {
     #[serde(default)]
     pub id: u32,
     /// Where clients, chunkservers and the other nodes reach it.
-    pub addr: SocketAddr,
+    pub addr: Address,
 }
 
 /// Why a configuration was rejected.
@@ -105,7 +104,7 @@ pub enum ConfigProblem {
     RelativeTlsDir(PathBuf),
     /// Port 0, or a wildcard without peers that say how to reach this node.
     #[error("listen = {0}: give the address and port that others connect to")]
-    Listen(SocketAddr),
+    Listen(Address),
     /// So short that a brief silence would trigger a rebuild.
     #[error("rebuild_after_seconds = {0}: at least {REBUILD_AFTER_SECONDS_MIN}")]
     RebuildAfter(u32),
@@ -125,12 +124,7 @@ pub enum ConfigProblem {
     OwnMissing(u32),
     /// An address is used twice, is a wildcard, or has port 0.
     #[error("peers: address {0} is used twice or is none that others can connect to")]
-    PeerAddr(SocketAddr),
-}
-
-/// Whether others can connect to this address.
-pub(crate) fn is_reachable(addr: SocketAddr) -> bool {
-    addr.port() != 0 && !addr.ip().is_unspecified()
+    PeerAddr(Address),
 }
 
 impl MdsConfig {
@@ -161,8 +155,8 @@ impl MdsConfig {
             problems.push(ConfigProblem::CopysetsMax(self.copysets_per_chunkserver_max));
         }
         let own = self.peers.iter().any(|p| p.id != 0 && p.id == self.node);
-        if self.listen.port() == 0 || (!own && !is_reachable(self.listen)) {
-            problems.push(ConfigProblem::Listen(self.listen));
+        if self.listen.port() == 0 || (!own && !self.listen.is_specific()) {
+            problems.push(ConfigProblem::Listen(self.listen.clone()));
         }
         self.check_peers(&mut problems);
         if problems.is_empty() { Ok(()) } else { Err(ConfigError::Invalid(problems)) }
@@ -178,8 +172,8 @@ impl MdsConfig {
             if peer.id != 0 && !ids.insert(peer.id) {
                 problems.push(ConfigProblem::PeerId(peer.id));
             }
-            if !is_reachable(peer.addr) || !addrs.insert(peer.addr) {
-                problems.push(ConfigProblem::PeerAddr(peer.addr));
+            if !peer.addr.is_specific() || !addrs.insert(&peer.addr) {
+                problems.push(ConfigProblem::PeerAddr(peer.addr.clone()));
             }
         }
     }
@@ -201,15 +195,15 @@ impl MdsConfig {
     }
 
     /// Where others reach this node.
-    pub(crate) fn own_addr(&self) -> SocketAddr {
+    pub(crate) fn own_addr(&self) -> Address {
         let own = self.peers.iter().find(|p| p.id != 0 && p.id == self.node);
-        own.map_or(self.listen, |p| p.addr)
+        own.map_or(&self.listen, |p| &p.addr).clone()
     }
 
     /// All nodes, this one included.
     pub(crate) fn nodes(&self) -> Vec<PeerConfig> {
         if self.peers.is_empty() {
-            return vec![PeerConfig { id: self.node, addr: self.listen }];
+            return vec![PeerConfig { id: self.node, addr: self.listen.clone() }];
         }
         self.peers.clone()
     }
@@ -246,8 +240,8 @@ mod tests {
         let config = parse(GOOD);
         config.validate().expect("valid");
         assert!(!config.bootstrap);
-        let listen: SocketAddr = "127.0.0.1:7000".parse().expect("address");
-        let alone = MdsConfig { peers: vec![], listen, ..config };
+        let listen: Address = "127.0.0.1:7000".parse().expect("address");
+        let alone = MdsConfig { peers: vec![], listen: listen.clone(), ..config };
         alone.validate().expect("valid");
         assert_eq!(alone.nodes(), vec![PeerConfig { id: 1, addr: listen }]);
     }
@@ -287,15 +281,15 @@ mod tests {
 
     #[test]
     fn every_problem_is_reported_at_once() {
-        let any: SocketAddr = "0.0.0.0:0".parse().expect("address");
-        let peer = PeerConfig { id: 2, addr: any };
+        let any: Address = "0.0.0.0:0".parse().expect("address");
+        let peer = PeerConfig { id: 2, addr: any.clone() };
         let node = 0;
         let data_dir = PathBuf::from("x");
         let bad = MdsConfig {
             node,
             cluster: "a b".into(),
             data_dir: data_dir.clone(),
-            listen: any,
+            listen: any.clone(),
             peers: vec![peer.clone(), peer],
             copysets_per_chunkserver_max: 1025,
             ..parse(GOOD)
@@ -304,10 +298,10 @@ mod tests {
             ConfigProblem::Cluster(NameError::BadCharacter(' ')),
             ConfigProblem::RelativeDataDir(data_dir),
             ConfigProblem::CopysetsMax(1025),
-            ConfigProblem::Listen(any),
-            ConfigProblem::PeerAddr(any),
+            ConfigProblem::Listen(any.clone()),
+            ConfigProblem::PeerAddr(any.clone()),
             ConfigProblem::PeerId(2),
-            ConfigProblem::PeerAddr(any),
+            ConfigProblem::PeerAddr(any.clone()),
         ];
         assert_eq!(problems(&bad), expected.to_vec());
         assert_eq!(
@@ -315,6 +309,6 @@ mod tests {
             ConfigProblem::NodeZero
         );
         let wildcard = MdsConfig { peers: vec![], ..parse(GOOD) };
-        assert_eq!(problems(&wildcard), vec![ConfigProblem::Listen(wildcard.listen)]);
+        assert_eq!(problems(&wildcard), vec![ConfigProblem::Listen(wildcard.listen.clone())]);
     }
 }

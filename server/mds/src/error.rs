@@ -2,6 +2,7 @@
 
 use crate::config::ConfigError;
 use crate::identity::FORMAT;
+use ogee_raft::{OpenError, WalError};
 use std::error::Error;
 use std::path::{Path, PathBuf};
 
@@ -44,7 +45,10 @@ pub enum MdsError {
     #[error("read configuration")]
     Config(#[source] ConfigError),
     /// The data directory has no identity and `bootstrap` is not set.
-    #[error("{} has no identity; with `bootstrap = true` it becomes that of a new node", .0.display())]
+    #[error(
+        "{} has no identity: is its disk mounted? With `bootstrap = true` it becomes that of a new \
+         node", .0.display()
+    )]
     NoIdentity(PathBuf),
     /// An incompatible version of Ogee wrote the data directory. Nothing in it was changed.
     #[error(
@@ -98,7 +102,7 @@ pub enum MdsError {
         /// Its directory.
         dir: PathBuf,
     },
-    /// The log or the metadata store has lost something that this node acknowledged.
+    /// The data directory has lost something that this node acknowledged.
     #[error(
         "{} is damaged ({why}); if `ogee mds ls` answers, move it away, start this node with \
          `bootstrap = true`, and type `ogee mds rm` with its old number; otherwise see: ogee mds \
@@ -122,9 +126,20 @@ pub enum MdsError {
 }
 
 impl MdsError {
-    pub(crate) fn damaged(dir: &Path, error: &dyn Error) -> Self {
-        let why = error.source().map_or_else(|| error.to_string(), |why| format!("{error}: {why}"));
-        Self::Damaged { dir: dir.to_owned(), why }
+    pub(crate) fn damaged(dir: &Path, why: impl Into<String>) -> Self {
+        Self::Damaged { dir: dir.to_owned(), why: why.into() }
+    }
+
+    /// Adds the next step if the cause is a damaged or missing file in `dir`.
+    pub(crate) fn with_advice(self, dir: &Path) -> Self {
+        let causes = || std::iter::successors(self.source(), |&error| error.source());
+        let is_damage = causes().any(|error| {
+            WalError::is_corruption(error)
+                || error.is::<crate::nodes::roster_store::DamagedRoster>()
+                || error.downcast_ref().is_some_and(OpenError::is_gap)
+        });
+        let why = causes().map(ToString::to_string).collect::<Vec<_>>().join(": ");
+        if is_damage { Self::damaged(dir, why) } else { self }
     }
 
     /// Wraps an error from a lower layer.

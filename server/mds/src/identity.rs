@@ -14,8 +14,8 @@
 //!
 //! Invariants: only the node and cluster that created a directory use it. A node is identified by
 //! its number *and* its instance. A wiped directory gets a new instance, so peers cannot mistake it
-//! for the old node, whose votes and log it has lost. The number is written last, once the roster
-//! is durable ([`crate::nodes::bootstrap`]).
+//! for the old node, whose votes and log it has lost. The number is written last, once the roster,
+//! the log and the metadata store exist. So a member that lacks one of them has lost it.
 
 use crate::config::MdsConfig;
 use crate::error::{MdsError, MdsErrorStage};
@@ -122,7 +122,7 @@ pub(crate) fn claim(dir: &DataDir, config: &MdsConfig) -> Result<Identity, MdsEr
                 IdentityError::Format(found) => {
                     MdsError::Format { dir: config.data_dir.clone(), found }
                 }
-                IdentityError::Damaged => MdsError::at(MdsErrorStage::Identity)(error),
+                IdentityError::Damaged => MdsError::damaged(&config.data_dir, error.to_string()),
             })?;
             if found.fits(config) {
                 return Ok(found);
@@ -133,6 +133,9 @@ pub(crate) fn claim(dir: &DataDir, config: &MdsConfig) -> Result<Identity, MdsEr
             }
             let node = if found.node == 0 { found.configured } else { found.node };
             Err(MdsError::OtherIdentity { dir: dir.path(""), node, cluster: found.cluster })
+        }
+        None if ["roster", "meta", "wal"].iter().any(|part| dir.holds(part)) => {
+            Err(MdsError::damaged(&config.data_dir, "the file `identity` is missing"))
         }
         None if !config.bootstrap => Err(MdsError::NoIdentity(dir.path(""))),
         None => {
@@ -204,6 +207,9 @@ mod tests {
             Err(MdsError::OtherIdentity { node: 4, .. })
         ));
         dir.write_small(NAME, b"OGEEMDS3").expect("write");
-        assert!(matches!(claim(&dir, &config(1, true)), Err(MdsError::Failed { .. })));
+        assert!(matches!(claim(&dir, &config(1, true)), Err(MdsError::Damaged { .. })));
+        dir.unlink(NAME).expect("unlink");
+        dir.create_dir("wal").expect("a log");
+        assert!(matches!(claim(&dir, &config(1, true)), Err(MdsError::Damaged { .. })));
     }
 }

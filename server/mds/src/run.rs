@@ -18,8 +18,6 @@ use crate::error::{MdsError, MdsErrorStage as Stage};
 use crate::identity::Identity as NodeIdentity;
 use crate::leader_tasks;
 use crate::log::GroupLog;
-use crate::machine::row::AppliedRow;
-use crate::machine::tx::Tx;
 use crate::machine::{MdsMachine, SharedRows};
 use crate::metrics::{self, Metrics};
 use crate::nodes::roster_store::{RosterStore, link_identity};
@@ -28,16 +26,16 @@ use crate::service::rpc::MdsService;
 use crate::service::{Core, Trash};
 use futures_util::future::{BoxFuture, FutureExt as _};
 use ogee_common::{clock, sim};
-use ogee_disk::{DataDir, MetaStore, StoreErrorKind};
+use ogee_disk::{DataDir, MetaStore};
 use ogee_proto::data::Role;
 use ogee_proto::mds::mds_server::MdsServer;
-use ogee_proto::net::{self, Listener, Network, Stream};
+use ogee_proto::net::{self, Address, Listener, Network, Stream};
 use ogee_proto::service_manager::notify_ready;
 use ogee_raft::{
-    FastPath, GroupStatus, Identity, Members, RaftGroup, RaftProcess, RaftTuning, Wal,
-    WalErrorKind, WalOptions,
+    FastPath, GroupStatus, Identity, Members, RaftGroup, RaftProcess, RaftTuning, Wal, WalOptions,
 };
 use std::io;
+use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::{mpsc, oneshot};
@@ -53,6 +51,8 @@ const CHECKPOINT_INTERVAL: Duration = Duration::from_secs(10);
 const CHECKPOINT_ENTRIES: u64 = 4096;
 /// How often to check whether a checkpoint is due.
 const CHECKPOINT_POLL_INTERVAL: Duration = Duration::from_secs(1);
+/// How often to check that the data directory is still whole.
+const DIRECTORY_POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// Ping interval and timeout for gRPC. The stream of a dead host closes within twice this time.
 const KEEP_ALIVE: Duration = Duration::from_secs(2);
 /// Grace period for calls in flight at shutdown.
@@ -74,7 +74,10 @@ pub fn run<'a>(
 }
 
 fn run_node(config: MdsConfig, shutdown: BoxFuture<'_, ()>) -> BoxFuture<'_, Result<(), MdsError>> {
-    Box::pin(bootstrap_and_serve(config, shutdown))
+    let dir = config.data_dir.clone();
+    Box::pin(
+        bootstrap_and_serve(config, shutdown).map(move |end| end.map_err(|e| e.with_advice(&dir))),
+    )
 }
 
 async fn bootstrap_and_serve(
@@ -82,16 +85,28 @@ async fn bootstrap_and_serve(
     mut shutdown: BoxFuture<'_, ()>,
 ) -> Result<(), MdsError> {
     config.validate().map_err(MdsError::Config)?;
-    let listener = Arc::new(net::listen(config.listen).await.map_err(MdsError::at(Stage::Listen))?);
+    let addrs = tokio::select! {
+        biased;
+        addrs = OwnAddresses::resolve(&config) => addrs,
+        () = &mut shutdown => return Ok(()),
+    };
+    let listener = Arc::new(net::listen(addrs.listen).await.map_err(MdsError::at(Stage::Listen))?);
     let network = Network::new(config.tls.as_ref()).map_err(MdsError::at(Stage::Certificate))?;
+    network
+        .check_own_name(&config.own_addr(), addrs.public)
+        .map_err(MdsError::at(Stage::Certificate))?;
     let claimed = (config.clone(), network.clone());
     let opened = sim::spawn_blocking(move || -> Result<_, MdsError> {
         let (config, network) = claimed;
         let dir = DataDir::open(&config.data_dir).map_err(MdsError::at(Stage::DataDir))?;
-        let (identity, roster_store) = bootstrap::open(&dir, &config, &network)?;
+        let (identity, roster_store) = bootstrap::open(&dir, &config, addrs.public, &network)?;
         Ok((dir, identity, roster_store))
     });
     let (dir, identity, mut roster_store) = opened.await.map_err(MdsError::at(Stage::Store))??;
+    if identity.node != 0 {
+        require_stores(&dir)?;
+    }
+    let (store, wal) = open_stores(&dir).await?;
     if identity.node == 0 {
         let settled =
             settle(&listener, &config, &network, (&dir, identity, Arc::new(roster_store)));
@@ -100,10 +115,53 @@ async fn bootstrap_and_serve(
             settled = settled => settled?,
         };
     }
-    let node = Node::start(&config, dir, Arc::new(roster_store), network).await?;
-    let result = node.serve(listener, &config, shutdown).await;
+    let node = Node::start(&config, dir, store, wal, Arc::new(roster_store), network).await?;
+    let result = node.serve(listener, addrs, &config, shutdown).await;
     node.stop().await;
     result
+}
+
+/// What the addresses of this node in its configuration resolve to.
+#[derive(Clone, Copy)]
+struct OwnAddresses {
+    listen: SocketAddr,
+    /// Where others reach it.
+    public: SocketAddr,
+    metrics: Option<SocketAddr>,
+}
+
+impl OwnAddresses {
+    async fn resolve(config: &MdsConfig) -> Self {
+        let listen = config.listen.wait_until_local().await;
+        let public = match config.own_addr() {
+            Address::Name(_, port) if config.listen.is_specific() => (listen.ip(), port).into(),
+            own => own.wait_until_local().await,
+        };
+        Self { listen, public, metrics: Address::local_if_any(config.metrics.as_ref()).await }
+    }
+}
+
+/// Fails if the metadata store or the log is missing. With new ones, a member would forget its
+/// votes and the entries that it acknowledged.
+fn require_stores(dir: &DataDir) -> Result<(), MdsError> {
+    ogee_disk::require_meta(&dir.path("meta")).map_err(MdsError::at(Stage::Store))?;
+    Wal::require(dir, "wal").map_err(MdsError::at(Stage::Log))
+}
+
+/// Fails once a store is deleted. Writes to its open files would succeed, and be lost.
+async fn watch_stores(dir: &DataDir) -> Result<(), MdsError> {
+    loop {
+        tokio::time::sleep(DIRECTORY_POLL_INTERVAL).await;
+        require_stores(dir)?;
+    }
+}
+
+async fn open_stores(dir: &DataDir) -> Result<(Arc<dyn MetaStore>, Wal), MdsError> {
+    let path = dir.path("meta");
+    let opened = sim::spawn_blocking(move || ogee_disk::open_meta(&path)).await;
+    let store = opened.map_err(MdsError::at(Stage::Store))?.map_err(MdsError::at(Stage::Store))?;
+    let options = WalOptions { segment_bytes: SEGMENT_BYTES, ..WalOptions::default() };
+    Ok((store, Wal::open(dir, "wal", options).await.map_err(MdsError::at(Stage::Log))?))
 }
 
 /// Forms or joins a cluster with an empty data directory, and answers identity probes meanwhile.
@@ -155,31 +213,18 @@ struct Node {
     shared: Arc<SharedRows>,
     network: Network,
     nodes: Arc<RosterStore>,
-    _dir: DataDir,
+    dir: DataDir,
 }
 
 impl Node {
     async fn start(
         config: &MdsConfig,
         dir: DataDir,
+        store: Arc<dyn MetaStore>,
+        wal: Wal,
         nodes: Arc<RosterStore>,
         network: Network,
     ) -> Result<Self, MdsError> {
-        let path = dir.path("meta");
-        let opened = sim::spawn_blocking(move || ogee_disk::open_meta(&path)).await;
-        let store: Arc<dyn MetaStore> =
-            opened.map_err(MdsError::at(Stage::Store))?.map_err(|e| match e.kind() {
-                StoreErrorKind::Corrupt => MdsError::damaged(&config.data_dir, &e),
-                _ => MdsError::at(Stage::Store)(e),
-            })?;
-        if Tx::new(&*store).get::<AppliedRow>(&()).map_err(MdsError::at(Stage::Store))?.is_some() {
-            Wal::require(&dir, "wal").map_err(|e| MdsError::damaged(&config.data_dir, &e))?;
-        }
-        let options = WalOptions { segment_bytes: SEGMENT_BYTES, ..WalOptions::default() };
-        let wal = Wal::open(&dir, "wal", options).await.map_err(|e| match e.kind() {
-            WalErrorKind::Corrupt => MdsError::damaged(&config.data_dir, &e),
-            _ => MdsError::at(Stage::Log)(e),
-        })?;
         // Commands are rare, so the fast path would gain nothing.
         let tuning = RaftTuning { fast_path: FastPath::OFF, ..RaftTuning::default() };
         let number = nodes.own.number;
@@ -196,13 +241,14 @@ impl Node {
             let members: Members = known.nodes.keys().map(|n| (replica(*n), *n)).collect();
             group.initialize(members).await.map_err(MdsError::at(Stage::Join))?;
         }
-        Ok(Self { raft, group, wal, shared, network, nodes, _dir: dir })
+        Ok(Self { raft, group, wal, shared, network, nodes, dir })
     }
 
     /// Serves until told to stop or until something fails.
     async fn serve(
         &self,
         listener: Arc<Listener>,
+        addrs: OwnAddresses,
         config: &MdsConfig,
         shutdown: impl Future<Output = ()> + Send,
     ) -> Result<(), MdsError> {
@@ -213,7 +259,7 @@ impl Node {
         let shared = self.shared.clone();
         let nodes = self.nodes.clone();
         let core = Core::new(shared, log, nodes.clone(), rebuild_after, copysets_max, trash);
-        let _metrics = config.metrics.and_then(|addr| metrics::serve(addr, self.metrics(&core)));
+        let _metrics = addrs.metrics.and_then(|addr| metrics::serve(addr, self.metrics(&core)));
         let acceptor =
             Acceptor { nodes, raft: Some(self.raft.clone()), network: self.network.clone() };
         let (incoming, acceptor) = acceptor.open(listener);
@@ -225,11 +271,14 @@ impl Node {
         let service = MdsService { core: Some(core.clone()), nodes: self.nodes.clone() };
         let mut server = tokio::spawn(serve_calls(service, incoming, stopped));
         let node = self.nodes.own.number;
-        tracing::info!(target: "controlpath", node, listen = %config.listen, "the MDS node serves");
+        tracing::info!(target: "controlpath", node, listen = %addrs.listen, "the MDS node serves");
         notify_ready();
+        let own_addr = config.own_addr();
         let result = tokio::select! {
             () = shutdown => Ok(()),
             failed = self.failed(config) => failed,
+            lost = watch_stores(&self.dir) => lost,
+            moved = own_addr.moved_from(addrs.public) => Err(MdsError::at(Stage::Listen)(moved)),
             removed = nodes::run(core.clone(), self.group.clone(), &config.data_dir) => removed,
             ended = &mut server => match ended {
                 Ok(result) => return result.map_err(MdsError::at(Stage::Serve)),

@@ -4,7 +4,7 @@
 //! (`Poisoned`, `Io`, `Corrupt`). Clones share their source, as one failed flush fails many
 //! appends.
 
-use ogee_disk::{DiskError, DiskErrorKind};
+use ogee_disk::{DiskError, DiskErrorKind, StoreError, StoreErrorKind};
 use std::io;
 use std::sync::Arc;
 
@@ -73,6 +73,13 @@ impl WalError {
     /// The error that later callers get after this failure.
     pub(crate) fn poisoned(&self) -> Self {
         Self { kind: WalErrorKind::Poisoned, ..self.clone() }
+    }
+
+    /// Whether `error` says that a log, a metadata store or another file is damaged.
+    pub fn is_corruption(error: &(dyn std::error::Error + 'static)) -> bool {
+        error.downcast_ref().map(Self::kind) == Some(WalErrorKind::Corrupt)
+            || error.downcast_ref().map(StoreError::kind) == Some(StoreErrorKind::Corrupt)
+            || error.downcast_ref().map(DiskError::kind) == Some(DiskErrorKind::Corrupt)
     }
 
     /// The category of the error.

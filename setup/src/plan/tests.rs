@@ -2,14 +2,14 @@
 
 use super::*;
 
-fn ip(text: &str) -> IpAddr {
-    text.parse().expect("an address")
+fn on(text: &str) -> Address {
+    crate::mds_on(text).expect("an address")
 }
 
 fn request(address: &str, disks: &[&str]) -> SetupRequest {
     let disks = disks.iter().map(|dir| Disk::mounted(Path::new(dir)).expect(dir)).collect();
     let host = format!("node-{}", &address[address.len() - 1..]);
-    SetupRequest { address: ip(address), host, zone: None, one_host: false, join: vec![], disks }
+    SetupRequest { address: on(address), host, zone: None, one_host: false, join: vec![], disks }
 }
 
 /// Does what the plan says; it must have nothing to do then.
@@ -72,7 +72,7 @@ fn one_host_becomes_three() {
     let mut third = HostFiles::default();
     apply(&request("10.0.0.1", &["/srv/disk1"]), &mut first);
     let joins = SetupRequest {
-        join: vec![ip("10.0.0.1"), ip("10.0.0.2")],
+        join: vec![on("10.0.0.1"), on("10.0.0.2")],
         ..request("10.0.0.3", &["/srv/disk1"])
     };
     apply(&joins, &mut third);
@@ -86,7 +86,7 @@ fn one_host_becomes_three() {
         ("/srv/disk1/ogee".into(), "node-3", &all[..])
     );
     let hears =
-        SetupRequest { join: vec![ip("10.0.0.2"), ip("10.0.0.3")], ..request("10.0.0.1", &[]) };
+        SetupRequest { join: vec![on("10.0.0.2"), on("10.0.0.3")], ..request("10.0.0.1", &[]) };
     let done = apply(&hears, &mut first);
     assert_eq!((done.write.len(), done.folders.len(), done.new_units), (3, 0, false));
     assert_eq!(
@@ -126,13 +126,13 @@ fn what_a_person_wrote_stays() {
         .expect("a file")
         .replace("cluster = \"ogee\"", "# ours\ncluster = \"prod\"\ntrash_hours = 48");
     files.mds = Some(edited);
-    let hears = SetupRequest { join: vec![ip("10.0.0.2")], ..request("10.0.0.1", &[]) };
+    let hears = SetupRequest { join: vec![on("10.0.0.2")], ..request("10.0.0.1", &[]) };
     apply(&hears, &mut files);
     assert!(files.mds.as_deref().is_some_and(|text| text.contains("# ours\n")));
     assert_eq!((mds(&files).trash_hours, mds(&files).peers.len()), (48, 1));
     let many_lines = files.mds.take().expect("a file").replace("peers = [", "peers = [\n");
     files.mds = Some(many_lines);
-    let more = SetupRequest { join: vec![ip("10.0.0.3")], ..hears };
+    let more = SetupRequest { join: vec![on("10.0.0.3")], ..hears };
     assert!(refusal(&more, &files).contains("by hand: peers = [{ addr = \"10.0.0.2:7000\" }, "));
     assert!(refusal(&request("10.0.0.9", &[]), &files).contains("listen"));
 }
@@ -203,4 +203,15 @@ fn the_packaged_examples_name_every_setting_and_its_default() {
         ..whole
     };
     assert_eq!(defaults, short);
+}
+
+#[test]
+fn names_are_written_as_names() {
+    let mut files = HostFiles::default();
+    apply(&SetupRequest { join: vec![on("node1")], ..request("node2", &[]) }, &mut files);
+    apply(&SetupRequest { join: vec![on("node3")], ..request("node2", &[]) }, &mut files);
+    let disk = chunkserver(&files, "disk1");
+    assert_eq!(disk.listen.to_string(), "node2:7100");
+    assert_eq!(disk.mds, ["node2", "node1", "node3"].map(on));
+    assert!(files.client.expect("a file").ends_with("=node2:7000,node1:7000,node3:7000\n"));
 }

@@ -9,10 +9,9 @@ use crate::backend::RepoLocation;
 use crate::error::RepoError;
 use ogee_common::limits::{SERVICE_TASK_CHOICES_MAX, SNAPCLONE_TASKS_MAX};
 use ogee_common::name::{NameError, check_name};
-use ogee_proto::net::TlsConfig;
+use ogee_proto::net::{Address, TlsConfig};
 use serde::Deserialize;
 use std::collections::BTreeSet;
-use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 
 /// The configuration of one instance.
@@ -34,16 +33,16 @@ pub struct SnapcloneConfig {
     pub api: Option<ApiConfig>,
     /// Curve's API. Off by default.
     pub curve: Option<CurveConfig>,
-    /// The `ip:port` that serves `GET /metrics` for Prometheus. Off by default. The endpoint has no
+    /// The `host:port` that serves `GET /metrics` for Prometheus. Off by default. It has no
     /// TLS or tokens and exposes no volume names.
-    pub metrics: Option<SocketAddr>,
+    pub metrics: Option<Address>,
 }
 
 /// The REST API.
 #[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct ApiConfig {
-    /// The listen address: `ip:port` or `unix:/path`.
+    /// The listen address: `host:port` or `unix:/path`.
     pub listen: ListenAddr,
     /// The tokens file. Without one there is no authentication, so `listen` must be local.
     pub tokens: Option<PathBuf>,
@@ -55,7 +54,7 @@ pub struct ApiConfig {
 #[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct CurveConfig {
-    /// The listen address: `ip:port` or `unix:/path`.
+    /// The listen address: `host:port` or `unix:/path`.
     pub listen: ListenAddr,
     /// Allow a non-local address. Every host that can connect then has full access to the API.
     #[serde(default)]

@@ -70,7 +70,7 @@ pub async fn run(
     let api_listener = config.api.as_ref().map(open_api).transpose()?;
     let curve_listener = config.curve.as_ref().map(open_curve).transpose()?;
     let limit = config.tasks;
-    let metrics = config.metrics;
+    let metrics = ogee_proto::net::Address::local_if_any(config.metrics.as_ref()).await;
     let daemon = Rc::new(Daemon::new(config)?);
     let _metrics = metrics.and_then(|addr| daemon.metrics.serve(addr));
     let mds = daemon.cluster.mds();

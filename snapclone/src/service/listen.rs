@@ -11,12 +11,11 @@ use hyper_util::rt::{TokioIo, TokioTimer};
 use ogee_common::limits::{
     API_CONNECTIONS_MAX, API_HEAD_BYTES_MAX, API_HEAD_TIMEOUT, API_SHUTDOWN_TIMEOUT,
 };
-use ogee_proto::net::{ClientProof, ServerTls, TlsError};
+use ogee_proto::net::{Address, ClientProof, ServerTls, TlsError};
 use ogee_proto::unix_socket::{BoundSocket, SocketError};
 use serde::Deserialize;
 use std::fmt;
 use std::io;
-use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
@@ -31,12 +30,12 @@ const SOCKET_MODE: u32 = 0o660;
 /// Pause after a connection could not be accepted.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(500);
 
-/// An address: `ip:port` or `unix:/path`.
+/// An address: `host:port` or `unix:/path`.
 #[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
 #[serde(try_from = "String")]
 pub enum ListenAddr {
     /// TCP.
-    Tcp(SocketAddr),
+    Tcp(Address),
     /// A UNIX socket.
     Unix(PathBuf),
 }
@@ -50,7 +49,7 @@ impl TryFrom<String> for ListenAddr {
             _ => text
                 .parse()
                 .map(Self::Tcp)
-                .map_err(|_| format!("invalid address {text:?}; expected ip:port or unix:/path")),
+                .map_err(|_| format!("invalid address {text:?}; expected host:port or unix:/path")),
         }
     }
 }
@@ -68,7 +67,7 @@ impl ListenAddr {
     /// Whether only this host can connect.
     pub fn is_local(&self) -> bool {
         match self {
-            Self::Tcp(addr) => addr.ip().to_canonical().is_loopback(),
+            Self::Tcp(addr) => addr.is_loopback(),
             Self::Unix(_) => true,
         }
     }
@@ -81,7 +80,7 @@ pub enum ListenError {
     #[error("listen on {addr}")]
     Tcp {
         /// The address.
-        addr: SocketAddr,
+        addr: Address,
         /// The underlying error.
         #[source]
         source: io::Error,
@@ -109,7 +108,8 @@ impl HttpListener {
             ListenAddr::Tcp(addr) => {
                 let load = |dir| ServerTls::load(dir, ClientProof::Nothing).map(Arc::new);
                 let tls = tls_dir.map(load).transpose()?;
-                let fail = |source| ListenError::Tcp { addr: *addr, source };
+                let fail = |source| ListenError::Tcp { addr: addr.clone(), source };
+                let addr = addr.local().map_err(io::Error::other).map_err(fail)?;
                 let listener = std::net::TcpListener::bind(addr).map_err(fail)?;
                 listener.set_nonblocking(true).map_err(fail)?;
                 Ok(Self(Socket::Tcp(TcpListener::from_std(listener).map_err(fail)?, tls)))

@@ -41,6 +41,12 @@ fn watch_all(check: &LogCheck, folder: &Path) -> Result<()> {
 }
 
 #[test]
+#[ignore = "needs root"]
+fn a_cluster_follows_its_host_names() -> Result<()> {
+    scenario("names")
+}
+
+#[test]
 #[ignore = "needs root and fio"]
 fn a_first_year_of_maintenance_loses_no_write() -> Result<()> {
     scenario("first_year")

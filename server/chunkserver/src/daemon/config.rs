@@ -2,9 +2,8 @@
 //! [`ChunkserverConfig::validate`] reports everything that is wrong at once.
 
 use ogee_common::name::check_name;
-use ogee_proto::net::TlsConfig;
+use ogee_proto::net::{Address, TlsConfig};
 use serde::{Deserialize, Serialize};
-use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 
 /// The settings of one chunkserver: one process, one data directory, ideally one disk.
@@ -22,9 +21,9 @@ pub struct ChunkserverConfig {
     /// Where everything is kept. Empty at the first start.
     pub data_dir: PathBuf,
     /// Address that clients and other chunkservers connect to for data. Must not be a wildcard.
-    pub listen: SocketAddr,
+    pub listen: Address,
     /// gRPC addresses of the MDS nodes.
-    pub mds: Vec<SocketAddr>,
+    pub mds: Vec<Address>,
     /// Pool that the disk joins.
     #[serde(default = "default_pool")]
     pub pool: String,
@@ -47,10 +46,10 @@ pub struct ChunkserverConfig {
     /// With 0, everything goes through the log.
     #[serde(default = "number::<LARGE_WRITE_KIB>")]
     pub large_write_kib: u32,
-    /// The `ip:port` that serves `GET /metrics` for Prometheus (default: off). The endpoint has no
+    /// The `host:port` that serves `GET /metrics` for Prometheus (default: off). The endpoint has no
     /// authentication and shows no volume names.
     #[serde(default)]
-    pub metrics: Option<SocketAddr>,
+    pub metrics: Option<Address>,
     /// MiB per second that replicas on this disk fetch during a rebuild (default 128); 0: no limit.
     #[serde(default = "default_rebuild_mib_per_second")]
     pub rebuild_mib_per_second: u32,
@@ -99,7 +98,7 @@ pub enum ConfigProblem {
     #[error(
         "listen = \"{0}\": give the address and port that others connect to, not 0.0.0.0, [::] or port 0"
     )]
-    Listen(SocketAddr),
+    Listen(Address),
     /// No MDS.
     #[error("mds is empty: name at least one MDS address")]
     NoMds,
@@ -131,8 +130,8 @@ impl ChunkserverConfig {
     /// Checks every value and reports all problems at once.
     pub fn validate(&self) -> Result<(), ConfigError> {
         let mut problems = vec![];
-        if self.listen.ip().is_unspecified() || self.listen.port() == 0 {
-            problems.push(ConfigProblem::Listen(self.listen));
+        if !self.listen.is_specific() {
+            problems.push(ConfigProblem::Listen(self.listen.clone()));
         }
         if self.mds.is_empty() {
             problems.push(ConfigProblem::NoMds);

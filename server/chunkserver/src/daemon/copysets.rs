@@ -201,7 +201,7 @@ impl Copysets {
             return Err(error);
         }
         let why = with_causes(&error);
-        tracing::error!(%copyset, %replica, why, "a replica cannot be opened; the others go on");
+        tracing::error!(%copyset, %replica, why, "a replica cannot be opened; the MDS has it rebuilt: ogee cluster moves");
         self.table.lock().broken.insert(copyset, BrokenReplica { replica, why });
         Ok(())
     }

@@ -5,7 +5,7 @@
 //! return empty, as a new one, and the MDS rebuilds its replicas from the others. Invariant: this
 //! program never removes the file.
 
-use super::error::{DaemonError, DaemonErrorKind, DaemonErrorReason};
+use super::error::{DaemonError, DaemonErrorKind, DaemonErrorReason, DamagedDisk};
 use ogee_disk::DataDir;
 use std::path::Path;
 use std::sync::Arc;
@@ -39,8 +39,8 @@ pub(super) fn mark_damaged(dir: &DataDir, path: &Path, why: &str) -> DaemonError
     if let Err(error) = dir.write_small(FILE, format!("{why}\n").as_bytes()) {
         tracing::error!(error = &error as &dyn std::error::Error, "mark the damaged disk");
     }
-    tracing::error!(target: "scrub", finding = "metadata", why, "the metadata of this disk is damaged; it can only come back empty, as a new one");
-    DaemonErrorKind::Disk.error("trust the metadata of", path, why)
+    tracing::error!(target: "scrub", finding = "metadata", why, "the metadata of this disk is damaged");
+    DaemonErrorKind::Disk.error("trust the metadata of", path, DamagedDisk(why.to_owned()))
 }
 
 #[cfg(test)]
@@ -56,6 +56,7 @@ mod tests {
         assert_eq!(error.kind, DaemonErrorKind::Disk);
         let refused = refuse_damaged(&dir, tmp.path()).expect_err("must be refused");
         assert_eq!(refused.kind, DaemonErrorKind::DataDir);
+        assert!(refused.with_advice().source.to_string().contains("--new-disk"));
         let text = std::fs::read_to_string(tmp.path().join(FILE)).expect("a mark");
         assert!(text.contains("block checksum mismatch"), "{text}");
     }

@@ -1,5 +1,8 @@
 //! Why a chunkserver does not start or stops.
 
+use crate::store::error::with_causes;
+use ogee_raft::WalError;
+use std::error::Error;
 use std::path::{Path, PathBuf};
 
 /// The category of a [`DaemonError`].
@@ -51,34 +54,43 @@ impl DaemonErrorKind {
     }
 }
 
-/// The log or the metadata store has lost something that this disk acknowledged.
-#[derive(Debug, thiserror::Error)]
-#[error(
-    "it is damaged ({0}); if `ogee status` shows a leader for every copyset, type `ogee cluster out \
-     ID` (see: ogee cluster chunkservers), move the data directory away and start once with --new-disk"
-)]
-pub(super) struct DamagedDisk(String);
-
-impl DamagedDisk {
-    pub(super) fn by(error: &dyn std::error::Error) -> Cause {
-        let why = error.source().map_or_else(|| error.to_string(), |why| format!("{error}: {why}"));
-        Box::new(Self(why))
+impl DaemonError {
+    /// Adds the next step if the cause is a damaged or missing file.
+    pub(super) fn with_advice(self) -> Self {
+        use DaemonErrorReason::{Condemned, DamagedSuperblock, NoSuperblock};
+        let is_damage = std::iter::successors(Error::source(&self), |&e| e.source()).any(|e| {
+            WalError::is_corruption(e)
+                || matches!(e.downcast_ref(), Some(&(Condemned | DamagedSuperblock | NoSuperblock)))
+        });
+        if !is_damage {
+            return self;
+        }
+        Self { source: Box::new(DamagedDisk(with_causes(&*self.source))), ..self }
     }
 }
+
+/// The disk has lost something that it acknowledged. Its files may hold the last copy of some data,
+/// so the advice deletes nothing.
+#[derive(Debug, thiserror::Error)]
+#[error(
+    "it is damaged ({0}); start all other chunkservers; if `ogee status` then shows a leader for \
+     every copyset, type `ogee cluster out ID` (see: ogee cluster chunkservers), move all files \
+     out of the data directory and start once with --new-disk; keep them until the status is OK"
+)]
+pub(super) struct DamagedDisk(pub(super) String);
 
 /// Error causes with a fixed message.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub(super) enum DaemonErrorReason {
-    #[error("it holds files but no superblock; give an empty directory, or the whole old one")]
+    #[error("it holds files that are not a chunkserver's; set data_dir to an empty folder")]
     NotEmpty,
+    #[error("the superblock is missing")]
+    NoSuperblock,
     /// Superblock of wrong length, magic or checksum.
-    #[error("the superblock is damaged; the disk can only come back empty, as a new one")]
+    #[error("the superblock is damaged")]
     DamagedSuperblock,
     /// The disk is marked as damaged.
-    #[error(
-        "its metadata was found damaged (the file says how); its replicas are rebuilt from the others. Give an empty directory: \
-         the disk comes back as a new one"
-    )]
+    #[error("its metadata was found damaged; the file says how")]
     Condemned,
     /// An incompatible version of Ogee wrote the data directory. Nothing in it was changed.
     #[error(
@@ -89,7 +101,9 @@ pub(super) enum DaemonErrorReason {
     #[error("the MDS knows this disk under another id or cluster")]
     IdentityMismatch,
     /// The directory was deleted, or its disk was removed.
-    #[error("the data directory is gone: its superblock is not there any more")]
+    #[error(
+        "the data directory or a part of it is gone; check that the disk is mounted, and start again"
+    )]
     DirectoryGone,
     #[error("the write-ahead log failed; see the log above for the cause")]
     LogPoisoned,

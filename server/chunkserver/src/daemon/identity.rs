@@ -201,15 +201,10 @@ impl Registration {
         self.ask_until_known(&request).await.map(drop)
     }
 
-    /// Registers a new disk, waiting for the MDS, and stores the assigned id and cluster.
-    pub(super) async fn register_new(
-        &mut self,
-        dir: &DataDir,
-        superblock: Superblock,
-    ) -> Result<Superblock> {
+    /// Registers a new disk, waiting for the MDS, and returns its superblock with id and cluster.
+    pub(super) async fn register_new(&mut self, superblock: Superblock) -> Result<Superblock> {
         let grant = self.ask_until_known(&self.request).await?;
         let known = Superblock { id: grant.id, cluster: grant.cluster, ..superblock };
-        known.store(dir, &self.config.data_dir)?;
         self.request.id = known.id.0;
         self.request.cluster = Bytes::copy_from_slice(&known.cluster);
         Ok(known)
@@ -247,8 +242,8 @@ impl Identity {
             ended: Notify::new(),
         };
         let registration = &identity.registration;
-        let may_go_on =
-            home == Some(registration.config.listen) && !registration.options.accept_older_copy;
+        let may_go_on = home.is_some_and(|home| home.to_string() == registration.request.addr)
+            && !registration.options.accept_older_copy;
         let request = identity.request();
         let grant = match registration.ask(request.clone()).await {
             Ok(RegistrationReply::Granted(grant)) => grant,
@@ -400,9 +395,10 @@ mod tests {
         let mds =
             Arc::new(MdsChannel::new(config.mds.clone(), Network::new(None).expect("without TLS")));
         let registration = Registration::new(&config, StartOptions::default(), &superblock, mds);
-        let identity = Identity::establish(registration, high_water_mark, Some(config.listen))
-            .await
-            .expect("the MDS is away");
+        let identity =
+            Identity::establish(registration, high_water_mark, config.listen.local().ok())
+                .await
+                .expect("the MDS is away");
         identity.high_water_mark.quarantine(500, &[]).expect("the mark rises");
         assert_eq!((identity.high_water_mark(), identity.request().high_water_mark), (0, 0));
         identity.is_seen.store(true, Ordering::Relaxed);

@@ -7,9 +7,8 @@ use ogee_common::{rng, sim};
 use ogee_disk::DataDir;
 use ogee_proto::LEADER_METADATA;
 use ogee_proto::mds::mds_client::MdsClient;
-use ogee_proto::net::{Network, channel};
+use ogee_proto::net::{Address, Network, channel};
 use parking_lot::Mutex;
-use std::net::SocketAddr;
 use std::sync::OnceLock;
 use std::time::Duration;
 use tonic::transport::Channel;
@@ -25,18 +24,18 @@ const RETRY_PAUSE: Duration = Duration::from_millis(200);
 /// The MDS group as seen from a chunkserver.
 #[derive(Debug)]
 pub(super) struct MdsChannel {
-    configured: Vec<SocketAddr>,
+    configured: Vec<Address>,
     /// The addresses that the MDS last reported.
-    learned: Mutex<Vec<SocketAddr>>,
+    learned: Mutex<Vec<Address>>,
     /// The data directory, once it is open.
     dir: OnceLock<DataDir>,
     network: Network,
     /// The client that worked last, with its address.
-    current: Mutex<Option<(SocketAddr, MdsClient<Channel>)>>,
+    current: Mutex<Option<(Address, MdsClient<Channel>)>>,
 }
 
 impl MdsChannel {
-    pub(super) fn new(configured: Vec<SocketAddr>, network: Network) -> Self {
+    pub(super) fn new(configured: Vec<Address>, network: Network) -> Self {
         let (learned, dir, current) = Default::default();
         Self { configured, learned, dir, network, current }
     }
@@ -54,7 +53,7 @@ impl MdsChannel {
 
     /// Saves and adopts the node addresses that the MDS reports.
     pub(super) async fn learn(&self, addrs: &[String]) {
-        let new: Vec<SocketAddr> = addrs.iter().filter_map(|addr| addr.parse().ok()).collect();
+        let new: Vec<Address> = addrs.iter().filter_map(|addr| addr.parse().ok()).collect();
         if new.is_empty() || *self.learned.lock() == new {
             return;
         }
@@ -70,15 +69,15 @@ impl MdsChannel {
     }
 
     /// All known addresses, without duplicates.
-    fn addresses(&self) -> Vec<SocketAddr> {
+    fn addresses(&self) -> Vec<Address> {
         let mut all = self.learned.lock().clone();
         all.extend(
-            self.configured.iter().filter(|addr| !all.contains(addr)).copied().collect::<Vec<_>>(),
+            self.configured.iter().filter(|addr| !all.contains(addr)).cloned().collect::<Vec<_>>(),
         );
         all
     }
 
-    fn client(&self, addr: SocketAddr) -> Result<MdsClient<Channel>, Status> {
+    fn client(&self, addr: &Address) -> Result<MdsClient<Channel>, Status> {
         let channel = channel(&self.network, &addr.to_string(), CALL_TIMEOUT);
         channel
             // A reply lists the pending tasks. If it were refused as too long, none would ever end.
@@ -100,11 +99,13 @@ impl MdsChannel {
         let mut next = self.current.lock().clone();
         let mut others = self.addresses();
         rng::shuffle(&mut others);
+        // Names are tried last, so that a dead name server delays no heartbeat.
+        others.sort_by_key(|addr| !addr.is_name());
         for _ in 0..others.len() * 2 + 1 {
             let (addr, client) = match next.take() {
                 Some(known) => known,
                 None => match others.pop() {
-                    Some(addr) => (addr, self.client(addr)?),
+                    Some(addr) => (addr.clone(), self.client(&addr)?),
                     None => break,
                 },
             };
@@ -118,7 +119,9 @@ impl MdsChannel {
                 Err(status) if is_redirect(&status) => {
                     *self.current.lock() = None;
                     next = match leader_of(&status) {
-                        Some(leader) if leader != addr => Some((leader, self.client(leader)?)),
+                        Some(leader) if leader != addr => {
+                            Some((leader.clone(), self.client(&leader)?))
+                        }
                         _ => None,
                     };
                     last = status;
@@ -143,7 +146,7 @@ fn is_redirect(status: &Status) -> bool {
     status.code() == Code::FailedPrecondition && status.metadata().contains_key(LEADER_METADATA)
 }
 
-fn leader_of(status: &Status) -> Option<SocketAddr> {
+fn leader_of(status: &Status) -> Option<Address> {
     status.metadata().get(LEADER_METADATA)?.to_str().ok()?.parse().ok()
 }
 
@@ -155,7 +158,7 @@ mod tests {
     async fn learned_addresses_survive_a_restart() {
         let folder = tempfile::tempdir().expect("a folder");
         let dir = DataDir::open(folder.path()).expect("open");
-        let addr = |port| SocketAddr::from(([127, 0, 0, 1], port));
+        let addr = |port| Address::of_host("127.0.0.1", port).expect("an address");
         let open = || {
             let channel = MdsChannel::new(vec![addr(1)], Network::default());
             channel.keep_in(dir.clone());

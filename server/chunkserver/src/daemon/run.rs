@@ -8,9 +8,9 @@
 use super::config::ChunkserverConfig;
 use super::control::{Control, PeerAddresses};
 use super::copying::Copying;
-use super::copysets::{Copysets, TABLE_REPLICA};
+use super::copysets::Copysets;
 use super::data_server::DataServer;
-use super::error::{Cause, DaemonError, DaemonErrorKind as Kind, DaemonErrorReason, DamagedDisk};
+use super::error::{Cause, DaemonError, DaemonErrorKind as Kind, DaemonErrorReason};
 use super::identity::{Identity as DiskIdentity, Registration, StartOptions};
 use super::load::LoadMeter;
 use super::maintenance::{Maintenance, checkpoint, load_peers};
@@ -24,15 +24,14 @@ use super::{damage, reclaiming, repair_worker};
 use crate::store::{ChunkStore, StoreTuning};
 use futures_util::future::BoxFuture;
 use ogee_common::limits;
-use ogee_disk::{DataDir, MetaStore, StoreError, StoreErrorKind};
+use ogee_disk::{DataDir, MetaStore, StoreError};
 use ogee_metrics::MetricsServer;
 use ogee_proto::data::{Role, use_frame_arena};
 use ogee_proto::link::serve;
-use ogee_proto::net::{self, Network};
+use ogee_proto::net::{self, Address, Network};
 use ogee_proto::service_manager::notify_ready;
-use ogee_raft::{
-    AddressBook as _, Identity, RaftProcess, RaftTuning, Wal, WalError, WalErrorKind, WalOptions,
-};
+use ogee_raft::{AddressBook as _, Identity, RaftProcess, RaftTuning, Wal, WalError, WalOptions};
+use std::net::SocketAddr;
 use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
@@ -69,16 +68,18 @@ fn run_process(
 ) -> BoxFuture<'_, Result<(), DaemonError>> {
     Box::pin(async move {
         let process = tokio::select! {
-            process = Process::start(&config, options) => process?,
+            process = Process::start(&config, options) => process.map_err(DaemonError::with_advice)?,
             // Startup may wait long for the MDS. Cancelling it is as safe as a crash.
             () = &mut shutdown => return Ok(()),
         };
-        process.serve(shutdown).await
+        process.serve(&config.listen, shutdown).await.map_err(DaemonError::with_advice)
     })
 }
 
 struct Process {
     path: std::path::PathBuf,
+    /// Where it listens.
+    addr: SocketAddr,
     listener: net::Listener,
     network: Network,
     server: Arc<DataServer>,
@@ -94,14 +95,18 @@ impl Process {
         // Before recovery frees large blocks: the allocator would reuse them, and zero the whole.
         use_frame_arena(|| ogee_disk::huge_pages(limits::FRAME_ARENA_BYTES));
         let path = config.data_dir.clone();
+        let addr = config.listen.wait_until_local().await;
+        let metrics_addr = Address::local_if_any(config.metrics.as_ref()).await;
         let network = Network::new(config.tls.as_ref())
+            .and_then(|network| network.check_own_name(&config.listen, addr).map(|()| network))
             .map_err(|e| Kind::Certificate.error("read certificates for", &path, e))?;
+        // The MDS must hear the IP address, not the name.
+        let config = &ChunkserverConfig { listen: addr.into(), ..config.clone() };
         let mds = Arc::new(MdsChannel::new(config.mds.clone(), network.clone()));
-        let (dir, superblock, listener, registration, witness) =
-            open_and_listen(config, options, mds.clone()).await?;
+        let OpenDisk { dir, superblock, listener, registration, witness, meta, wal } =
+            open_and_listen(config, addr, options, mds.clone()).await?;
         let own = superblock.id.0;
         let cluster = superblock.cluster;
-        let (meta, wal) = open_stores(&dir, &path).await?;
         let addresses = Arc::new(PeerAddresses::default());
         addresses.restore(load_peers(&*meta));
         let high_water_mark = HighWaterMark::load(meta.clone(), wal.clone())
@@ -159,11 +164,26 @@ impl Process {
         };
         let maintenance = Maintenance { control: control.clone(), meta, wal: wal.clone(), raft };
         tracing::info!(chunkserver = %superblock.id, listen = %config.listen, zone = config.zone, "chunkserver serves");
-        let _metrics = config.metrics.and_then(|addr| metrics::serve(addr, metrics));
-        Ok(Self { path, listener, network, server, control, maintenance, compare, wal, _metrics })
+        let _metrics = metrics_addr.and_then(|addr| metrics::serve(addr, metrics));
+        Ok(Self {
+            path,
+            addr,
+            listener,
+            network,
+            server,
+            control,
+            maintenance,
+            compare,
+            wal,
+            _metrics,
+        })
     }
 
-    async fn serve(self, shutdown: impl Future<Output = ()>) -> Result<(), DaemonError> {
+    async fn serve(
+        self,
+        listen: &Address,
+        shutdown: impl Future<Output = ()>,
+    ) -> Result<(), DaemonError> {
         let control = &self.control;
         let path = &self.path;
         let Control { dir, store, copysets, copying, .. } = &**control;
@@ -184,6 +204,7 @@ impl Process {
             () = directory_gone(dir) => {
                 Err(Kind::Disk.error("go on in", path, DaemonErrorReason::DirectoryGone))
             }
+            why = listen.moved_from(self.addr) => Err(Kind::Listen.error("go on in", path, why)),
             why = control.identity.lost() => Err(why),
             why = damage::found(store.damage()) => Err(damage::mark_damaged(dir, path, &why)),
             why = damage::found(store.failure()) => {
@@ -238,17 +259,27 @@ fn store_tuning(config: &ChunkserverConfig, dir: &DataDir) -> StoreTuning {
     }
 }
 
-/// Opens the data directory, reads the superblock, binds the address and prepares the identity
+struct OpenDisk {
+    dir: DataDir,
+    superblock: Superblock,
+    listener: net::Listener,
+    registration: Registration,
+    witness: Arc<MetadataWitness>,
+    meta: Arc<dyn MetaStore>,
+    wal: Wal,
+}
+
+/// Opens the data directory and its stores, binds the address and prepares the identity
 /// registration. Also registers a new disk.
 async fn open_and_listen(
     config: &ChunkserverConfig,
+    addr: SocketAddr,
     options: StartOptions,
     mds: Arc<MdsChannel>,
-) -> Result<(DataDir, Superblock, net::Listener, Registration, Arc<MetadataWitness>), DaemonError> {
+) -> Result<OpenDisk, DaemonError> {
     let path = config.data_dir.clone();
     let listen = || async {
-        let listener =
-            net::listen(config.listen).await.map_err(|e| format!("{}: {e}", config.listen));
+        let listener = net::listen(addr).await.map_err(|e| format!("{addr}: {e}"));
         listener.map_err(|why| Kind::Listen.error("listen for the chunkserver of", &path, why))
     };
     let fresh = Superblock::fresh();
@@ -272,22 +303,41 @@ async fn open_and_listen(
     let witness =
         MetadataWitness::open(dir.clone()).map_err(|e| fail("read the metadata version in", e))?;
     registration.measure(&dir, witness.seen());
-    if superblock.id.0 == 0 {
+    let is_new = superblock.id.0 == 0;
+    if is_new {
         let is_fresh = superblock == fresh;
-        let registered = registration.register_new(&dir, superblock).await;
+        let registered = registration.register_new(superblock).await;
         if is_fresh && registered.is_err() {
             Superblock::take_back(&dir);
         }
         superblock = registered?;
+    } else {
+        require_stores(&dir).map_err(|e| Kind::DataDir.error("use data directory", &path, e))?;
     }
     // Opening the replicas may take long, and guests of this host can use the others meanwhile.
     notify_ready();
-    Ok((dir, superblock, listener, registration, witness))
+    let (meta, wal) = open_stores(&dir, &path).await?;
+    if is_new {
+        superblock.store(&dir, &path)?;
+    }
+    Ok(OpenDisk { dir, superblock, listener, registration, witness, meta, wal })
 }
 
-/// Waits until the data directory is deleted or its disk is removed.
+/// Fails if the metadata store or the log is missing.
+fn require_stores(dir: &DataDir) -> Result<(), Cause> {
+    ogee_disk::require_meta(&dir.path("meta"))?;
+    Ok(Wal::require(dir, "wal")?)
+}
+
+/// Waits until the data directory or a part of it is deleted, or its disk is removed.
 async fn directory_gone(dir: &DataDir) {
-    while Superblock::is_in_place(dir) {
+    let mut had_chunks = false;
+    while Superblock::is_in_place(dir) && require_stores(dir).is_ok() {
+        let has_chunks = dir.holds("chunks");
+        if had_chunks && !has_chunks {
+            return;
+        }
+        had_chunks = has_chunks;
         tokio::time::sleep(DIRECTORY_POLL_INTERVAL).await;
     }
 }
@@ -330,18 +380,9 @@ async fn serve_one(accepted: net::Accepted, network: Network, server: Arc<DataSe
 
 /// Opens the metadata store and the log of the data directory at `path`.
 async fn open_stores(dir: &DataDir, path: &Path) -> Result<(Arc<dyn MetaStore>, Wal), DaemonError> {
-    let meta_error = |e: StoreError| {
-        let why = if e.kind() == StoreErrorKind::Corrupt { DamagedDisk::by(&e) } else { e.into() };
-        Kind::DataDir.error("open metadata of", path, why)
-    };
-    let log_error = |e: WalError| {
-        let why = if e.kind() == WalErrorKind::Corrupt { DamagedDisk::by(&e) } else { e.into() };
-        Kind::DataDir.error("open write-ahead log of", path, why)
-    };
+    let meta_error = |e: StoreError| Kind::DataDir.error("open metadata of", path, e);
+    let log_error = |e: WalError| Kind::DataDir.error("open write-ahead log of", path, e);
     let meta = ogee_disk::open_meta(&dir.path("meta")).map_err(meta_error)?;
-    if !meta.scan_prefix(TABLE_REPLICA, &[], 1).map_err(meta_error)?.is_empty() {
-        Wal::require(dir, "wal").map_err(log_error)?;
-    }
     let wal = Wal::open(dir, "wal", WalOptions::default()).await.map_err(log_error)?;
     Ok((meta, wal))
 }

@@ -13,6 +13,8 @@
 //! Invariants: the uuid is written before asking the MDS for an id, so a retry after a crash gets
 //! the same id. A directory with files but no superblock is refused. Such a disk can only return
 //! empty, as a new chunkserver (INV: a replica id is never reused).
+//! The id is written once the log and the metadata store exist. So a directory with an id that lacks
+//! one of them has lost it.
 
 use super::error::{Cause, DaemonErrorKind, DaemonErrorReason, Result};
 use ogee_common::checksum::crc32c;
@@ -103,6 +105,9 @@ impl Superblock {
             return Self::decode(&bytes).map_err(|e| fail("read superblock", e.into()));
         }
         let names = dir.list("").map_err(|e| fail("list data directory of", e.into()))?;
+        if ["meta", "wal", "chunks"].iter().any(|part| dir.holds(part)) {
+            return Err(fail("read superblock", DaemonErrorReason::NoSuperblock.into()));
+        }
         // A crash while the very first superblock was written leaves its temporary file and nothing
         // else.
         if names.iter().any(|n| n != "superblock.new") {

@@ -18,7 +18,7 @@ use super::row::Row;
 use super::state::{CopysetState, RowStamp, rows_of};
 use super::throttle::Throttle;
 use ogee_common::id::{CopysetId, LayerId};
-use ogee_common::limits::{CHUNK_BYTES, COPYSETS_PER_CHUNKSERVER_MAX};
+use ogee_common::limits::{CHUNK_BYTES, COPYSETS_PER_CHUNKSERVER_MAX, REPAIR_QUEUE_ROWS_MAX};
 use ogee_disk::meta::KeyValue;
 use ogee_disk::{Batch, Durability, Table};
 use ogee_proto::data::{DropVersionHeader, LayerHeader};
@@ -256,6 +256,7 @@ impl CopysetStore {
         let store = Arc::clone(self);
         let mut state = blocking(move || {
             let mut state = store.read_checkpoint()?;
+            store.lost_rows(&state)?.into_iter().for_each(|row| state.find(row));
             state.orphans = store.sweep(&state)?;
             Ok(state)
         })
@@ -311,6 +312,32 @@ impl CopysetStore {
             from = Bound::Excluded(last.clone());
             rows.into_iter().try_for_each(&mut row)?;
         }
+    }
+
+    /// The rows whose data file is missing. Fails if the replica has lost too much for a repair,
+    /// so that it is rebuilt.
+    fn lost_rows(&self, state: &CopysetState) -> Result<Vec<RowKey>> {
+        let dir = &self.process.dir;
+        let most = if dir.holds(&directory(self.id)) { REPAIR_QUEUE_ROWS_MAX } else { 0 };
+        let mut lost = vec![];
+        for (key, version) in state.all_versions() {
+            if dir.holds(&key.file_name(self.id)) {
+                continue;
+            }
+            for row in rows_of(version.record.rows).map(|row| key.row(row)) {
+                if self.read_row(row)?.is_some_and(|row| !row.data().is_empty()) {
+                    lost.push(row);
+                }
+            }
+            if lost.len() > most {
+                return Err(ChunkStoreError::Record { what: "the folder of its data files" });
+            }
+        }
+        if !lost.is_empty() {
+            let copyset = self.id.0;
+            tracing::warn!(copyset, "data files are missing; they are fetched from other replicas");
+        }
+        Ok(lost)
     }
 
     /// Removes files of versions that are not in the checkpoint. Either the process died before

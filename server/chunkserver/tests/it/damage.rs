@@ -227,7 +227,11 @@ fn a_lost_data_file_is_damage() {
         let file = VersionKey::new(LAYER, ChunkIndex(0), VolumeSeq(1)).file_name(COPYSET);
         std::fs::remove_file(replica.root().join(file)).expect("remove");
         replica.kill().await;
+        assert_eq!(replica.store().rows_awaiting_repair(), 1, "found before anybody reads it");
         assert!(is_corrupt(&replica.read_at(1, 0, 4096).await, 0));
+        std::fs::remove_dir_all(replica.root().join("chunks")).expect("remove");
+        let store = replica.parts().process.copyset(COPYSET);
+        store.load().await.expect_err("without its folder, the replica must be rebuilt");
     });
 }
 

@@ -24,7 +24,7 @@ use futures_util::future::join_all;
 use ogee_common::sim::{self, InjectedBug};
 use ogee_disk::DataDir;
 use ogee_proto::mds::{JoinMdsRequest, MdsNode};
-use ogee_proto::net::Network;
+use ogee_proto::net::{Address, Network};
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
 use std::time::Duration;
@@ -38,7 +38,7 @@ enum BootstrapStep {
     /// Become a member with this number.
     Take(u32, StoredRoster),
     /// Ask these nodes for a number.
-    Join(BTreeSet<SocketAddr>),
+    Join(BTreeSet<Address>),
     /// Log this reason and retry.
     Wait(String),
     Removed(u32),
@@ -67,19 +67,20 @@ fn next(own: &OwnNode, config: &MdsConfig, answers: &[(PeerConfig, ProbeResult)]
                 own.configured
             }
             None => {
-                members.insert(peer.addr);
-                members.extend(nodes.values().filter_map(|r| r.addr.parse::<SocketAddr>().ok()));
+                members.insert(peer.addr.clone());
+                members.extend(nodes.values().filter_map(|r| r.addr.parse::<Address>().ok()));
                 continue;
             }
         };
         return BootstrapStep::Take(number, StoredRoster { initial, nodes });
     }
     if !members.is_empty() {
-        members.remove(&own.addr);
+        members.remove(&Address::Ip(own.addr));
         return BootstrapStep::Join(members);
     }
     for (PeerConfig { addr, .. }, answer) in answers {
         return BootstrapStep::Wait(match answer {
+            ProbeResult::Silent if addr.is_name() => format!("{addr} does not resolve or answer"),
             ProbeResult::Silent => format!("{addr} does not answer"),
             ProbeResult::Refused(why) => format!("{addr} refuses: {why}"),
             ProbeResult::Met(_) => continue,
@@ -100,8 +101,8 @@ fn next(own: &OwnNode, config: &MdsConfig, answers: &[(PeerConfig, ProbeResult)]
     initial_roster(own, met().map(|(peer, m)| (peer, m.own.clone().unwrap_or_default())))
 }
 
-fn node_row(addr: SocketAddr, instance: [u8; 16]) -> MdsNodeRow {
-    MdsNodeRow { addr: addr.to_string(), instance, removed: false }
+fn node_row(addr: String, instance: [u8; 16]) -> MdsNodeRow {
+    MdsNodeRow { addr, instance, removed: false }
 }
 
 /// Builds the roster of a new cluster.
@@ -109,24 +110,28 @@ fn initial_roster<'a>(
     own: &OwnNode,
     others: impl Iterator<Item = (&'a PeerConfig, MdsNode)>,
 ) -> BootstrapStep {
-    let mut nodes = Roster::from([(own.configured, node_row(own.addr, own.instance))]);
-    for (&PeerConfig { id, addr }, node) in others {
+    let mut nodes = Roster::from([(own.configured, node_row(own.addr.to_string(), own.instance))]);
+    for (&PeerConfig { id, ref addr }, node) in others {
         let Some(instance) = node.instance[..].try_into().ok().filter(|_| node.id == id) else {
             let why = format!("{addr} says that it is node {}, not {id}", node.id);
             return BootstrapStep::Wait(why);
         };
+        // The roster holds IP addresses only. Each node has resolved its own name.
+        let addr = if addr.is_name() { node.addr } else { addr.to_string() };
         nodes.insert(id, node_row(addr, instance));
     }
     BootstrapStep::Take(own.configured, StoredRoster { initial: true, nodes })
 }
 
-/// Loads a directory's identity and roster. If the node number is 0, call [`settle`] next.
+/// Loads a directory's identity and roster. If the node number is 0, call [`settle`] next. Others
+/// reach this node at `addr`.
 ///
 /// # Errors
 /// As for `identity::claim`, or if the roster is damaged.
 pub(crate) fn open(
     dir: &DataDir,
     config: &MdsConfig,
+    addr: SocketAddr,
     network: &Network,
 ) -> Result<(Identity, RosterStore), MdsError> {
     let identity = identity::claim(dir, config)?;
@@ -139,7 +144,7 @@ pub(crate) fn open(
             return Err(MdsError::Damaged { dir: config.data_dir.clone(), why });
         }
     };
-    let roster_store = roster_store_of(&identity, dir, config, network, known);
+    let roster_store = roster_store_of(&identity, dir, config, addr, network, known);
     Ok((identity, roster_store))
 }
 
@@ -147,6 +152,7 @@ fn roster_store_of(
     identity: &Identity,
     dir: &DataDir,
     config: &MdsConfig,
+    addr: SocketAddr,
     network: &Network,
     known: StoredRoster,
 ) -> RosterStore {
@@ -154,10 +160,11 @@ fn roster_store_of(
         number: identity.node,
         configured: identity.configured,
         instance: identity.instance,
-        addr: config.own_addr(),
+        addr,
         cluster: identity.cluster.clone(),
     };
-    let configured = config.nodes().iter().map(|p| p.addr).collect();
+    let configured = config.nodes().into_iter().map(|p| p.addr);
+    let configured = configured.filter(|addr| *addr != config.own_addr()).collect();
     RosterStore::new(own, configured, Callers::new(network.clone()), Some(dir.clone()), known)
 }
 
@@ -201,12 +208,13 @@ pub(crate) async fn settle(
         identity.become_member(&data_dir, number)
     });
     let identity = written.await.map_err(MdsError::at(MdsErrorStage::Identity))??;
-    Ok(roster_store_of(&identity, dir, config, network, known))
+    Ok(roster_store_of(&identity, dir, config, roster_store.own.addr, network, known))
 }
 
 async fn ask(roster_store: &RosterStore, config: &MdsConfig) -> Vec<(PeerConfig, ProbeResult)> {
     let own = &roster_store.own;
-    let is_other = |p: &PeerConfig| p.addr != own.addr && (p.id == 0 || p.id != own.configured);
+    let is_other =
+        |p: &PeerConfig| p.addr != config.own_addr() && (p.id == 0 || p.id != own.configured);
     let probe = |peer: PeerConfig| async move {
         (peer.clone(), roster_store.callers.meet(peer.addr, own).await)
     };
@@ -216,7 +224,7 @@ async fn ask(roster_store: &RosterStore, config: &MdsConfig) -> Vec<(PeerConfig,
 /// Requests a number from the cluster. The inner error is a reason to retry.
 async fn join(
     roster_store: &RosterStore,
-    addrs: BTreeSet<SocketAddr>,
+    addrs: BTreeSet<Address>,
 ) -> Result<Result<(u32, StoredRoster), String>, MdsError> {
     let node = MdsNode { id: 0, ..roster_store.own.message() };
     let request = JoinMdsRequest { cluster: roster_store.own.cluster.clone(), node: Some(node) };

@@ -5,11 +5,10 @@
 use super::roster_store::OwnNode;
 use ogee_proto::mds::mds_client::MdsClient;
 use ogee_proto::mds::{JoinMdsReply, JoinMdsRequest, MeetMdsReply, MeetMdsRequest};
-use ogee_proto::net::{Network, channel};
+use ogee_proto::net::{Address, Network, channel};
 use ogee_proto::{ERROR_METADATA, LEADER_METADATA, MdsErrorKind};
 use parking_lot::Mutex;
 use std::collections::{BTreeSet, HashMap, VecDeque};
-use std::net::SocketAddr;
 use std::time::Duration;
 use tonic::transport::Channel;
 use tonic::{Code, Status};
@@ -34,7 +33,7 @@ pub(crate) enum ProbeResult {
 #[derive(Debug)]
 pub(crate) struct Callers {
     network: Network,
-    clients: Mutex<HashMap<SocketAddr, MdsClient<Channel>>>,
+    clients: Mutex<HashMap<Address, MdsClient<Channel>>>,
 }
 
 impl Callers {
@@ -42,21 +41,21 @@ impl Callers {
         Self { network, clients: Mutex::default() }
     }
 
-    fn client(&self, addr: SocketAddr) -> Option<MdsClient<Channel>> {
+    fn client(&self, addr: &Address) -> Option<MdsClient<Channel>> {
         let mut clients = self.clients.lock();
-        if let Some(client) = clients.get(&addr) {
+        if let Some(client) = clients.get(addr) {
             return Some(client.clone());
         }
         let client = MdsClient::new(channel(&self.network, &addr.to_string(), MEET_TIMEOUT)?);
         if clients.len() >= CLIENTS_MAX {
             clients.clear();
         }
-        clients.insert(addr, client.clone());
+        clients.insert(addr.clone(), client.clone());
         Some(client)
     }
 
-    pub(crate) async fn meet(&self, addr: SocketAddr, own: &OwnNode) -> ProbeResult {
-        let Some(mut client) = self.client(addr) else { return ProbeResult::Silent };
+    pub(crate) async fn meet(&self, addr: Address, own: &OwnNode) -> ProbeResult {
+        let Some(mut client) = self.client(&addr) else { return ProbeResult::Silent };
         let request = MeetMdsRequest {
             cluster: own.cluster.clone(),
             from: Some(own.message()),
@@ -80,14 +79,14 @@ impl Callers {
     /// The leader's refusal, or else the last failure.
     pub(crate) async fn join(
         &self,
-        addrs: BTreeSet<SocketAddr>,
+        addrs: BTreeSet<Address>,
         request: &JoinMdsRequest,
     ) -> Result<JoinMdsReply, Status> {
         let mut last = Status::unavailable("no MDS node is known");
         let mut asked = BTreeSet::new();
         let mut next = VecDeque::from_iter(addrs);
         while let Some(addr) = next.pop_front() {
-            let Some(mut client) = self.client(addr).filter(|_| asked.insert(addr)) else {
+            let Some(mut client) = self.client(&addr).filter(|_| asked.insert(addr)) else {
                 continue;
             };
             match tokio::time::timeout(JOIN_TIMEOUT, client.join_mds(request.clone())).await {
@@ -95,7 +94,7 @@ impl Callers {
                 Ok(Err(status)) if is_final(&status) => return Err(status),
                 Ok(Err(status)) => {
                     let leader = status.metadata().get(LEADER_METADATA);
-                    next.extend(leader.and_then(|v| v.to_str().ok()?.parse::<SocketAddr>().ok()));
+                    next.extend(leader.and_then(|v| v.to_str().ok()?.parse::<Address>().ok()));
                     last = status;
                 }
                 Err(_) => last = Status::deadline_exceeded("the MDS does not answer"),

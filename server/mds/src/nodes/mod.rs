@@ -194,7 +194,7 @@ impl Core {
     async fn ask_node(&self, node: u32) {
         let roster_store = &self.nodes;
         let Some(addr) = roster_store.addr(node) else { return };
-        match roster_store.callers.meet(addr, &roster_store.own).await {
+        match roster_store.callers.meet(addr.into(), &roster_store.own).await {
             ProbeResult::Met(reply) => {
                 let known = roster_store.known();
                 let row = known.nodes.get(&node);

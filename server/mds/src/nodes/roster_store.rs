@@ -14,6 +14,7 @@ use ogee_common::clock::{self, Instant};
 use ogee_common::sim::{self, InjectedBug};
 use ogee_disk::{DataDir, DiskError};
 use ogee_proto::data::{PROTOCOL_MAX, PROTOCOL_MIN};
+use ogee_proto::net::Address;
 use ogee_proto::{BUILD_VERSION, feature_level, mds};
 use ogee_raft::AddressBook;
 use parking_lot::RwLock;
@@ -161,7 +162,7 @@ impl RosterState {
 pub(crate) struct RosterStore {
     pub(crate) own: OwnNode,
     /// Addresses from the configuration, in case no known node answers.
-    configured: Vec<SocketAddr>,
+    configured: Vec<Address>,
     pub(crate) callers: Callers,
     dir: Option<DataDir>,
     state: RwLock<RosterState>,
@@ -171,7 +172,7 @@ impl RosterStore {
     /// `known` must already be durable. Without `dir`, nothing is persisted.
     pub(crate) fn new(
         own: OwnNode,
-        configured: Vec<SocketAddr>,
+        configured: Vec<Address>,
         callers: Callers,
         dir: Option<DataDir>,
         known: StoredRoster,
@@ -255,7 +256,7 @@ impl RosterStore {
     }
 
     /// The address of a member that called this node and is still unknown to it.
-    pub(crate) fn stranger(&self) -> Option<SocketAddr> {
+    pub(crate) fn stranger(&self) -> Option<Address> {
         let state = self.state.read();
         let stranger = state.stranger.as_ref()?;
         if state.row(stranger.id).is_some() { None } else { stranger.addr.parse().ok() }
@@ -321,11 +322,12 @@ impl RosterStore {
     }
 
     /// Every address at which a peer may listen.
-    pub(crate) fn everywhere(&self) -> BTreeSet<SocketAddr> {
+    pub(crate) fn everywhere(&self) -> BTreeSet<Address> {
         let state = self.state.read();
         let known = state.known.nodes.values().filter_map(|row| row.addr.parse().ok());
-        let all = known.chain(state.found.values().copied()).chain(self.configured.iter().copied());
-        all.filter(|addr| *addr != self.own.addr).collect()
+        let found = state.found.values().copied().map(Address::Ip);
+        let all = known.chain(found).chain(self.configured.iter().cloned());
+        all.filter(|addr| *addr != Address::Ip(self.own.addr)).collect()
     }
 }
 

@@ -111,7 +111,7 @@ pub(crate) struct Core {
     /// Reported replica locations, used while the metadata is outdated.
     observed_replicas: ObservedReplicas,
     /// The new replica of each copyset's latest move, and when this process first saw it.
-    moves_seen: Mutex<HashMap<CopysetId, (ReplicaId, clock::Instant)>>,
+    moves_seen: Mutex<HashMap<CopysetId, (Option<ReplicaId>, clock::Instant)>>,
     /// Each move's share of the operator's limit, in bytes per second; 0 means no limit.
     move_limit: AtomicU64,
 }

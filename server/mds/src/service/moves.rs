@@ -189,7 +189,7 @@ impl Core {
     /// and after the start of the MDS.
     fn majority_outlived(&self, id: CopysetId, row: &CopysetRow, moving: &MoveRow) -> bool {
         // The date in the row may come from another host's clock.
-        let new = (moving.added.replica, clock::now());
+        let new = (moving.added.map(|added| added.replica), clock::now());
         let seen = self.moves_seen.lock().get(&id).copied();
         let seen = seen.filter(|(replica, _)| *replica == new.0).unwrap_or(new);
         self.moves_seen.lock().insert(id, seen);

@@ -2,7 +2,6 @@
 //! `InvalidArgument`. The rest of the MDS relies on these checks.
 
 use super::status::{CallError, Result};
-use crate::config::is_reachable;
 use crate::machine::row::VolumeOptionsRow;
 use ogee_common::limits::{
     NAME_BYTES_MAX, OWNER_BYTES_MAX, PAGE_BYTES, SECTOR_BYTES, SNAPSHOT_GROUP_VOLUMES_MAX,
@@ -111,7 +110,9 @@ pub(crate) fn description(text: &str) -> Result<String> {
 
 /// An `ip:port` that others can connect to.
 pub(crate) fn addr(text: &str) -> Result<String> {
-    require(text.parse().is_ok_and(is_reachable), "addr", "ip:port that others can connect to")?;
+    let is_reachable =
+        text.parse().map(ogee_proto::net::Address::Ip).is_ok_and(|addr| addr.is_specific());
+    require(is_reachable, "addr", "ip:port that others can connect to")?;
     Ok(text.to_owned())
 }
 

@@ -41,7 +41,12 @@ impl Node {
     pub(crate) fn start(config: MdsConfig) -> Self {
         let (stop, stopped) = oneshot::channel();
         let process = spawn_process(ogee_mds::run(config.clone(), stopped.map(drop)));
-        Self { client: client(config.listen), config, stop: Some(stop), process: Some(process) }
+        Self {
+            client: client(config.listen.local().expect("an IP address")),
+            config,
+            stop: Some(stop),
+            process: Some(process),
+        }
     }
 
     /// Ends the node in the middle of whatever it does.
@@ -86,7 +91,7 @@ impl MdsGroup {
         let dirs: Vec<_> = (0..count).map(|_| tempfile::tempdir().expect("temp dir")).collect();
         let addrs: Vec<_> = (0..count).map(|_| new_address()).collect();
         let peers: Vec<PeerConfig> =
-            (1..).zip(&addrs).map(|(id, addr)| PeerConfig { id, addr: *addr }).collect();
+            (1..).zip(&addrs).map(|(id, addr)| PeerConfig { id, addr: (*addr).into() }).collect();
         let config = |(node, (dir, listen)): (u32, (&TempDir, &SocketAddr))| MdsConfig {
             rebuild_after_seconds: REBUILD_AFTER_SECONDS,
             trash_hours: 0,
@@ -95,7 +100,7 @@ impl MdsGroup {
             node,
             cluster: "test".into(),
             data_dir: dir.path().join("mds"),
-            listen: *listen,
+            listen: (*listen).into(),
             bootstrap: true,
             metrics: None,
             peers: if count == 1 { vec![] } else { peers.clone() },
@@ -120,12 +125,12 @@ impl MdsGroup {
     /// Starts a new node that knows the running ones, and gives its index among the nodes.
     pub(crate) fn join(&mut self) -> usize {
         let running = self.nodes.iter().filter(|n| n.is_running());
-        let peers = running.map(|n| PeerConfig { id: 0, addr: n.config.listen }).collect();
+        let peers = running.map(|n| PeerConfig { id: 0, addr: n.config.listen.clone() }).collect();
         let dir = tempfile::tempdir().expect("temp dir");
         let config = MdsConfig {
             node: 0,
             data_dir: dir.path().join("mds"),
-            listen: new_address(),
+            listen: new_address().into(),
             bootstrap: true,
             peers,
             ..self.nodes[0].config.clone()
@@ -136,7 +141,7 @@ impl MdsGroup {
     }
 
     pub(crate) fn addr(&self, at: usize) -> SocketAddr {
-        self.nodes[at].config.listen
+        self.nodes[at].config.listen.local().expect("an IP address")
     }
 
     /// The node that leads, and a client of it.
@@ -331,7 +336,7 @@ impl FakeChunkservers {
     /// copysets.
     pub(crate) async fn start(cluster: &MdsGroup, copysets: u32) -> Self {
         let (_, mut client) = cluster.leader().await;
-        let addrs: Vec<_> = cluster.nodes.iter().map(|n| n.config.listen).collect();
+        let addrs: Vec<_> = (0..cluster.nodes.len()).map(|at| cluster.addr(at)).collect();
         let mut fleet = Self { servers: vec![], tasks: vec![] };
         for n in 1..=3 {
             let request = registration(n);

@@ -66,8 +66,9 @@ struct Load {
 impl Load {
     fn start(cluster: &MdsGroup) -> Self {
         let made: Arc<Mutex<BTreeSet<String>>> = Arc::default();
-        let nodes =
-            Arc::new(Mutex::new(cluster.nodes.iter().map(|n| n.config.listen).collect::<Vec<_>>()));
+        let nodes = Arc::new(Mutex::new(
+            (0..cluster.nodes.len()).map(|at| cluster.addr(at)).collect::<Vec<_>>(),
+        ));
         let of_task = made.clone();
         let known = nodes.clone();
         let task = tokio::spawn(async move {
@@ -298,9 +299,12 @@ fn a_node_that_moves_to_another_address_is_found_there() {
         let moves = (leader + 1) % 3;
         cluster.nodes[moves].stop().await.expect("stop");
         let listen = ogee_testkit::net::new_address();
-        let mut config =
-            ogee_mds::MdsConfig { listen, bootstrap: false, ..cluster.nodes[moves].config.clone() };
-        config.peers[moves].addr = listen;
+        let mut config = ogee_mds::MdsConfig {
+            listen: listen.into(),
+            bootstrap: false,
+            ..cluster.nodes[moves].config.clone()
+        };
+        config.peers[moves].addr = listen.into();
         cluster.nodes[moves] = crate::harness::Node::start(config);
         let id = u32::try_from(moves + 1).expect("few");
         assert_eq!(number(&cluster, moves).await, id);
@@ -326,7 +330,7 @@ fn an_emptied_first_node_that_knows_nobody_forms_no_second_cluster() {
         let ended = cluster.nodes[0].exit().await.expect_err("it must not serve");
         assert!(matches!(ended, MdsError::SecondCluster { .. }), "{ended:?}");
         // As the line says: its directory goes, and its configuration names another node.
-        let peer = ogee_mds::PeerConfig { id: 0, addr: cluster.addr(1) };
+        let peer = ogee_mds::PeerConfig { id: 0, addr: cluster.addr(1).into() };
         cluster.nodes[0].config.peers = vec![peer];
         cluster.restart_empty(0);
         wait::for_value_async("it to join as a new node", || async {

@@ -366,7 +366,8 @@ fn a_wrong_directory_is_refused() {
         assert!(matches!(start(invalid).await, Err(MdsError::Config(_))));
         cluster.restart(0);
         cluster.leader().await;
-        let second = ogee_mds::MdsConfig { listen: ogee_testkit::net::new_address(), ..good };
+        let second =
+            ogee_mds::MdsConfig { listen: ogee_testkit::net::new_address().into(), ..good };
         assert!(
             matches!(
                 start(second).await,

@@ -1,9 +1,11 @@
-//! A daemon whose log has lost acknowledged records refuses to start, and its advice is safe.
+//! A daemon that has lost a part of its folder refuses to start, and its advice is safe.
 
 use anyhow::{Result, ensure};
 use ogee_client::BlockDevice;
 use ogee_testkit::cluster::Cluster;
-use ogee_testkit::corrupt::{data, files};
+use ogee_testkit::corrupt::{data, files, id_of, log_of, scrub, wait_rebuilt};
+use ogee_testkit::process::is_alive;
+use ogee_testkit::wait;
 use std::fs::File;
 
 /// Kills a daemon, truncates its only log segment, and returns what it says at its next start.
@@ -19,7 +21,7 @@ fn start_truncated(cluster: &mut Cluster, name: &str) -> Result<String> {
 
 fn start_refused(cluster: &mut Cluster, name: &str) -> Result<String> {
     let log = cluster.daemon(name)?.log.clone();
-    ensure!(cluster.revive().is_err(), "{name} starts without its whole log");
+    ensure!(cluster.revive().is_err(), "{name} starts without its whole folder");
     let said = std::fs::read_to_string(log)?;
     Ok(said.lines().last().unwrap_or_default().to_owned())
 }
@@ -48,21 +50,40 @@ async fn a_truncated_newest_log_segment_is_refused() -> Result<()> {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "system test"]
-async fn a_log_that_is_gone_altogether_is_not_made_anew() -> Result<()> {
+async fn a_lost_part_of_a_folder_is_not_made_anew() -> Result<()> {
     let mut cluster = Cluster::start_with("no-log", 3, 1, &["--copysets", "1"])?;
     cluster.ok(&["volume", "create", "disk", "--size", "16M"])?;
     cluster.attach("disk").await?.write(0, vec![1; 4096].into()).await?;
     cluster.ok(&["verify", "volume", "disk"])?;
-    for name in ["cs-1", "mds-1"] {
-        let wal = cluster.daemon(name)?.log.with_file_name("data/wal");
-        let away = cluster.folder().join("away");
-        cluster.kill(name)?;
-        std::fs::rename(&wal, &away)?;
-        let said = start_refused(&mut cluster, name)?;
-        ensure!(said.contains("find the log"), "{said}");
-        ensure!(!wal.exists(), "{name} would start next time");
-        std::fs::rename(&away, &wal)?;
+    for (name, identity, advice) in
+        [("cs-1", "superblock", "--new-disk"), ("mds-1", "identity", "ogee mds rm")]
+    {
+        let folder = cluster.daemon(name)?.log.with_file_name("data");
+        let away = cluster.folder().to_owned();
+        // A checkpoint, so that the data is no longer in the log alone.
+        cluster.stop(name)?;
+        for parts in [&["meta"][..], &["wal"], &["meta", "wal"], &[identity]] {
+            for part in parts {
+                std::fs::rename(folder.join(part), away.join(part))?;
+            }
+            let said = start_refused(&mut cluster, name)?;
+            ensure!(said.contains("is damaged") && said.contains(advice), "{parts:?}: {said}");
+            for part in parts {
+                ensure!(!folder.join(part).exists(), "{name} would start next time");
+                std::fs::rename(away.join(part), folder.join(part))?;
+            }
+        }
         cluster.revive()?;
     }
+
+    let pid = cluster.daemon("cs-1")?.pid;
+    std::fs::remove_dir_all(data(&cluster, 1).join("chunks"))?;
+    wait::until("the end of the chunkserver without chunks", || !is_alive(pid));
+    cluster.revive()?;
+    wait::for_value("a rebuild", || {
+        Ok(log_of(&cluster, 1)?.contains("replica deleted").then_some(()))
+    })?;
+    wait_rebuilt(&cluster)?;
+    ensure!(scrub(&cluster, id_of(&cluster, 1)?)? == [1, 0, 0], "the page is back");
     cluster.shut_down()
 }

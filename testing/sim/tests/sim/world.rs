@@ -131,13 +131,17 @@ fn plan_of(profile: Profile, rng: &mut StdRng) -> Plan {
 }
 
 async fn run_mds(shared: Arc<SharedState>, host: Host, begun: u32) -> Result<()> {
-    let peers =
-        shared.plan.mds.iter().map(|h| PeerConfig { id: u32::from(*h), addr: addr(*h) }).collect();
+    let peers = shared
+        .plan
+        .mds
+        .iter()
+        .map(|h| PeerConfig { id: u32::from(*h), addr: addr(*h).into() })
+        .collect();
     let config = MdsConfig {
         node: u32::from(host),
         cluster: "sim".to_owned(),
         data_dir: folder(&shared.root, host),
-        listen: addr(host),
+        listen: addr(host).into(),
         bootstrap: begun == 0,
         metrics: None,
         rebuild_after_seconds: 600,
@@ -154,8 +158,8 @@ async fn run_chunkserver(shared: Arc<SharedState>, host: Host) -> Result<()> {
     let name = if host > CLONE + 10 { host - CLONE } else { host };
     let config = ChunkserverConfig {
         data_dir: folder(&shared.root, host),
-        listen: addr(host),
-        mds: shared.plan.mds.iter().map(|h| addr(*h)).collect(),
+        listen: addr(host).into(),
+        mds: shared.plan.mds.iter().map(|h| addr(*h).into()).collect(),
         pool: "default".to_owned(),
         zone: format!("zone-{name}"),
         host: format!("host-{name}"),
