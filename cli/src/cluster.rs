@@ -1,6 +1,7 @@
 //! `ogee status` and `ogee cluster`: the cluster's members and health.
 
 mod health;
+mod lost;
 mod moves;
 mod ok_to_stop;
 mod orphans;
@@ -50,6 +51,14 @@ pub(crate) enum ClusterCommand {
     /// Remove a chunkserver that is out and has no replicas left
     #[command(after_help = "Example:\n  ogee cluster rm 4")]
     Rm(ChunkserverArg),
+    /// Give up chunkservers that never come back; copysets without a majority go on and may lose data
+    #[command(
+        after_help = "Examples:\n  ogee cluster declare-lost 2 3 --dry-run   # which volumes would lose data\n  \
+        ogee cluster declare-lost 2 3\n\n\
+        This cannot be undone. Power the lost hosts off first. If one of the disks can be brought\n\
+        back, do that instead: then nothing is lost."
+    )]
+    DeclareLost(lost::DeclareLostArgs),
     /// Replicas on disk that are unknown to the metadata; they are kept until you delete them
     #[command(
         after_help = "Examples:\n  ogee cluster orphans\n  ogee cluster orphans --delete 5:17   # replica 17 on chunkserver 5"
@@ -373,6 +382,7 @@ pub(crate) async fn run(context: &Context, command: ClusterCommand) -> Result<()
         ClusterCommand::Out(ChunkserverArg { id }) => set_out(context, id, true).await,
         ClusterCommand::In(ChunkserverArg { id }) => set_out(context, id, false).await,
         ClusterCommand::Rm(ChunkserverArg { id }) => remove(context, id).await,
+        ClusterCommand::DeclareLost(args) => lost::run(context, args).await,
         ClusterCommand::Orphans { delete } => orphans::run(context, delete).await,
         ClusterCommand::Moves { watch } => moves::run(context, watch).await,
         ClusterCommand::Outage => outage::run(context).await,

@@ -124,6 +124,8 @@ pub enum IoErrorKind {
     TimedOut,
     /// Data failed its checksum on every replica.
     Corrupt,
+    /// All replicas of this range were declared lost. Other ranges still work.
+    Lost,
     /// The device was detached or is shutting down.
     Closed,
     /// The snapshot or volume was deleted, or the volume was rolled back. Only read-only devices

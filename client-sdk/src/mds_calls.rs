@@ -162,6 +162,8 @@ rpcs! {
 }
 
 slow_rpcs! {
+    /// Gives chunkservers up for good, and lists one page of the volumes that lose data.
+    pub declare_lost(m::DeclareLostRequest) -> m::DeclareLostReply;
     /// Creates an empty volume.
     /// Errors: `already-exists`, `not-found` (parent folder or pool), `invalid-argument`, `limit`,
     /// `unavailable`.

@@ -54,6 +54,10 @@ pub fn io_failed(error: IoError) -> CliError {
         IoErrorKind::TimedOut => {
             (ErrorKind::Unavailable, "too few replicas answer (see: ogee cluster copysets)")
         }
+        IoErrorKind::Lost => (
+            ErrorKind::Failure,
+            "all replicas of this range are lost; restore the volume from a backup",
+        ),
         IoErrorKind::Corrupt => (ErrorKind::Failure, "data failed its checksum on every replica"),
         IoErrorKind::Closed => (ErrorKind::Failure, "the volume was detached meanwhile"),
         IoErrorKind::Gone => (

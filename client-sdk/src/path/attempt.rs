@@ -76,6 +76,7 @@ impl<'a> DataPath<'a> {
             let round = self.fence_round(request, floor).await?;
             // 2. Find the leader.
             let Some((target, connection)) = self.connection(request.copyset).await else {
+                self.refuse_lost(request.copyset)?;
                 pauses.pause().await;
                 continue;
             };
@@ -176,10 +177,23 @@ impl<'a> DataPath<'a> {
         }
     }
 
+    /// Fails if the copyset is lost. No abandoned write can land there any more.
+    fn refuse_lost(&self, copyset: CopysetId) -> Result<()> {
+        if !self.at.cluster.routes.is_lost(copyset) {
+            return Ok(());
+        }
+        let abandoned = &self.at.admission.abandoned;
+        abandoned.forget(&abandoned.of(copyset));
+        Err(IoFailure::caused(IoErrorKind::Lost, CopysetLost(copyset)))
+    }
+
     /// Waits until no write that was abandoned before the call can still land.
     pub(crate) async fn settle_abandoned(&self) -> Result<()> {
         for copyset in self.at.admission.abandoned.copysets() {
-            self.open(copyset, self.at.admission.floor()).await?;
+            match self.open(copyset, self.at.admission.floor()).await {
+                Err(failure) if failure.kind != IoErrorKind::Lost => return Err(failure),
+                _ => {}
+            }
         }
         Ok(())
     }
@@ -221,6 +235,7 @@ impl<'a> DataPath<'a> {
                 tracing::debug!(target: "datapath", %chunkserver, %error, "revoke a connection");
                 self.at.cluster.routes.forget(copyset, &target);
             }
+            self.refuse_lost(copyset)?;
             pauses.pause().await;
         }
     }
@@ -346,6 +361,10 @@ struct ReplyError {
     status: Status,
     note: String,
 }
+
+#[derive(Debug, thiserror::Error)]
+#[error("all replicas of {0} are lost")]
+struct CopysetLost(CopysetId);
 
 struct RetryBackoff {
     next: Duration,

@@ -217,6 +217,7 @@ impl LayoutCache {
         let epoch = at.info.epoch.0;
         let request = mds::AllocateSegmentRequest { volume, epoch, layer, index };
         let layout = at.cluster.mds.allocate_segment(request).await?;
+        at.cluster.routes.remove_chunkservers(&layout.lost_chunkservers);
         let placed = self.check(&layout, &(index..index + 1))?;
         let (_, placement) =
             placed.into_iter().next().ok_or_else(|| malformed("the segment is missing"))?;
@@ -253,7 +254,11 @@ mod tests {
     use super::*;
 
     fn layout(layer: u64, index: u32, copysets: Vec<u32>) -> mds::Layout {
-        mds::Layout { layer, segments: vec![mds::Segment { index, copysets }] }
+        mds::Layout {
+            layer,
+            segments: vec![mds::Segment { index, copysets }],
+            ..Default::default()
+        }
     }
 
     #[test]

@@ -43,7 +43,7 @@ pub(crate) async fn resolve(
     if let Some(target) = routes.target(copyset) {
         return Some(target);
     }
-    if last.ended.is_some_and(|at| at.elapsed() < ROUND_INTERVAL) {
+    if routes.is_lost(copyset) || last.ended.is_some_and(|at| at.elapsed() < ROUND_INTERVAL) {
         return None;
     }
     if routes.replicas(copyset).is_empty() {

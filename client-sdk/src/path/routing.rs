@@ -43,6 +43,8 @@ struct Route {
     leader: Option<ChunkserverId>,
     term: Term,
     suspect: Option<(ChunkserverId, Term)>,
+    /// The MDS says that no replica is left.
+    is_lost: bool,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -71,6 +73,18 @@ impl RouteTable {
         self.0.lock().get(&copyset).map(|r| r.replicas.clone()).unwrap_or_default()
     }
 
+    pub(crate) fn is_lost(&self, copyset: CopysetId) -> bool {
+        self.0.lock().get(&copyset).is_some_and(|route| route.is_lost)
+    }
+
+    /// Forgets the replicas on chunkservers that were declared lost. If those still run, cut off
+    /// from the MDS, they would acknowledge writes that nobody else ever sees.
+    pub(crate) fn remove_chunkservers(&self, lost: &[u32]) {
+        for route in self.0.lock().values_mut() {
+            route.replicas.retain(|replica| !lost.contains(&replica.chunkserver.0));
+        }
+    }
+
     /// Every copyset that was used.
     pub(crate) fn known(&self) -> Vec<u32> {
         self.0.lock().keys().map(|c| c.0).collect()
@@ -97,8 +111,12 @@ impl RouteTable {
             if replicas.len() < c.replicas.len() {
                 tracing::warn!(target: "controlpath", copyset = c.id, "a replica has no usable address");
             }
-            if !replicas.is_empty() {
-                self.0.lock().entry(CopysetId(c.id)).or_default().replicas = replicas;
+            let is_lost = c.replicas.is_empty();
+            if is_lost || !replicas.is_empty() {
+                let mut map = self.0.lock();
+                let route = map.entry(CopysetId(c.id)).or_default();
+                route.replicas = replicas;
+                route.is_lost = is_lost;
             }
             self.learn(CopysetId(c.id), ChunkserverId(c.leader), Term(c.term), HintSource::Other);
         }
@@ -179,6 +197,18 @@ mod tests {
             Some(ChunkserverId(2)),
             "only the one that failed"
         );
+    }
+
+    #[test]
+    fn a_lost_chunkserver_or_copyset_is_no_target() {
+        let table = table();
+        table.learn(C, ChunkserverId(1), Term(4), HintSource::Leader);
+        table.remove_chunkservers(&[1, 2]);
+        assert_eq!((table.target(C), table.is_lost(C)), (None, false));
+        table.learn(C, ChunkserverId(3), Term(5), HintSource::Leader);
+        assert!(table.target(C).is_some());
+        table.install(&[mds::Copyset { id: C.0, ..Default::default() }]);
+        assert_eq!((table.target(C), table.is_lost(C)), (None, true));
     }
 
     #[test]

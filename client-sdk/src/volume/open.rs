@@ -139,6 +139,7 @@ impl Volume {
         let attach = cluster.mds().attach_volume(request);
         let grant =
             attach.await.map_err(|source| OpenError::Attach { volume: name.clone(), source })?;
+        cluster.0.routes.remove_chunkservers(&grant.lost_chunkservers);
         let volume = &called_now(volume, &grant);
         let bad = |field| OpenError::BadGrant { volume: name.clone(), field };
         let below = backup_attach::of(cluster, &grant, &name);

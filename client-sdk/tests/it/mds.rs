@@ -169,7 +169,7 @@ impl Inner {
     fn place(&mut self, layer: u64, segment: u32) -> Layout {
         let copysets = (0..64).map(|slot| (slot + segment) % 4 + 1).collect();
         let copysets = self.layout.entry((layer, segment)).or_insert(copysets).clone();
-        Layout { layer, segments: vec![Segment { index: segment, copysets }] }
+        Layout { layer, segments: vec![Segment { index: segment, copysets }], ..Default::default() }
     }
 }
 
@@ -309,6 +309,7 @@ impl Mds for Node {
         }
         let seq = r.snapshot.strip_prefix('s').and_then(|s| s.parse().ok()).unwrap_or(v.volume.seq);
         let grant = AttachGrant {
+            lost_chunkservers: vec![],
             volume: Some(v.volume.clone()),
             layer: v.volume.layer,
             seq,
@@ -374,7 +375,7 @@ impl Mds for Node {
             copysets: copysets.clone(),
         };
         let segments = inner.layout.range(range).map(segment).collect();
-        reply(inner, "get_layout", Layout { layer: r.layer, segments })
+        reply(inner, "get_layout", Layout { layer: r.layer, segments, ..Default::default() })
     }
 
     async fn allocate_segment(&self, r: Request<AllocateSegmentRequest>) -> Answer<Layout> {
@@ -403,6 +404,12 @@ impl Mds for Node {
         reply(inner, "cluster_status", ClusterStatusReply::default())
     }
 
+    async fn declare_lost(&self, _: Request<DeclareLostRequest>) -> Answer<DeclareLostReply> {
+        absent()
+    }
+    async fn list_salvage_tasks(&self, _: Request<SalvageTasksRequest>) -> Answer<SalvageTasks> {
+        absent()
+    }
     async fn rename_volume(&self, _: Request<RenameVolumeRequest>) -> Answer<Volume> {
         absent()
     }

@@ -37,6 +37,7 @@ mod run;
 mod segments;
 mod service;
 mod slow;
+mod survivor;
 
 pub use config::{ConfigError, ConfigProblem, MdsConfig, PeerConfig};
 pub use error::{MdsError, MdsErrorStage};

@@ -228,8 +228,7 @@ impl Liveness {
         }
     }
 
-    /// Forgets who led a copyset that goes on from older copies. Its terms have gone back, so the
-    /// last report would outrank every new one, and clients would wait for a term that never comes.
+    /// Forgets who led a copyset that no longer exists.
     pub(crate) fn forget_leader(&self, copyset: CopysetId) {
         self.0.lock().leaders.remove(&copyset);
     }

@@ -19,7 +19,7 @@ use crate::machine::row::{
 };
 use crate::machine::tx::Tx;
 use crate::machine::{
-    Step, attach, clones, layers, namespace, snapshots, topology, trash, unless_refused,
+    Step, attach, clones, layers, namespace, salvage, snapshots, topology, trash, unless_refused,
 };
 use ogee_common::geometry::segment_of;
 use ogee_common::id::{
@@ -174,6 +174,9 @@ fn copysets(tx: &mut Tx<'_>, facts: &[ChunkserverFacts], found: &mut RecoveryFin
         skip(tx, Counter::Replica, replica.replica.0)?;
         // A retired replica knows only old members, perhaps of a pool that was removed.
         if tx.has::<RetiredRow>(&(replica.copyset, replica.replica))? {
+            continue;
+        }
+        if salvage::is_given_up(tx, replica.copyset, replica.replica)? {
             continue;
         }
         let known = best.entry(replica.copyset).or_insert(replica);

@@ -162,6 +162,8 @@ pub(crate) enum CommandRefusal {
     TooManyMdsNodes,
     #[error("it is not in the trash; see: ogee trash ls")]
     NotInTrash,
+    #[error("{0} was declared lost; its disk can only come back empty, with --new-disk")]
+    DeclaredLost(ChunkserverId),
 }
 
 /// Joins names, and marks that there are `more`.
@@ -203,6 +205,7 @@ impl CommandRefusal {
             | Self::NeedsBackup { .. }
             | Self::RecoveryGone
             | Self::NotOutdated
+            | Self::DeclaredLost(_)
             | Self::ForeignCopyset(_) => Kind::InvalidArgument,
             Self::Attached { .. } => Kind::Attached,
             Self::Fenced { .. } | Self::ServiceTaskFenced { .. } => Kind::Fenced,

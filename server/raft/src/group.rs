@@ -1,6 +1,6 @@
 //! [`RaftGroup`], the owner's handle to a replica: proposals, reads, checkpoints, administration.
 
-use crate::api::{LeaderHint, Members, Proposed, RaftError};
+use crate::api::{LeaderHint, LogPos, Members, Proposed, RaftError};
 use crate::propose;
 use crate::replica::{LeaseRead, Replica};
 use crate::snapshot::ReplicaSource;
@@ -130,6 +130,19 @@ impl RaftGroup {
     /// Index of the last entry applied here; 0 if none.
     pub fn applied_index(&self) -> u64 {
         self.0.machine.applied_prefix().index()
+    }
+
+    /// The last entry of the log, committed or not.
+    pub fn log_end(&self) -> Option<LogPos> {
+        let last = self.0.wal.group(self.0.group).last?;
+        Some(LogPos { term: Term(last.term), index: last.index })
+    }
+
+    /// Like [`RaftGroup::quorum_sets`], as replica ids.
+    pub fn voter_sets(&self) -> Vec<Vec<u64>> {
+        let metrics = self.0.metrics.borrow_watched();
+        let sets = metrics.membership_config.membership().get_joint_config();
+        sets.iter().map(|ids| ids.iter().copied().collect()).collect()
     }
 
     /// Index up to which the log was purged; 0 if never.

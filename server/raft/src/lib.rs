@@ -49,5 +49,6 @@ pub use process::{OpenError, PeerConnection, RaftProcess};
 pub use snapshot::ReplicaSource;
 pub use state::{GroupFailure, GroupState, GroupStatus, InitializeError, MembershipError};
 pub use storage::applied_prefix::LogDivergence;
+pub use storage::restart::Restart;
 pub use transport::links::Identity;
 pub use tuning::{FastPath, RaftTuning, TuningError};

@@ -22,7 +22,8 @@ use crate::steady::slot_log::SlotLog;
 use crate::storage::catch_up::CatchUp;
 use crate::storage::log_store::LogStore;
 use crate::storage::machine::{ApplyObserver, MachineAdapter, SharedMachine};
-use crate::storage::repair::{self, RepairError};
+use crate::storage::repair::RepairError;
+use crate::storage::restart::{self, Restart};
 use crate::ticker::Ticker;
 use crate::transport::links::{Identity, LinkEvents, Links};
 use crate::transport::peer::GroupNetwork;
@@ -145,6 +146,18 @@ impl RaftProcess {
         machine: S,
         fetch: Arc<dyn FetchHandler>,
     ) -> Result<RaftGroup, OpenError> {
+        self.restart_group(group, replica, machine, fetch, Restart::Normal).await
+    }
+
+    /// Like [`RaftProcess::open_group`], also for a group that has lost committed entries.
+    pub async fn restart_group<S: StateMachine>(
+        self: &Arc<Self>,
+        group: u64,
+        replica: ReplicaId,
+        machine: S,
+        fetch: Arc<dyn FetchHandler>,
+        how: Restart,
+    ) -> Result<RaftGroup, OpenError> {
         let reservation = GroupReservation::take(self, group)?;
         self.tuning.validate().map_err(OpenError::Tuning)?;
         let mut log = LogStore::open(self.wal.clone(), group)
@@ -153,6 +166,10 @@ impl RaftProcess {
             log.bypass_with(bypass);
         }
         let machine = SharedMachine::load((group, replica.0), machine)
+            .await
+            .map_err(|e| OpenError::load(group, e))?;
+        self.wal.report_flushes_as(group, replica.0);
+        restart::prepare(&mut log, machine.applied().await, replica, self.links.process(), how)
             .await
             .map_err(|e| OpenError::load(group, e))?;
         let opened = Arc::new(self.start(group, replica, log, machine, fetch).await?);
@@ -169,9 +186,6 @@ impl RaftProcess {
         machine: Arc<SharedMachine>,
         fetch: Arc<dyn FetchHandler>,
     ) -> Result<Replica, OpenError> {
-        self.wal.report_flushes_as(group, id.0);
-        let applied = machine.applied().await;
-        repair::align(&mut log, applied).await.map_err(|e| OpenError::load(group, e))?;
         log.protect_applied(machine.applied_prefix().clone());
         let vote = log.read_vote().await.map_err(|e| OpenError::load(group, e))?;
         let has_voted = vote.is_some_and(|v| v.leader_id.term > 0);

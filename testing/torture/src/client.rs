@@ -227,7 +227,10 @@ impl TortureWorker {
                 self.over.store(true, Ordering::Relaxed)
             }
             IoErrorKind::TimedOut | IoErrorKind::NoSpace => {}
-            IoErrorKind::Corrupt | IoErrorKind::InvalidInput | IoErrorKind::ReadOnly => {
+            IoErrorKind::Corrupt
+            | IoErrorKind::Lost
+            | IoErrorKind::InvalidInput
+            | IoErrorKind::ReadOnly => {
                 bail!("{error}: {:?}", error.source)
             }
         }

@@ -65,11 +65,20 @@ pub(super) struct LayerTasks {
 
 /// What a layer task does in each of its copysets.
 #[derive(Clone)]
-enum LayerWork {
+pub(super) enum LayerWork {
     Flatten(FlattenOrder),
     Merge(DropVersionHeader),
     /// A single encoded command.
     Propose(bytes::Bytes),
+}
+
+impl LayerWork {
+    pub(super) fn of(task: &mds::LayerTask) -> Option<Self> {
+        order_of(task)
+            .map(Self::Flatten)
+            .or_else(|| merge_of(task).map(Self::Merge))
+            .or_else(|| command_of(task).map(|command| Self::Propose(command.encode())))
+    }
 }
 
 pub(super) struct Control {
@@ -136,6 +145,10 @@ impl Control {
             self.identity.lose(holder);
             return Ok(());
         }
+        if reply.lost {
+            self.identity.declared_lost();
+            return Ok(());
+        }
         if reply.register {
             self.identity.register_again().await;
             return Ok(());
@@ -144,6 +157,10 @@ impl Control {
         self.addresses.replace(&reply.peers);
         self.mds.learn(&reply.mds).await;
         self.copysets.note_space(&reply.full, &reply.low_space);
+        if let Err(error) = self.copysets.follow_salvages(&reply.salvages) {
+            tracing::error!(error = &error as &dyn std::error::Error, "salvage replicas");
+            return Ok(());
+        }
         if let Err(error) = self.copysets.follow(self.own, &reply).await {
             tracing::error!(error = &error as &dyn std::error::Error, "make copyset replicas");
         }
@@ -179,6 +196,8 @@ impl Control {
             self.tombstones.deliver(page);
         }
         self.copying.follow(&reply.tasks);
+        self.copying.allow_salvages(&reply.salvages);
+        reply.salvages.iter().for_each(|order| self.start_salvage(order));
         for task in reply.tasks {
             self.start(&task);
         }
@@ -228,6 +247,7 @@ impl Control {
             deleted_from: self.tombstones.wanted(),
             disk_error,
             held: self.copysets.held(),
+            logs: self.copysets.logs(),
             failed: self.copysets.damaged(),
             scrub: Some(self.scrub.report()),
             verify: Some(self.verify.report()),
@@ -249,11 +269,7 @@ impl Control {
 
     /// Starts a task in every copyset that is led here and has not started it yet.
     fn start(self: &Arc<Self>, task: &mds::LayerTask) {
-        let work = order_of(task)
-            .map(LayerWork::Flatten)
-            .or_else(|| merge_of(task).map(LayerWork::Merge))
-            .or_else(|| command_of(task).map(|command| LayerWork::Propose(command.encode())));
-        let Some(work) = work else {
+        let Some(work) = LayerWork::of(task) else {
             tracing::error!(
                 task = task.id,
                 "a layer task of an unknown kind; this version is too old"
@@ -262,16 +278,30 @@ impl Control {
         };
         for &copyset in &task.copysets {
             let Some(hosted) = self.copysets.get(CopysetId(copyset)) else { continue };
-            if hosted.group.is_leader() && self.tasks.lock().known.insert((task.id, copyset)) {
-                tokio::spawn(self.clone().execute(hosted, task.id, work.clone()));
+            if self.begin_task(&hosted, task.id) {
+                let (this, task, work) = (self.clone(), task.id, work.clone());
+                tokio::spawn(async move {
+                    let outcome = this.execute(&hosted, task, work).await;
+                    this.end_task(&hosted, task, outcome);
+                });
             }
         }
     }
 
-    async fn execute(self: Arc<Self>, hosted: HostedReplica, task: u64, work: LayerWork) {
-        let outcome = match work {
-            LayerWork::Flatten(order) => self.copying.flatten(&hosted, task, &order).await,
-            LayerWork::Merge(order) => self.copying.merge(&hosted, task, &order).await,
+    /// Whether the caller is to run the task, and then call [`Control::end_task`].
+    pub(super) fn begin_task(&self, hosted: &HostedReplica, task: u64) -> bool {
+        hosted.group.is_leader() && self.tasks.lock().known.insert((task, hosted.copyset.0))
+    }
+
+    pub(super) async fn execute(
+        &self,
+        hosted: &HostedReplica,
+        task: u64,
+        work: LayerWork,
+    ) -> CopyOutcome {
+        match work {
+            LayerWork::Flatten(order) => self.copying.flatten(hosted, task, &order).await,
+            LayerWork::Merge(order) => self.copying.merge(hosted, task, &order).await,
             LayerWork::Propose(command) => match hosted.group.propose(command, None).await {
                 Ok(_) => CopyOutcome::Done,
                 Err(error) => {
@@ -280,7 +310,10 @@ impl Control {
                     CopyOutcome::Broken
                 }
             },
-        };
+        }
+    }
+
+    pub(super) fn end_task(&self, hosted: &HostedReplica, task: u64, outcome: CopyOutcome) {
         let copyset = hosted.copyset.0;
         match outcome {
             CopyOutcome::Done => {

@@ -90,6 +90,11 @@ impl Copying {
         *self.ordered.lock() = wanted;
     }
 
+    /// Lets these salvages flatten and merge, until the next [`Copying::follow`].
+    pub(super) fn allow_salvages(&self, salvages: &[mds::Salvage]) {
+        self.ordered.lock().extend(salvages.iter().map(|order| (order.task, order.copyset)));
+    }
+
     fn is_ordered(&self, task: u64, copyset: u32) -> bool {
         self.ordered.lock().contains(&(task, copyset))
     }

@@ -9,6 +9,8 @@
 //!   permission to create it.
 //! - A damaged or missing replica is *failed*. It stops while the disk's other replicas continue,
 //!   and the MDS has it deleted and rebuilt under a new id.
+//! - A replica that went back in time refuses clients until the MDS ends its salvage, also after a
+//!   restart without the MDS.
 
 use super::error::{Cause, DaemonError, DaemonErrorKind, Result};
 use super::older_copy::{self, TABLE_QUARANTINED};
@@ -18,10 +20,12 @@ use crate::store::{
     ChunkStore, ChunkStoreError, ChunkStoreErrorKind, CopysetStore, ReplicaFault, SpaceState,
 };
 use ogee_common::id::{CopysetId, ReplicaId};
-use ogee_common::{clock, sim};
+use ogee_common::{clock, failpoint, sim};
 use ogee_disk::{Batch, Durability, MetaStore, Table};
 use ogee_proto::mds;
-use ogee_raft::{GroupStatus, Members, OpenError, RaftGroup, RaftProcess, WalError, WalErrorKind};
+use ogee_raft::{
+    GroupStatus, Members, OpenError, RaftGroup, RaftProcess, Restart, WalError, WalErrorKind,
+};
 use parking_lot::Mutex;
 use std::collections::{BTreeMap, HashMap, HashSet};
 use std::path::PathBuf;
@@ -33,6 +37,10 @@ use std::sync::atomic::{AtomicU64, Ordering};
 pub(super) const TABLE_REPLICA: Table = Table::new(32, "replica");
 /// Replicas being deleted, in the format of [`TABLE_REPLICA`]. A restart finishes the deletion.
 const TABLE_DROPPING: Table = Table::new(34, "dropping");
+/// Copysets that are being salvaged: key as in [`TABLE_REPLICA`], value empty or [`ALONE`].
+pub(super) const TABLE_SALVAGING: Table = Table::new(43, "salvaging");
+/// The replica has yet to make itself the only member of its group.
+const ALONE: &[u8] = &[1];
 const ROW_VERSION: u8 = 1;
 /// Poll interval while a replica closes.
 const CLOSE_POLL: std::time::Duration = std::time::Duration::from_millis(20);
@@ -84,7 +92,10 @@ struct Replicas {
     broken: BTreeMap<CopysetId, BrokenReplica>,
     /// Listed by the MDS as existing, but not here.
     lost: HashMap<CopysetId, ReplicaId>,
+    /// Being deleted, or opened again under a new id.
     dropping: HashSet<CopysetId>,
+    /// These refuse clients.
+    salvaging: HashSet<CopysetId>,
 }
 
 impl Replicas {
@@ -124,6 +135,12 @@ impl Copysets {
     /// The replica of a copyset, if it is hosted and open.
     pub(super) fn get(&self, copyset: CopysetId) -> Option<HostedReplica> {
         self.table.lock().open.get(&copyset).cloned()
+    }
+
+    /// Like [`Copysets::get`], if clients may use the replica.
+    pub(super) fn serving(&self, copyset: CopysetId) -> Option<HostedReplica> {
+        let table = self.table.lock();
+        table.open.get(&copyset).filter(|_| !table.salvaging.contains(&copyset)).cloned()
     }
 
     /// Every open replica, in order.
@@ -210,11 +227,99 @@ impl Copysets {
         let store = self.store.copyset(copyset);
         let machine = CopysetMachine::new(store.clone());
         let fetch = Arc::new(CopysetFetch::new(store.clone()));
-        let group = self.process.open_group(u64::from(copyset.0), replica, machine, fetch).await;
+        let salvage = self.meta.get(TABLE_SALVAGING, &copyset.0.to_be_bytes());
+        let how = match salvage.map_err(|e| self.fail("look for a salvage in", e))? {
+            Some(value) if value[..] == *ALONE => Restart::Alone,
+            Some(_) => Restart::HigherTerm,
+            None => Restart::Normal,
+        };
+        let group =
+            self.process.restart_group(copyset.0.into(), replica, machine, fetch, how).await;
         let group = group.map_err(|e| self.fail("open copyset replica in", e))?;
+        if how != Restart::Normal {
+            failpoint::hit_with("salvage", &format_args!("restarted"));
+            // Clears `ALONE` before the group can gain members.
+            self.refuse_clients(copyset)?;
+        }
         let hosted = HostedReplica { copyset, replica, group, store, ordered_at: Arc::default() };
         self.table.lock().open.insert(copyset, hosted.clone());
         Ok(hosted)
+    }
+
+    fn refuse_clients(&self, copyset: CopysetId) -> Result<()> {
+        self.table.lock().salvaging.insert(copyset);
+        let mut batch = Batch::new();
+        batch.put(TABLE_SALVAGING, &copyset.0.to_be_bytes(), &[]);
+        self.write(batch, "record a salvage in")
+    }
+
+    /// Refuses the clients of exactly these copysets, and lets their survivors go on alone.
+    pub(super) fn follow_salvages(self: &Arc<Self>, orders: &[mds::Salvage]) -> Result<()> {
+        let mut ended = self.table.lock().salvaging.clone();
+        for order in orders {
+            let copyset = CopysetId(order.copyset);
+            let was_known = ended.remove(&copyset);
+            // A new replica is not a member before a later heartbeat has reported it.
+            let Some(hosted) = self.get(copyset) else { continue };
+            if !was_known {
+                self.refuse_clients(copyset)?;
+            }
+            if hosted.replica.0 == order.survivor {
+                let mut table = self.table.lock();
+                table.dropping.insert(copyset);
+                table.ready.remove(&copyset);
+                table.open.remove(&copyset);
+                tokio::spawn(self.clone().go_on_alone(hosted, ReplicaId(order.successor)));
+            }
+        }
+        for copyset in ended {
+            let mut batch = Batch::new();
+            batch.delete(TABLE_SALVAGING, &copyset.0.to_be_bytes());
+            self.write(batch, "record the end of a salvage in")?;
+            self.table.lock().salvaging.remove(&copyset);
+        }
+        Ok(())
+    }
+
+    /// Opens a survivor again under a new id, which the other members do not know.
+    async fn go_on_alone(self: Arc<Self>, hosted: HostedReplica, replica: ReplicaId) {
+        let copyset = hosted.copyset;
+        tracing::warn!(%copyset, %replica, "the majority is lost; this replica goes on alone");
+        // This only shortens the replay.
+        let _ = hosted.group.checkpoint().await;
+        self.close(copyset, Some(hosted)).await;
+        let (key, value) = encode_row(copyset, replica);
+        let mut batch = Batch::new();
+        batch.put(TABLE_REPLICA, &key, &value);
+        batch.put(TABLE_SALVAGING, &key, ALONE);
+        let reopen = async {
+            self.write(batch, "record a survivor in")?;
+            failpoint::hit_with("salvage", &format_args!("renamed"));
+            self.open(copyset, replica).await
+        };
+        if let Err(error) = reopen.await
+            && let Err(error) = self.quarantine(copyset, replica, error)
+        {
+            let error = &error as &dyn std::error::Error;
+            tracing::error!(%copyset, %replica, error, "open a survivor; will retry at the next start");
+            return;
+        }
+        self.table.lock().dropping.remove(&copyset);
+    }
+
+    /// What the MDS needs to choose a survivor.
+    pub(super) fn logs(&self) -> Vec<mds::ReplicaLog> {
+        let log = |h: &HostedReplica| {
+            let (term, index) = h.group.log_end().map_or((0, 0), |end| (end.term.0, end.index));
+            // A new replica hears of itself only after it has all that was written before.
+            let is_member = h.group.members().contains_key(&h.replica)
+                || h.group.learners().contains_key(&h.replica);
+            let voters =
+                h.group.voter_sets().into_iter().map(|replicas| mds::VoterSet { replicas });
+            let whole = is_member && term > 0 && h.store.state().recovery.install_high <= index;
+            mds::ReplicaLog { replica: h.replica.0, term, index, voters: voters.collect(), whole }
+        };
+        self.all().iter().filter(|h| !h.has_failed()).map(log).collect()
     }
 
     /// Creates the replicas that the MDS orders. After [`CREATE_BUDGET`], the rest wait one
@@ -382,6 +487,11 @@ impl Copysets {
         batch.delete(TABLE_REPLICA, &key);
         batch.put(TABLE_DROPPING, &key, &value);
         self.write(batch, "record deleted replica in")?;
+        self.close(copyset, hosted).await;
+        self.delete(copyset, replica).await
+    }
+
+    async fn close(&self, copyset: CopysetId, hosted: Option<HostedReplica>) {
         self.process.close_group(u64::from(copyset.0)).await;
         if let Some(hosted) = hosted {
             let store = Arc::downgrade(&hosted.store);
@@ -391,7 +501,6 @@ impl Copysets {
                 tokio::time::sleep(CLOSE_POLL).await;
             }
         }
-        self.delete(copyset, replica).await
     }
 
     /// Deletes a replica's log and data. Its group must be closed.
@@ -406,6 +515,7 @@ impl Copysets {
         let mut batch = Batch::new();
         batch.delete(TABLE_DROPPING, &key);
         batch.delete(TABLE_QUARANTINED, &key);
+        batch.delete(TABLE_SALVAGING, &key);
         self.write(batch, "record deleted replica in")
     }
 

@@ -128,7 +128,7 @@ impl Connection {
         copyset: CopysetId,
         responder: Responder,
     ) -> Option<(HostedReplica, Responder)> {
-        match self.server.copysets.get(copyset) {
+        match self.server.copysets.serving(copyset) {
             Some(hosted) => Some((hosted, responder)),
             None => {
                 responder.status(Status::UnknownCopyset);

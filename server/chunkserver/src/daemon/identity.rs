@@ -63,11 +63,17 @@ enum RegistrationRefusal {
          are then rebuilt from the others"
     )]
     OlderCopy,
+    #[error(
+        "this chunkserver was declared lost, and the cluster has gone on without its data. To use \
+         the disk again, move this folder away and start once with: {command} --new-disk"
+    )]
+    DeclaredLost { command: String },
 }
 
 enum RegistrationReply {
     Granted(IdentityGrant),
     Held(mds::Holder),
+    Lost,
     Wait,
 }
 
@@ -158,12 +164,20 @@ impl Registration {
         self.fail("use data directory", why)
     }
 
+    fn declared_lost(&self) -> DaemonError {
+        let command = self.options.command.clone();
+        self.fail("use data directory", RegistrationRefusal::DeclaredLost { command })
+    }
+
     async fn ask(&self, request: Request) -> Result<RegistrationReply, tonic::Status> {
         let reply =
             self.mds.call(&request, |mut mds, r| async move { mds.register_chunkserver(r).await });
         let reply = reply.await?;
         if let Some(holder) = reply.holder {
             return Ok(RegistrationReply::Held(holder));
+        }
+        if reply.lost {
+            return Ok(RegistrationReply::Lost);
         }
         if reply.wait {
             return Ok(RegistrationReply::Wait);
@@ -181,6 +195,7 @@ impl Registration {
             match self.ask(request.clone()).await {
                 Ok(RegistrationReply::Granted(grant)) => return Ok(grant),
                 Ok(RegistrationReply::Held(holder)) => return Err(self.held(holder)),
+                Ok(RegistrationReply::Lost) => return Err(self.declared_lost()),
                 Ok(RegistrationReply::Wait) if !said => tracing::info!(
                     "the MDS is checking whether another process has the identity of this disk"
                 ),
@@ -248,6 +263,7 @@ impl Identity {
         let grant = match registration.ask(request.clone()).await {
             Ok(RegistrationReply::Granted(grant)) => grant,
             Ok(RegistrationReply::Held(holder)) => return Err(registration.held(holder)),
+            Ok(RegistrationReply::Lost) => return Err(identity.give_up()),
             Err(status) if refuses(&status) => return Err(registration.refused(&status)),
             Err(status) if may_go_on => {
                 tracing::warn!(%status, "not registered with the MDS now; starting with the known identity");
@@ -327,6 +343,19 @@ impl Identity {
         self.end(self.registration.held(holder));
     }
 
+    /// The MDS says that an operator has declared this chunkserver lost.
+    pub(super) fn declared_lost(&self) {
+        self.end(self.give_up());
+    }
+
+    /// Quarantines all replicas, so that none opens if the disk starts while the MDS is away.
+    fn give_up(&self) -> DaemonError {
+        match self.high_water_mark.quarantine(self.high_water_mark.now(), &[]) {
+            Ok(_) => self.registration.declared_lost(),
+            Err(error) => disk(&self.registration, error),
+        }
+    }
+
     fn end(&self, why: DaemonError) {
         *self.lost.lock() = Some(why);
         self.ended.notify_one();
@@ -350,6 +379,7 @@ impl Identity {
                 Err(error) => self.end(disk(&self.registration, error)),
             },
             Ok(RegistrationReply::Held(holder)) => self.lose(holder),
+            Ok(RegistrationReply::Lost) => self.declared_lost(),
             Ok(RegistrationReply::Wait) => {}
             Err(status) => tracing::warn!(%status, "register again with the MDS"),
         }

@@ -26,6 +26,7 @@ mod reclaiming;
 mod recovery_report;
 mod repair_worker;
 mod run;
+mod salvage;
 mod schedule;
 mod scrub;
 mod sessions;

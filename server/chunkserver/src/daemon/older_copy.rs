@@ -11,7 +11,7 @@
 //! that starts without the MDS persists its starting count. The MDS later checks that count,
 //! however much the disk has written since.
 
-use super::copysets::TABLE_REPLICA;
+use super::copysets::{TABLE_REPLICA, TABLE_SALVAGING};
 use ogee_common::id::CopysetId;
 use ogee_disk::{Batch, Durability, MetaStore, StoreError, Table};
 use ogee_raft::Wal;
@@ -85,7 +85,7 @@ impl HighWaterMark {
         let mut quarantined = 0;
         for (key, value) in self.meta.scan_prefix(TABLE_REPLICA, &[], ROWS_MAX)? {
             if accepted.iter().any(|copyset| copyset.to_be_bytes()[..] == key[..]) {
-                batch.delete(TABLE_QUARANTINED, &key);
+                self.accept_replica(&mut batch, &key)?;
             } else {
                 quarantined += 1;
                 batch.put(TABLE_QUARANTINED, &key, &value);
@@ -99,10 +99,22 @@ impl HighWaterMark {
         Ok(quarantined)
     }
 
+    /// An accepted replica has gone back in time, so it needs a salvage before it serves clients.
+    fn accept_replica(&self, batch: &mut Batch, key: &[u8]) -> Result<(), StoreError> {
+        batch.delete(TABLE_QUARANTINED, key);
+        let is_here = self.meta.get(TABLE_REPLICA, key)?.is_some();
+        if is_here && self.meta.get(TABLE_SALVAGING, key)?.is_none() {
+            batch.put(TABLE_SALVAGING, key, &[]);
+        }
+        Ok(())
+    }
+
     /// Returns the replicas of `accepted` copysets to service. Returns how many stay quarantined.
     pub(super) fn accept(&self, accepted: &[u32]) -> Result<usize, StoreError> {
         let mut batch = Batch::new();
-        accepted.iter().for_each(|copyset| batch.delete(TABLE_QUARANTINED, &copyset.to_be_bytes()));
+        for copyset in accepted {
+            self.accept_replica(&mut batch, &copyset.to_be_bytes())?;
+        }
         self.meta.write(batch, Durability::Synced)?;
         Ok(self.meta.scan_prefix(TABLE_QUARANTINED, &[], ROWS_MAX)?.len())
     }

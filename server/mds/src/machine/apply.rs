@@ -13,8 +13,8 @@ use super::snapshots::NewSnapshot;
 use super::tx::{RowError, Tx};
 use super::{
     Halt, Step, attach, backups, clones, flatten, groups, identity, level, moves, namespace, nodes,
-    options, pools, recovery, schedules, service_tasks, snapshots, taking, tasks, topology, trash,
-    version,
+    options, pools, recovery, salvage, schedules, service_tasks, snapshots, taking, tasks,
+    topology, trash, version,
 };
 use ogee_common::id::PoolId;
 
@@ -170,6 +170,7 @@ fn run(tx: &mut Tx<'_>, command: &Command, now_unix_ms: u64) -> Step {
             moves::delete_orphan(tx, *chunkserver, *copyset, *replica)
         }
         Command::Recovery(command) => recovery::run(tx, command),
+        Command::Salvage(command) => salvage::run(tx, command, now_unix_ms),
         Command::Identity(command) => identity::run(tx, command, now_unix_ms),
         Command::MdsNode(command) => nodes::run(tx, command),
         Command::RaiseLevel { level } => level::raise(tx, *level),

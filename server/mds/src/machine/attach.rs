@@ -15,8 +15,8 @@
 use super::command::{CommandOutcome, ExpectedHead, Grant};
 use super::namespace::VolumeSelector;
 use super::row::{
-    AttachRow, BackupRow, ClusterRow, CopysetRow, LayerRow, SegmentRow, SnapshotState, TaskEffect,
-    TaskKind, VolumeRow,
+    AttachRow, BackupRow, ClusterRow, CopysetRow, LayerRow, LostCopysetRow, SegmentRow,
+    SnapshotState, TaskEffect, TaskKind, VolumeRow,
 };
 use super::{CommandRefusal, Step, Tx, info, layers, namespace, snapshots, taking, tasks};
 use ogee_common::id::{AttachEpoch, CopysetId, LayerId, PoolId, SegmentIndex, VolumeId, VolumeSeq};
@@ -233,6 +233,9 @@ pub(crate) fn allocate(tx: &mut Tx<'_>, wanted: WantedSegment, copysets: &[Copys
 /// Refuses a copyset outside the pool.
 pub(crate) fn check_pool(tx: &Tx<'_>, copysets: &BTreeSet<CopysetId>, pool: PoolId) -> Step<()> {
     for id in copysets {
+        if tx.has::<LostCopysetRow>(id)? {
+            return Err(CommandRefusal::PlanOutdated.into());
+        }
         if tx.get::<CopysetRow>(id)?.is_none_or(|row| row.pool != pool) {
             return Err(CommandRefusal::ForeignCopyset(*id).into());
         }

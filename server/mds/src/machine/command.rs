@@ -12,6 +12,7 @@ use super::recovery::RecoveryCommand;
 use super::row::{
     BackupRow, Consistency, MetadataVersion, OutReason, ServiceTaskRow, VolumeOptionsRow,
 };
+use super::salvage::SalvageCommand;
 use super::schedules::ScheduleCommand;
 use super::service_tasks::ServiceTaskCommand;
 use super::trash::TrashCommand;
@@ -209,6 +210,8 @@ pub(crate) enum Command {
     FinishRemoval { copyset: CopysetId, conf_epoch: u64, removed: ReplicaId },
     /// Ends the attach `ends` without its client, and fences that client.
     TakeVolume { volume: VolumeId, ends: Option<AttachEpoch> },
+    /// See [`super::salvage`].
+    Salvage(SalvageCommand),
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]

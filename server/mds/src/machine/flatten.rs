@@ -18,12 +18,12 @@
 //! - Requesting a flatten that is running or done succeeds.
 
 use super::row::{
-    FlattenRow, LayerRow, LayerSnapshotRow, SegmentRow, TaskEffect, TaskKind, TaskRow, TaskTodoRow,
-    VolumeRow,
+    FlattenRow, FormerAncestryRow, LayerRow, LayerSnapshotRow, SegmentRow, TaskEffect, TaskKind,
+    TaskRow, TaskTodoRow, VolumeRow,
 };
 use super::{CommandOutcome, CommandRefusal, Step, Tx, backups, info, layers, namespace, tasks};
 use ogee_common::id::{LayerId, SegmentIndex, VolumeId};
-use ogee_common::limits::FLATTEN_DEPTH;
+use ogee_common::limits::{ANCESTRY_DEPTH_MAX, FLATTEN_DEPTH};
 
 /// Maximum concurrent flattens. A heartbeat scans a bounded number of tasks per copyset, and other
 /// tasks must not starve.
@@ -104,6 +104,13 @@ pub(crate) fn finish(tx: &mut Tx<'_>, id: LayerId) -> Step<()> {
             layer.segments += 1;
         }
     }
+    // A salvage repeats the flatten. It may have missed that of a deleted ancestor too.
+    let mut chain = layers::ancestry(tx, &layer)?;
+    if let Some(FormerAncestryRow(below)) = tx.get(&chain.last().unwrap_or(&parent).layer)? {
+        chain.extend(below);
+    }
+    chain.truncate(ANCESTRY_DEPTH_MAX);
+    tx.put(&id, &FormerAncestryRow(chain));
     layer.parent = None;
     layer.depth = 0;
     layer.inherited = 0;

@@ -15,8 +15,8 @@
 //! tombstones (`docs/internals/tombstones.md`).
 
 use super::row::{
-    BackupRow, ChildRow, DeletedLayersRow, LayerRow, LayerSnapshotRow, ParentRef, PoolRow,
-    SegmentRow, SnapshotRow, TaskEffect, TaskKind, TaskRow,
+    BackupRow, ChildRow, DeletedLayersRow, FormerAncestryRow, LayerRow, LayerSnapshotRow,
+    LostCopysetRow, ParentRef, PoolRow, SegmentRow, SnapshotRow, TaskEffect, TaskKind, TaskRow,
 };
 use super::{Step, Tx, flatten, snapshots, tasks};
 use ogee_common::id::{CopysetId, LayerId, PoolId, SegmentIndex, VolumeId, VolumeSeq};
@@ -82,16 +82,19 @@ pub(crate) fn placement(
     Ok(found)
 }
 
-/// Every copyset in which a layer may have chunks or a fence.
+/// Every copyset in which a layer may have chunks or a fence, except lost ones.
 pub(crate) fn copysets(tx: &Tx<'_>, id: LayerId, layer: &LayerRow) -> Step<BTreeSet<CopysetId>> {
     let all = tx.expect::<PoolRow>(&layer.pool)?.copysets as usize;
+    let lost: BTreeSet<_> = tx.all::<LostCopysetRow>()?.into_iter().map(|(id, _)| id).collect();
     let mut found = BTreeSet::new();
     for source in sources(tx, id, layer)? {
         let mut after = None;
         loop {
             let page = tx.scan::<SegmentRow>(&source.layer, after.as_ref(), PAGE_ROWS)?;
             let visible = page.iter().filter(|(_, row)| row.seq <= source.seq);
-            found.extend(visible.flat_map(|(_, row)| &row.copysets));
+            found.extend(
+                visible.flat_map(|(_, row)| &row.copysets).filter(|id| !lost.contains(*id)),
+            );
             match page.last() {
                 // Once the whole pool is in, no further row can add anything.
                 Some((key, _)) if found.len() < all => after = Some(*key),
@@ -234,6 +237,7 @@ pub(crate) fn forget(tx: &mut Tx<'_>, id: LayerId) -> Step<()> {
     for (key, _) in tx.under::<SegmentRow>(&id)? {
         tx.delete::<SegmentRow>(&key);
     }
+    tx.clear::<FormerAncestryRow>(&id)?;
     tx.delete::<LayerRow>(&id);
     note_deleted(tx, id)
 }

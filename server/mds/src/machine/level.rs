@@ -84,6 +84,7 @@ pub(crate) const fn needed(command: &Command) -> u32 {
         | C::BeginLead { .. }
         | C::DeleteOrphan { .. }
         | C::Identity(_)
+        | C::Salvage(_)
         | C::MdsNode(_)
         | C::FlattenLayer { .. }
         | C::Trash(_)

@@ -21,6 +21,7 @@
 //! | `tasks` | work for copysets |
 //! | `service_tasks`, `schedules` | one-off and periodic work for daemons such as snapclone |
 //! | `topology`, `pools` | chunkservers, pools, copysets, replica ids |
+//! | `salvage` | chunkservers that are lost for good, and copysets that went back in time |
 //! | `level` | what may be used during a rolling upgrade |
 //! | `version`, `recovery` | detecting and replacing outdated metadata |
 //! | `identity` | which process holds a chunkserver identity, and its disk's high-water mark |
@@ -46,6 +47,7 @@ pub(crate) mod options;
 pub(crate) mod pools;
 pub(crate) mod recovery;
 pub(crate) mod row;
+pub(crate) mod salvage;
 pub(crate) mod schedules;
 pub(crate) mod service_tasks;
 pub(crate) mod snapshots;

@@ -36,6 +36,10 @@ pub(crate) fn set_out(
     tx.get::<ChunkserverRow>(&id)?.ok_or(CommandRefusal::NoSuchChunkserver(id))?;
     let known: Option<OutRow> = tx.get(&id)?;
     match (reason, known) {
+        (None, Some(OutRow { reason: OutReason::Lost, .. })) => {
+            return Err(CommandRefusal::DeclaredLost(id).into());
+        }
+        (Some(_), Some(OutRow { reason: OutReason::Lost, .. })) => {}
         (None, _) => tx.delete::<OutRow>(&id),
         (Some(OutReason::Silent), Some(_)) => {}
         (Some(reason), Some(known)) if known.reason == reason => {}

@@ -1,14 +1,15 @@
 //! Creates, changes and removes pools. `docs/internals/pools.md` says how copysets follow.
 //!
 //! Invariants: a copyset's replicas are in distinct zones, even if zones changed during planning.
-//! A pool's row counts its copysets. They go only with the pool, because placements never change.
+//! A pool's row counts its copysets. They go only with the pool or with their last replica, because
+//! placements never change.
 
 use super::command::CommandOutcome;
 use super::row::{
     ChunkserverRow, CopysetRow, Counter, DeletedVolumeRow, HostedRow, LayerRow, MoveRow,
-    PoolNameRow, PoolRow, ReplicaRow, TaskTodoRow, VolumeRow,
+    PoolNameRow, PoolRow, ReplicaRow, SalvageRow, TaskTodoRow, VolumeRow,
 };
-use super::{CommandRefusal, Step, Tx, moves, namespace, tasks};
+use super::{CommandRefusal, Step, Tx, moves, namespace, salvage, tasks};
 use crate::refusal::USERS_SHOWN_MAX;
 use ogee_common::id::{ChunkserverId, CopysetId, PoolId, ReplicaId};
 use serde::{Deserialize, Serialize};
@@ -84,17 +85,17 @@ fn grow(tx: &mut Tx<'_>, pool: PoolId, present: u32, copysets: &[Vec<Chunkserver
 fn remove(tx: &mut Tx<'_>, name: &str) -> Step {
     let pool = namespace::pool(tx, name)?;
     refuse_if_used(tx, pool)?;
-    for (id, row) in tx.all::<CopysetRow>()?.into_iter().filter(|(_, row)| row.pool == pool) {
+    for (id, _) in tx.all::<CopysetRow>()?.into_iter().filter(|(_, row)| row.pool == pool) {
         // These tasks are about deleted layers, whose data goes with the replicas.
         for ((_, task), _) in tx.under::<TaskTodoRow>(&id)? {
             tasks::done(tx, task, id)?;
         }
-        let joining = tx.get::<MoveRow>(&id)?.and_then(|moving| moving.added);
-        for replica in row.replicas.into_iter().chain(joining) {
+        for replica in salvage::replicas(tx, id)? {
             tx.delete::<HostedRow>(&(replica.chunkserver, id));
             moves::retire(tx, id, replica);
         }
         tx.delete::<MoveRow>(&id);
+        tx.clear::<SalvageRow>(&id)?;
         tx.delete::<CopysetRow>(&id);
     }
     tx.delete::<PoolNameRow>(&name.to_owned());

@@ -95,6 +95,10 @@ tables! {
     TrashTimeRow = 50 "trash times" key VolumeId,
     TrashClockRow = 80 "trash clock" key (),
     RebalanceLimitRow = 51 "rebalance limit" key (),
+    LostChunkserverRow = 70 "lost chunkservers" key ChunkserverId,
+    LostCopysetRow = 71 "lost copysets" key CopysetId,
+    SalvageRow = 72 "salvages" key CopysetId,
+    FormerAncestryRow = 73 "former ancestries" key LayerId,
     DeletedLayersRow = 65 "deleted layers" key LayerId,
 }
 
@@ -506,6 +510,8 @@ pub(crate) enum OutReason {
     Silent,
     /// An operator marked it out.
     Asked,
+    /// An operator declared it lost. It never comes back.
+    Lost,
 }
 
 impl OutReason {
@@ -513,6 +519,7 @@ impl OutReason {
         match self {
             Self::Silent => "silent",
             Self::Asked => "asked",
+            Self::Lost => "lost",
         }
     }
 }
@@ -542,6 +549,42 @@ pub(crate) struct IdentityRow {
 /// Bytes per second for all moves together, except rebuilds. 0 means no limit.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct RebalanceLimitRow(pub(crate) u64);
+
+// Losses. See `machine::salvage`.
+
+/// A chunkserver that was declared lost. The row stays when the chunkserver is removed.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct LostChunkserverRow {
+    /// The copysets that lost their majority with it.
+    pub(crate) copysets: Vec<CopysetId>,
+    /// The newest volume at that time.
+    pub(crate) last_volume: VolumeId,
+}
+
+/// Takes the place of the [`CopysetRow`] of a copyset without a survivor.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct LostCopysetRow;
+
+/// A copyset that went back in time, and refuses clients until its leader has reported `task`.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct SalvageRow {
+    pub(crate) task: u64,
+    /// `None` if the copyset goes on with all its members, from older copies.
+    pub(crate) survivor: Option<Survivor>,
+    /// The replicas from before, the survivor's old id among them. They are retired at the end.
+    pub(crate) former: Vec<ReplicaRow>,
+}
+
+/// The replica that goes on alone.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Survivor {
+    pub(crate) old: ReplicaId,
+    pub(crate) new: ReplicaRow,
+}
+
+/// What a layer read through before it was flattened, nearest first.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct FormerAncestryRow(pub(crate) Vec<ParentRef>);
 
 // Group snapshots. See `machine::groups`.
 

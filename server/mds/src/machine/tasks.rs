@@ -14,8 +14,8 @@
 //! deletions of younger layers.
 
 use super::row::{
-    Counter, LayerRow, SegmentRow, SnapshotRow, SnapshotState, TaskEffect, TaskKind, TaskRow,
-    TaskTodoRow,
+    Counter, LayerRow, SalvageRow, SegmentRow, SnapshotRow, SnapshotState, TaskEffect, TaskKind,
+    TaskRow, TaskTodoRow,
 };
 use super::{Step, Tx, flatten, layers, snapshots};
 use ogee_common::id::{CopysetId, LayerId};
@@ -93,6 +93,10 @@ fn finish(tx: &mut Tx<'_>, id: Option<u64>, task: &TaskRow) -> Step<()> {
 /// The tasks that a copyset may run now: all seals and flattens, and each layer's oldest merge and
 /// its deletion once no earlier seal of that layer is pending. A fence counts as a seal.
 pub(crate) fn of_copyset(tx: &Tx<'_>, copyset: CopysetId) -> Step<Vec<(u64, TaskRow)>> {
+    if tx.has::<SalvageRow>(&copyset)? {
+        // It has to repeat earlier tasks first.
+        return Ok(vec![]);
+    }
     let mut sealed = BTreeSet::new();
     let mut merged = BTreeSet::new();
     // The youngest layer with a deletion earlier in the queue.

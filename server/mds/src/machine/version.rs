@@ -112,6 +112,7 @@ pub(crate) fn is_of_client(command: &Command) -> bool {
     let of_chunkserver = matches!(
         command,
         C::Identity(_)
+            | C::Salvage(super::salvage::SalvageCommand::Finish { .. })
             | C::ReplicasCreated { .. }
             | C::TasksDone { .. }
             | C::FinishMove { .. }

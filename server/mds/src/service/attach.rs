@@ -5,7 +5,9 @@ use crate::client_registry::EventStream;
 use crate::machine::attach::{self, WantedSegment};
 use crate::machine::command::{Command, CommandOutcome, Grant};
 use crate::machine::namespace::VolumeSelector;
-use crate::machine::row::{AttachRow, ChunkserverRow, CopysetRow, LayerRow, VolumeRow};
+use crate::machine::row::{
+    AttachRow, ChunkserverRow, CopysetRow, LayerRow, ReplicaRow, SalvageRow, VolumeRow,
+};
 use crate::machine::tx::Tx;
 use crate::machine::{layers, options};
 use crate::refusal::CommandRefusal;
@@ -132,7 +134,8 @@ impl Core {
 
     fn granted(&self, grant: Grant) -> Result<mds::AttachGrant> {
         let options = self.read(|tx| options::of(tx, grant.volume.id))?;
-        Ok(convert::grant(grant, options))
+        let lost_chunkservers = self.lost_chunkservers()?;
+        Ok(mds::AttachGrant { lost_chunkservers, ..convert::grant(grant, options) })
     }
 
     /// The attach that this client may take over: its own, a dead one, or any when stealing.
@@ -247,7 +250,8 @@ impl Core {
             };
             copysets = self.wait_for_tasks("sealing the new segment", SEAL_TIMEOUT, open).await?;
         }
-        Ok(convert::layout(wanted.layer, [(wanted.index, copysets)]))
+        let layout = convert::layout(wanted.layer, [(wanted.index, copysets)]);
+        Ok(mds::Layout { lost_chunkservers: self.lost_chunkservers()?, ..layout })
     }
 
     /// Returns the segment's copysets, and the seal that must be done before it is used.
@@ -264,7 +268,7 @@ impl Core {
         }
     }
 
-    /// The copysets of a pool that have a majority up, each weighted by the room for new data on
+    /// The copysets of a pool that can serve clients, each weighted by the room for new data on
     /// its fullest disk. Fails with `Unavailable` if there is none.
     pub(super) fn candidates(&self, pool: PoolId) -> Result<Vec<CandidateCopyset>> {
         let rows = self.rows::<CopysetRow>()?;
@@ -277,10 +281,17 @@ impl Core {
             };
             disks.insert(id, (self.live.is_up(id), room_bytes));
         }
+        let failed = self.failed_replicas()?;
+        let salvages: HashMap<_, _> = self.rows::<SalvageRow>()?.into_iter().collect();
+        let works = |r: &&ReplicaRow| {
+            disks.get(&r.chunkserver).is_some_and(|(up, _)| *up) && !failed.contains(&r.replica)
+        };
         let mut reachable = vec![];
         for (id, row) in rows.into_iter().filter(|(_, row)| row.pool == pool) {
             let hosts = || row.replicas.iter().filter_map(|r| disks.get(&r.chunkserver));
-            if 2 * hosts().filter(|(up, _)| *up).count() > row.replicas.len() {
+            if 2 * row.replicas.iter().filter(works).count() > row.replicas.len()
+                && !salvages.contains_key(&id)
+            {
                 let weight = hosts().map(|(_, room_bytes)| *room_bytes).fold(u64::MAX, u64::min);
                 reachable.push(CandidateCopyset { id, weight });
             }

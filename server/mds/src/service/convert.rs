@@ -86,6 +86,7 @@ pub(crate) fn grant(g: Grant, options: VolumeOptionsRow) -> mds::AttachGrant {
         ancestry: g.ancestry.into_iter().map(ancestor).collect(),
         cluster: g.cluster.to_vec().into(),
         backup: g.backup.map(|(layer, row)| message((layer, row, None))),
+        lost_chunkservers: vec![],
     }
 }
 
@@ -97,5 +98,9 @@ pub(crate) fn layout(
         index: index.0,
         copysets: copysets.into_iter().map(|c| c.0).collect(),
     };
-    mds::Layout { layer: layer.0, segments: segments.into_iter().map(segment).collect() }
+    mds::Layout {
+        layer: layer.0,
+        segments: segments.into_iter().map(segment).collect(),
+        lost_chunkservers: vec![],
+    }
 }

@@ -25,6 +25,7 @@ pub(crate) mod quiesce;
 mod recovery;
 mod registration;
 pub(crate) mod rpc;
+pub(crate) mod salvage;
 mod samples;
 pub(crate) mod schedules;
 mod scrubs;
@@ -112,6 +113,7 @@ pub(crate) struct Core {
     observed_replicas: ObservedReplicas,
     /// The new replica of each copyset's latest move, and when this process first saw it.
     moves_seen: Mutex<HashMap<CopysetId, (Option<ReplicaId>, clock::Instant)>>,
+    logs: salvage::ReportedLogs,
     /// Each move's share of the operator's limit, in bytes per second; 0 means no limit.
     move_limit: AtomicU64,
 }
@@ -140,6 +142,7 @@ impl Core {
             progress: watch::Sender::new(0),
             observed_replicas: ObservedReplicas::default(),
             moves_seen: Mutex::default(),
+            logs: Mutex::default(),
             move_limit: AtomicU64::new(0),
             spaces: Spaces::default(),
             trash,

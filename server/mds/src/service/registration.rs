@@ -10,8 +10,9 @@ use crate::machine::command::{Command, CommandOutcome, Registration};
 use crate::machine::identity::{self, Claim, IdentityCommand};
 use crate::machine::row::{
     ChunkserverRow, ChunkserverUuidRow, ClusterRow, CopysetRow, Counter, IdentityRow,
-    MetadataVersion, ReplicaRow,
+    LostChunkserverRow, MetadataVersion, ReplicaRow,
 };
+use crate::machine::salvage::SalvageCommand;
 use crate::machine::topology;
 use crate::refusal::CommandRefusal;
 use ogee_common::id::{ChunkserverId, CopysetId};
@@ -56,6 +57,9 @@ impl Core {
             let witness = Witness { id: new.id, addr: &r.addr, cluster: &r.cluster, seen };
             if !self.may_order(&witness).await? {
                 return Err(CommandRefusal::Outdated { chunkserver: new.id }.into());
+            }
+            if self.row::<LostChunkserverRow>(&new.id)?.is_some() {
+                return Ok(Reply { lost: true, ..Default::default() });
             }
         }
         if !r.new_disk
@@ -148,8 +152,9 @@ impl Core {
             holder.row.as_ref().is_some_and(|row| row.addr == new.addr && row.uuid == new.uuid);
         let accepted = if r.accept_older { self.without_majority(id)? } else { vec![] };
         self.go_on_without_absent(id, &accepted).await?;
-        for copyset in &accepted {
-            self.live.forget_leader(CopysetId(*copyset));
+        if !accepted.is_empty() {
+            let copysets = accepted.iter().map(|id| CopysetId(*id)).collect();
+            self.go_back(SalvageCommand::AcceptOlder { copysets }).await?;
         }
         if is_known
             && identity.incarnation == r.incarnation

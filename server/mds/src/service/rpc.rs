@@ -115,6 +115,7 @@ calls! {
         get_copysets(GetCopysetsRequest) -> CopysetList;
         set_out(SetOutRequest) -> Empty;
         remove_chunkserver(RemoveChunkserverRequest) -> Empty;
+        declare_lost(DeclareLostRequest) -> DeclareLostReply;
         check_stop(CheckStopRequest) -> CheckStopReply;
         upgrade_cluster(UpgradeClusterRequest) -> ClusterVersions;
         pause_rebalance(PauseRebalanceRequest) -> Empty;
@@ -150,6 +151,7 @@ calls! {
         register_chunkserver(RegisterChunkserverRequest) -> RegisterChunkserverReply;
         heartbeat(HeartbeatRequest) -> HeartbeatReply;
         report_to_recovery(RecoveryFacts) -> Empty;
+        list_salvage_tasks(SalvageTasksRequest) -> SalvageTasks;
         join_mds(JoinMdsRequest) -> JoinMdsReply;
     }
     bare {

@@ -18,7 +18,7 @@ use crate::machine::command::DecodeError;
 use crate::machine::tx::RowError;
 use crate::placement::PlacementError;
 use crate::refusal::{self, CommandRefusal, USERS_SHOWN_MAX};
-use ogee_common::id::ChunkserverId;
+use ogee_common::id::{ChunkserverId, CopysetId};
 use ogee_common::name::NameError;
 use ogee_common::size::ByteLen;
 use ogee_proto::{ERROR_METADATA, LEADER_METADATA, MdsErrorKind};
@@ -101,6 +101,12 @@ pub(crate) enum CallError {
         numbers(missing), if missing.len() == 1 { "it" } else { "these" }
     )]
     NeedsMdsNode { node: u32, missing: Vec<u32> },
+    #[error("{0} is running; move its replicas away without loss: ogee cluster out --help")]
+    NotLost(ChunkserverId),
+    #[error(
+        "{0} is down and may have the best replica of {1}; start it, or name it too if it is lost"
+    )]
+    SurvivorDown(ChunkserverId, CopysetId),
     #[error("this quiesce is not in progress")]
     NoSuchQuiesce,
     /// The command needs the volume detached.
@@ -186,6 +192,8 @@ impl CallError {
             Self::NotAttached => MdsErrorKind::Fenced,
             Self::Unreachable { .. }
             | Self::NeedsMdsNode { .. }
+            | Self::NotLost(_)
+            | Self::SurvivorDown(..)
             | Self::OlderDaemons { .. }
             | Self::SilentDaemons { .. } => MdsErrorKind::InUse,
             Self::NoCopyset

@@ -331,6 +331,18 @@ async fn a_full_disk_empties_the_trash_step_by_step() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn new_segments_avoid_a_copyset_whose_majority_is_damaged_on_living_disks() {
+    use ogee_common::id::{ChunkserverId, PoolId, ReplicaId};
+    let (core, _) = service(Bench::with_pool(2));
+    for n in [1_u32, 2] {
+        let failed = vec![ReplicaId(n.into())];
+        core.live.heard(ChunkserverId(n), crate::liveness::Vitals { failed, ..Default::default() });
+    }
+    let candidates = core.candidates(PoolId(1)).expect("one is left");
+    assert_eq!(candidates.iter().map(|c| c.id.0).collect::<Vec<_>>(), [2]);
+}
+
+#[tokio::test(start_paused = true)]
 async fn a_resume_fails_if_another_writer_came_and_went_after_the_check() {
     let mut bench = Bench::with_pool(1);
     bench.create("a", GIB).expect("create");

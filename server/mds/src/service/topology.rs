@@ -3,11 +3,12 @@
 
 use super::convert::count_of;
 use super::freshness::{self, Witness};
-use super::{Core, Result, convert, names};
+use super::{Core, Result, convert, names, salvage};
 use crate::liveness::{ReportedLeader, Vitals};
 use crate::machine::command::Command;
 use crate::machine::row::{
-    ChunkserverRow, CopysetRow, MoveRow, OutRow, TaskKind, TaskRow, TaskTodoRow,
+    ChunkserverRow, CopysetRow, LostChunkserverRow, LostCopysetRow, MoveRow, OutRow, TaskKind,
+    TaskRow, TaskTodoRow,
 };
 use crate::machine::tx::Tx;
 use crate::machine::{Step, layers, tasks, topology};
@@ -53,7 +54,10 @@ fn layer_task(tx: &Tx<'_>, id: u64, row: &TaskRow) -> Step<mds::LayerTask> {
 }
 
 impl Core {
-    pub(crate) async fn heartbeat(&self, r: mds::HeartbeatRequest) -> Result<mds::HeartbeatReply> {
+    pub(crate) async fn heartbeat(
+        &self,
+        mut r: mds::HeartbeatRequest,
+    ) -> Result<mds::HeartbeatReply> {
         let id = ChunkserverId(names::id("chunkserver", r.chunkserver)?);
         let uuid = names::uuid("uuid", &r.uuid)?;
         names::at_most(REPORTS_MAX, "copyset reports", r.copysets.len().max(r.failed.len()))?;
@@ -67,12 +71,16 @@ impl Core {
             return Ok(mds::HeartbeatReply { outdated: true, recovery, ..Default::default() });
         }
         self.observed_replicas.clear();
+        if self.row::<LostChunkserverRow>(&id)?.is_some() {
+            return Ok(mds::HeartbeatReply { lost: true, ..Default::default() });
+        }
         let row = self.read(|tx| topology::identified(tx, id, uuid))?;
         if let Some(reply) = self.refuse_stranger(id, &row, &r)? {
             return Ok(reply);
         }
         self.refuse_older_build(r.level)?;
         self.confirmed_by(id)?;
+        self.take_salvage_reports(&mut r).await?;
         let copied = r.copysets.iter().filter(|c| c.copied_bytes > 0);
         let vitals = Vitals {
             capacity_bytes: r.capacity_bytes,
@@ -202,6 +210,7 @@ impl Core {
                 recovery: self.recovery.wanted_from(id),
                 scrub: self.live.scrub_order(id),
                 verify: self.live.verify_order(id),
+                salvages: salvage::orders(tx, &hosted)?,
                 host: own.map(|(id, row)| self.copyset(*id, row, &addrs)).collect(),
                 create,
                 tasks: work.into_values().collect(),
@@ -262,7 +271,11 @@ impl Core {
             }
             Ok(rows)
         })?;
-        self.copysets(&rows)
+        let mut list = self.copysets(&rows)?;
+        let lost = self.rows::<LostCopysetRow>()?.into_iter().map(|(id, _)| id.0);
+        let asked = lost.filter(|id| r.ids.contains(id));
+        list.copysets.extend(asked.map(|id| mds::Copyset { id, ..Default::default() }));
+        Ok(list)
     }
 
     pub(crate) async fn list_copysets(&self) -> Result<mds::CopysetList> {

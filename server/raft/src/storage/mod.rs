@@ -6,3 +6,4 @@ pub(crate) mod catch_up;
 pub(crate) mod log_store;
 pub(crate) mod machine;
 pub(crate) mod repair;
+pub(crate) mod restart;

@@ -4,7 +4,7 @@
 use crate::harness::{RaftHarness, STEP, Setup, advance, numbered, propose_all, replica, wait};
 use bytes::Bytes;
 use ogee_disk::{DiskOp, Fault, FaultRule};
-use ogee_raft::{GroupStatus, RaftError, RaftTuning};
+use ogee_raft::{GroupStatus, RaftError, RaftTuning, Restart};
 use std::sync::atomic::Ordering;
 
 fn short_tail() -> Setup {
@@ -37,6 +37,52 @@ fn all_restart_from_log_and_checkpoint() {
     }
     let leader = cluster.leader(1);
     cluster.node(leader).propose(1, b"more", None).expect("and goes on");
+}
+
+/// Process 1 misses the second half of `commands`. All processes are dead afterwards.
+fn with_one_behind(commands: &[Bytes]) -> RaftHarness {
+    let mut cluster = RaftHarness::start(short_tail());
+    let (early, late) = commands.split_at(commands.len() / 2);
+    propose_all(&cluster, cluster.leader(1), early);
+    cluster.converged(1, early);
+    advance(std::time::Duration::from_secs(1));
+    cluster.kill(1);
+    propose_all(&cluster, cluster.leader(1), late);
+    cluster.kill(2);
+    cluster.kill(3);
+    cluster
+}
+
+#[test]
+fn a_survivor_goes_on_alone_and_the_old_majority_cannot_overrule_it() {
+    let mut cluster = with_one_behind(&numbered(0..40));
+    let mut expected = numbered(0..20);
+    for how in [Restart::Alone, Restart::Alone, Restart::Normal] {
+        cluster.kill(1);
+        cluster.setup.restart = Some((replica(1, 9), how));
+        cluster.boot(1);
+        propose_all(&cluster, cluster.leader(1), &numbered(50..51));
+        expected.extend(numbered(50..51));
+        cluster.converged(1, &expected);
+        cluster.node(1).checkpoint(1).expect("checkpoint");
+    }
+    cluster.boot(2);
+    cluster.boot(3);
+    let old = cluster.leader_among(1, &[2, 3]);
+    propose_all(&cluster, old, &numbered(60..70));
+    advance(std::time::Duration::from_secs(5));
+    assert!(cluster.node(1).read(1).expect("leads") > cluster.node(old).read(1).expect("leads"));
+    assert_eq!(cluster.node(1).commands(1), expected);
+}
+
+#[test]
+fn a_higher_term_on_a_shorter_log_loses_nothing() {
+    let mut cluster = with_one_behind(&numbered(0..40));
+    cluster.setup.restart = Some((replica(1, 1), Restart::HigherTerm));
+    cluster.boot(1);
+    cluster.boot(2);
+    cluster.converged(1, &numbered(0..40));
+    assert!(cluster.node(cluster.leader(1)).read(1).expect("leads").0 > 1 << 20);
 }
 
 #[test]

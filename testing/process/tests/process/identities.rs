@@ -2,8 +2,9 @@
 //! copy, a folder whose disk is not mounted. Each is refused or rebuilt; what clients read never
 //! changes.
 
+use crate::lost_majority::{open, write_error};
 use anyhow::{Context, Result, ensure};
-use ogee_client::{BlockDevice, Cluster as Sdk};
+use ogee_client::{BlockDevice, Cluster as Sdk, IoErrorKind};
 use ogee_testkit::cluster::Cluster;
 use ogee_testkit::corrupt::{data, wait_rebuilt};
 use ogee_testkit::load::Load;
@@ -16,12 +17,12 @@ use std::path::{Path, PathBuf};
 const SIZE: u64 = 64 << 20;
 
 /// Starts a chunkserver by hand, as an operator would.
-fn start(cluster: &Cluster, config: &Path, options: &[&str]) -> Result<Process> {
+pub(crate) fn start(cluster: &Cluster, config: &Path, options: &[&str]) -> Result<Process> {
     cluster.spawn(&[&["chunkserver", "--config", &config.to_string_lossy()], options].concat())
 }
 
 /// Waits for a chunkserver to exit with an error, and returns its last line.
-fn refusal(chunkserver: Process) -> Result<String> {
+pub(crate) fn refusal(chunkserver: Process) -> Result<String> {
     let (status, output) = chunkserver.wait_exit()?;
     ensure!(!status.success(), "it exited without an error: {output}");
     Ok(output.lines().last().context("it printed nothing")?.to_owned())
@@ -42,7 +43,7 @@ fn kill_chunkservers(cluster: &Cluster) -> Result<()> {
     (1..=3).try_for_each(|number| cluster.kill(&format!("cs-{number}")))
 }
 
-fn config_of(cluster: &Cluster, number: u64) -> PathBuf {
+pub(crate) fn config_of(cluster: &Cluster, number: u64) -> PathBuf {
     data(cluster, number).with_file_name("chunkserver.toml")
 }
 
@@ -251,6 +252,9 @@ async fn a_disk_that_is_newer_than_the_accepted_copies_is_rebuilt_from_them() ->
         cluster.revive()?;
         write(&cluster, 2, 2048).await?;
     }
+    let sdk = cluster.connect().await?;
+    let guest = open(&sdk, "disk").await?;
+    guest.write(0, vec![2; 2048].into()).await?;
     kill_chunkservers(&cluster)?;
     (1..=2).try_for_each(|n| copy(&copy_of(&cluster, n), &data(&cluster, n)))?;
     let mut accepted = vec![];
@@ -259,6 +263,13 @@ async fn a_disk_that_is_newer_than_the_accepted_copies_is_rebuilt_from_them() ->
         server.wait_output("chunkserver serves")?;
         accepted.push(server);
     }
+    ensure!(
+        write_error(&guest, 0).await == Some(IoErrorKind::Fenced),
+        "its disk went back in time"
+    );
+    let guest = open(&sdk, "disk").await?;
+    ensure!(write_error(&guest, 0).await.is_none(), "a client that knows the higher terms");
+    guest.detach().await?;
     write(&cluster, 3, 2048).await?;
     let now = cluster.checksum("disk")?;
 

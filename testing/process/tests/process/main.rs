@@ -13,6 +13,7 @@ mod full_cluster;
 mod group_snapshots;
 mod identities;
 mod lost_disk;
+mod lost_majority;
 mod mds_killed;
 mod merge;
 mod meta_flipped;

@@ -65,7 +65,10 @@ fn goes_on(error: &IoError) -> Result<bool> {
     match error.kind {
         IoErrorKind::Fenced | IoErrorKind::Closed | IoErrorKind::Gone => Ok(false),
         IoErrorKind::TimedOut | IoErrorKind::NoSpace => Ok(true),
-        IoErrorKind::Corrupt | IoErrorKind::InvalidInput | IoErrorKind::ReadOnly => {
+        IoErrorKind::Corrupt
+        | IoErrorKind::Lost
+        | IoErrorKind::InvalidInput
+        | IoErrorKind::ReadOnly => {
             bail!("{error}: {:?}", error.source)
         }
     }

@@ -12,6 +12,7 @@ use super::super::nodes::NodeCommand;
 use super::super::pools::PoolCommand;
 use super::super::recovery::RecoveryCommand;
 use super::super::row::*;
+use super::super::salvage::{DeadCopyset, SalvageCommand};
 use super::super::schedules::ScheduleCommand;
 use super::super::service_tasks::{ServiceTaskCommand, ServiceTaskHolder, TaskEnd};
 use super::super::trash::TrashCommand;
@@ -286,6 +287,7 @@ fn rows_have_their_golden_bytes() {
     let mut lines = Lines(String::new());
     namespace_rows(&mut lines);
     other_rows(&mut lines);
+    salvage_rows(&mut lines);
     for table in TABLES {
         assert!(
             lines.0.lines().any(|l| l.starts_with(&format!("{} ", table.number))),
@@ -422,6 +424,7 @@ fn other_commands() -> impl Iterator<Item = Command> {
         .into_iter()
         .chain(trash_commands().map(Command::Trash))
         .chain([Command::LimitRebalance { bytes_per_second: 1000 }])
+        .chain(salvage_commands().map(Command::Salvage))
 }
 
 fn trash_commands() -> [TrashCommand; 9] {
@@ -443,6 +446,30 @@ fn trash_commands() -> [TrashCommand; 9] {
         TrashCommand::PurgeSnapshot { snapshot: VolumeSnapshotId(300) },
         TrashCommand::SetTime { path: "f/a".into(), hours: Some(72) },
         TrashCommand::Tick { from_ms: 7, by_ms: 1000 },
+    ]
+}
+
+fn salvage_rows(l: &mut Lines) {
+    let copyset = CopysetId(1);
+    let chunkserver = ChunkserverId(4);
+    l.row(&chunkserver, &LostChunkserverRow { copysets: vec![copyset], last_volume: VolumeId(2) });
+    l.row(&copyset, &LostCopysetRow);
+    let replica = |id| ReplicaRow { replica: ReplicaId(id), chunkserver, created: true };
+    let survivor = Some(Survivor { old: ReplicaId(7), new: replica(9) });
+    l.row(&copyset, &SalvageRow { task: 5, survivor, former: vec![replica(7)] });
+    l.row(
+        &LayerId(9),
+        &FormerAncestryRow(vec![ParentRef { layer: LayerId(3), seq: VolumeSeq(2) }]),
+    );
+}
+
+fn salvage_commands() -> [SalvageCommand; 3] {
+    let copyset = CopysetId(1);
+    let dead = vec![DeadCopyset { copyset, conf_epoch: 2, survivor: Some(ReplicaId(7)) }];
+    [
+        SalvageCommand::DeclareLost { chunkservers: vec![ChunkserverId(4)], dead },
+        SalvageCommand::AcceptOlder { copysets: [copyset].into() },
+        SalvageCommand::Finish { copyset, task: 5 },
     ]
 }
 

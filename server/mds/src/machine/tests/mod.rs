@@ -15,6 +15,7 @@ mod pools;
 mod recovery;
 mod replay;
 mod rules;
+mod salvage;
 mod schedules;
 mod service_tasks;
 mod taking;

@@ -16,7 +16,7 @@ use ogee_proto::link::{self, Handler, Responder};
 use ogee_proto::net::{self, Network};
 use ogee_raft::{
     AddressBook, Identity, Members, PeerConnection, Proposed, RaftError, RaftGroup, RaftProcess,
-    RaftTuning, Wal, WalOptions,
+    RaftTuning, Restart, Wal, WalOptions,
 };
 use std::collections::{BTreeMap, HashMap, HashSet};
 use std::future::Future;
@@ -160,6 +160,8 @@ pub struct Setup {
     pub wal: WalOptions,
     /// Whether large commands bypass the log.
     pub has_bypass: bool,
+    /// The id and manner in which the next process opens its replica, if not the usual ones.
+    pub restart: Option<(ReplicaId, Restart)>,
 }
 
 impl Default for Setup {
@@ -171,6 +173,7 @@ impl Default for Setup {
             tuning: RaftTuning::default(),
             wal,
             has_bypass: false,
+            restart: None,
         }
     }
 }
@@ -236,6 +239,7 @@ impl RaftHarness {
         let faults = (process == self.faulty).then(|| self.faults.clone());
         let net = self.net.clone();
         let setup = self.setup.clone();
+        self.setup.restart = None;
         let host = VirtualProcess::start(process);
         let (raft, wal, groups, watched) = host.run(start_node(process, dir, faults, net, setup));
         self.nodes.insert(process, Node { process, raft, wal, groups, watched, host });
@@ -321,10 +325,8 @@ async fn start_node(
             bypass,
         };
         let fetch = Arc::new(Parts(seen.clone()));
-        let opened = raft
-            .open_group(group, replica(group, process), machine, fetch)
-            .await
-            .expect("open group");
+        let (id, how) = setup.restart.unwrap_or((replica(group, process), Restart::Normal));
+        let opened = raft.restart_group(group, id, machine, fetch, how).await.expect("open group");
         groups.insert(group, opened);
         watched.insert(group, seen);
     }

@@ -1,0 +1,79 @@
+//! Repeats the work on layers that a copyset may have forgotten, because it went on from a survivor
+//! or from older copies. See `docs/internals/salvage.md`.
+//!
+//! The copyset refuses clients meanwhile. Invariants: every step is harmless if it was done before.
+//! All flattens come before any merge or deletion, which would take their sources away.
+
+use super::control::{Control, LayerWork};
+use super::copying::CopyOutcome;
+use super::copysets::HostedReplica;
+use ogee_common::id::{CopysetId, LayerId};
+use ogee_proto::data::Command;
+use ogee_proto::mds;
+use std::sync::Arc;
+
+impl Control {
+    /// Starts the salvage of a copyset that is led here, unless it runs already.
+    pub(super) fn start_salvage(self: &Arc<Self>, order: &mds::Salvage) {
+        let Some(hosted) = self.copysets.get(CopysetId(order.copyset)) else { return };
+        let task = order.task;
+        // Replicas with lower ids belong to the group that was given up.
+        if hosted.replica.0 >= order.successor && self.begin_task(&hosted, task) {
+            let this = self.clone();
+            tokio::spawn(async move {
+                let done = this.salvage(&hosted, task).await;
+                let outcome = done.map_or(CopyOutcome::Broken, |()| CopyOutcome::Done);
+                this.end_task(&hosted, task, outcome);
+            });
+        }
+    }
+
+    /// `None` if it was interrupted. The next heartbeat then starts it again.
+    async fn salvage(&self, hosted: &HostedReplica, task: u64) -> Option<()> {
+        let term = hosted.group.read_barrier().await.ok()?;
+        let copyset = hosted.copyset;
+        let all = self.salvage_tasks(copyset).await?;
+        let mut merges = vec![];
+        for order in &all.tasks {
+            let layer = LayerId(order.layer);
+            if hosted.store.state().layers.is_gone(layer) {
+                continue;
+            }
+            match LayerWork::of(order)? {
+                merge @ LayerWork::Merge(_) => merges.push(merge),
+                work => {
+                    (self.execute(hosted, task, work).await == CopyOutcome::Done).then_some(())?
+                }
+            }
+        }
+        ogee_common::failpoint::hit_with("salvage", &format_args!("fenced"));
+        for span in &all.deleted {
+            let entry = Command::DropLayers(LayerId(span.first)..=LayerId(span.last));
+            hosted.group.propose(entry.encode(), Some(term)).await.ok()?;
+        }
+        for merge in merges {
+            (self.execute(hosted, task, merge).await == CopyOutcome::Done).then_some(())?;
+        }
+        tracing::info!(%copyset, "the copyset is salvaged");
+        Some(())
+    }
+
+    /// All pages as one.
+    async fn salvage_tasks(&self, copyset: CopysetId) -> Option<mds::SalvageTasks> {
+        let mut all = mds::SalvageTasks::default();
+        let mut request = mds::SalvageTasksRequest { copyset: copyset.0, after_layer: 0 };
+        loop {
+            let page = self
+                .mds
+                .call(&request, |mut mds, r| async move { mds.list_salvage_tasks(r).await });
+            let failed = |status: tonic::Status| tracing::warn!(%copyset, %status, "list salvage tasks; will retry");
+            let page = page.await.map_err(failed).ok()?;
+            all.tasks.extend(page.tasks);
+            all.deleted.extend(page.deleted);
+            if page.next_after_layer == 0 {
+                return Some(all);
+            }
+            request.after_layer = page.next_after_layer;
+        }
+    }
+}

@@ -1,0 +1,120 @@
+//! Lost chunkservers and salvaged copysets, by rule.
+
+use super::{Bench, GIB, register, registration};
+use crate::machine::command::Command;
+use crate::machine::moves::{ReplicaStatus, replica_status};
+use crate::machine::row::{Consistency, LayerRow, Row as _, SalvageRow, TaskRow, TaskTodoRow};
+use crate::machine::salvage::{self, DeadCopyset, SalvageCommand};
+use crate::machine::{tasks, topology};
+use crate::refusal::CommandRefusal;
+use crate::service::salvage as calls;
+use ogee_common::id::{ChunkserverId, CopysetId, LayerId, ReplicaId, VolumeId};
+use ogee_proto::mds::{self, layer_task::Kind};
+
+const COPYSET: CopysetId = CopysetId(1);
+const LOST: [ChunkserverId; 2] = [ChunkserverId(2), ChunkserverId(3)];
+
+/// Two attached volumes: `hit` in [`COPYSET`], and `spared` in another one.
+fn bench() -> Bench {
+    let mut b = Bench::with_pool(2);
+    for (path, copyset) in [("hit", 1), ("spared", 2)] {
+        b.create(path, GIB).expect("create");
+        b.attach(path, 1);
+        b.allocate(path, 0, copyset).expect("place");
+    }
+    b
+}
+
+fn declare(survivor: Option<ReplicaId>) -> Command {
+    let dead = vec![DeadCopyset { copyset: COPYSET, conf_epoch: 1, survivor }];
+    Command::Salvage(SalvageCommand::DeclareLost { chunkservers: LOST.into(), dead })
+}
+
+/// What a repeated call lists: path, salvaged bytes and lost bytes.
+fn listed(b: &Bench) -> Vec<(String, u64, u64)> {
+    let reply = b.read(|tx| calls::report(tx, &LOST.into(), &[], VolumeId(0)));
+    reply.volumes.into_iter().map(|v| (v.path, v.salvaged_bytes, v.lost_bytes)).collect()
+}
+
+fn finish_tasks(b: &mut Bench) {
+    while let Some(((copyset, task), _)) = b.read(|tx| Ok(tx.all::<TaskTodoRow>()?.pop())) {
+        b.run(Command::TasksDone { done: vec![(task, copyset)] }).expect("done");
+    }
+}
+
+#[test]
+fn a_survivor_replaces_members_and_moves_and_its_guests_are_fenced() {
+    let mut b = bench();
+    b.run(register(registration(4))).expect("a fourth");
+    let target = ChunkserverId(4);
+    let removed = Some(ReplicaId(2));
+    b.run(Command::StartMove { copyset: COPYSET, conf_epoch: 1, removed, to: target })
+        .expect("a move");
+    b.snapshot("hit", Some("s"), Consistency::Bypassed).expect("a seal that waits");
+    let old = b.read(|tx| salvage::replicas(tx, COPYSET));
+    let epoch = b.row("hit").1.epoch;
+    b.run(declare(Some(ReplicaId(1)))).expect("declared");
+    assert_eq!(b.run(declare(Some(ReplicaId(1)))), Err(CommandRefusal::PlanOutdated));
+    assert!(b.row("hit").1.attached.is_none() && b.row("hit").1.epoch > epoch);
+    assert!(b.row("spared").1.attached.is_some());
+    assert_eq!(b.read(|tx| topology::hosted(tx, target)), []);
+
+    let task = b.read(|tx| Ok(tx.expect::<SalvageRow>(&COPYSET)?.task));
+    for (task, is_over) in [(task - 1, false), (task, true), (task, true)] {
+        b.run(Command::Salvage(SalvageCommand::Finish { copyset: COPYSET, task })).expect("run");
+        assert_eq!(b.read(|tx| tasks::of_copyset(tx, COPYSET)).is_empty(), !is_over);
+        for old in &old {
+            let status = b.read(|tx| replica_status(tx, COPYSET, old.replica));
+            assert_eq!(status == ReplicaStatus::Retired, is_over);
+            assert!(b.read(|tx| salvage::is_given_up(tx, COPYSET, old.replica)));
+        }
+    }
+    assert_eq!(b.read(|tx| salvage::replicas(tx, COPYSET)).len(), 1);
+    assert_eq!(listed(&b), [("hit".to_owned(), GIB, 0)]);
+    let back = b.run(Command::SetOut { chunkserver: LOST[0], reason: None });
+    assert_eq!(back, Err(CommandRefusal::DeclaredLost(LOST[0])));
+}
+
+#[test]
+fn nothing_waits_for_a_lost_copyset_and_its_ranges_stay_lost_in_clones() {
+    let mut b = bench();
+    let snapshot = b.snapshot("hit", Some("s"), Consistency::Bypassed).expect("snapshot");
+    b.run(declare(None)).expect("declared");
+    assert_eq!(b.read(|tx| replica_status(tx, COPYSET, ReplicaId(1))), ReplicaStatus::Unknown);
+    b.clone_of(&snapshot, "clone").expect("the snapshot is ready");
+    b.run(Command::FlattenVolume { path: "clone".into(), cancels: false }).expect("flatten");
+    b.run(Command::DeleteSnapshot { path: "hit".into(), name: "s".into() }).expect("unused");
+    assert_eq!(listed(&b), [("hit".to_owned(), 0, GIB), ("clone".to_owned(), 0, GIB)]);
+    b.delete("clone").expect("delete");
+    assert_eq!((b.count(TaskRow::TABLE.number), b.count(LayerRow::TABLE.number)), (0, 2));
+}
+
+#[test]
+fn a_salvage_repeats_fences_merges_deletions_and_flattens_through_deleted_layers() {
+    let mut b = bench();
+    for (parent, child) in [("hit", "child"), ("child", "grandchild")] {
+        let snapshot = b.snapshot(parent, Some("s"), Consistency::Bypassed).expect("snapshot");
+        finish_tasks(&mut b);
+        b.clone_of(&snapshot, child).expect("clone");
+        b.run(Command::FlattenVolume { path: child.into(), cancels: false }).expect("flatten");
+        finish_tasks(&mut b);
+        b.run(Command::DeleteSnapshot { path: parent.into(), name: "s".into() }).expect("unused");
+    }
+    b.delete("child").expect("delete");
+    finish_tasks(&mut b);
+    b.run(Command::Salvage(SalvageCommand::AcceptOlder { copysets: [COPYSET].into() }))
+        .expect("run");
+
+    let page = b.read(|tx| calls::tasks(tx, COPYSET, LayerId(0)));
+    let work: Vec<_> = page.tasks.into_iter().map(|t| (t.layer, t.kind.expect("kind"))).collect();
+    let chain = [3, 1].map(|layer| mds::Ancestor { layer, seq: 1 }).into();
+    let expected = [
+        (1, Kind::Fence(2)),
+        (1, Kind::Seal(2)),
+        (1, Kind::DropVersion(mds::DropVersion { after: 0, seq: 1, next: 2 })),
+        (4, Kind::Fence(1)),
+        (4, Kind::Flatten(mds::Flatten { needed: 1, chain })),
+    ];
+    assert_eq!(work, expected);
+    assert_eq!(page.deleted, [mds::LayerSpan { first: 3, last: 3 }]);
+}

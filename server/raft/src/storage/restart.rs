@@ -1,0 +1,63 @@
+//! Prepares the log of a replica whose group has lost committed entries, before Raft starts.
+//!
+//! Invariant: the replica's term is then above all that the group had before. Clients and the MDS
+//! ignore a leader with a lower term than one they know. Each step may be repeated after a crash.
+
+use crate::storage::log_store::LogStore;
+use crate::storage::repair::{self, RepairError};
+use crate::types::{Entry, LogId, Membership, PeerNode, Vote};
+use ogee_common::clock;
+use ogee_common::id::ReplicaId;
+use ogee_wal::completion;
+use openraft::storage::RaftLogStorage as _;
+use openraft::{EntryPayload, RaftLogReader as _};
+use std::collections::{BTreeMap, BTreeSet};
+use std::io;
+
+/// More elections than a replica can have missed.
+const TERM_LEAP: u64 = 1 << 20;
+
+/// How a replica goes on from its log.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Restart {
+    /// Where it stopped.
+    Normal,
+    /// In a much higher term. This is always safe.
+    HigherTerm,
+    /// In a much higher term, as the only member. Its whole log is committed, and entries that it
+    /// lacks are lost. The replica must have a new id, or the old members could overrule it.
+    Alone,
+}
+
+pub(crate) async fn prepare(
+    log: &mut LogStore,
+    applied: Option<LogId>,
+    replica: ReplicaId,
+    process: u32,
+    restart: Restart,
+) -> Result<(), RepairError> {
+    repair::align(log, applied).await?;
+    if restart == Restart::Normal {
+        return Ok(());
+    }
+    let logged = log.get_log_state().await?.last_log_id;
+    let last = logged.into_iter().chain(applied).max_by_key(|id| id.index);
+    let voted = log.read_vote().await?.map_or(0, |vote| vote.leader_id.term);
+    let known = voted.max(last.map_or(0, |id| id.leader_id.term));
+    // The same copy of a disk may be restored twice. Only the clock tells the two times apart.
+    let term = (known + TERM_LEAP).max(clock::unix_ms() * 1000);
+    log.save_vote(&Vote::new(term + 1, replica.0)).await?;
+    if restart == Restart::HigherTerm {
+        return Ok(());
+    }
+    if let Some(checkpoint) = last.filter(|_| last != logged) {
+        log.purge(checkpoint).await?;
+    }
+    let nodes = BTreeMap::from([(replica.0, PeerNode { process })]);
+    let alone = Membership::new(vec![BTreeSet::from([replica.0])], nodes);
+    let payload = EntryPayload::Membership(alone.map_err(io::Error::other)?);
+    let log_id = LogId::new(term.into(), last.map_or(0, |id| id.index + 1));
+    let (done, durable) = completion();
+    log.append_for_core(&[Entry { log_id, payload }], done).await?;
+    Ok(durable.wait("replace the members").await.map_err(io::Error::from)?)
+}
