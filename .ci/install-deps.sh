@@ -26,7 +26,7 @@ tests=(
     libnbd-bin:nbdinfo python3-libnbd:nbdsh nbd-client:nbd-client fio:fio xfsprogs:mkfs.xfs
     acl:setfacl attr:setfattr user-mode-linux:linux.uml kmod:modprobe
     # Network namespaces, and clocks that jump.
-    iproute2:ip mount:mount libfaketime:
+    iproute2:ip nftables:nft mount:mount libfaketime:
     # The packaging tests verify the units.
     systemd:systemd-analyze
     # The S3 server and the console's browser.

@@ -47,8 +47,10 @@ if [ ! -e installed ]; then
 	touch installed
 	sync
 fi
-for i in $(seq 120); do ogee status --exit-code >/dev/null && break; sleep 1; done
-type_in "ogee status --exit-code"
+# One host is always at risk, so the exit code is of no use.
+whole="ogee status | grep '^degraded  *none'"
+for i in $(seq 120); do bash -c "$whole" && break; sleep 1; done
+type_in "$whole"
 type_in "ogee export vm1 - | cmp - image"
 type_in "systemctl enable --now ogee-vhost-blk ogee-mds ogee-console"
 # A unit that crashes again and again never counts as failed.

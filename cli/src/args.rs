@@ -31,7 +31,7 @@ Exit codes:
   5  unavailable: the cluster does not answer or has no leader
   6  no space, or a limit is reached
   7  vhost-blk --upgrade was refused: the running daemon keeps serving
-  8  status --exit-code: guests are served, but the next failure may stop some
+  8  status --exit-code: no guest is known to wait, but some are at risk
   9  status --exit-code: IO of some guests is stalled
 
 Errors are one line on standard error: `ogee: what: why`; with --json one object
@@ -69,6 +69,9 @@ pub(crate) enum Command {
         after_help = "Examples:\n  ogee status --mds 10.0.0.1:7000,10.0.0.2:7000\n  ogee status --exit-code || mail -s ogee admin@example.org"
     )]
     Status(cluster::StatusArgs),
+    /// The history of the cluster's health: when each problem began and ended
+    #[command(after_help = "Examples:\n  ogee events\n  ogee events --after 120 --json")]
+    Events(crate::events::EventsArgs),
     /// Why is this disk slow? Watch a volume's IO for a moment, and say where the time goes
     #[command(after_help = "Example:\n  ogee why vm1")]
     Why(why::WhyArgs),

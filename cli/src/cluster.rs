@@ -1,6 +1,5 @@
 //! `ogee status` and `ogee cluster`: the cluster's members and health.
 
-mod health;
 mod lost;
 mod moves;
 mod ok_to_stop;
@@ -9,7 +8,6 @@ mod outage;
 mod rebalance;
 mod upgrade;
 
-use self::health::Health;
 use crate::mds::{MdsNodeView, margin};
 use crate::output::{fields, joined, or_dash, table};
 use crate::space::SpaceView;
@@ -166,12 +164,19 @@ pub(crate) struct StatusView {
     #[serde(flatten, with = "StatusCounts")]
     counts: m::ClusterStatusReply,
     /// `served`, `at-risk` or `stalled`.
-    health: Health,
-    /// Reasons for `health`, one sentence each.
-    reasons: Vec<String>,
+    health: String,
+    /// The reasons for `health`, worst first.
+    problems: Vec<ProblemView>,
     /// Disk usage; `None` until it has been counted.
     #[serde(skip_serializing_if = "Option::is_none")]
     space: Option<SpaceView>,
+}
+
+#[derive(Debug, Clone, Serialize)]
+struct ProblemView {
+    kind: String,
+    severity: String,
+    text: String,
 }
 
 /// The fields of the reply that JSON shows unchanged.
@@ -214,26 +219,38 @@ struct StatusCounts {
 }
 
 impl StatusView {
-    /// Queries the MDS. A new leader assumes that chunkservers are up until their heartbeats are
-    /// overdue, so this retries during that period.
+    /// Queries the MDS. If its leader is new, waits until all have reported or are overdue.
     pub(crate) async fn ask(mds: &MdsClient) -> Result<Self, MdsCallError> {
         let mut status = mds.cluster_status().await?;
         let asked = now();
-        while status.chunkservers_unheard > 0 && asked.elapsed() < 2 * HEARTBEAT_DOWN_AFTER {
+        while status.reports_awaited > 0 && asked.elapsed() < 2 * HEARTBEAT_DOWN_AFTER {
             tokio::time::sleep(UNHEARD_PAUSE).await;
             status = mds.cluster_status().await?;
         }
         let space = SpaceView::ask(mds, "").await;
-        let (health, reasons) = health::judge(&status);
+        let health = status.health.clone();
+        let view = |m::Problem { kind, severity, text, .. }| ProblemView { kind, severity, text };
+        let problems = status.problems.iter().cloned().map(view).collect();
         let mds = status.mds.iter().cloned().map(MdsNodeView::from).collect();
         Ok(Self {
             cluster: hex::encode(&status.cluster),
             mds,
             counts: status,
             health,
-            reasons,
+            problems,
             space,
         })
+    }
+
+    /// The verdict with the worst problem, and then a line for each other one.
+    fn headline(&self) -> String {
+        let verdict = match &self.health[..] {
+            "served" if self.problems.is_empty() => "OK: all guests are served",
+            "served" => "OK: all guests are served; ",
+            "at-risk" => "AT RISK: ",
+            _ => "STALLED: ",
+        };
+        format!("{verdict}{}", joined(self.problems.iter().map(|p| &p.text), "\n  - "))
     }
 
     fn up(&self) -> String {
@@ -284,7 +301,7 @@ impl StatusView {
             ("space", SpaceView::describe(self.space.as_ref())),
             ("tasks", self.counts.tasks.to_string()),
         ];
-        format!("{}\n{}", health::headline(self.health, &self.reasons), fields(&lines))
+        format!("{}\n{}", self.headline(), fields(&lines))
     }
 }
 
@@ -351,6 +368,17 @@ struct ReplicaView {
     replica: u64,
     chunkserver: u32,
     addr: String,
+    /// `current`, `silent`, `missing` or `stuck`.
+    state: String,
+}
+
+impl ReplicaView {
+    fn brief(&self) -> String {
+        match &self.state[..] {
+            "current" => self.chunkserver.to_string(),
+            state => format!("{} ({state})", self.chunkserver),
+        }
+    }
 }
 
 #[derive(Debug, Serialize)]
@@ -366,9 +394,13 @@ struct CopysetView {
 
 impl From<m::Copyset> for CopysetView {
     fn from(c: m::Copyset) -> Self {
-        let replica =
-            |m::Replica { replica, chunkserver, addr }| ReplicaView { replica, chunkserver, addr };
-        let replicas = c.replicas.into_iter().map(replica).collect();
+        let replica = |(m::Replica { replica, chunkserver, addr }, state)| ReplicaView {
+            replica,
+            chunkserver,
+            addr,
+            state,
+        };
+        let replicas = c.replicas.into_iter().zip(c.replica_states).map(replica).collect();
         Self { id: c.id, pool: c.pool, leader: c.leader, term: c.term, replicas, state: c.state }
     }
 }
@@ -395,8 +427,8 @@ pub(crate) async fn run(context: &Context, command: ClusterCommand) -> Result<()
 pub(crate) async fn status(context: &Context, args: StatusArgs) -> Result<()> {
     let view = StatusView::ask(&*context.mds()?).await.context("cluster status")?;
     context.out.result(&view, StatusView::text)?;
-    if args.exit_code {
-        view.health.exit_unless_served();
+    if args.exit_code && view.health != "served" {
+        std::process::exit(if view.health == "at-risk" { 8 } else { 9 });
     }
     Ok(())
 }
@@ -451,7 +483,7 @@ async fn copysets(context: &Context) -> Result<()> {
             .column("ID", |c| c.id)
             .column("LEADER", |c| or_dash((c.leader != 0).then_some(c.leader)))
             .column("TERM", |c| c.term)
-            .column("CHUNKSERVERS", |c| joined(c.replicas.iter().map(|r| r.chunkserver), " "))
+            .column("CHUNKSERVERS", |c| joined(c.replicas.iter().map(ReplicaView::brief), " "))
             .column("STATE", |c| &c.state)
             .counted("copyset")
     })

@@ -17,7 +17,7 @@
 //! | `libvirt.rs` | `libvirt-xml` |
 //! | `nbd/`, `socket_access.rs` | `nbd serve`, `map`, `unmap`, `ls`; mode and group of sockets |
 //! | `tls.rs` | `tls`: certificates |
-//! | `why.rs` | `why` |
+//! | `why.rs`, `events.rs` | `why`, `events` |
 //! | `bench.rs`, `console.rs` | start the crates of the same names |
 //! | `dev.rs` | `dev`: a cluster on this machine |
 //! | `daemon/` | `mds`, `chunkserver`, `snapclone` |
@@ -41,6 +41,7 @@ mod connect;
 mod console;
 mod daemon;
 mod dev;
+mod events;
 mod export;
 mod image;
 mod import_diff;
@@ -148,6 +149,7 @@ async fn act_as_client(context: Context, command: Command) -> Result<()> {
         Command::VhostBlk(args) => Box::pin(vhost::run(c, *args)).await,
         Command::Nbd(command) => nbd::run(c, command).await,
         Command::Bench(args) => ogee_bench::run(c, *args).await,
+        Command::Events(args) => events::run(c, args).await,
         Command::Why(args) => why::run(c, args).await,
         Command::Console(args) => console::run(c, args).await,
         Command::Mds(MdsArgs { command: Some(command), .. }) => mds::run(c, command).await,

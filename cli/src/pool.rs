@@ -168,7 +168,10 @@ async fn wait_led(mds: &MdsClient, out: Output, pool: &m::Pool) {
     let deadline = now() + POOL_SERVES;
     loop {
         let list = mds.list_copysets().await.unwrap_or_default();
-        let led = list.copysets.iter().filter(|c| c.pool == pool.id && c.leader != 0).count();
+        let is_ready = |c: &m::Copyset| {
+            c.leader != 0 && c.replica_states.iter().all(|s| s == "current" || s == "silent")
+        };
+        let led = list.copysets.iter().filter(|c| c.pool == pool.id && is_ready(c)).count();
         if led >= pool.copysets as usize {
             return;
         }

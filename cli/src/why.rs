@@ -1,6 +1,6 @@
 //! `ogee why`: says in plain words where the time of a volume's IO goes.
 
-use crate::output::{counted, table};
+use crate::output::table;
 use crate::{Context, Result, qos};
 use clap::Args;
 use ogee_cli_support::duration;
@@ -113,11 +113,6 @@ fn notes(sample: &m::IoSample, client: &m::ClientSample) -> Vec<String> {
     if client.errors > 0 {
         notes.push(format!("{} of {} IOs failed", client.errors, client.ios));
     }
-    // An IO that waits for such a copyset never ends, so it is in no sample.
-    let stopped = sample.copysets.iter().filter(|c| c.state == "stopped").count();
-    if stopped > 0 {
-        notes.push(format!("IO waits on {}: ogee cluster outage", counted(stopped, "copyset")));
-    }
     for c in sample.chunkservers.iter().filter(|c| used.contains(&c.id)) {
         let copied = ByteLen(copy_rate(c));
         let troubles = [
@@ -167,8 +162,30 @@ impl WhyView {
             }
             Some(_) => view.conclude(sample, &volume),
         };
+        view.add_problems(sample, volume.id);
         view.causes.retain(|cause| cause.percent >= SHOWN_PERCENT);
         view
+    }
+
+    /// Adds what the health model knows. An IO that waits is in no sample, so this comes first.
+    fn add_problems(&mut self, sample: &m::IoSample, volume: u64) {
+        let is_own = |problem: &m::Problem| problem.volumes.contains(&volume);
+        let is_cause = |problem: &&m::Problem| {
+            (problem.volumes.is_empty() || is_own(problem))
+                && ["copysets-stopped", "disk-full", "link-broken"].contains(&&problem.kind[..])
+        };
+        let causes: Vec<&m::Problem> = sample.problems.iter().filter(is_cause).collect();
+        let is_stalled = sample.problems.iter().any(|p| p.kind == "io-waits" && is_own(p));
+        let main = causes.iter().find(|cause| is_stalled || is_own(cause)).map(|cause| &cause.text);
+        self.notes
+            .extend(causes.iter().map(|c| &c.text).filter(|text| Some(*text) != main).cloned());
+        match (is_stalled, main) {
+            (true, Some(cause)) => self.answer = format!("IO is stalled: {cause}"),
+            (true, None) => self.answer = "IO is stalled; see: ogee status".to_owned(),
+            (false, Some(link)) => self.answer = format!("A link is broken: {link}"),
+            (false, None) => return,
+        }
+        self.culprit = None;
     }
 
     /// Names one chunkserver only if it has most of the time of its kind of cause.

@@ -7,6 +7,7 @@
 use crate::backed::block_cache::BlockCache;
 use crate::backed::source::BackupOpener;
 use crate::control::ControlThread;
+use crate::health::{self, OpenVolumes};
 use crate::mds_client::{MdsCallError, MdsClient};
 use crate::path::resolve;
 use crate::path::routing::RouteTable;
@@ -75,12 +76,22 @@ pub(crate) struct ClusterInner {
     pub(crate) mds: MdsClient,
     pub(crate) client: u64,
     pub(crate) routes: RouteTable,
+    pub(crate) volumes: OpenVolumes,
     /// Backup blocks cached for lazily restored volumes.
     pub(crate) blocks: Arc<BlockCache>,
     control: ControlThread,
 }
 
 impl ClusterInner {
+    /// Stores where the replicas of these copysets are. Each can relay to the others.
+    pub(crate) fn learn_copysets(&self, copysets: &[ogee_proto::mds::Copyset]) {
+        self.routes.install(copysets);
+        for copyset in copysets {
+            let addrs: Vec<String> = copyset.replicas.iter().map(|r| r.addr.clone()).collect();
+            self.config.network.add_relays(&addrs);
+        }
+    }
+
     /// Where control work is spawned.
     pub(crate) fn control(&self) -> &Handle {
         &self.control.handle
@@ -108,7 +119,7 @@ impl Cluster {
     ///
     /// # Errors
     /// `invalid-argument` without an address, `unavailable` when no thread can be started.
-    pub fn connect_lazy(config: ClusterConfig) -> Result<Self, MdsCallError> {
+    pub fn connect_lazy(mut config: ClusterConfig) -> Result<Self, MdsCallError> {
         let fail = |kind, message| MdsCallError::new(kind, "connect", message);
         if config.mds.is_empty() || config.mds.len() > l::MDS_NODES_MAX {
             let message = format!("1 to {} MDS addresses are needed", l::MDS_NODES_MAX);
@@ -116,12 +127,22 @@ impl Cluster {
         }
         let control =
             ControlThread::start().map_err(|e| fail(MdsErrorKind::Unavailable, e.to_string()))?;
+        config.network = config.network.with_probes(control.handle.clone());
         let mds = MdsClient::new(control.handle.clone(), &config.mds, config.network.clone());
         let routes = RouteTable::default();
         let client = config.client.map_or_else(rng::nonzero_u64, NonZeroU64::get);
-        let inner =
-            Arc::new(ClusterInner { config, mds, client, routes, blocks: Arc::default(), control });
+        let inner = Arc::new(ClusterInner {
+            config,
+            mds,
+            client,
+            routes,
+            volumes: OpenVolumes::default(),
+            blocks: Arc::default(),
+            control,
+        });
         inner.control().spawn(resolve::follow_replicas(Arc::downgrade(&inner)));
+        inner.control().spawn(health::report(Arc::downgrade(&inner)));
+        inner.control().spawn(health::log_stalls(Arc::downgrade(&inner)));
         Ok(Self(inner))
     }
 

@@ -31,6 +31,7 @@ mod block_device;
 mod cluster;
 mod control;
 mod extent_walk;
+mod health;
 mod incoming;
 mod limits;
 mod mds_calls;

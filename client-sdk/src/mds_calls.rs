@@ -86,8 +86,8 @@ rpcs! {
     pub offer_copy(m::CopyPiece) -> m::OfferCopyReply;
     /// Marks a chunkserver as out, or as back in.
     pub set_out(m::SetOutRequest) -> m::Empty;
-    /// Whether every copyset would keep a majority without some chunkservers.
-    pub check_stop(m::CheckStopRequest) -> m::CheckStopReply;
+    /// One page of the history of the cluster's health.
+    pub list_events(m::ListEventsRequest) -> m::EventList;
     /// Reports each daemon's build, or finalises an upgrade. Idempotent.
     pub upgrade_cluster(m::UpgradeClusterRequest) -> m::ClusterVersions;
     /// Pauses or resumes rebalancing; rebuilds continue. Idempotent.
@@ -216,6 +216,8 @@ slow_rpcs! {
     /// Deletes a pool without volumes.
     /// Errors: `not-found`, `in-use`, `unavailable`.
     pub remove_pool(m::RemovePoolRequest) -> m::Empty;
+    /// Whether guests and the MDS would go on without some daemons. A yes takes six seconds.
+    pub check_stop(m::CheckStopRequest) -> m::CheckStopReply;
     /// Watches the IO of a volume at its client and at the chunkservers for a few seconds.
     pub sample_io(m::SampleIoRequest) -> m::IoSample;
     /// Replaces the metadata with the recovered version, or previews the result.

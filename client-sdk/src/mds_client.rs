@@ -97,6 +97,7 @@ enum MdsVerdict {
 impl MdsClient {
     /// A client of the nodes at `addrs` (`host:port`); connects when first used.
     pub(crate) fn new(control: Handle, addrs: &[String], network: Network) -> Self {
+        network.add_relays(addrs);
         let list = addrs.iter().map(|a| Node { addr: a.clone(), client: None }).collect();
         Self(Arc::new(MdsClientInner {
             configured: addrs.to_vec(),
@@ -143,7 +144,9 @@ impl MdsClient {
         let mut unknown = false;
         let mut redirects = 0;
         let mut backoff = Backoff::new(RETRY_BACKOFF_MIN, RETRY_BACKOFF_MAX);
-        let mut message = "no MDS node answered".to_owned();
+        let silence = format!("no MDS node answered at {}", self.0.configured.join(", "));
+        let mut message = silence.clone();
+        let mut is_answered = false;
         let mut older = 0;
         let kind = loop {
             if clock::now() >= deadline {
@@ -151,13 +154,25 @@ impl MdsClient {
             }
             let verdict = match self.current() {
                 None => MdsVerdict::Redirect(None),
-                Some(client) => match tokio::time::timeout(attempt, ask(client)).await {
+                Some((addr, client)) => match tokio::time::timeout(attempt, ask(client)).await {
                     Ok(Ok(reply)) => return Ok(reply.into_inner()),
-                    Ok(Err(status)) => {
+                    Ok(Err(status)) if is_answer(&status) => {
                         status.message().clone_into(&mut message);
+                        is_answered = true;
                         classify(&status)
                     }
-                    Err(_) => MdsVerdict::Unknown,
+                    Ok(Err(status)) => {
+                        // What a living node has said explains more.
+                        if !is_answered {
+                            message = format!("{silence}: {}", status.message());
+                        }
+                        self.0.network.suspect(&addr);
+                        classify(&status)
+                    }
+                    Err(_) => {
+                        self.0.network.suspect(&addr);
+                        MdsVerdict::Unknown
+                    }
                 },
             };
             match verdict {
@@ -174,6 +189,7 @@ impl MdsClient {
                 MdsVerdict::Redirect(Some(leader)) if redirects < REDIRECTS_MAX => {
                     redirects += 1;
                     self.point_to(&leader);
+                    self.0.network.add_relays(&self.addrs());
                     continue;
                 }
                 MdsVerdict::Redirect(_) => self.advance(),
@@ -188,8 +204,8 @@ impl MdsClient {
         Err(MdsCallError { kind, rpc, message, outcome_unknown: unknown })
     }
 
-    /// The client for the node to ask next; `None` if its address is not a valid URI.
-    fn current(&self) -> Option<Client> {
+    /// The address and client of the node to ask next; `None` if its address is not a valid URI.
+    fn current(&self) -> Option<(String, Client)> {
         let mut nodes = self.0.nodes.lock();
         let at = nodes.current;
         let node = nodes.list.get_mut(at)?;
@@ -198,7 +214,7 @@ impl MdsClient {
             // Some replies grow with the cluster: the trash, the findings of a recovery.
             node.client = Some(grpc.max_decoding_message_size(usize::MAX));
         }
-        node.client.clone()
+        Some((node.addr.clone(), node.client.clone()?))
     }
 
     fn advance(&self) {
@@ -212,6 +228,7 @@ impl MdsClient {
         if reported.is_empty() {
             return;
         }
+        self.0.network.add_relays(reported);
         let mut nodes = self.0.nodes.lock();
         let asked = nodes.list.get(nodes.current).map(|n| n.addr.clone());
         let mut old = std::mem::take(&mut nodes.list);
@@ -245,6 +262,11 @@ pub(crate) fn refusal(status: &Status) -> Option<MdsErrorKind> {
         MdsVerdict::Older => Some(MdsErrorKind::InvalidArgument),
         _ => None,
     }
+}
+
+/// Whether a node sent this status. Otherwise the connection failed.
+fn is_answer(status: &Status) -> bool {
+    std::error::Error::source(status).is_none()
 }
 
 /// Whether the attempt failed while connecting, so that the MDS cannot have carried it out.

@@ -10,6 +10,7 @@ use ogee_proto::mds::{ClientSample, LoopLag, RequestTimes};
 use parking_lot::Mutex;
 use serde::Serialize;
 use std::collections::BTreeMap;
+use std::collections::btree_map::Entry;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
@@ -126,6 +127,8 @@ pub(crate) struct Stats {
     retry_micros: AtomicU64,
     transit_micros: AtomicU64,
     server_micros: AtomicU64,
+    /// The IOs that wait for the cluster, counted by when they began to.
+    waiting: Mutex<BTreeMap<clock::Instant, u32>>,
     /// Samples that are running. Without one, `by_leader` is not touched.
     sampling: AtomicU64,
     by_leader: Mutex<BTreeMap<(CopysetId, ChunkserverId), RequestTimes>>,
@@ -203,6 +206,18 @@ impl Stats {
         OpTimer { stats: self, kind, started: clock::now(), bytes: None }
     }
 
+    /// Counts an IO as waiting for the cluster until the result is dropped.
+    pub(crate) fn start_waiting(&self) -> Waiting<'_> {
+        let since = clock::now();
+        *self.waiting.lock().entry(since).or_default() += 1;
+        Waiting { stats: self, since }
+    }
+
+    /// How long the oldest IO has waited. Time spent on the volume's limits does not count.
+    pub(crate) fn longest_wait(&self) -> Option<Duration> {
+        self.waiting.lock().keys().next().map(clock::Instant::elapsed)
+    }
+
     /// Samples the counters one by one, not atomically.
     pub(crate) fn snapshot(&self) -> VolumeStats {
         let get = |a: &AtomicU64| a.load(Ordering::Relaxed);
@@ -224,6 +239,22 @@ impl Stats {
             retry_micros: get(&self.retry_micros),
             transit_micros: get(&self.transit_micros),
             server_micros: get(&self.server_micros),
+        }
+    }
+}
+
+pub(crate) struct Waiting<'a> {
+    stats: &'a Stats,
+    since: clock::Instant,
+}
+
+impl Drop for Waiting<'_> {
+    fn drop(&mut self) {
+        if let Entry::Occupied(mut count) = self.stats.waiting.lock().entry(self.since) {
+            *count.get_mut() -= 1;
+            if *count.get() == 0 {
+                count.remove();
+            }
         }
     }
 }

@@ -366,6 +366,7 @@ impl Volume {
     ) -> IoResult<T> {
         let timer = self.at.stats.start(kind);
         self.throttle(&timer, kind, offset, len).await;
+        let _waiting = self.at.stats.start_waiting();
         let done = self.at.with_io_timeout(io).await;
         let value = done.map_err(|failure| failure.during(kind.as_str(), offset, len))?;
         timer.done(len);

@@ -90,6 +90,10 @@ pub const RETRY_BACKOFF_MAX: Duration = Duration::from_millis(500);
 pub const HEARTBEAT_INTERVAL: Duration = Duration::from_millis(500);
 /// A chunkserver that was silent this long is shown as down.
 pub const HEARTBEAT_DOWN_AFTER: Duration = Duration::from_secs(5);
+/// How often a client with an open volume tells the MDS how it fares.
+pub const CLIENT_REPORT_INTERVAL: Duration = Duration::from_secs(1);
+/// An IO that has waited this long counts as stalled. A failover takes less.
+pub const IO_STALLED_AFTER: Duration = Duration::from_secs(5);
 /// The MDS waits this long for an attached client to quiesce, then bypasses it.
 pub const QUIESCE_TIMEOUT: Duration = Duration::from_secs(2);
 /// A client releases an unacknowledged quiesce after this time, so a dead MDS cannot block it; the

@@ -34,6 +34,10 @@ pub enum InjectedBug {
     StaleVote,
     /// A leader counts its own copy of an entry before it has flushed it.
     UnflushedCopy,
+    /// Status leaves out what clients report, and that they are silent.
+    StatusIgnoresClients,
+    /// `ok-to-stop` counts replicas, but does not ask who can reach them.
+    StopIgnoresLinks,
 }
 
 /// The replica ids of a membership's voters. Only a joint membership uses the second set. Unused

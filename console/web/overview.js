@@ -8,7 +8,7 @@ import {
 const { useEffect, useState } = preactHooks;
 const HEADLINES = {
   served: ["good", "OK: all guests are served"],
-  "at-risk": ["warn", "At risk: guests are served"],
+  "at-risk": ["warn", "At risk"],
   "stalled": ["bad", "Stalled: some guests wait"],
 };
 const AFFECTED_MAX = 20;
@@ -21,7 +21,7 @@ function Health({ data: s, stale }) {
   return html`
     <section class="card health ${tone}">
       <h1 aria-live="polite">${headline}</h1>
-      ${s.reasons.length > 0 && html`<ul>${s.reasons.map((text) => html`<li>${text}</li>`)}</ul>`}
+      ${s.problems.length > 0 && html`<ul>${s.problems.map((p) => html`<li>${p.text}</li>`)}</ul>`}
       <${Facts} of=${{
         Volumes: number(s.volumes),
         "Disks up": `${s.chunkservers_up} of ${s.chunkservers}`,
@@ -35,8 +35,8 @@ function Outage() {
   const outage = usePoll("outage", RARELY), hit = outage.data ?? [];
   const rows = hit.slice(0, AFFECTED_MAX).map((v) => [
     v.volume, v.volume,
-    html`<${Tag} tone=${v.state === "at-risk" ? "warn" : "bad"}>${v.effect}<//>`,
-    `${v.percent} %`, v.attached_by || "–",
+    html`<${Tag} tone=${["at-risk", "link-broken"].includes(v.state) ? "warn" : "bad"}>${v.effect}<//>`,
+    v.percent === null ? "–" : `${v.percent} %`, v.attached_by || "–",
   ]);
   return html`
     <${Card} title="Affected volumes"><${Live} polls=${[outage]}>

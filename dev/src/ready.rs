@@ -201,6 +201,10 @@ async fn look(
     let Some(status) = answer(mds.cluster_status().await, "cluster status")? else {
         return Ok(Some(LEADER.to_owned()));
     };
+    // Otherwise `ogee status` would complain about followers that report half a second later.
+    if status.replicas_stuck > 0 && status.volumes == 0 {
+        return Ok(Some("the followers of copysets".to_owned()));
+    }
     let led = status.copysets_with_leader;
     let all = status.copysets;
     Ok((led < all || all == 0).then(|| format!("leaders of copysets ({led} of {all})")))

@@ -28,6 +28,26 @@ groups:
           action: >-
             ogee cluster outage names the volumes. Start the chunkservers that are down: ogee
             cluster chunkservers
+      # Whatever the cause is, unless another page names it.
+      - alert: OgeeGuestsWait
+        expr: >-
+          max(ogee_mds_problems{kind="io-waits"}) > 0
+          unless max(ogee_mds_problems{kind=~"copysets-stopped|disk-full"}) > 0
+        for: 30s
+        labels: {severity: page}
+        annotations:
+          summary: "Clients report IO that waits"
+          action: "ogee status names them and their broken links"
+      # The problems that have no alert of their own.
+      - alert: OgeeNeedsAttention
+        expr: >-
+          max by (kind) (ogee_mds_problems{
+            kind=~"link-broken|client-silent|shared-failure-domain|clock-skew"}) > 0
+        for: 5m
+        labels: {severity: ticket}
+        annotations:
+          summary: "The cluster has a problem of the kind {{ $labels.kind }}"
+          action: "ogee status says where, and ogee events since when"
       - alert: OgeeNoMdsLeader
         expr: (max(ogee_mds_leader) or vector(0)) < 1
         for: 1m

@@ -151,12 +151,16 @@ def backup_faults(alerts, snapclone):
 
 
 def host_faults(alerts, hosts):
+    # The guest reaches only the MDS.
+    sh(f"ip rule add dport {DISK_PORT} blackhole")
+    alerts.expect("GuestsWait NeedsAttention")
+    sh(f"ip rule del dport {DISK_PORT} blackhole")
     follower, other, _ = sorted(hosts, key=lambda host: host.listed()["leaders"])
     # The follower still reaches the MDS and the guest, but not its peers.
     partition = [f"to 10.0.0.0/30 {port} {DISK_PORT} blackhole" for port in ("sport", "dport")]
     for rule in partition:
         sh(f"ip -n {follower.name} rule add {rule}")
-    alerts.expect("ReplicasStuck NextFailureStopsIo")
+    alerts.expect("ReplicasStuck NextFailureStopsIo NeedsAttention")
     follower.disk.stop(signal.SIGKILL)
     alerts.expect("ChunkserverDown NextFailureStopsIo")
     other.disk.stop(signal.SIGKILL)

@@ -6,7 +6,7 @@ from hosts import Host, attempt, cluster, ogee, say, scenario, text, wait_for, w
 
 def complaints():
     """On a busy machine a disk may really be slow."""
-    return [r for r in ogee("status")["reasons"] if "slower than peers" not in r]
+    return [p for p in ogee("status")["problems"] if p["kind"] != "disk-slow"]
 
 
 def story():

@@ -50,7 +50,7 @@ def story():
         expect_cause("host", three)
         wait_for("no leaders", lambda: three.listed()["leaders"] == 0 and three.listed()["slow"])
         assert "its process reacts" in three.listed()["slow"]
-        assert "slower than peers" in text("status").splitlines()[0]
+        assert "slower than peers" in text("status")
     wait_for("its leaders to come back", lambda: three.listed()["leaders"] == 2)
 
     # The two fast disks are a majority: the slow one is reported, but guests do not wait for it.

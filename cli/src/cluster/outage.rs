@@ -1,6 +1,6 @@
-//! `ogee cluster outage`: the volumes that have chunks on copysets in trouble.
+//! `ogee cluster outage`: the volumes whose copysets or clients are in trouble.
 
-use crate::output::table;
+use crate::output::{or_dash, table};
 use crate::{Context, Result};
 use futures_util::{StreamExt, TryStreamExt, stream};
 use ogee_cli_support::fail::ErrorContext;
@@ -10,32 +10,42 @@ use ogee_proto::{MdsErrorKind, mds as m};
 use serde::Serialize;
 use std::collections::HashMap;
 
-/// States of copysets and what they mean for a guest, worst first.
-const STATES: [(&str, &str); 3] =
-    [("stopped", "IO waits"), ("full", "no new data"), ("at-risk", "next failure stops IO")];
+/// States of copysets and problems of clients, and what they mean for a guest; worst first.
+const STATES: [(&str, &str); 8] = [
+    ("stopped", "IO waits"),
+    ("full", "no new data"),
+    ("io-waits", "IO waits"),
+    ("data-lost", "IO on some ranges fails"),
+    ("unknown", "its chunkservers do not report"),
+    ("client-silent", "its client does not report"),
+    ("at-risk", "next failure stops IO"),
+    ("link-broken", "its client has a broken link"),
+];
 const CALLS_AT_ONCE: usize = 8;
 
 #[derive(Debug, Serialize)]
 struct AffectedVolume {
     volume: String,
-    /// The worst state among its copysets.
+    /// The worst state among its copysets and its client.
     state: &'static str,
     effect: &'static str,
-    /// The part of the volume that is in this state, rounded up.
-    percent: u32,
+    /// The part of the volume that is in this state, rounded up. Unknown for a client's problem.
+    percent: Option<u32>,
     attached_by: String,
 }
 
-/// `troubled` maps copysets to indexes of [`STATES`].
+/// `troubled` maps copysets to indexes of [`STATES`], and `of_client` is such an index.
 async fn affected(
     mds: &MdsClient,
     volume: m::Volume,
     troubled: &HashMap<u32, usize>,
+    of_client: Option<usize>,
 ) -> Result<Option<AffectedVolume>, MdsCallError> {
     let chunks = u32::try_from(volume.size_bytes.div_ceil(CHUNK_BYTES.into())).unwrap_or(u32::MAX);
     let mut hit = [0_u32; STATES.len()];
     let count = LAYOUT_PREFETCH_SEGMENTS;
-    for first in (0..chunks.div_ceil(CHUNKS_PER_SEGMENT)).step_by(count as usize) {
+    let segments = if troubled.is_empty() { 0 } else { chunks.div_ceil(CHUNKS_PER_SEGMENT) };
+    for first in (0..segments).step_by(count as usize) {
         let request =
             m::GetLayoutRequest { layer: volume.layer, first, count, ..Default::default() };
         let layout = match mds.get_layout(request).await {
@@ -47,12 +57,13 @@ async fn affected(
             inside.filter_map(|(_, id)| troubled.get(&id)).for_each(|state| hit[*state] += 1);
         }
     }
-    let worst = STATES.into_iter().zip(hit).find(|(_, hit)| *hit > 0);
+    let worst = hit.iter().position(|hit| *hit > 0).into_iter().chain(of_client).min();
+    let worst = worst.map(|state| (STATES[state], hit[state]));
     Ok(worst.map(|((state, effect), hit)| AffectedVolume {
         volume: volume.path,
         state,
         effect,
-        percent: (100 * hit).div_ceil(chunks),
+        percent: (hit > 0).then(|| (100 * hit).div_ceil(chunks)),
         attached_by: volume.attached_by,
     }))
 }
@@ -64,12 +75,23 @@ pub(super) async fn run(context: &Context) -> Result<()> {
     let copysets = mds.list_copysets().await.context(action)?.copysets;
     let troubled: HashMap<_, _> =
         copysets.iter().filter_map(|c| Some((c.id, rank(&c.state)?))).collect();
-    let volumes = if troubled.is_empty() {
+    let mut of_clients: HashMap<u64, usize> = HashMap::new();
+    for problem in mds.cluster_status().await.context(action)?.problems {
+        let Some(state) = rank(&problem.kind) else { continue };
+        // The worst comes first.
+        for volume in problem.volumes {
+            of_clients.entry(volume).or_insert(state);
+        }
+    }
+    let volumes = if troubled.is_empty() && of_clients.is_empty() {
         vec![]
     } else {
         ogee_cli_support::lookup::list(&mds, "", true).await?
     };
-    let calls = stream::iter(volumes).map(|volume| affected(&mds, volume, &troubled));
+    let calls = stream::iter(volumes).map(|volume| {
+        let of_client = of_clients.get(&volume.id).copied();
+        affected(&mds, volume, &troubled, of_client)
+    });
     let found: Vec<_> = calls.buffered(CALLS_AT_ONCE).try_collect().await.context(action)?;
     let mut found: Vec<AffectedVolume> = found.into_iter().flatten().collect();
     found.sort_by_key(|v| (rank(v.state), v.attached_by.is_empty()));
@@ -77,11 +99,15 @@ pub(super) async fn run(context: &Context) -> Result<()> {
         if found.is_empty() {
             return "no volume is affected".to_owned();
         }
+        let way_out = match found[0].state {
+            "stopped" => "\nif the disks will never come back: ogee cluster declare-lost --help",
+            _ => "",
+        };
         let table = table(found)
             .column("VOLUME", |v| &v.volume)
             .column("EFFECT", |v| v.effect)
-            .column("PART", |v| format!("{} %", v.percent))
+            .column("PART", |v| or_dash(v.percent.map(|percent| format!("{percent} %"))))
             .column("ATTACHED BY", |v| &v.attached_by);
-        table.counted("volume") + "; the cause: ogee cluster chunkservers"
+        table.counted("volume") + "; the cause: ogee status" + way_out
     })
 }

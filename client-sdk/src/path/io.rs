@@ -347,7 +347,7 @@ impl Attachment {
             return;
         }
         match self.cluster.mds.get_copysets(GetCopysetsRequest { ids }).await {
-            Ok(list) => self.cluster.routes.install(&list.copysets),
+            Ok(list) => self.cluster.learn_copysets(&list.copysets),
             Err(error) => tracing::debug!(target: "controlpath", %error, "get copysets"),
         }
     }

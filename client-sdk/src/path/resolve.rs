@@ -24,6 +24,8 @@ use std::time::Duration;
 const ROUND_INTERVAL: Duration = Duration::from_millis(10);
 /// When most replicas have answered without naming a leader, the others get this much longer.
 const STRAGGLER_GRACE: Duration = Duration::from_millis(50);
+/// Each round that fails adds this. A distant leader, or one behind a relay, needs it to connect.
+const STRAGGLER_GRACE_STEP: Duration = Duration::from_millis(10);
 /// The MDS is asked again for the replicas of a copyset without leader after this time.
 const REFRESH_INTERVAL: Duration = Duration::from_millis(500);
 /// Maximum number of copysets per MDS request.
@@ -55,9 +57,14 @@ pub(crate) async fn resolve(
         let cluster = cluster.clone();
         cluster.clone().control().spawn(async move { refresh(&cluster, vec![copyset.0]).await });
     }
-    ask_replicas(cluster, session, copyset).await;
+    ask_replicas(cluster, session, copyset, STRAGGLER_GRACE + last.extra_grace).await;
     last.ended = Some(clock::now());
-    routes.target(copyset)
+    let target = routes.target(copyset);
+    last.extra_grace = match target {
+        Some(_) => Duration::ZERO,
+        None => (last.extra_grace + STRAGGLER_GRACE_STEP).min(STATUS_TIMEOUT),
+    };
+    target
 }
 
 /// Refreshes the replicas of all known copysets periodically, so that IO does not need the MDS.
@@ -74,20 +81,25 @@ pub(crate) async fn follow_replicas(cluster: Weak<ClusterInner>) {
 async fn refresh(cluster: &ClusterInner, ids: Vec<u32>) {
     let request = GetCopysetsRequest { ids };
     match tokio::time::timeout(REFRESH_TIMEOUT, cluster.mds.get_copysets(request)).await {
-        Ok(Ok(list)) => cluster.routes.install(&list.copysets),
+        Ok(Ok(list)) => cluster.learn_copysets(&list.copysets),
         Ok(Err(error)) => tracing::debug!(target: "controlpath", %error, "refresh replicas"),
         Err(_) => tracing::debug!(target: "controlpath", "refresh replicas: no answer"),
     }
 }
 
 /// Asks all replicas in parallel, until one names a credible leader.
-async fn ask_replicas(cluster: &ClusterInner, session: &ClientSession, copyset: CopysetId) {
+async fn ask_replicas(
+    cluster: &ClusterInner,
+    session: &ClientSession,
+    copyset: CopysetId,
+    grace: Duration,
+) {
     let replicas = cluster.routes.replicas(copyset);
     let mut answers: FuturesUnordered<_> =
         replicas.iter().map(|replica| ask(session, copyset, *replica)).collect();
     let mut answered = 0;
     loop {
-        let limit = if 2 * answered > replicas.len() { STRAGGLER_GRACE } else { Duration::MAX };
+        let limit = if 2 * answered > replicas.len() { grace } else { Duration::MAX };
         let Ok(Some(answer)) = tokio::time::timeout(limit, answers.next()).await else { return };
         let Some((from, reply)) = answer else { continue };
         answered += 1;

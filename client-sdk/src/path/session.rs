@@ -85,12 +85,28 @@ impl Drop for ConnectAttempt<'_> {
     }
 }
 
+/// Has a link probed if connecting fails, or if the caller gives up first.
+struct SuspectOnDrop<'a> {
+    network: &'a Network,
+    addr: Option<String>,
+}
+
+impl Drop for SuspectOnDrop<'_> {
+    fn drop(&mut self) {
+        if let Some(addr) = &self.addr {
+            self.network.suspect(addr);
+        }
+    }
+}
+
 /// The last round of leader discovery; locked during a round.
 #[derive(Debug, Default)]
 pub(crate) struct LastRound {
     pub(crate) ended: Option<Instant>,
     /// When the MDS was asked for the replicas.
     pub(crate) refreshed: Option<Instant>,
+    /// How much longer than usual the next round waits for the last replica.
+    pub(crate) extra_grace: Duration,
 }
 
 pub(crate) type Round = Arc<tokio::sync::Mutex<LastRound>>;
@@ -262,7 +278,9 @@ impl ClientSession {
             generation,
             cluster: self.cluster,
         };
+        let mut doubt = SuspectOnDrop { network: &self.network, addr: Some(to.addr.to_string()) };
         let link = Link::connect(&self.network, to.addr, &hello).await?;
+        doubt.addr.take();
         if link.process() != to.chunkserver.0 {
             return Err(LinkError::Refused { addr: to.addr, status: Status::WrongTarget });
         }
@@ -271,6 +289,7 @@ impl ClientSession {
 
     /// Drops a connection that is open but presumed dead. The next request reconnects.
     pub(crate) fn retire(&self, chunkserver: ChunkserverId, connection: &Connection) {
+        self.network.suspect(&connection.link.addr().to_string());
         let slot = self.slot(chunkserver);
         let mut link = slot.link.lock();
         if link.as_ref().is_some_and(|current| current.generation == connection.generation) {

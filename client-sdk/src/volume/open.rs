@@ -203,6 +203,7 @@ impl Volume {
         let chain = grant.ancestry.iter().map(parent).collect();
         let layout = LayoutCache::new(layer, live_reader.then_some(info.volume));
         let at = Attachment::new(cluster.0.clone(), info, chain, layout, seq, grant.size_bytes);
+        cluster.0.volumes.add(&at);
         let session = ClientSession::new(
             identity,
             cluster.0.config.network.clone(),

@@ -544,6 +544,12 @@ impl Mds for Node {
     async fn remove_chunkserver(&self, _: Request<RemoveChunkserverRequest>) -> Answer<Empty> {
         absent()
     }
+    async fn list_events(&self, _: Request<ListEventsRequest>) -> Answer<EventList> {
+        absent()
+    }
+    async fn report_client(&self, _: Request<ClientReport>) -> Answer<ClientReportReply> {
+        Ok(tonic::Response::new(ClientReportReply::default()))
+    }
     async fn check_stop(&self, _: Request<CheckStopRequest>) -> Answer<CheckStopReply> {
         absent()
     }

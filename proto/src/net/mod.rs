@@ -4,11 +4,13 @@
 //! [`Network`] connects and accepts over plain TCP or mutual TLS 1.3 (`tls`). Invariants: once a
 //! certificate is configured, no plaintext is exchanged with other hosts. Loopback is plain unless
 //! configured otherwise. Both ends make the same choice, because it depends only on the peer's
-//! address.
+//! address. `routes` finds broken links, and `relay` leads around them.
 
 mod address;
 mod certificates;
 mod channel;
+mod relay;
+mod routes;
 mod serve;
 mod stream;
 mod tls;
@@ -64,19 +66,22 @@ pub enum Plane {
     Data,
     /// gRPC.
     Control,
+    /// Probes and tunnels; see [`Network::serve_relay`].
+    Relay,
 }
 
 /// Opens and accepts this process's connections. Clones share certificates.
 #[derive(Debug, Clone, Default)]
 pub struct Network {
     tls: Option<Arc<Tls>>,
+    routes: Option<Arc<routes::Routes>>,
 }
 
 impl Network {
     /// Enables TLS if `config` is given. Loads its files now, and again whenever they change.
     pub fn new(config: Option<&TlsConfig>) -> Result<Self, TlsError> {
         let tls = config.map(|c| Tls::load(c).map(Arc::new)).transpose()?;
-        Ok(Self { tls })
+        Ok(Self { tls, routes: None })
     }
 
     /// The TLS to use with a peer; `None`: plain.
@@ -101,7 +106,7 @@ impl Network {
     /// The error of the socket call; `InvalidData` when the peer's certificate is refused or it
     /// speaks no TLS.
     pub async fn connect(&self, addr: SocketAddr, plane: Plane) -> io::Result<Stream> {
-        self.connect_as(addr, Server::Address(addr.ip()), plane).await
+        self.connect_host(&addr.to_string(), plane).await
     }
 
     /// Connects to `host:port`. A certificate must name the host as it is written here, a name or
@@ -110,10 +115,29 @@ impl Network {
     /// # Errors
     /// As [`Network::connect`]; also when the name is unknown.
     pub async fn connect_host(&self, host: &str, plane: Plane) -> io::Result<Stream> {
-        let name = host.rsplit_once(':').map_or(host, |(name, _)| name).trim_matches(['[', ']']);
-        let server = name.parse().map_or_else(|_| Server::Name(name.to_owned()), Server::Address);
-        let mut last = io::Error::new(io::ErrorKind::NotFound, format!("{name} has no address"));
-        let unknown = |e: io::Error| io::Error::new(e.kind(), format!("resolve {name}: {e}"));
+        if let Some(relay) = self.relay_to(host) {
+            return Box::pin(self.tunnel(&relay, host, plane)).await;
+        }
+        self.connect_directly(host, plane).await
+    }
+
+    /// Connects to `host` through the daemon at `relay`. The stream breaks once `relay` is dropped.
+    async fn tunnel(&self, relay: &Arc<str>, host: &str, plane: Plane) -> io::Result<Stream> {
+        let mut outer = self.connect_directly(relay, Plane::Relay).await?;
+        relay::ask(&mut outer, relay::TUNNEL, host.as_bytes()).await?;
+        let peer = outer.peer();
+        Ok(match self.tls.as_deref().filter(|_| peer == Peer::Daemon) {
+            None => Stream::tunnel(outer, peer, relay),
+            Some(tls) => {
+                Stream::tunnel(tls.connect(outer, Server::of(host), plane).await?, peer, relay)
+            }
+        })
+    }
+
+    async fn connect_directly(&self, host: &str, plane: Plane) -> io::Result<Stream> {
+        let server = Server::of(host);
+        let mut last = io::Error::new(io::ErrorKind::NotFound, format!("{host} has no address"));
+        let unknown = |e: io::Error| io::Error::new(e.kind(), format!("resolve {host}: {e}"));
         for addr in tokio::net::lookup_host(host).await.map_err(unknown)? {
             match self.connect_as(addr, server.clone(), plane).await {
                 Ok(stream) => return Ok(stream),
@@ -136,7 +160,10 @@ impl Network {
         stream.set_nodelay(true)?;
         match self.tls_with(addr) {
             None => Ok(Stream::plain(stream)),
-            Some(tls) => tls.connect(stream, server, plane).await,
+            // The handshake verifies a server certificate, so the peer is a daemon.
+            Some(tls) => {
+                Ok(Stream::tls(tls.connect(stream, server, plane).await?, plane, Peer::Daemon))
+            }
         }
     }
 
@@ -198,5 +225,15 @@ pub async fn accept(listener: &Listener) -> io::Result<Accepted> {
             let (pipe, addr) = std::future::poll_fn(|cx| port.poll_accept(cx)).await?;
             Ok(Accepted { stream: AcceptedStream::Wire(pipe), addr })
         }
+    }
+}
+
+/// Logs why [`Network::admit`] failed. A client that merely went away is no cause for a warning.
+pub fn log_refusal(peer: SocketAddr, error: &io::Error) {
+    use io::ErrorKind::{BrokenPipe, ConnectionReset, UnexpectedEof};
+    if matches!(error.kind(), UnexpectedEof | ConnectionReset | BrokenPipe) {
+        tracing::debug!(%peer, %error, "a connection ended during its handshake");
+    } else {
+        tracing::warn!(%peer, %error, "a connection is refused");
     }
 }

@@ -1,8 +1,9 @@
 //! [`Stream`]: a connection, plain or under TLS, and its two halves.
 
-use super::{Pipe, Plane};
+use super::{Pipe, Plane, relay};
 use std::io::{self, IoSlice};
 use std::pin::Pin;
+use std::sync::{Arc, Weak};
 use std::task::{Context, Poll};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::net::TcpStream;
@@ -24,6 +25,8 @@ enum StreamKind {
     Plain(TcpStream),
     Tls(Box<TlsStream<TcpStream>>, Plane),
     Wire(Box<dyn Pipe>),
+    /// Outgoing, through this relay.
+    Tunnel(Box<dyn Transport>, Weak<str>),
 }
 
 /// A connected stream. Writes may be buffered until they are flushed.
@@ -46,6 +49,20 @@ impl Stream {
         Self { kind: StreamKind::Tls(Box::new(stream), plane), peer }
     }
 
+    pub(super) fn tunnel(stream: impl Transport + 'static, peer: Peer, relay: &Arc<str>) -> Self {
+        Self { kind: StreamKind::Tunnel(Box::new(stream), Arc::downgrade(relay)), peer }
+    }
+
+    /// Breaks a tunnel whose relay is no longer in use, so that its owner connects anew.
+    fn check_route(&self) -> io::Result<()> {
+        match &self.kind {
+            StreamKind::Tunnel(_, relay) if relay.strong_count() == 0 => {
+                Err(io::ErrorKind::ConnectionAborted.into())
+            }
+            _ => Ok(()),
+        }
+    }
+
     /// How the peer has authenticated.
     pub fn peer(&self) -> Peer {
         self.peer
@@ -55,17 +72,22 @@ impl Stream {
     /// if the peer closed without sending anything.
     pub async fn plane(&mut self) -> io::Result<Option<Plane>> {
         const FRAME_BYTE: u8 = crate::data::MAGIC.to_le_bytes()[0];
+        let plane_of = |first| match first {
+            FRAME_BYTE => Plane::Data,
+            relay::ECHO | relay::TUNNEL => Plane::Relay,
+            _ => Plane::Control,
+        };
         match &mut self.kind {
+            StreamKind::Tunnel(..) => Err(io::ErrorKind::Unsupported.into()),
             StreamKind::Tls(_, plane) => Ok(Some(*plane)),
             StreamKind::Wire(pipe) => {
                 let first = std::future::poll_fn(|cx| pipe.poll_first(cx)).await?;
-                Ok(first.map(|byte| if byte == FRAME_BYTE { Plane::Data } else { Plane::Control }))
+                Ok(first.map(plane_of))
             }
             StreamKind::Plain(stream) => {
                 let mut first = [0];
                 let read = stream.peek(&mut first).await?;
-                let plane = if first[0] == FRAME_BYTE { Plane::Data } else { Plane::Control };
-                Ok((read == 1).then_some(plane))
+                Ok((read == 1).then(|| plane_of(first[0])))
             }
         }
     }
@@ -79,6 +101,7 @@ impl Stream {
             }
             StreamKind::Tls(stream, _) => split(stream),
             StreamKind::Wire(pipe) => split(pipe),
+            StreamKind::Tunnel(..) => split(self),
         }
     }
 
@@ -87,6 +110,7 @@ impl Stream {
             StreamKind::Plain(stream) => stream,
             StreamKind::Tls(stream, _) => stream,
             StreamKind::Wire(pipe) => pipe,
+            StreamKind::Tunnel(stream, _) => stream,
         };
         Pin::new(transport)
     }
@@ -99,8 +123,11 @@ pub type ReadHalf = Box<dyn AsyncRead + Send + Unpin>;
 pub type WriteHalf = Box<dyn AsyncWrite + Send + Unpin>;
 
 /// What every [`StreamKind`] can do.
-trait Transport: AsyncRead + AsyncWrite + Send + Unpin {}
-impl<T: AsyncRead + AsyncWrite + Send + Unpin> Transport for T {}
+pub(super) trait Transport:
+    AsyncRead + AsyncWrite + Send + Sync + Unpin + std::fmt::Debug
+{
+}
+impl<T: AsyncRead + AsyncWrite + Send + Sync + Unpin + std::fmt::Debug> Transport for T {}
 
 fn split(transport: impl Transport + 'static) -> (ReadHalf, WriteHalf) {
     let (read, write) = tokio::io::split(transport);
@@ -123,6 +150,7 @@ impl AsyncWrite for Stream {
         cx: &mut Context<'_>,
         buf: &[u8],
     ) -> Poll<io::Result<usize>> {
+        self.check_route()?;
         self.transport().poll_write(cx, buf)
     }
 
@@ -139,6 +167,7 @@ impl AsyncWrite for Stream {
         cx: &mut Context<'_>,
         bufs: &[IoSlice<'_>],
     ) -> Poll<io::Result<usize>> {
+        self.check_route()?;
         self.transport().poll_write_vectored(cx, bufs)
     }
 

@@ -17,6 +17,7 @@ use std::io;
 use std::net::IpAddr;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
+use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::TcpStream;
 use tokio_rustls::{TlsAcceptor, TlsConnector, TlsStream};
 
@@ -24,6 +25,8 @@ use tokio_rustls::{TlsAcceptor, TlsConnector, TlsStream};
 const ALPN_DATA: &[u8] = b"ogee/1";
 /// ALPN of gRPC.
 const ALPN_CONTROL: &[u8] = b"h2";
+/// ALPN of probes and tunnels.
+const ALPN_RELAY: &[u8] = b"ogee-relay/1";
 
 /// Where certificates are, and for which peers they are used.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -43,11 +46,22 @@ pub(super) enum Server {
     Name(String),
 }
 
+impl Server {
+    /// The host of `host:port`.
+    pub(super) fn of(addr: &str) -> Self {
+        match addr.parse::<std::net::SocketAddr>() {
+            Ok(addr) => Self::Address(addr.ip()),
+            Err(_) => Self::Name(addr.rsplit_once(':').map_or(addr, |(name, _)| name).to_owned()),
+        }
+    }
+}
+
 /// The rustls configurations built from the certificate files.
 #[derive(Debug)]
 struct LoadedConfigs {
     data: Arc<ClientConfig>,
     control: Arc<ClientConfig>,
+    relay: Arc<ClientConfig>,
     server: Arc<ServerConfig>,
     roots: Arc<RootCertStore>,
     own: CertificateDer<'static>,
@@ -73,16 +87,17 @@ impl Tls {
         ServerName::try_from(host).is_ok_and(|host| verify_server_name(&own, &host).is_ok())
     }
 
-    pub(super) async fn connect(
+    pub(super) async fn connect<S: AsyncRead + AsyncWrite + Unpin>(
         &self,
-        stream: TcpStream,
+        stream: S,
         server: Server,
         plane: Plane,
-    ) -> io::Result<Stream> {
+    ) -> io::Result<TlsStream<S>> {
         let loaded = self.files.current();
         let config = match plane {
             Plane::Data => &loaded.data,
             Plane::Control => &loaded.control,
+            Plane::Relay => &loaded.relay,
         };
         let name = match server {
             Server::Address(ip) => ServerName::IpAddress(ip.to_canonical().into()),
@@ -90,8 +105,7 @@ impl Tls {
         };
         let stream =
             TlsConnector::from(config.clone()).connect(name, stream).await.map_err(explain)?;
-        // The handshake verified a server certificate, so the peer is a daemon.
-        Ok(Stream::tls(TlsStream::Client(stream), plane, Peer::Daemon))
+        Ok(TlsStream::Client(stream))
     }
 
     pub(super) async fn accept(&self, stream: TcpStream) -> io::Result<Stream> {
@@ -102,6 +116,7 @@ impl Tls {
         let plane = match session.alpn_protocol() {
             Some(ALPN_DATA) => Plane::Data,
             Some(ALPN_CONTROL) => Plane::Control,
+            Some(ALPN_RELAY) => Plane::Relay,
             _ => {
                 let why = "the client names no protocol (ALPN)";
                 return Err(io::Error::new(io::ErrorKind::InvalidData, why));
@@ -150,7 +165,8 @@ impl LoadedConfigs {
                     .with_single_cert(chain.clone(), key.clone_key())
             });
         let mut server = server.map_err(|e| TlsError::unusable(dir, e))?;
-        server.alpn_protocols = vec![ALPN_DATA.to_vec(), ALPN_CONTROL.to_vec()];
+        server.alpn_protocols =
+            vec![ALPN_DATA.to_vec(), ALPN_CONTROL.to_vec(), ALPN_RELAY.to_vec()];
         let client = ClientConfig::builder_with_provider(provider)
             .with_protocol_versions(&[&version::TLS13])
             .and_then(|b| {
@@ -164,7 +180,8 @@ impl LoadedConfigs {
         };
         let data = speaking(ALPN_DATA);
         let control = speaking(ALPN_CONTROL);
-        Ok(Self { data, control, server: Arc::new(server), roots, own })
+        let relay = speaking(ALPN_RELAY);
+        Ok(Self { data, control, relay, server: Arc::new(server), roots, own })
     }
 
     /// Classifies a verified peer as a client or a daemon by its certificate.

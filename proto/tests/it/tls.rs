@@ -12,6 +12,7 @@ use rcgen::{
 use smallvec::smallvec;
 use std::net::SocketAddr;
 use std::path::Path;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
@@ -333,5 +334,73 @@ fn errors_name_the_invalid_file() {
         std::fs::write(dir.path().join(file), text).expect("written");
         let named = if text == other { dir.path().display().to_string() } else { file.to_owned() };
         assert!(why().contains(&named), "{}", why());
+    }
+}
+
+/// Like [`start`], with the relay plane. It drops each connection unless `admits` agrees.
+async fn start_relaying(
+    network: Network,
+    admits: impl Fn() -> bool + Send + 'static,
+    is_peer: impl Fn(&str) -> bool + Clone + Send + Sync + 'static,
+) -> SocketAddr {
+    let listener = net::listen(([127, 0, 0, 1], 0).into()).await.expect("listen");
+    let addr = listener.local_addr().expect("bound");
+    tokio::spawn(async move {
+        while let Ok(accepted) = net::accept(&listener).await {
+            if !admits() {
+                continue;
+            }
+            let network = network.clone();
+            let is_peer = is_peer.clone();
+            tokio::spawn(async move {
+                let mut stream = network.admit(accepted).await?;
+                match stream.plane().await? {
+                    Some(Plane::Relay) => network.serve_relay(stream, is_peer).await,
+                    _ => serve(stream, 9, |_| Ok(Echo)).await,
+                }
+            });
+        }
+    });
+    addr
+}
+
+#[tokio::test]
+async fn a_relay_leads_only_to_its_peers_and_lends_nobody_its_certificate() {
+    crate::freeze_clock();
+    let authority = Authority::new();
+    let daemon = authority.network(&["127.0.0.1"], &DAEMON);
+    for is_peer in [true, false] {
+        // The target takes only the connection that follows a request to the relay.
+        let announced = Arc::new(AtomicBool::new(false));
+        let expected = announced.clone();
+        let admits = move || expected.swap(false, Ordering::SeqCst);
+        let target = start_relaying(daemon.clone(), admits, |_| false).await;
+        let announce = move |_: &str| {
+            announced.store(is_peer, Ordering::SeqCst);
+            is_peer
+        };
+        let relay = start_relaying(daemon.clone(), || true, announce).await;
+        if !is_peer {
+            let mut stream = daemon.connect(relay, Plane::Relay).await.expect("connect");
+            let to = target.to_string();
+            let request = [&[b'T', u8::try_from(to.len()).unwrap(), 0], to.as_bytes()].concat();
+            stream.write_all(&request).await.expect("send");
+            stream.flush().await.expect("send");
+            stream.read_u8().await.expect_err("the relay does not agree");
+            continue;
+        }
+        let client = authority.network(&[], &CLIENT).with_probes(tokio::runtime::Handle::current());
+        client.add_relays(&[target.to_string(), relay.to_string()]);
+        connect(&client, target).await.expect_err("the direct link is broken");
+        client.suspect(&target.to_string());
+        while client.broken_links().is_empty() {
+            tokio::task::yield_now().await;
+        }
+        let link = connect(&client, target).await.expect("connect through the relay");
+        let big = Bytes::from(vec![7; 1 << 20]);
+        let reply = link.call(Opcode::Status, b"", smallvec![big.clone()]).await;
+        assert_eq!(reply.expect("a reply").payload(), big);
+        let as_daemon = Link::connect(&client, target, &hello(Role::Chunkserver)).await;
+        assert!(matches!(as_daemon, Err(LinkError::Refused { status: Status::Forbidden, .. })));
     }
 }

@@ -230,7 +230,12 @@ impl DataDir {
     /// Size and free space of the file system.
     pub fn usage(&self) -> Result<DiskUsage> {
         if ogee_common::sim::running() {
-            return Ok(DiskUsage { total_bytes: 1 << 40, free_bytes: 1 << 39 });
+            let is_full = crate::simulated::faults()
+                .is_some_and(|plan| plan.is_full.load(std::sync::atomic::Ordering::Relaxed));
+            return Ok(DiskUsage {
+                total_bytes: 1 << 40,
+                free_bytes: if is_full { 0 } else { 1 << 39 },
+            });
         }
         let root = &self.inner.root;
         let stat = rustix::fs::statvfs(root)

@@ -70,6 +70,7 @@ pub struct FaultPlan {
     rules: Mutex<Vec<FaultRule>>,
     unflushed: Mutex<Option<UnflushedPages>>,
     dead: AtomicBool,
+    pub(crate) is_full: AtomicBool,
     fired: AtomicU64,
 }
 
@@ -77,6 +78,11 @@ impl FaultPlan {
     /// A plan without rules.
     pub fn new() -> Arc<Self> {
         Arc::default()
+    }
+
+    /// Makes a simulated disk report no free space. Writes still succeed, as they do in the reserve.
+    pub fn set_full(&self, is_full: bool) {
+        self.is_full.store(is_full, Ordering::Relaxed);
     }
 
     /// Appends a rule.

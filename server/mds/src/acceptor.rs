@@ -1,4 +1,4 @@
-//! The node's only listening socket, shared by gRPC and Raft.
+//! The node's only listening socket, shared by gRPC, Raft and the relay plane.
 //!
 //! On a plain connection the first byte selects the protocol (`O` starts a data protocol frame, `P`
 //! the HTTP/2 preface). Under TLS, ALPN selects it. Invariants: a silent connection is closed after
@@ -19,8 +19,9 @@ use tokio::task::JoinSet;
 const FIRST_BYTE_TIMEOUT: Duration = Duration::from_secs(5);
 /// Maximum connections queued for the gRPC server.
 const WAITING_MAX: usize = 64;
-/// Limit on unclassified connections plus Raft connections. Others wait in the socket's backlog.
-const CONNECTIONS_MAX: usize = 1024;
+/// Limit on all connections but those of gRPC. Others wait in the socket's backlog. Every client
+/// may need a tunnel at the same time.
+const CONNECTIONS_MAX: usize = 16_384;
 /// Backoff after a failed accept. Running out of file descriptors is transient.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
 
@@ -66,16 +67,19 @@ impl Acceptor {
         let from = accepted.addr();
         let mut stream = match self.network.admit(accepted).await {
             Ok(stream) => stream,
-            Err(error) => {
-                tracing::warn!(target: "controlpath", %from, %error, "a connection is refused");
-                return;
-            }
+            Err(error) => return net::log_refusal(from, &error),
         };
         match tokio::time::timeout(FIRST_BYTE_TIMEOUT, stream.plane()).await {
             Ok(Ok(Some(Plane::Data))) => self.serve_peer(stream).await,
             Ok(Ok(Some(Plane::Control))) => {
                 // An error means that gRPC has stopped; the accept loop is about to stop too.
                 let _ = grpc.send(Ok(stream)).await;
+            }
+            Ok(Ok(Some(Plane::Relay))) => {
+                let is_peer = |to: &str| self.nodes.addrs().iter().any(|addr| addr == to);
+                if let Err(error) = self.network.serve_relay(stream, is_peer).await {
+                    tracing::debug!(target: "controlpath", %from, %error, "a relay connection ended");
+                }
             }
             _ => {}
         }

@@ -2,30 +2,26 @@
 //! Pure; the MDS leader calls it once a second.
 //!
 //! Invariants:
-//! - Leadership moves only if all replicas have been up for a while, no move is in progress, and
-//!   the target has nearly caught up.
+//! - Leadership moves only to an heir that the health model names.
 //! - Afterwards the source still leads at least as many per byte as the target, so balancing
-//!   converges. A chunkserver that is out or slow hands over every copyset that it leads.
+//!   converges. A leader that is out, slow or badly connected hands over in any case.
 //! - At most [`HAND_OVERS_MAX`] transfers run at once, because each briefly pauses its copyset.
 
-use crate::machine::row::CopysetRow;
+use crate::machine::row::ReplicaRow;
 use ogee_common::id::{ChunkserverId, CopysetId, ReplicaId};
-use std::collections::{HashMap, HashSet};
+use std::collections::HashMap;
 
 /// Maximum number of leadership transfers requested at once, cluster-wide.
 pub(crate) const HAND_OVERS_MAX: usize = 2;
-/// A replica at most this many entries behind may become leader: it catches up quickly.
-pub(crate) const BEHIND_MAX: u64 = 1024;
 
 #[derive(Debug, Clone)]
-pub(crate) struct LedCopyset<'a> {
+pub(crate) struct LedCopyset {
     pub(crate) copyset: CopysetId,
-    pub(crate) row: &'a CopysetRow,
     pub(crate) leader: ChunkserverId,
-    /// Applied index of each replica, by chunkserver.
-    pub(crate) applied: HashMap<ChunkserverId, u64>,
-    /// The leader must stay: a move is in progress, or a transfer was requested recently.
-    pub(crate) fixed: bool,
+    /// The replicas that could take over now.
+    pub(crate) heirs: Vec<ReplicaRow>,
+    /// Any heir is better than the leader.
+    pub(crate) must_leave: bool,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -35,12 +31,10 @@ pub(crate) struct HandOver {
     pub(crate) to: ReplicaId,
 }
 
-/// Plans the next transfers. `steady` has the capacities of the chunkservers that have been up for
-/// a while. Those in `out` should lead nothing.
+/// Plans the next transfers. `capacities` has the size of each disk in bytes.
 pub(crate) fn plan(
-    copysets: &[LedCopyset<'_>],
-    steady: &HashMap<ChunkserverId, u64>,
-    out: &HashSet<ChunkserverId>,
+    copysets: &[LedCopyset],
+    capacities: &HashMap<ChunkserverId, u64>,
 ) -> Vec<HandOver> {
     let mut leads: HashMap<ChunkserverId, usize> = HashMap::new();
     for led in copysets {
@@ -50,50 +44,33 @@ pub(crate) fn plan(
     while orders.len() < HAND_OVERS_MAX {
         let of = |id: ChunkserverId| leads.get(&id).copied().unwrap_or(0);
         let density = |id, leads: usize| {
-            ((leads as u128) << 64) / u128::from(steady.get(&id).map_or(1, |bytes| *bytes).max(1))
+            ((leads as u128) << 64)
+                / u128::from(capacities.get(&id).map_or(1, |bytes| *bytes).max(1))
         };
-        // Transfers away from a chunkserver that is out come first.
-        let gain = |from, to| match out.contains(&from) {
+        let gain = |led: &LedCopyset, to| match led.must_leave {
             true => Some(u128::MAX),
-            false => density(from, of(from) - 1).checked_sub(density(to, of(to) + 1)),
+            false => density(led.leader, of(led.leader) - 1).checked_sub(density(to, of(to) + 1)),
         };
         let busy: Vec<CopysetId> = orders.iter().map(|o| o.copyset).collect();
         let open = copysets.iter().filter(|led| !busy.contains(&led.copyset));
-        let choices = open.flat_map(|led| heirs(led, steady, out).map(move |heir| (led, heir)));
+        let choices = open.flat_map(|led| led.heirs.iter().map(move |heir| (led, heir)));
         let best = choices
-            .filter_map(|(led, heir)| Some((gain(led.leader, heir.0)?, led, heir)))
+            .filter_map(|(led, heir)| Some((gain(led, heir.chunkserver)?, led, heir)))
             .max_by_key(|(gain, led, heir)| {
-                (*gain, std::cmp::Reverse((of(heir.0), led.copyset, heir.1)))
+                (*gain, std::cmp::Reverse((of(heir.chunkserver), led.copyset, heir.replica)))
             });
-        let Some((_, led, (chunkserver, to))) = best else { break };
-        orders.push(HandOver { copyset: led.copyset, from: led.leader, to });
+        let Some((_, led, heir)) = best else { break };
+        orders.push(HandOver { copyset: led.copyset, from: led.leader, to: heir.replica });
         *leads.entry(led.leader).or_default() -= 1;
-        *leads.entry(chunkserver).or_default() += 1;
+        *leads.entry(heir.chunkserver).or_default() += 1;
     }
     orders
-}
-
-/// The replicas that could take over as leader.
-fn heirs<'a>(
-    led: &'a LedCopyset<'a>,
-    steady: &'a HashMap<ChunkserverId, u64>,
-    out: &'a HashSet<ChunkserverId>,
-) -> impl Iterator<Item = (ChunkserverId, ReplicaId)> + 'a {
-    let applied = |id| led.applied.get(&id).copied().unwrap_or(0);
-    let whole = !led.fixed && led.row.replicas.iter().all(|r| steady.contains_key(&r.chunkserver));
-    let heirs = led.row.replicas.iter().filter(move |r| {
-        whole
-            && r.chunkserver != led.leader
-            && !out.contains(&r.chunkserver)
-            && applied(r.chunkserver).saturating_add(BEHIND_MAX) >= applied(led.leader)
-    });
-    heirs.map(|r| (r.chunkserver, r.replica))
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::machine::row::ReplicaRow;
+    use crate::machine::row::CopysetRow;
     use ogee_common::id::PoolId;
     use proptest::prelude::*;
 
@@ -106,14 +83,11 @@ mod tests {
         CopysetRow { pool: PoolId(1), conf_epoch: 1, replicas: on.iter().map(replica).collect() }
     }
 
-    fn led(copyset: u32, row: &CopysetRow, leader: u32) -> LedCopyset<'_> {
+    fn led(copyset: u32, row: &CopysetRow, leader: u32) -> LedCopyset {
         let copyset = CopysetId(copyset);
         let leader = ChunkserverId(leader);
-        LedCopyset { copyset, row, leader, applied: HashMap::new(), fixed: false }
-    }
-
-    fn ids(ids: impl IntoIterator<Item = u32>) -> HashSet<ChunkserverId> {
-        ids.into_iter().map(ChunkserverId).collect()
+        let heirs = row.replicas.iter().filter(|r| r.chunkserver != leader).copied().collect();
+        LedCopyset { copyset, leader, heirs, must_leave: false }
     }
 
     fn equal(all: impl IntoIterator<Item = u32>) -> HashMap<ChunkserverId, u64> {
@@ -129,36 +103,20 @@ mod tests {
             .map(|((c, r), l)| led(c, r, l))
             .collect();
         let mut sizes = equal(1..=3);
-        assert_eq!(plan(&now, &sizes, &ids([])), []);
+        assert_eq!(plan(&now, &sizes), []);
         sizes.insert(ChunkserverId(3), 2 << 40);
-        let heirs: Vec<u64> = plan(&now, &sizes, &ids([])).iter().map(|o| o.to.0 % 100).collect();
+        let heirs: Vec<u64> = plan(&now, &sizes).iter().map(|o| o.to.0 % 100).collect();
         assert_eq!(heirs, [3, 3]);
     }
 
     #[test]
-    fn only_what_is_whole_steady_and_caught_up_changes_hands() {
+    fn an_even_spread_stays_unless_a_leader_must_leave() {
         let r = row(1, &[1, 2, 3]);
         let other = row(2, &[1, 2, 3]);
-        let both =
-            |first: LedCopyset<'_>| plan(&[first, led(2, &other, 1)], &equal(1..=3), &ids([]));
+        let both = |first: LedCopyset| plan(&[first, led(2, &other, 1)], &equal(1..=3));
         assert_eq!(both(led(1, &r, 1)).len(), 1, "one of two goes");
         assert_eq!(both(led(1, &r, 2)), vec![], "one each is even");
-        let behind =
-            LedCopyset { applied: HashMap::from([(ChunkserverId(1), 5000)]), ..led(1, &r, 1) };
-        assert!(
-            both(behind).iter().all(|o| o.copyset == CopysetId(2)),
-            "nobody else has applied that much"
-        );
-        let fixed = LedCopyset { fixed: true, ..led(1, &r, 1) };
-        assert!(both(fixed).iter().all(|o| o.copyset == CopysetId(2)));
-        let pair = [led(1, &r, 1), led(2, &other, 1)];
-        assert_eq!(plan(&pair, &equal(1..=2), &ids([])), vec![], "a replica is not steady");
-        let drained = plan(&pair[..1], &equal(1..=3), &ids([1]));
-        assert_eq!(drained.len(), 1, "who is out leads nothing");
-        assert!(
-            plan(&[led(1, &r, 2)], &equal(1..=3), &ids([1, 3])).is_empty(),
-            "and is given nothing"
-        );
+        assert_eq!(both(LedCopyset { must_leave: true, ..led(1, &r, 2) })[0].to, ReplicaId(103));
     }
 
     proptest! {
@@ -169,9 +127,9 @@ mod tests {
             let rows: Vec<CopysetRow> = (1..=copysets).map(|c| row(c, &all)).collect();
             let mut leaders: Vec<u32> = seeds.iter().take(copysets as usize).map(|s| s % servers + 1).collect();
             for _ in 0..60 {
-                let now: Vec<LedCopyset<'_>> =
+                let now: Vec<LedCopyset> =
                     (1u32..).zip(&rows).zip(&leaders).map(|((c, r), l)| led(c, r, *l)).collect();
-                let orders = plan(&now, &equal(1..=servers), &ids([]));
+                let orders = plan(&now, &equal(1..=servers));
                 prop_assert!(orders.len() <= HAND_OVERS_MAX);
                 for order in orders {
                     let at = order.copyset.0 as usize - 1;

@@ -53,9 +53,11 @@ async fn run_once(core: &Core) -> Result<(), CallError> {
     core.begin_lead().await?;
     // The remaining tasks must not act on outdated metadata.
     core.lead().await?;
+    let health = core.health_facts()?;
+    core.balance_leads(&health);
+    core.record_events(&health).await?;
     core.save_high_water_marks().await?;
     core.manage_replicas().await?;
-    core.balance_leads()?;
     core.settle_snapshots().await?;
     core.shorten_long_chains().await?;
     core.empty_trash().await?;

@@ -5,6 +5,7 @@
 //!
 //! - `machine`: the replicated state machine, pure over rows. `log`: the interface to Raft.
 //! - `placement`, `segments`: planners. `service`: gRPC. `nodes`: MDS membership.
+//! - `health`: the pure model behind status, `ok-to-stop` and the choice of leaders.
 //! - `client_registry`, `liveness`, `claims`: the leader's in-memory state. `leader_tasks`: its
 //!   background work.
 //!
@@ -21,6 +22,7 @@ mod error;
 #[doc(hidden)]
 pub mod fuzzing;
 mod growth;
+mod health;
 mod identity;
 mod leader_tasks;
 mod liveness;

@@ -1,22 +1,25 @@
-//! The leader's in-memory view of chunkservers: last heartbeat, free space and copyset leaders.
+//! The leader's in-memory view of chunkservers and clients: their last reports, and who leads.
 //!
 //! Used by heartbeats, listings and segment placement. Invariants: safety does not depend on this
 //! state, so it is not replicated and a new leader starts empty. A chunkserver counts as up until
 //! it has had time to report. The report with the highest term decides who leads a copyset. Memory
-//! is bounded by the number of chunkservers and copysets.
+//! is bounded by the number of chunkservers, copysets and clients.
 
 use crate::balance::HandOver;
+use crate::health::{CLIENT_SILENT_AFTER, DaemonFacts, DiskFacts, Presence, ReplicaFacts};
 use crate::slow::{LoadHistories, LoadHistory};
 use ogee_common::clock::{self, Instant};
 use ogee_common::id::{ChunkserverId, CopysetId, ReplicaId, Term};
 use ogee_common::limits::HEARTBEAT_DOWN_AFTER;
-use ogee_proto::mds::{DiskLoad, Scrub, ScrubOrder, ScrubReport};
+use ogee_proto::mds::{
+    BrokenLink, ClientReport, CopysetReport, DiskLoad, Scrub, ScrubOrder, ScrubReport,
+};
 use parking_lot::Mutex;
-use std::collections::{HashMap, HashSet};
+use std::collections::{BTreeMap, HashMap, HashSet};
 use std::time::Duration;
 
-/// A lagging replica that applies nothing for this long counts as stuck.
-const STUCK_AFTER: Duration = Duration::from_secs(30);
+/// Minimum uptime before a chunkserver takes part in leadership transfers or rebalancing.
+pub(crate) const STEADY_FOR: Duration = Duration::from_secs(10);
 
 /// Minimum time between two leadership transfers of one copyset.
 const COOL_DOWN: Duration = Duration::from_secs(20);
@@ -47,6 +50,8 @@ pub(crate) struct Vitals {
     pub(crate) version: String,
     /// Newest feature level that its build supports.
     pub(crate) level: u32,
+    pub(crate) broken_links: Vec<BrokenLink>,
+    pub(crate) clock_skew_ms: i64,
 }
 
 impl Vitals {
@@ -89,6 +94,33 @@ pub(crate) struct ReportedLeader {
     pub(crate) term: Term,
 }
 
+/// Measures the lag of a replica in time, because a number of entries says nothing about it.
+#[derive(Debug, Clone, Copy)]
+struct ReplicaProgress {
+    applied: u64,
+    /// It has all that its leader had applied at this time.
+    current_at: Instant,
+    /// The leader's index at `goal_at`, which is the next one to reach.
+    goal: u64,
+    goal_at: Instant,
+}
+
+impl ReplicaProgress {
+    fn advance(&mut self, applied: u64, leader_applied: u64, now: Instant) {
+        self.applied = applied;
+        if applied >= self.goal.min(leader_applied) {
+            self.current_at = if applied >= leader_applied { now } else { self.goal_at };
+            self.goal = leader_applied;
+            self.goal_at = now;
+        }
+    }
+}
+
+/// How far a wall clock that has just shown `unix_ms` is ahead of ours; 0 if it was not reported.
+pub(crate) fn clock_skew_ms(unix_ms: u64) -> i64 {
+    if unix_ms == 0 { 0 } else { unix_ms.wrapping_sub(clock::unix_ms()).cast_signed() }
+}
+
 #[derive(Debug, Default)]
 struct LivenessState {
     loads: LoadHistories,
@@ -96,9 +128,10 @@ struct LivenessState {
     since: Option<Instant>,
     seen: HashMap<ChunkserverId, (Instant, Vitals)>,
     leaders: HashMap<CopysetId, ReportedLeader>,
-    applied: HashMap<(CopysetId, ChunkserverId), u64>,
-    /// When each lagging replica last made progress.
-    lagging: HashMap<(CopysetId, ChunkserverId), Instant>,
+    progress: HashMap<(CopysetId, ChunkserverId), ReplicaProgress>,
+    /// The replicas in each chunkserver's last heartbeat.
+    replicas: HashMap<ChunkserverId, BTreeMap<ReplicaId, ReplicaFacts>>,
+    clients: BTreeMap<u64, (Instant, ClientReport)>,
     /// Start of each chunkserver's unbroken run of healthy heartbeats.
     steady: HashMap<ChunkserverId, Instant>,
     /// Chunkservers whose address another one has taken. They count as down without a timeout.
@@ -233,31 +266,95 @@ impl Liveness {
         self.0.lock().leaders.remove(&copyset);
     }
 
-    pub(crate) fn applies(&self, copyset: CopysetId, id: ChunkserverId, index: u64) {
-        let mut state = self.0.lock();
-        let before = state.applied.insert((copyset, id), index);
-        let leader = state.leaders.get(&copyset).map(|leader| leader.chunkserver);
-        let has_all = leader.is_none_or(|leader| {
-            state.applied.get(&(copyset, leader)).is_none_or(|most| index >= *most)
-        });
-        if has_all {
-            state.lagging.remove(&(copyset, id));
-        } else if before != Some(index) {
-            state.lagging.insert((copyset, id), clock::now());
-        } else {
-            state.lagging.entry((copyset, id)).or_insert_with(clock::now);
+    /// Takes the copyset reports of a heartbeat.
+    pub(crate) fn note_replicas(&self, id: ChunkserverId, reports: &[CopysetReport]) {
+        let now = clock::now();
+        let mut replicas = BTreeMap::new();
+        for report in reports {
+            let copyset = CopysetId(report.copyset);
+            let chunkserver = ChunkserverId(report.leader);
+            self.leads(copyset, ReportedLeader { chunkserver, term: Term(report.term) });
+            let leader_applied = self.applied(copyset, self.leader(copyset).chunkserver);
+            let first = ReplicaProgress { applied: 0, current_at: now, goal: 0, goal_at: now };
+            let mut state = self.0.lock();
+            let progress = state.progress.entry((copyset, id)).or_insert(first);
+            progress.advance(report.applied, leader_applied, now);
+            let facts = ReplicaFacts {
+                has_quorum: report.has_quorum,
+                followers: report.followers.iter().copied().map(ReplicaId).collect(),
+                lag: now - progress.current_at,
+            };
+            replicas.insert(ReplicaId(report.replica), facts);
+        }
+        self.0.lock().replicas.insert(id, replicas);
+    }
+
+    /// What the heartbeats of the chunkserver at `addr` tell the health model.
+    pub(crate) fn disk_facts(&self, id: ChunkserverId, addr: String) -> DiskFacts {
+        let (vitals, silent) = self.vitals(id);
+        let is_slow = self.slow(id).is_some();
+        let state = self.0.lock();
+        let presence = match vitals {
+            _ if silent >= HEARTBEAT_DOWN_AFTER || state.displaced.contains(&id) => {
+                Presence::Silent
+            }
+            None => Presence::Awaited,
+            Some(_) => Presence::Reporting,
+        };
+        let daemon = DaemonFacts { addr, presence, silent, ..DaemonFacts::default() };
+        let Some(vitals) = vitals.filter(|_| presence == Presence::Reporting) else {
+            return DiskFacts { daemon, ..DiskFacts::default() };
+        };
+        let is_steady = state.steady.get(&id).is_some_and(|at| at.elapsed() >= STEADY_FOR);
+        // The first heartbeat after an outage may have been on its way for long.
+        let clock_skew_ms = if is_steady { vitals.clock_skew_ms } else { 0 };
+        let scrub = vitals.scrub;
+        DiskFacts {
+            daemon: DaemonFacts {
+                is_steady,
+                clock_skew_ms,
+                broken_links: vitals.broken_links,
+                ..daemon
+            },
+            is_full: vitals.full,
+            is_slow,
+            unrepaired_pages: if scrub.running {
+                0
+            } else {
+                scrub.bad.saturating_sub(scrub.repaired)
+            },
+            error: vitals.disk_error,
+            damaged: vitals.failed.into_iter().collect(),
+            replicas: state.replicas.get(&id).cloned().unwrap_or_default(),
+            ..DiskFacts::default()
         }
     }
 
-    /// Whether a replica lags and has stopped making progress, although its chunkserver is up.
-    pub(crate) fn is_stuck(&self, copyset: CopysetId, id: ChunkserverId) -> bool {
-        let since = self.0.lock().lagging.get(&(copyset, id)).copied();
-        since.is_some_and(|at| at.elapsed() >= STUCK_AFTER) && self.is_up(id)
+    pub(crate) fn note_client(&self, report: ClientReport) {
+        self.0.lock().clients.insert(report.client, (clock::now(), report));
+    }
+
+    /// Gives a client that attaches its first volume the time to report.
+    pub(crate) fn expect_client(&self, client: u64) {
+        let clients = &mut self.0.lock().clients;
+        let first = || (clock::now(), ClientReport { client, ..ClientReport::default() });
+        let (at, _) = clients.entry(client).or_insert_with(first);
+        *at = clock::now();
+    }
+
+    /// The recent reports of clients, and the presence of all other clients.
+    pub(crate) fn client_reports(&self) -> (Vec<ClientReport>, Presence) {
+        let mut state = self.0.lock();
+        let is_recent = |at: Instant| at.elapsed() < CLIENT_SILENT_AFTER;
+        state.clients.retain(|_, (at, _)| is_recent(*at));
+        let others =
+            if state.since.is_none_or(is_recent) { Presence::Awaited } else { Presence::Silent };
+        (state.clients.values().map(|(_, report)| report.clone()).collect(), others)
     }
 
     /// A replica's last reported applied index; 0 if it never reported.
     pub(crate) fn applied(&self, copyset: CopysetId, id: ChunkserverId) -> u64 {
-        self.0.lock().applied.get(&(copyset, id)).copied().unwrap_or(0)
+        self.0.lock().progress.get(&(copyset, id)).map_or(0, |progress| progress.applied)
     }
 
     /// Chunkservers that have been up for `least` or longer.
@@ -391,6 +488,8 @@ mod tests {
             protocol: 3,
             version: String::new(),
             level: 1,
+            broken_links: vec![],
+            clock_skew_ms: 0,
         }
     }
 
@@ -437,32 +536,25 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_replica_that_applies_nothing_while_others_do_is_stuck() {
+    async fn lag_is_measured_in_time_and_not_in_entries() {
         let live = Liveness::default();
-        let copyset = CopysetId(3);
-        let leader = ChunkserverId(1);
-        let slow = ChunkserverId(2);
-        let heartbeat = |most, own| {
-            for id in [leader, slow] {
-                live.heard(id, vitals(""));
+        let second = Duration::from_secs(1);
+        let lag_after = async |leader_applied, follower_applied| {
+            tokio::time::advance(second).await;
+            for (id, applied) in [(1, leader_applied), (2, follower_applied)] {
+                let report = CopysetReport { leader: 1, term: 1, applied, ..Default::default() };
+                live.heard(ChunkserverId(id), vitals(""));
+                live.note_replicas(ChunkserverId(id), &[report]);
             }
-            live.applies(copyset, leader, most);
-            live.applies(copyset, slow, own);
+            live.disk_facts(ChunkserverId(2), String::new()).replicas[&ReplicaId(0)].lag
         };
-        live.leads(copyset, ReportedLeader { chunkserver: leader, term: Term(1) });
-        for n in 0..70 {
-            heartbeat(100 + n, 50 + n);
-            tokio::time::advance(Duration::from_secs(1)).await;
+        for n in 1..10 {
+            assert!(lag_after(n * 5000 + 4000, n * 5000).await <= second, "it keeps pace");
         }
-        assert!(!live.is_stuck(copyset, slow), "it is behind, and it moves");
-        for _ in 0..31 {
-            heartbeat(200, 119);
-            tokio::time::advance(Duration::from_secs(1)).await;
+        assert_eq!(lag_after(60_000, 60_000).await, Duration::ZERO);
+        for n in 1..20 {
+            assert_eq!(lag_after(60_001, 60_000).await, n * second, "it lacks one entry");
         }
-        heartbeat(200, 119);
-        assert!(live.is_stuck(copyset, slow) && !live.is_stuck(copyset, leader));
-        heartbeat(200, 200);
-        assert!(!live.is_stuck(copyset, slow));
     }
 
     #[test]

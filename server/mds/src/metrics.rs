@@ -2,6 +2,7 @@
 //!
 //! Invariant: a scrape never blocks commands. Only the leader exports cluster health.
 
+use crate::health::{ProblemKind, Severity};
 use crate::machine::row::{
     ChunkserverRow, CopysetRow, DeletedVolumeRow, SnapshotRow, TaskRow, VolumeRow,
 };
@@ -79,6 +80,14 @@ impl Metrics {
         let Ok(status) = self.core.known_status(&scene) else { return Ok(()) };
         self.disks(&scene, page)?;
         self.backups(page)?;
+        let of_kind = |kind: &ProblemKind| {
+            status.problems.iter().filter(|problem| problem.kind == kind.as_str()).count() as u64
+        };
+        let counts = ProblemKind::ALL.iter().map(|kind| (kind.as_str(), of_kind(kind)));
+        page.gauges("mds_problems", "Problems that ogee status shows", "kind", counts)?;
+        let present = ProblemKind::ALL.iter().filter(|kind| of_kind(kind) > 0);
+        let health = present.map(|kind| kind.severity()).max().unwrap_or(Severity::Served);
+        page.gauge("mds_health", "0 if OK, 1 if at risk, 2 if guests wait", health as u64)?;
         let down = status.mds.iter().filter(|node| !node.up).count();
         let mut count = |name, meaning, n: u32| page.gauge(name, meaning, n.into());
         let meaning = "Chunkservers that report, as the leader sees it";

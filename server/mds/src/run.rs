@@ -95,6 +95,7 @@ async fn bootstrap_and_serve(
     network
         .check_own_name(&config.own_addr(), addrs.public)
         .map_err(MdsError::at(Stage::Certificate))?;
+    let network = network.with_probes(tokio::runtime::Handle::current());
     let claimed = (config.clone(), network.clone());
     let opened = sim::spawn_blocking(move || -> Result<_, MdsError> {
         let (config, network) = claimed;

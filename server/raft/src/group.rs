@@ -17,7 +17,11 @@ use openraft::{ChangeMembers, ServerState};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
+use std::time::Duration;
 use tokio::sync::watch;
+
+/// Longer than an election, so that a change of leader does not show as an outage.
+const CONTACT_WINDOW: Duration = Duration::from_secs(3);
 
 /// One replica of one group. Clones are the same replica.
 #[derive(Clone)]
@@ -125,6 +129,18 @@ impl RaftGroup {
         let now = clock::now();
         let heard = self.0.lease.held(term, self.0.id.0, &[BTreeSet::from([replica.0])], now);
         heard.is_some_and(|at| now < at + self.0.tuning.lease())
+    }
+
+    /// Whether this replica has seen a leader with a majority within the last three seconds.
+    pub fn has_quorum(&self) -> bool {
+        let seen = *self.0.quorum_seen.lock();
+        self.0.is_running() && seen.is_some_and(|at| at.elapsed() < CONTACT_WINDOW)
+    }
+
+    /// The replicas that have answered this leader within that time. Empty on a follower.
+    pub fn followers(&self) -> Vec<ReplicaId> {
+        let answering = self.0.lease.answering(self.leader().term.0, CONTACT_WINDOW);
+        answering.into_iter().map(ReplicaId).collect()
     }
 
     /// Index of the last entry applied here; 0 if none.

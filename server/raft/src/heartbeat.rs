@@ -93,7 +93,7 @@ async fn exchange(links: Arc<Links>, peer: u32, lines: Vec<OutgoingHeartbeat>) {
 }
 
 /// Answers the heartbeat frame of another process.
-pub(crate) fn receive(replicas: &Replicas, message: &[u8], responder: Responder) {
+pub(crate) fn receive(replicas: &Replicas, from: u32, message: &[u8], responder: Responder) {
     let heartbeats = match codec::decode_heartbeats(message) {
         Ok(heartbeats) => heartbeats,
         Err(error) => {
@@ -104,10 +104,9 @@ pub(crate) fn receive(replicas: &Replicas, message: &[u8], responder: Responder)
     let now = clock::now();
     let mut refused: Vec<u32> = Vec::new();
     for (position, heartbeat) in (0..).zip(&heartbeats) {
-        if !replicas
-            .get(heartbeat.group)
-            .is_some_and(|replica| replica.accept_heartbeat(heartbeat, now))
-        {
+        if !replicas.get(heartbeat.group).is_some_and(|replica| {
+            !replica.ignores(from) && replica.accept_heartbeat(heartbeat, now)
+        }) {
             refused.push(position);
         }
     }

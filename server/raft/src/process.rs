@@ -39,10 +39,14 @@ use openraft::errors::Fatal;
 use openraft::metrics::RaftServerMetrics;
 use openraft::type_config::alias::WatchReceiverOf;
 use openraft::{Raft, RaftLogReader as _};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Weak};
+use std::time::Duration;
 use tokio::sync::{Notify, watch};
+
+/// How often the Raft layer looks at the results of link probes.
+const MONITOR_INTERVAL: Duration = Duration::from_millis(500);
 
 /// Why a replica was not opened.
 #[derive(Debug, thiserror::Error)]
@@ -133,6 +137,7 @@ impl RaftProcess {
         if tuning.validate().is_ok() {
             tokio::spawn(run_ticker(Arc::downgrade(&this), tuning));
         }
+        tokio::spawn(monitor_links(Arc::downgrade(&this)));
         tokio::spawn(watch_log(this.wal.ended(), Arc::downgrade(&this)));
         this
     }
@@ -251,6 +256,7 @@ impl RaftProcess {
             lease: net.lease,
             grants: Arc::default(),
             heartbeats: HeartbeatCount::default(),
+            quorum_seen: parking_lot::Mutex::new(None),
             previous_commit: AtomicU64::new(0),
             gone: net.gone,
             reversions: net.reversions,
@@ -264,12 +270,13 @@ impl RaftProcess {
         })
     }
 
-    /// Handles one Raft or fetch request. Call it in arrival order, on the connection's task.
+    /// Handles one Raft or fetch request of the process `from`. Call it in arrival order, on the
+    /// connection's task.
     #[allow(clippy::needless_pass_by_value)] // a handler owns its frame
-    pub fn handle(&self, frame: Frame, responder: Responder) {
+    pub fn handle(&self, from: u32, frame: Frame, responder: Responder) {
         let opcode = frame.header.opcode;
         if opcode == Opcode::RaftHeartbeat {
-            return heartbeat::receive(&self.groups, frame.op_header(), responder);
+            return heartbeat::receive(&self.groups, from, frame.op_header(), responder);
         }
         self.appends.fetch_add(u64::from(opcode == Opcode::RaftAppend), Ordering::Relaxed);
         let head = frame.body.slice(..frame.op_header().len());
@@ -278,6 +285,9 @@ impl RaftProcess {
             Err(error) => return responder.bad_request(&error),
         };
         match self.groups.get(head.group) {
+            Some(replica) if opcode != Opcode::FetchPages && replica.ignores(from) => {
+                responder.status(Status::NotReady);
+            }
             Some(replica) => inbound::dispatch(&replica, opcode, head, frame.payload(), responder),
             None => responder.status(Status::NotReady),
         }
@@ -444,6 +454,20 @@ async fn run_ticker(process: Weak<RaftProcess>, tuning: RaftTuning) {
     }
 }
 
+/// Keeps the links to all members of all groups probed, until the process is dropped.
+async fn monitor_links(process: Weak<RaftProcess>) {
+    loop {
+        tokio::time::sleep(MONITOR_INTERVAL).await;
+        let Some(process) = process.upgrade() else { return };
+        let mut peers = BTreeSet::new();
+        process.groups.for_each(|replica| {
+            let metrics = replica.metrics.borrow_watched();
+            peers.extend(metrics.membership_config.nodes().map(|(_, node)| node.process));
+        });
+        process.links.monitor(peers);
+    }
+}
+
 /// Publishes the [`GroupState`] until the replica's core stops.
 async fn publish_state(
     (group, replica): (u64, u64),
@@ -504,7 +528,7 @@ impl PeerConnection {
 
 impl Handler for PeerConnection {
     fn handle(&self, frame: Frame, responder: Responder) {
-        self.process.handle(frame, responder);
+        self.process.handle(self.peer, frame, responder);
     }
 
     fn closed(&self) {

@@ -74,6 +74,8 @@ pub(crate) struct Replica {
     pub(crate) gone: Arc<AtomicU64>,
     /// Followers that lost acknowledged entries.
     pub(crate) reversions: Arc<LogReversions>,
+    /// When this replica last knew of a leader with a majority. Only for reports.
+    pub(crate) quorum_seen: Mutex<Option<Instant>>,
     /// The commit index at the time of the previous heartbeat.
     pub(crate) previous_commit: AtomicU64,
     /// The replica grants no vote before this time: it may have granted a lease before restarting.
@@ -177,6 +179,24 @@ impl Replica {
         self.grants.arrival()
     }
 
+    /// Whether to treat the requests of `process` as lost, which is always safe.
+    ///
+    /// Behind a closed port or a wrong MTU, a leader can still send heartbeats, and would stay
+    /// leader while no client reaches it. So a replica neither follows nor elects a process that it
+    /// cannot reach itself, unless it has no majority otherwise (ADR 0026).
+    pub(crate) fn ignores(&self, process: u32) -> bool {
+        let unreachable = self.links.unreachable.lock();
+        if !unreachable.contains(&process) {
+            return false;
+        }
+        let metrics = self.metrics.borrow_watched();
+        let members = &metrics.membership_config;
+        let is_reached =
+            |id: &&u64| members.get_node(id).is_some_and(|n| !unreachable.contains(&n.process));
+        let configs = members.get_joint_config();
+        configs.iter().all(|voters| 2 * voters.iter().filter(is_reached).count() > voters.len())
+    }
+
     /// Returns whether this replica accepts `heartbeat`. If so, it grants the leader a lease from
     /// `now`.
     pub(crate) fn accept_heartbeat(&self, heartbeat: &Heartbeat, now: Instant) -> bool {
@@ -184,6 +204,10 @@ impl Replica {
             return false;
         }
         let metrics = self.metrics.borrow_watched();
+        if metrics.current_term == heartbeat.term {
+            // A leader without a majority sends none.
+            *self.quorum_seen.lock() = Some(now);
+        }
         let follows = metrics.running_state.is_ok()
             && matches!(metrics.state, ServerState::Follower | ServerState::Learner)
             && metrics.current_term == heartbeat.term
@@ -249,6 +273,9 @@ impl Replica {
         match state {
             ServerState::Leader if tick.heartbeat => {
                 self.timer.heard();
+                if self.leads_surely(tick.now) {
+                    *self.quorum_seen.lock() = Some(tick.now);
+                }
                 if self.wants_heartbeat() {
                     // If the core's queue is full, it is busy enough not to need a heartbeat.
                     let _ = poll_once::ready(self.raft.trigger().heartbeat());

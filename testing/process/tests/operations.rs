@@ -59,6 +59,12 @@ fn full_disks_give_replicas_to_new_hosts() -> Result<()> {
 }
 
 #[test]
+#[ignore = "needs root, nftables and qemu-io"]
+fn guests_go_on_over_half_broken_links() -> Result<()> {
+    scenario("links")
+}
+
+#[test]
 #[ignore = "needs root, fio and Prometheus"]
 fn alerts_fire_after_their_faults_and_at_no_other_time() -> Result<()> {
     scenario("alerts")

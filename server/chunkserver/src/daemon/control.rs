@@ -263,6 +263,8 @@ impl Control {
             version: BUILD_VERSION.to_owned(),
             level: feature_level(),
             protocol_min: u32::from(PROTOCOL_MIN),
+            broken_links: self.mds.network.broken_links(),
+            unix_ms: ogee_common::clock::unix_ms(),
             load: Some(self.load.report(&self.store)),
         }
     }

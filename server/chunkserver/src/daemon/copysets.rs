@@ -541,6 +541,8 @@ impl Copysets {
                 mds::CopysetReport {
                     voters: ids(voters),
                     learners: ids(learners),
+                    has_quorum: h.group.has_quorum(),
+                    followers: h.group.followers().into_iter().map(|replica| replica.0).collect(),
                     copyset: h.copyset.0,
                     replica: h.replica.0,
                     leader: leader.process,

@@ -4,6 +4,7 @@
 //! queues the proposal before the next frame is handled. A payload that fails its checksums never
 //! reaches the log. Every client read passes the lease barrier first.
 
+use super::control::PeerAddresses;
 use super::copysets::{Copysets, HostedReplica};
 use super::sessions::{SessionGuard, Sessions};
 use crate::copyset::{ReadAnswer, ReadError, ReadOutcome};
@@ -28,6 +29,8 @@ pub(super) struct DataServer {
     pub(super) cluster: [u8; 16],
     pub(super) process: Arc<RaftProcess>,
     pub(super) copysets: Arc<Copysets>,
+    /// Clients may ask for a tunnel to these.
+    pub(super) peers: Arc<PeerAddresses>,
     pub(super) sessions: Arc<Sessions>,
 }
 

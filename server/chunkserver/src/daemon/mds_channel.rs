@@ -29,7 +29,7 @@ pub(super) struct MdsChannel {
     learned: Mutex<Vec<Address>>,
     /// The data directory, once it is open.
     dir: OnceLock<DataDir>,
-    network: Network,
+    pub(super) network: Network,
     /// The client that worked last, with its address.
     current: Mutex<Option<(Address, MdsClient<Channel>)>>,
 }
@@ -98,6 +98,7 @@ impl MdsChannel {
         let mut last = Status::unavailable("no MDS address");
         let mut next = self.current.lock().clone();
         let mut others = self.addresses();
+        self.network.add_relays(&others.iter().map(ToString::to_string).collect::<Vec<_>>());
         rng::shuffle(&mut others);
         // Names are tried last, so that a dead name server delays no heartbeat.
         others.sort_by_key(|addr| !addr.is_name());
@@ -127,6 +128,7 @@ impl MdsChannel {
                     last = status;
                 }
                 Err(status) if is_unreachable(status.code()) => {
+                    self.network.suspect(&addr.to_string());
                     *self.current.lock() = None;
                     last = status;
                     tokio::time::sleep(rng::jitter(RETRY_PAUSE)).await;

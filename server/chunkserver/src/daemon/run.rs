@@ -28,7 +28,7 @@ use ogee_disk::{DataDir, MetaStore, StoreError};
 use ogee_metrics::MetricsServer;
 use ogee_proto::data::{Role, use_frame_arena};
 use ogee_proto::link::serve;
-use ogee_proto::net::{self, Address, Network};
+use ogee_proto::net::{self, Address, Network, Plane};
 use ogee_proto::service_manager::notify_ready;
 use ogee_raft::{AddressBook as _, Identity, RaftProcess, RaftTuning, Wal, WalError, WalOptions};
 use std::net::SocketAddr;
@@ -99,7 +99,8 @@ impl Process {
         let metrics_addr = Address::local_if_any(config.metrics.as_ref()).await;
         let network = Network::new(config.tls.as_ref())
             .and_then(|network| network.check_own_name(&config.listen, addr).map(|()| network))
-            .map_err(|e| Kind::Certificate.error("read certificates for", &path, e))?;
+            .map_err(|e| Kind::Certificate.error("read certificates for", &path, e))?
+            .with_probes(tokio::runtime::Handle::current());
         // The MDS must hear the IP address, not the name.
         let config = &ChunkserverConfig { listen: addr.into(), ..config.clone() };
         let mds = Arc::new(MdsChannel::new(config.mds.clone(), network.clone()));
@@ -132,6 +133,7 @@ impl Process {
             cluster,
             process: raft.clone(),
             copysets: copysets.clone(),
+            peers: addresses.clone(),
             sessions: Arc::default(),
         });
         let control = Arc::new(Control {
@@ -366,14 +368,16 @@ async fn accept_all(listener: net::Listener, network: Network, server: Arc<DataS
 
 async fn serve_one(accepted: net::Accepted, network: Network, server: Arc<DataServer>) {
     let peer = accepted.addr();
-    let stream = match network.admit(accepted).await {
+    let mut stream = match network.admit(accepted).await {
         Ok(stream) => stream,
-        Err(error) => {
-            tracing::warn!(target: "datapath", %peer, %error, "a connection is refused");
-            return;
-        }
+        Err(error) => return net::log_refusal(peer, &error),
     };
-    if let Err(error) = serve(stream, server.own, |hello| server.accept(hello)).await {
+    let is_peer = |to: &str| server.peers.all().iter().any(|(_, addr)| addr.to_string() == to);
+    let served = match stream.plane().await {
+        Ok(Some(Plane::Relay)) => network.serve_relay(stream, is_peer).await,
+        _ => serve(stream, server.own, |hello| server.accept(hello)).await,
+    };
+    if let Err(error) = served {
         tracing::debug!(target: "datapath", %peer, %error, "connection ended");
     }
 }

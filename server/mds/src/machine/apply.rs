@@ -12,9 +12,9 @@ use super::row::{Counter, RebalanceLimitRow, RequestOrderRow, RequestRow};
 use super::snapshots::NewSnapshot;
 use super::tx::{RowError, Tx};
 use super::{
-    Halt, Step, attach, backups, clones, flatten, groups, identity, level, moves, namespace, nodes,
-    options, pools, recovery, salvage, schedules, service_tasks, snapshots, taking, tasks,
-    topology, trash, version,
+    Halt, Step, attach, backups, clones, events, flatten, groups, identity, level, moves,
+    namespace, nodes, options, pools, recovery, salvage, schedules, service_tasks, snapshots,
+    taking, tasks, topology, trash, version,
 };
 use ogee_common::id::PoolId;
 
@@ -180,6 +180,7 @@ fn run(tx: &mut Tx<'_>, command: &Command, now_unix_ms: u64) -> Step {
             tx.put(&(), &RebalanceLimitRow(*bytes_per_second));
             Ok(CommandOutcome::Done)
         }
+        Command::RecordProblems { problems } => events::record(tx, problems, now_unix_ms),
         Command::FlattenLayer { layer } => flatten::layer(tx, *layer, now_unix_ms),
     }
 }

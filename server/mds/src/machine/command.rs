@@ -204,6 +204,8 @@ pub(crate) enum Command {
     PauseRebalance { paused: bool },
     /// Limits moves for balance and drains. 0 lifts the limit.
     LimitRebalance { bytes_per_second: u64 },
+    /// These are the cluster's problems now; see [`super::events`].
+    RecordProblems { problems: Vec<super::events::RecordedProblem> },
     /// Starts a move that only removes a replica, or names another replica for it.
     StartRemoval { copyset: CopysetId, conf_epoch: u64, removed: ReplicaId },
     /// The Raft group has committed a membership without this replica.

@@ -86,6 +86,7 @@ pub(crate) const fn needed(command: &Command) -> u32 {
         | C::Identity(_)
         | C::Salvage(_)
         | C::MdsNode(_)
+        | C::RecordProblems { .. }
         | C::FlattenLayer { .. }
         | C::Trash(_)
         | C::PauseRebalance { .. }

@@ -33,6 +33,7 @@ pub(crate) mod backups;
 pub(crate) mod clones;
 pub(crate) mod command;
 pub(crate) mod dump;
+pub(crate) mod events;
 pub(crate) mod flatten;
 pub(crate) mod groups;
 pub(crate) mod identity;

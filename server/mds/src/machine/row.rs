@@ -13,6 +13,7 @@ pub(crate) use service_tasks::{
     ServiceTaskState,
 };
 
+use super::events::{EventRow, OpenProblemsRow};
 use super::key::KeyPart;
 use crate::refusal::CommandRefusal;
 use ogee_common::id::{
@@ -99,6 +100,8 @@ tables! {
     LostCopysetRow = 71 "lost copysets" key CopysetId,
     SalvageRow = 72 "salvages" key CopysetId,
     FormerAncestryRow = 73 "former ancestries" key LayerId,
+    EventRow = 58 "events" key u64,
+    OpenProblemsRow = 59 "open problems" key (),
     DeletedLayersRow = 65 "deleted layers" key LayerId,
 }
 

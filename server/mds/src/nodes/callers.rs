@@ -32,7 +32,7 @@ pub(crate) enum ProbeResult {
 /// Cached gRPC clients for the other nodes.
 #[derive(Debug)]
 pub(crate) struct Callers {
-    network: Network,
+    pub(crate) network: Network,
     clients: Mutex<HashMap<Address, MdsClient<Channel>>>,
 }
 

@@ -282,6 +282,8 @@ impl RosterStore {
             level: feature_level(),
             protocol_min: PROTOCOL_MIN.into(),
             protocol_max: PROTOCOL_MAX.into(),
+            broken_links: self.callers.network.broken_links(),
+            unix_ms: ogee_common::clock::unix_ms(),
         }
     }
 

@@ -3,10 +3,12 @@
 //! Invariant: safety does not depend on this state. A new leader starts empty and counts a node as
 //! up until it has had time to answer.
 
+use crate::health::{DaemonFacts, Presence};
+use crate::liveness::clock_skew_ms;
 use crate::machine::nodes::Roster;
 use ogee_common::clock::{self, Instant};
 use ogee_common::id::Term;
-use ogee_proto::mds::DaemonVersion;
+use ogee_proto::mds::{BrokenLink, DaemonVersion};
 use parking_lot::Mutex;
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -41,6 +43,10 @@ struct ProbeAnswer {
     /// Its durable roster.
     knows: Roster,
     build: DaemonVersion,
+    /// The start of its unbroken run of answers.
+    up_since: Instant,
+    broken_links: Vec<BrokenLink>,
+    clock_skew_ms: i64,
 }
 
 #[derive(Debug, Default)]
@@ -64,8 +70,38 @@ impl NodeWatch {
     }
 
     pub(crate) fn answered(&self, node: u32, knows: Roster, build: DaemonVersion) {
-        let answer = ProbeAnswer { at: clock::now(), knows, build };
-        self.0.lock().answers.insert(node, answer);
+        let answers = &mut self.0.lock().answers;
+        let at = clock::now();
+        let before = answers.get(&node).filter(|before| before.at.elapsed() < DOWN_AFTER);
+        let up_since = before.map_or(at, |before| before.up_since);
+        let answer =
+            ProbeAnswer { at, knows, build, up_since, broken_links: vec![], clock_skew_ms: 0 };
+        answers.insert(node, answer);
+    }
+
+    /// Adds to the last answer what the node said about its links and its wall clock.
+    pub(crate) fn note_health(&self, node: u32, broken_links: Vec<BrokenLink>, unix_ms: u64) {
+        if let Some(answer) = self.0.lock().answers.get_mut(&node) {
+            answer.broken_links = broken_links;
+            answer.clock_skew_ms = clock_skew_ms(unix_ms);
+        }
+    }
+
+    /// What the health model needs to know about a node, apart from its address.
+    pub(crate) fn facts(&self, node: u32) -> DaemonFacts {
+        let seen = self.seen(node);
+        match self.0.lock().answers.get(&node) {
+            _ if !seen.is_up() => DaemonFacts { presence: Presence::Silent, ..Default::default() },
+            None => DaemonFacts::default(),
+            Some(answer) => DaemonFacts {
+                addr: String::new(),
+                presence: Presence::Reporting,
+                silent: seen.silent,
+                is_steady: answer.up_since.elapsed() >= DOWN_AFTER,
+                clock_skew_ms: answer.clock_skew_ms,
+                broken_links: answer.broken_links.clone(),
+            },
+        }
     }
 
     pub(crate) fn build(&self, node: u32) -> Option<DaemonVersion> {

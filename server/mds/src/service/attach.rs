@@ -65,6 +65,7 @@ impl Core {
                 None => self.granted(grant),
             };
         }
+        self.live.expect_client(r.client);
         if !r.reads_backups {
             let (_, row) = self.read(|tx| which.find(tx))?;
             self.check_reads_backups(row.layer)?;

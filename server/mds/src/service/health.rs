@@ -1,91 +1,187 @@
-//! The health of the cluster as its MDS leader sees it, for `ogee status` and the metrics.
+//! The shell around [`crate::health`]: collects its facts, and serves its verdicts as status,
+//! `ok-to-stop` and events.
 
 use super::convert::count_of;
-use super::{Core, Result};
-use crate::machine::Step;
+use super::{CallError, Core, Result, names};
+use crate::health::{
+    ClientFacts, CopysetFacts, CopysetHealth, CopysetState, DiskFacts, HealthFacts, OBSERVATION,
+    Presence, Problem, ProblemKind, ReplicaState, Severity,
+};
+use crate::machine::command::Command;
+use crate::machine::events::{EventRow, OpenProblemsRow, RecordedProblem};
 use crate::machine::row::{
-    ClusterRow, CopysetRow, DeletedVolumeRow, OutdatedRow, PoolRow, TaskRow, VolumeRow,
+    ChunkserverRow, ClusterRow, DeletedVolumeRow, LostCopysetRow, OutdatedRow, PoolRow, SalvageRow,
+    TaskRow, VolumeRow,
 };
 use crate::machine::tx::Tx;
+use crate::machine::{Step, info, namespace, salvage};
 use crate::rebuild::ClusterScene;
 use crate::refusal::CommandRefusal;
-use ogee_common::id::CopysetId;
+use ogee_common::id::{ChunkserverId, VolumeId};
+use ogee_common::rng;
 use ogee_proto::{feature_level, mds};
-use std::collections::HashMap;
+use parking_lot::Mutex;
+use std::collections::{BTreeMap, BTreeSet, HashMap};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
 
-#[derive(Debug, Clone, Copy)]
-pub(super) struct CopysetHealth {
-    /// It has a leader that can commit.
-    led: bool,
-    /// It has no leader or no majority, so its IO waits.
-    stopped: bool,
-    /// A replica is on a full disk, so it takes no new data.
-    full: bool,
-    /// It lacks a replica, and losing one more stops it.
-    at_risk: bool,
-    /// A replica is down, damaged or being drained.
-    degraded: bool,
-    /// Replicas that are up but do not catch up.
-    stuck: usize,
+const EVENTS_PER_PAGE: usize = 500;
+/// The MDS keeps at most this many stalled volumes, and broken links, of one client.
+const REPORTED_MAX: usize = 1024;
+/// The longest host name, with a port.
+const ADDR_BYTES_MAX: usize = 260;
+
+/// The result of a scan of all volumes.
+#[derive(Debug, Default)]
+struct VolumeCensus {
+    /// The position in the log for which it holds.
+    applied: u64,
+    volumes: usize,
+    provisioned_bytes: u64,
+    /// The clients that have a volume attached for writing.
+    writers: BTreeMap<u64, ClientFacts>,
+    /// Attached volumes with chunks in lost copysets.
+    with_losses: Vec<u64>,
 }
 
-impl CopysetHealth {
-    pub(super) fn word(self) -> &'static str {
-        let worst_first = [
-            (self.stopped, "stopped"),
-            (self.full, "full"),
-            (self.at_risk, "at-risk"),
-            (self.degraded, "degraded"),
-        ];
-        worst_first.iter().find(|(applies, _)| *applies).map_or("ok", |(_, word)| word)
+impl VolumeCensus {
+    fn take(tx: &Tx<'_>, applied: u64) -> Step<Self> {
+        let deleted: HashMap<_, _> = tx.all::<DeletedVolumeRow>()?.into_iter().collect();
+        let pools: HashMap<_, _> = tx.all::<PoolRow>()?.into_iter().collect();
+        let lost = tx.all::<LostCopysetRow>()?.into_iter().map(|(id, _)| id).collect();
+        let mut census = Self { applied, ..Self::default() };
+        for (id, volume) in tx.all::<VolumeRow>()? {
+            if deleted.contains_key(&id) {
+                continue;
+            }
+            let replicas = u64::from(pools.get(&volume.pool).map_or(1, |pool| pool.replicas));
+            census.volumes += 1;
+            census.provisioned_bytes =
+                census.provisioned_bytes.saturating_add(volume.size_bytes * replicas);
+            if let Some(attach) = volume.attached {
+                let writer = census.writers.entry(attach.client).or_default();
+                writer.description = attach.description;
+                writer.volumes.push(id.0);
+                if salvage::bytes_in(tx, volume.layer, volume.size_bytes, &lost, 1)? > 0 {
+                    census.with_losses.push(id.0);
+                }
+            }
+        }
+        Ok(census)
     }
 }
 
-/// The part of the status that is in the tables.
-fn recorded(tx: &Tx<'_>) -> Step<mds::ClusterStatusReply> {
-    let cluster: ClusterRow = tx.get(&())?.ok_or(CommandRefusal::NotFormed)?;
-    let deleted: HashMap<_, _> = tx.all::<DeletedVolumeRow>()?.into_iter().collect();
-    let pools: HashMap<_, _> = tx.all::<PoolRow>()?.into_iter().collect();
-    let mut volumes = tx.all::<VolumeRow>()?;
-    volumes.retain(|(id, _)| !deleted.contains_key(id));
-    let provisioned = volumes.iter().map(|(_, volume)| {
-        volume.size_bytes * u64::from(pools.get(&volume.pool).map_or(1, |pool| pool.replicas))
-    });
-    Ok(mds::ClusterStatusReply {
-        cluster: cluster.cluster.to_vec().into(),
-        volumes: count_of(volumes.len()),
-        provisioned_bytes: provisioned.fold(0, u64::saturating_add),
-        tasks: count_of(tx.all::<TaskRow>()?.len()),
-        outdated_by: tx.get::<OutdatedRow>(&())?.map_or(0, |row| row.chunkserver.0),
-        ..mds::ClusterStatusReply::default()
-    })
+#[derive(Debug, Default)]
+pub(super) struct HealthMemory {
+    census: Mutex<Arc<VolumeCensus>>,
+    /// Clients probe all their links when this changes.
+    probe_round: AtomicU64,
+    /// The problems of a second ago.
+    previous: Mutex<Vec<RecordedProblem>>,
+}
+
+impl From<Problem> for RecordedProblem {
+    fn from(Problem { kind, subject, text, .. }: Problem) -> Self {
+        Self { kind: kind.as_str().into(), subject, severity: kind.severity(), text }
+    }
+}
+
+fn message(problem: RecordedProblem, volumes: Vec<u64>) -> mds::Problem {
+    let severity = problem.severity.as_str().into();
+    mds::Problem { kind: problem.kind, severity, text: problem.text, volumes }
 }
 
 impl Core {
-    /// In the order of `scene.copysets`.
-    pub(super) fn copyset_health(&self, scene: &ClusterScene) -> Vec<CopysetHealth> {
-        let is_up = |id| self.live.is_up(id);
-        let full = self.live.full();
-        let judge = |(id, row): &(CopysetId, CopysetRow)| {
-            let hosts = || row.replicas.iter().map(|r| r.chunkserver);
-            let stuck = hosts().filter(|on| self.live.is_stuck(*id, *on)).count();
-            let working = scene.working(row).saturating_sub(stuck);
-            let all = row.replicas.len();
-            let has_majority = 2 * working > all;
-            let leader = self.live.leader(*id).chunkserver;
-            let led = has_majority && leader.0 != 0 && is_up(leader);
-            // A copyset counts as leaderless only after all its live replicas have reported.
-            let all_reported = hosts().all(|on| self.live.heard_of(on) || !is_up(on));
-            CopysetHealth {
-                led,
-                stopped: !has_majority || !led && all_reported,
-                full: hosts().any(|on| full.contains(&on)),
-                at_risk: working < all && has_majority && 2 * (working - 1) <= all,
-                degraded: scene.to_replace(row).next().is_some() || !hosts().all(is_up),
-                stuck,
-            }
-        };
-        scene.copysets.iter().map(judge).collect()
+    fn census(&self) -> Result<Arc<VolumeCensus>> {
+        let applied = self.log.applied();
+        let mut census = self.health.census.lock();
+        if census.applied != applied {
+            *census = Arc::new(self.read(|tx| VolumeCensus::take(tx, applied))?);
+        }
+        Ok(census.clone())
+    }
+
+    /// What this node knows now, without a check that it still leads.
+    pub(crate) fn health_facts(&self) -> Result<HealthFacts> {
+        self.facts_of(&self.scene()?)
+    }
+
+    fn facts_of(&self, scene: &ClusterScene) -> Result<HealthFacts> {
+        let mut disks = BTreeMap::new();
+        for (id, row) in self.rows::<ChunkserverRow>()? {
+            let Some(known) = scene.chunkservers.get(&id) else { continue };
+            let disk = DiskFacts {
+                host: row.host,
+                zone: row.zone,
+                is_out: known.out,
+                is_nearly_full: known.room.is_some_and(|room| room.is_nearly_full()),
+                ..self.live.disk_facts(id, row.addr)
+            };
+            disks.insert(id, disk);
+        }
+        let pools: HashMap<_, _> = self.rows::<PoolRow>()?.into_iter().collect();
+        let salvages: HashMap<_, _> = self.rows::<SalvageRow>()?.into_iter().collect();
+        let mut copysets = vec![];
+        for (id, row) in &scene.copysets {
+            let Some(pool) = pools.get(&row.pool) else { continue };
+            let moving = scene.moves.get(id);
+            copysets.push(CopysetFacts {
+                id: *id,
+                is_being_salvaged: salvages.contains_key(id),
+                pool: pool.name.clone(),
+                wanted: pool.replicas as usize,
+                members: row.replicas.clone(),
+                next_members: moving.map(|moving| moving.members_after(row)),
+                leader: self.live.leader(*id).chunkserver,
+            });
+        }
+        let clients = self.client_facts()?;
+        let volumes_with_losses = self.census()?.with_losses.clone();
+        let daemons = self.daemon_versions()?;
+        let older = daemons.iter().filter(|d| d.up && d.level < feature_level());
+        Ok(HealthFacts {
+            disks,
+            copysets,
+            mds: self.mds_facts()?,
+            paths: self.read(|tx| troubled_paths(tx, &clients, &volumes_with_losses))?,
+            volumes_with_losses,
+            clients,
+            outdated_by: self.row::<OutdatedRow>(&())?.map(|row| row.chunkserver),
+            orphans: self.live.orphans().len(),
+            schedules_failing: self.schedules_failing()?,
+            daemons_to_upgrade: (self.level()? < feature_level()).then(|| older.count()),
+        })
+    }
+
+    fn client_facts(&self) -> Result<Vec<ClientFacts>> {
+        let (reports, without_report) = self.live.client_reports();
+        let mut clients = self.census()?.writers.clone();
+        clients.values_mut().for_each(|client| client.presence = without_report);
+        for report in reports {
+            let client = clients.entry(report.client).or_default();
+            client.presence = Presence::Reporting;
+            client.description = report.description;
+            client.waiting = report.waiting;
+            client.broken_links = report.broken_links;
+        }
+        Ok(clients.into_values().collect())
+    }
+
+    pub(crate) async fn report_client(
+        &self,
+        mut r: mds::ClientReport,
+    ) -> Result<mds::ClientReportReply> {
+        names::id("client", r.client)?;
+        r.description = names::description(&r.description)?;
+        r.waiting.truncate(REPORTED_MAX);
+        r.broken_links.truncate(REPORTED_MAX);
+        // These reach the operator's terminal and the history.
+        let is_plain =
+            |addr: &str| addr.len() <= ADDR_BYTES_MAX && addr.bytes().all(|b| b.is_ascii_graphic());
+        r.broken_links.retain(|link| is_plain(&link.addr) && is_plain(&link.relay));
+        self.lead_even_if_outdated().await?;
+        self.live.note_client(r);
+        Ok(mds::ClientReportReply { probe_round: self.health.probe_round.load(Ordering::Relaxed) })
     }
 
     pub(crate) async fn cluster_status(&self) -> Result<mds::ClusterStatusReply> {
@@ -95,44 +191,138 @@ impl Core {
 
     /// The status as this node knows it, without a check that it still leads.
     pub(crate) fn known_status(&self, scene: &ClusterScene) -> Result<mds::ClusterStatusReply> {
+        let cluster = self.row::<ClusterRow>(&())?.ok_or(CommandRefusal::NotFormed)?;
         let term = self.log.lead().borrow().term;
         let (mut nodes, mds_may_fail) = self.mds_nodes()?;
         nodes.retain(|node| node.role != "removed");
-        let health = self.copyset_health(scene);
+        let census = self.census()?;
+        let facts = self.facts_of(scene)?;
+        let health = facts.copyset_health();
+        let problems = facts.problems(&health);
         let copysets =
             |test: fn(&CopysetHealth) -> bool| count_of(health.iter().filter(|h| test(h)).count());
-        let up = || scene.chunkservers.iter().filter(|(_, c)| c.up).map(|(id, _)| *id);
-        let in_use = || scene.chunkservers.iter().filter(|(_, c)| !c.out);
-        let rooms = || in_use().filter_map(|(id, c)| Some((id.0, c.room?)));
-        let nearly_full = rooms().filter(|(_, room)| room.is_nearly_full());
-        let daemons = self.daemon_versions()?;
-        let older = daemons.iter().filter(|d| d.up && d.level < feature_level());
+        let replicas = health.iter().filter(|h| h.is_serving).flat_map(|h| &h.replicas);
+        let rooms = || scene.chunkservers.values().filter(|c| !c.out).filter_map(|c| c.room);
         Ok(mds::ClusterStatusReply {
+            health: Severity::of(&problems).as_str().into(),
+            problems: problems.into_iter().map(|p| message(p.clone().into(), p.volumes)).collect(),
+            cluster: cluster.cluster.to_vec().into(),
             mds: nodes,
             mds_may_fail,
             applied: self.log.applied(),
             term: term.0,
+            volumes: count_of(census.volumes),
+            provisioned_bytes: census.provisioned_bytes,
+            tasks: count_of(self.rows::<TaskRow>()?.len()),
+            outdated_by: facts.outdated_by.map_or(0, |id| id.0),
             copysets: count_of(health.len()),
-            copysets_with_leader: copysets(|h| h.led),
-            copysets_degraded: copysets(|h| h.degraded),
-            copysets_stopped: copysets(|h| h.stopped),
-            copysets_at_risk: copysets(|h| h.at_risk),
-            replicas_stuck: count_of(health.iter().map(|h| h.stuck).sum()),
+            copysets_with_leader: copysets(|h| h.is_serving),
+            copysets_degraded: copysets(|h| h.is_degraded),
+            copysets_stopped: copysets(|h| h.state == CopysetState::Stopped),
+            copysets_at_risk: copysets(|h| h.is_at_risk),
+            replicas_stuck: count_of(replicas.filter(|r| **r == ReplicaState::Stuck).count()),
             chunkservers: count_of(scene.chunkservers.len()),
-            chunkservers_up: count_of(up().count()),
-            chunkservers_unheard: count_of(up().filter(|id| !self.live.heard_of(*id)).count()),
+            chunkservers_up: count_of(scene.chunkservers.values().filter(|c| c.up).count()),
+            reports_awaited: count_of(facts.awaited()),
             chunkservers_full: count_of(self.live.full().len()),
-            slow: up().filter(|id| self.live.slow(*id).is_some()).map(|id| id.0).collect(),
-            nearly_full: nearly_full.map(|(id, _)| id).collect(),
-            capacity_bytes: rooms().map(|(_, room)| room.capacity_bytes).sum(),
-            free_bytes: rooms().map(|(_, room)| room.free_bytes).sum(),
+            capacity_bytes: rooms().map(|room| room.capacity_bytes).sum(),
+            free_bytes: rooms().map(|room| room.free_bytes).sum(),
             moves: count_of(scene.moves.len()),
             moves_waiting: count_of(scene.waiting()),
-            orphans: count_of(self.live.orphans().len()),
-            schedules_failing: count_of(self.schedules_failing()?),
-            upgrading: self.level()? < feature_level(),
-            daemons_older: count_of(older.count()),
-            ..self.read(recorded)?
+            orphans: count_of(facts.orphans),
+            schedules_failing: count_of(facts.schedules_failing),
+            upgrading: facts.daemons_to_upgrade.is_some(),
+            daemons_older: count_of(facts.daemons_to_upgrade.unwrap_or(0)),
         })
     }
+
+    pub(crate) async fn check_stop(&self, r: mds::CheckStopRequest) -> Result<mds::CheckStopReply> {
+        let chunkservers: BTreeSet<_> = r.chunkservers.into_iter().map(ChunkserverId).collect();
+        let nodes: BTreeSet<u32> = r.mds_nodes.into_iter().collect();
+        let mut objections = self.objections(&chunkservers, &nodes).await?;
+        if objections.is_empty() {
+            // A client does not notice a broken link to a follower by itself.
+            self.health.probe_round.store(rng::nonzero_u64(), Ordering::Relaxed);
+            tokio::time::sleep(OBSERVATION).await;
+            objections = self.objections(&chunkservers, &nodes).await?;
+        }
+        Ok(mds::CheckStopReply { objections })
+    }
+
+    async fn objections(
+        &self,
+        chunkservers: &BTreeSet<ChunkserverId>,
+        nodes: &BTreeSet<u32>,
+    ) -> Result<Vec<String>> {
+        match chunkservers.is_empty() {
+            true => self.lead_even_if_outdated().await?,
+            // Outdated metadata lists the wrong replicas and could wrongly answer yes.
+            false => self.lead().await?,
+        }
+        let facts = self.health_facts()?;
+        if let Some(id) = chunkservers.iter().find(|id| !facts.disks.contains_key(id)) {
+            return Err(CommandRefusal::NoSuchChunkserver(*id).into());
+        }
+        if let Some(node) = nodes.iter().find(|node| !facts.mds.nodes.contains_key(node)) {
+            return Err(CallError::NoSuchNode { node: *node });
+        }
+        Ok(facts.objections(chunkservers, nodes))
+    }
+
+    /// Adds changes of health to the history. Call it once a second. A problem begins when two
+    /// calls in a row see it, because the reports about one change arrive one by one.
+    pub(crate) async fn record_events(&self, facts: &HealthFacts) -> Result<()> {
+        let problems = facts.problems(&facts.copyset_health());
+        if problems.iter().any(|problem| problem.kind == ProblemKind::ReportsAwaited) {
+            return Ok(());
+        }
+        let mut problems: Vec<RecordedProblem> = problems.into_iter().map(Into::into).collect();
+        let previous = std::mem::replace(&mut *self.health.previous.lock(), problems.clone());
+        let open = self.row::<OpenProblemsRow>(&())?.unwrap_or_default();
+        problems.retain(|problem| problem.is_among(&previous) || problem.is_among(&open.problems));
+        if !open.changes(&problems, 0).is_empty() {
+            self.propose(Command::RecordProblems { problems }).await?;
+        }
+        Ok(())
+    }
+
+    pub(crate) async fn list_events(&self, r: mds::ListEventsRequest) -> Result<mds::EventList> {
+        self.lead_even_if_outdated().await?;
+        let newest = self.row::<OpenProblemsRow>(&())?.map_or(0, |row| row.last_event);
+        let after = r.after.unwrap_or(newest.saturating_sub(r.last));
+        let rows =
+            self.read(|tx| Ok(tx.scan::<EventRow>(&(), Some(&after), EVENTS_PER_PAGE + 1)?))?;
+        let (rows, more) = info::page(rows, EVENTS_PER_PAGE);
+        let event = |(id, row): (u64, EventRow)| mds::Event {
+            id,
+            unix_ms: row.unix_ms,
+            ended: row.ended,
+            problem: Some(message(row.problem, vec![])),
+            health: row.health.as_str().into(),
+        };
+        Ok(mds::EventList { events: rows.into_iter().map(event).collect(), more })
+    }
+}
+
+/// The paths of the volumes that wait or have a silent client, and of some `others`.
+fn troubled_paths(
+    tx: &Tx<'_>,
+    clients: &[ClientFacts],
+    others: &[u64],
+) -> Step<BTreeMap<u64, String>> {
+    let waiting = clients.iter().flat_map(|client| &client.waiting).map(|io| &io.volume);
+    let silent = clients.iter().filter(|client| client.presence == Presence::Silent);
+    let mut paths = BTreeMap::new();
+    for id in waiting
+        .chain(others)
+        .chain(silent.flat_map(|client| &client.volumes))
+        .map(|id| VolumeId(*id))
+    {
+        if let Some(row) = tx.get::<VolumeRow>(&id)?
+            && !tx.has::<DeletedVolumeRow>(&id)?
+        {
+            paths.insert(id.0, namespace::path_of(tx, &row)?);
+        }
+    }
+    Ok(paths)
 }

@@ -33,7 +33,6 @@ pub(crate) mod service_tasks;
 pub(crate) mod snapshots;
 mod space;
 pub(crate) mod status;
-mod stops;
 mod taking;
 #[cfg(test)]
 mod tests;
@@ -89,6 +88,7 @@ pub(crate) struct Core {
     pub(crate) watch: NodeWatch,
     pub(crate) clients: Arc<ClientRegistry>,
     pub(crate) live: Liveness,
+    health: health::HealthMemory,
     /// Which process holds each chunkserver identity.
     pub(crate) claims: Claims,
     pub(crate) ops: VolumeOps,
@@ -136,6 +136,7 @@ impl Core {
             watch: NodeWatch::default(),
             clients,
             live: Liveness::default(),
+            health: health::HealthMemory::default(),
             claims: Claims::default(),
             ops: VolumeOps::default(),
             leases: Leases::default(),
@@ -175,7 +176,13 @@ impl Core {
     }
 
     fn raft_error(&self, error: RaftError) -> CallError {
-        let RaftError::NotLeader(hint) = error else { return CallError::Raft(error) };
+        let hint = match (error, self.missing_majority()) {
+            (RaftError::NotLeader(_) | RaftError::NoQuorum, Some(missing)) => {
+                return CallError::NoMajority { node: self.nodes.own.number, missing };
+            }
+            (RaftError::NotLeader(hint), None) => hint,
+            (error, _) => return CallError::Raft(error),
+        };
         let leader = self.nodes.addr(hint.process).map(|addr| addr.to_string());
         CallError::NotLeader { leader: leader.unwrap_or_default() }
     }

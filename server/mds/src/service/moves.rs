@@ -8,7 +8,9 @@
 
 use super::convert::count_of;
 use super::{CallError, Core, Result, convert, names};
-use crate::balance::{self, LedCopyset};
+use crate::balance;
+use crate::health::HealthFacts;
+use crate::liveness::STEADY_FOR;
 use crate::machine::Step;
 use crate::machine::command::Command;
 use crate::machine::moves::{ReplicaStatus, replica_status};
@@ -26,9 +28,6 @@ use ogee_proto::mds::{self, Empty};
 use std::collections::{BTreeSet, HashMap};
 use std::sync::atomic::Ordering;
 use std::time::Duration;
-
-/// Minimum uptime before a chunkserver takes part in leadership transfers or rebalancing.
-pub(super) const STEADY_FOR: Duration = Duration::from_secs(10);
 
 impl Core {
     /// Collects the planners' input.
@@ -122,32 +121,18 @@ impl Core {
     }
 
     /// Requests leadership transfers to even out the number of leaders per chunkserver.
-    pub(crate) fn balance_leads(&self) -> Result<()> {
-        let scene = self.scene()?;
-        let mut leads = vec![];
-        for &(copyset, ref row) in &scene.copysets {
-            let leader = self.live.leader(copyset).chunkserver;
-            let hosts = || row.replicas.iter().map(|r| r.chunkserver);
-            if hosts().all(|host| host != leader) {
-                // An election is in progress, or some chunkservers have not reported yet.
-                return Ok(());
-            }
-            let applied = hosts().map(|host| (host, self.live.applied(copyset, host))).collect();
-            let fixed = scene.moves.contains_key(&copyset) || self.live.was_asked(copyset);
-            leads.push(LedCopyset { copyset, row, leader, applied, fixed });
+    pub(crate) fn balance_leads(&self, health: &HealthFacts) {
+        let mut leads: Vec<_> =
+            health.copysets.iter().filter_map(|c| health.succession(c)).collect();
+        for led in leads.iter_mut().filter(|led| self.live.was_asked(led.copyset)) {
+            led.heirs.clear();
         }
-        let disks = || scene.chunkservers.iter().map(|(id, c)| (*id, c));
-        let out =
-            disks().filter(|(id, c)| c.out || self.live.slow(*id).is_some()).map(|(id, _)| id);
-        let steady = disks()
-            .filter(|(_, c)| c.steady)
-            .map(|(id, c)| (id, c.room.map_or(1, |room| room.capacity_bytes)));
-        let orders = balance::plan(&leads, &steady.collect(), &out.collect());
+        let capacity = |id: &ChunkserverId| Some((*id, self.live.vitals(*id).0?.capacity_bytes));
+        let orders = balance::plan(&leads, &health.disks.keys().filter_map(capacity).collect());
         for order in &orders {
             tracing::info!(target: "controlpath", ?order, "a lead is to change hands");
         }
         self.live.ask_hand_overs(orders);
-        Ok(())
     }
 
     /// Ends the moves whose copyset leader reports the final membership. Cancels a rebuild in place

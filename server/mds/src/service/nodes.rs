@@ -5,6 +5,7 @@
 
 use super::convert::count_of;
 use super::{CallError, Core, Result, names};
+use crate::health::{DaemonFacts, MdsFacts, Presence};
 use crate::machine::command::{Command, CommandOutcome};
 use crate::machine::nodes::{NodeCommand, Roster, roster};
 use crate::machine::row::MdsNodeRow;
@@ -14,7 +15,7 @@ use crate::nodes::replica;
 use crate::nodes::roster_store::{RosterStore, messages};
 use ogee_common::clock;
 use ogee_proto::mds;
-use ogee_raft::RaftGroup;
+use ogee_raft::{AddressBook as _, RaftGroup};
 use std::time::Duration;
 
 /// Time for all live nodes to answer a new leader.
@@ -118,6 +119,40 @@ impl Core {
         };
         let may_fail = scene.as_ref().map_or(0, plan::may_fail);
         Ok((rows.iter().map(peer).collect(), count_of(may_fail)))
+    }
+
+    /// What the health model needs to know about the nodes.
+    pub(super) fn mds_facts(&self) -> Result<MdsFacts> {
+        let rows = rows_of(self)?;
+        let Some(scene) = self.scene_of_nodes(&rows) else { return Ok(MdsFacts::default()) };
+        let mut facts = MdsFacts { quorums: scene.quorums, ..MdsFacts::default() };
+        for (id, health) in scene.nodes {
+            let mut node = self.watch.facts(id);
+            if id == scene.own {
+                let broken_links = self.nodes.callers.network.broken_links();
+                let presence = Presence::Reporting;
+                node =
+                    DaemonFacts { presence, is_steady: true, broken_links, ..Default::default() };
+            } else if !health.up {
+                node.presence = Presence::Silent;
+            }
+            node.addr = rows.get(&id).map(|row| row.addr.clone()).unwrap_or_default();
+            facts.nodes.insert(id, node);
+            facts.caught_up.extend(health.caught_up.then_some(id));
+        }
+        Ok(facts)
+    }
+
+    /// The voters that this node cannot reach, if it knows no leader and lacks a majority.
+    pub(super) fn missing_majority(&self) -> Option<Vec<String>> {
+        let voters = self.log.group().filter(|group| !group.has_quorum())?.members();
+        let broken = self.nodes.callers.network.broken_links();
+        let describe = |node: &u32| {
+            let addr = self.nodes.addr(*node)?.to_string();
+            broken.iter().any(|link| link.addr == addr).then(|| format!("node {node} at {addr}"))
+        };
+        let missing: Vec<String> = voters.values().filter_map(describe).collect();
+        (!missing.is_empty() && 2 * missing.len() >= voters.len()).then_some(missing)
     }
 
     /// Also works on outdated metadata, so that the operator can see which nodes are left.

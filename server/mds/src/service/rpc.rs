@@ -116,6 +116,8 @@ calls! {
         set_out(SetOutRequest) -> Empty;
         remove_chunkserver(RemoveChunkserverRequest) -> Empty;
         declare_lost(DeclareLostRequest) -> DeclareLostReply;
+        list_events(ListEventsRequest) -> EventList;
+        report_client(ClientReport) -> ClientReportReply;
         check_stop(CheckStopRequest) -> CheckStopReply;
         upgrade_cluster(UpgradeClusterRequest) -> ClusterVersions;
         pause_rebalance(PauseRebalanceRequest) -> Empty;

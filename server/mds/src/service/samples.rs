@@ -32,7 +32,8 @@ impl Core {
             chunkserver.load = during.filter(|load| load.micros > 0).or(chunkserver.load);
         }
         let copysets = self.list_copysets().await?.copysets;
-        Ok(mds::IoSample { volume: Some(volume), client, chunkservers, copysets })
+        let problems = self.cluster_status().await?.problems;
+        Ok(mds::IoSample { volume: Some(volume), client, chunkservers, copysets, problems })
     }
 
     pub(crate) async fn report_io(&self, sample: mds::ClientSample) -> Result<mds::Empty> {

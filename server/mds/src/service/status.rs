@@ -59,6 +59,8 @@ pub(crate) enum CallError {
     NoCopyset,
     #[error("this MDS node does not lead")]
     NotLeader { leader: String },
+    #[error("the MDS has no majority: node {node} cannot reach {}", list(missing.iter()))]
+    NoMajority { node: u32, missing: Vec<String> },
     /// Raft did not accept or finish the command.
     #[error("replicate the command")]
     Raft(#[source] RaftError),
@@ -107,6 +109,8 @@ pub(crate) enum CallError {
         "{0} is down and may have the best replica of {1}; start it, or name it too if it is lost"
     )]
     SurvivorDown(ChunkserverId, CopysetId),
+    #[error("MDS node {node} not found; see: ogee mds ls")]
+    NoSuchNode { node: u32 },
     #[error("this quiesce is not in progress")]
     NoSuchQuiesce,
     /// The command needs the volume detached.
@@ -187,7 +191,9 @@ impl CallError {
             }
             Self::NoRoomForReplicas { .. } => MdsErrorKind::NoSpace,
             Self::NotLeader { .. } => MdsErrorKind::NotLeader,
-            Self::NoSuchQuiesce | Self::NoSuchOrphan { .. } => MdsErrorKind::NotFound,
+            Self::NoSuchQuiesce | Self::NoSuchNode { .. } | Self::NoSuchOrphan { .. } => {
+                MdsErrorKind::NotFound
+            }
             Self::Attached { .. } => MdsErrorKind::Attached,
             Self::NotAttached => MdsErrorKind::Fenced,
             Self::Unreachable { .. }
@@ -197,6 +203,7 @@ impl CallError {
             | Self::OlderDaemons { .. }
             | Self::SilentDaemons { .. } => MdsErrorKind::InUse,
             Self::NoCopyset
+            | Self::NoMajority { .. }
             | Self::UnreachableNode { .. }
             | Self::FreshnessUnknown
             | Self::CopyGone

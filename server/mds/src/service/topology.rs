@@ -4,7 +4,7 @@
 use super::convert::count_of;
 use super::freshness::{self, Witness};
 use super::{Core, Result, convert, names, salvage};
-use crate::liveness::{ReportedLeader, Vitals};
+use crate::liveness::{Vitals, clock_skew_ms};
 use crate::machine::command::Command;
 use crate::machine::row::{
     ChunkserverRow, CopysetRow, LostChunkserverRow, LostCopysetRow, MoveRow, OutRow, TaskKind,
@@ -12,7 +12,7 @@ use crate::machine::row::{
 };
 use crate::machine::tx::Tx;
 use crate::machine::{Step, layers, tasks, topology};
-use ogee_common::id::{ChunkserverId, CopysetId, LayerId, ReplicaId, Term};
+use ogee_common::id::{ChunkserverId, CopysetId, LayerId, ReplicaId};
 use ogee_common::limits::COPYSETS_PER_CHUNKSERVER_LIMIT;
 use ogee_proto::mds::{self, layer_task::Kind};
 use std::collections::btree_map::Entry;
@@ -96,6 +96,8 @@ impl Core {
             copied: copied.map(|c| (CopysetId(c.copyset), c.copied_bytes)).collect(),
             version: r.version.clone(),
             level: r.level,
+            broken_links: r.broken_links.clone(),
+            clock_skew_ms: clock_skew_ms(r.unix_ms),
         };
         self.live.heard(id, vitals);
         if let Some(load) = r.load {
@@ -104,12 +106,7 @@ impl Core {
         if let Some(space) = &r.space {
             self.spaces.note(id, space);
         }
-        for report in &r.copysets {
-            let chunkserver = ChunkserverId(report.leader);
-            let term = Term(report.term);
-            self.live.leads(CopysetId(report.copyset), ReportedLeader { chunkserver, term });
-            self.live.applies(CopysetId(report.copyset), id, report.applied);
-        }
+        self.live.note_replicas(id, &r.copysets);
         self.take_reports(id, &r).await?;
         self.orders(id, &row, &r)
     }
@@ -238,6 +235,7 @@ impl Core {
             term: leader.term.0,
             conf_epoch: row.conf_epoch,
             state: String::new(),
+            replica_states: vec![],
         }
     }
 
@@ -280,10 +278,14 @@ impl Core {
 
     pub(crate) async fn list_copysets(&self) -> Result<mds::CopysetList> {
         self.lead_even_if_outdated().await?;
-        let scene = self.scene()?;
-        let mut list = self.copysets(&scene.copysets)?;
-        for (copyset, health) in list.copysets.iter_mut().zip(self.copyset_health(&scene)) {
-            copyset.state = health.word().to_owned();
+        let facts = self.health_facts()?;
+        let ids = facts.copysets.iter().map(|copyset| copyset.id.0);
+        let health: HashMap<_, _> = ids.zip(facts.copyset_health()).collect();
+        let mut list = self.copysets(&self.rows::<CopysetRow>()?)?;
+        for copyset in &mut list.copysets {
+            let Some(health) = health.get(&copyset.id) else { continue };
+            copyset.state = health.state.as_str().to_owned();
+            copyset.replica_states = health.replicas.iter().map(|r| r.as_str().into()).collect();
         }
         Ok(list)
     }

@@ -160,7 +160,7 @@ impl MdsGroup {
 }
 
 /// The nodes give up a chunkserver that is silent for this long.
-pub(crate) const REBUILD_AFTER_SECONDS: u32 = 6;
+pub(crate) const REBUILD_AFTER_SECONDS: u32 = 8;
 
 pub(crate) fn client(addr: SocketAddr) -> Client {
     let channel = channel(&Network::default(), &addr.to_string(), Duration::from_secs(2));
@@ -279,6 +279,7 @@ impl FakeChunkserver {
                 term: 1,
                 applied: 1,
                 conf_epoch: 1,
+                has_quorum: true,
                 ..m::CopysetReport::default()
             };
             replicas.iter().map(report).collect()

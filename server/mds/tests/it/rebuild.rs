@@ -97,6 +97,8 @@ impl FakePool {
                 let learners = learners.into_iter().collect();
                 m::CopysetReport {
                     copied_bytes: 0,
+                    has_quorum: true,
+                    followers: vec![],
                     copyset,
                     replica,
                     leader,
@@ -166,15 +168,14 @@ impl FakePool {
         }
     }
 
-    /// Asks while the servers report. Returns the copysets that stand still now, and whether the
-    /// stop would hit any.
-    async fn check_stop(&mut self, c: &mut Client, stopped: &[u32]) -> (u32, bool) {
+    /// Asks while the servers report.
+    async fn may_stop(&mut self, c: &mut Client, stopped: &[u32]) -> bool {
         let mut asker = c.clone();
-        let request = m::CheckStopRequest { chunkservers: stopped.into() };
+        let request = m::CheckStopRequest { chunkservers: stopped.into(), mds_nodes: vec![] };
         let call = tokio::spawn(async move { asker.check_stop(request).await });
         self.until("the answer", c, async |_, _| call.is_finished()).await;
         let reply = call.await.expect("no panic").expect("known").into_inner();
-        (reply.stopped_now, reply.stopped_then > 0)
+        reply.objections.is_empty()
     }
 
     async fn until(
@@ -212,19 +213,18 @@ fn a_silent_chunkserver_is_given_up_and_told_to_delete_when_it_is_back() {
         let victim = pool.servers[1].id;
         let others: Vec<u32> =
             pool.servers.iter().map(|p| p.id).filter(|id| *id != victim).collect();
-        assert_eq!(pool.check_stop(&mut c, &[]).await, (8, false), "nobody has been up for long");
-        assert_eq!(pool.check_stop(&mut c, &others).await, (8, true), "no reason to say yes");
+        assert!(!pool.may_stop(&mut c, &[victim]).await, "nobody has been up for long");
         wait::for_value_async("everybody to be up for a while", async || {
-            (Box::pin(pool.check_stop(&mut c, &[victim])).await == (0, false)).then_some(())
+            Box::pin(pool.may_stop(&mut c, &[victim])).await.then_some(())
         })
         .await;
-        assert_eq!(pool.check_stop(&mut c, &others[..2]).await, (0, true), "two of four");
+        assert!(!pool.may_stop(&mut c, &others[..2]).await, "two of four");
         let old: BTreeSet<(u32, u64)> =
             pool.servers[1].held.iter().map(|(c, r)| (*c, *r)).collect();
         let last_heard = now();
         pool.round(&mut c).await;
         pool.silent = Some(victim);
-        assert_eq!(pool.check_stop(&mut c, &others[..1]).await, (0, true), "one has just stopped");
+        assert!(!pool.may_stop(&mut c, &others[..1]).await, "one has just stopped");
         let due = last_heard + Duration::from_secs(REBUILD_AFTER_SECONDS.into());
         // The leader checks once a second.
         for (at, expected) in

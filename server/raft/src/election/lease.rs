@@ -78,6 +78,14 @@ impl LeaseClock {
         inner.term == term && inner.heartbeats.iter().any(known)
     }
 
+    /// The replicas that have answered, in `term`, a frame that is younger than `age`.
+    pub(crate) fn answering(&self, term: u64, age: std::time::Duration) -> Vec<u64> {
+        let inner = self.0.lock();
+        let recent =
+            inner.answered.iter().filter(|(_, at)| inner.term == term && at.elapsed() < age);
+        recent.map(|(replica, _)| *replica).collect()
+    }
+
     /// The start of the lease: the latest time at which a majority of each of `configs` followed
     /// `me` in `term`. `None` if one of them has no majority.
     pub(crate) fn held(

@@ -22,7 +22,7 @@ use ogee_proto::link::{Link, LinkError};
 use ogee_proto::net::Network;
 use parking_lot::Mutex;
 use smallvec::SmallVec;
-use std::collections::HashMap;
+use std::collections::{BTreeSet, HashMap};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
@@ -132,6 +132,8 @@ pub(crate) struct Links {
     book: Arc<dyn AddressBook>,
     events: std::sync::Weak<dyn LinkEvents>,
     peers: Mutex<HashMap<u32, Arc<Peer>>>,
+    /// The processes whose probes fail.
+    pub(crate) unreachable: Mutex<BTreeSet<u32>>,
     generation: AtomicU64,
     epoch: Instant,
 }
@@ -144,11 +146,32 @@ impl Links {
     ) -> Arc<Self> {
         let peers = Mutex::default();
         let generation = AtomicU64::new(1);
-        Arc::new(Self { identity, book, events, peers, generation, epoch: clock::now() })
+        Arc::new(Self {
+            identity,
+            book,
+            events,
+            peers,
+            unreachable: Mutex::default(),
+            generation,
+            epoch: clock::now(),
+        })
     }
 
     pub(crate) fn process(&self) -> u32 {
         self.identity.process
+    }
+
+    /// Has the links to these processes probed, and adopts the results so far.
+    pub(crate) fn monitor(&self, processes: BTreeSet<u32>) {
+        let others = processes.into_iter().filter(|process| *process != self.identity.process);
+        let addrs: Vec<(u32, String)> = others
+            .filter_map(|process| Some((process, self.book.addr(process)?.to_string())))
+            .collect();
+        let network = &self.identity.network;
+        network.monitor(&addrs.iter().map(|(_, addr)| addr.clone()).collect());
+        let broken = network.broken_links();
+        let unreachable = addrs.iter().filter(|(_, addr)| broken.iter().any(|l| l.addr == *addr));
+        *self.unreachable.lock() = unreachable.map(|(process, _)| *process).collect();
     }
 
     /// The next multiple of `period` on a clock that all groups of this process share.

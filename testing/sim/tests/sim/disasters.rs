@@ -70,6 +70,8 @@ pub(crate) enum Profile {
     Only(Disaster),
     /// One chunkserver at a time dies or hangs, and the guest must not wait long.
     Failover,
+    /// Links and disks half fail, and status must tell the truth (`partial.rs`).
+    Partial,
 }
 
 impl Profile {
@@ -79,6 +81,7 @@ impl Profile {
             Self::Faults => "faults",
             Self::Disasters => "disasters",
             Self::Failover => "failover",
+            Self::Partial => "partial",
             Self::Only(disaster) => {
                 ALL.iter().find(|(_, d)| *d == disaster).map_or("", |(name, _)| name)
             }
@@ -88,7 +91,7 @@ impl Profile {
     /// The profile of a name.
     pub(crate) fn parse(name: &str) -> Option<Self> {
         let only = ALL.iter().map(|(_, disaster)| Self::Only(*disaster));
-        [Self::Faults, Self::Disasters, Self::Failover]
+        [Self::Faults, Self::Disasters, Self::Failover, Self::Partial]
             .into_iter()
             .chain(only)
             .find(|profile| profile.name() == name)
@@ -109,7 +112,7 @@ impl DisasterScript<'_> {
     /// A violation.
     pub(crate) fn run(&mut self, profile: Profile) -> Result<()> {
         let chosen = match profile {
-            Profile::Faults => return Ok(()),
+            Profile::Faults | Profile::Partial => return Ok(()),
             Profile::Failover => return self.failover(),
             Profile::Only(disaster) => vec![disaster],
             Profile::Disasters => {

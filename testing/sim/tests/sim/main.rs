@@ -10,6 +10,7 @@
 //! | `faults.rs` | what goes wrong by chance |
 //! | `races.rs`, `race_clients.rs` | what goes wrong by plan |
 //! | `disasters.rs`, `operator.rs` | disks that come back old, empty or twice; replicas that move |
+//! | `partial.rs` | half-broken links and full disks; whether status tells the truth |
 //! | `invariants/` | what must hold |
 //! | `runs.rs` | many seeds, each in a process of its own; injected bugs; what CI runs |
 //!
@@ -23,6 +24,7 @@ mod hosts;
 mod invariants;
 mod net;
 mod operator;
+mod partial;
 mod race_clients;
 mod races;
 mod runs;

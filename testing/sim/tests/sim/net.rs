@@ -24,6 +24,8 @@ pub(crate) type Host = u8;
 
 /// Bytes in flight in one direction before a writer waits.
 const WINDOW: usize = 1 << 20;
+/// A write of more bytes needs a large packet.
+const SMALL_BYTES_MAX: usize = 1360;
 /// A connection attempt through a held link looks again after so long.
 const RETRY: Duration = Duration::from_millis(20);
 
@@ -74,6 +76,10 @@ struct State {
     connections: BTreeMap<u64, Connection>,
     ports: BTreeMap<SocketAddr, Listening>,
     held: BTreeSet<(Host, Host)>,
+    /// Links on which a large write, and all that follows it, waits.
+    narrow: BTreeSet<(Host, Host)>,
+    /// Hosts that get nothing on their listening port.
+    closed: BTreeSet<Host>,
     /// Hosts without power: they say nothing, not even that they went.
     dark: BTreeSet<Host>,
     next: u64,
@@ -123,6 +129,8 @@ impl Net {
             connections: BTreeMap::new(),
             ports: BTreeMap::new(),
             held: BTreeSet::new(),
+            narrow: BTreeSet::new(),
+            closed: BTreeSet::new(),
             dark: BTreeSet::new(),
             next: 1,
             trace: 0xcbf2_9ce4_8422_2325,
@@ -162,11 +170,15 @@ impl Net {
                 if way.flying.is_empty()
                     || state.held.contains(&link)
                     || state.dark.contains(&link.1)
+                    || (side == 0 && state.closed.contains(&link.1))
                 {
                     continue;
                 }
                 let mut has_arrived = false;
-                while way.flying.front().is_some_and(|(at, _)| *at <= now) {
+                let bytes_max = if state.narrow.contains(&link) { SMALL_BYTES_MAX } else { WINDOW };
+                let fits =
+                    |bytes: &Option<Bytes>| bytes.as_ref().map_or(0, Bytes::len) <= bytes_max;
+                while way.flying.front().is_some_and(|(at, bytes)| *at <= now && fits(bytes)) {
                     let Some((_, bytes)) = way.flying.pop_front() else { break };
                     has_arrived = true;
                     notes.push([
@@ -192,9 +204,34 @@ impl Net {
         notes.into_iter().for_each(|n| state.note(n));
     }
 
-    /// Nothing gets from one host to another until [`Net::heal`].
+    /// Nothing gets from one host to another until [`Net::release`].
     pub(crate) fn hold(&self, from: Host, to: Host) {
         self.lock().held.insert((from, to));
+    }
+
+    /// Only small packets get from one host to another, as with a wrong MTU.
+    pub(crate) fn hold_large(&self, from: Host, to: Host) {
+        self.lock().narrow.insert((from, to));
+    }
+
+    /// A firewall drops all packets to a host's port. The host's own connections work.
+    pub(crate) fn close_port(&self, host: Host) {
+        self.lock().closed.insert(host);
+    }
+
+    /// Lets all links go, and opens all ports.
+    pub(crate) fn mend(&self) {
+        let mut state = self.lock();
+        state.held.clear();
+        state.narrow.clear();
+        state.closed.clear();
+    }
+
+    /// Whether a connection from one host to another would carry anything, both ways.
+    pub(crate) fn works(&self, from: Host, to: Host) -> bool {
+        let state = self.lock();
+        let is_bad = |link| state.held.contains(&link) || state.narrow.contains(&link);
+        !is_bad((from, to)) && !is_bad((to, from)) && !state.closed.contains(&to)
     }
 
     /// Bytes that got from one host to another on the connections that are open.
@@ -265,7 +302,7 @@ impl Wire for HostWire {
                     let mut state = net.lock();
                     let blocked =
                         state.held.contains(&(from, other)) || state.held.contains(&(other, from));
-                    if !blocked && !state.dark.contains(&other) {
+                    if !blocked && !state.dark.contains(&other) && !state.closed.contains(&other) {
                         break state.arrival() - state.now;
                     }
                 }

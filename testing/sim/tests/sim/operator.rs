@@ -24,8 +24,6 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 use tokio::sync::watch;
 
-/// The guest's volume.
-const GUEST_VOLUME: &str = "held";
 /// Size of every volume here.
 const SIZE_BYTES: u64 = 1 << 20;
 /// Sectors that the guest uses.
@@ -140,7 +138,7 @@ pub(crate) struct OperatorArgs {
     pub(crate) tasks: Arc<TaskBoard>,
 }
 
-fn connect(mds: Vec<String>, description: &str) -> Result<Cluster> {
+pub(crate) fn connect(mds: Vec<String>, description: &str) -> Result<Cluster> {
     let config =
         ClusterConfig { mds, description: description.to_owned(), ..ClusterConfig::default() };
     Cluster::connect_lazy(config).context("start a client")
@@ -161,26 +159,24 @@ async fn open_with_retries(cluster: &Cluster, path: &str, mode: OpenMode) -> Res
     }
 }
 
-/// The whole main of the guest.
+/// The whole main of a guest, which pauses for up to `pause_ms` between requests.
 ///
 /// # Errors
 /// What must not happen: the volume was lost, or cannot be attached.
-pub(crate) async fn guest(args: OperatorArgs) -> Result<()> {
-    let cluster = connect(args.mds, "guest")?;
+pub(crate) async fn guest(args: OperatorArgs, pause_ms: u64) -> Result<()> {
+    let name = format!("guest-{}", args.number);
+    let cluster = connect(args.mds, &name)?;
     let recorder = Recorder::to_file(args.number, &args.file)?;
     let mut rng = StdRng::seed_from_u64(args.seed);
-    let request = m::CreateVolumeRequest {
-        path: GUEST_VOLUME.into(),
-        size_bytes: SIZE_BYTES,
-        ..Default::default()
-    };
+    let request =
+        m::CreateVolumeRequest { path: name.clone(), size_bytes: SIZE_BYTES, ..Default::default() };
     let made = cluster.mds().create_volume(request).await.context("make the guest's volume")?;
     let sectors = u32::try_from(SIZE_BYTES / 512).context("a small volume")?;
     recorder.layer(made.layer, Layer { volume: made.id, sectors, parent: None })?;
     let mut seen = 0;
     loop {
         let device =
-            open_with_retries(&cluster, GUEST_VOLUME, OpenMode::ReadWrite { steal: false }).await?;
+            open_with_retries(&cluster, &name, OpenMode::ReadWrite { steal: false }).await?;
         let target = Target::Layer(device.attach_info().layer.0);
         let epoch = device.attach_info().epoch.0;
         let disk = Recorded { device, recorder: recorder.clone(), target, epoch };
@@ -194,7 +190,7 @@ pub(crate) async fn guest(args: OperatorArgs) -> Result<()> {
             }
             request_once(&disk, &mut rng).await?;
             args.tasks.requests.fetch_add(1, Ordering::Relaxed);
-            let pause = rng.random_range(1..20);
+            let pause = rng.random_range(1..pause_ms);
             tokio::time::sleep(Duration::from_millis(pause)).await;
         };
         if task.1 == Task::End {
@@ -229,7 +225,7 @@ fn kept(result: Result<(), ogee_client::IoError>) -> Result<()> {
 }
 
 /// The host that listens at an address (`net.rs`).
-fn host_of(addr: &str) -> Option<Host> {
+pub(crate) fn host_of(addr: &str) -> Option<Host> {
     addr.split(['.', ':']).nth(3).and_then(|n| n.parse().ok())
 }
 

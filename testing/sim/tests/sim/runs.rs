@@ -25,7 +25,7 @@ const SEEDS: u64 = 200;
 const FAULT_SEEDS: u64 = 10;
 const DISASTER_SEEDS: u64 = 3;
 /// The injected bugs: name, and the profile in which they are looked for.
-const BUGS: [(&str, InjectedBug, Profile); 10] = [
+const BUGS: [(&str, InjectedBug, Profile); 12] = [
     ("ack-before-flush", InjectedBug::AckBeforeFlush, Profile::Faults),
     ("skip-fence", InjectedBug::SkipFence, Profile::Faults),
     ("forget-row", InjectedBug::ForgetRow, Profile::Faults),
@@ -36,6 +36,8 @@ const BUGS: [(&str, InjectedBug, Profile); 10] = [
     ("ignore-newer-metadata", InjectedBug::IgnoreNewerMetadata, Profile::Disasters),
     ("empty-voter", InjectedBug::EmptyVoter, Profile::Disasters),
     ("cloned-identity", InjectedBug::ClonedIdentity, Profile::Disasters),
+    ("status-ignores-clients", InjectedBug::StatusIgnoresClients, Profile::Partial),
+    ("stop-ignores-links", InjectedBug::StopIgnoresLinks, Profile::Partial),
 ];
 
 /// Profile and bug of a world, from their names in any order; without a profile that of the
@@ -98,7 +100,7 @@ struct SeedRange {
     /// Inject this bug, and succeed once a seed finds it
     #[arg(long)]
     bug: Option<String>,
-    /// faults, disasters, failover, or the name of one disaster
+    /// faults, disasters, failover, partial, or the name of one disaster
     #[arg(long)]
     profile: Option<String>,
 }
@@ -109,9 +111,11 @@ fn trial(name: &str, test: impl FnOnce() -> Result<()> + Send + 'static) -> Tria
 
 fn trials() -> Vec<Trial> {
     let mut system_tests = vec![];
-    for (profile, batches, seeds) in
-        [(Profile::Faults, 6, FAULT_SEEDS), (Profile::Disasters, 4, DISASTER_SEEDS)]
-    {
+    for (profile, batches, seeds) in [
+        (Profile::Faults, 6, FAULT_SEEDS),
+        (Profile::Disasters, 4, DISASTER_SEEDS),
+        (Profile::Partial, 3, FAULT_SEEDS),
+    ] {
         let profile = profile.name();
         for from in (0..batches).map(|batch| 1 + batch * seeds) {
             let name = format!("{profile}::seeds_{from}_to_{}", from + seeds - 1);

@@ -11,6 +11,7 @@ use crate::hosts::{Hosts, address, folder};
 use crate::invariants::Invariants;
 use crate::net::{Host, Net, addr};
 use crate::operator::{self, OperatorArgs, Task, TaskBoard};
+use crate::partial;
 use crate::race_clients::{self, ActorArgs};
 use crate::races::{RaceKind, RaceStep, Races, Script};
 use anyhow::{Context, Result, bail, ensure};
@@ -119,6 +120,17 @@ fn plan_of(profile: Profile, rng: &mut StdRng) -> Plan {
     if profile == Profile::Faults {
         return plan;
     }
+    if profile == Profile::Partial {
+        return Plan {
+            mds: (1..=3).collect(),
+            chunkservers: (11..=13).collect(),
+            clients: vec![],
+            race_kind: RaceKind::Plain,
+            actors: None,
+            copysets: 2,
+            ..plan
+        };
+    }
     Plan {
         mds: (1..=3).collect(),
         chunkservers: (11..=if profile == Profile::Failover { 13 } else { 16 }).collect(),
@@ -164,7 +176,7 @@ async fn run_chunkserver(shared: Arc<SharedState>, host: Host) -> Result<()> {
         zone: format!("zone-{name}"),
         host: format!("host-{name}"),
         capacity_bytes: Some(1 << 40),
-        reserve_bytes: Some(0),
+        reserve_bytes: Some(1 << 20),
         metadata_cache_mib: 8,
         metrics: None,
         large_write_kib: 0,
@@ -204,21 +216,21 @@ async fn run_actor(shared: Arc<SharedState>, host: Host) -> Result<()> {
     if is_reader { race_clients::reader(args).await } else { race_clients::writer(args).await }
 }
 
-async fn run_operator_and_guest(shared: Arc<SharedState>, host: Host) -> Result<()> {
+async fn run_operator_and_guest(
+    shared: Arc<SharedState>,
+    host: Host,
+    tasks: Arc<TaskBoard>,
+) -> Result<()> {
     let is_operator = shared.plan.operator_and_guest.is_some_and(|[operator, _]| operator == host);
     // The operator records nothing.
     let (number, file) = if is_operator { Default::default() } else { shared.history() };
     let seed = shared.seed ^ (u64::from(host) << 32);
     let chunkservers = u32::try_from(shared.plan.chunkservers.len())?;
-    let args = OperatorArgs {
-        number,
-        mds: shared.mds(),
-        seed,
-        file: file.into(),
-        chunkservers,
-        tasks: shared.tasks.clone(),
-    };
-    if is_operator { operator::operator(args).await } else { operator::guest(args).await }
+    let args =
+        OperatorArgs { number, mds: shared.mds(), seed, file: file.into(), chunkservers, tasks };
+    // Partial failures last long, and show with few requests.
+    let pause_ms = if shared.plan.clients.is_empty() { 300 } else { 20 };
+    if is_operator { operator::operator(args).await } else { operator::guest(args, pause_ms).await }
 }
 
 async fn run_admin(shared: Arc<SharedState>) -> Result<()> {
@@ -344,14 +356,16 @@ impl World {
             self.hosts.add(
                 host,
                 1.0,
-                Box::new(move |_| Box::pin(run_operator_and_guest(shared.clone(), host))),
+                Box::new(move |_| {
+                    Box::pin(run_operator_and_guest(shared.clone(), host, shared.tasks.clone()))
+                }),
             )?;
         }
         Ok(())
     }
 
     /// Lets time pass until something is true.
-    fn until(&mut self, what: &str, mut done: impl FnMut(&Self) -> bool) -> Result<()> {
+    pub(crate) fn until(&mut self, what: &str, mut done: impl FnMut(&Self) -> bool) -> Result<()> {
         let limit = self.steps() + STEPS_MAX;
         while !done(self) {
             ensure!(
@@ -388,6 +402,32 @@ fn faults_and_races(
     }
     races.end(&world.hosts);
     Ok(())
+}
+
+/// Replaces the administrator with two guests and an observer, and runs their script.
+fn partial_failures(world: &mut World, faults: &mut Faults, rng: &mut StdRng) -> Result<()> {
+    world.shared.admin_stop.store(true, Ordering::Relaxed);
+    world.until("end the administrator", |w| w.shared.admin_done.load(Ordering::Relaxed))?;
+    let boards: [Arc<TaskBoard>; 2] = Default::default();
+    for (host, tasks) in partial::GUESTS.into_iter().zip(boards.clone()) {
+        let shared = world.shared.clone();
+        world.hosts.add(
+            host,
+            1.0,
+            Box::new(move |_| {
+                Box::pin(run_operator_and_guest(shared.clone(), host, tasks.clone()))
+            }),
+        )?;
+    }
+    let mds = world.shared.mds();
+    let seen = Arc::<partial::Observations>::default();
+    let shared = seen.clone();
+    world.hosts.add(
+        partial::OBSERVER,
+        1.0,
+        Box::new(move |_| Box::pin(partial::observer(mds.clone(), shared.clone()))),
+    )?;
+    partial::run(world, faults, rng, seen, boards)
 }
 
 /// Runs the world of a seed to its end, on this thread, which must be a fresh one.
@@ -431,6 +471,8 @@ pub(crate) fn run(
     world.start_clients()?;
     if profile == Profile::Faults {
         faults_and_races(&mut world, &plan, faults, &mut rng)?;
+    } else if profile == Profile::Partial {
+        partial_failures(&mut world, faults, &mut rng)?;
     } else {
         DisasterScript { world: &mut world, faults, rng: &mut rng }.run(profile)?;
     }

@@ -18,6 +18,8 @@ use super::super::service_tasks::{ServiceTaskCommand, ServiceTaskHolder, TaskEnd
 use super::super::trash::TrashCommand;
 use super::super::tx::{decode_row, encode_row};
 use super::registration;
+use crate::health::Severity;
+use crate::machine::events::{EventRow, OpenProblemsRow, RecordedProblem};
 use crate::machine::namespace::VolumeSelector;
 use crate::refusal::CommandRefusal;
 use ogee_common::id::{
@@ -220,6 +222,11 @@ fn other_rows(l: &mut Lines) {
     version_rows(l);
     l.row(&(), &RebalancePausedRow { since_unix_ms: 1000 });
     l.row(&(), &RebalanceLimitRow(1000));
+    l.row(
+        &7,
+        &EventRow { unix_ms: 1000, ended: true, problem: problem(), health: Severity::AtRisk },
+    );
+    l.row(&(), &OpenProblemsRow { last_event: 7, problems: vec![problem()] });
     l.row(&LayerId(9), &DeletedLayersRow { first: LayerId(4) });
     l.row(&VolumeId(2), &TrashTimeRow { hours: 72 });
     l.row(&(), &TrashClockRow(1000));
@@ -425,6 +432,12 @@ fn other_commands() -> impl Iterator<Item = Command> {
         .chain(trash_commands().map(Command::Trash))
         .chain([Command::LimitRebalance { bytes_per_second: 1000 }])
         .chain(salvage_commands().map(Command::Salvage))
+        .chain([Command::RecordProblems { problems: vec![problem()] }])
+}
+
+fn problem() -> RecordedProblem {
+    let severity = Severity::Stalled;
+    RecordedProblem { kind: "disk-full".into(), subject: "h".into(), severity, text: "t".into() }
 }
 
 fn trash_commands() -> [TrashCommand; 9] {

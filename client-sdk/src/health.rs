@@ -1,0 +1,93 @@
+//! Tells the MDS every second what this client experiences: IO that waits, and broken links.
+//!
+//! Invariants: a client reports for as long as it has an open volume, so the MDS can tell "all is
+//! well" from silence. Every attempt carries the present state. IO never waits for a report.
+
+use crate::attachment::Attachment;
+use crate::cluster::ClusterInner;
+use crate::mds_client::Client;
+use ogee_common::limits::{CLIENT_REPORT_INTERVAL, IO_STALLED_AFTER, MDS_ATTEMPT_TIMEOUT};
+use ogee_proto::mds::{ClientReport, WaitingIo};
+use parking_lot::Mutex;
+use std::collections::BTreeSet;
+use std::sync::{Arc, Weak};
+
+/// The volumes that a client has opened.
+#[derive(Debug, Default)]
+pub(crate) struct OpenVolumes(Mutex<Vec<Weak<Attachment>>>);
+
+impl OpenVolumes {
+    pub(crate) fn add(&self, volume: &Arc<Attachment>) {
+        self.0.lock().push(Arc::downgrade(volume));
+    }
+
+    fn all(&self) -> Vec<Arc<Attachment>> {
+        let mut known = self.0.lock();
+        known.retain(|volume| volume.strong_count() > 0);
+        let open = known.iter().filter_map(Weak::upgrade);
+        open.filter(|volume| volume.admission.check().is_ok()).collect()
+    }
+}
+
+fn waiting_io(volume: &Attachment) -> Option<WaitingIo> {
+    let waited = volume.stats.longest_wait().filter(|waited| *waited >= IO_STALLED_AFTER)?;
+    Some(WaitingIo { volume: volume.info.volume.0, seconds: waited.as_secs() })
+}
+
+fn report_of(cluster: &ClusterInner) -> ClientReport {
+    ClientReport {
+        client: cluster.client,
+        description: cluster.config.description.clone(),
+        waiting: cluster.volumes.all().iter().filter_map(|volume| waiting_io(volume)).collect(),
+        broken_links: cluster.config.network.broken_links(),
+    }
+}
+
+/// Reports until the client is dropped.
+pub(crate) async fn report(weak: Weak<ClusterInner>) {
+    let mut probe_round = 0;
+    loop {
+        tokio::time::sleep(CLIENT_REPORT_INTERVAL).await;
+        let Some(cluster) = weak.upgrade() else { return };
+        if cluster.volumes.all().is_empty() {
+            continue;
+        }
+        let mds = cluster.mds.clone();
+        let network = cluster.config.network.clone();
+        drop(cluster);
+        let weak = weak.clone();
+        let attempt = move |mut client: Client| {
+            let report = weak.upgrade().map(|cluster| report_of(&cluster)).unwrap_or_default();
+            async move { client.report_client(report).await }
+        };
+        match mds.call("report_client", MDS_ATTEMPT_TIMEOUT, attempt).await {
+            Ok(reply) if ![0, probe_round].contains(&reply.probe_round) => {
+                probe_round = reply.probe_round;
+                network.suspect_all();
+            }
+            Ok(_) => {}
+            Err(error) => tracing::debug!(target: "controlpath", %error, "report to the MDS"),
+        }
+    }
+}
+
+/// Logs when a volume's IO stalls and resumes. Apart from [`report`], which may wait for the MDS.
+pub(crate) async fn log_stalls(weak: Weak<ClusterInner>) {
+    let mut before = BTreeSet::new();
+    loop {
+        tokio::time::sleep(CLIENT_REPORT_INTERVAL).await;
+        let Some(cluster) = weak.upgrade() else { return };
+        let stalled = cluster.volumes.all().into_iter().filter(|v| waiting_io(v).is_some());
+        let now: BTreeSet<String> = stalled.map(|volume| volume.info.name.to_string()).collect();
+        for volume in now.difference(&before) {
+            let links = cluster.config.network.broken_links();
+            let unreachable: Vec<&str> = links.iter().map(|link| &link.addr[..]).collect();
+            tracing::warn!(target: "datapath", volume, ?unreachable,
+                "IO has waited for {IO_STALLED_AFTER:?}; see: ogee status");
+        }
+        for volume in before.difference(&now) {
+            tracing::info!(target: "datapath", volume, "IO no longer waits");
+        }
+        before = now;
+    }
+}

@@ -1,0 +1,253 @@
+//! Which links of this process are broken, and which relay leads around each of them.
+//!
+//! One task probes each link that is *monitored* (a daemon's Raft peers) or *suspected* (a request
+//! got no answer). A probe sends a small and a large echo.
+//!
+//! ```text
+//!            two probes fail; a relay gets through between them
+//!   direct ------------------------------------------------------> relayed
+//!     | ^  <----------------- five probes pass -------------------   | ^
+//!     | | one probe passes                          no relay does    | | one does
+//!     v |                                                            v |
+//!   broken: new connections are still tried directly <---------------+-+
+//! ```
+//! Invariants: nothing here changes the cluster, so a client with a bad link harms nobody else.
+//! Safety never depends on a verdict. The reasons are in ADR 0026.
+
+use super::relay::{ECHO, ask};
+use super::{Network, Plane, Stream};
+use crate::mds::BrokenLink;
+use ogee_common::clock::{self, Instant};
+use ogee_common::rng;
+use parking_lot::Mutex;
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::{Arc, Weak};
+use std::time::Duration;
+use tokio::runtime::Handle;
+use tokio::task::JoinSet;
+
+/// The pause between probes, and the time for one. A slower link cannot keep a Raft lease either.
+const PROBE_INTERVAL: Duration = Duration::from_secs(1);
+const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
+/// More than a jumbo frame holds.
+static LARGE_ECHO: [u8; 10 << 10] = [0; 10 << 10];
+/// So that a flapping link does not interrupt IO again and again.
+const PASSES_TO_RETURN: u32 = 5;
+/// How many relays are tried at once.
+const RELAYS_TRIED_MAX: usize = 8;
+/// A broken link without a relay is forgotten if nobody has needed it for this long.
+const FORGET_AFTER: Duration = Duration::from_secs(60);
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum LinkFault {
+    Unreachable,
+    DropsLargePackets,
+}
+
+/// The link to one address, while a task probes it.
+#[derive(Debug)]
+struct ProbedLink {
+    fault: Option<LinkFault>,
+    /// Tunnels keep a weak reference to this, and close when it is dropped.
+    relay: Option<Arc<str>>,
+    /// Probes in a row that have passed.
+    passes: u32,
+    /// When the fault was found.
+    since: Instant,
+    needed: Instant,
+}
+
+#[derive(Debug, Default)]
+struct RouteState {
+    links: BTreeMap<String, ProbedLink>,
+    monitored: BTreeSet<String>,
+    /// The daemons that may relay to each address.
+    relays: BTreeMap<String, BTreeSet<String>>,
+}
+
+#[derive(Debug)]
+pub(super) struct Routes {
+    runtime: Handle,
+    state: Mutex<RouteState>,
+}
+
+impl Network {
+    /// A network that probes links on `runtime`, and connects around broken ones. Without this
+    /// call, the methods about links do nothing. Clones share what the probes find.
+    #[must_use]
+    pub fn with_probes(self, runtime: Handle) -> Self {
+        Self { routes: Some(Arc::new(Routes { runtime, state: Mutex::default() })), ..self }
+    }
+
+    /// Notes that the daemons at these `host:port` addresses relay for each other.
+    pub fn add_relays(&self, group: &[String]) {
+        let Some(routes) = &self.routes else { return };
+        let relays = &mut routes.state.lock().relays;
+        for addr in group {
+            let others = group.iter().filter(|other| *other != addr).cloned();
+            relays.entry(addr.clone()).or_default().extend(others);
+        }
+    }
+
+    /// Probes the link to `addr` in the background until it works. Cheap to repeat.
+    pub fn suspect(&self, addr: &str) {
+        let Some(routes) = &self.routes else { return };
+        let needed = clock::now();
+        let links = &mut routes.state.lock().links;
+        if let Some(link) = links.get_mut(addr) {
+            link.needed = needed;
+            return;
+        }
+        let link = ProbedLink { fault: None, relay: None, passes: 0, since: needed, needed };
+        links.insert(addr.to_owned(), link);
+        let direct = Self { routes: None, ..self.clone() };
+        routes.runtime.spawn(watch_link(direct, Arc::downgrade(routes), addr.to_owned()));
+    }
+
+    /// Suspects the links to all daemons that [`Network::add_relays`] has named.
+    pub fn suspect_all(&self) {
+        let Some(routes) = &self.routes else { return };
+        let all: Vec<String> = routes.state.lock().relays.keys().cloned().collect();
+        all.iter().for_each(|addr| self.suspect(addr));
+    }
+
+    /// Probes these links every second, until the next call names others.
+    pub fn monitor(&self, addrs: &BTreeSet<String>) {
+        let Some(routes) = &self.routes else { return };
+        routes.state.lock().monitored.clone_from(addrs);
+        addrs.iter().for_each(|addr| self.suspect(addr));
+    }
+
+    /// The links whose probes fail, sorted by address. The peer may simply be down.
+    pub fn broken_links(&self) -> Vec<BrokenLink> {
+        let Some(routes) = &self.routes else { return vec![] };
+        let describe = |(addr, link): (&String, &ProbedLink)| {
+            Some(BrokenLink {
+                addr: addr.clone(),
+                passes_small_packets: link.fault? == LinkFault::DropsLargePackets,
+                seconds: link.since.elapsed().as_secs(),
+                relay: link.relay.as_deref().unwrap_or_default().to_owned(),
+            })
+        };
+        routes.state.lock().links.iter().filter_map(describe).collect()
+    }
+
+    /// The daemon through which new connections to `addr` go.
+    pub(super) fn relay_to(&self, addr: &str) -> Option<Arc<str>> {
+        self.routes.as_ref()?.state.lock().links.get(addr)?.relay.clone()
+    }
+}
+
+/// Probes one link until that is no longer needed, or the network is dropped.
+async fn watch_link(network: Network, routes: Weak<Routes>, addr: String) {
+    let mut kept: Option<Stream> = None;
+    for round in 0_usize.. {
+        let Some(routes) = routes.upgrade() else { return };
+        // A firewall may block only new connections. But a TLS handshake is costly, so the whole
+        // process makes about one in a second.
+        let renew_every = routes.state.lock().monitored.len().max(2);
+        let old = kept.take().filter(|_| !round.is_multiple_of(renew_every));
+        let connect = || network.connect_host(&addr, Plane::Relay);
+        let mut result = match old {
+            Some(stream) => probe(async { Ok(stream) }).await,
+            None => probe(connect()).await,
+        };
+        let mut relay = None;
+        if result.is_err() {
+            relay = find_relay(&network, &routes, &addr).await;
+            // The peer may only have restarted or paused.
+            result = probe(connect()).await;
+        }
+        let fault = result.as_ref().err().copied();
+        if !routes.state.lock().record(&addr, fault, relay) {
+            return;
+        }
+        kept = result.ok();
+        drop(routes);
+        tokio::time::sleep(PROBE_INTERVAL).await;
+    }
+}
+
+async fn probe(
+    connect: impl Future<Output = std::io::Result<Stream>>,
+) -> Result<Stream, LinkFault> {
+    let mut fault = LinkFault::Unreachable;
+    let echoes = async {
+        let mut stream = connect.await?;
+        ask(&mut stream, ECHO, &[]).await?;
+        fault = LinkFault::DropsLargePackets;
+        ask(&mut stream, ECHO, &LARGE_ECHO).await.map(|()| stream)
+    };
+    match tokio::time::timeout(PROBE_TIMEOUT, echoes).await {
+        Ok(result) => result.map_err(|_| LinkFault::Unreachable),
+        Err(_) => Err(fault),
+    }
+}
+
+/// The present relay if it still works, or else the fastest of some others.
+async fn find_relay(network: &Network, routes: &Routes, addr: &str) -> Option<Arc<str>> {
+    let try_relay = |relay: Arc<str>| {
+        let network = network.clone();
+        let addr = addr.to_owned();
+        async move {
+            let works = probe(network.tunnel(&relay, &addr, Plane::Relay)).await.is_ok();
+            works.then_some(relay)
+        }
+    };
+    let present = routes.state.lock().links.get(addr)?.relay.clone();
+    if let Some(present) = present
+        && let Some(relay) = try_relay(present).await
+    {
+        return Some(relay);
+    }
+    let mut others: Vec<Arc<str>> =
+        routes.state.lock().relays.get(addr)?.iter().map(|relay| relay[..].into()).collect();
+    rng::shuffle(&mut others);
+    let mut tries: JoinSet<_> = others.into_iter().take(RELAYS_TRIED_MAX).map(try_relay).collect();
+    loop {
+        if let Ok(Some(relay)) = tries.join_next().await? {
+            return Some(relay);
+        }
+    }
+}
+
+impl RouteState {
+    /// Records the result of a round of probes. Returns whether the link needs more.
+    fn record(&mut self, addr: &str, fault: Option<LinkFault>, relay: Option<Arc<str>>) -> bool {
+        let Some(link) = self.links.get_mut(addr) else { return false };
+        link.passes = if fault.is_none() { link.passes.saturating_add(1) } else { 0 };
+        if link.relay.is_some() && (1..PASSES_TO_RETURN).contains(&link.passes) {
+            return true;
+        }
+        if link.fault.is_none() {
+            link.since = clock::now();
+        }
+        let relay = relay.filter(|_| fault.is_some());
+        if link.fault != fault || link.relay != relay {
+            log_change(addr, fault, relay.as_deref());
+            link.fault = fault;
+            link.relay = relay;
+        }
+        let is_needed = self.monitored.contains(addr)
+            || link.relay.is_some()
+            || (fault.is_some() && link.needed.elapsed() < FORGET_AFTER);
+        if !is_needed {
+            self.links.remove(addr);
+        }
+        is_needed
+    }
+}
+
+fn log_change(peer: &str, fault: Option<LinkFault>, relay: Option<&str>) {
+    match fault {
+        None => tracing::info!(peer, "the peer can be reached again"),
+        Some(LinkFault::DropsLargePackets) => {
+            tracing::warn!(peer, relay, "small packets pass, but large ones do not; check the MTU");
+        }
+        Some(LinkFault::Unreachable) if relay.is_some() => {
+            tracing::warn!(peer, relay, "cannot reach the peer directly; using a relay");
+        }
+        // That is normal during a restart.
+        Some(LinkFault::Unreachable) => tracing::info!(peer, "cannot reach the peer"),
+    }
+}

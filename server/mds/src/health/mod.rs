@@ -1,0 +1,175 @@
+//! The health model: turns what daemons and clients report into verdicts. Pure.
+//!
+//! ```text
+//!   heartbeats, client reports, rows
+//!                 |  service/health.rs
+//!                 v
+//!            HealthFacts --+-- copysets.rs -- the state of each replica and copyset --> balancer
+//!                          +-- problems.rs -- status, outage, why, metrics, console, events
+//!                          +-- stop.rs ------ ok-to-stop
+//! ```
+//! Invariants: health is what guests experience, so a client that waits outweighs daemons that feel
+//! well. What was not observed is never good. A client's report never changes the state of a
+//! copyset, so one bad client cannot move a leader.
+
+mod copysets;
+mod problems;
+mod stop;
+#[cfg(test)]
+mod tests;
+
+pub(crate) use self::copysets::{CopysetHealth, CopysetState, ReplicaState};
+pub(crate) use self::problems::{Problem, ProblemKind, Severity};
+pub(crate) use self::stop::OBSERVATION;
+
+use crate::machine::row::ReplicaRow;
+use ogee_common::id::{ChunkserverId, CopysetId, ReplicaId};
+use ogee_proto::mds::{BrokenLink, WaitingIo};
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+/// A client that has not reported for this long is silent. Together with `IO_STALLED_AFTER` this
+/// is below 15 s, so status is never OK while an IO has waited that long.
+pub(crate) const CLIENT_SILENT_AFTER: Duration = Duration::from_secs(8);
+
+/// Whether a daemon or client reports to this MDS leader.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+pub(crate) enum Presence {
+    Reporting,
+    /// The leader is new, and the first report is not overdue yet.
+    #[default]
+    Awaited,
+    /// It is dead, or cut off from the MDS.
+    Silent,
+}
+
+/// What chunkservers and MDS nodes have in common.
+#[derive(Debug, Clone, Default)]
+pub(crate) struct DaemonFacts {
+    pub(crate) addr: String,
+    pub(crate) presence: Presence,
+    /// The age of its last report.
+    pub(crate) silent: Duration,
+    /// It has been up for so long that all probes have noticed.
+    pub(crate) is_steady: bool,
+    /// How far its wall clock is ahead of the MDS leader's.
+    pub(crate) clock_skew_ms: i64,
+    pub(crate) broken_links: Vec<BrokenLink>,
+}
+
+impl DaemonFacts {
+    fn reports(&self) -> bool {
+        self.presence == Presence::Reporting
+    }
+
+    /// Whether it has reported since a link to it broke. So the link is at fault, not its death.
+    fn outlives(&self, link: &BrokenLink) -> bool {
+        self.is_steady && self.silent + Duration::from_secs(1) < Duration::from_secs(link.seconds)
+    }
+
+    /// Whether neither daemon complains about its link to the other.
+    fn is_linked_with(&self, other: &Self) -> bool {
+        !misses(&self.broken_links, other) && !misses(&other.broken_links, self)
+    }
+}
+
+/// Whether one of the links leads to this daemon.
+fn misses(links: &[BrokenLink], daemon: &DaemonFacts) -> bool {
+    links.iter().any(|link| link.addr == daemon.addr)
+}
+
+fn is_majority(part: usize, all: usize) -> bool {
+    2 * part > all
+}
+
+#[derive(Debug, Clone, Default)]
+pub(crate) struct DiskFacts {
+    pub(crate) daemon: DaemonFacts,
+    pub(crate) host: String,
+    pub(crate) zone: String,
+    /// Empty if the disk works.
+    pub(crate) error: String,
+    pub(crate) is_out: bool,
+    pub(crate) is_full: bool,
+    pub(crate) is_nearly_full: bool,
+    pub(crate) is_slow: bool,
+    /// Pages that its last scrub found damaged and could not repair.
+    pub(crate) unrepaired_pages: u64,
+    pub(crate) damaged: BTreeSet<ReplicaId>,
+    /// The replicas in its last heartbeat.
+    pub(crate) replicas: BTreeMap<ReplicaId, ReplicaFacts>,
+}
+
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub(crate) struct ReplicaFacts {
+    /// It has lately seen a leader with a majority.
+    pub(crate) has_quorum: bool,
+    /// If it is that leader: the replicas that answer it.
+    pub(crate) followers: Vec<ReplicaId>,
+    /// It has applied all that its leader had applied this long before its report.
+    pub(crate) lag: Duration,
+}
+
+#[derive(Debug, Clone, Default)]
+pub(crate) struct CopysetFacts {
+    pub(crate) id: CopysetId,
+    pub(crate) pool: String,
+    /// The number of replicas that its pool wants.
+    pub(crate) wanted: usize,
+    pub(crate) members: Vec<ReplicaRow>,
+    /// The members after the move in progress. The group may have switched to them already.
+    pub(crate) next_members: Option<Vec<ReplicaRow>>,
+    /// As last reported; 0 if unknown.
+    pub(crate) leader: ChunkserverId,
+    /// It has gone back in time, and refuses clients until it has caught up with the metadata.
+    pub(crate) is_being_salvaged: bool,
+}
+
+#[derive(Debug, Clone, Default)]
+pub(crate) struct MdsFacts {
+    /// All nodes that are not removed.
+    pub(crate) nodes: BTreeMap<u32, DaemonFacts>,
+    /// The sets of voters that each need a majority. There are two during a change.
+    pub(crate) quorums: Vec<BTreeSet<u32>>,
+    /// The nodes that have the log, or nearly all of it.
+    pub(crate) caught_up: BTreeSet<u32>,
+}
+
+#[derive(Debug, Clone, Default)]
+pub(crate) struct ClientFacts {
+    pub(crate) description: String,
+    pub(crate) presence: Presence,
+    /// The volumes that it has attached for writing.
+    pub(crate) volumes: Vec<u64>,
+    pub(crate) waiting: Vec<WaitingIo>,
+    pub(crate) broken_links: Vec<BrokenLink>,
+}
+
+/// Everything that the MDS leader knows about the cluster's health at one moment.
+#[derive(Debug, Clone, Default)]
+pub(crate) struct HealthFacts {
+    pub(crate) disks: BTreeMap<ChunkserverId, DiskFacts>,
+    pub(crate) copysets: Vec<CopysetFacts>,
+    pub(crate) mds: MdsFacts,
+    pub(crate) clients: Vec<ClientFacts>,
+    /// Attached volumes with chunks in a copyset that has no replica left.
+    pub(crate) volumes_with_losses: Vec<u64>,
+    /// The paths of those, and of the volumes that wait or have a silent client.
+    pub(crate) paths: BTreeMap<u64, String>,
+    /// A chunkserver that has seen newer metadata.
+    pub(crate) outdated_by: Option<ChunkserverId>,
+    pub(crate) orphans: usize,
+    pub(crate) schedules_failing: usize,
+    /// During an upgrade: how many daemons still run the old version.
+    pub(crate) daemons_to_upgrade: Option<usize>,
+}
+
+impl HealthFacts {
+    /// How many chunkservers and clients a new leader still waits for.
+    pub(crate) fn awaited(&self) -> usize {
+        let in_use = self.disks.values().filter(|disk| !disk.is_out);
+        let all = in_use.map(|disk| disk.daemon.presence);
+        let all = all.chain(self.clients.iter().map(|client| client.presence));
+        all.filter(|presence| *presence == Presence::Awaited).count()
+    }
+}

@@ -1,0 +1,86 @@
+"""Half-broken networks: guests go on, status and `why` name the link, and `ok-to-stop` is right.
+
+The simulation checks how long this takes. Here the kernel drops the packets.
+"""
+
+import contextlib
+import subprocess
+from pathlib import Path
+
+from hosts import DISK_PORT, Guest, attempt, begin_faults, cluster, ogee, say, scenario, sh, text
+from hosts import wait_for
+
+HYPERVISOR = "10.0.0.254"
+
+
+@contextlib.contextmanager
+def dropped(host, packets):
+    begin_faults()
+    nft = f"nsenter --net=/run/netns/{host.name} nft"
+    sh(f"""{nft} 'add table ip fault; add chain ip fault in {{ type filter hook input priority 0; }}'
+        {nft} 'add rule ip fault in iifname eth0 {packets} drop'""")
+    yield
+    sh(f"{nft} delete table ip fault")
+
+
+def use_every_copyset(guest, segment):
+    """A new segment also needs the MDS. The watchdog ends the test if this hangs."""
+    offsets = [f"{1024 * segment + 16 * chunk}M" for chunk in range(12)]
+    commands = [f"-c{verb} -P 7 {offset} 64k" for verb in ("write", "read") for offset in offsets]
+    subprocess.run(["qemu-io", "-f", "raw", *commands, guest.uri], check=True, capture_output=True)
+
+
+def wait_for_words(command, *words):
+    def matching():
+        lines = attempt(command).stdout.splitlines()
+        return [line for line in lines if all(word in line for word in words)]
+    say(wait_for(f"{words} in {command}", matching)[0])
+
+
+def story():
+    hosts = cluster(mds_nodes=3, copysets=3)
+    ogee("volume create vm1 --size 4G")
+    guest = Guest("vm1")
+    use_every_copyset(guest, 0)
+
+    def busiest():
+        wait_for_words("status", "OK: all guests are served")
+        return max(hosts, key=lambda host: host.listed()["leaders"])
+
+    wait_for("a leader on each host", lambda: all(host.listed()["leaders"] for host in hosts))
+    victim = next(hosts[node["id"] - 1] for node in ogee("status")["mds"] if node["leader"])
+    with dropped(victim, f"ip saddr {HYPERVISOR}"):
+        use_every_copyset(guest, 1)
+        wait_for_words("status", "client", "cannot reach", victim.ip, "uses a relay")
+        wait_for_words("why vm1 --seconds 1", "A link is broken", victim.ip)
+        assert [volume["volume"] for volume in ogee("cluster outage")] == ["vm1"]
+        assert "using a relay" in Path("vm1.log").read_text()
+
+    victim = busiest()
+    with dropped(victim, "ip length > 1400"):
+        use_every_copyset(guest, 2)
+        wait_for_words("status", victim.name, "small packets pass, but large ones do not")
+
+    victim = busiest()
+    first, second = (host for host in hosts if host != victim)
+    with dropped(victim, f"tcp dport {DISK_PORT}"):
+        refused = attempt(f"cluster ok-to-stop --host {first.name}")
+        assert refused.returncode == 4, refused
+        say(refused.stderr)
+        use_every_copyset(guest, 3)
+        wait_for_words("status", "cannot reach", f"{victim.ip}:{DISK_PORT}")
+        wait_for_words(f"cluster ok-to-stop --host {victim.name}", "ok: all guests are served")
+        victim.stop()
+    use_every_copyset(guest, 0)
+
+    changes = {(event["kind"], event["change"]) for event in ogee("events -n 1000")}
+    assert {("link-broken", "began"), ("link-broken", "ended")} <= changes, changes
+    say(text("events"))
+
+    first.mds.stop()
+    error = wait_for("no status", lambda: attempt("status").stderr)
+    assert "no majority" in error and first.ip in error and victim.ip in error, error
+    assert second.ip not in error, error
+
+
+scenario(story)

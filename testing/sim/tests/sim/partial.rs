@@ -1,0 +1,336 @@
+//! Partial failures: links that carry one direction or only small packets, closed ports, full disks.
+//!
+//! Two guests run on hosts of their own, and an observer with good links asks for the status. The
+//! script knows the true state of the network, and checks in every step:
+//! - A guest that reaches a connected majority with space waits for at most 10 s.
+//! - Status is not OK while a guest has waited for 15 s.
+//! - Status does not say "stalled" while guests and copysets work.
+//! - After a yes of `ok-to-stop` the host loses power, and the guests go on.
+//! - When all is mended, status becomes OK again.
+
+use crate::faults::Faults;
+use crate::net::Host;
+use crate::operator::{self, Task, TaskBoard};
+use crate::world::World;
+use anyhow::{Context, Result, ensure};
+use ogee_client::MdsClient;
+use ogee_common::clock::unix_ms;
+use ogee_proto::mds as m;
+use rand::Rng;
+use rand::rngs::StdRng;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+
+const NODES: [Host; 3] = [1, 2, 3];
+/// Each shares a machine with the MDS node of the same index.
+const DISKS: [Host; 3] = [11, 12, 13];
+pub(crate) const GUESTS: [Host; 2] = [52, 53];
+pub(crate) const OBSERVER: Host = 51;
+
+const SERVED_WITHIN_MS: u64 = 10_000;
+const NOT_OK_AFTER_MS: u64 = 15_000;
+const FAULTS_LAST_MS: u64 = 19_000;
+const TIMEOUT_MS: u64 = 40_000;
+const POLL: Duration = Duration::from_millis(500);
+
+/// What the script and the observer tell each other.
+#[derive(Debug, Default)]
+pub(crate) struct Observations(Mutex<ObservationState>);
+
+#[derive(Debug, Default)]
+struct ObservationState {
+    /// The last status, and when the observer asked for it.
+    status: m::ClusterStatusReply,
+    asked_ms: u64,
+    /// The index of the machine to ask `ok-to-stop` about.
+    question: Option<usize>,
+    may_stop: Option<bool>,
+}
+
+impl Observations {
+    fn lock(&self) -> MutexGuard<'_, ObservationState> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+/// The whole main of the observer.
+pub(crate) async fn observer(mds: Vec<String>, seen: Arc<Observations>) -> Result<()> {
+    let cluster = operator::connect(mds, "observer")?;
+    tokio::select! {
+        never = watch_status(cluster.mds(), &seen) => never,
+        failed = answer_questions(cluster.mds(), &seen) => failed,
+    }
+}
+
+async fn watch_status(mds: &MdsClient, seen: &Observations) -> Result<()> {
+    loop {
+        let asked_ms = unix_ms();
+        if let Ok(status) = mds.cluster_status().await {
+            let mut seen = seen.lock();
+            seen.status = status;
+            seen.asked_ms = asked_ms;
+        }
+        tokio::time::sleep(POLL).await;
+    }
+}
+
+async fn answer_questions(mds: &MdsClient, seen: &Observations) -> Result<()> {
+    let disks = mds.list_chunkservers().await?.chunkservers;
+    loop {
+        tokio::time::sleep(POLL / 10).await;
+        let Some(machine) = seen.lock().question.take() else { continue };
+        let disk = disks.iter().find(|disk| operator::host_of(&disk.addr) == Some(DISKS[machine]));
+        let request = m::CheckStopRequest {
+            chunkservers: vec![disk.context("an unknown disk")?.id],
+            mds_nodes: vec![NODES[machine].into()],
+        };
+        let may_stop = mds.check_stop(request).await.is_ok_and(|reply| reply.objections.is_empty());
+        seen.lock().may_stop = Some(may_stop);
+    }
+}
+
+struct WatchedGuest {
+    host: Host,
+    tasks: Arc<TaskBoard>,
+    requests: u64,
+    served_ms: u64,
+    /// Its IO must go on, according to the network or to `ok-to-stop`.
+    must_be_served: bool,
+    /// It reaches a connected majority of the MDS.
+    can_report: bool,
+}
+
+struct PartialScript<'a> {
+    world: &'a mut World,
+    faults: &'a mut Faults,
+    rng: &'a mut StdRng,
+    seen: Arc<Observations>,
+    guests: Vec<WatchedGuest>,
+    /// When something last broke or was mended.
+    changed_ms: u64,
+    has_full_disk: bool,
+    /// Every replica reaches the others.
+    are_copysets_whole: bool,
+}
+
+/// Breaks the world once, mends it, and ends the guests. `boards` belong to [`GUESTS`].
+///
+/// # Errors
+/// A violation.
+pub(crate) fn run(
+    world: &mut World,
+    faults: &mut Faults,
+    rng: &mut StdRng,
+    seen: Arc<Observations>,
+    boards: [Arc<TaskBoard>; 2],
+) -> Result<()> {
+    let guest = |(host, tasks)| WatchedGuest {
+        host,
+        tasks,
+        requests: 0,
+        served_ms: world.hosts.now / 1_000_000,
+        must_be_served: false,
+        can_report: false,
+    };
+    let guests = GUESTS.into_iter().zip(boards).map(guest).collect();
+    let mut script = PartialScript {
+        world,
+        faults,
+        rng,
+        seen,
+        guests,
+        changed_ms: 0,
+        has_full_disk: false,
+        are_copysets_whole: true,
+    };
+    script.run().with_context(|| {
+        format!("at {} ms, status said {:#?}", script.now(), script.seen.lock().status.problems)
+    })
+}
+
+impl PartialScript<'_> {
+    fn run(&mut self) -> Result<()> {
+        self.survey();
+        // Until then no daemon is steady, and `ok-to-stop` always says no.
+        let calm_ms = self.rng.random_range(10_000..12_000);
+        self.pass(calm_ms)?;
+        self.wait_until_ok()?;
+        for _ in 0..self.rng.random_range(1..=3) {
+            self.break_something()?;
+        }
+        self.survey();
+        let end = self.now() + FAULTS_LAST_MS;
+        if self.rng.random_bool(0.5) {
+            self.pass(FAULTS_LAST_MS)?;
+            self.reattach()?;
+        }
+        self.stop_a_machine_if_allowed()?;
+        self.pass(end.saturating_sub(self.now()))?;
+        self.mend()?;
+        for guest in &self.guests {
+            guest.tasks.ask(Task::End);
+        }
+        self.world
+            .until("end the guests", |world| !GUESTS.iter().any(|g| world.hosts.is_up(*g)))?;
+        self.world.hosts.kill(OBSERVER)
+    }
+
+    fn now(&self) -> u64 {
+        self.world.hosts.now / 1_000_000
+    }
+
+    fn break_something(&mut self) -> Result<()> {
+        let machine = self.rng.random_range(0..3);
+        let other = (machine + self.rng.random_range(1..3)) % 3;
+        let here = vec![NODES[machine], DISKS[machine]];
+        let guest = GUESTS[self.rng.random_range(0..2)];
+        let (near, far) = match self.rng.random_range(0..12) {
+            0..=2 => (vec![guest], here),
+            3 => (vec![guest], vec![DISKS[machine], DISKS[other]]),
+            4 => (vec![guest], DISKS.into()),
+            5 => (vec![guest], [NODES, DISKS].concat()),
+            6 => (here, vec![NODES[other], DISKS[other]]),
+            7 => (DISKS[machine..].into(), NODES.into()),
+            // A switch port.
+            8 => {
+                let all = NODES.into_iter().chain(DISKS).chain(GUESTS);
+                (all.filter(|host| !here.contains(host)).collect(), here)
+            }
+            9 | 10 => {
+                let host = here[self.rng.random_range(0..2)];
+                self.faults.note(self.now(), "closed port", &host);
+                self.world.hosts.net.close_port(host);
+                return Ok(());
+            }
+            _ => {
+                self.faults.note(self.now(), "full disk", &DISKS[machine]);
+                self.world.hosts.faults(DISKS[machine])?.set_full(true);
+                self.has_full_disk = true;
+                return Ok(());
+            }
+        };
+        let only_large = self.rng.random_bool(0.4);
+        let ways = [(&near, &far), (&far, &near)];
+        let ways = [&ways[..], &ways[..1], &ways[1..]][self.rng.random_range(0..3)];
+        for (senders, receivers) in ways {
+            let kind = if only_large { "large packets lost" } else { "all packets lost" };
+            self.faults.note(self.now(), kind, &(senders, receivers));
+            for (from, to) in senders.iter().flat_map(|a| receivers.iter().map(move |b| (*a, *b))) {
+                let net = &self.world.hosts.net;
+                if only_large { net.hold_large(from, to) } else { net.hold(from, to) }
+            }
+        }
+        Ok(())
+    }
+
+    /// Derives from the true network what must hold from now on.
+    fn survey(&mut self) {
+        self.changed_ms = self.now();
+        let hosts = &self.world.hosts;
+        let reaches = |from, to| hosts.is_up(to) && hosts.net.works(from, to);
+        let connected_pairs = |[a, b, c]: [Host; 3]| {
+            [(a, b), (a, c), (b, c)]
+                .into_iter()
+                .filter(move |&(a, b)| reaches(a, b) && reaches(b, a))
+        };
+        for guest in &mut self.guests {
+            let host = guest.host;
+            let reaches_majority =
+                |group| connected_pairs(group).any(|(a, b)| reaches(host, a) && reaches(host, b));
+            guest.must_be_served = reaches_majority(DISKS) && !self.has_full_disk;
+            guest.can_report = reaches_majority(NODES);
+        }
+        self.are_copysets_whole = connected_pairs(DISKS).count() == 3;
+    }
+
+    /// A guest that reaches both majorities can also start anew.
+    fn reattach(&mut self) -> Result<()> {
+        let able = self.guests.iter().find(|guest| guest.must_be_served && guest.can_report);
+        let Some(tasks) = able.map(|guest| guest.tasks.clone()) else { return Ok(()) };
+        let number = tasks.ask(Task::Reattach);
+        self.until("a guest attaches again", |_| tasks.is_done(number))
+    }
+
+    fn stop_a_machine_if_allowed(&mut self) -> Result<()> {
+        let machine = self.rng.random_range(0..3);
+        self.seen.lock().question = Some(machine);
+        self.until("ok-to-stop answers", |seen| seen.may_stop.is_some())?;
+        if self.seen.lock().may_stop == Some(false) {
+            self.faults.note(self.now(), "not ok to stop", &DISKS[machine]);
+            return Ok(());
+        }
+        self.faults.note(self.now(), "ok to stop", &DISKS[machine]);
+        for host in [NODES[machine], DISKS[machine]] {
+            self.world.hosts.power_off(host, &mut |n| self.rng.random_range(0..=n))?;
+        }
+        let was_heard: Vec<bool> = self.guests.iter().map(|guest| guest.can_report).collect();
+        self.survey();
+        for (guest, was_heard) in self.guests.iter_mut().zip(was_heard) {
+            guest.must_be_served |= was_heard && !self.has_full_disk;
+        }
+        self.pass(SERVED_WITHIN_MS + 1_000)?;
+        ensure!(self.seen.lock().asked_ms > self.changed_ms, "the stop has stopped the MDS");
+        Ok(())
+    }
+
+    fn mend(&mut self) -> Result<()> {
+        self.faults.note(self.now(), "mended", &());
+        self.world.hosts.net.mend();
+        for host in NODES.into_iter().chain(DISKS) {
+            self.world.hosts.faults(host)?.set_full(false);
+            self.world.hosts.start(host)?;
+        }
+        self.has_full_disk = false;
+        self.survey();
+        self.wait_until_ok()
+    }
+
+    fn wait_until_ok(&mut self) -> Result<()> {
+        let now = self.now();
+        self.until("status is OK", |seen| seen.asked_ms > now && seen.status.health == "served")
+    }
+
+    fn until(&mut self, what: &str, done: impl Fn(&ObservationState) -> bool) -> Result<()> {
+        let end = self.now() + TIMEOUT_MS;
+        while !done(&self.seen.lock()) {
+            ensure!(self.now() < end, "{what}: not within {TIMEOUT_MS} ms");
+            self.step()?;
+        }
+        Ok(())
+    }
+
+    fn pass(&mut self, ms: u64) -> Result<()> {
+        (0..ms).try_for_each(|_| self.step())
+    }
+
+    fn step(&mut self) -> Result<()> {
+        self.world.step()?;
+        let now = self.now();
+        let seen = self.seen.lock();
+        for guest in &mut self.guests {
+            if guest.tasks.requests() > guest.requests {
+                guest.requests = guest.tasks.requests();
+                guest.served_ms = now;
+            }
+            let waited = now - guest.served_ms.max(self.changed_ms);
+            ensure!(
+                !guest.must_be_served || waited <= SERVED_WITHIN_MS,
+                "guest {} should be served, and has waited for {waited} ms",
+                guest.host
+            );
+            ensure!(
+                seen.status.health != "served" || seen.asked_ms < guest.served_ms + NOT_OK_AFTER_MS,
+                "status is OK, and guest {} has waited for {NOT_OK_AFTER_MS} ms",
+                guest.host
+            );
+        }
+        let all_works = self.are_copysets_whole
+            && self.guests.iter().all(|guest| guest.must_be_served && guest.can_report)
+            && seen.asked_ms > self.changed_ms + NOT_OK_AFTER_MS;
+        ensure!(
+            !all_works || seen.status.health != "stalled",
+            "status sees a stall, but all IO runs"
+        );
+        Ok(())
+    }
+}
