@@ -80,6 +80,8 @@ struct IncomingTasks {
     lost: bool,
     /// Whether a guest has started and its front end has not left.
     guest: bool,
+    /// See [`IncomingVolume::refusal`].
+    refusal: Option<String>,
 }
 
 #[derive(Debug)]
@@ -163,6 +165,12 @@ impl IncomingVolume {
             IncomingState::Attached(volume) => Some(volume.clone()),
             IncomingState::Waiting | IncomingState::Attaching | IncomingState::Refused => None,
         }
+    }
+
+    /// Why the volume is not attached for the guest that has started, and the way out.
+    pub fn refusal(&self) -> Option<String> {
+        let tasks = self.shared.tasks.lock();
+        tasks.refusal.clone().filter(|_| tasks.guest && self.attached().is_none())
     }
 
     /// Waits until a guest has started and the volume is attached for it.
@@ -254,7 +262,6 @@ impl IncomingShared {
     /// Attaches, however long it takes.
     async fn attach(self: Arc<Self>, arrival: Arrival) {
         let mut backoff = Backoff::new(RETRY_BACKOFF_MIN, RETRY_BACKOFF_MAX);
-        let mut said = None;
         let mode = match arrival {
             Arrival::New => OpenMode::ReadWrite { steal: false },
             Arrival::Migrated => OpenMode::ReadWrite { steal: true },
@@ -267,17 +274,31 @@ impl IncomingShared {
                     let text = std::error::Error::source(&error)
                         .map_or_else(|| error.to_string(), ToString::to_string);
                     let next = after(&error, arrival);
-                    if said.as_ref() != Some(&text) {
-                        tracing::warn!(target: "controlpath", volume = %self.name, ?arrival, error = %text, then = ?next,
-                            "a guest has started here and the volume is not attached; its IO waits unless the error is permanent");
-                        said = Some(text);
-                    }
+                    self.report(&mut self.tasks.lock(), &text, next);
                     if next == AttachRefusal::ForGood {
                         return self.refused();
                     }
                 }
             }
             backoff.wait().await;
+        }
+    }
+
+    /// Keeps the reason why the attach failed, and logs it if it is new.
+    fn report(&self, tasks: &mut IncomingTasks, reason: &str, next: AttachRefusal) {
+        let advice = match next {
+            AttachRefusal::Again => {
+                "its IO waits: stop it if it also runs elsewhere, or else see: ogee status"
+            }
+            AttachRefusal::ForGood => {
+                "its IO fails: stop it, and boot it again unless it runs elsewhere"
+            }
+        };
+        let line =
+            format!("a guest has started here and the volume is not attached: {reason}; {advice}");
+        if tasks.refusal.as_ref() != Some(&line) {
+            tracing::warn!(target: "controlpath", volume = %self.name, "{line}");
+            tasks.refusal = Some(line);
         }
     }
 
@@ -368,11 +389,11 @@ impl BlockDevice for IncomingVolume {
             return;
         }
         if tasks.lost && arrival == Arrival::Back {
-            tracing::error!(target: "controlpath", volume = %self.shared.name,
-                "another client has taken the volume from the guest that comes back: its IO fails");
+            self.shared.report(&mut tasks, "another client has taken it", AttachRefusal::ForGood);
             self.shared.state.send_replace(IncomingState::Refused);
             return;
         }
+        tasks.refusal = None;
         self.shared.state.send_replace(IncomingState::Attaching);
         let attach = Arc::clone(&self.shared).attach(arrival);
         tasks.attach = Some(self.shared.cluster.0.control().spawn(attach));

@@ -11,6 +11,7 @@
 //! | daemon stopped | completed before the connection closes; dropped after `drain_timeout` |
 //! | hand-over | completed if they finish quickly, else left to the new daemon (`handover.rs`) |
 //! | front end disconnected | not answered; awaited for `drain_timeout`, then cancelled |
+//! | guest memory lost | not answered |
 //! | daemon killed | outcome unknown |
 //!
 //! If the front end keeps in-flight memory (`inflight.rs`), unanswered requests are recorded there
@@ -20,12 +21,15 @@
 
 use crate::HandOverTimeouts;
 use crate::config_space::ConfigSpace;
+use crate::handler::refused;
 use crate::identity::{Identity, admit};
 use crate::inflight::QueueRecord;
+use crate::memory_guard::MemoryGuard;
 use crate::queue_loop::{QueueLoop, TakenChain, Vring, started_kick};
 use crate::queue_phase::{PhaseEvent, QueuePhase};
 use crate::queue_thread::{QueueCommand, QueueMailbox};
-use crate::resubmit::{ResubmitError, recover};
+use crate::refusal::FrontEndRefusal;
+use crate::resubmit::recover;
 use crate::server::VhostBlkConfig;
 use crate::stats::VhostBlkStats;
 use ogee_client::{Arrival, BlockDevice};
@@ -42,6 +46,7 @@ use std::sync::{Arc, OnceLock};
 use std::thread::JoinHandle;
 use std::time::Duration;
 use tokio::runtime::{Builder, Runtime};
+use vhost::vhost_user;
 use vhost_user_backend::VringT;
 use virtio_queue::QueueT;
 use vm_memory::{Bytes, GuestAddress, GuestAddressSpace, GuestMemoryAtomic, GuestMemoryMmap};
@@ -74,7 +79,6 @@ pub(crate) struct Queue {
     pub(crate) vring: Vring,
     pub(crate) phase: QueuePhase,
     summons: QueueMailbox,
-    reported: AtomicBool,
     /// The in-flight record. The queue thread holds this lock while its loop runs.
     record: Mutex<Option<QueueRecord>>,
     /// Whether the ring had an in-flight record when it last started.
@@ -119,17 +123,15 @@ pub(crate) struct Backend<D> {
     /// Whether the front end read the configuration space before it started a ring. A hypervisor
     /// does that when it creates the device, but not when it reconnects.
     pub(crate) created_device: OnceLock<bool>,
-    admitted: OnceLock<bool>,
-    /// Whether guest memory must be sealed against shrinking.
-    pub(crate) needs_seals: bool,
+    admitted: OnceLock<Result<(), FrontEndRefusal>>,
     pub(crate) queues: Vec<Queue>,
     pub(crate) memory: GuestMemoryAtomic<GuestMemoryMmap>,
+    pub(crate) memory_guard: MemoryGuard,
     /// The front end sent a request that only a new hypervisor sends; see [`Backend::arrival`].
     pub(crate) is_new: AtomicBool,
     /// Set when a ring starts while no other ring runs; see [`Backend::must_tell_size`].
     has_begun: AtomicBool,
     arrival: OnceLock<Arrival>,
-    reported_unshared: AtomicBool,
     stats: Arc<VhostBlkStats>,
     threads: Mutex<Vec<JoinHandle<()>>>,
 }
@@ -177,7 +179,6 @@ impl<D: BlockDevice> Backend<D> {
                 vring,
                 phase: QueuePhase::default(),
                 summons: QueueMailbox::default(),
-                reported: AtomicBool::new(false),
                 record: Mutex::new(None),
                 recorded: AtomicBool::new(false),
                 unrecovered: AtomicBool::new(false),
@@ -190,13 +191,12 @@ impl<D: BlockDevice> Backend<D> {
             change_marker: config.change_marker.clone(),
             created_device: OnceLock::new(),
             admitted: OnceLock::new(),
-            needs_seals: config.sealed_memory,
             queues,
             memory,
+            memory_guard: MemoryGuard::default(),
             is_new: AtomicBool::new(false),
             has_begun: AtomicBool::new(false),
             arrival: OnceLock::new(),
-            reported_unshared: AtomicBool::new(false),
             device,
             stats,
             threads: Mutex::new(Vec::new()),
@@ -224,7 +224,11 @@ impl<D: BlockDevice> Backend<D> {
                 let queue = &backend.queues[index];
                 while let Some(call) = queue.summons.wait() {
                     match call {
-                        QueueCommand::Run => backend.run_queue(index, &worker),
+                        QueueCommand::Run => {
+                            if let Err(refusal) = backend.run_queue(index, &worker) {
+                                backend.report(&refusal);
+                            }
+                        }
                         QueueCommand::WarmUp(ready) => worker.warm_up(&ready),
                     }
                 }
@@ -304,6 +308,7 @@ impl<D: BlockDevice> Backend<D> {
         }
         if self.rings_in_use() == 0 {
             self.has_begun.store(true, Ordering::Release);
+            self.stats.refusals.device_starts();
         }
         queue.phase.set_starting(true);
         queue.vring.set_queue_ready(true);
@@ -318,15 +323,27 @@ impl<D: BlockDevice> Backend<D> {
 
     /// Disables a ring and waits for its requests in flight to complete. Cloud Hypervisor sends
     /// nothing else before it saves or migrates a guest.
-    pub(crate) fn disable_ring(&self, index: usize, queue: &Queue) -> Result<(), GaveUp> {
-        queue.drain(index, &self.stats, |vring| vring.set_enabled(false))
+    pub(crate) fn disable_ring(&self, index: usize, queue: &Queue) -> vhost_user::Result<()> {
+        let drained = queue.drain(index, &self.stats, |vring| vring.set_enabled(false));
+        self.check_memory()?;
+        drained.map_err(refused)
     }
 
     /// Stops a ring and waits for its requests in flight to complete.
-    pub(crate) fn stop_ring(&self, index: usize, queue: &Queue) -> Result<(), GaveUp> {
-        queue.drain(index, &self.stats, |vring| vring.set_queue_ready(false))?;
-        queue.reported.store(false, Ordering::Relaxed);
-        Ok(())
+    pub(crate) fn stop_ring(&self, index: usize, queue: &Queue) -> vhost_user::Result<()> {
+        let drained = queue.drain(index, &self.stats, |vring| vring.set_queue_ready(false));
+        self.check_memory()?;
+        drained.map_err(refused)
+    }
+
+    /// Fails if an access to guest memory has faulted. The rings' positions are then invalid.
+    pub(crate) fn check_memory(&self) -> Result<(), FrontEndRefusal> {
+        if self.memory_guard.is_lost() { Err(FrontEndRefusal::MemoryLost) } else { Ok(()) }
+    }
+
+    /// Reports a refusal that does not end the connection.
+    pub(crate) fn report(&self, refusal: &FrontEndRefusal) {
+        self.stats.refusals.report(refusal);
     }
 
     /// Recovers the chains that the previous back end left in flight, once per start of the ring.
@@ -335,12 +352,13 @@ impl<D: BlockDevice> Backend<D> {
         index: usize,
         queue: &Queue,
         record: Option<&mut QueueRecord>,
-    ) -> Result<VecDeque<TakenChain>, ResubmitError> {
+    ) -> Result<VecDeque<TakenChain>, FrontEndRefusal> {
         let Some(record) = record.filter(|_| queue.unrecovered.load(Ordering::Acquire)) else {
             return Ok(VecDeque::new());
         };
         let memory = self.memory.memory().into_inner();
-        let again = recover(queue.vring.get_mut().get_queue_mut(), record, &memory)?;
+        let again =
+            recover(queue.vring.get_mut().get_queue_mut(), record, &memory, &self.memory_guard)?;
         queue.unrecovered.store(false, Ordering::Release);
         if !again.is_empty() {
             self.stats.count_resubmitted(again.len() as u64);
@@ -366,7 +384,8 @@ impl<D: BlockDevice> Backend<D> {
     fn is_admitted(&self) -> bool {
         let Some(marker) = &self.change_marker else { return true };
         let boots = self.created_device.get() == Some(&true) && self.arrival() == Arrival::New;
-        *self.admitted.get_or_init(|| admit(marker, boots))
+        let admitted = self.admitted.get_or_init(|| admit(marker, boots));
+        admitted.as_ref().inspect_err(|refusal| self.report(refusal)).is_ok()
     }
 
     /// Whether a started ring completed requests before this connection. Drivers start with a
@@ -418,33 +437,22 @@ impl<D: BlockDevice> Backend<D> {
     }
 
     /// Runs the loop of a queue until its ring stops.
-    fn run_queue(&self, index: usize, worker: &QueueWorker<D>) {
+    fn run_queue(&self, index: usize, worker: &QueueWorker<D>) -> Result<(), FrontEndRefusal> {
         let queue = &self.queues[index];
-        let Some(_running) = queue.phase.enter() else { return };
-        let Some(kick) = started_kick(&queue.vring).transpose() else { return };
+        let Some(_running) = queue.phase.enter() else { return Ok(()) };
+        let Some(kick) = started_kick(&queue.vring).transpose() else { return Ok(()) };
         // Classify the guest while a stop must still wait: a stopped ring looks unused.
         let arrival = self.arrival();
         queue.phase.set_starting(false);
-        let kick = match kick {
-            Ok(kick) => kick,
-            Err(error) => {
-                tracing::error!(target: "controlpath", queue = index, %error, "virtqueue not served: kick not duplicated");
-                return;
-            }
-        };
+        let kick = kick.map_err(FrontEndRefusal::System)?;
+        self.check_memory()?;
         if !self.is_admitted() {
-            return;
+            return Ok(());
         }
         worker.device.guest_starts(arrival);
         let mut record = queue.record.lock();
-        let again = match self.left_in_flight(index, queue, record.as_mut()) {
-            Ok(again) => again,
-            Err(error) => {
-                tracing::error!(target: "controlpath", queue = index, %error, source = ?std::error::Error::source(&error),
-                    "virtqueue not served: requests in flight not recovered");
-                return;
-            }
-        };
+        let again = self.left_in_flight(index, queue, record.as_mut())?;
+        self.stats.refusals.ring_is_served();
         let queue_loop = QueueLoop {
             index,
             device: &worker.device,
@@ -452,13 +460,11 @@ impl<D: BlockDevice> Backend<D> {
             phase: &queue.phase,
             vring: &queue.vring,
             memory: &self.memory,
-            reported: &queue.reported,
-            reported_unshared: &self.reported_unshared,
+            memory_guard: &self.memory_guard,
             record: RefCell::new(record.as_mut()),
             turn: RefCell::default(),
         };
-        if let Err(error) = worker.runtime.block_on(queue_loop.run(kick, again)) {
-            tracing::error!(target: "controlpath", queue = index, %error, "virtqueue not served: kick not watched");
-        }
+        let served = worker.runtime.block_on(queue_loop.run(kick, again));
+        served.map_err(|error| FrontEndRefusal::Kick(Some(error)))
     }
 }

@@ -64,16 +64,17 @@ impl Channel {
     }
 }
 
-/// Waits for a message without consuming it. For SET_BACKEND_REQ_FD, returns a copy of its
-/// descriptor.
-pub(crate) fn peek_channel(stream: &UnixStream) -> io::Result<Option<UnixStream>> {
+/// Waits for a message without consuming it. Returns its number and, for SET_BACKEND_REQ_FD, a copy
+/// of its descriptor.
+pub(crate) fn peek_message(stream: &UnixStream) -> io::Result<(u32, Option<UnixStream>)> {
     let mut header = [0; HEADER_BYTES];
     let flags = RecvFlags::PEEK | RecvFlags::CMSG_CLOEXEC;
     let mut none = RecvAncillaryBuffer::default();
     retry_on_intr(|| recvmsg(stream, &mut [IoSliceMut::new(&mut header)], &mut none, flags))?;
     let [a, b, c, d, ..] = header;
-    if u32::from_ne_bytes([a, b, c, d]) != FrontendReq::SET_BACKEND_REQ_FD as u32 {
-        return Ok(None);
+    let request = u32::from_ne_bytes([a, b, c, d]);
+    if request != FrontendReq::SET_BACKEND_REQ_FD as u32 {
+        return Ok((request, None));
     }
     let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(1))];
     let mut control = RecvAncillaryBuffer::new(&mut space);
@@ -83,7 +84,7 @@ pub(crate) fn peek_channel(stream: &UnixStream) -> io::Result<Option<UnixStream>
         _ => None,
     });
     // The crate checks that this is a socket. If not, the connection ends before we write to it.
-    Ok(descriptors.flatten().next().map(UnixStream::from))
+    Ok((request, descriptors.flatten().next().map(UnixStream::from)))
 }
 
 /// Waits for changes of the device's size in a thread of its own.

@@ -27,7 +27,7 @@ use ogee_common::limits::{
     PAGE_BYTES, SECTOR_BYTES, VHOST_ZERO_RANGES_MAX, VHOST_ZERO_SECTORS_MAX,
 };
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use vhost::vhost_user::message::VhostUserVirtioFeatures;
+use vhost::vhost_user::message::{VHOST_USER_CONFIG_OFFSET, VhostUserVirtioFeatures};
 use virtio_bindings::virtio_blk::{
     VIRTIO_BLK_F_BLK_SIZE, VIRTIO_BLK_F_CONFIG_WCE, VIRTIO_BLK_F_DISCARD, VIRTIO_BLK_F_FLUSH,
     VIRTIO_BLK_F_MQ, VIRTIO_BLK_F_RO, VIRTIO_BLK_F_SEG_MAX, VIRTIO_BLK_F_TOPOLOGY,
@@ -106,6 +106,8 @@ impl ConfigSpace {
     /// Reads `len` bytes at `offset`. An out-of-range read returns no bytes, which the front end
     /// treats as an error.
     pub(crate) fn read(&self, info: &DeviceInfo, offset: u32, len: u32) -> Vec<u8> {
+        // Cloud Hypervisor up to v50 asks at 256, where the space begins in virtio-mmio.
+        let offset = if offset == VHOST_USER_CONFIG_OFFSET { 0 } else { offset };
         let bytes = self.bytes(info);
         let asked = bytes.get(offset as usize..).and_then(|rest| rest.get(..len as usize));
         let answer = asked.unwrap_or_default().to_vec();
@@ -229,9 +231,19 @@ mod tests {
     }
 
     #[test]
+    fn a_read_at_256_starts_at_the_beginning() {
+        let space = ConfigSpace::new(1, 128);
+        let bytes = space.read(&info(false), 256, 60);
+        assert!(space.is_size_reported(&info(false)));
+        assert_eq!(bytes, space.read(&info(false), 0, 60));
+    }
+
+    #[test]
     fn reads_outside_are_refused() {
         let space = ConfigSpace::new(1, 128);
-        for (offset, len) in [(0, 257), (256, 1), (250, 7), (u32::MAX, 1), (1, u32::MAX)] {
+        for (offset, len) in
+            [(0, 257), (256, 257), (257, 1), (250, 7), (u32::MAX, 1), (1, u32::MAX)]
+        {
             assert!(space.read(&info(false), offset, len).is_empty(), "{len} at {offset}");
         }
     }

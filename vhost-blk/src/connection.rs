@@ -5,14 +5,15 @@
 //! between two messages (`parking.rs`).
 
 use crate::backend::Backend;
-use crate::channel::{Channel, peek_channel};
+use crate::channel::{Channel, peek_message};
 use crate::handler::Handler;
 use crate::parking::{Parking, ProtocolStep};
+use crate::refusal::FrontEndRefusal;
 use ogee_client::BlockDevice;
 use std::io;
 use std::os::unix::net::UnixStream;
 use std::sync::{Arc, Mutex};
-use vhost::vhost_user::{BackendReqHandler, Error};
+use vhost::vhost_user::BackendReqHandler;
 
 /// Reads messages and sends replies. It keeps the negotiated features in private fields.
 pub(crate) type Requests<D> = BackendReqHandler<Mutex<Handler<D>>>;
@@ -29,7 +30,9 @@ pub(crate) struct Connection<D> {
 
 /// Why the protocol thread stopped.
 pub(crate) enum ConnectionEnd {
-    Closed(Error),
+    /// The front end disconnected.
+    Closed,
+    Refused(FrontEndRefusal),
     /// Another process took over the connection.
     Left,
 }
@@ -53,18 +56,16 @@ impl<D: BlockDevice> Connection<D> {
             match self.parking.next(&self.stream) {
                 Ok(ProtocolStep::Message) => {}
                 Ok(ProtocolStep::Leave) => return ConnectionEnd::Left,
-                Err(error) => return ConnectionEnd::Closed(Error::ReqHandlerError(error)),
+                Err(error) => return ConnectionEnd::Refused(FrontEndRefusal::System(error)),
             }
-            match peek_channel(&self.stream) {
-                Ok(Some(found)) => self.channel.set(found),
-                Ok(None) => {}
-                // `handle_request` will hit the same error and report it.
-                Err(error) => {
-                    tracing::debug!(target: "controlpath", %error, "failed to peek at a message")
-                }
+            // If this fails, `handle_request` will hit the same error and report it.
+            let (request, channel) = peek_message(&self.stream).unwrap_or_default();
+            if let Some(channel) = channel {
+                self.channel.set(channel);
             }
             if let Err(error) = requests.handle_request() {
-                return ConnectionEnd::Closed(error);
+                let refusal = FrontEndRefusal::of_message(request, error);
+                return refusal.map_or(ConnectionEnd::Closed, ConnectionEnd::Refused);
             }
             if self.backend.must_tell_size() {
                 self.channel.config_changed();

@@ -21,8 +21,8 @@
 //! `queue_phase.rs` explains when a new log takes effect.
 
 use crate::handover::state::SharedMemory;
+use crate::memory_guard::cannot_fault;
 use ogee_common::limits::VHOST_LOG_BYTES_MAX;
-use rustix::fs::{SealFlags, fcntl_get_seals};
 use std::fs::File;
 use std::io;
 use std::sync::Arc;
@@ -44,7 +44,7 @@ pub(crate) enum LogError {
     /// Larger than any guest needs.
     #[error("dirty log of {bytes} bytes: at most {VHOST_LOG_BYTES_MAX}")]
     TooLarge { bytes: u64 },
-    #[error("dirty log is not sealed against shrinking")]
+    #[error("dirty log is not sealed against shrinking, or is in huge pages")]
     NotSealed,
     /// The mapping would reach beyond the end of the file.
     #[error("dirty log of {bytes} bytes at {offset}: its file has {file_len}")]
@@ -70,8 +70,7 @@ impl DirtyLog {
         let offset = message.mmap_offset;
         let len = usize::try_from(bytes).ok().filter(|_| bytes <= VHOST_LOG_BYTES_MAX);
         let len = len.ok_or(LogError::TooLarge { bytes })?;
-        // Files other than memfds have no seals and return EINVAL.
-        if !fcntl_get_seals(&file).is_ok_and(|seals| seals.contains(SealFlags::SHRINK)) {
+        if !cannot_fault(&file) {
             return Err(LogError::NotSealed);
         }
         // mmap does not check the length, and access past the end of the file raises SIGBUS.
@@ -134,7 +133,7 @@ impl QueueLog {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use rustix::fs::{MemfdFlags, fcntl_add_seals, memfd_create};
+    use rustix::fs::{MemfdFlags, SealFlags, fcntl_add_seals, memfd_create};
     use std::os::unix::fs::FileExt;
 
     fn memfd(len: u64, seals: SealFlags) -> File {

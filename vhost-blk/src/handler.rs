@@ -17,10 +17,10 @@ use crate::backend::{Backend, Queue};
 use crate::config_space::offered_features;
 use crate::dirty_log::{DirtyLog, QueueLog};
 use crate::inflight::InflightArea;
-use crate::request::SHARE_MEMORY;
+use crate::memory_guard::huge_page_bytes;
+use crate::refusal::FrontEndRefusal;
 use ogee_client::BlockDevice;
 use ogee_common::limits::{VHOST_MEMORY_REGIONS_MAX, VHOST_QUEUE_SIZE_MAX};
-use rustix::fs::{SealFlags, fcntl_get_seals};
 use std::error::Error as StdError;
 use std::fs::File;
 use std::io;
@@ -48,15 +48,6 @@ struct Mapping {
     guest: u64,
     len: u64,
 }
-
-/// The front end could truncate its guest memory, and this process also serves other guests
-/// ([`crate::VhostBlkConfig::sealed_memory`]).
-#[derive(Debug, thiserror::Error)]
-#[error(
-    "guest memory is not sealed against shrinking, which would crash this daemon for all its guests: give the guest QEMU's \
-     memory-backend-memfd (libvirt: <source type='memfd'/>) or a daemon of its own"
-)]
-struct NotSealed;
 
 /// Duplicates of a queue's descriptors, for a hand-over. The vring does not expose its own.
 #[derive(Debug, Default)]
@@ -86,7 +77,7 @@ fn copy(file: Option<&File>) -> Result<Option<File>> {
 }
 
 /// Wraps an error in the `vhost` crate's error type.
-fn refused(error: impl Into<Box<dyn StdError + Send + Sync>>) -> Error {
+pub(crate) fn refused(error: impl Into<Box<dyn StdError + Send + Sync>>) -> Error {
     Error::ReqHandlerError(io::Error::other(error))
 }
 
@@ -109,20 +100,21 @@ impl<D: BlockDevice> Handler<D> {
 
     fn queue(&self, index: u32) -> Result<(usize, &Queue)> {
         let index = usize::try_from(index).map_err(|_| Error::InvalidParam)?;
-        self.backend.queues.get(index).map(|queue| (index, queue)).ok_or(Error::InvalidParam)
+        let offered = self.backend.queues.len();
+        Ok((index, self.backend.queues.get(index).ok_or(FrontEndRefusal::Queues { offered })?))
     }
 
     /// Translates a front-end address to a guest-physical address.
     fn translate(&self, user: u64) -> Result<u64> {
         let within = |m: &&Mapping| user >= m.user && user - m.user < m.len;
-        let mapping = self.mappings.iter().find(within).ok_or_else(|| refused(SHARE_MEMORY))?;
+        let mapping = self.mappings.iter().find(within).ok_or(FrontEndRefusal::Unshared)?;
         mapping.guest.checked_add(user - mapping.user).ok_or(Error::InvalidParam)
     }
 
     /// Stops the ring if it is running, so that it can be reconfigured.
     fn settle(&self, index: usize, queue: &Queue) -> Result<()> {
         if queue.is_started() {
-            self.backend.stop_ring(index, queue).map_err(refused)?;
+            self.backend.stop_ring(index, queue)?;
         }
         Ok(())
     }
@@ -143,8 +135,8 @@ impl<D: BlockDevice> Handler<D> {
 
     /// Maps a new dirty log. The queues use it after [`Handler::apply_logs`].
     fn map_log(&mut self, log: &VhostUserLog, file: File) -> Result<()> {
-        let log = DirtyLog::map(log, file).map_err(refused)?;
-        log.check_covers(&self.backend.memory.memory()).map_err(refused)?;
+        let log = DirtyLog::map(log, file).map_err(FrontEndRefusal::DirtyLog)?;
+        log.check_covers(&self.backend.memory.memory()).map_err(FrontEndRefusal::DirtyLog)?;
         self.log = Some(Arc::new(log));
         Ok(())
     }
@@ -161,22 +153,23 @@ impl<D: BlockDevice> Handler<D> {
         region: &VhostUserMemoryRegion,
         file: File,
     ) -> Result<(Arc<GuestRegionMmap>, Mapping)> {
-        // Files other than memfds have no seals and return EINVAL.
-        if self.backend.needs_seals
-            && !fcntl_get_seals(&file).is_ok_and(|seals| seals.contains(SealFlags::SHRINK))
-        {
-            return Err(refused(NotSealed));
+        // Such a mapping could neither be replaced after a fault nor unmapped.
+        let huge_page = huge_page_bytes(&file).map_err(Error::ReqHandlerError)?;
+        if huge_page.is_some_and(|bytes| !region.memory_size.is_multiple_of(bytes)) {
+            return Err(FrontEndRefusal::PartialHugePage.into());
         }
-        // Access past the end of a file raises SIGBUS. Only regular files have a length to check.
+        // Only regular files have a length to check.
         let about = file.metadata().map_err(Error::ReqHandlerError)?;
         let end = region.mmap_offset.checked_add(region.memory_size).ok_or(Error::InvalidParam)?;
         if about.is_file() && end > about.len() {
-            return Err(Error::InvalidParam);
+            return Err(FrontEndRefusal::MemoryShort { file_len: about.len(), needed: end }.into());
         }
         let user = region.user_addr;
         let guest = region.guest_phys_addr;
         let len = region.memory_size;
-        let mapped = GuestRegionMmap::new(region.mmap_region(file)?, GuestAddress(guest));
+        let mapping = Arc::new(region.mmap_region(file).map_err(FrontEndRefusal::MemoryMap)?);
+        self.backend.memory_guard.watch(&mapping);
+        let mapped = GuestRegionMmap::with_arc(mapping, GuestAddress(guest));
         Ok((Arc::new(mapped.ok_or(Error::InvalidParam)?), Mapping { user, guest, len }))
     }
 
@@ -185,7 +178,7 @@ impl<D: BlockDevice> Handler<D> {
             // While rings run, the front end must grow the log first. Stopped rings will get a new
             // log.
             if self.backend.queues.iter().any(Queue::is_started) {
-                return Err(refused(error));
+                return Err(FrontEndRefusal::DirtyLog(error).into());
             }
             self.log = None;
             self.apply_logs();
@@ -214,7 +207,7 @@ impl<D: BlockDevice> VhostUserBackendReqHandlerMut for Handler<D> {
 
     fn reset_device(&mut self) -> Result<()> {
         for (index, queue) in self.backend.queues.iter().enumerate() {
-            self.backend.disable_ring(index, queue).map_err(refused)?;
+            self.backend.disable_ring(index, queue)?;
             self.settle(index, queue)?;
         }
         self.acked_features = 0;
@@ -228,8 +221,9 @@ impl<D: BlockDevice> VhostUserBackendReqHandlerMut for Handler<D> {
     }
 
     fn set_features(&mut self, features: u64) -> Result<()> {
-        if features & !offered_features(&self.backend.device.info()) != 0 {
-            return Err(Error::InvalidParam);
+        let bits = features & !offered_features(&self.backend.device.info());
+        if bits != 0 {
+            return Err(FrontEndRefusal::Features { bits }.into());
         }
         self.acked_features = features;
         // SET_LOG_BASE comes first. Setting LOG_ALL then starts logging, and clearing it ends it.
@@ -312,7 +306,7 @@ impl<D: BlockDevice> VhostUserBackendReqHandlerMut for Handler<D> {
 
     fn get_vring_base(&mut self, index: u32) -> Result<VhostUserVringState> {
         let (position, queue) = self.queue(index)?;
-        self.backend.stop_ring(position, queue).map_err(refused)?;
+        self.backend.stop_ring(position, queue)?;
         let next_avail = queue.vring.queue_next_avail();
         queue.vring.set_kick(None);
         queue.vring.set_call(None);
@@ -330,6 +324,9 @@ impl<D: BlockDevice> VhostUserBackendReqHandlerMut for Handler<D> {
         if starts {
             let record = self.inflight.as_ref().and_then(|area| area.record(index));
             self.backend.start_ring(queue, record);
+        } else {
+            // The front end wants us to poll the ring.
+            self.backend.report(&FrontEndRefusal::Kick(None));
         }
         self.files[index].kick = again;
         Ok(())
@@ -381,7 +378,7 @@ impl<D: BlockDevice> VhostUserBackendReqHandlerMut for Handler<D> {
         }
         let (index, queue) = self.queue(index)?;
         if !enable {
-            return self.backend.disable_ring(index, queue).map_err(refused);
+            return self.backend.disable_ring(index, queue);
         }
         self.backend.enable_ring(queue);
         Ok(())
@@ -395,7 +392,11 @@ impl<D: BlockDevice> VhostUserBackendReqHandlerMut for Handler<D> {
     ) -> Result<Vec<u8>> {
         self.backend.is_new.store(true, Ordering::Release);
         self.backend.created_device.get_or_init(|| true);
-        Ok(self.backend.config.read(&self.backend.device.info(), offset, size))
+        let bytes = self.backend.config.read(&self.backend.device.info(), offset, size);
+        if bytes.is_empty() {
+            self.backend.report(&FrontEndRefusal::ConfigRead { offset, size });
+        }
+        Ok(bytes)
     }
 
     fn set_config(&mut self, offset: u32, buf: &[u8], _flags: VhostUserConfigFlags) -> Result<()> {
@@ -408,12 +409,12 @@ impl<D: BlockDevice> VhostUserBackendReqHandlerMut for Handler<D> {
     ) -> Result<(VhostUserInflight, File)> {
         self.backend.is_new.store(true, Ordering::Release);
         InflightArea::create(inflight.num_queues, inflight.queue_size, self.backend.identity)
-            .map_err(refused)
+            .map_err(|error| FrontEndRefusal::Inflight(error).into())
     }
 
     fn set_inflight_fd(&mut self, inflight: &VhostUserInflight, file: File) -> Result<()> {
-        self.inflight =
-            Some(InflightArea::map(inflight, file, self.backend.identity).map_err(refused)?);
+        let area = InflightArea::map(inflight, file, self.backend.identity);
+        self.inflight = Some(area.map_err(FrontEndRefusal::Inflight)?);
         Ok(())
     }
 

@@ -9,16 +9,13 @@
 //! in-flight memory too. The *change marker* covers it: a file that says that the volume has
 //! changed since the socket's last guest (`host/src/served.rs` creates it).
 
-use std::io;
+use crate::refusal::FrontEndRefusal;
 use std::path::Path;
 
 /// Bits of a stamp that hold the layer id. Layer ids are sequential.
 const LAYER_BITS: u32 = 40;
 /// A stamp holds the attach epoch modulo this value, plus 1. Zero means unknown.
 const ATTACHES: u64 = (1 << (u64::BITS - LAYER_BITS)) - 1;
-
-/// A reset is not enough: to us it looks the same as waking from suspend to RAM.
-const BOOT_AGAIN: &str = "stop the virtual machine and boot it again";
 
 /// Identifies the data that a server offers to its guest.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
@@ -35,15 +32,12 @@ pub struct Identity {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub(crate) enum IdentityMismatch {
     /// The guest was served a different layer.
-    #[error(
-        "the reconnecting guest was served another volume, or this one before a rollback: if \
-         this is not its volume, serve that one here; if it is, {BOOT_AGAIN}"
-    )]
+    #[error("the reconnecting guest was served another volume, or this one before a rollback")]
     Layer,
     /// Another client has written the layer since.
     #[error(
         "another client has written the volume since the reconnecting guest was served, and \
-         the guest would write its stale caches over the new content: {BOOT_AGAIN}"
+         the guest would write its stale caches over the new content"
     )]
     Written,
 }
@@ -78,29 +72,14 @@ impl Identity {
 }
 
 /// Whether a guest may be served. While the change marker exists, only a guest that `boots` may,
-/// and it removes the marker. Logs a refusal.
-pub(crate) fn admit(marker: &Path, boots: bool) -> bool {
-    match marker.try_exists() {
-        Ok(false) => true,
-        Ok(true) if boots => {
-            std::fs::remove_file(marker).inspect_err(|error| unusable(marker, error)).is_ok()
-        }
-        Ok(true) => {
-            tracing::warn!(target: "controlpath", marker = %marker.display(),
-                "the guest is not served: its volume was rolled back, replaced or attached by \
-                 another client since it ran here; {BOOT_AGAIN}");
-            false
-        }
-        Err(error) => {
-            unusable(marker, &error);
-            false
-        }
+/// and it removes the marker.
+pub(crate) fn admit(marker: &Path, boots: bool) -> Result<(), FrontEndRefusal> {
+    let unusable = |source| FrontEndRefusal::Marker { path: marker.to_owned(), source };
+    match marker.try_exists().map_err(unusable)? {
+        false => Ok(()),
+        true if boots => std::fs::remove_file(marker).map_err(unusable),
+        true => Err(FrontEndRefusal::Changed),
     }
-}
-
-fn unusable(marker: &Path, error: &io::Error) {
-    tracing::error!(target: "controlpath", marker = %marker.display(), %error,
-        "the guest is not served: the change marker cannot be used");
 }
 
 fn layer_of(stamp: u64) -> u64 {

@@ -41,8 +41,9 @@ mod slots;
 
 use crate::handover::state::{InflightState, SharedMemory};
 use crate::identity::{Identity, IdentityMismatch};
+use crate::memory_guard::cannot_fault;
 use ogee_common::limits::{VHOST_QUEUE_SIZE_MAX, VHOST_QUEUES_MAX};
-use rustix::fs::{MemfdFlags, SealFlags, fcntl_add_seals, fcntl_get_seals, memfd_create};
+use rustix::fs::{MemfdFlags, SealFlags, fcntl_add_seals, memfd_create};
 use slots::Slots;
 use std::fs::File;
 use std::io;
@@ -80,7 +81,7 @@ pub(crate) enum InflightError {
     #[error("in-flight memory of {mmap_size} bytes: its records need {needed}")]
     Size { mmap_size: u64, needed: usize },
     /// This back end did not create the memory, and it could shrink while mapped.
-    #[error("in-flight memory is not sealed against shrinking")]
+    #[error("in-flight memory is not sealed against shrinking, or is in huge pages")]
     NotSealed,
     /// The mapping would reach beyond the end of the file.
     #[error("in-flight memory of {mmap_size} bytes at {mmap_offset}: its file has {file_len}")]
@@ -149,7 +150,7 @@ impl InflightArea {
         identity: Identity,
     ) -> Result<Self, InflightError> {
         let VhostUserInflight { mmap_size, mmap_offset, num_queues, queue_size } = *message;
-        if !fcntl_get_seals(&file).map_err(failed("check seals of"))?.contains(SealFlags::SHRINK) {
+        if !cannot_fault(&file) {
             return Err(InflightError::NotSealed);
         }
         // mmap does not check the length, and access past the end of the file raises SIGBUS.

@@ -19,6 +19,8 @@
 //! | `request.rs` | parser of descriptor chains (fuzzed) |
 //! | `dirty_log.rs` | live migration: which pages of guest memory were written |
 //! | `guest_buffer.rs` | copies from and to guest memory |
+//! | `memory_guard.rs` | survives guest memory that goes away |
+//! | `refusal.rs` | why a front end is not served, for the log and `ls` |
 //! | `reply.rs` | the reply to one request |
 //! | `config_space.rs` | features and configuration space |
 //! | `stats.rs` | counters |
@@ -45,10 +47,12 @@ mod hypervisor;
 mod identity;
 mod inflight;
 mod libvirt;
+mod memory_guard;
 mod parking;
 mod queue_loop;
 mod queue_phase;
 mod queue_thread;
+mod refusal;
 mod reply;
 mod request;
 mod resubmit;

@@ -19,6 +19,7 @@
 //! - Each chain taken is answered exactly once, unless the phase forbids writing guest memory.
 //! - A chain enters the used ring only after its status byte is written. The ring stops before a
 //!   chain that has none.
+//! - An access to lost memory has no effect (docs/internals/guest-memory.md).
 //! - A turn that begins in phase `Holding` writes no guest memory and starts no request.
 //! - Chains in flight are limited by the ring size, the in-flight record's size (which may be
 //!   smaller) and [`VHOST_QUEUE_REQUESTS_MAX`]. The rest waits in the ring.
@@ -28,11 +29,11 @@
 //!   are in flight together.
 
 use crate::inflight::QueueRecord;
-use crate::queue_phase::{LoopPhase, QueuePhase, TurnLog};
+use crate::memory_guard::MemoryGuard;
+use crate::queue_phase::{LoopPhase, PhaseEvent, QueuePhase, TurnLog};
+use crate::refusal::FrontEndRefusal;
 use crate::reply::{FinishedRequest, ReplyData, id_bytes};
-use crate::request::{
-    ByteRange, Operation, Parsed, Request, RequestRefusal, SHARE_MEMORY, Status, parse_up_to,
-};
+use crate::request::{ByteRange, Operation, Parsed, Request, RequestRefusal, Status, parse_up_to};
 use crate::resubmit::Overlaps;
 use crate::stats::{RequestKind, VhostBlkStats};
 use futures_util::stream::{FuturesUnordered, StreamExt};
@@ -45,7 +46,6 @@ use std::collections::VecDeque;
 use std::future::{Future, poll_fn};
 use std::pin::Pin;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
 use std::task::Poll;
 use tokio::io::Interest;
 use tokio::io::unix::AsyncFd;
@@ -62,7 +62,7 @@ pub(crate) type TakenChain = (Chain, Arc<GuestMemoryMmap>);
 
 /// Why a ring is broken.
 #[derive(Debug, thiserror::Error)]
-enum RingError {
+pub(crate) enum RingError {
     /// The driver's index runs ahead by more than the ring has entries, or the ring is not in guest
     /// memory.
     #[error("read available ring")]
@@ -71,7 +71,7 @@ enum RingError {
     #[error("read available ring: entry {next_avail} is not readable")]
     Entry { next_avail: u16 },
     /// A chain cannot even be answered with an error.
-    #[error("the status byte of a request cannot be reached; {SHARE_MEMORY}")]
+    #[error("the status byte of a request cannot be reached")]
     NoStatus(#[source] RequestRefusal),
 }
 
@@ -106,10 +106,7 @@ pub(crate) struct QueueLoop<'a, D> {
     pub(crate) phase: &'a QueuePhase,
     pub(crate) vring: &'a Vring,
     pub(crate) memory: &'a GuestMemoryAtomic<GuestMemoryMmap>,
-    /// Set once a broken ring was logged, to avoid one log line per kick.
-    pub(crate) reported: &'a AtomicBool,
-    /// Set once any queue has logged a buffer outside the shared memory.
-    pub(crate) reported_unshared: &'a AtomicBool,
+    pub(crate) memory_guard: &'a MemoryGuard,
     /// `None` if the front end keeps no in-flight memory.
     pub(crate) record: RefCell<Option<&'a mut QueueRecord>>,
     /// The dirty log of this turn.
@@ -177,6 +174,9 @@ impl<D: BlockDevice> QueueLoop<'_, D> {
                     deferred.push_back((chain, memory));
                     continue;
                 };
+                if self.close_if_memory_lost() {
+                    break;
+                }
                 match parsed {
                     Parsed::Request(request) => {
                         let is_write = matches!(request.operation, Operation::Write { .. });
@@ -194,7 +194,7 @@ impl<D: BlockDevice> QueueLoop<'_, D> {
                     }
                     Parsed::Unanswerable(refusal) => {
                         self.stats.count_error(RequestKind::Malformed);
-                        ring = self.broken(&RingError::NoStatus(refusal));
+                        ring = self.broken(RingError::NoStatus(refusal));
                         // Resubmitted chains stay in the in-flight record instead. So does a
                         // deferred one, which the driver must have changed since it was checked.
                         if all_resubmitted && !was_deferred {
@@ -249,8 +249,12 @@ impl<D: BlockDevice> QueueLoop<'_, D> {
         let log = turn.log.as_ref();
         let used: Vec<(u16, u32)> = finished
             .drain(..)
+            .take_while(|_| !self.memory_guard.is_lost())
             .filter_map(|done| Some((done.head, done.write_reply(log)?)))
             .collect();
+        if self.close_if_memory_lost() {
+            return;
+        }
         let mut ring = self.vring.get_mut();
         let mut record = self.record.borrow_mut();
         for (head, len) in used {
@@ -259,6 +263,9 @@ impl<D: BlockDevice> QueueLoop<'_, D> {
             }
             if let Err(error) = ring.add_used(head, len) {
                 tracing::debug!(target: "datapath", queue = self.index, head, %error, "used ring refused an entry");
+            }
+            if self.close_if_memory_lost() {
+                break;
             }
             if let Some(record) = record.as_mut() {
                 record.answered(head, ring.get_queue().next_used());
@@ -308,16 +315,25 @@ impl<D: BlockDevice> QueueLoop<'_, D> {
         let taken = self.try_take(waiting, in_flight);
         // Enabling and disabling notifications writes to the used ring.
         self.mark_used();
-        taken.unwrap_or_else(|error| self.broken(&error))
+        if self.close_if_memory_lost() {
+            return RingState::Shut;
+        }
+        taken.unwrap_or_else(|error| self.broken(error))
     }
 
-    /// Logs once that the ring is broken.
-    fn broken(&self, error: &RingError) -> RingState {
-        if !self.reported.swap(true, Ordering::Relaxed) {
-            tracing::warn!(target: "datapath", queue = self.index, %error,
-                source = ?std::error::Error::source(error),
-                "broken virtqueue, not served until the driver resets it");
+    /// Whether guest memory is lost. If so, the next turn begins to discard the requests.
+    fn close_if_memory_lost(&self) -> bool {
+        let is_lost = self.memory_guard.is_lost();
+        if is_lost {
+            self.stats.refusals.report(&FrontEndRefusal::MemoryLost);
+            self.phase.close(PhaseEvent::Discard);
         }
+        is_lost
+    }
+
+    /// Reports that the ring is not served until the driver resets it.
+    fn broken(&self, error: RingError) -> RingState {
+        self.stats.refusals.report(&FrontEndRefusal::Ring(error));
         RingState::Shut
     }
 
@@ -340,6 +356,9 @@ impl<D: BlockDevice> QueueLoop<'_, D> {
             let queue = ring.get_queue_mut();
             let chains = queue.iter(Arc::clone(&memory)).map_err(RingError::Queue)?;
             for chain in chains.take(room.saturating_sub(in_flight + before)) {
+                if self.memory_guard.is_lost() {
+                    return Ok(RingState::Shut);
+                }
                 if let Some(record) = self.record.borrow_mut().as_mut() {
                     record.taken(chain.head_index());
                 }
@@ -363,10 +382,8 @@ impl<D: BlockDevice> QueueLoop<'_, D> {
     fn count_refusal(&self, refusal: &RequestRefusal) {
         self.stats.count_error(RequestKind::Malformed);
         tracing::debug!(target: "datapath", queue = self.index, %refusal, "chain refused");
-        if matches!(refusal, RequestRefusal::Outside { .. })
-            && !self.reported_unshared.swap(true, Ordering::Relaxed)
-        {
-            tracing::warn!(target: "datapath", %refusal, "guest IO fails; {SHARE_MEMORY}");
+        if matches!(refusal, RequestRefusal::Outside { .. }) {
+            self.stats.refusals.report(&FrontEndRefusal::Unshared);
         }
     }
 

@@ -49,10 +49,6 @@ const GET_ID_OUT: u32 = VIRTIO_BLK_T_GET_ID | VIRTIO_BLK_T_OUT;
 /// Bytes of a device id.
 pub const ID_BYTES: usize = VIRTIO_BLK_ID_BYTES as usize;
 
-/// Advice for an address outside the memory that the front end shares.
-pub(crate) const SHARE_MEMORY: &str =
-    "all guest memory must be shared, DIMMs too: use memory-backend-memfd with share=on";
-
 /// The status byte of an answer.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Status {

@@ -7,7 +7,9 @@
 //! those: its attach raises the fence, which rejects them (docs/adr/0011-in-flight-requests.md).
 
 use crate::inflight::QueueRecord;
+use crate::memory_guard::MemoryGuard;
 use crate::queue_loop::{Chain, TakenChain};
+use crate::refusal::FrontEndRefusal;
 use crate::request::{Operation, Parsed, parse};
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -50,8 +52,13 @@ pub(crate) fn recover(
     queue: &mut Queue,
     record: &mut QueueRecord,
     memory: &Arc<GuestMemoryMmap>,
-) -> Result<VecDeque<TakenChain>, ResubmitError> {
-    let used = queue.used_idx(memory.as_ref(), Ordering::Acquire).map_err(ResubmitError::Ring)?.0;
+    guard: &MemoryGuard,
+) -> Result<VecDeque<TakenChain>, FrontEndRefusal> {
+    let used = queue.used_idx(memory.as_ref(), Ordering::Acquire);
+    let used = used.map_err(|error| FrontEndRefusal::Resubmit(ResubmitError::Ring(error)))?.0;
+    if guard.is_lost() {
+        return Err(FrontEndRefusal::MemoryLost);
+    }
     let heads = record.recover(used, queue.size());
     let taken = u16::try_from(heads.len()).unwrap_or(u16::MAX);
     queue.set_next_used(used);
@@ -59,7 +66,7 @@ pub(crate) fn recover(
     if heads.is_empty() {
         return Ok(VecDeque::new());
     }
-    chains(queue, &heads, memory)
+    chains(queue, &heads, memory).map_err(FrontEndRefusal::Resubmit)
 }
 
 /// Builds the chains for `heads`. virtio-queue only builds chains from an available ring, so this

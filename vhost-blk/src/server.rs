@@ -62,9 +62,6 @@ pub struct VhostBlkConfig {
     pub drain_timeout: Duration,
     /// How long a hand-over to another daemon may pause the guest.
     pub hand_over_timeouts: HandOverTimeouts,
-    /// Accept guest memory only if it is sealed against shrinking. Accessing truncated memory
-    /// raises SIGBUS, so otherwise one front end could kill a process that serves other guests.
-    pub sealed_memory: bool,
     /// Identifies the served data. A reconnecting guest that was served other data is refused.
     pub identity: Identity,
     /// While this file exists, only a guest that boots in a new hypervisor is served; the IO of
@@ -83,7 +80,6 @@ impl VhostBlkConfig {
             socket_group: None,
             drain_timeout: VHOST_STOP_DRAIN,
             hand_over_timeouts: HandOverTimeouts::default(),
-            sealed_memory: false,
             identity: Identity::default(),
             change_marker: None,
         }
@@ -427,7 +423,11 @@ impl<D: BlockDevice> VhostBlkServer<D> {
         self.stats.count_connection();
         let peer = getsockopt(&connection.stream, PeerCredentials);
         self.stats.note_front_end(peer.map_or(0, |peer| peer.pid().cast_unsigned()));
-        tracing::info!(target: "controlpath", socket = %self.config.socket.display(), "front end connected");
+        // A refused front end may reconnect many times a second.
+        if self.stats.refusal().is_none() {
+            tracing::info!(target: "controlpath", socket = %self.config.socket.display(),
+                "front end connected");
+        }
         let (gone, notifier) = new_event().map_err(io_error("create connection event"))?;
         let resizes = ResizeWatch::new(&self.device).map_err(io_error("watch size"))?;
         let span = tracing::Span::current();
@@ -444,8 +444,12 @@ impl<D: BlockDevice> VhostBlkServer<D> {
             (ended, waited)
         });
         match ended {
-            Ok(Ok(ConnectionEnd::Closed(reason))) => {
-                tracing::info!(target: "controlpath", %reason, "front end disconnected")
+            // A stop makes the message in progress fail.
+            Ok(Ok(ConnectionEnd::Refused(refusal))) if !self.stop.is_stopped() => {
+                self.stats.refusals.report(&refusal);
+            }
+            Ok(Ok(ConnectionEnd::Closed | ConnectionEnd::Refused(_))) => {
+                tracing::info!(target: "controlpath", "front end disconnected")
             }
             // `hand_over` has already logged this.
             Ok(Ok(ConnectionEnd::Left)) => {}

@@ -3,6 +3,7 @@
 //! The queue loops update them with relaxed atomics. Each counter is exact, but several read
 //! together may be slightly out of sync. They persist across front ends for the server's lifetime.
 
+use crate::refusal::Refusals;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use tokio::sync::watch;
 
@@ -79,9 +80,15 @@ pub struct VhostBlkStats {
     draining: AtomicBool,
     resubmitted: AtomicU64,
     pid: watch::Sender<Option<u32>>,
+    pub(crate) refusals: Refusals,
 }
 
 impl VhostBlkStats {
+    /// Why a front end was last refused, and the way out. `None` once a front end is served again.
+    pub fn refusal(&self) -> Option<String> {
+        self.refusals.last()
+    }
+
     /// The pid of the most recent front end, or 0 if its pid namespace is not visible.
     pub fn front_end_pid(&self) -> watch::Receiver<Option<u32>> {
         self.pid.subscribe()

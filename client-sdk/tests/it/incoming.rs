@@ -126,10 +126,12 @@ async fn a_guest_that_comes_back_takes_from_nobody() {
         device.guest_starts(Arrival::Back);
         assert_eq!(kind_of_write(&device.for_thread()).await, Err(IoErrorKind::Fenced));
         assert_eq!(f.mds.inner().volumes["vol"].volume.attach_epoch, calls, "nothing was attached");
+        assert!(device.refusal().is_some_and(|line| line.contains("its IO fails")));
     }
     stale.guest_left();
     stale.guest_starts(Arrival::Migrated);
     assert_eq!(kind_of_write(&stale.for_thread()).await, Ok(()), "a new guest is served");
+    assert_eq!(stale.refusal(), None);
 }
 
 #[tokio::test(start_paused = true)]

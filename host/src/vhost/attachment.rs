@@ -41,6 +41,9 @@ use std::convert::Infallible;
 use std::sync::Arc;
 use tokio::sync::{oneshot, watch};
 
+const FENCED: &str = "the volume was taken from this daemon; stop the virtual machine that has \
+                      this socket, then detach the volume";
+
 /// Why an attachment starts.
 pub(super) enum StartReason {
     /// A client requested the attach and is waiting. A failure is final.
@@ -549,7 +552,11 @@ impl Attachment {
             }
             AttachmentView::Serving { disk, stats, since_unix_ms } => {
                 let is_fenced = disk.volume().is_some_and(|volume| volume.is_fenced());
-                listed.state = if is_fenced { Phase::Fenced } else { Phase::Serving };
+                (listed.state, listed.reason) = match stats.refusal().or_else(|| disk.refusal()) {
+                    _ if is_fenced => (Phase::Fenced, Some(FENCED.to_owned())),
+                    Some(reason) => (Phase::Refused, Some(reason)),
+                    None => (Phase::Serving, None),
+                };
                 listed.connected = stats.is_connected();
                 listed.since_unix_ms = *since_unix_ms;
                 listed.size_bytes = disk.size_bytes();

@@ -165,7 +165,8 @@ impl Daemon {
                 format!("{volume} is the disk of the virtual machine {domain}; stop that first");
             return Err(conflict(text));
         }
-        let is_it = attachment.known().volume_id == volume_id && listed.state == Phase::Serving;
+        let is_it = attachment.known().volume_id == volume_id
+            && matches!(listed.state, Phase::Serving | Phase::Refused);
         // An incoming volume is not attached yet. It is requested a second time when its VM is
         // prepared.
         if is_it
@@ -409,7 +410,7 @@ impl Daemon {
 /// name are summed. A reattached volume restarts at 0, which Prometheus treats as a counter reset.
 impl ogee_metrics::MetricSource for Daemon {
     fn fill(&self, page: &mut Page<'_>) -> fmt::Result {
-        use Phase::{Fenced, Leaving, Serving, Starting, Waiting};
+        use Phase::{Fenced, Leaving, Refused, Serving, Starting, Waiting};
         let mut phases = vec![];
         let mut volumes = vec![];
         let mut front_ends: BTreeMap<String, Vec<Arc<VhostBlkStats>>> = BTreeMap::new();
@@ -422,7 +423,8 @@ impl ogee_metrics::MetricSource for Daemon {
             }
         }
         let count = |phase: Phase| phases.iter().filter(|of| **of == phase).count() as u64;
-        let by_phase = [Starting, Serving, Fenced, Waiting, Leaving].map(|p| (p.word(), count(p)));
+        let by_phase =
+            [Starting, Serving, Refused, Fenced, Waiting, Leaving].map(|p| (p.word(), count(p)));
         page.gauges("vhost_volumes", "Volumes of this daemon", "state", by_phase)?;
         let each = |value: fn(&VhostBlkStats) -> u64| {
             let sum = move |all: &[Arc<VhostBlkStats>]| all.iter().map(|s| value(s)).sum::<u64>();

@@ -102,6 +102,8 @@ pub enum Phase {
     Starting,
     /// The daemon is serving the socket.
     Serving,
+    /// The socket is served, but its last front end was refused, or a part of its IO.
+    Refused,
     /// The socket is served, but another client has taken the volume, so all guest IO fails.
     Fenced,
     /// The attach failed or the server exited. The daemon will retry.
@@ -116,6 +118,7 @@ impl Phase {
         match self {
             Self::Starting => "starting",
             Self::Serving => "serving",
+            Self::Refused => "refused",
             Self::Fenced => "fenced",
             Self::Waiting => "waiting",
             Self::Leaving => "leaving",
@@ -142,7 +145,7 @@ pub struct Listed {
     pub size_bytes: u64,
     /// When serving began, or 0 while the volume is not served.
     pub since_unix_ms: u64,
-    /// The reason for [`Phase::Waiting`].
+    /// Why the state is waiting, refused or fenced, and the way out.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub reason: Option<String>,
 }

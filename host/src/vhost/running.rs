@@ -40,8 +40,6 @@ pub(super) async fn reserve(context: &DaemonContext, spec: &Spec) -> Result<Vhos
     if let DaemonMode::Control { path, socket_mode, socket_group, .. } = &context.mode {
         config.socket_mode = spec.socket_mode.or(*socket_mode);
         config.socket_group = spec.socket_group.or(*socket_group);
-        // One guest must not be able to crash the shared daemon.
-        config.sealed_memory = true;
         // The default socket path mirrors the volume's folder, so create that directory.
         let is_default_path = spec.socket == path.with_file_name(format!("{}.sock", spec.volume));
         folder = spec.socket.parent().filter(|_| is_default_path).map(Path::to_owned);
@@ -80,6 +78,14 @@ impl Disk {
         match self {
             Self::Attached(_) => std::future::pending().await,
             Self::Incoming(incoming) => incoming.arrived().await,
+        }
+    }
+
+    /// Why an incoming volume is not attached for the guest that has started.
+    pub(super) fn refusal(&self) -> Option<String> {
+        match self {
+            Self::Attached(_) => None,
+            Self::Incoming(incoming) => incoming.refusal(),
         }
     }
 

@@ -90,6 +90,11 @@ impl Guest {
         Self { memory, file }
     }
 
+    /// Changes the length of the memory's file, which must not be sealed.
+    pub fn resize(&self, bytes: u64) {
+        self.file.set_len(bytes).unwrap();
+    }
+
     /// Reads a value at a guest-physical address.
     pub fn get<T: vm_memory::ByteValued>(&self, at: u64) -> T {
         self.memory.read_obj(GuestAddress(at)).unwrap()

@@ -20,6 +20,7 @@ use vm_memory::{GuestAddress, GuestAddressSpace, GuestMemoryBackend, GuestMemory
 impl<D: BlockDevice> Handler<D> {
     /// Exports the negotiated state and the ring positions. The caller adds the channel.
     pub(crate) fn state(&self) -> Result<FrontEndState> {
+        self.backend.check_memory()?;
         let inflight = self.inflight.as_ref().map_or(Ok(None), InflightArea::export);
         let inflight = inflight.map_err(Error::ReqHandlerError)?;
         let log = self.log.as_deref().map_or(Ok(None), DirtyLog::export);

@@ -30,7 +30,7 @@ enum SourceError {
     Attaching,
     #[error("stop the rings: {0:?}")]
     NotStill(FreezeError),
-    /// Out of file descriptors.
+    /// Out of file descriptors, or guest memory is lost.
     #[error("collect the state of the rings")]
     State(#[source] vhost::vhost_user::Error),
     #[error("duplicate descriptors")]

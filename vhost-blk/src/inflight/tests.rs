@@ -130,10 +130,7 @@ fn foreign_memory_is_refused() {
     assert!(matches!(InflightArea::map(&message, unsealed, SEVEN), Err(InflightError::NotSealed)));
     let plain = tempfile::tempfile().expect("a file");
     plain.set_len(message.mmap_size).expect("room");
-    assert!(matches!(
-        InflightArea::map(&message, plain, SEVEN),
-        Err(InflightError::Io { .. } | InflightError::NotSealed)
-    ));
+    assert!(matches!(InflightArea::map(&message, plain, SEVEN), Err(InflightError::NotSealed)));
     for (at, value) in [(8, 3_u16), (record_bytes(64) + 8, 3), (record_bytes(64) + 10, 128)] {
         let (message, file) = area(2, 64);
         file.write_all_at(&value.to_ne_bytes(), at as u64).expect("room");

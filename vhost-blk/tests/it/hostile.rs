@@ -6,11 +6,10 @@ use crate::support;
 use ogee_client::MemoryDevice;
 use ogee_testkit::driver::{
     EVENT_IDX, Guest, INDIRECT, Inflight, MEMORY_BYTES, NEXT, QUEUE_SIZE, Ring, VERSION_1, WRITE,
-    connect, connect_with, negotiate, share_memory,
+    connect_with,
 };
 use proptest::prelude::*;
 use proptest::test_runner::{Config, TestRunner};
-use rustix::fs::SealFlags;
 use std::sync::atomic::{AtomicBool, Ordering};
 use support::TestServer;
 use vhost::VhostBackend;
@@ -183,19 +182,6 @@ fn rings_that_change_while_they_are_read_hurt_nobody_else() {
             over.store(true, Ordering::Relaxed);
         });
     });
-}
-
-/// Where one process serves many guests, none may be able to cut its memory short under it.
-#[test]
-fn memory_that_can_shrink_is_refused_if_others_would_suffer() {
-    let server =
-        TestServer::start_with(MemoryDevice::new(MIB), |config| config.sealed_memory = true);
-    let mut front = negotiate(server.path(), FEATURES, VhostUserProtocolFeatures::empty());
-    share_memory(&mut front, &Guest::sealed(SealFlags::GROW)).unwrap_err();
-    drop(front);
-    let guest = Guest::new();
-    let mut front = connect(server.path(), &guest, FEATURES);
-    neighbour_is_well(&mut Ring::start(&mut front, &guest, 0, FEATURES), &guest);
 }
 
 /// Garbage noted as in flight, its descriptors changed since, and a back end that submits it again.

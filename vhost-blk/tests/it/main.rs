@@ -6,6 +6,7 @@ mod dirty_log;
 mod hostile;
 mod independent_driver;
 mod inflight;
+mod refusals;
 mod ring;
 mod ring_sizes;
 mod sectors;

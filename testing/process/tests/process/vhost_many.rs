@@ -10,6 +10,7 @@ use ogee_testkit::vhost::VhostBackend;
 use ogee_testkit::wait;
 use rand::rngs::SmallRng;
 use rand::{Rng, SeedableRng};
+use rustix::fs::SealFlags;
 use serde_json::{Value, json};
 use std::io::{BufRead, BufReader, Write};
 use std::os::unix::fs::PermissionsExt;
@@ -857,6 +858,57 @@ fn guests_go_on_when_their_daemon_is_restarted_after_a_recovery_of_the_metadata(
     let daemon = host.start()?;
     host.wait_listed("vm1", "state", &json!("serving"))?;
     ensure!(goes_on(&socket, &guest, &inflight), "the guest lost its volume");
+    daemon.stop()?;
+    cluster.shut_down()
+}
+
+#[test]
+#[ignore = "system test"]
+fn a_front_end_that_shrinks_its_memory_is_refused_visibly_and_alone() -> Result<()> {
+    let cluster = Cluster::start("vhost-shrink", 3, 1)?;
+    cluster.logs().expect("the guest is not served");
+    let mut host = HostDaemon::new(&cluster, "vhost-shrink");
+    let daemon = host.start()?;
+    for volume in ["bad", "good"] {
+        cluster.ok(&["volume", "create", volume, "--size", "4M"])?;
+        host.json(&["attach", volume])?;
+    }
+    // Both are like Cloud Hypervisor: no seals, and the configuration space at 256.
+    let [bad, good] = [(); 2].map(|()| Guest::sealed(SealFlags::empty()));
+    let mut neighbour = connect(&host.socket("good"), &good);
+    ensure!(config(&mut neighbour, 256, 60)? == config(&mut neighbour, 0, 60)?);
+    let mut disk = Disk::new(&good, Ring::start(&mut neighbour, &good, 0, FEATURES), 0);
+    let mut front = connect(&host.socket("bad"), &bad);
+    let mut ring = Ring::start(&mut front, &bad, 0, FEATURES);
+    let data = ring.data();
+    bad.put_bytes(data, &[7; PAGE_LEN]);
+    ensure!(ring.call(OUT, 0, &[(data, 4096, 0)], false).0 == 0);
+
+    disk.fill();
+    bad.resize(data);
+    ring.submit(OUT, 0, &[(data, 4096, 0)], false);
+    ring.kick();
+    host.wait_listed("bad", "state", &json!("refused"))?;
+    drop(front);
+    for _ in 0..20 {
+        let none = VhostUserProtocolFeatures::empty();
+        let mut front = driver::negotiate(&host.socket("bad"), FEATURES, none);
+        ensure!(driver::share_memory(&mut front, &bad).is_err());
+    }
+    let listed = host.listed("bad")?;
+    let reason = listed["reason"].as_str().context("a reason")?;
+    ensure!(reason.contains("but needs") && reason.contains("boot it again"), "{listed}");
+    disk.finish()?;
+
+    let booted = Guest::new();
+    let mut front = connect(&host.socket("bad"), &booted);
+    Ring::start(&mut front, &booted, 0, FEATURES).call(IN, 0, &[(data, 4096, WRITE)], false);
+    ensure!(booted.bytes(data, PAGE_LEN) == [7; PAGE_LEN], "lost memory was written");
+    ensure!(host.listed("bad")?["state"] == "serving");
+    host.json(&["detach", "bad", "--force"])?;
+    wait::until("the end of the log", || daemon.output().contains("no longer served"));
+    let log = daemon.output().text();
+    ensure!(log.matches(reason).count() == 1, "{log}");
     daemon.stop()?;
     cluster.shut_down()
 }
