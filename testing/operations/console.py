@@ -210,7 +210,7 @@ def a_refusal_is_that_of_the_command_line(user):
     user.button("Close").click()
 
 
-def why_names_the_limit_in_dark_mode(user):
+def why_shows_its_answer_in_dark_mode(user):
     def brightness():
         colour = user.page.evaluate("getComputedStyle(document.body).backgroundColor")
         return max(map(int, re.findall(r"\d+", colour)))
@@ -219,9 +219,17 @@ def why_names_the_limit_in_dark_mode(user):
     user.page.emulate_media(color_scheme="dark")
     assert brightness() < 50
     user.row("web1").click()
-    user.button("Why slow?").click()
-    user.sees("of its time for the volume's limits")
-    expect(user.page.get_by_role("progressbar", name="the volume's limits")).to_be_visible()
+    # The main cause depends on the machine's load, so why.py judges it. The page must show it.
+    with user.page.expect_response(re.compile("/api/why")) as call:
+        user.button("Why slow?").click()
+    why = call.value.json()
+    assert why["volume"] == "web1", why
+    user.sees(why["answer"])
+    card = user.page.get_by_role("region", name="Where the time goes")
+    expect(card.get_by_role("progressbar")).to_have_count(len(why["causes"]))
+    for bar, cause in zip(card.get_by_role("progressbar").all(), why["causes"]):
+        expect(bar).to_have_accessible_name(re.compile(re.escape(cause["text"])))
+        expect(bar).to_have_js_property("value", cause["percent"])
     user.check_layout("volumes")
     user.page.emulate_media(color_scheme="light")
 
@@ -334,7 +342,7 @@ def story():
                 the_keyboard_is_enough,
                 an_operator_changes_volumes,
                 a_refusal_is_that_of_the_command_line,
-                why_names_the_limit_in_dark_mode,
+                why_shows_its_answer_in_dark_mode,
                 an_admin_balances_and_drains,
                 ten_thousand_volumes_show_once_each_in_a_small_dom,
             ]:

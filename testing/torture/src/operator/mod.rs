@@ -21,17 +21,19 @@ use anyhow::{Context, Result, bail, ensure};
 use ogee_client::{Cluster as Sdk, ClusterConfig};
 use ogee_common::clock;
 use ogee_testkit::cluster::Cluster;
-use ogee_testkit::wait::WATCHDOG;
+use ogee_testkit::wait::{WATCHDOG, Watchdog};
 use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
 use serde_json::Value;
 use std::collections::BTreeMap;
+use std::time::Duration;
 
 /// Chunkservers and MDS nodes: one of each may be dead.
 const CHUNKSERVERS: u32 = 4;
 const MDS: u32 = 3;
 /// Number of recent steps that an error includes.
 const STEPS_IN_ERROR: usize = 25;
+const POLL: Duration = Duration::from_millis(50);
 
 /// A bug that is injected to check that the test detects it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -172,6 +174,25 @@ impl Operator {
             code => bail!("ogee {} ended with {code}: {}", arguments.join(" "), done.stderr),
         };
         Ok(done)
+    }
+
+    /// Afterwards, a command whose reply was lost has taken effect or never will.
+    ///
+    /// Killing all MDS nodes ends the calls that are queued or running. The next leader commits or
+    /// drops the rest of the log before it answers, and then finishes or drops unfinished
+    /// snapshots.
+    async fn settle(&mut self) -> Result<()> {
+        self.history.push("all MDS nodes restart".to_owned());
+        // Only a daemon that runs can be killed.
+        self.cluster.revive()?;
+        (1..=MDS).try_for_each(|node| self.cluster.kill(&format!("mds-{node}")))?;
+        self.cluster.revive()?;
+        let watchdog = Watchdog::new("the MDS to settle");
+        while let Err(error) = model::check_snapshots_ready(&self.sdk).await {
+            watchdog.check().context(error)?;
+            tokio::time::sleep(POLL).await;
+        }
+        Ok(())
     }
 
     async fn inject_wrong_sector(&mut self) -> Result<()> {

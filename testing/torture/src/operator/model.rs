@@ -173,6 +173,17 @@ impl Model {
     }
 }
 
+/// Fails while the MDS does not answer, or still works on a snapshot.
+pub(super) async fn check_snapshots_ready(sdk: &Sdk) -> Result<()> {
+    let request = m::ListVolumesRequest { recursive: true, limit: 1000, ..Default::default() };
+    let list = sdk.mds().list_volumes(request).await?;
+    for path in list.volumes.into_iter().filter(|v| !v.directory).map(|v| v.path) {
+        let list = sdk.mds().list_snapshots(m::ListSnapshotsRequest { path }).await?;
+        ensure!(list.snapshots.iter().all(|s| s.ready), "not all are ready: {list:?}");
+    }
+    Ok(())
+}
+
 async fn read_only(sdk: &Sdk, name: &str, content: &Content) -> Result<u64> {
     let device = Volume::open(sdk, &VolumeRef::parse(name)?, OpenMode::ReadOnly)
         .await

@@ -9,17 +9,17 @@ use super::{InjectedBug, Operator, connect};
 use anyhow::{Context, Result, ensure};
 use ogee_client::{BlockDevice, OpenMode, Volume};
 use ogee_common::name::VolumeRef;
+use ogee_proto::mds::StatVolumeRequest;
 use rand::Rng;
 use rand::seq::IndexedRandom;
 use serde_json::Value;
-use std::time::Duration;
 
 /// Above this many volumes, the operator only deletes.
 const VOLUMES_MAX: usize = 5;
 const SNAPSHOTS_MAX: usize = 3;
 const NAMES: [&str; 9] = ["a", "b", "c", "d", "web/a", "web/b", "web/db/a", "vm1", "vm2"];
-/// After this time, a command whose reply was lost has taken effect or never will.
-const SETTLED: Duration = Duration::from_secs(8);
+/// Replies are rarely lost. So for every so many commands, the operator acts as if one was.
+const LOSE_REPLY_EVERY: u32 = 60;
 const MIB: u64 = 1 << 20;
 
 /// The expected result of a command.
@@ -110,6 +110,9 @@ impl Operator {
         let mut arguments = words(text);
         arguments.push("--json".to_owned());
         let (done, answer) = self.ogee(&arguments)?;
+        let answered: u32 = self.report.commands.values().map(|count| count.0 + count.1).sum();
+        // `restore` finds out by itself, as the name that it adds is not known in advance.
+        let loses_reply = kind != "restore" && (answered + 1).is_multiple_of(LOSE_REPLY_EVERY);
         let count = self.report.commands.entry(kind).or_default();
         let done = match done {
             Some(done) => {
@@ -125,19 +128,31 @@ impl Operator {
                     "{text}: should be {expected:?}; there were {:?}",
                     self.model.outline(&self.clients)
                 );
+                if loses_reply {
+                    let found = self.took_effect(expected, &effect).await?;
+                    ensure!(found == done, "{text}: done is {done}, but it seems to be {found}");
+                }
                 done
             }
-            None => {
-                tokio::time::sleep(SETTLED).await;
-                let mut after = self.model.clone();
-                effect(&mut after);
-                after.compare(&self.sdk, &std::collections::BTreeMap::new()).await.is_ok()
-            }
+            None => self.took_effect(expected, &effect).await?,
         };
         if done {
             effect(&mut self.model);
         }
         Ok(done.then_some(answer))
+    }
+
+    /// Finds out what became of a command whose reply was lost.
+    async fn took_effect(
+        &mut self,
+        expected: ExpectedResult,
+        effect: &impl Fn(&mut Model),
+    ) -> Result<bool> {
+        self.settle().await?;
+        let mut after = self.model.clone();
+        effect(&mut after);
+        Ok(expected != ExpectedResult::Refused
+            && after.compare(&self.sdk, &std::collections::BTreeMap::new()).await.is_ok())
     }
 
     async fn create(&mut self) -> Result<()> {
@@ -308,7 +323,15 @@ impl Operator {
         let done = self
             .command("rollback", &format!("rollback {path}@{name}{option}"), expected(can), effect)
             .await?;
-        self.taken(done.is_some(), number).await
+        let mut is_done = done.is_some();
+        if done == Some(Value::Null)
+            && let Some(client) = number.and_then(|number| self.clients.get(&number))
+        {
+            // The reply was lost, and the pages may be the same before and after. The layer is not.
+            let found = self.sdk.mds().stat_volume(StatVolumeRequest { path }).await?;
+            is_done = found.layer != client.volume.attach_info().layer.0;
+        }
+        self.taken(is_done, number).await
     }
 
     /// If a command took the volume away, checks that its client notices.
