@@ -152,6 +152,10 @@ impl WhyView {
             None if !volume.attached => {
                 "No client has this volume attached for writing.".to_owned()
             }
+            None if volume.client_gone => format!(
+                "Its client ({}) does not answer and is gone: dead, frozen, or cut off from the MDS.",
+                volume.attached_by
+            ),
             None => format!(
                 "Its client ({}) does not answer: it is dead or frozen.",
                 volume.attached_by
@@ -162,21 +166,30 @@ impl WhyView {
             }
             Some(_) => view.conclude(sample, &volume),
         };
-        view.add_problems(sample, volume.id);
+        view.add_problems(sample, &volume);
         view.causes.retain(|cause| cause.percent >= SHOWN_PERCENT);
         view
     }
 
     /// Adds what the health model knows. An IO that waits is in no sample, so this comes first.
-    fn add_problems(&mut self, sample: &m::IoSample, volume: u64) {
-        let is_own = |problem: &m::Problem| problem.volumes.contains(&volume);
-        let is_cause = |problem: &&m::Problem| {
-            (problem.volumes.is_empty() || is_own(problem))
-                && ["copysets-stopped", "disk-full", "link-broken"].contains(&&problem.kind[..])
+    fn add_problems(&mut self, sample: &m::IoSample, volume: &m::Volume) {
+        let is_own = |problem: &m::Problem| problem.volumes.contains(&volume.id);
+        let pool_has =
+            |state: &str| sample.copysets.iter().any(|c| c.pool == volume.pool && c.state == state);
+        let is_cause = |problem: &&m::Problem| match &problem.kind[..] {
+            "copysets-stopped" => pool_has("stopped"),
+            "disk-full" => pool_has("full"),
+            "link-broken" => problem.volumes.is_empty() || is_own(problem),
+            _ => false,
         };
+        // A link cannot be the reason for these.
+        let is_explained = matches!(self.culprit, Some(DelayCause::Limits | DelayCause::Disk(_)));
         let causes: Vec<&m::Problem> = sample.problems.iter().filter(is_cause).collect();
         let is_stalled = sample.problems.iter().any(|p| p.kind == "io-waits" && is_own(p));
-        let main = causes.iter().find(|cause| is_stalled || is_own(cause)).map(|cause| &cause.text);
+        let main = causes
+            .iter()
+            .find(|cause| is_stalled || (is_own(cause) && !is_explained))
+            .map(|cause| &cause.text);
         self.notes
             .extend(causes.iter().map(|c| &c.text).filter(|text| Some(*text) != main).cloned());
         match (is_stalled, main) {

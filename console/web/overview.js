@@ -36,7 +36,8 @@ function Outage() {
   const rows = hit.slice(0, AFFECTED_MAX).map((v) => [
     v.volume, v.volume,
     html`<${Tag} tone=${["at-risk", "link-broken"].includes(v.state) ? "warn" : "bad"}>${v.effect}<//>`,
-    v.percent === null ? "–" : `${v.percent} %`, v.attached_by || "–",
+    v.percent === null ? "–" : `${v.percent} %`,
+    v.client_gone ? `${v.attached_by} (gone)` : v.attached_by || "–",
   ]);
   return html`
     <${Card} title="Affected volumes"><${Live} polls=${[outage]}>

@@ -5,8 +5,8 @@ from hosts import Host, attempt, cluster, ogee, say, scenario, text, wait_for, w
 
 
 def complaints():
-    """On a busy machine a disk may really be slow."""
-    return [p for p in ogee("status")["problems"] if p["kind"] != "disk-slow"]
+    """On a busy machine a disk may really be slow, and guests can write to one that is low."""
+    return [p for p in ogee("status")["problems"] if p["kind"] not in ("disk-slow", "disk-low")]
 
 
 def story():

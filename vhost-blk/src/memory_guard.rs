@@ -137,6 +137,7 @@ pub(crate) fn cannot_fault(file: &File) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use rustix::fs::{MemfdFlags, fcntl_add_seals, memfd_create};
     use std::os::unix::fs::FileExt;
     use vm_memory::{Bytes, FileOffset, VolatileMemory};
 
@@ -153,6 +154,23 @@ mod tests {
 
     fn first_byte(mapping: &MmapRegion) -> u8 {
         mapping.as_volatile_slice().read_obj(0).unwrap()
+    }
+
+    /// The host needs no free huge page for this.
+    #[test]
+    #[ignore = "needs a kernel with hugetlbfs"]
+    fn a_fault_in_huge_pages_is_caught_too() {
+        let flags = MemfdFlags::HUGETLB | MemfdFlags::ALLOW_SEALING;
+        let file = File::from(memfd_create("huge", flags).unwrap());
+        let bytes = usize::try_from(huge_page_bytes(&file).unwrap().unwrap()).unwrap();
+        let offset = FileOffset::new(file.try_clone().unwrap(), 0);
+        let mapping = Arc::new(MmapRegion::from_file(offset, bytes).unwrap());
+        let guard = MemoryGuard::default();
+        guard.watch(&mapping);
+        file.set_len(0).unwrap();
+        assert_eq!((first_byte(&mapping), guard.is_lost()), (0, true));
+        fcntl_add_seals(&file, SealFlags::SHRINK).unwrap();
+        assert!(!cannot_fault(&file));
     }
 
     #[test]

@@ -200,6 +200,7 @@ fn the_commands_that_take_volumes_are_known() {
         "ogee vhost-blk attach --incoming",
         "ogee vhost-blk attach --steal",
         "ogee vhost-blk detach --force",
+        "ogee volume detach --force",
         "ogee volume rm --force",
     ];
     // They leave their work to snapclone, or are about files, backups and devices of this host.

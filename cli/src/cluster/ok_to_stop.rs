@@ -5,6 +5,7 @@ use crate::output::joined;
 use crate::{Context, Result};
 use ogee_cli_support::fail::{self, ErrorContext};
 use ogee_proto::mds as m;
+use ogee_proto::net::Address;
 use serde::Serialize;
 use std::net::{IpAddr, SocketAddr};
 
@@ -26,8 +27,13 @@ impl OkToStopView {
         disks: &[m::Chunkserver],
         nodes: &[m::MdsPeer],
     ) -> Result<()> {
-        let given = host.parse().ok();
-        let at = disks.iter().filter(|c| given.is_some() && ip(&c.addr) == given);
+        // The name in a chunkserver's configuration comes before that of a name server.
+        let unknown = Address::of_host(host, 0)
+            .ok()
+            .filter(|a| !a.is_name() || disks.iter().all(|c| c.host != host));
+        let found = unknown.and_then(|addr| addr.resolve().ok()).unwrap_or_default();
+        let given: Vec<IpAddr> = found.iter().map(SocketAddr::ip).collect();
+        let at = disks.iter().filter(|c| ip(&c.addr).is_some_and(|ip| given.contains(&ip)));
         let names: Vec<&str> = at.map(|c| &c.host[..]).chain([host]).collect();
         let named = |c: &&m::Chunkserver| names.contains(&&c.host[..]);
         let ips: Vec<_> =

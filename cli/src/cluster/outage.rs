@@ -32,6 +32,7 @@ struct AffectedVolume {
     /// The part of the volume that is in this state, rounded up. Unknown for a client's problem.
     percent: Option<u32>,
     attached_by: String,
+    client_gone: bool,
 }
 
 /// `troubled` maps copysets to indexes of [`STATES`], and `of_client` is such an index.
@@ -65,6 +66,7 @@ async fn affected(
         effect,
         percent: (hit > 0).then(|| (100 * hit).div_ceil(chunks)),
         attached_by: volume.attached_by,
+        client_gone: volume.client_gone,
     }))
 }
 
@@ -94,7 +96,7 @@ pub(super) async fn run(context: &Context) -> Result<()> {
     });
     let found: Vec<_> = calls.buffered(CALLS_AT_ONCE).try_collect().await.context(action)?;
     let mut found: Vec<AffectedVolume> = found.into_iter().flatten().collect();
-    found.sort_by_key(|v| (rank(v.state), v.attached_by.is_empty()));
+    found.sort_by_key(|v| (rank(v.state), v.attached_by.is_empty() || v.client_gone));
     context.out.result(&found, |found| {
         if found.is_empty() {
             return "no volume is affected".to_owned();
@@ -107,7 +109,9 @@ pub(super) async fn run(context: &Context) -> Result<()> {
             .column("VOLUME", |v| &v.volume)
             .column("EFFECT", |v| v.effect)
             .column("PART", |v| or_dash(v.percent.map(|percent| format!("{percent} %"))))
-            .column("ATTACHED BY", |v| &v.attached_by);
+            .column("ATTACHED BY", |v| {
+                [&v.attached_by[..], if v.client_gone { " (gone)" } else { "" }].concat()
+            });
         table.counted("volume") + "; the cause: ogee status" + way_out
     })
 }

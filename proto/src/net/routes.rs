@@ -194,7 +194,10 @@ async fn find_relay(network: &Network, routes: &Routes, addr: &str) -> Option<Ar
             works.then_some(relay)
         }
     };
-    let present = routes.state.lock().links.get(addr)?.relay.clone();
+    let (present, fault) =
+        routes.state.lock().links.get(addr).map(|link| (link.relay.clone(), link.fault))?;
+    // After a fruitless round the peer is probably down, and every client is asking about it.
+    let count = if present.is_none() && fault.is_some() { 1 } else { RELAYS_TRIED_MAX };
     if let Some(present) = present
         && let Some(relay) = try_relay(present).await
     {
@@ -203,7 +206,7 @@ async fn find_relay(network: &Network, routes: &Routes, addr: &str) -> Option<Ar
     let mut others: Vec<Arc<str>> =
         routes.state.lock().relays.get(addr)?.iter().map(|relay| relay[..].into()).collect();
     rng::shuffle(&mut others);
-    let mut tries: JoinSet<_> = others.into_iter().take(RELAYS_TRIED_MAX).map(try_relay).collect();
+    let mut tries: JoinSet<_> = others.into_iter().take(count).map(try_relay).collect();
     loop {
         if let Ok(Some(relay)) = tries.join_next().await? {
             return Some(relay);

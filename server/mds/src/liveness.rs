@@ -128,6 +128,8 @@ struct LivenessState {
     since: Option<Instant>,
     seen: HashMap<ChunkserverId, (Instant, Vitals)>,
     leaders: HashMap<CopysetId, ReportedLeader>,
+    /// The highest term and applied index from any replica. The leader itself may not report.
+    newest: HashMap<CopysetId, (u64, u64)>,
     progress: HashMap<(CopysetId, ChunkserverId), ReplicaProgress>,
     /// The replicas in each chunkserver's last heartbeat.
     replicas: HashMap<ChunkserverId, BTreeMap<ReplicaId, ReplicaFacts>>,
@@ -263,26 +265,36 @@ impl Liveness {
 
     /// Forgets who led a copyset that no longer exists.
     pub(crate) fn forget_leader(&self, copyset: CopysetId) {
-        self.0.lock().leaders.remove(&copyset);
+        let mut state = self.0.lock();
+        state.leaders.remove(&copyset);
+        state.newest.remove(&copyset);
     }
 
-    /// Takes the copyset reports of a heartbeat.
-    pub(crate) fn note_replicas(&self, id: ChunkserverId, reports: &[CopysetReport]) {
+    /// Takes the copyset reports of a heartbeat. `flush_wait` is how long the disk's present log
+    /// write has taken. It counts as lag, because a leader applies what only its followers have.
+    pub(crate) fn note_replicas(
+        &self,
+        id: ChunkserverId,
+        reports: &[CopysetReport],
+        flush_wait: Duration,
+    ) {
         let now = clock::now();
         let mut replicas = BTreeMap::new();
         for report in reports {
             let copyset = CopysetId(report.copyset);
             let chunkserver = ChunkserverId(report.leader);
             self.leads(copyset, ReportedLeader { chunkserver, term: Term(report.term) });
-            let leader_applied = self.applied(copyset, self.leader(copyset).chunkserver);
             let first = ReplicaProgress { applied: 0, current_at: now, goal: 0, goal_at: now };
             let mut state = self.0.lock();
+            let newest = state.newest.entry(copyset).or_default();
+            *newest = (report.term, report.applied).max(*newest);
+            let leader_applied = newest.1;
             let progress = state.progress.entry((copyset, id)).or_insert(first);
             progress.advance(report.applied, leader_applied, now);
             let facts = ReplicaFacts {
                 has_quorum: report.has_quorum,
                 followers: report.followers.iter().copied().map(ReplicaId).collect(),
-                lag: now - progress.current_at,
+                lag: flush_wait.max(now - progress.current_at),
             };
             replicas.insert(ReplicaId(report.replica), facts);
         }
@@ -317,6 +329,7 @@ impl Liveness {
                 ..daemon
             },
             is_full: vitals.full,
+            is_low: vitals.low_space,
             is_slow,
             unrepaired_pages: if scrub.running {
                 0
@@ -539,12 +552,13 @@ mod tests {
     async fn lag_is_measured_in_time_and_not_in_entries() {
         let live = Liveness::default();
         let second = Duration::from_secs(1);
-        let lag_after = async |leader_applied, follower_applied| {
+        // Their leader is cut off from the MDS.
+        let lag_after = async |fast, slow| {
             tokio::time::advance(second).await;
-            for (id, applied) in [(1, leader_applied), (2, follower_applied)] {
-                let report = CopysetReport { leader: 1, term: 1, applied, ..Default::default() };
+            for (id, applied) in [(1, fast), (2, slow)] {
+                let report = CopysetReport { leader: 3, term: 1, applied, ..Default::default() };
                 live.heard(ChunkserverId(id), vitals(""));
-                live.note_replicas(ChunkserverId(id), &[report]);
+                live.note_replicas(ChunkserverId(id), &[report], Duration::ZERO);
             }
             live.disk_facts(ChunkserverId(2), String::new()).replicas[&ReplicaId(0)].lag
         };

@@ -257,6 +257,7 @@ impl RaftProcess {
             grants: Arc::default(),
             heartbeats: HeartbeatCount::default(),
             quorum_seen: parking_lot::Mutex::new(None),
+            tolerant_until: parking_lot::Mutex::new(now),
             previous_commit: AtomicU64::new(0),
             gone: net.gone,
             reversions: net.reversions,

@@ -34,7 +34,12 @@ use parking_lot::{Mutex, RwLock};
 use std::collections::HashMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Duration;
 use tokio::sync::watch;
+
+/// See [`Replica::ignores`]. Several elections fit into the first.
+const IGNORE_WITHOUT_QUORUM: Duration = Duration::from_secs(6);
+const TOLERATE_FOR: Duration = Duration::from_secs(60);
 
 /// The replicas of a process, by group. `None` while a group is being opened.
 #[derive(Default)]
@@ -74,8 +79,10 @@ pub(crate) struct Replica {
     pub(crate) gone: Arc<AtomicU64>,
     /// Followers that lost acknowledged entries.
     pub(crate) reversions: Arc<LogReversions>,
-    /// When this replica last knew of a leader with a majority. Only for reports.
+    /// When this replica last knew of a leader with a majority.
     pub(crate) quorum_seen: Mutex<Option<Instant>>,
+    /// Until then it ignores no process.
+    pub(crate) tolerant_until: Mutex<Instant>,
     /// The commit index at the time of the previous heartbeat.
     pub(crate) previous_commit: AtomicU64,
     /// The replica grants no vote before this time: it may have granted a lease before restarting.
@@ -183,7 +190,8 @@ impl Replica {
     ///
     /// Behind a closed port or a wrong MTU, a leader can still send heartbeats, and would stay
     /// leader while no client reaches it. So a replica neither follows nor elects a process that it
-    /// cannot reach itself, unless it has no majority otherwise (ADR 0026).
+    /// cannot reach itself, unless it has no majority otherwise (ADR 0026). The processes that it
+    /// does reach may have no working replica, so it gives in for a while if no leader emerges.
     pub(crate) fn ignores(&self, process: u32) -> bool {
         let unreachable = self.links.unreachable.lock();
         if !unreachable.contains(&process) {
@@ -194,7 +202,17 @@ impl Replica {
         let is_reached =
             |id: &&u64| members.get_node(id).is_some_and(|n| !unreachable.contains(&n.process));
         let configs = members.get_joint_config();
-        configs.iter().all(|voters| 2 * voters.iter().filter(is_reached).count() > voters.len())
+        if !configs.iter().all(|voters| 2 * voters.iter().filter(is_reached).count() > voters.len())
+        {
+            return false;
+        }
+        let now = clock::now();
+        let mut tolerant_until = self.tolerant_until.lock();
+        let quorum_seen = self.quorum_seen.lock().unwrap_or(self.votes_from);
+        if now > quorum_seen.max(*tolerant_until) + IGNORE_WITHOUT_QUORUM {
+            *tolerant_until = now + TOLERATE_FOR;
+        }
+        now >= *tolerant_until
     }
 
     /// Returns whether this replica accepts `heartbeat`. If so, it grants the leader a lease from

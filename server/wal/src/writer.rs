@@ -66,9 +66,11 @@ impl WalWriter {
         let buf = std::mem::take(&mut self.buf);
         let bytes = buf.len() as u64;
         let began = clock::now();
+        *shared.counters.flush_began.lock() = Some(began);
         // Durable when this returns (`RWF_DSYNC`, or `fdatasync`). `complete` then runs the
         // callbacks.
         let (result, buf) = self.io.write(&file, offset, buf).await;
+        *shared.counters.flush_began.lock() = None;
         WalCounters::add(&shared.counters.flush_micros, clock::micros(began.elapsed()));
         self.buf = buf;
         let end = [shared.lock().sequence, self.next_number - 1, file.bytes()];

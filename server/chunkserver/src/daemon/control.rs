@@ -265,6 +265,7 @@ impl Control {
             protocol_min: u32::from(PROTOCOL_MIN),
             broken_links: self.mds.network.broken_links(),
             unix_ms: ogee_common::clock::unix_ms(),
+            flush_wait_micros: self.load.wal.stats().flush_wait_micros,
             load: Some(self.load.report(&self.store)),
         }
     }

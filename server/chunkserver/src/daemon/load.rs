@@ -13,7 +13,7 @@ use std::sync::atomic::Ordering::Relaxed;
 
 pub(super) struct LoadMeter {
     started: Instant,
-    wal: Wal,
+    pub(super) wal: Wal,
     lag: Mutex<LoopLag>,
 }
 

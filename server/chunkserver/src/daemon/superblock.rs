@@ -3,7 +3,7 @@
 //! | offset | bytes | field |
 //! | --: | --: | --- |
 //! | 0 | 8 | magic `OGEECS\0\1` |
-//! | 8 | 4 | format of the whole data directory, 2 |
+//! | 8 | 4 | format of the whole data directory, 3 |
 //! | 12 | 4 | chunkserver id; 0 until the MDS gave one |
 //! | 16 | 16 | uuid, random, for life |
 //! | 32 | 16 | cluster; zeros until known |
@@ -26,7 +26,7 @@ use std::path::Path;
 /// File name in the data directory.
 const FILE: &str = "superblock";
 const MAGIC: [u8; 8] = *b"OGEECS\0\x01";
-const VERSION: u32 = 2;
+const VERSION: u32 = 3;
 const BYTES: usize = 64;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -149,7 +149,7 @@ mod tests {
             &hex[..120],
             concat!(
                 "4f47454543530001",
-                "02000000",
+                "03000000",
                 "07000000",
                 "abababababababababababababababab",
                 "cdcdcdcdcdcdcdcdcdcdcdcdcdcdcdcd",

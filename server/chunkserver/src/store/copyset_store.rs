@@ -500,9 +500,9 @@ impl CopysetStore {
             || over(self.process.dirty_files.load(Ordering::Relaxed), files, tuning.dirty_files)
     }
 
-    /// Whether the disk is full and a checkpoint would delete files.
+    /// Whether the disk is low on space and a checkpoint would delete files.
     pub fn should_unlink(&self) -> bool {
-        self.process.space_state() == SpaceState::Full && !self.state().removed.is_empty()
+        self.process.space_state() >= SpaceState::Low && !self.state().removed.is_empty()
     }
 
     /// Changes the recovery record, durably.

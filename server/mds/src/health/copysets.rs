@@ -42,7 +42,7 @@ pub(crate) enum CopysetState {
     Degraded,
     AtRisk,
     Full,
-    /// None of its chunkservers reports, yet clients do, and none of them waits.
+    /// None of its chunkservers reports, but there are clients, and none is known to wait.
     Unknown,
     Stopped,
 }
@@ -111,12 +111,12 @@ impl HealthFacts {
 
     /// The health of each copyset, in the order of `self.copysets`.
     pub(crate) fn copyset_health(&self) -> Vec<CopysetHealth> {
-        let has_witness = self.clients.iter().any(|c| c.presence == Presence::Reporting);
-        let guests_run = has_witness && self.clients.iter().all(|c| c.waiting.is_empty());
-        self.copysets.iter().map(|copyset| self.judge(copyset, guests_run)).collect()
+        let guests_may_run =
+            !self.clients.is_empty() && self.clients.iter().all(|c| c.waiting.is_empty());
+        self.copysets.iter().map(|copyset| self.judge(copyset, guests_may_run)).collect()
     }
 
-    fn judge(&self, copyset: &CopysetFacts, guests_run: bool) -> CopysetHealth {
+    fn judge(&self, copyset: &CopysetFacts, guests_may_run: bool) -> CopysetHealth {
         let members = &copyset.members;
         let disks = || members.iter().filter_map(|member| self.disk_of(member));
         let replicas: Vec<_> = members.iter().map(|m| self.replica_state(copyset, m)).collect();
@@ -126,7 +126,7 @@ impl HealthFacts {
             && members.iter().filter_map(|m| self.report_of(m)).any(|r| r.has_quorum)
             && is_majority(members.len() - count(ReplicaState::Missing), members.len());
         let is_unknown = disks().any(|disk| disk.daemon.presence == Presence::Awaited)
-            || (guests_run && count(ReplicaState::Silent) == members.len());
+            || (guests_may_run && count(ReplicaState::Silent) == members.len());
         let lacks_replicas = current < members.len().max(copyset.wanted);
         let is_degraded = lacks_replicas || disks().any(|disk| disk.is_out);
         let is_at_risk = is_serving && !is_majority(current.saturating_sub(1), members.len());

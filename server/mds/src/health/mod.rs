@@ -91,6 +91,8 @@ pub(crate) struct DiskFacts {
     pub(crate) error: String,
     pub(crate) is_out: bool,
     pub(crate) is_full: bool,
+    /// The space that is left is kept for guests.
+    pub(crate) is_low: bool,
     pub(crate) is_nearly_full: bool,
     pub(crate) is_slow: bool,
     /// Pages that its last scrub found damaged and could not repair.
@@ -152,7 +154,7 @@ pub(crate) struct HealthFacts {
     pub(crate) copysets: Vec<CopysetFacts>,
     pub(crate) mds: MdsFacts,
     pub(crate) clients: Vec<ClientFacts>,
-    /// Attached volumes with chunks in a copyset that has no replica left.
+    /// Volumes with chunks in a copyset that has no replica left.
     pub(crate) volumes_with_losses: Vec<u64>,
     /// The paths of those, and of the volumes that wait or have a silent client.
     pub(crate) paths: BTreeMap<u64, String>,

@@ -89,6 +89,7 @@ kinds! {
     MdsNodeSilent "mds-node-silent" Served,
     ClockSkew "clock-skew" Served,
     DiskSlow "disk-slow" Served,
+    DiskLow "disk-low" Served,
     DiskNearlyFull "disk-nearly-full" Served,
     Orphans "orphans" Served,
     Upgrading "upgrading" Served,
@@ -232,6 +233,9 @@ impl HealthFacts {
         check(ProblemKind::PagesDamaged, "damaged pages that a scrub could not repair", |disk| {
             disk.unrepaired_pages > 0
         });
+        check(ProblemKind::DiskLow, "too little space for imports and restores", |disk| {
+            disk.is_low && !disk.is_full
+        });
         check(ProblemKind::DiskSlow, "slower than peers", |disk| disk.is_slow);
         check(ProblemKind::DiskNearlyFull, "nearly full", |disk| {
             disk.is_nearly_full && !disk.is_full && !disk.is_out
@@ -248,7 +252,7 @@ impl HealthFacts {
         let what = "have no leader or no majority of replicas, and IO on them waits \
                     (ogee cluster outage)";
         check(ProblemKind::CopysetsStopped, what, |c| c.state == CopysetState::Stopped);
-        let what = "do not report, but no client waits so far (ogee cluster outage)";
+        let what = "do not report, but no client is known to wait (ogee cluster outage)";
         check(ProblemKind::CopysetsUnknown, what, |c| c.state == CopysetState::Unknown);
         let what = "stop if they lose one more replica (ogee cluster moves)";
         check(ProblemKind::CopysetsAtRisk, what, |c| c.is_at_risk && c.lacks_replicas);

@@ -159,13 +159,15 @@ fn status_and_ok_to_stop_agree_about_a_replica_that_does_not_work() {
 }
 
 #[test]
-fn silence_towards_the_mds_is_no_stall_while_there_is_a_witness() {
+fn silence_towards_the_mds_is_no_stall_while_guests_may_run() {
     let mut facts = healthy();
     for n in 1..=3 {
         facts.silence(n);
         facts.assert_says(Severity::AtRisk, "down or cut off from the MDS");
     }
     assert!(facts.may_stop().is_empty());
+    facts.clients[0].presence = Presence::Silent;
+    facts.assert_says(Severity::AtRisk, "1 of 1 copysets do not report");
     facts.clients.clear();
     facts.assert_says(Severity::Stalled, "1 of 1 copysets have no leader");
 }

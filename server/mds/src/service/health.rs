@@ -17,7 +17,7 @@ use crate::machine::tx::Tx;
 use crate::machine::{Step, info, namespace, salvage};
 use crate::rebuild::ClusterScene;
 use crate::refusal::CommandRefusal;
-use ogee_common::id::{ChunkserverId, VolumeId};
+use ogee_common::id::{ChunkserverId, CopysetId, LayerId, VolumeId};
 use ogee_common::rng;
 use ogee_proto::{feature_level, mds};
 use parking_lot::Mutex;
@@ -40,16 +40,19 @@ struct VolumeCensus {
     provisioned_bytes: u64,
     /// The clients that have a volume attached for writing.
     writers: BTreeMap<u64, ClientFacts>,
-    /// Attached volumes with chunks in lost copysets.
+    /// Volumes with chunks in lost copysets.
     with_losses: Vec<u64>,
+    lost: BTreeSet<CopysetId>,
+    /// Whether a layer has chunks in `lost`. That takes long to find, and new segments avoid them.
+    is_hit: HashMap<LayerId, bool>,
 }
 
 impl VolumeCensus {
-    fn take(tx: &Tx<'_>, applied: u64) -> Step<Self> {
+    fn renewed(&self, tx: &Tx<'_>, applied: u64) -> Step<Self> {
         let deleted: HashMap<_, _> = tx.all::<DeletedVolumeRow>()?.into_iter().collect();
         let pools: HashMap<_, _> = tx.all::<PoolRow>()?.into_iter().collect();
         let lost = tx.all::<LostCopysetRow>()?.into_iter().map(|(id, _)| id).collect();
-        let mut census = Self { applied, ..Self::default() };
+        let mut census = Self { applied, lost, ..Self::default() };
         for (id, volume) in tx.all::<VolumeRow>()? {
             if deleted.contains_key(&id) {
                 continue;
@@ -58,13 +61,21 @@ impl VolumeCensus {
             census.volumes += 1;
             census.provisioned_bytes =
                 census.provisioned_bytes.saturating_add(volume.size_bytes * replicas);
-            if let Some(attach) = volume.attached {
+            // Recovered metadata does not know the clients of its attaches.
+            if let Some(attach) = volume.attached.filter(|attach| attach.client != 0) {
                 let writer = census.writers.entry(attach.client).or_default();
                 writer.description = attach.description;
                 writer.volumes.push(id.0);
-                if salvage::bytes_in(tx, volume.layer, volume.size_bytes, &lost, 1)? > 0 {
-                    census.with_losses.push(id.0);
-                }
+            }
+            if !census.lost.is_empty() {
+                let is_hit = match self.is_hit.get(&volume.layer) {
+                    Some(known) if self.lost == census.lost => *known,
+                    _ => {
+                        salvage::bytes_in(tx, volume.layer, volume.size_bytes, &census.lost, 1)? > 0
+                    }
+                };
+                census.is_hit.insert(volume.layer, is_hit);
+                census.with_losses.extend(is_hit.then_some(id.0));
             }
         }
         Ok(census)
@@ -96,7 +107,7 @@ impl Core {
         let applied = self.log.applied();
         let mut census = self.health.census.lock();
         if census.applied != applied {
-            *census = Arc::new(self.read(|tx| VolumeCensus::take(tx, applied))?);
+            *census = Arc::new(self.read(|tx| census.renewed(tx, applied))?);
         }
         Ok(census.clone())
     }
@@ -269,17 +280,23 @@ impl Core {
         Ok(facts.objections(chunkservers, nodes))
     }
 
-    /// Adds changes of health to the history. Call it once a second. A problem begins when two
-    /// calls in a row see it, because the reports about one change arrive one by one.
+    /// Adds changes of health to the history. Call it once a second. A problem begins or ends when
+    /// two calls in a row agree, because the reports about one change arrive one by one.
     pub(crate) async fn record_events(&self, facts: &HealthFacts) -> Result<()> {
         let problems = facts.problems(&facts.copyset_health());
         if problems.iter().any(|problem| problem.kind == ProblemKind::ReportsAwaited) {
+            *self.health.previous.lock() =
+                self.row::<OpenProblemsRow>(&())?.unwrap_or_default().problems;
             return Ok(());
         }
         let mut problems: Vec<RecordedProblem> = problems.into_iter().map(Into::into).collect();
         let previous = std::mem::replace(&mut *self.health.previous.lock(), problems.clone());
         let open = self.row::<OpenProblemsRow>(&())?.unwrap_or_default();
         problems.retain(|problem| problem.is_among(&previous) || problem.is_among(&open.problems));
+        let ending =
+            open.problems.iter().filter(|p| p.is_among(&previous) && !p.is_among(&problems));
+        let ending: Vec<RecordedProblem> = ending.cloned().collect();
+        problems.extend(ending);
         if !open.changes(&problems, 0).is_empty() {
             self.propose(Command::RecordProblems { problems }).await?;
         }

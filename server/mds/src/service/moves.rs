@@ -27,7 +27,6 @@ use ogee_common::{clock, sim};
 use ogee_proto::mds::{self, Empty};
 use std::collections::{BTreeSet, HashMap};
 use std::sync::atomic::Ordering;
-use std::time::Duration;
 
 impl Core {
     /// Collects the planners' input.

@@ -5,7 +5,7 @@ use super::Core;
 use super::rpc::MdsService;
 use super::status::CallError;
 use crate::leader_tasks;
-use crate::liveness::{ReportedLeader, Vitals};
+use crate::liveness::Vitals;
 use crate::log::{Lead, ReplicatedLog};
 use crate::machine::command::{Command, CommandOutcome, Envelope};
 use crate::machine::namespace::VolumeSelector;
@@ -149,12 +149,18 @@ async fn io_waits_where_nobody_leads_though_all_are_up() {
     let (core, _) = service(Bench::with_pool(2));
     let stopped =
         || core.known_status(&core.scene().expect("rows")).expect("status").copysets_stopped;
-    let unheard =
-        || core.known_status(&core.scene().expect("rows")).expect("status").chunkservers_unheard;
-    assert_eq!((stopped(), unheard()), (0, 3), "nobody was heard of yet");
+    assert_eq!(stopped(), 0, "nobody was heard of yet");
     (1..=3).for_each(|id| core.live.heard(ChunkserverId(id), Vitals::default()));
-    assert_eq!((stopped(), unheard()), (2, 0));
-    core.live.leads(CopysetId(1), ReportedLeader { chunkserver: ChunkserverId(1), term: Term(1) });
+    assert_eq!(stopped(), 2);
+    for member in &core.scene().expect("rows").copysets[0].1.replicas {
+        let report = ogee_proto::mds::CopysetReport {
+            copyset: 1,
+            replica: member.replica.0,
+            has_quorum: true,
+            ..Default::default()
+        };
+        core.live.note_replicas(member.chunkserver, &[report], std::time::Duration::ZERO);
+    }
     assert_eq!(stopped(), 1);
 }
 

@@ -106,7 +106,11 @@ impl Core {
         if let Some(space) = &r.space {
             self.spaces.note(id, space);
         }
-        self.live.note_replicas(id, &r.copysets);
+        self.live.note_replicas(
+            id,
+            &r.copysets,
+            std::time::Duration::from_micros(r.flush_wait_micros),
+        );
         self.take_reports(id, &r).await?;
         self.orders(id, &row, &r)
     }

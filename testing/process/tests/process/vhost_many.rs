@@ -743,6 +743,7 @@ fn under_a_renamed_guest(
 #[ignore = "system test"]
 fn a_daemon_with_one_volume_follows_it_as_long_as_its_guest_runs() -> Result<()> {
     let mut cluster = Cluster::start("vhost-one-names", 3, 1)?;
+    cluster.logs().expect("the guest is not served");
     cluster.ok(&["volume", "create", "vm1", "--size", "64M"])?;
     let socket = cluster.folder().join("vm1.sock");
     let claim = cluster.folder().join("vm1.sock.client");
@@ -804,6 +805,7 @@ fn goes_on(socket: &Path, guest: &Guest, inflight: &Inflight) -> bool {
 #[ignore = "system test"]
 fn a_waiting_guest_does_not_go_on_after_another_writer() -> Result<()> {
     let cluster = Cluster::start("vhost-many-waits", 3, 1)?;
+    cluster.logs().expect("the guest is not served");
     let mut host = HostDaemon::new(&cluster, "vhost-many-waits-daemon");
     cluster.ok(&["volume", "create", "vm1", "--size", "64M"])?;
     let daemon = host.start()?;
