@@ -38,6 +38,15 @@ pub struct AttachInfo {
     pub epoch: AttachEpoch,
     /// Bytes of a logical sector: IO is in multiples of it.
     pub sector_bytes: u32,
+    /// The seq that each visible layer had at its last salvage, if it had one.
+    pub salvaged_at: Vec<SnapshotPosition>,
+}
+
+impl AttachInfo {
+    /// Whether this snapshot may have lost writes in a salvage, and so differs from its copies.
+    pub fn is_salvaged(&self, snapshot: SnapshotPosition) -> bool {
+        self.salvaged_at.iter().any(|at| at.layer == snapshot.layer && snapshot.seq < at.seq)
+    }
 }
 
 #[derive(Debug)]
@@ -128,6 +137,9 @@ impl Attachment {
 
     /// See [`crate::Volume::can_compare`].
     pub(crate) fn can_compare(&self, position: SnapshotPosition) -> bool {
+        if self.info.is_salvaged(position) {
+            return false;
+        }
         if position.layer == self.info.layer && self.info.name.snapshot.is_none() {
             return position.seq < self.admission.seq();
         }

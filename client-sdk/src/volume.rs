@@ -191,7 +191,7 @@ impl Volume {
 
     /// Whether the pages changed since `position` can be computed. It must be the position of a
     /// snapshot, even a deleted one, that this content descends from. Otherwise (say, if a rollback
-    /// left that snapshot behind) every page counts as changed.
+    /// left that snapshot behind, or a salvage may have changed it) every page counts as changed.
     pub fn can_compare(&self, position: SnapshotPosition) -> bool {
         self.at.can_compare(position)
     }

@@ -170,6 +170,12 @@ async fn check_content(
     let volume = &device.attach_info().name.path;
     let size = device.info().size_bytes;
     let conflict = |text| Err(fail::conflict(text));
+    if since.is_some_and(|since| device.attach_info().is_salvaged(since)) {
+        return conflict(format!(
+            "the snapshots of {volume} may have lost writes with their replicas; \
+            export without --since, and apply that to a new volume"
+        ));
+    }
     let mut walk = ExtentWalk::new(device, since);
     while let Some(extent) = walk.next(u64::MAX).await.map_err(io_failed)? {
         match &header.from {

@@ -61,8 +61,7 @@ impl LossView {
         if !self.salvaged_copysets.is_empty() {
             lines.push(format!(
                 "{} with a survivor: the last writes may be missing, so running guests lose these \
-                 volumes. Start them again, check their file systems, and make the next backup \
-                 with --full.",
+                 volumes. Start them again, and check their file systems.",
                 counted(self.salvaged_copysets.len(), "copyset")
             ));
         }
@@ -82,7 +81,7 @@ impl LossView {
             lines.push(format!("Chunkserver {on}: damaged, incomplete or older replicas. {next}"));
         }
         if lines.is_empty() {
-            lines.push("Every copyset has a majority on other disks: no data is lost.".to_owned());
+            lines.push("Other disks have every acknowledged write: no data is lost.".to_owned());
         }
         let ids = joined(&self.chunkservers, " ");
         lines.push(match self.dry_run {

@@ -59,6 +59,7 @@ impl BackupLayer {
             layer: parent.layer,
             epoch: AttachEpoch(0),
             sector_bytes: SECTOR_BYTES,
+            salvaged_at: vec![],
         };
         let layout = LayoutCache::new(parent.layer, None);
         Attachment::new(cluster.0.clone(), info, vec![], layout, seq, parent.size_bytes)

@@ -6,6 +6,7 @@ use super::Volume;
 use crate::attachment::{AttachInfo, Attachment};
 use crate::backed::attach as backup_attach;
 use crate::backed::source::UnknownRepository;
+use crate::block_device::SnapshotPosition;
 use crate::cluster::Cluster;
 use crate::mds_client::MdsCallError;
 use crate::path::layout::LayoutCache;
@@ -193,12 +194,14 @@ impl Volume {
             layer: LayerId(a.layer),
             seq: VolumeSeq(a.seq),
         };
+        let position = |Ancestor { layer, seq }| SnapshotPosition { layer, seq };
         let info = AttachInfo {
             name: name.clone(),
             volume: VolumeId(volume.id),
             layer,
             epoch: AttachEpoch(grant.epoch),
             sector_bytes,
+            salvaged_at: grant.salvaged_at.iter().map(parent).map(position).collect(),
         };
         let chain = grant.ancestry.iter().map(parent).collect();
         let layout = LayoutCache::new(layer, live_reader.then_some(info.volume));

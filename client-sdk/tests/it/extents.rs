@@ -246,3 +246,17 @@ async fn temporary_errors_are_retried_and_a_malformed_reply_fails() {
     within(v.detach()).await.expect("detached");
     assert!(within(v.extents(0, CHUNK, None)).await.is_err());
 }
+
+#[tokio::test(start_paused = true)]
+async fn everything_has_changed_since_a_snapshot_from_before_a_salvage() {
+    let f = Fixture::new().await;
+    let v = f.open_watched().await;
+    write(&v, 0, pattern(1, 4096)).await;
+    snapshot(&f, &v).await;
+    f.mds.inner().volumes.get_mut("vol").expect("the volume").salvaged_at =
+        vec![m::Ancestor { layer: LAYER, seq: 2 }];
+    snapshot(&f, &v).await;
+    let s2 = f.open_as("vol@s2", OpenMode::ReadOnly).await;
+    assert_eq!(map(&s2, Some(FIRST)).await, [(PAGE, Data, true), (SIZE - PAGE, Hole, true)]);
+    assert!(s2.can_compare(s2.positions()[0]));
+}

@@ -24,6 +24,7 @@ pub(crate) const SIZE: u64 = GIB + (32 << 20);
 pub(crate) struct FakeVolume {
     pub(crate) volume: Volume,
     pub(crate) ancestry: Vec<Ancestor>,
+    pub(crate) salvaged_at: Vec<Ancestor>,
     pub(crate) client: u64,
     pub(crate) backup: Option<BackupParent>,
 }
@@ -316,6 +317,7 @@ impl Mds for Node {
             epoch: if r.read_only { 0 } else { v.volume.attach_epoch },
             size_bytes: v.volume.size_bytes,
             ancestry: v.ancestry.clone(),
+            salvaged_at: v.salvaged_at.clone(),
             cluster: Bytes::copy_from_slice(&CLUSTER),
             backup: v.backup.clone(),
         };

@@ -32,7 +32,60 @@ impl SharedCopysets {
     }
 }
 
+/// Whether a pool's disks can hold more replicas of each copyset.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum RoomForReplicas {
+    Enough,
+    /// The new replicas need `bytes` in all.
+    Lacking {
+        bytes: u64,
+    },
+    /// It depends on reports that this leader does not have yet.
+    Unknown,
+}
+
 impl ClusterScene {
+    /// Places the new replicas on trial: the largest first, each on the emptiest disk of a zone
+    /// that its copyset lacks. An uncounted copyset gets its share of what its disks have in use.
+    pub(crate) fn room_for_replicas(&self, pool: PoolId, replicas: usize) -> RoomForReplicas {
+        let own = || self.chunkservers.values().filter(|c| c.pool == Some(pool) && !c.out);
+        let mut disks: Vec<_> = own().filter_map(|c| Some((&c.zone, c.room?))).collect();
+        let mut is_known = disks.len() == own().count();
+        let counts = self.replicas_per_disk();
+        let share = |id: ChunkserverId| {
+            Some(self.chunkservers.get(&id)?.room?.data_bytes / counts[&id].max(1))
+        };
+        let mut growing = vec![];
+        for (id, row) in &self.copysets {
+            if row.pool == pool && row.replicas.len() < replicas {
+                let counted = self.replica_bytes.get(id).copied();
+                is_known &= counted.is_some();
+                let guess = row.replicas.iter().filter_map(|r| share(r.chunkserver)).max();
+                let Some(size) = counted.or(guess) else { return RoomForReplicas::Unknown };
+                growing.push((size, &row.replicas));
+            }
+        }
+        growing.sort_by_key(|(size, _)| std::cmp::Reverse(*size));
+        let bytes = growing.iter().map(|(size, have)| size * (replicas - have.len()) as u64).sum();
+        let refusal =
+            if is_known { RoomForReplicas::Lacking { bytes } } else { RoomForReplicas::Unknown };
+        for (size, members) in growing.into_iter().filter(|(size, _)| *size > 0) {
+            let hosts = members.iter().filter_map(|r| self.chunkservers.get(&r.chunkserver));
+            let mut zones: Vec<_> = hosts.map(|c| &c.zone).collect();
+            for _ in members.len()..replicas {
+                let fit = disks
+                    .iter_mut()
+                    .filter(|(zone, room)| !zones.contains(zone) && room.can_take(size));
+                let Some((zone, room)) = fit.max_by_key(|(_, room)| room.free_bytes) else {
+                    return refusal;
+                };
+                *room = room.with(size);
+                zones.push(*zone);
+            }
+        }
+        RoomForReplicas::Enough
+    }
+
     /// The command that adds copysets to a pool, if one should gain some now.
     pub(crate) fn growth(&self) -> Option<PoolCommand> {
         if !self.moves.is_empty() {
@@ -118,5 +171,19 @@ mod tests {
     #[test]
     fn the_disks_of_small_zones_keep_room_for_rebuilds() {
         assert_eq!(gains(&[0, 1, 2, 2, 2, 2, 2], &[], 0), [25, 25, 5, 5, 5, 5, 5]);
+    }
+
+    #[test]
+    fn more_replicas_need_known_room_in_the_other_zones() {
+        let mut s = scene(&[0, 1, 2], &[&[1], &[1]]);
+        let pool = s.copysets[0].1.pool;
+        assert_eq!(s.room_for_replicas(pool, 2), RoomForReplicas::Unknown);
+        for (disk, free_bytes) in s.chunkservers.values_mut().zip([800, 800, 150]) {
+            disk.room = Some(DiskRoom { capacity_bytes: 1000, free_bytes, data_bytes: 200 });
+        }
+        assert_eq!(s.room_for_replicas(pool, 2), RoomForReplicas::Enough);
+        assert_eq!(s.room_for_replicas(pool, 3), RoomForReplicas::Unknown);
+        s.replica_bytes = s.copysets.iter().map(|(id, _)| (*id, 100)).collect();
+        assert_eq!(s.room_for_replicas(pool, 3), RoomForReplicas::Lacking { bytes: 400 });
     }
 }

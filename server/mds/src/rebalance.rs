@@ -95,7 +95,7 @@ impl DiskRoom {
         self.used_percent() >= NEARLY_FULL_PERCENT
     }
 
-    fn with(self, bytes: u64) -> Self {
+    pub(crate) fn with(self, bytes: u64) -> Self {
         let free_bytes = self.free_bytes.saturating_sub(bytes);
         Self { free_bytes, data_bytes: self.data_bytes + bytes, ..self }
     }

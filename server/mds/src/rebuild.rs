@@ -48,6 +48,8 @@ pub(crate) struct ClusterScene {
     pub(crate) moves: HashMap<CopysetId, MoveRow>,
     /// Replicas that failed on chunkservers that are up.
     pub(crate) failed: HashSet<ReplicaId>,
+    /// Where a new replica would displace a fallback of a salvaged copyset.
+    pub(crate) fallbacks: HashSet<(CopysetId, ChunkserverId)>,
     /// Copysets that one chunkserver may hold.
     pub(crate) copysets_max: u32,
     /// Who leads each copyset, as far as known.
@@ -290,7 +292,13 @@ impl ClusterScene {
                 && room(*id).is_none_or(|room| room.can_take(bytes))
         };
         let candidates = self.chunkservers.keys().copied().filter(fits);
-        candidates.min_by_key(|id| (self.crowding(*id, load(*id).replicas as u64 + 1), *id))
+        candidates.min_by_key(|id| {
+            (
+                self.fallbacks.contains(&(copyset, *id)),
+                self.crowding(*id, load(*id).replicas as u64 + 1),
+                *id,
+            )
+        })
     }
 
     /// Whether a chunkserver could hold a replica of a copyset, in the place of `lost` if any.

@@ -14,8 +14,9 @@ use crate::machine::command::Registration;
 use crate::machine::recovery::skip;
 use crate::machine::row::{
     AttachRow, ChunkserverRow, Consistency, CopysetRow, Counter, DeletedSnapshotRow,
-    DeletedVolumeRow, HostedRow, LayerRow, LayerSnapshotRow, MoveRow, PoolNameRow, PoolRow,
-    ReplicaRow, RetiredRow, SegmentRow, SnapshotNameRow, SnapshotRow, SnapshotState, VolumeRow,
+    DeletedVolumeRow, HostedRow, LayerRow, LayerSnapshotRow, LostCopysetRow, MoveRow, PoolNameRow,
+    PoolRow, ReplicaRow, RetiredRow, SegmentRow, SnapshotNameRow, SnapshotRow, SnapshotState,
+    VolumeRow,
 };
 use crate::machine::tx::Tx;
 use crate::machine::{
@@ -115,7 +116,7 @@ pub(crate) fn reconcile(
     for facts in facts {
         chunkserver(tx, &facts.host, now_unix_ms, &mut found)?;
     }
-    copysets(tx, facts, &mut found)?;
+    let silent = copysets(tx, facts, &mut found)?;
     let mut known = known_layers(facts);
     mark_deleted(tx, facts, &mut known)?;
     // Skip first: the steps below create layers, snapshots and tasks.
@@ -128,7 +129,7 @@ pub(crate) fn reconcile(
         match tx.get::<LayerRow>(id)? {
             Some(row) if !row.dropping => {
                 let volume = row.volume;
-                if layer(tx, *id, row, known, now_unix_ms, &mut found)? {
+                if layer(tx, (*id, row), known, &silent, now_unix_ms, &mut found)? {
                     ended.insert(volume);
                 }
             }
@@ -165,8 +166,13 @@ fn chunkserver(
     skip(tx, Counter::Chunkserver, host.id.0.into())
 }
 
-/// Updates the copyset rows to the memberships that the groups have committed.
-fn copysets(tx: &mut Tx<'_>, facts: &[ChunkserverFacts], found: &mut RecoveryFindings) -> Step<()> {
+/// Updates the copyset rows to the memberships that the groups have committed. Returns the copysets
+/// that nobody reported.
+fn copysets(
+    tx: &mut Tx<'_>,
+    facts: &[ChunkserverFacts],
+    found: &mut RecoveryFindings,
+) -> Step<BTreeSet<CopysetId>> {
     let mut best: BTreeMap<CopysetId, &Replica> = BTreeMap::new();
     let pools: BTreeMap<ChunkserverId, &str> =
         facts.iter().map(|f| (f.host.id, &f.host.pool[..])).collect();
@@ -184,6 +190,14 @@ fn copysets(tx: &mut Tx<'_>, facts: &[ChunkserverFacts], found: &mut RecoveryFin
             *known = replica;
         }
     }
+    let of_copy = tx.all::<CopysetRow>()?.into_iter().map(|(id, _)| id);
+    let silent: BTreeSet<_> = of_copy.filter(|id| !best.contains_key(id)).collect();
+    for id in &silent {
+        found.unknown.push(format!(
+            "{id}: no replica has reported; a GiB that was first written after the copy, and only \
+             there, reads as zeros"
+        ));
+    }
     for (id, report) in best {
         let old = tx.get::<CopysetRow>(&id)?;
         let name = report.voters.values().find_map(|host| pools.get(host)).unwrap_or(&"default");
@@ -193,7 +207,7 @@ fn copysets(tx: &mut Tx<'_>, facts: &[ChunkserverFacts], found: &mut RecoveryFin
         };
         members(tx, id, pool, old, &report.voters, found)?;
     }
-    Ok(())
+    Ok(silent)
 }
 
 /// Finds or creates the named pool and increments its copyset count.
@@ -318,9 +332,9 @@ fn path(tx: &Tx<'_>, volume: VolumeId) -> Step<String> {
 /// Updates a layer. Returns whether any of its segments had to be placed again.
 fn layer(
     tx: &mut Tx<'_>,
-    id: LayerId,
-    mut row: LayerRow,
+    (id, mut row): (LayerId, LayerRow),
     known: &LayerSummary,
+    silent: &BTreeSet<CopysetId>,
     now_unix_ms: u64,
     found: &mut RecoveryFindings,
 ) -> Step<bool> {
@@ -350,7 +364,7 @@ fn layer(
             lost.join(", ")
         ));
     }
-    let placed = segments(tx, id, &mut row, known, &name, found)?;
+    let placed = segments(tx, (id, &mut row), known, silent, &name, found)?;
     tx.put(&id, &row);
     Ok(placed)
 }
@@ -499,9 +513,9 @@ fn lost_snapshots(
 /// Reconstructs placements made after the copy, and checks all others.
 fn segments(
     tx: &mut Tx<'_>,
-    id: LayerId,
-    row: &mut LayerRow,
+    (id, row): (LayerId, &mut LayerRow),
     known: &LayerSummary,
+    silent: &BTreeSet<CopysetId>,
     name: &str,
     found: &mut RecoveryFindings,
 ) -> Step<bool> {
@@ -511,6 +525,7 @@ fn segments(
         by_segment.entry(segment_of(*chunk)).or_default().insert(at, *copyset);
     }
     let mut placed = 0;
+    let mut homes = vec![];
     for (index, chunks) in by_segment {
         if let Some(known) = layers::placement(tx, id, row, index, 1)?.remove(&index) {
             if chunks.iter().any(|(at, copyset)| known.copysets.get(*at) != Some(copyset)) {
@@ -526,11 +541,17 @@ fn segments(
             found.unknown.push(format!("{name}: {index} lies in a pool without copysets"));
             continue;
         }
-        let copyset = |at: usize| chunks.get(&at).copied().unwrap_or(all[at % all.len()]);
+        if homes.is_empty() && chunks.len() < CHUNKS_PER_SEGMENT as usize {
+            homes = homes_of_unreported_chunks(tx, &all, silent, name, found)?;
+        }
+        let copyset =
+            |at: usize| chunks.get(&at).copied().unwrap_or_else(|| homes[at % homes.len()]);
         let copysets: Vec<CopysetId> = (0..CHUNKS_PER_SEGMENT as usize).map(copyset).collect();
-        let sealing =
-            attach::seal_segment(tx, id, row, index, &copysets.iter().copied().collect())?;
-        tx.put(&(id, index), &SegmentRow { sealing, ..SegmentRow::for_all_children(copysets) });
+        let living = copysets.iter().copied().filter(|id| all.contains(id)).collect();
+        // The segment is open at once, or its data would read as zeros while a copyset is down. No
+        // writer with an older seq can learn of it, because the attach ends.
+        attach::seal_segment(tx, id, row, index, &living)?;
+        tx.put(&(id, index), &SegmentRow::for_all_children(copysets));
         row.segments += 1;
         placed += 1;
     }
@@ -540,6 +561,28 @@ fn segments(
         ));
     }
     Ok(placed > 0)
+}
+
+/// Where to place the chunks that no copyset of the `pool` has reported. They are unwritten, or lie
+/// in a silent copyset. A wrong guess would read as zeros, so in doubt they count as lost.
+fn homes_of_unreported_chunks(
+    tx: &mut Tx<'_>,
+    pool: &[CopysetId],
+    silent: &BTreeSet<CopysetId>,
+    name: &str,
+    found: &mut RecoveryFindings,
+) -> Step<Vec<CopysetId>> {
+    let suspects: Vec<_> = pool.iter().copied().filter(|id| silent.contains(id)).collect();
+    if suspects.len() <= 1 {
+        return Ok(if suspects.is_empty() { pool.to_vec() } else { suspects });
+    }
+    found.unknown.push(format!(
+        "{name}: ranges that may lie in copysets without a report give IO errors for good, unless \
+         their chunkservers run during the recovery"
+    ));
+    let lost = CopysetId(tx.next_id32(Counter::Copyset)?);
+    tx.put(&lost, &LostCopysetRow);
+    Ok(vec![lost])
 }
 
 /// Lets running guests keep their attach, and ensures that the next attach gets an unused epoch.

@@ -3,8 +3,10 @@
 //! Invariants: a group that can still elect a leader is left alone, because it has lost nothing. No
 //! survivor is chosen while a better one may be on a chunkserver that is merely down.
 
+use crate::health::{self, HealthFacts};
 use ogee_common::id::{ChunkserverId, ReplicaId};
 use ogee_proto::mds::{ReplicaLog, VoterSet};
+use std::collections::BTreeSet;
 
 #[derive(Debug, Clone)]
 pub(crate) enum ReplicaState {
@@ -55,11 +57,26 @@ pub(crate) fn fate(replicas: &[ReplicaState], members: usize, is_cut_down: bool)
     }
 }
 
+/// Whether its group could commit nothing without this replica, not even a change of members.
+pub(crate) fn is_in_every_majority(log: &ReplicaLog) -> bool {
+    matches!(&log.voters[..], [set] if set.replicas.len() <= 2 && set.replicas.contains(&log.replica))
+}
+
+/// The chunkservers that work in some Raft group, whether they reach the MDS or not.
+pub(crate) fn serving(facts: &HealthFacts) -> BTreeSet<ChunkserverId> {
+    let copysets = facts.copysets.iter().zip(facts.copyset_health());
+    let replicas = copysets.flat_map(|(copyset, found)| copyset.members.iter().zip(found.replicas));
+    let current = replicas.filter(|(_, state)| *state == health::ReplicaState::Current);
+    current.map(|(member, _)| member.chunkserver).collect()
+}
+
 #[cfg(test)]
 mod tests {
     use super::CopysetFate::{DependsOn, KeepsMajority, Lost, Survivor};
     use super::ReplicaState::{Absent, Dead, Runs};
     use super::*;
+    use crate::health::{CopysetFacts, DiskFacts, Presence, ReplicaFacts};
+    use crate::machine::row::ReplicaRow;
 
     const OLD: &[u64] = &[1, 2, 3];
     const NEW: &[u64] = &[1, 2, 4];
@@ -91,5 +108,32 @@ mod tests {
         assert_eq!(with(&[NEW]), KeepsMajority);
         let half_copied = Runs(ReplicaLog { whole: false, ..log(4, 0, &[]) });
         assert_eq!(fate(&[Dead, Dead, Dead, half_copied], 3, false), Lost);
+    }
+
+    #[test]
+    fn only_one_of_two_settled_voters_has_every_write() {
+        assert!(is_in_every_majority(&log(1, 9, &[&[1, 2]])));
+        assert!(!is_in_every_majority(&log(3, 9, &[&[1, 2]])));
+        assert!(!is_in_every_majority(&log(1, 9, &[&[1, 2], OLD])));
+        assert!(!is_in_every_majority(&log(1, 9, &[OLD])));
+    }
+
+    #[test]
+    fn a_silent_chunkserver_that_answers_its_leader_is_serving() {
+        let mut facts = HealthFacts::default();
+        let mut copyset = CopysetFacts { leader: ChunkserverId(1), ..Default::default() };
+        for n in 1..=3 {
+            let chunkserver = ChunkserverId(n);
+            let replica = ReplicaId(n.into());
+            let mut disk = DiskFacts::default();
+            disk.daemon.presence = if n == 1 { Presence::Reporting } else { Presence::Silent };
+            let followers = vec![ReplicaId(2)];
+            let report = ReplicaFacts { has_quorum: true, followers, ..Default::default() };
+            disk.replicas.insert(replica, report);
+            facts.disks.insert(chunkserver, disk);
+            copyset.members.push(ReplicaRow { replica, chunkserver, created: true });
+        }
+        facts.copysets.push(copyset);
+        assert_eq!(serving(&facts), BTreeSet::from([1, 2].map(ChunkserverId)));
     }
 }

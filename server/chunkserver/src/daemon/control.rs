@@ -195,8 +195,7 @@ impl Control {
         if let Some(page) = &reply.deleted {
             self.tombstones.deliver(page);
         }
-        self.copying.follow(&reply.tasks);
-        self.copying.allow_salvages(&reply.salvages);
+        self.copying.follow(&reply.tasks, &reply.salvages);
         reply.salvages.iter().for_each(|order| self.start_salvage(order));
         for task in reply.tasks {
             self.start(&task);

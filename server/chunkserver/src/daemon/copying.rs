@@ -5,7 +5,8 @@
 //! task continues only while heartbeats repeat the order and this replica leads. It is done only if
 //! nothing is left to copy after all entries from before the order were applied here. Tasks keep no
 //! state: the next leader resumes from the data that it finds. On a full disk, flattens pause, but
-//! merges continue slowly because they free space.
+//! merges continue slowly because they free space. Guests wait for a salvage, so it has no rate
+//! limit, and its flattens do not queue.
 
 use super::config::ChunkserverConfig;
 use super::copysets::HostedReplica;
@@ -34,6 +35,8 @@ pub(super) struct Copying {
     pub(super) merges: tokio::sync::Mutex<()>,
     /// The (task, copyset) pairs in the last heartbeat reply.
     ordered: Mutex<HashSet<(u64, u32)>>,
+    /// The tasks among them that are salvages.
+    salvages: Mutex<HashSet<u64>>,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -77,22 +80,34 @@ impl Copying {
 
     fn with_throttle(throttle: Throttle) -> Self {
         let (flattens, merges) = Default::default();
-        Self { throttle, flattens, merges, ordered: Mutex::default() }
+        Self { throttle, flattens, merges, ordered: Mutex::default(), salvages: Mutex::default() }
     }
 
     /// Records the tasks that the MDS currently orders. All others stop.
-    pub(super) fn follow(&self, tasks: &[mds::LayerTask]) {
+    pub(super) fn follow(&self, tasks: &[mds::LayerTask], salvages: &[mds::Salvage]) {
+        *self.salvages.lock() = salvages.iter().map(|order| order.task).collect();
         let wanted =
             tasks.iter().filter(|task| order_of(task).is_some() || merge_of(task).is_some());
         let wanted = wanted
             .flat_map(|task| task.copysets.iter().map(|copyset| (task.id, *copyset)))
+            .chain(salvages.iter().map(|order| (order.task, order.copyset)))
             .collect();
         *self.ordered.lock() = wanted;
     }
 
-    /// Lets these salvages flatten and merge, until the next [`Copying::follow`].
-    pub(super) fn allow_salvages(&self, salvages: &[mds::Salvage]) {
-        self.ordered.lock().extend(salvages.iter().map(|order| (order.task, order.copyset)));
+    fn is_salvage(&self, task: u64) -> bool {
+        self.salvages.lock().contains(&task)
+    }
+
+    async fn turn_to_flatten(&self, task: u64) -> Option<tokio::sync::MutexGuard<'_, ()>> {
+        if self.is_salvage(task) { None } else { Some(self.flattens.lock().await) }
+    }
+
+    /// Applies the rate limit after a task has copied `pages`.
+    async fn pace(&self, task: u64, pages: usize) {
+        if !self.is_salvage(task) {
+            self.throttle.pass(pages * PAGE_BYTES as usize).await;
+        }
     }
 
     fn is_ordered(&self, task: u64, copyset: u32) -> bool {
@@ -106,7 +121,7 @@ impl Copying {
         task: u64,
         order: &FlattenOrder,
     ) -> CopyOutcome {
-        let _exclusive = self.flattens.lock().await;
+        let _exclusive = self.turn_to_flatten(task).await;
         let goes_on = || self.is_ordered(task, hosted.copyset.0) && hosted.group.is_leader();
         // This fails for a deleted layer, and the MDS then withdraws the order.
         let propose =
@@ -116,10 +131,7 @@ impl Copying {
             return CopyOutcome::Broken;
         }
         for (chunk, row) in hosted.store.flatten_rows(order) {
-            while !hosted.store.may_flatten() && goes_on() {
-                tokio::time::sleep(PAUSE).await;
-            }
-            let Some(pages) = self.pages(hosted, order, chunk, row, &goes_on).await else {
+            let Some(pages) = self.pages(hosted, task, order, (chunk, row), &goes_on).await else {
                 return CopyOutcome::Broken;
             };
             if pages.is_empty() {
@@ -131,7 +143,7 @@ impl Copying {
                 return CopyOutcome::Broken;
             }
             drop(batch);
-            self.throttle.pass(pages.len() * PAGE_BYTES as usize).await;
+            self.pace(task, pages.len()).await;
             ogee_common::failpoint::hit_async("pages-copied").await;
         }
         tracing::info!(copyset = %hosted.copyset, layer = order.layer.0, "layer flattened");
@@ -177,7 +189,7 @@ impl Copying {
                 return CopyOutcome::Broken;
             }
             drop(batch);
-            self.throttle.pass(pages * PAGE_BYTES as usize).await;
+            self.pace(task, pages).await;
             ogee_common::failpoint::hit_async("pages-copied").await;
             if header.row.is_none() && hosted.store.space_state() == SpaceState::Full {
                 // Removed versions free their space only at the next checkpoint. Until then, each
@@ -204,17 +216,24 @@ impl Copying {
         CopyOutcome::Done
     }
 
+    /// The pages of a row that need copying, once there is room for them.
     async fn pages(
         &self,
         hosted: &HostedReplica,
+        task: u64,
         order: &FlattenOrder,
-        chunk: ChunkIndex,
-        row: u8,
+        (chunk, row): (ChunkIndex, u8),
         goes_on: &impl Fn() -> bool,
     ) -> Option<PageSet> {
+        let has_room = || hosted.store.may_flatten(self.is_salvage(task));
         while goes_on() {
             match hosted.store.flatten_pages(order, chunk, row, &hosted.group.others()).await {
-                Ok(pages) => return Some(pages),
+                Ok(pages) if pages.is_empty() || has_room() => return Some(pages),
+                Ok(_) => {
+                    while !has_room() && goes_on() {
+                        tokio::time::sleep(PAUSE).await;
+                    }
+                }
                 Err(error) if error.kind() == ChunkStoreErrorKind::Busy => {
                     tokio::time::sleep(PAUSE).await
                 }
@@ -274,11 +293,25 @@ mod tests {
             "too many"
         );
         let merge = Kind::DropVersion(mds::DropVersion { after: 1, seq: 2, next: 3 });
-        copying.follow(&[flatten, task(8, Kind::Seal(1)), task(9, merge)]);
+        copying.follow(&[flatten, task(8, Kind::Seal(1)), task(9, merge)], &[]);
         assert!(copying.is_ordered(9, 5));
         assert!(copying.is_ordered(7, 5) && copying.is_ordered(7, 6));
         assert!(!copying.is_ordered(8, 5) && !copying.is_ordered(7, 4));
-        copying.follow(&[]);
+        copying.follow(&[], &[]);
         assert!(!copying.is_ordered(7, 5));
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_salvage_waits_neither_for_other_flattens_nor_for_the_rate_limit() {
+        let copying = Copying::with_throttle(Throttle::new(1));
+        copying.follow(&[], &[mds::Salvage { task: 8, copyset: 5, ..Default::default() }]);
+        assert!(copying.is_ordered(8, 5));
+        let _running = copying.turn_to_flatten(7).await;
+        copying.pace(7, 1).await;
+        for (task, goes_on) in [(8, true), (9, false)] {
+            let turn = tokio::time::timeout(PAUSE, copying.turn_to_flatten(task)).await;
+            let paced = tokio::time::timeout(PAUSE, copying.pace(task, 1)).await;
+            assert_eq!((turn.is_ok(), paced.is_ok()), (goes_on, goes_on));
+        }
     }
 }

@@ -8,7 +8,7 @@ use super::control::{Control, LayerWork};
 use super::copying::CopyOutcome;
 use super::copysets::HostedReplica;
 use ogee_common::id::{CopysetId, LayerId};
-use ogee_proto::data::Command;
+use ogee_proto::data::{Command, DropVersionHeader, NOBODY_READS};
 use ogee_proto::mds;
 use std::sync::Arc;
 
@@ -40,7 +40,7 @@ impl Control {
                 continue;
             }
             match LayerWork::of(order)? {
-                merge @ LayerWork::Merge(_) => merges.push(merge),
+                LayerWork::Merge(merge) => merges.push(merge),
                 work => {
                     (self.execute(hosted, task, work).await == CopyOutcome::Done).then_some(())?
                 }
@@ -51,7 +51,12 @@ impl Control {
             let entry = Command::DropLayers(LayerId(span.first)..=LayerId(span.last));
             hosted.group.propose(entry.encode(), Some(term)).await.ok()?;
         }
+        // Merges queue behind those of other copysets, so leave out what is done.
         for merge in merges {
+            if is_done(hosted, &merge) {
+                continue;
+            }
+            let merge = LayerWork::Merge(merge);
             (self.execute(hosted, task, merge).await == CopyOutcome::Done).then_some(())?;
         }
         tracing::info!(%copyset, "the copyset is salvaged");
@@ -76,4 +81,14 @@ impl Control {
             request.after_layer = page.next_after_layer;
         }
     }
+}
+
+fn is_done(hosted: &HostedReplica, merge: &DropVersionHeader) -> bool {
+    let store = &hosted.store;
+    let is_empty = if merge.next == NOBODY_READS {
+        store.unread_behind(merge).is_empty()
+    } else {
+        store.merges(merge).is_empty()
+    };
+    is_empty && store.is_merged(merge)
 }

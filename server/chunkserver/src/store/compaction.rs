@@ -516,9 +516,9 @@ impl CopysetStore {
         Ok(wanted)
     }
 
-    /// Whether there is room for copies now.
-    pub fn may_flatten(&self) -> bool {
-        self.space_state() == SpaceState::Available
+    /// Whether there is room for copies now. Guests wait for a salvage, so it may use their room.
+    pub fn may_flatten(&self, is_salvage: bool) -> bool {
+        self.space_state() < if is_salvage { SpaceState::Full } else { SpaceState::Low }
     }
 
     /// Applies an admitted Flatten entry.

@@ -161,8 +161,11 @@ fn a_flatten_pauses_while_any_replica_is_low_on_space() {
         let replica = Replica::new(tiny()).await;
         for (space, may) in [(SpaceState::Low, false), (SpaceState::Available, true)] {
             assert!(replica.store().note_fullest_replica(space));
-            assert_eq!(replica.store().may_flatten(), may);
+            assert_eq!(replica.store().may_flatten(false), may);
+            assert!(replica.store().may_flatten(true), "a salvage goes on");
         }
+        assert!(replica.store().note_fullest_replica(SpaceState::Full));
+        assert!(!replica.store().may_flatten(true));
     });
 }
 

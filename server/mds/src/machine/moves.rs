@@ -22,7 +22,7 @@ use super::row::{
     ChunkserverRow, CopysetRow, Counter, HostedRow, MoveRow, MoveState, OutReason, OutRow, PoolRow,
     RebalancePausedRow, ReplicaRow, RetiredRow,
 };
-use super::{CommandOutcome, CommandRefusal, Step, Tx};
+use super::{CommandOutcome, CommandRefusal, Step, Tx, salvage};
 use ogee_common::id::{ChunkserverId, CopysetId, ReplicaId};
 
 /// Marks a chunkserver out, or back in. `Silent` never overwrites an operator's reason. Fails with
@@ -107,6 +107,7 @@ pub(crate) fn start(
     let added = Some(ReplicaRow { replica, chunkserver: to, created: false });
     tx.put(&copyset, &MoveRow { removed, added, state: MoveState::Adding, started_unix_ms });
     tx.put(&(to, copyset), &HostedRow);
+    salvage::review_fallbacks(tx, copyset)?;
     Ok(CommandOutcome::Done)
 }
 
@@ -188,6 +189,7 @@ fn adopt(tx: &mut Tx<'_>, copyset: CopysetId, ended: &MoveRow) -> Step {
     row.conf_epoch += 1;
     tx.put(&copyset, &row);
     tx.delete::<MoveRow>(&copyset);
+    salvage::review_fallbacks(tx, copyset)?;
     Ok(CommandOutcome::Done)
 }
 

@@ -96,6 +96,7 @@ fn remove(tx: &mut Tx<'_>, name: &str) -> Step {
         }
         tx.delete::<MoveRow>(&id);
         tx.clear::<SalvageRow>(&id)?;
+        salvage::take_fallbacks(tx, id)?;
         tx.delete::<CopysetRow>(&id);
     }
     tx.delete::<PoolNameRow>(&name.to_owned());

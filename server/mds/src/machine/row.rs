@@ -100,6 +100,7 @@ tables! {
     LostCopysetRow = 71 "lost copysets" key CopysetId,
     SalvageRow = 72 "salvages" key CopysetId,
     FormerAncestryRow = 73 "former ancestries" key LayerId,
+    FallbackRow = 74 "fallback replicas" key (CopysetId, ReplicaId),
     EventRow = 58 "events" key u64,
     OpenProblemsRow = 59 "open problems" key (),
     DeletedLayersRow = 65 "deleted layers" key LayerId,
@@ -246,6 +247,8 @@ pub(crate) struct LayerRow {
     pub(crate) confirming: u32,
     /// The layer is being deleted. Only the deletion task refers to it.
     pub(crate) dropping: bool,
+    /// Its seq at the last salvage that may have changed its snapshots; 0 if there was none.
+    pub(crate) salvaged_at: VolumeSeq,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -558,7 +561,7 @@ pub(crate) struct RebalanceLimitRow(pub(crate) u64);
 /// A chunkserver that was declared lost. The row stays when the chunkserver is removed.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct LostChunkserverRow {
-    /// The copysets that lost their majority with it.
+    /// The copysets that may have lost writes with it.
     pub(crate) copysets: Vec<CopysetId>,
     /// The newest volume at that time.
     pub(crate) last_volume: VolumeId,
@@ -574,9 +577,13 @@ pub(crate) struct SalvageRow {
     pub(crate) task: u64,
     /// `None` if the copyset goes on with all its members, from older copies.
     pub(crate) survivor: Option<Survivor>,
-    /// The replicas from before, the survivor's old id among them. They are retired at the end.
+    /// The replicas from before, the survivor's old id among them.
     pub(crate) former: Vec<ReplicaRow>,
 }
+
+/// A replica from before a finished salvage. It is kept while the survivor is the only member.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct FallbackRow(pub(crate) ReplicaRow);
 
 /// The replica that goes on alone.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]

@@ -2,13 +2,15 @@
 //! `docs/internals/salvage.md`.
 //!
 //! Invariants:
-//! - The command that lets a copyset go back also ends every attach that has chunks in it.
+//! - The command that lets a copyset go back also ends every attach that has chunks in it, and
+//!   marks the snapshots there as unfit for comparison.
 //! - No replica is retired before the survivor works, and none at all without a survivor.
 //! - Placements keep naming a lost copyset, so its ranges never read as zeros. No task waits for it.
 
 use super::row::{
-    CopysetRow, Counter, HostedRow, LayerRow, LostChunkserverRow, LostCopysetRow, MoveRow,
-    OutReason, PoolRow, ReplicaRow, RetiredRow, SalvageRow, Survivor, TaskTodoRow, VolumeRow,
+    CopysetRow, Counter, FallbackRow, HostedRow, LayerRow, LostChunkserverRow, LostCopysetRow,
+    MoveRow, OutReason, PoolRow, ReplicaRow, RetiredRow, SalvageRow, Survivor, TaskTodoRow,
+    VolumeRow,
 };
 use super::{CommandOutcome, CommandRefusal, Step, Tx, attach, layers, moves, taking, tasks};
 use ogee_common::id::{
@@ -27,6 +29,8 @@ pub(crate) struct DeadCopyset {
     pub(crate) copyset: CopysetId,
     pub(crate) conf_epoch: u64,
     pub(crate) survivor: Option<ReplicaId>,
+    /// False if the survivor is known to have every committed entry.
+    pub(crate) may_lose_writes: bool,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -48,7 +52,7 @@ pub(crate) fn run(tx: &mut Tx<'_>, command: &SalvageCommand, now_unix_ms: u64) -
                     moves::set_out(tx, *id, Some(OutReason::Lost), now_unix_ms)?;
                 }
                 let mut row = known.unwrap_or_default();
-                for dead in dead {
+                for dead in dead.iter().filter(|dead| dead.may_lose_writes) {
                     if replicas(tx, dead.copyset)?.iter().any(|r| r.chunkserver == *id) {
                         row.copysets.push(dead.copyset);
                         row.last_volume = VolumeId(tx.last_id(Counter::Volume)?);
@@ -57,8 +61,9 @@ pub(crate) fn run(tx: &mut Tx<'_>, command: &SalvageCommand, now_unix_ms: u64) -
                 tx.put(id, &row);
             }
             dead.iter().try_for_each(|dead| cut_down(tx, dead))?;
-            let salvaged = dead.iter().filter(|dead| dead.survivor.is_some());
-            end_attaches(tx, &salvaged.map(|dead| dead.copyset).collect())?;
+            let salvaged =
+                dead.iter().filter(|dead| dead.may_lose_writes && dead.survivor.is_some());
+            go_back(tx, &salvaged.map(|dead| dead.copyset).collect())?;
         }
         SalvageCommand::AcceptOlder { copysets } => {
             for copyset in copysets {
@@ -67,27 +72,58 @@ pub(crate) fn run(tx: &mut Tx<'_>, command: &SalvageCommand, now_unix_ms: u64) -
                 let task = tx.next_id(Counter::Task)?;
                 tx.put(copyset, &SalvageRow { task, ..known });
             }
-            end_attaches(tx, copysets)?;
+            go_back(tx, copysets)?;
         }
         SalvageCommand::Finish { copyset, task } => {
             if let Some(row) = tx.get::<SalvageRow>(copyset)?.filter(|row| row.task == *task) {
-                for old in row.former {
-                    moves::retire(tx, *copyset, old);
-                }
                 tx.delete::<SalvageRow>(copyset);
+                release_former(tx, *copyset, &row.former)?;
             }
         }
     }
     Ok(CommandOutcome::Done)
 }
 
-/// Every replica that may hold a copyset's data: members, a move's target, and the former members
-/// of an unfinished salvage.
+/// Every replica that may hold a copyset's data: members, a move's target, the former members of
+/// an unfinished salvage, and fallbacks.
 pub(crate) fn replicas(tx: &Tx<'_>, copyset: CopysetId) -> Step<Vec<ReplicaRow>> {
     let mut all = tx.get::<CopysetRow>(&copyset)?.ok_or(CommandRefusal::PlanOutdated)?.replicas;
     all.extend(tx.get::<MoveRow>(&copyset)?.and_then(|moving| moving.added));
     all.extend(tx.get::<SalvageRow>(&copyset)?.unwrap_or_default().former);
+    all.extend(tx.under::<FallbackRow>(&copyset)?.into_iter().map(|(_, row)| row.0));
     Ok(all)
+}
+
+/// Retires the replicas from before a salvage, or keeps them as fallbacks.
+fn release_former(tx: &mut Tx<'_>, copyset: CopysetId, former: &[ReplicaRow]) -> Step<()> {
+    let row: CopysetRow = tx.expect(&copyset)?;
+    let is_alone = row.replicas.len() == 1 && tx.expect::<PoolRow>(&row.pool)?.replicas > 1;
+    for old in former {
+        // A disk holds only one replica of a copyset.
+        let is_in_the_way = tx.has::<HostedRow>(&(old.chunkserver, copyset))?;
+        let exists = old.created && !tx.has::<LostChunkserverRow>(&old.chunkserver)?;
+        if is_alone && exists && !is_in_the_way {
+            tx.put(&(copyset, old.replica), &FallbackRow(*old));
+        } else {
+            moves::retire(tx, copyset, *old);
+        }
+    }
+    Ok(())
+}
+
+/// Retires the fallbacks that a change of the copyset has made useless.
+pub(super) fn review_fallbacks(tx: &mut Tx<'_>, copyset: CopysetId) -> Step<()> {
+    let fallbacks = take_fallbacks(tx, copyset)?;
+    if fallbacks.is_empty() { Ok(()) } else { release_former(tx, copyset, &fallbacks) }
+}
+
+pub(super) fn take_fallbacks(tx: &mut Tx<'_>, copyset: CopysetId) -> Step<Vec<ReplicaRow>> {
+    let mut taken = vec![];
+    for (key, FallbackRow(replica)) in tx.under::<FallbackRow>(&copyset)? {
+        tx.delete::<FallbackRow>(&key);
+        taken.push(replica);
+    }
+    Ok(taken)
 }
 
 /// Leaves a copyset with only its survivor, or marks it as lost.
@@ -100,6 +136,7 @@ fn cut_down(tx: &mut Tx<'_>, dead: &DeadCopyset) -> Step<()> {
     }
     former.iter().for_each(|old| tx.delete::<HostedRow>(&(old.chunkserver, copyset)));
     tx.clear::<MoveRow>(&copyset)?;
+    take_fallbacks(tx, copyset)?;
     let Some(old) = dead.survivor else { return lose(tx, copyset, &row) };
     let found = former.iter().find(|r| r.replica == old).ok_or(CommandRefusal::PlanOutdated)?;
     let replica = ReplicaId(tx.next_id(Counter::Replica)?);
@@ -127,6 +164,17 @@ fn lose(tx: &mut Tx<'_>, copyset: CopysetId, row: &CopysetRow) -> Step<()> {
     tx.delete::<CopysetRow>(&copyset);
     tx.put(&copyset, &LostCopysetRow);
     Ok(())
+}
+
+/// Records that these copysets may have lost writes. A backup of an earlier snapshot may have those
+/// writes, so no later backup may build on it.
+fn go_back(tx: &mut Tx<'_>, copysets: &BTreeSet<CopysetId>) -> Step<()> {
+    for (id, layer) in tx.all::<LayerRow>()? {
+        if !layer.dropping && !layers::copysets(tx, id, &layer)?.is_disjoint(copysets) {
+            tx.put(&id, &LayerRow { salvaged_at: layer.seq, ..layer });
+        }
+    }
+    end_attaches(tx, copysets)
 }
 
 /// A guest that ran on would trust its caches, and damage what is left on its disk. The new epoch
@@ -174,6 +222,7 @@ pub(crate) fn bytes_in(
 pub(crate) fn is_given_up(tx: &Tx<'_>, copyset: CopysetId, replica: ReplicaId) -> Step<bool> {
     let former = tx.get::<SalvageRow>(&copyset)?.unwrap_or_default().former;
     Ok(former.iter().any(|old| old.replica == replica)
+        || tx.has::<FallbackRow>(&(copyset, replica))?
         || tx.has::<RetiredRow>(&(copyset, replica))?
         || tx.has::<LostCopysetRow>(&copyset)?)
 }

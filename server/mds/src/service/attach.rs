@@ -136,7 +136,13 @@ impl Core {
     fn granted(&self, grant: Grant) -> Result<mds::AttachGrant> {
         let options = self.read(|tx| options::of(tx, grant.volume.id))?;
         let lost_chunkservers = self.lost_chunkservers()?;
-        Ok(mds::AttachGrant { lost_chunkservers, ..convert::grant(grant, options) })
+        let mut salvaged_at = vec![];
+        for layer in grant.ancestry.iter().map(|(layer, _)| *layer).chain([grant.layer]) {
+            // A parent may be gone by now. What is unknown must not be compared with.
+            let seq = self.row::<LayerRow>(&layer)?.map_or(u64::MAX, |row| row.salvaged_at.0);
+            salvaged_at.extend((seq > 0).then_some(mds::Ancestor { layer: layer.0, seq }));
+        }
+        Ok(mds::AttachGrant { lost_chunkservers, salvaged_at, ..convert::grant(grant, options) })
     }
 
     /// The attach that this client may take over: its own, a dead one, or any when stealing.

@@ -87,6 +87,7 @@ pub(crate) fn grant(g: Grant, options: VolumeOptionsRow) -> mds::AttachGrant {
         cluster: g.cluster.to_vec().into(),
         backup: g.backup.map(|(layer, row)| message((layer, row, None))),
         lost_chunkservers: vec![],
+        salvaged_at: vec![],
     }
 }
 

@@ -15,8 +15,8 @@ use crate::machine::Step;
 use crate::machine::command::Command;
 use crate::machine::moves::{ReplicaStatus, replica_status};
 use crate::machine::row::{
-    ChunkserverRow, CopysetRow, MoveRow, MoveState, OutReason, OutRow, PoolNameRow, PoolRow,
-    RebalanceLimitRow, RebalancePausedRow, ReplicaRow,
+    ChunkserverRow, CopysetRow, FallbackRow, MoveRow, MoveState, OutReason, OutRow, PoolNameRow,
+    PoolRow, RebalanceLimitRow, RebalancePausedRow, ReplicaRow,
 };
 use crate::machine::tx::Tx;
 use crate::rebalance::{DiskRoom, Transfer};
@@ -39,6 +39,9 @@ impl Core {
                 copysets_max: self.copysets_max,
                 ..ClusterScene::default()
             };
+            for ((copyset, _), FallbackRow(kept)) in tx.all::<FallbackRow>()? {
+                scene.fallbacks.insert((copyset, kept.chunkserver));
+            }
             let steady = self.live.steady(STEADY_FOR);
             scene.rebalance_paused = tx.has::<RebalancePausedRow>(&())?;
             let leaders =

@@ -4,12 +4,12 @@
 
 use super::convert::count_of;
 use super::{CallError, Core, RequestId, Result, names};
+use crate::growth::RoomForReplicas;
 use crate::machine::command::Command;
 use crate::machine::pools::PoolCommand;
 use crate::machine::row::{CopysetRow, OutRow, PoolNameRow, PoolRow};
 use crate::machine::{namespace, topology};
 use crate::placement::{self, Disk, PlacementError};
-use crate::rebalance::DiskRoom;
 use crate::refusal::CommandRefusal;
 use ogee_common::id::{ChunkserverId, PoolId};
 use ogee_common::rng;
@@ -116,22 +116,11 @@ impl Core {
 
     /// Refuses replicas that would fill the pool's disks, and so stop its guests.
     fn check_room_for_replicas(&self, pool: PoolId, replicas: u32) -> Result<()> {
-        let scene = self.scene()?;
-        let mut bytes = 0;
-        for (id, row) in scene.copysets.iter().filter(|(_, row)| row.pool == pool) {
-            let new = u64::from(replicas).saturating_sub(row.replicas.len() as u64);
-            bytes += new * scene.replica_bytes.get(id).copied().unwrap_or(0);
+        match self.scene()?.room_for_replicas(pool, replicas as usize) {
+            RoomForReplicas::Enough => Ok(()),
+            RoomForReplicas::Lacking { bytes } => Err(CallError::NoRoomForReplicas { bytes }),
+            RoomForReplicas::Unknown => Err(CallError::RoomUnknown),
         }
-        let disks = scene.chunkservers.values().filter(|c| c.pool == Some(pool) && !c.out);
-        let room = disks.filter_map(|c| c.room).reduce(|a, b| DiskRoom {
-            capacity_bytes: a.capacity_bytes + b.capacity_bytes,
-            free_bytes: a.free_bytes + b.free_bytes,
-            data_bytes: a.data_bytes + b.data_bytes,
-        });
-        if bytes > 0 && room.is_some_and(|room| !room.can_take(bytes)) {
-            return Err(CallError::NoRoomForReplicas { bytes });
-        }
-        Ok(())
     }
 
     fn pool(&self, name: String) -> Result<mds::Pool> {

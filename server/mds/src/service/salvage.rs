@@ -5,9 +5,9 @@
 use super::{CallError, Core, Result, names};
 use crate::machine::command::Command;
 use crate::machine::row::{
-    ChunkserverRow, CopysetRow, DeletedVolumeRow, FlattenRow, FormerAncestryRow, LayerRow,
-    LayerSnapshotRow, LostChunkserverRow, LostCopysetRow, ReplicaRow, SalvageRow, SnapshotNameRow,
-    SnapshotRow, Survivor, TaskTodoRow, VolumeRow,
+    ChunkserverRow, CopysetRow, DeletedVolumeRow, FallbackRow, FlattenRow, FormerAncestryRow,
+    LayerRow, LayerSnapshotRow, LostChunkserverRow, LostCopysetRow, ReplicaRow, SalvageRow,
+    SnapshotNameRow, SnapshotRow, Survivor, TaskTodoRow, VolumeRow,
 };
 use crate::machine::salvage::{self, DeadCopyset, SalvageCommand};
 use crate::machine::tx::Tx;
@@ -31,10 +31,19 @@ pub(super) type ReportedLogs = Mutex<HashMap<ChunkserverId, Vec<mds::ReplicaLog>
 
 /// What the loss of some chunkservers means.
 #[derive(Default)]
-struct LossPlan {
-    dead: Vec<DeadCopyset>,
+pub(crate) struct LossPlan {
+    pub(crate) dead: Vec<DeadCopyset>,
     /// Living chunkservers that have an unusable replica of a copyset without a survivor.
     remains_on: BTreeSet<u32>,
+    /// A chunkserver that is down and may have the best replica of this copyset.
+    waits_for: Option<(ChunkserverId, CopysetId)>,
+}
+
+/// What the running chunkservers say about their replicas.
+#[derive(Default)]
+pub(crate) struct ReplicaReports {
+    pub(crate) logs: HashMap<ChunkserverId, Vec<mds::ReplicaLog>>,
+    pub(crate) failed: BTreeSet<ReplicaId>,
 }
 
 impl Core {
@@ -46,17 +55,28 @@ impl Core {
         let named: BTreeSet<_> = r.chunkservers.iter().map(|id| ChunkserverId(*id)).collect();
         self.lead().await?;
         let running = self.running_chunkservers().await?;
+        let serving = survivor::serving(&self.health_facts()?);
         let mut is_news = false;
         for id in &named {
-            if self.row::<LostChunkserverRow>(id)?.is_none() {
-                self.row::<ChunkserverRow>(id)?.ok_or(CommandRefusal::NoSuchChunkserver(*id))?;
-                is_news = true;
-            }
             if running.contains(id) {
                 return Err(CallError::NotLost(*id));
             }
+            if self.row::<LostChunkserverRow>(id)?.is_none() {
+                self.row::<ChunkserverRow>(id)?.ok_or(CommandRefusal::NoSuchChunkserver(*id))?;
+                if serving.contains(id) {
+                    return Err(CallError::OnlyCutOff(*id));
+                }
+                is_news = true;
+            }
         }
-        let LossPlan { dead, remains_on } = self.plan_loss(&named, &running)?;
+        let mut logs = self.logs.lock().clone();
+        logs.retain(|id, _| running.contains(id) && self.live.is_up(*id));
+        let reports = ReplicaReports { logs, failed: self.failed_replicas()? };
+        let LossPlan { dead, remains_on, waits_for } =
+            self.read(|tx| plan_loss(tx, &named, &reports))?;
+        if let Some((id, copyset)) = waits_for {
+            return Err(CallError::SurvivorDown(id, copyset));
+        }
         let reply = self.read(|tx| report(tx, &named, &dead, VolumeId(r.after_volume)))?;
         if !r.dry_run && (is_news || !dead.is_empty()) {
             tracing::warn!(target: "controlpath", ?named, ?dead, "chunkservers are declared lost");
@@ -90,59 +110,6 @@ impl Core {
         Ok(up.filter_map(|(id, _)| self.live.vitals(id).0).flat_map(|v| v.failed).collect())
     }
 
-    fn plan_loss(
-        &self,
-        named: &BTreeSet<ChunkserverId>,
-        running: &BTreeSet<ChunkserverId>,
-    ) -> Result<LossPlan> {
-        let earlier = self.lost_chunkservers()?;
-        let is_lost = |id: ChunkserverId| named.contains(&id) || earlier.contains(&id.0);
-        let failed = self.failed_replicas()?;
-        let state = |r: &ReplicaRow| {
-            if is_lost(r.chunkserver) || failed.contains(&r.replica) {
-                return ReplicaState::Dead;
-            }
-            if !running.contains(&r.chunkserver) || !self.live.is_up(r.chunkserver) {
-                return ReplicaState::Absent(r.chunkserver);
-            }
-            let logs = self.logs.lock();
-            let mut logs = logs.get(&r.chunkserver).into_iter().flatten();
-            let log = logs.find(|log| log.replica == r.replica.0);
-            log.cloned().map_or(ReplicaState::Dead, ReplicaState::Runs)
-        };
-        let is_well = |s: &Survivor| {
-            !is_lost(s.new.chunkserver)
-                && !failed.contains(&s.old)
-                && !failed.contains(&s.new.replica)
-        };
-        let mut plan = LossPlan::default();
-        for (copyset, _) in self.rows::<CopysetRow>()? {
-            let (replicas, row, chosen) = self.read(|tx| {
-                let chosen = tx.get::<SalvageRow>(&copyset)?.and_then(|row| row.survivor);
-                Ok((salvage::replicas(tx, copyset)?, tx.expect::<CopysetRow>(&copyset)?, chosen))
-            })?;
-            // A survivor reports no log while it takes its new id.
-            if chosen.as_ref().is_some_and(is_well)
-                || !replicas.iter().any(|r| named.contains(&r.chunkserver))
-            {
-                continue;
-            }
-            let states: Vec<_> = replicas.iter().map(state).collect();
-            let survivor = match survivor::fate(&states, row.replicas.len(), chosen.is_some()) {
-                CopysetFate::KeepsMajority => continue,
-                CopysetFate::DependsOn(id) => return Err(CallError::SurvivorDown(id, copyset)),
-                CopysetFate::Survivor(replica) => Some(replica),
-                CopysetFate::Lost => {
-                    let left = replicas.iter().filter(|r| r.created && !is_lost(r.chunkserver));
-                    plan.remains_on.extend(left.map(|r| r.chunkserver.0));
-                    None
-                }
-            };
-            plan.dead.push(DeadCopyset { copyset, conf_epoch: row.conf_epoch, survivor });
-        }
-        Ok(plan)
-    }
-
     /// Proposes a command that ends attaches, and tells their clients. A client that misses this
     /// learns it from the fence.
     pub(super) async fn go_back(&self, command: SalvageCommand) -> Result<()> {
@@ -162,18 +129,20 @@ impl Core {
         Ok(self.rows::<LostChunkserverRow>()?.into_iter().map(|(id, _)| id.0).collect())
     }
 
-    /// Takes the logs and finished salvages from a heartbeat. Removes the former replicas of the
-    /// other salvages from it: they get no orders, and are no orphans.
+    /// Takes the logs and finished salvages from a heartbeat. Removes former replicas and
+    /// fallbacks from it: they get no orders, and are no orphans.
     pub(super) async fn take_salvage_reports(&self, r: &mut mds::HeartbeatRequest) -> Result<()> {
         self.logs.lock().insert(ChunkserverId(r.chunkserver), std::mem::take(&mut r.logs));
+        let fallbacks = self.rows::<FallbackRow>()?;
+        let mut kept: BTreeSet<_> = fallbacks.iter().map(|(_, row)| row.0.replica.0).collect();
         for (copyset, SalvageRow { task, former, .. }) in self.rows::<SalvageRow>()? {
-            let counts = |replica: u64| former.iter().all(|old| old.replica.0 != replica);
-            r.copysets.retain(|report| counts(report.replica));
-            r.held.retain(|held| counts(held.replica));
+            kept.extend(former.iter().map(|old| old.replica.0));
             if r.done.contains(&mds::TaskDone { task, copyset: copyset.0 }) {
                 self.propose(Command::Salvage(SalvageCommand::Finish { copyset, task })).await?;
             }
         }
+        r.copysets.retain(|report| !kept.contains(&report.replica));
+        r.held.retain(|held| !kept.contains(&held.replica));
         Ok(())
     }
 
@@ -184,6 +153,66 @@ impl Core {
         self.lead().await?;
         self.read(|tx| tasks(tx, CopysetId(r.copyset), LayerId(r.after_layer)))
     }
+}
+
+/// Decides the fate of each copyset with a replica on the `named` chunkservers.
+pub(crate) fn plan_loss(
+    tx: &Tx<'_>,
+    named: &BTreeSet<ChunkserverId>,
+    reports: &ReplicaReports,
+) -> Step<LossPlan> {
+    let mut left = BTreeSet::new();
+    for (id, _) in tx.all::<ChunkserverRow>()? {
+        if !named.contains(&id) && !tx.has::<LostChunkserverRow>(&id)? {
+            left.insert(id);
+        }
+    }
+    let is_dead =
+        |r: &ReplicaRow| !left.contains(&r.chunkserver) || reports.failed.contains(&r.replica);
+    let is_well = |s: &Survivor| !is_dead(&s.new) && !reports.failed.contains(&s.old);
+    let log_of = |r: &ReplicaRow| {
+        reports.logs.get(&r.chunkserver)?.iter().find(|log| log.replica == r.replica.0)
+    };
+    let mut plan = LossPlan::default();
+    for (copyset, row) in tx.all::<CopysetRow>()? {
+        let replicas = salvage::replicas(tx, copyset)?;
+        if !replicas.iter().any(|r| named.contains(&r.chunkserver)) {
+            continue;
+        }
+        let chosen = tx.get::<SalvageRow>(&copyset)?.and_then(|row| row.survivor);
+        let state = |r: &ReplicaRow| {
+            // A survivor reports no log while it takes its new id.
+            let may_return = !reports.logs.contains_key(&r.chunkserver)
+                || chosen.is_some_and(|s| s.new.replica == r.replica && is_well(&s));
+            match log_of(r) {
+                _ if is_dead(r) => ReplicaState::Dead,
+                Some(log) => ReplicaState::Runs(log.clone()),
+                None if may_return => ReplicaState::Absent(r.chunkserver),
+                None => ReplicaState::Dead,
+            }
+        };
+        let states: Vec<_> = replicas.iter().map(state).collect();
+        let has_failed = chosen.is_some_and(|s| !is_well(&s));
+        let survivor = match survivor::fate(&states, row.replicas.len(), has_failed) {
+            CopysetFate::KeepsMajority => continue,
+            CopysetFate::DependsOn(id) => {
+                plan.waits_for = Some((id, copyset));
+                break;
+            }
+            CopysetFate::Survivor(replica) => Some(replica),
+            CopysetFate::Lost => {
+                let remains =
+                    replicas.iter().filter(|r| r.created && left.contains(&r.chunkserver));
+                plan.remains_on.extend(remains.map(|r| r.chunkserver.0));
+                None
+            }
+        };
+        let member = row.replicas.iter().find(|r| Some(r.replica) == survivor);
+        let may_lose_writes = !member.and_then(log_of).is_some_and(survivor::is_in_every_majority);
+        let conf_epoch = row.conf_epoch;
+        plan.dead.push(DeadCopyset { copyset, conf_epoch, survivor, may_lose_writes });
+    }
+    Ok(plan)
 }
 
 /// The salvages among a chunkserver's copysets.
@@ -205,8 +234,9 @@ pub(crate) fn report(
     dead: &[DeadCopyset],
     after: VolumeId,
 ) -> Step<mds::DeclareLostReply> {
-    let mut last_volume = VolumeId(if dead.is_empty() { 0 } else { u64::MAX });
-    let mut all: BTreeSet<CopysetId> = dead.iter().map(|dead| dead.copyset).collect();
+    let hit = dead.iter().filter(|dead| dead.may_lose_writes);
+    let mut all: BTreeSet<CopysetId> = hit.map(|dead| dead.copyset).collect();
+    let mut last_volume = VolumeId(if all.is_empty() { 0 } else { u64::MAX });
     for id in named {
         let row = tx.get::<LostChunkserverRow>(id)?.unwrap_or_default();
         last_volume = last_volume.max(row.last_volume);

@@ -49,8 +49,10 @@ pub(crate) enum CallError {
     TooMany { what: &'static str, max: usize },
     #[error("plan copysets")]
     Placement(#[source] PlacementError),
-    #[error("the new replicas need {}, and its disks lack the room; add disks first", ByteLen(*bytes))]
+    #[error("the new replicas need {}, and the other zones lack the room; add disks first", ByteLen(*bytes))]
     NoRoomForReplicas { bytes: u64 },
+    #[error("not all of its disks have reported their space; start any that are down, and retry")]
+    RoomUnknown,
     /// Every copyset has at least one full disk.
     #[error("no copyset has room for another segment")]
     NoRoom,
@@ -105,6 +107,8 @@ pub(crate) enum CallError {
     NeedsMdsNode { node: u32, missing: Vec<u32> },
     #[error("{0} is running; move its replicas away without loss: ogee cluster out --help")]
     NotLost(ChunkserverId),
+    #[error("{0} serves its copysets and only cannot reach the MDS; see: ogee status")]
+    OnlyCutOff(ChunkserverId),
     #[error(
         "{0} is down and may have the best replica of {1}; start it, or name it too if it is lost"
     )]
@@ -199,10 +203,12 @@ impl CallError {
             Self::Unreachable { .. }
             | Self::NeedsMdsNode { .. }
             | Self::NotLost(_)
+            | Self::OnlyCutOff(_)
             | Self::SurvivorDown(..)
             | Self::OlderDaemons { .. }
             | Self::SilentDaemons { .. } => MdsErrorKind::InUse,
             Self::NoCopyset
+            | Self::RoomUnknown
             | Self::NoMajority { .. }
             | Self::UnreachableNode { .. }
             | Self::FreshnessUnknown

@@ -74,6 +74,10 @@ async fn a_survivor_that_lags_goes_on_and_the_lost_disks_stay_out() -> Result<()
     cluster.stop("cs-1")?;
     let guest = open(&sdk, "disk").await?;
     fill(&guest, 3).await?;
+    let repo = format!("file://{}", cluster.path("repo").display());
+    cluster.ok(&["backup", "init", "--repo", &repo])?;
+    let backup = ["backup", "create", "disk", "--repo", &repo, "--json"];
+    cluster.ok(&backup)?;
     cluster.ok(&["volume", "flatten", "clone", "--wait"])?;
     cluster.ok(&["snapshot", "rm", "golden@s", "--now"])?;
     cluster.ok(&["volume", "rm", "golden", "--now"])?;
@@ -109,6 +113,8 @@ async fn a_survivor_that_lags_goes_on_and_the_lost_disks_stay_out() -> Result<()
     assert_eq!(contents(&open(&sdk, "clone").await?).await, [Ok(1); 4]);
     let guest = open(&sdk, "disk").await?;
     assert_eq!(contents(&guest).await, [Ok(2); 4]);
+    let made = cluster.json(&backup)?;
+    ensure!(made["kept_bytes"] == 0, "it built on writes that are lost: {made}");
     create(&cluster, &sdk, "new", 5).await?.detach().await?;
 
     // Both lost disks come back while nobody can tell them.
@@ -175,5 +181,20 @@ async fn ranges_without_a_survivor_give_errors_and_the_rest_works() -> Result<()
     cluster.ok(&["snapshot", "rm", "disk@s", "--now"])?;
     cluster.ok(&["volume", "rm", "disk", "--now"])?;
     wait_tasks(&cluster)?;
+    cluster.shut_down()
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "system test"]
+async fn a_guest_goes_on_after_one_of_two_replicas_is_lost() -> Result<()> {
+    let cluster = Cluster::start_with("one-of-two", 3, 1, &["--copysets", "3"])?;
+    cluster.ok(&["pool", "set", "default", "--replicas", "2"])?;
+    wait_rebuilt(&cluster)?;
+    let guest = create(&cluster, &cluster.connect().await?, "disk", 1).await?;
+    let id = id_of(&cluster, 1)?.to_string();
+    cluster.kill("cs-1")?;
+    ensure!(cluster.ok(&["cluster", "declare-lost", &id])?.contains("no data is lost"));
+    assert_eq!(contents(&guest).await, [Ok(1); 4]);
+    fill(&guest, 2).await?;
     cluster.shut_down()
 }

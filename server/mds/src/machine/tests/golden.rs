@@ -70,6 +70,7 @@ fn layer_row() -> LayerRow {
         seals: 11,
         confirming: 12,
         dropping: false,
+        salvaged_at: VolumeSeq(13),
     }
 }
 
@@ -470,6 +471,7 @@ fn salvage_rows(l: &mut Lines) {
     let replica = |id| ReplicaRow { replica: ReplicaId(id), chunkserver, created: true };
     let survivor = Some(Survivor { old: ReplicaId(7), new: replica(9) });
     l.row(&copyset, &SalvageRow { task: 5, survivor, former: vec![replica(7)] });
+    l.row(&(copyset, ReplicaId(8)), &FallbackRow(replica(8)));
     l.row(
         &LayerId(9),
         &FormerAncestryRow(vec![ParentRef { layer: LayerId(3), seq: VolumeSeq(2) }]),
@@ -478,7 +480,12 @@ fn salvage_rows(l: &mut Lines) {
 
 fn salvage_commands() -> [SalvageCommand; 3] {
     let copyset = CopysetId(1);
-    let dead = vec![DeadCopyset { copyset, conf_epoch: 2, survivor: Some(ReplicaId(7)) }];
+    let dead = vec![DeadCopyset {
+        copyset,
+        conf_epoch: 2,
+        survivor: Some(ReplicaId(7)),
+        may_lose_writes: true,
+    }];
     [
         SalvageCommand::DeclareLost { chunkservers: vec![ChunkserverId(4)], dead },
         SalvageCommand::AcceptOlder { copysets: [copyset].into() },

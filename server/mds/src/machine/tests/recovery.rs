@@ -5,8 +5,8 @@ use super::super::command::{Command, Registration};
 use super::super::pools::PoolCommand;
 use super::super::recovery::{RecoveryCommand, is_taken};
 use super::super::row::{
-    Consistency, CopysetRow, CounterRow, DeletedVolumeRow, LayerRow, MetadataVersion, PoolRow,
-    Row as _, TABLES, VolumeRow,
+    Consistency, CopysetRow, CounterRow, DeletedVolumeRow, LayerRow, LostCopysetRow,
+    MetadataVersion, PoolRow, Row as _, SegmentRow, TABLES, VolumeRow,
 };
 use super::super::trash::TrashCommand;
 use super::super::tx::Tx;
@@ -400,4 +400,27 @@ fn a_tombstone_counts_for_all_its_ids_and_unknown_layers_never_count_as_deleted(
         bench.delete(path).expect("deleted");
     }
     assert_eq!(bench.read(|tx| layers::deleted(tx, LayerId(0), 9)), [kept..=LayerId(3), new..=new]);
+}
+
+#[test]
+fn chunks_that_may_lie_in_a_silent_copyset_never_read_as_zeros() {
+    for copysets in [2, 3] {
+        let mut bench = Bench::with_pool(copysets);
+        let layer = bench.create("a", GIB).expect("a volume").layer;
+        let known = Layer {
+            copyset: CopysetId(1),
+            layer,
+            min_seq: VolumeSeq(2),
+            chunks: vec![ChunkIndex(0)],
+            ..Layer::default()
+        };
+        let found = corrected(&bench, &reports(&MEMBERS, &[known]));
+        assert!(found.unknown[0].contains("copyset-2: no replica"), "{found:?}");
+        let row: SegmentRow = bench.read(|tx| Ok(tx.expect(&(layer, SegmentIndex(0)))?));
+        assert_eq!((row.copysets[0], row.sealing), (CopysetId(1), None));
+        for id in &row.copysets[1..] {
+            let is_lost = bench.read(|tx| Ok(tx.has::<LostCopysetRow>(id)?));
+            assert!(if copysets == 2 { *id == CopysetId(2) } else { is_lost }, "{id}");
+        }
+    }
 }

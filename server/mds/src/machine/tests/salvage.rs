@@ -3,13 +3,16 @@
 use super::{Bench, GIB, register, registration};
 use crate::machine::command::Command;
 use crate::machine::moves::{ReplicaStatus, replica_status};
-use crate::machine::row::{Consistency, LayerRow, Row as _, SalvageRow, TaskRow, TaskTodoRow};
+use crate::machine::row::{
+    Consistency, CopysetRow, LayerRow, Row as _, SalvageRow, TaskRow, TaskTodoRow,
+};
 use crate::machine::salvage::{self, DeadCopyset, SalvageCommand};
 use crate::machine::{tasks, topology};
 use crate::refusal::CommandRefusal;
 use crate::service::salvage as calls;
 use ogee_common::id::{ChunkserverId, CopysetId, LayerId, ReplicaId, VolumeId};
 use ogee_proto::mds::{self, layer_task::Kind};
+use std::collections::BTreeSet;
 
 const COPYSET: CopysetId = CopysetId(1);
 const LOST: [ChunkserverId; 2] = [ChunkserverId(2), ChunkserverId(3)];
@@ -26,7 +29,8 @@ fn bench() -> Bench {
 }
 
 fn declare(survivor: Option<ReplicaId>) -> Command {
-    let dead = vec![DeadCopyset { copyset: COPYSET, conf_epoch: 1, survivor }];
+    let dead =
+        vec![DeadCopyset { copyset: COPYSET, conf_epoch: 1, survivor, may_lose_writes: true }];
     Command::Salvage(SalvageCommand::DeclareLost { chunkservers: LOST.into(), dead })
 }
 
@@ -117,4 +121,107 @@ fn a_salvage_repeats_fences_merges_deletions_and_flattens_through_deleted_layers
     ];
     assert_eq!(work, expected);
     assert_eq!(page.deleted, [mds::LayerSpan { first: 3, last: 3 }]);
+}
+
+fn members(b: &Bench) -> Vec<u64> {
+    let row: CopysetRow = b.read(|tx| Ok(tx.expect(&COPYSET)?));
+    row.replicas.iter().map(|r| r.replica.0).collect()
+}
+
+/// Declares `lost` while only the replica on `running` reports a log, with these voters. Returns
+/// what became of [`COPYSET`].
+fn lose(b: &mut Bench, lost: &[u32], running: u32, voters: &[u64]) -> Option<DeadCopyset> {
+    let running = ChunkserverId(running);
+    let all = b.read(|tx| salvage::replicas(tx, COPYSET));
+    let replica = all.iter().find(|r| r.chunkserver == running).expect("a replica").replica.0;
+    let voters = vec![mds::VoterSet { replicas: voters.into() }];
+    let log = mds::ReplicaLog { replica, term: 1, index: 9, voters, whole: true };
+    let reports =
+        calls::ReplicaReports { logs: [(running, vec![log])].into(), ..Default::default() };
+    let named: BTreeSet<_> = lost.iter().copied().map(ChunkserverId).collect();
+    let plan = b.read(|tx| calls::plan_loss(tx, &named, &reports));
+    let dead = plan.dead.into_iter().find(|dead| dead.copyset == COPYSET)?;
+    let chunkservers = named.into_iter().collect();
+    let command = SalvageCommand::DeclareLost { chunkservers, dead: vec![dead] };
+    b.run(Command::Salvage(command)).expect("declared");
+    Some(dead)
+}
+
+/// Adds a replica to the survivor, on a fourth chunkserver.
+fn grow(b: &mut Bench) {
+    b.run(register(registration(4))).expect("a fourth");
+    let to = ChunkserverId(4);
+    b.run(Command::StartMove { copyset: COPYSET, conf_epoch: 2, removed: None, to }).expect("move");
+    let added = b.read(|tx| salvage::replicas(tx, COPYSET))[1].replica;
+    b.run(Command::FinishMove { copyset: COPYSET, added }).expect("joined");
+}
+
+fn salvaged_at(b: &Bench, path: &str) -> u64 {
+    let layer = b.row(path).1.layer;
+    b.read(|tx| Ok(tx.expect::<LayerRow>(&layer)?.salvaged_at.0))
+}
+
+#[test]
+fn going_back_marks_the_snapshots_that_may_have_changed() {
+    let older = Command::Salvage(SalvageCommand::AcceptOlder { copysets: [COPYSET].into() });
+    for command in [declare(Some(ReplicaId(1))), older] {
+        let mut b = bench();
+        b.snapshot("hit", Some("s"), Consistency::Bypassed).expect("snapshot");
+        b.run(command).expect("gone back");
+        assert_eq!((salvaged_at(&b, "hit"), salvaged_at(&b, "spared")), (2, 0));
+    }
+}
+
+#[test]
+fn a_survivor_goes_on_alone_again_if_its_new_partner_dies_during_the_salvage() {
+    let mut b = bench();
+    b.run(declare(Some(ReplicaId(1)))).expect("declared");
+    let renaming =
+        calls::ReplicaReports { logs: [(ChunkserverId(1), vec![])].into(), ..Default::default() };
+    let plan = b.read(|tx| calls::plan_loss(tx, &LOST.into(), &renaming));
+    assert!(plan.dead.iter().all(|dead| dead.copyset != COPYSET));
+    let alone = members(&b);
+    assert_eq!(lose(&mut b, &[2, 3], 1, &alone), None);
+    grow(&mut b);
+    let pair = members(&b);
+    let dead = lose(&mut b, &[4], 1, &pair).expect("cut down");
+    assert_eq!((dead.survivor, members(&b).len()), (Some(ReplicaId(alone[0])), 1));
+}
+
+#[test]
+fn a_living_former_replica_is_a_fallback_until_the_survivor_has_a_partner() {
+    let fallback = ReplicaId(2);
+    let is_retired =
+        |b: &Bench| b.read(|tx| replica_status(tx, COPYSET, fallback)) == ReplicaStatus::Retired;
+    let salvaged = || {
+        let mut b = bench();
+        let survivor = Some(ReplicaId(1));
+        let dead =
+            vec![DeadCopyset { copyset: COPYSET, conf_epoch: 1, survivor, may_lose_writes: true }];
+        let command = SalvageCommand::DeclareLost { chunkservers: vec![LOST[1]], dead };
+        b.run(Command::Salvage(command)).expect("declared");
+        let task = b.read(|tx| Ok(tx.expect::<SalvageRow>(&COPYSET)?.task));
+        b.run(Command::Salvage(SalvageCommand::Finish { copyset: COPYSET, task })).expect("run");
+        assert!(!is_retired(&b));
+        b
+    };
+    let dead = lose(&mut salvaged(), &[1], 2, &[1, 2]).expect("cut down");
+    assert_eq!((dead.survivor, dead.may_lose_writes), (Some(fallback), true));
+
+    let mut b = salvaged();
+    grow(&mut b);
+    assert!(is_retired(&b));
+
+    let mut b = salvaged();
+    let to = ChunkserverId(2);
+    b.run(Command::StartMove { copyset: COPYSET, conf_epoch: 2, removed: None, to }).expect("move");
+    assert!(is_retired(&b), "its disk is needed");
+}
+
+#[test]
+fn the_loss_of_one_of_two_voters_fences_nobody() {
+    let mut b = bench();
+    lose(&mut b, &[2, 3], 1, &[1, 2]).expect("cut down");
+    assert!(b.row("hit").1.attached.is_some() && listed(&b).is_empty());
+    assert_eq!((members(&b).len(), salvaged_at(&b, "hit")), (1, 0));
 }
