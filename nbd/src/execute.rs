@@ -3,6 +3,8 @@
 //! Invariants: a failed IO fails only its own request. A read of the wrong length is an error, and
 //! its data never reaches the client. A write holds its slot in the export's write order from
 //! before it starts until it ends. Every completed write is durable, so FUA needs no extra work.
+//! A read waits for earlier overlapping writes that came over TCP. Their client may have died
+//! unnoticed, and its successor must not see data change that it has read.
 
 use crate::context::{self, ContextExtents, StatusExtent};
 use crate::odd_range;
@@ -42,7 +44,12 @@ pub(crate) struct RequestWork {
 
 impl RequestWork {
     /// Enters a write into the export's write order.
-    pub(crate) fn new<D>(command: Command, payload: Bytes, export: &OpenExport<D>) -> Self {
+    pub(crate) fn new<D>(
+        command: Command,
+        payload: Bytes,
+        export: &OpenExport<D>,
+        is_tcp: bool,
+    ) -> Self {
         let range = match &command {
             Command::Write { offset } => Some(*offset..offset + payload.len() as u64),
             Command::Trim { offset, len } | Command::WriteZeroes { offset, len, .. } => {
@@ -53,6 +60,9 @@ impl RequestWork {
         // A partial-sector write rewrites the whole sector.
         let queued =
             range.map(|range| export.order.enter(odd_range::whole(range, export.sector_bytes)));
+        if is_tcp && let Some(write) = &queued {
+            write.block_reads();
+        }
         Self { command, payload, queued }
     }
 
@@ -96,6 +106,7 @@ async fn call<D: BlockDevice>(
     let sector = export.sector_bytes;
     match command {
         Command::Read { offset, len, one_chunk } => {
+            export.order.ready_to_read(offset..offset + u64::from(len)).await;
             let data = odd_range::read(device, sector, offset, len).await?;
             if data.len() != len as usize {
                 tracing::error!(target: "datapath", offset, len, got = data.len(), "read returned the wrong length");

@@ -71,6 +71,18 @@ impl Stream {
         matches!(self, Self::Clear(Socket::Left(_)))
     }
 
+    pub(crate) fn is_tcp(&self) -> bool {
+        matches!(self.socket(), Some(Socket::Left(_)))
+    }
+
+    fn socket(&self) -> Option<&Socket> {
+        match self {
+            Self::Clear(socket) => Some(socket),
+            Self::Tls(stream) => Some(stream.get_ref().0.get_ref()),
+            Self::Gone => None,
+        }
+    }
+
     pub(crate) const fn is_tls(&self) -> bool {
         matches!(self, Self::Tls(_))
     }
@@ -96,21 +108,17 @@ impl Stream {
         }
     }
 
-    /// Whether the client has closed both directions. A UNIX socket shows this at once, TCP once
-    /// the packets arrive. A half-close does not count, because the client still expects replies.
+    /// Whether the client has hung up. A UNIX socket shows this at once, TCP once the packets
+    /// arrive. On TCP a half-close counts too, because a killed client sends the same FIN.
     pub(crate) fn is_cut(&self) -> bool {
-        let socket = match self {
-            Self::Clear(socket) => socket,
-            Self::Tls(stream) => stream.get_ref().0.get_ref(),
-            Self::Gone => return true,
-        };
-        let fd = match socket {
-            Socket::Left(tcp) => tcp.as_fd(),
-            Socket::Right(unix) => unix.as_fd(),
+        let Some(socket) = self.socket() else { return true };
+        let (fd, events) = match socket {
+            Socket::Left(tcp) => (tcp.as_fd(), PollFlags::RDHUP),
+            Socket::Right(unix) => (unix.as_fd(), PollFlags::empty()),
         };
         let now = Timespec { tv_sec: 0, tv_nsec: 0 };
         // HUP and ERR are reported even with no events requested. A failed poll counts as open.
-        let mut look = [PollFd::from_borrowed_fd(fd, PollFlags::empty())];
+        let mut look = [PollFd::from_borrowed_fd(fd, events)];
         poll(&mut look, Some(&now)).is_ok_and(|reported| reported > 0)
     }
 }

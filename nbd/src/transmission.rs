@@ -247,7 +247,8 @@ impl<'a> Transmission<'a> {
                 self.close(Ok(()));
             }
             Ok(command) => {
-                return NextRequest::Work(to, take(), RequestWork::new(command, payload, export));
+                let work = RequestWork::new(command, payload, export, self.stream.is_tcp());
+                return NextRequest::Work(to, take(), work);
             }
             Err(refusal) => {
                 tracing::debug!(target: "datapath", ?head, reason = refusal.reason, "request refused");

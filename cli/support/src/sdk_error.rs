@@ -47,7 +47,7 @@ pub fn io_failed(error: IoError) -> CliError {
     let (kind, hint) = match error.kind {
         IoErrorKind::NoSpace => (
             ErrorKind::NoSpace,
-            "the pool is low on space; free some or add a disk (see: ogee cluster chunkservers)",
+            "the pool is low on space; free some or add a disk (see: ogee status, ogee trash ls)",
         ),
         IoErrorKind::Fenced => (ErrorKind::Conflict, "another client took the volume"),
         IoErrorKind::ReadOnly => (ErrorKind::Conflict, "the volume is attached read-only"),
@@ -129,6 +129,7 @@ mod tests {
             let error =
                 io_failed(IoError { kind, verb: "write", offset: 4096, len: 512, source: None });
             assert_eq!(error.kind().exit_code(), code, "{kind:?}");
+            assert_eq!(error.chain().contains("ogee trash"), kind == IoErrorKind::NoSpace);
             assert!(error.chain().contains("write of 512 bytes at 4096"), "{}", error.chain());
         }
     }

@@ -305,10 +305,6 @@ impl<'a> DataPath<'a> {
                 at.fences.of(copyset).invalidate(sent.round);
                 pauses.quick().await;
             }
-            // Only a full log refuses a fence, and the next checkpoint makes room there.
-            AttemptVerdict::NoSpace if matches!(request.action, CopysetAction::Open) => {
-                pauses.pause().await
-            }
             AttemptVerdict::NoSpace => return Err(failure(request, sent, IoErrorKind::NoSpace)),
             AttemptVerdict::Never(kind) => {
                 return Err(failure(request, sent, end_by(at, request, kind)));

@@ -11,7 +11,7 @@
 //! that finishes or is dropped wakes all its waiters. The front ends' IO in flight bounds the
 //! memory. Without overlap, a write costs a lock and a scan of the writes in flight. An abandoned
 //! write (IO timeout, dropped future) leaves the order; the next one settles it before it is sent
-//! (`abandoned.rs`). Reads are not ordered against concurrent writes.
+//! (`abandoned.rs`). A volume does not order reads against concurrent writes; a front end may.
 
 use parking_lot::Mutex;
 use std::collections::BTreeMap;
@@ -22,8 +22,15 @@ use tokio::sync::oneshot;
 #[derive(Debug)]
 struct OrderedWrite {
     range: Range<u64>,
+    blocks_reads: bool,
     /// Dropped when the entry goes, which wakes the receivers.
     waiters: Vec<oneshot::Sender<()>>,
+}
+
+impl OrderedWrite {
+    const fn overlaps(&self, range: &Range<u64>) -> bool {
+        self.range.start < range.end && range.start < self.range.end
+    }
 }
 
 #[derive(Debug, Default)]
@@ -41,6 +48,7 @@ pub struct WriteOrder(Mutex<WriteOrderState>);
 pub struct QueuedWrite {
     order: Arc<WriteOrder>,
     number: u64,
+    range: Range<u64>,
 }
 
 impl WriteOrder {
@@ -50,31 +58,51 @@ impl WriteOrder {
         let mut state = self.0.lock();
         let number = state.next;
         state.next += 1;
-        state.active.insert(number, OrderedWrite { range, waiters: vec![] });
-        QueuedWrite { order: self.clone(), number }
+        state.active.insert(
+            number,
+            OrderedWrite { range: range.clone(), blocks_reads: false, waiters: vec![] },
+        );
+        QueuedWrite { order: self.clone(), number, range }
+    }
+
+    /// Waits for the present writes that overlap `range` and block reads. Cancellation-safe.
+    pub async fn ready_to_read(&self, range: Range<u64>) {
+        let next = self.0.lock().next;
+        self.wait_below(next, |write| write.blocks_reads && write.overlaps(&range)).await;
+    }
+
+    async fn wait_below(&self, number: u64, blocks: impl Fn(&OrderedWrite) -> bool + Copy) {
+        while let Some(gone) = self.earlier(number, blocks) {
+            // An error is the expected signal: the sender was dropped with the entry.
+            let _ = gone.await;
+        }
+    }
+
+    /// If an earlier write `blocks`, returns a receiver that completes when that write ends.
+    fn earlier(
+        &self,
+        number: u64,
+        blocks: impl Fn(&OrderedWrite) -> bool,
+    ) -> Option<oneshot::Receiver<()>> {
+        let mut state = self.0.lock();
+        let (_, entry) = state.active.range_mut(..number).find(|(_, entry)| blocks(entry))?;
+        let (sender, receiver) = oneshot::channel();
+        entry.waiters.push(sender);
+        Some(receiver)
     }
 }
 
 impl QueuedWrite {
     /// Waits until no earlier write overlaps this one. Cancellation-safe.
     pub async fn ready(&self) {
-        while let Some(gone) = self.earlier() {
-            // An error is the expected signal: the sender was dropped with the entry.
-            let _ = gone.await;
-        }
+        self.order.wait_below(self.number, |write| write.overlaps(&self.range)).await;
     }
 
-    /// If an earlier write overlaps, returns a receiver that completes when that write ends.
-    fn earlier(&self) -> Option<oneshot::Receiver<()>> {
-        let mut state = self.order.0.lock();
-        let mine = state.active.get(&self.number)?.range.clone();
-        let overlaps =
-            |entry: &OrderedWrite| entry.range.start < mine.end && mine.start < entry.range.end;
-        let (_, entry) =
-            state.active.range_mut(..self.number).find(|(_, entry)| overlaps(entry))?;
-        let (sender, receiver) = oneshot::channel();
-        entry.waiters.push(sender);
-        Some(receiver)
+    /// Makes [`WriteOrder::ready_to_read`] wait for this write.
+    pub fn block_reads(&self) {
+        if let Some(write) = self.order.0.lock().active.get_mut(&self.number) {
+            write.blocks_reads = true;
+        }
     }
 }
 

@@ -129,7 +129,20 @@ async fn a_first_read_waits_for_a_fence_that_a_full_log_refuses() {
     let f = Fixture::new().await;
     f.mds.place(LAYER, 0);
     let v = f.open().await;
-    f.data.script(Opcode::OpenLayer, 3, Reaction::Reply(Status::NoSpace, Bytes::new()));
+    f.data.script(Opcode::OpenLayer, 3, Reaction::Reply(Status::Overloaded, Bytes::new()));
     assert_eq!(read(&v, 0, 512).await, [0; 512]);
     assert_eq!(f.data.arrived(Opcode::OpenLayer), 4);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_discard_that_a_full_log_refuses_passes_the_waiting_writes() {
+    let f = Fixture::new().await;
+    let v = f.open().await;
+    write(&v, 0, pattern(1, 4096)).await;
+    fill(&f);
+    let _writes = waiting_writes(&v, 4096, 20).await;
+    f.data.script(Opcode::Zero, 1, Reaction::Reply(Status::Overloaded, Bytes::new()));
+    let discard = async { within(v.discard(0, 4096)).await.expect("discard") };
+    assert!(time_of(discard).await < SPACE_PROBE_INTERVAL);
+    assert_eq!(f.data.arrived(Opcode::Zero), 2);
 }

@@ -101,6 +101,7 @@ impl BlockDevice for HeldDevice {
 
 struct Running {
     socket: PathBuf,
+    tcp: Vec<std::net::SocketAddr>,
     _dir: tempfile::TempDir,
     stats: NbdStats,
     stop: oneshot::Sender<()>,
@@ -124,11 +125,12 @@ fn start<D: BlockDevice>(devices: Vec<(&str, D)>, change: impl FnOnce(&mut NbdCo
     change(&mut config);
     let server = NbdServer::bind(devices.into_iter().map(export).collect(), config).unwrap();
     let stats = server.stats();
+    let tcp = server.tcp_addrs();
     let (stop, stopped) = oneshot::channel();
     let server = tokio::spawn(server.run(async {
         let _ = stopped.await;
     }));
-    Running { socket, _dir: dir, stats, stop, server }
+    Running { socket, tcp, _dir: dir, stats, stop, server }
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -164,7 +166,10 @@ impl Client {
 
     /// After the flags.
     async fn greeted(running: &Running, form: Form) -> Self {
-        let mut stream = Box::new(UnixStream::connect(&running.socket).await.unwrap());
+        Self::greeted_on(Box::new(UnixStream::connect(&running.socket).await.unwrap()), form).await
+    }
+
+    async fn greeted_on(mut stream: Box<dyn Wire>, form: Form) -> Self {
         let mut greeting = [0; 18];
         stream.read_exact(&mut greeting).await.unwrap();
         stream.write_u32(3).await.unwrap();
@@ -426,6 +431,32 @@ async fn a_repeated_write_waits_for_the_first_one_on_another_connection() {
     assert_eq!(second.ask(WRITE, 0, 4096, 512, &[4; 512]).await.0, 0);
     assert_eq!(device.inner.read(4096, 512).await.unwrap().to_vec(), vec![4; 512]);
     running.end().await;
+}
+
+#[tokio::test]
+async fn a_dead_tcp_clients_write_never_changes_what_its_successor_has_read() {
+    for sends_fin in [true, false] {
+        let device = HeldDevice::new(MemoryDevice::new(SIZE));
+        let tcp = ListenOn::Tcp("127.0.0.1:0".parse().unwrap());
+        let running = start(vec![("disk", device.clone())], |c| c.listen.push(tcp));
+        let stream = Box::new(tokio::net::TcpStream::connect(running.tcp[0]).await.unwrap());
+        let mut dead = Client::greeted_on(stream, Form::Simple).await.go("disk").await;
+        dead.send(1, WRITE, 0, (4096, 512), &[1; 512]).await;
+        device.until_waiting(1).await;
+        let mut successor = Client::connect(&running, "disk", Form::Simple).await;
+        successor.send(2, READ, 0, (4096, 512), &[]).await;
+        successor.send(3, READ, 0, (0, 512), &[]).await;
+        assert_eq!(successor.reply(512).await.0, 3, "only the overlapping read waits");
+        if sends_fin {
+            drop(dead);
+            wait::until_async("the hang-up", || running.stats.now().connections_open == 1).await;
+        }
+        device.permits.add_permits(1);
+        let content = vec![u8::from(!sends_fin); 512];
+        assert_eq!(successor.reply(512).await, (2, 0, content.clone()));
+        running.end().await;
+        assert_eq!(device.inner.read(4096, 512).await.unwrap().to_vec(), content);
+    }
 }
 
 /// The kernel's client reconnects after every timeout for as long as the pool is full.

@@ -20,6 +20,9 @@ pub(crate) struct CandidateCopyset {
     pub(crate) id: CopysetId,
     /// Its share of new chunks, in any unit; 0 is never chosen.
     pub(crate) weight: u64,
+    /// One of its disks is low on space, so it refuses imports and restores. It is chosen only if
+    /// no other copyset has room.
+    pub(crate) is_low: bool,
 }
 
 /// The copysets of a segment's chunks, in chunk order; `None` when no candidate has weight.
@@ -29,6 +32,9 @@ pub(crate) fn choose(candidates: &[CandidateCopyset], seed: u64) -> Option<Vec<C
         candidates.iter().copied().filter(|c| c.weight > 0).collect();
     if list.is_empty() {
         return None;
+    }
+    if list.iter().any(|c| !c.is_low) {
+        list.retain(|c| !c.is_low);
     }
     list.shuffle(&mut random);
     let total: u128 = list.iter().map(|c| u128::from(c.weight)).sum();
@@ -59,7 +65,7 @@ mod tests {
         #[test]
         fn every_copyset_gets_its_share(weights in prop::collection::vec(0u64..1 << 45, 1..200), seed: u64) {
             let candidates: Vec<CandidateCopyset> =
-                weights.iter().zip(1..).map(|(w, id)| CandidateCopyset { id: CopysetId(id), weight: *w }).collect();
+                weights.iter().zip(1..).map(|(w, id)| CandidateCopyset { id: CopysetId(id), weight: *w, is_low: false }).collect();
             let total: u128 = weights.iter().map(|w| u128::from(*w)).sum();
             let Some(chosen) = choose(&candidates, seed) else {
                 prop_assert_eq!(total, 0);
@@ -75,7 +81,7 @@ mod tests {
 
         #[test]
         fn few_copysets_take_turns(n in 2u32..64, seed: u64) {
-            let candidates: Vec<CandidateCopyset> = (1..=n).map(|id| CandidateCopyset { id: CopysetId(id), weight: 1 }).collect();
+            let candidates: Vec<CandidateCopyset> = (1..=n).map(|id| CandidateCopyset { id: CopysetId(id), weight: 1, is_low: false }).collect();
             let chosen = choose(&candidates, seed).expect("weights");
             // Two rounds may meet at the same copyset when the last round is short.
             prop_assert!(chosen.windows(2).filter(|w| w[0] == w[1]).count() <= 1);
@@ -84,9 +90,18 @@ mod tests {
 
     #[test]
     fn the_start_is_random() {
-        let candidates: Vec<CandidateCopyset> =
-            (1..=100).map(|id| CandidateCopyset { id: CopysetId(id), weight: 5 }).collect();
+        let candidates: Vec<CandidateCopyset> = (1..=100)
+            .map(|id| CandidateCopyset { id: CopysetId(id), weight: 5, is_low: false })
+            .collect();
         assert_ne!(choose(&candidates, 1), choose(&candidates, 2));
         assert_eq!(choose(&candidates, 1), choose(&candidates, 1));
+    }
+
+    #[test]
+    fn a_copyset_that_is_low_on_space_is_the_last_resort() {
+        let low = CandidateCopyset { id: CopysetId(1), weight: 3, is_low: true };
+        let other = |weight| CandidateCopyset { id: CopysetId(2), weight, is_low: false };
+        assert_eq!(choose(&[low, other(5)], 1), Some(vec![CopysetId(2); 64]));
+        assert_eq!(choose(&[low, other(0)], 1), Some(vec![CopysetId(1); 64]));
     }
 }

@@ -98,7 +98,9 @@ impl From<TransferError> for TaskFailure {
         match error {
             TransferError::Repo(error) => error.into(),
             TransferError::Volume(error) if error.kind == IoErrorKind::NoSpace => Self::Final(
-                "the pool is low on space; free some or add a disk, then try again".to_owned(),
+                "the pool is low on space; free some or add a disk, then try again \
+                 (see: ogee trash ls)"
+                    .to_owned(),
             ),
             TransferError::Volume(error) => {
                 Self::of(error.kind == IoErrorKind::TimedOut, chain(&error))

@@ -272,7 +272,7 @@ impl Hydrator<'_> {
                 }
                 if !self.has_paused.swap(true, Ordering::Relaxed) {
                     tracing::warn!(target: "controlpath", layer = self.layer.parent().layer.0,
-                        "the pool is low on space; a lazy restore pauses");
+                        "the pool is low on space; a lazy restore pauses (see: ogee trash ls)");
                 }
                 // The pause must not count as the time that the block took.
                 drop(in_flight);

@@ -23,7 +23,8 @@
 //!   came after the listing, hence above S, and the versions beneath it are present.
 //!
 //! A refetch keeps each version that has not changed since the listing before: fetching it again
-//! would give the same. So the attempts get shorter, and end although clones keep being deleted.
+//! would give the same. So the attempts get shorter, unless the clones that remain keep writing to
+//! the column (`docs/NEXT.md`).
 //!
 //! A listing comes in parts, and a column may span several. Pages only ever move to a higher seq or
 //! to a child, and both come later in a listing. So a version that is gone when its turn comes has

@@ -25,6 +25,9 @@ use std::time::Duration;
 /// Delay before retrying on a replica that is busy or out of space.
 const PAUSE: Duration = Duration::from_secs(1);
 
+/// The right to flatten. A salvage needs none.
+type FlattenTurn<'a> = Option<tokio::sync::MutexGuard<'a, ()>>;
+
 /// Schedules the flattens and merges of this process.
 #[derive(Debug)]
 pub(super) struct Copying {
@@ -99,8 +102,22 @@ impl Copying {
         self.salvages.lock().contains(&task)
     }
 
-    async fn turn_to_flatten(&self, task: u64) -> Option<tokio::sync::MutexGuard<'_, ()>> {
+    async fn turn_to_flatten(&self, task: u64) -> FlattenTurn<'_> {
         if self.is_salvage(task) { None } else { Some(self.flattens.lock().await) }
+    }
+
+    /// Lets other flattens run while this one must wait: their copysets may have room.
+    async fn pause_while<'a>(
+        &'a self,
+        task: u64,
+        turn: &mut FlattenTurn<'a>,
+        must_wait: impl Fn() -> bool,
+    ) {
+        *turn = None;
+        while must_wait() {
+            tokio::time::sleep(PAUSE).await;
+        }
+        *turn = self.turn_to_flatten(task).await;
     }
 
     /// Applies the rate limit after a task has copied `pages`.
@@ -114,6 +131,10 @@ impl Copying {
         self.ordered.lock().contains(&(task, copyset))
     }
 
+    fn goes_on(&self, hosted: &HostedReplica, task: u64) -> bool {
+        self.is_ordered(task, hosted.copyset.0) && hosted.group.is_leader()
+    }
+
     /// Flattens a layer in a copyset that is led here.
     pub(super) async fn flatten(
         &self,
@@ -121,8 +142,8 @@ impl Copying {
         task: u64,
         order: &FlattenOrder,
     ) -> CopyOutcome {
-        let _exclusive = self.turn_to_flatten(task).await;
-        let goes_on = || self.is_ordered(task, hosted.copyset.0) && hosted.group.is_leader();
+        let mut turn = self.turn_to_flatten(task).await;
+        let goes_on = || self.goes_on(hosted, task);
         // This fails for a deleted layer, and the MDS then withdraws the order.
         let propose =
             |chunk, row, pages| proposed(hosted, Command::Flatten(order.header(chunk, row, pages)));
@@ -131,7 +152,7 @@ impl Copying {
             return CopyOutcome::Broken;
         }
         for (chunk, row) in hosted.store.flatten_rows(order) {
-            let Some(pages) = self.pages(hosted, task, order, (chunk, row), &goes_on).await else {
+            let Some(pages) = self.pages(hosted, task, order, (chunk, row), &mut turn).await else {
                 return CopyOutcome::Broken;
             };
             if pages.is_empty() {
@@ -158,7 +179,7 @@ impl Copying {
         order: &DropVersionHeader,
     ) -> CopyOutcome {
         let _exclusive = self.merges.lock().await;
-        let goes_on = || self.is_ordered(task, hosted.copyset.0) && hosted.group.is_leader();
+        let goes_on = || self.goes_on(hosted, task);
         // The barrier ensures that all entries from before the order are applied.
         if !goes_on() || hosted.group.read_barrier().await.is_err() {
             return CopyOutcome::Broken;
@@ -217,23 +238,20 @@ impl Copying {
     }
 
     /// The pages of a row that need copying, once there is room for them.
-    async fn pages(
-        &self,
+    async fn pages<'a>(
+        &'a self,
         hosted: &HostedReplica,
         task: u64,
         order: &FlattenOrder,
         (chunk, row): (ChunkIndex, u8),
-        goes_on: &impl Fn() -> bool,
+        turn: &mut FlattenTurn<'a>,
     ) -> Option<PageSet> {
+        let goes_on = || self.goes_on(hosted, task);
         let has_room = || hosted.store.may_flatten(self.is_salvage(task));
         while goes_on() {
             match hosted.store.flatten_pages(order, chunk, row, &hosted.group.others()).await {
                 Ok(pages) if pages.is_empty() || has_room() => return Some(pages),
-                Ok(_) => {
-                    while !has_room() && goes_on() {
-                        tokio::time::sleep(PAUSE).await;
-                    }
-                }
+                Ok(_) => self.pause_while(task, turn, || !has_room() && goes_on()).await,
                 Err(error) if error.kind() == ChunkStoreErrorKind::Busy => {
                     tokio::time::sleep(PAUSE).await
                 }
@@ -313,5 +331,19 @@ mod tests {
             let paced = tokio::time::timeout(PAUSE, copying.pace(task, 1)).await;
             assert_eq!((turn.is_ok(), paced.is_ok()), (goes_on, goes_on));
         }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_paused_flatten_lets_another_run_and_then_takes_its_turn_again() {
+        let copying = Copying::with_throttle(Throttle::new(0));
+        let is_low = std::cell::Cell::new(true);
+        let mut turn = copying.turn_to_flatten(7).await;
+        let other = async {
+            let _turn =
+                tokio::time::timeout(PAUSE, copying.turn_to_flatten(8)).await.expect("a turn");
+            is_low.set(false);
+        };
+        tokio::join!(copying.pause_while(7, &mut turn, || is_low.get()), other);
+        assert!(turn.is_some());
     }
 }

@@ -271,17 +271,25 @@ fn redirect(hint: LeaderHint) -> Bytes {
     Redirect { leader: hint.process, term: hint.term }.encode()
 }
 
-fn answer_error(error: RaftError, hint: LeaderHint, responder: Responder) {
+const fn status_of(error: &RaftError) -> Status {
     match error {
-        RaftError::NotLeader(hint) => {
-            responder.send(Status::NotLeader, &redirect(hint), Bytes::new())
-        }
-        RaftError::Unknown => responder.send(Status::NotLeader, &redirect(hint), Bytes::new()),
-        RaftError::NoQuorum => responder.status(Status::NotReady),
+        RaftError::NotLeader(_) | RaftError::Unknown => Status::NotLeader,
+        RaftError::NoQuorum => Status::NotReady,
+        RaftError::TooLong => Status::BadRequest,
+        // The next checkpoint makes room in a full log. After `Status::NoSpace`, a discard would
+        // queue in the client behind the writes that wait for the space that it frees.
+        RaftError::NoSpace | RaftError::Overloaded => Status::Overloaded,
+        RaftError::Stopped => Status::DiskFailed,
+    }
+}
+
+fn answer_error(error: RaftError, hint: LeaderHint, responder: Responder) {
+    let status = status_of(&error);
+    match error {
+        RaftError::NotLeader(hint) => responder.send(status, &redirect(hint), Bytes::new()),
+        RaftError::Unknown => responder.send(status, &redirect(hint), Bytes::new()),
         RaftError::TooLong => responder.bad_request(&error),
-        RaftError::NoSpace => responder.status(Status::NoSpace),
-        RaftError::Overloaded => responder.status(Status::Overloaded),
-        RaftError::Stopped => responder.status(Status::DiskFailed),
+        _ => responder.status(status),
     }
 }
 
@@ -332,5 +340,15 @@ async fn page_map(hosted: HostedReplica, header: PageMapHeader, responder: Respo
     match hosted.store.page_map(&header).await {
         Ok(map) => responder.send(Status::Ok, &map.encode(), Bytes::new()),
         Err(error) => refuse(&hosted, &error, responder),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_full_log_is_not_reported_as_a_full_pool() {
+        assert_eq!(status_of(&RaftError::NoSpace), Status::Overloaded);
     }
 }

@@ -229,6 +229,8 @@ struct Farm {
     /// The disk, and the requests so far.
     state: tokio::sync::Mutex<(Disk, u64)>,
     receiver: std::path::PathBuf,
+    /// These clones write at every deletion.
+    running: Vec<u64>,
 }
 
 impl SnapshotSource for Farm {
@@ -241,6 +243,9 @@ impl SnapshotSource for Farm {
         *requests += 1;
         if requests.is_multiple_of(20) {
             disk.apply(&[delete(*requests / 20)]).await;
+            for layer in &self.running {
+                disk.apply(&[write(*layer)]).await;
+            }
         }
         Other(Some(Arc::clone(&disk.store))).fetch(request).await
     }
@@ -255,13 +260,43 @@ fn a_rebuild_ends_while_clones_keep_being_deleted_and_holds_few_files_open() {
         }
         let snapshot = disk.machine.snapshot().await.expect("snapshot");
         let mut new = Disk::new().await;
-        let farm = Farm { state: (disk, 0).into(), receiver: new.temp.path().join("chunks") };
+        let farm = Farm {
+            state: (disk, 0).into(),
+            receiver: new.temp.path().join("chunks"),
+            running: vec![],
+        };
         new.machine.install(snapshot, &farm).await.expect("install");
         assert_eq!(farm.state.into_inner().1 / 20, 5, "each version is fetched once");
         new.apply(&[1, 2, 3, 4, 5].map(delete)).await;
         assert_eq!(new.files(), 95);
         for layer in 6..=100 {
             assert_eq!(new.read(layer).await, Ok(page(layer)));
+        }
+    });
+}
+
+/// A known gap (`docs/NEXT.md`): the first install should succeed.
+#[test]
+fn a_rebuild_that_running_clones_outpace_gives_up_and_can_be_repeated() {
+    run(async {
+        let mut disk = Disk::new().await;
+        for layer in 1..=50 {
+            disk.apply(&[open(layer, []), write(layer)]).await;
+        }
+        let snapshot = disk.machine.snapshot().await.expect("snapshot");
+        let mut new = Disk::new().await;
+        let receiver = new.temp.path().join("chunks");
+        let farm = Farm { state: (disk, 0).into(), receiver, running: (26..=50).collect() };
+        let error = new.machine.install(snapshot, &farm).await.expect_err("outpaced");
+        assert!(format!("{error:?}").contains("keep changing"), "{error:?}");
+        let (mut disk, _) = farm.state.into_inner();
+        let snapshot = disk.machine.snapshot().await.expect("snapshot");
+        new.machine
+            .install(snapshot, &Other(Some(Arc::clone(&disk.store))))
+            .await
+            .expect("install");
+        for layer in 1..=50 {
+            assert_eq!(new.read(layer).await, disk.read(layer).await);
         }
     });
 }

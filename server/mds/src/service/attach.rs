@@ -293,6 +293,7 @@ impl Core {
         let works = |r: &&ReplicaRow| {
             disks.get(&r.chunkserver).is_some_and(|(up, _)| *up) && !failed.contains(&r.replica)
         };
+        let low = self.live.low_on_space();
         let mut reachable = vec![];
         for (id, row) in rows.into_iter().filter(|(_, row)| row.pool == pool) {
             let hosts = || row.replicas.iter().filter_map(|r| disks.get(&r.chunkserver));
@@ -300,7 +301,8 @@ impl Core {
                 && !salvages.contains_key(&id)
             {
                 let weight = hosts().map(|(_, room_bytes)| *room_bytes).fold(u64::MAX, u64::min);
-                reachable.push(CandidateCopyset { id, weight });
+                let is_low = row.replicas.iter().any(|r| low.contains(&r.chunkserver));
+                reachable.push(CandidateCopyset { id, weight, is_low });
             }
         }
         if reachable.is_empty() { Err(CallError::NoCopyset) } else { Ok(reachable) }
