@@ -7,7 +7,7 @@
 use crate::backed::block_cache::BlockCache;
 use crate::backed::source::BackupOpener;
 use crate::control::ControlThread;
-use crate::health::{self, OpenVolumes};
+use crate::health::{self, OpenVolumes, RefusedVolumes};
 use crate::mds_client::{MdsCallError, MdsClient};
 use crate::path::resolve;
 use crate::path::routing::RouteTable;
@@ -77,6 +77,7 @@ pub(crate) struct ClusterInner {
     pub(crate) client: u64,
     pub(crate) routes: RouteTable,
     pub(crate) volumes: OpenVolumes,
+    pub(crate) refused: RefusedVolumes,
     /// Backup blocks cached for lazily restored volumes.
     pub(crate) blocks: Arc<BlockCache>,
     control: ControlThread,
@@ -137,6 +138,7 @@ impl Cluster {
             client,
             routes,
             volumes: OpenVolumes::default(),
+            refused: RefusedVolumes::default(),
             blocks: Arc::default(),
             control,
         });

@@ -1,11 +1,13 @@
-//! Tells the MDS every second what this client experiences: IO that waits, and broken links.
+//! Tells the MDS every second what this client experiences: IO that waits, refused guests and
+//! broken links.
 //!
 //! Invariants: a client reports for as long as it has an open volume, so the MDS can tell "all is
 //! well" from silence. Every attempt carries the present state. IO never waits for a report.
 
 use crate::attachment::Attachment;
-use crate::cluster::ClusterInner;
+use crate::cluster::{Cluster, ClusterInner};
 use crate::mds_client::Client;
+use ogee_common::id::VolumeId;
 use ogee_common::limits::{CLIENT_REPORT_INTERVAL, IO_STALLED_AFTER, MDS_ATTEMPT_TIMEOUT};
 use ogee_proto::mds::{ClientReport, WaitingIo};
 use parking_lot::Mutex;
@@ -29,6 +31,33 @@ impl OpenVolumes {
     }
 }
 
+/// While this exists, the cluster's status says that a volume's guest is refused.
+#[derive(Debug)]
+#[must_use]
+pub struct ReportedRefusal {
+    _volume: Arc<VolumeId>,
+}
+
+#[derive(Debug, Default)]
+pub(crate) struct RefusedVolumes(Mutex<Vec<Weak<VolumeId>>>);
+
+impl RefusedVolumes {
+    fn all(&self) -> Vec<u64> {
+        let mut known = self.0.lock();
+        known.retain(|volume| volume.strong_count() > 0);
+        known.iter().filter_map(Weak::upgrade).map(|volume| volume.0).collect()
+    }
+}
+
+impl Cluster {
+    /// Reports a guest whose IO is refused before it reaches the volume, which need not be open.
+    pub fn report_refusal(&self, volume: VolumeId) -> ReportedRefusal {
+        let volume = Arc::new(volume);
+        self.0.refused.0.lock().push(Arc::downgrade(&volume));
+        ReportedRefusal { _volume: volume }
+    }
+}
+
 fn waiting_io(volume: &Attachment) -> Option<WaitingIo> {
     let waited = volume.stats.longest_wait().filter(|waited| *waited >= IO_STALLED_AFTER)?;
     Some(WaitingIo { volume: volume.info.volume.0, seconds: waited.as_secs() })
@@ -39,6 +68,7 @@ fn report_of(cluster: &ClusterInner) -> ClientReport {
         client: cluster.client,
         description: cluster.config.description.clone(),
         waiting: cluster.volumes.all().iter().filter_map(|volume| waiting_io(volume)).collect(),
+        refused: cluster.refused.all(),
         broken_links: cluster.config.network.broken_links(),
     }
 }
@@ -49,7 +79,7 @@ pub(crate) async fn report(weak: Weak<ClusterInner>) {
     loop {
         tokio::time::sleep(CLIENT_REPORT_INTERVAL).await;
         let Some(cluster) = weak.upgrade() else { return };
-        if cluster.volumes.all().is_empty() {
+        if cluster.volumes.all().is_empty() && cluster.refused.all().is_empty() {
             continue;
         }
         let mds = cluster.mds.clone();

@@ -57,6 +57,7 @@ pub use block_device::{
 };
 pub use cluster::{Cluster, ClusterConfig, LimitsPolicy, Workload};
 pub use extent_walk::ExtentWalk;
+pub use health::ReportedRefusal;
 pub use incoming::{IncomingEnd, IncomingVolume};
 pub use mds_client::{MdsCallError, MdsClient};
 pub use memory::{MemoryCounters, MemoryDevice};

@@ -272,7 +272,7 @@ mod tests {
             changed_since: vec![],
         };
         let zeroes = |offset, len| Command::WriteZeroes { offset, len, allocate: true };
-        let work = RequestWork::new(zeroes(512, (18 << 20) - 512), Bytes::new(), &export);
+        let work = RequestWork::new(zeroes(512, (18 << 20) - 512), Bytes::new(), &export, false);
         assert_eq!(execute(&export, work).await, RequestOutcome::Done);
         let data = device.read(0, 20 << 20).await.unwrap().to_vec();
         assert!(data[..512].iter().all(|b| *b == 7) && data[18 << 20..].iter().all(|b| *b == 7));

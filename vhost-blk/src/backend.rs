@@ -39,10 +39,12 @@ use parking_lot::Mutex;
 use std::cell::RefCell;
 use std::collections::VecDeque;
 use std::io;
+use std::net::Shutdown;
+use std::os::unix::net::UnixStream;
 use std::path::PathBuf;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::mpsc::{SyncSender, sync_channel};
-use std::sync::{Arc, OnceLock};
+use std::sync::{Arc, OnceLock, Weak};
 use std::thread::JoinHandle;
 use std::time::Duration;
 use tokio::runtime::{Builder, Runtime};
@@ -127,6 +129,8 @@ pub(crate) struct Backend<D> {
     pub(crate) queues: Vec<Queue>,
     pub(crate) memory: GuestMemoryAtomic<GuestMemoryMmap>,
     pub(crate) memory_guard: MemoryGuard,
+    /// The socket of the connection.
+    stream: Mutex<Weak<UnixStream>>,
     /// The front end sent a request that only a new hypervisor sends; see [`Backend::arrival`].
     pub(crate) is_new: AtomicBool,
     /// Set when a ring starts while no other ring runs; see [`Backend::must_tell_size`].
@@ -194,6 +198,7 @@ impl<D: BlockDevice> Backend<D> {
             queues,
             memory,
             memory_guard: MemoryGuard::default(),
+            stream: Mutex::default(),
             is_new: AtomicBool::new(false),
             has_begun: AtomicBool::new(false),
             arrival: OnceLock::new(),
@@ -341,6 +346,13 @@ impl<D: BlockDevice> Backend<D> {
         if self.memory_guard.is_lost() { Err(FrontEndRefusal::MemoryLost) } else { Ok(()) }
     }
 
+    /// Lets the queues end the connection; see [`HangUpIfMemoryLost`].
+    pub(crate) fn share_stream(&self, stream: UnixStream) -> Arc<UnixStream> {
+        let stream = Arc::new(stream);
+        *self.stream.lock() = Arc::downgrade(&stream);
+        stream
+    }
+
     /// Reports a refusal that does not end the connection.
     pub(crate) fn report(&self, refusal: &FrontEndRefusal) {
         self.stats.refusals.report(refusal);
@@ -445,6 +457,7 @@ impl<D: BlockDevice> Backend<D> {
         let arrival = self.arrival();
         queue.phase.set_starting(false);
         let kick = kick.map_err(FrontEndRefusal::System)?;
+        let _hang_up = HangUpIfMemoryLost(self);
         self.check_memory()?;
         if !self.is_admitted() {
             return Ok(());
@@ -466,5 +479,21 @@ impl<D: BlockDevice> Backend<D> {
         };
         let served = worker.runtime.block_on(queue_loop.run(kick, again));
         served.map_err(|error| FrontEndRefusal::Kick(Some(error)))
+    }
+}
+
+/// Ends the connection when a queue stops because guest memory is lost. Only a new connection maps
+/// the memory again, and the front end makes none while this one is open.
+struct HangUpIfMemoryLost<'a, D>(&'a Backend<D>);
+
+impl<D> Drop for HangUpIfMemoryLost<'_, D> {
+    fn drop(&mut self) {
+        // The protocol thread finishes its reply, and then finds the end of the stream.
+        if self.0.memory_guard.is_lost()
+            && let Some(stream) = self.0.stream.lock().upgrade()
+            && let Err(error) = stream.shutdown(Shutdown::Read)
+        {
+            tracing::debug!(target: "controlpath", %error, "connection is already closed");
+        }
     }
 }

@@ -20,7 +20,7 @@ pub(crate) type Requests<D> = BackendReqHandler<Mutex<Handler<D>>>;
 
 pub(crate) struct Connection<D> {
     /// Used to poll the socket, and to close it from another thread.
-    pub(crate) stream: UnixStream,
+    pub(crate) stream: Arc<UnixStream>,
     pub(crate) backend: Arc<Backend<D>>,
     /// Only the protocol thread uses this, unless it is parked.
     pub(crate) handler: Arc<Mutex<Handler<D>>>,
@@ -45,6 +45,7 @@ impl<D: BlockDevice> Connection<D> {
     ) -> io::Result<(Self, Requests<D>)> {
         let handler = Arc::new(Mutex::new(Handler::new(Arc::clone(&backend))));
         let requests = BackendReqHandler::from_stream(stream.try_clone()?, Arc::clone(&handler));
+        let stream = backend.share_stream(stream);
         let channel = Channel::default();
         let parking = Parking::new()?;
         Ok((Self { stream, backend, handler, channel, parking }, requests))

@@ -11,10 +11,11 @@ use serde::Serialize;
 use std::collections::HashMap;
 
 /// States of copysets and problems of clients, and what they mean for a guest; worst first.
-const STATES: [(&str, &str); 8] = [
+const STATES: [(&str, &str); 9] = [
     ("stopped", "IO waits"),
     ("full", "no new data"),
     ("io-waits", "IO waits"),
+    ("guest-refused", "its guest is refused"),
     ("data-lost", "IO on some ranges fails"),
     ("unknown", "its chunkservers do not report"),
     ("client-silent", "its client does not report"),

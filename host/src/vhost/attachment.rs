@@ -32,7 +32,9 @@ use ogee_cli_support::shell_words;
 use ogee_client::{IncomingEnd, IncomingVolume, OpStats, OpenMode, Volume, VolumeStats};
 use ogee_common::clock::{self, Instant};
 use ogee_common::id::{AttachEpoch, VolumeId};
-use ogee_common::limits::{BOOT_PROFILE_RECORD_BYTES, VHOST_REATTACH_PAUSE};
+use ogee_common::limits::{
+    BOOT_PROFILE_RECORD_BYTES, CLIENT_REPORT_INTERVAL, VHOST_REATTACH_PAUSE,
+};
 use ogee_common::name::{VolumePath, VolumeRef};
 use ogee_proto::mds;
 use ogee_vhost_blk::{Identity, ServeEnd, VhostBlkStats};
@@ -510,7 +512,7 @@ impl Attachment {
         })
     }
 
-    /// Records each front end that connects, and the attach that a migrated guest triggers.
+    /// Records each front end that connects or is refused, and the attach of a migrated guest.
     async fn note_guests(
         &self,
         context: &DaemonContext,
@@ -527,7 +529,7 @@ impl Attachment {
                 single.note_front_ends(stats).await;
             }
         };
-        tokio::join!(arrival, front_ends);
+        tokio::join!(arrival, front_ends, report_refusals(context, disk, stats));
         std::future::pending().await
     }
 
@@ -592,5 +594,16 @@ impl Attachment {
             throttled: io.throttled,
             kinds: kinds.into(),
         })
+    }
+}
+
+/// Has the cluster's status show what `ogee vhost-blk ls` lists as refused. Never returns.
+async fn report_refusals(context: &DaemonContext, disk: &Disk, stats: &VhostBlkStats) {
+    let is_refused = || stats.refusal().is_some() || disk.refusal().is_some();
+    loop {
+        let reported = is_refused().then(|| context.cluster.report_refusal(disk.id()));
+        while is_refused() == reported.is_some() {
+            tokio::time::sleep(CLIENT_REPORT_INTERVAL).await;
+        }
     }
 }

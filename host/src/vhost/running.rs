@@ -12,6 +12,7 @@ use ogee_cli_support::fail::{self, OrError};
 use ogee_cli_support::logging;
 use ogee_cli_support::open::{close_incoming, close_volume};
 use ogee_client::{BlockDevice, IncomingEnd, IncomingVolume, Volume};
+use ogee_common::id::VolumeId;
 use ogee_common::name::VolumeRef;
 use ogee_vhost_blk::{
     Identity, ServeEnd, ServeError, StopHandle, VhostBlkServer, VhostBlkSocket, VhostBlkStats,
@@ -65,6 +66,13 @@ pub(super) enum Disk {
 }
 
 impl Disk {
+    pub(super) fn id(&self) -> VolumeId {
+        match self {
+            Self::Attached(volume) => volume.attach_info().volume,
+            Self::Incoming(incoming) => incoming.id(),
+        }
+    }
+
     /// The volume, if it is attached.
     pub(super) fn volume(&self) -> Option<Volume> {
         match self {

@@ -49,7 +49,7 @@ pub(crate) fn fate(replicas: &[ReplicaState], members: usize, is_cut_down: bool)
         return CopysetFate::KeepsMajority;
     }
     let left = replicas[..members].iter().filter(|r| !matches!(r, ReplicaState::Dead)).count();
-    match (absent, logs.iter().find(|log| log.whole)) {
+    match (absent, logs.iter().filter(|log| log.whole).min_by_key(|log| log.lacks_files)) {
         (Some(_), _) if 2 * left > members => CopysetFate::KeepsMajority,
         (Some(id), _) => CopysetFate::DependsOn(id),
         (None, Some(best)) => CopysetFate::Survivor(ReplicaId(best.replica)),
@@ -59,7 +59,8 @@ pub(crate) fn fate(replicas: &[ReplicaState], members: usize, is_cut_down: bool)
 
 /// Whether its group could commit nothing without this replica, not even a change of members.
 pub(crate) fn is_in_every_majority(log: &ReplicaLog) -> bool {
-    matches!(&log.voters[..], [set] if set.replicas.len() <= 2 && set.replicas.contains(&log.replica))
+    let [set] = &log.voters[..] else { return false };
+    set.replicas.len() <= 2 && set.replicas.contains(&log.replica)
 }
 
 /// The chunkservers that work in some Raft group, whether they reach the MDS or not.
@@ -83,7 +84,15 @@ mod tests {
 
     fn log(replica: u64, index: u64, voters: &[&[u64]]) -> ReplicaLog {
         let voters = voters.iter().map(|set| VoterSet { replicas: set.to_vec() }).collect();
-        ReplicaLog { replica, term: 1, index, voters, whole: true }
+        ReplicaLog { replica, term: 1, index, voters, whole: true, lacks_files: false }
+    }
+
+    #[test]
+    fn a_replica_that_lacks_files_is_the_last_choice() {
+        let holed = || Runs(ReplicaLog { lacks_files: true, ..log(1, 9, &[OLD]) });
+        assert_eq!(fate(&[holed(), Dead, Dead], 3, false), Survivor(ReplicaId(1)));
+        let learner = Runs(log(4, 8, &[OLD]));
+        assert_eq!(fate(&[holed(), Dead, Dead, learner], 3, false), Survivor(ReplicaId(4)));
     }
 
     #[test]

@@ -220,6 +220,7 @@ impl<D: BlockDevice> PreparedUpgrade<D> {
         let adopted = handler.lock().unwrap_or_else(PoisonError::into_inner).adopt(state);
         let started = adopted.map_err(HandOverError::FrontEnd)?;
         let parking = Parking::new().map_err(io_error("create connection event"))?;
+        let stream = backend.share_stream(stream);
         let connection = Connection { stream, backend, handler, channel, parking };
         Ok(TakenConnection { connection, requests, started })
     }

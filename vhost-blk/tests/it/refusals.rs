@@ -76,7 +76,8 @@ fn a_request_whose_answer_met_lost_memory_stays_in_flight() {
         guest.resize(HALF);
         device.hold(false);
         wait_for_refusal(&server, "guest memory is lost");
-        drop(front);
+        wait::until("the server hangs up", || !server.stats.is_connected());
+        front.get_features().expect_err("closed");
 
         // The memory is back, as when a full file system has room again.
         guest.resize(MEMORY_BYTES);

@@ -317,7 +317,14 @@ impl Copysets {
             let voters =
                 h.group.voter_sets().into_iter().map(|replicas| mds::VoterSet { replicas });
             let whole = is_member && term > 0 && h.store.state().recovery.install_high <= index;
-            mds::ReplicaLog { replica: h.replica.0, term, index, voters: voters.collect(), whole }
+            mds::ReplicaLog {
+                replica: h.replica.0,
+                term,
+                index,
+                voters: voters.collect(),
+                whole,
+                lacks_files: h.store.lacks_files(),
+            }
         };
         self.all().iter().filter(|h| !h.has_failed()).map(log).collect()
     }
@@ -542,6 +549,7 @@ impl Copysets {
                     voters: ids(voters),
                     learners: ids(learners),
                     has_quorum: h.group.has_quorum(),
+                    lacks_files: h.store.lacks_files(),
                     followers: h.group.followers().into_iter().map(|replica| replica.0).collect(),
                     copyset: h.copyset.0,
                     replica: h.replica.0,

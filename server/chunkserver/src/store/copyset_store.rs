@@ -18,13 +18,13 @@ use super::row::Row;
 use super::state::{CopysetState, RowStamp, rows_of};
 use super::throttle::Throttle;
 use ogee_common::id::{CopysetId, LayerId};
-use ogee_common::limits::{CHUNK_BYTES, COPYSETS_PER_CHUNKSERVER_MAX, REPAIR_QUEUE_ROWS_MAX};
+use ogee_common::limits::{CHUNK_BYTES, COPYSETS_PER_CHUNKSERVER_MAX};
 use ogee_disk::meta::KeyValue;
 use ogee_disk::{Batch, Durability, Table};
 use ogee_proto::data::{DropVersionHeader, LayerHeader};
 use ogee_raft::api::Applied;
 use parking_lot::{Mutex, MutexGuard};
-use std::collections::HashMap;
+use std::collections::{BTreeSet, HashMap};
 use std::error::Error;
 use std::ops::Bound;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -256,8 +256,9 @@ impl CopysetStore {
         let store = Arc::clone(self);
         let mut state = blocking(move || {
             let mut state = store.read_checkpoint()?;
-            store.lost_rows(&state)?.into_iter().for_each(|row| state.find(row));
-            state.orphans = store.sweep(&state)?;
+            let files = store.list_files()?;
+            store.lost_rows(&state, &files)?.into_iter().for_each(|row| state.note_lost(row));
+            state.orphans = store.sweep(&state, &files)?;
             Ok(state)
         })
         .await?;
@@ -314,23 +315,38 @@ impl CopysetStore {
         }
     }
 
-    /// The rows whose data file is missing. Fails if the replica has lost too much for a repair,
-    /// so that it is rebuilt.
-    fn lost_rows(&self, state: &CopysetState) -> Result<Vec<RowKey>> {
-        let dir = &self.process.dir;
-        let most = if dir.holds(&directory(self.id)) { REPAIR_QUEUE_ROWS_MAX } else { 0 };
+    /// The versions that have a data file. A folder that cannot be read is an error of the disk,
+    /// and never counts as empty.
+    fn list_files(&self) -> Result<BTreeSet<VersionKey>> {
+        let directory = directory(self.id);
+        self.process.dir.create_dir(&directory)?;
+        let parse = |name: String| {
+            let key = VersionKey::parse_name(&name);
+            if key.is_none() {
+                tracing::warn!(copyset = self.id.0, name, "foreign file in a copyset's directory");
+            }
+            key
+        };
+        Ok(self.process.dir.list(&directory)?.into_iter().filter_map(parse).collect())
+    }
+
+    /// Whether data files were missing at the start, and are not all repaired yet.
+    pub fn lacks_files(&self) -> bool {
+        self.state().lacks_files()
+    }
+
+    /// The rows whose data file is missing. The replica opens however many they are, because it
+    /// may have the last copy of the others.
+    fn lost_rows(&self, state: &CopysetState, files: &BTreeSet<VersionKey>) -> Result<Vec<RowKey>> {
         let mut lost = vec![];
         for (key, version) in state.all_versions() {
-            if dir.holds(&key.file_name(self.id)) {
+            if files.contains(&key) {
                 continue;
             }
             for row in rows_of(version.record.rows).map(|row| key.row(row)) {
                 if self.read_row(row)?.is_some_and(|row| !row.data().is_empty()) {
                     lost.push(row);
                 }
-            }
-            if lost.len() > most {
-                return Err(ChunkStoreError::Record { what: "the folder of its data files" });
             }
         }
         if !lost.is_empty() {
@@ -343,27 +359,15 @@ impl CopysetStore {
     /// Removes files of versions that are not in the checkpoint. Either the process died before
     /// unlinking them, or they are newer and replay recreates them. Keeps and returns files with
     /// shadow data, because the log may refer to them.
-    fn sweep(&self, state: &CopysetState) -> Result<Vec<VersionKey>> {
+    fn sweep(&self, state: &CopysetState, files: &BTreeSet<VersionKey>) -> Result<Vec<VersionKey>> {
         let mut orphans = vec![];
         let dir = &self.process.dir;
-        let directory = directory(self.id);
-        dir.create_dir(&directory)?;
-        for name in dir.list(&directory)? {
-            match VersionKey::parse_name(&name) {
-                Some(key) if state.version(key).is_none() => {
-                    let path = format!("{directory}/{name}");
-                    if dir.open_data(&path)?.size()? > u64::from(CHUNK_BYTES) {
-                        orphans.push(key);
-                    } else {
-                        dir.unlink(&path)?;
-                    }
-                }
-                Some(_) => {}
-                None => tracing::warn!(
-                    copyset = self.id.0,
-                    name,
-                    "foreign file in a copyset's directory"
-                ),
+        for key in files.iter().filter(|key| state.version(**key).is_none()) {
+            let path = key.file_name(self.id);
+            if dir.open_data(&path)?.size()? > u64::from(CHUNK_BYTES) {
+                orphans.push(*key);
+            } else {
+                dir.unlink(&path)?;
             }
         }
         Ok(orphans)

@@ -65,8 +65,10 @@ pub(crate) struct CopysetState {
     pub(crate) loaded: bool,
     /// A Raft snapshot is being installed: nothing is repaired meanwhile.
     pub(crate) installing: bool,
-    /// Rows with bad pages that await repair, at most [`REPAIR_QUEUE_ROWS_MAX`].
+    /// Rows with bad pages that await repair. Only `lost_files` exceed [`REPAIR_QUEUE_ROWS_MAX`].
     repair_queue: BTreeSet<RowKey>,
+    /// Versions whose file was missing at the start, and that still have rows in `repair_queue`.
+    lost_files: BTreeSet<VersionKey>,
     /// Round-robin cursor into `repair_queue`, so that unrepairable rows do not starve the others.
     repair_cursor: Option<RowKey>,
     pub(crate) applied: Applied,
@@ -274,9 +276,26 @@ impl CopysetState {
         }
     }
 
+    /// Queues a row whose data file is missing.
+    pub(crate) fn note_lost(&mut self, key: RowKey) {
+        self.repair_queue.insert(key);
+        self.lost_files.insert(key.version);
+    }
+
+    pub(crate) fn lacks_files(&self) -> bool {
+        !self.lost_files.is_empty()
+    }
+
     /// Takes a row off the repair queue.
     pub(crate) fn note_repaired(&mut self, key: RowKey) {
         self.repair_queue.remove(&key);
+        if !self.awaits_repair(key.version) {
+            self.lost_files.remove(&key.version);
+        }
+    }
+
+    fn awaits_repair(&self, key: VersionKey) -> bool {
+        self.repair_queue.range(key.row(0)..=key.row(u8::MAX)).next().is_some()
     }
 
     /// The number of rows that await repair.
@@ -286,7 +305,7 @@ impl CopysetState {
 
     /// A version's record, with an up-to-date [`VersionRecord::needs_repair`].
     pub(crate) fn record_to_store(&self, key: VersionKey) -> Option<VersionRecord> {
-        let needs_repair = self.repair_queue.range(key.row(0)..=key.row(u8::MAX)).next().is_some();
+        let needs_repair = self.awaits_repair(key);
         Some(VersionRecord { needs_repair, ..self.version(key)?.record })
     }
 

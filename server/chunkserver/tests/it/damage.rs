@@ -5,7 +5,7 @@ use crate::support;
 use ogee_chunkserver::store::key::{
     KIND_APPLIED, TABLE_COPYSET, TABLE_ROW, TABLE_VERSION, copyset_key,
 };
-use ogee_chunkserver::store::{ReadError, VersionKey};
+use ogee_chunkserver::store::{ChunkStoreErrorKind, ReadError, VersionKey};
 use ogee_common::id::{ChunkIndex, VolumeSeq};
 use ogee_disk::{Batch, DiskOp, Durability, Fault, FaultRule, MetaStore};
 use ogee_proto::data::{Command, DropVersionHeader, Status};
@@ -231,7 +231,22 @@ fn a_lost_data_file_is_damage() {
         assert!(is_corrupt(&replica.read_at(1, 0, 4096).await, 0));
         std::fs::remove_dir_all(replica.root().join("chunks")).expect("remove");
         let store = replica.parts().process.copyset(COPYSET);
-        store.load().await.expect_err("without its folder, the replica must be rebuilt");
+        store.load().await.expect("it opens, however much is lost");
+        assert!(store.lacks_files());
+    });
+}
+
+#[test]
+fn a_folder_that_cannot_be_read_is_no_damage() {
+    run(async {
+        let mut replica = with_pages().await;
+        replica.checkpoint().await;
+        let chunks = replica.root().join("chunks");
+        std::fs::rename(&chunks, replica.root().join("away")).expect("rename");
+        // Unlike a lack of permission, a loop stops root too.
+        std::os::unix::fs::symlink("chunks", &chunks).expect("link");
+        let error = replica.parts().process.copyset(COPYSET).load().await.expect_err("unreadable");
+        assert_eq!(error.kind(), ChunkStoreErrorKind::Disk);
     });
 }
 

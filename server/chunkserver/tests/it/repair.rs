@@ -279,6 +279,9 @@ fn a_lost_data_file_is_made_again() {
             read_with_repair(&own, &others, 1, 0, 4 * 4096).await.expect("made again"),
             expected
         );
+        assert!(own.store().lacks_files());
+        own.store().repair_queued(&others).await.expect("no fault");
+        assert!(!own.store().lacks_files());
         own.checkpoint().await;
         own.kill().await;
         assert_eq!(own.read_at(1, 0, 4 * 4096).await.expect("durably"), expected);

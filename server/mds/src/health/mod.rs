@@ -110,6 +110,7 @@ pub(crate) struct ReplicaFacts {
     pub(crate) followers: Vec<ReplicaId>,
     /// It has applied all that its leader had applied this long before its report.
     pub(crate) lag: Duration,
+    pub(crate) lacks_files: bool,
 }
 
 #[derive(Debug, Clone, Default)]
@@ -144,6 +145,8 @@ pub(crate) struct ClientFacts {
     /// The volumes that it has attached for writing.
     pub(crate) volumes: Vec<u64>,
     pub(crate) waiting: Vec<WaitingIo>,
+    /// The volumes whose guest it refuses to serve.
+    pub(crate) refused: Vec<u64>,
     pub(crate) broken_links: Vec<BrokenLink>,
 }
 

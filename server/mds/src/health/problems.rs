@@ -71,6 +71,8 @@ kinds! {
     DiskFull "disk-full" Stalled,
     IoWaits "io-waits" Stalled,
     DataLost "data-lost" AtRisk,
+    GuestRefused "guest-refused" AtRisk,
+    FilesLost "files-lost" AtRisk,
     MetadataOutdated "metadata-outdated" AtRisk,
     ReportsAwaited "reports-awaited" AtRisk,
     LinkBroken "link-broken" AtRisk,
@@ -196,6 +198,15 @@ impl HealthFacts {
                 format!("IO of {paths} has waited for {seconds} s at {name} (ogee why VOLUME)");
             found.push(Problem { volumes: waiting, ..ProblemKind::IoWaits.about(&name, text) });
         }
+        if !client.refused.is_empty() {
+            let text = format!(
+                "{name} refuses the guest of {}, which hangs if it still runs (on that host: \
+                 ogee vhost-blk ls)",
+                self.paths_of(&client.refused)
+            );
+            let volumes = client.refused.clone();
+            found.push(Problem { volumes, ..ProblemKind::GuestRefused.about(&name, text) });
+        }
         if client.presence == Presence::Silent {
             let text = format!(
                 "{name} of {} does not report: it is dead or cut off (if it is dead: ogee volume \
@@ -232,6 +243,9 @@ impl HealthFacts {
         });
         check(ProblemKind::PagesDamaged, "damaged pages that a scrub could not repair", |disk| {
             disk.unrepaired_pages > 0
+        });
+        check(ProblemKind::FilesLost, "lost data files that are not repaired yet", |disk| {
+            disk.replicas.values().any(|replica| replica.lacks_files)
         });
         check(ProblemKind::DiskLow, "too little space for imports and restores", |disk| {
             disk.is_low && !disk.is_full

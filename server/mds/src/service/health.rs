@@ -173,6 +173,7 @@ impl Core {
             client.presence = Presence::Reporting;
             client.description = report.description;
             client.waiting = report.waiting;
+            client.refused = report.refused;
             client.broken_links = report.broken_links;
         }
         Ok(clients.into_values().collect())
@@ -184,6 +185,7 @@ impl Core {
     ) -> Result<mds::ClientReportReply> {
         names::id("client", r.client)?;
         r.description = names::description(&r.description)?;
+        r.refused.truncate(REPORTED_MAX);
         r.waiting.truncate(REPORTED_MAX);
         r.broken_links.truncate(REPORTED_MAX);
         // These reach the operator's terminal and the history.
@@ -321,7 +323,7 @@ impl Core {
     }
 }
 
-/// The paths of the volumes that wait or have a silent client, and of some `others`.
+/// The paths of the volumes that wait, are refused or have a silent client, and of `others`.
 fn troubled_paths(
     tx: &Tx<'_>,
     clients: &[ClientFacts],
@@ -332,6 +334,7 @@ fn troubled_paths(
     let mut paths = BTreeMap::new();
     for id in waiting
         .chain(others)
+        .chain(clients.iter().flat_map(|client| &client.refused))
         .chain(silent.flat_map(|client| &client.volumes))
         .map(|id| VolumeId(*id))
     {

@@ -159,14 +159,15 @@ impl Core {
         self.described(info.await?)
     }
 
-    /// Waits until a client that the rollback detached can no longer write.
+    /// Waits until no client that was detached, now or earlier, can write. Nobody can attach the
+    /// volume before that.
     async fn finish_rollback(&self, info: VolumeInfo, detaches: bool) -> Result<VolumeInfo> {
         if detaches {
             self.clients.ended(info.id, info.epoch);
-            let fenced = |tx: &Tx<'_>| Ok(layers::is_fenced(tx, info.id)?.then_some(()));
-            let what = "fencing the detached client (the rollback is done)";
-            self.wait_for_tasks(what, READY_TIMEOUT, fenced).await?;
         }
+        let fenced = |tx: &Tx<'_>| Ok(layers::is_fenced(tx, info.id)?.then_some(()));
+        let what = "fencing the detached client (the rollback is done)";
+        self.wait_for_tasks(what, READY_TIMEOUT, fenced).await?;
         Ok(info)
     }
 

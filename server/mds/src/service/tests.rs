@@ -586,3 +586,22 @@ async fn a_command_of_a_newer_level_stays_out_of_the_log_until_the_upgrade_is_fi
     assert_eq!(core.log.applied(), applied + 2);
     assert!(matches!(core.refuse_older_build(1), Err(CallError::OlderBuild)));
 }
+
+#[tokio::test(start_paused = true)]
+async fn a_plain_rollback_succeeds_only_when_the_volume_can_be_attached() {
+    let (core, _) = attached_with_snapshot();
+    let volume = core.volume_at("a").expect("there");
+    let ends = Some(ogee_common::id::AttachEpoch(1));
+    core.propose(Command::TakeVolume { volume, ends }).await.expect("taken");
+    let mds = rpc(&core);
+    let request = RollbackVolumeRequest { path: "a".into(), snapshot: "s".into(), detach: false };
+    mds.rollback_volume(attempt(1, &request)).await.expect_err("the client can still write");
+    let tasks = || core.read(|tx| crate::machine::tasks::of_copyset(tx, CopysetId(1))).unwrap();
+    while let Some((task, _)) = tasks().first() {
+        core.propose(Command::TasksDone { done: vec![(*task, CopysetId(1))] }).await.expect("done");
+    }
+    mds.rollback_volume(attempt(1, &request)).await.expect("done");
+    let next =
+        ogee_proto::mds::AttachVolumeRequest { path: "a".into(), client: 2, ..Default::default() };
+    core.attach_volume(next).await.expect("attached");
+}

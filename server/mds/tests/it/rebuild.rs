@@ -99,6 +99,7 @@ impl FakePool {
                     copied_bytes: 0,
                     has_quorum: true,
                     followers: vec![],
+                    lacks_files: false,
                     copyset,
                     replica,
                     leader,

@@ -80,8 +80,8 @@ async fn a_lost_part_of_a_folder_is_not_made_anew() -> Result<()> {
     std::fs::remove_dir_all(data(&cluster, 1).join("chunks"))?;
     wait::until("the end of the chunkserver without chunks", || !is_alive(pid));
     cluster.revive()?;
-    wait::for_value("a rebuild", || {
-        Ok(log_of(&cluster, 1)?.contains("replica deleted").then_some(()))
+    wait::for_value("a repair", || {
+        Ok(log_of(&cluster, 1)?.contains("pages repaired").then_some(()))
     })?;
     wait_rebuilt(&cluster)?;
     ensure!(scrub(&cluster, id_of(&cluster, 1)?)? == [1, 0, 0], "the page is back");

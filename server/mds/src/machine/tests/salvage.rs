@@ -135,7 +135,8 @@ fn lose(b: &mut Bench, lost: &[u32], running: u32, voters: &[u64]) -> Option<Dea
     let all = b.read(|tx| salvage::replicas(tx, COPYSET));
     let replica = all.iter().find(|r| r.chunkserver == running).expect("a replica").replica.0;
     let voters = vec![mds::VoterSet { replicas: voters.into() }];
-    let log = mds::ReplicaLog { replica, term: 1, index: 9, voters, whole: true };
+    let log =
+        mds::ReplicaLog { replica, term: 1, index: 9, voters, whole: true, lacks_files: false };
     let reports =
         calls::ReplicaReports { logs: [(running, vec![log])].into(), ..Default::default() };
     let named: BTreeSet<_> = lost.iter().copied().map(ChunkserverId).collect();
@@ -195,6 +196,7 @@ fn a_living_former_replica_is_a_fallback_until_the_survivor_has_a_partner() {
         |b: &Bench| b.read(|tx| replica_status(tx, COPYSET, fallback)) == ReplicaStatus::Retired;
     let salvaged = || {
         let mut b = bench();
+        b.run(Command::ReplicasCreated { replicas: vec![(COPYSET, fallback)] }).expect("created");
         let survivor = Some(ReplicaId(1));
         let dead =
             vec![DeadCopyset { copyset: COPYSET, conf_epoch: 1, survivor, may_lose_writes: true }];
