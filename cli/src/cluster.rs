@@ -66,7 +66,7 @@ pub(crate) enum ClusterCommand {
         #[arg(long, value_name = "CHUNKSERVER:REPLICA", value_parser = orphans::parse)]
         delete: Option<(u32, u64)>,
     },
-    /// Replicas that are being rebuilt
+    /// Replicas that are being rebuilt, moved, added or removed
     #[command(
         after_help = "Examples:\n  ogee cluster moves\n  ogee cluster moves --watch   # until all is done, with ETA"
     )]
@@ -282,7 +282,7 @@ impl StatusView {
             return "none".to_owned();
         }
         format!(
-            "{} of {} copysets; {} replicas being rebuilt, {} waiting (ogee cluster moves)",
+            "{} of {} copysets; {} moves running, {} waiting (ogee cluster moves)",
             s.copysets_degraded, s.copysets, s.moves, s.moves_waiting
         )
     }

@@ -17,7 +17,7 @@ const STATES: [(&str, &str); 9] = [
     ("io-waits", "IO waits"),
     ("guest-refused", "its guest is refused"),
     ("data-lost", "IO on some ranges fails"),
-    ("unknown", "its chunkservers do not report"),
+    ("unknown", "its replicas do not report or are still starting"),
     ("client-silent", "its client does not report"),
     ("at-risk", "next failure stops IO"),
     ("link-broken", "its client has a broken link"),

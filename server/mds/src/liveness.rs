@@ -6,7 +6,9 @@
 //! is bounded by the number of chunkservers, copysets and clients.
 
 use crate::balance::HandOver;
-use crate::health::{CLIENT_SILENT_AFTER, DaemonFacts, DiskFacts, Presence, ReplicaFacts};
+use crate::health::{
+    CLIENT_SILENT_AFTER, DaemonFacts, DiskFacts, OBSERVATION, Presence, ReplicaFacts, SILENCE_MAX,
+};
 use crate::slow::{LoadHistories, LoadHistory};
 use ogee_common::clock::{self, Instant};
 use ogee_common::id::{ChunkserverId, CopysetId, ReplicaId, Term};
@@ -121,6 +123,21 @@ pub(crate) fn clock_skew_ms(unix_ms: u64) -> i64 {
     if unix_ms == 0 { 0 } else { unix_ms.wrapping_sub(clock::unix_ms()).cast_signed() }
 }
 
+/// A client's last report.
+#[derive(Debug, Clone)]
+pub(crate) struct HeardClient {
+    pub(crate) report: ClientReport,
+    at: Instant,
+    /// When its reports last went on after a gap.
+    resumed: Option<Instant>,
+}
+
+impl HeardClient {
+    pub(crate) fn is_steady(&self) -> bool {
+        self.at.elapsed() < SILENCE_MAX && self.resumed.is_none_or(|at| at.elapsed() > OBSERVATION)
+    }
+}
+
 #[derive(Debug, Default)]
 struct LivenessState {
     loads: LoadHistories,
@@ -133,7 +150,7 @@ struct LivenessState {
     progress: HashMap<(CopysetId, ChunkserverId), ReplicaProgress>,
     /// The replicas in each chunkserver's last heartbeat.
     replicas: HashMap<ChunkserverId, BTreeMap<ReplicaId, ReplicaFacts>>,
-    clients: BTreeMap<u64, (Instant, ClientReport)>,
+    clients: BTreeMap<u64, HeardClient>,
     /// Start of each chunkserver's unbroken run of healthy heartbeats.
     steady: HashMap<ChunkserverId, Instant>,
     /// Chunkservers whose address another one has taken. They count as down without a timeout.
@@ -351,25 +368,36 @@ impl Liveness {
     }
 
     pub(crate) fn note_client(&self, report: ClientReport) {
-        self.0.lock().clients.insert(report.client, (clock::now(), report));
+        let clients = &mut self.0.lock().clients;
+        let at = clock::now();
+        let resumed = match clients.get(&report.client) {
+            Some(before) if at - before.at < SILENCE_MAX => before.resumed,
+            _ => Some(at),
+        };
+        clients.insert(report.client, HeardClient { report, at, resumed });
     }
 
     /// Gives a client that attaches its first volume the time to report.
     pub(crate) fn expect_client(&self, client: u64) {
-        let clients = &mut self.0.lock().clients;
-        let first = || (clock::now(), ClientReport { client, ..ClientReport::default() });
-        let (at, _) = clients.entry(client).or_insert_with(first);
-        *at = clock::now();
+        let at = clock::now();
+        let report = ClientReport { client, ..ClientReport::default() };
+        let first = HeardClient { report, at, resumed: None };
+        self.0.lock().clients.entry(client).or_insert(first).at = at;
     }
 
     /// The recent reports of clients, and the presence of all other clients.
-    pub(crate) fn client_reports(&self) -> (Vec<ClientReport>, Presence) {
+    pub(crate) fn client_reports(&self) -> (Vec<HeardClient>, Presence) {
         let mut state = self.0.lock();
         let is_recent = |at: Instant| at.elapsed() < CLIENT_SILENT_AFTER;
-        state.clients.retain(|_, (at, _)| is_recent(*at));
+        state.clients.retain(|_, heard| is_recent(heard.at));
         let others =
             if state.since.is_none_or(is_recent) { Presence::Awaited } else { Presence::Silent };
-        (state.clients.values().map(|(_, report)| report.clone()).collect(), others)
+        (state.clients.values().cloned().collect(), others)
+    }
+
+    /// Whether replicas of the copyset have reported, but have applied nothing.
+    pub(crate) fn awaits_first_leader(&self, copyset: CopysetId) -> bool {
+        self.0.lock().newest.get(&copyset).is_some_and(|(_, applied)| *applied == 0)
     }
 
     /// A replica's last reported applied index; 0 if it never reported.
@@ -553,6 +581,31 @@ mod tests {
         assert!(live.full().is_empty(), "it is silent");
         live.heard(id, vitals(""));
         assert!(live.full().is_empty());
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_client_that_missed_a_report_is_not_steady_for_a_while() {
+        let live = Liveness::default();
+        let is_steady = || live.client_reports().0[0].is_steady();
+        live.expect_client(1);
+        assert!(is_steady());
+        tokio::time::advance(SILENCE_MAX).await;
+        for _ in 0..=OBSERVATION.as_secs() {
+            assert!(!is_steady());
+            live.note_client(ClientReport { client: 1, ..Default::default() });
+            tokio::time::advance(Duration::from_secs(1)).await;
+        }
+        assert!(is_steady());
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_log_write_that_hangs_counts_as_lag() {
+        let live = Liveness::default();
+        let id = ChunkserverId(1);
+        let hung = Duration::from_secs(20);
+        live.heard(id, vitals(""));
+        live.note_replicas(id, &[CopysetReport::default()], hung);
+        assert_eq!(live.disk_facts(id, String::new()).replicas[&ReplicaId(0)].lag, hung);
     }
 
     #[tokio::test(start_paused = true)]

@@ -45,7 +45,7 @@ pub(crate) enum CopysetState {
     Degraded,
     AtRisk,
     Full,
-    /// None of its chunkservers reports, but there are clients, and none is known to wait.
+    /// It is new; or none of its chunkservers reports, but there are clients and none waits.
     Unknown,
     Stopped,
 }
@@ -130,6 +130,7 @@ impl HealthFacts {
             && members.iter().filter_map(|m| self.report_of(m)).any(|r| r.has_quorum)
             && is_majority(members.len() - count(ReplicaState::Missing), members.len());
         let is_unknown = disks().any(|disk| disk.daemon.presence == Presence::Awaited)
+            || (copyset.is_new && count(ReplicaState::Silent) == 0)
             || (guests_may_run && count(ReplicaState::Silent) == members.len());
         let lacks_replicas = current < members.len().max(copyset.wanted);
         let is_degraded = lacks_replicas || disks().any(|disk| disk.is_out);

@@ -20,7 +20,7 @@ mod tests;
 
 pub(crate) use self::copysets::{CopysetHealth, CopysetState, ReplicaState};
 pub(crate) use self::problems::{Problem, ProblemKind, Severity};
-pub(crate) use self::stop::OBSERVATION;
+pub(crate) use self::stop::{OBSERVATION, SILENCE_MAX};
 
 use crate::machine::row::ReplicaRow;
 use ogee_common::id::{ChunkserverId, CopysetId, ReplicaId};
@@ -90,6 +90,8 @@ pub(crate) struct DiskFacts {
     /// Empty if the disk works.
     pub(crate) error: String,
     pub(crate) is_out: bool,
+    /// An operator has declared it lost for good.
+    pub(crate) is_lost: bool,
     pub(crate) is_full: bool,
     /// The space that is left is kept for guests.
     pub(crate) is_low: bool,
@@ -124,6 +126,8 @@ pub(crate) struct CopysetFacts {
     pub(crate) next_members: Option<Vec<ReplicaRow>>,
     /// As last reported; 0 if unknown.
     pub(crate) leader: ChunkserverId,
+    /// It has had no leader yet, so it holds no data.
+    pub(crate) is_new: bool,
     /// It has gone back in time, and refuses clients until it has caught up with the metadata.
     pub(crate) is_being_salvaged: bool,
 }
@@ -142,6 +146,8 @@ pub(crate) struct MdsFacts {
 pub(crate) struct ClientFacts {
     pub(crate) description: String,
     pub(crate) presence: Presence,
+    /// It has missed no report within [`OBSERVATION`], so what it says about its links is fresh.
+    pub(crate) is_steady: bool,
     /// The volumes that it has attached for writing.
     pub(crate) volumes: Vec<u64>,
     pub(crate) waiting: Vec<WaitingIo>,
@@ -155,6 +161,7 @@ pub(crate) struct ClientFacts {
 pub(crate) struct HealthFacts {
     pub(crate) disks: BTreeMap<ChunkserverId, DiskFacts>,
     pub(crate) copysets: Vec<CopysetFacts>,
+    pub(crate) pools_without_copysets: Vec<String>,
     pub(crate) mds: MdsFacts,
     pub(crate) clients: Vec<ClientFacts>,
     /// Volumes with chunks in a copyset that has no replica left.

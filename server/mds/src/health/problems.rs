@@ -76,12 +76,14 @@ kinds! {
     MetadataOutdated "metadata-outdated" AtRisk,
     ReportsAwaited "reports-awaited" AtRisk,
     LinkBroken "link-broken" AtRisk,
+    DiskLost "disk-lost" AtRisk,
     DiskFailed "disk-failed" AtRisk,
     ChunkserverSilent "chunkserver-silent" AtRisk,
     CopysetsUnknown "copysets-unknown" AtRisk,
     CopysetsAtRisk "copysets-at-risk" AtRisk,
     ReplicasStuck "replicas-stuck" AtRisk,
     PagesDamaged "pages-damaged" AtRisk,
+    NoCopysets "no-copysets" AtRisk,
     TooFewReplicas "too-few-replicas" AtRisk,
     SharedFailureDomain "shared-failure-domain" AtRisk,
     MdsAtRisk "mds-at-risk" AtRisk,
@@ -113,7 +115,7 @@ impl ProblemKind {
     }
 }
 
-fn listed(items: impl IntoIterator<Item: Display>) -> String {
+pub(super) fn listed(items: impl IntoIterator<Item: Display>) -> String {
     let mut items = items.into_iter();
     let shown: Vec<String> = items.by_ref().take(SHOWN_MAX).map(|item| item.to_string()).collect();
     match items.count() {
@@ -237,9 +239,10 @@ impl HealthFacts {
             }
         };
         check(ProblemKind::DiskFull, "FULL, writes of new data wait", |disk| disk.is_full);
+        check(ProblemKind::DiskLost, "declared lost and not replaced yet", |disk| disk.is_lost);
         check(ProblemKind::DiskFailed, "failed disk", |disk| !disk.error.is_empty());
         check(ProblemKind::ChunkserverSilent, "down or cut off from the MDS", |disk| {
-            disk.daemon.presence == Presence::Silent
+            disk.daemon.presence == Presence::Silent && !disk.is_lost
         });
         check(ProblemKind::PagesDamaged, "damaged pages that a scrub could not repair", |disk| {
             disk.unrepaired_pages > 0
@@ -266,7 +269,7 @@ impl HealthFacts {
         let what = "have no leader or no majority of replicas, and IO on them waits \
                     (ogee cluster outage)";
         check(ProblemKind::CopysetsStopped, what, |c| c.state == CopysetState::Stopped);
-        let what = "do not report, but no client is known to wait (ogee cluster outage)";
+        let what = "do not report or are still starting (ogee cluster outage)";
         check(ProblemKind::CopysetsUnknown, what, |c| c.state == CopysetState::Unknown);
         let what = "stop if they lose one more replica (ogee cluster moves)";
         check(ProblemKind::CopysetsAtRisk, what, |c| c.is_at_risk && c.lacks_replicas);
@@ -308,6 +311,13 @@ impl HealthFacts {
             } else if let Some(zone) = self.vital_domain(copyset, |disk| &disk.zone) {
                 *domains.entry(format!("zone {zone}")).or_default() += 1;
             }
+        }
+        for pool in &self.pools_without_copysets {
+            let text = format!(
+                "pool {pool} has no copyset, and takes no data until it has enough disks in \
+                 different zones (ogee pool ls)"
+            );
+            found.push(ProblemKind::NoCopysets.about(pool, text));
         }
         for (pool, replicas) in thin_pools {
             let text = format!(

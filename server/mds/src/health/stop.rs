@@ -1,10 +1,12 @@
 //! Whether daemons may be stopped for a while.
 //!
 //! Invariant: the answer is yes only if each Raft group that the stop touches keeps a majority that
-//! is steady, current and connected, and that every reporting client can reach. So a script that
-//! restarts one host after the other waits long enough.
+//! is steady, current and connected, and that every client can reach. Guests that wait already, or
+//! whose state is unknown, make it no. So a script that restarts one host after the other waits
+//! long enough.
 
-use super::{DaemonFacts, HealthFacts, ReplicaState, is_majority, misses};
+use super::problems::listed;
+use super::{ClientFacts, DaemonFacts, HealthFacts, ReplicaState, is_majority, misses};
 use crate::machine::row::ReplicaRow;
 use ogee_common::id::ChunkserverId;
 use ogee_common::sim::{self, InjectedBug};
@@ -14,8 +16,8 @@ use std::time::Duration;
 /// A fault shows in the facts within this time, even on a link that a client has to probe first.
 /// The caller must wait this long after the question before it believes a yes.
 pub(crate) const OBSERVATION: Duration = Duration::from_secs(6);
-/// A daemon that is silent for longer may just have died.
-const SILENCE_MAX: Duration = Duration::from_secs(2);
+/// A daemon or client that is silent for longer may just have died, or been cut off.
+pub(crate) const SILENCE_MAX: Duration = Duration::from_secs(2);
 /// Below [`OBSERVATION`], so a replica has applied all that was written before the question.
 const LAG_MAX: Duration = Duration::from_secs(3);
 
@@ -38,14 +40,8 @@ impl HealthFacts {
                 let has_all = self.report_of(member).is_some_and(|report| report.lag <= LAG_MAX);
                 has_all && state(member) == ReplicaState::Current
             };
-            // A silent replica may still serve guests if the silent ones are a majority.
-            let is_gone = |member: &ReplicaRow| {
-                let silent = copyset.members.iter().filter(|m| self.report_of(m).is_none());
-                state(member) == ReplicaState::Silent
-                    && !is_majority(silent.count(), copyset.members.len())
-            };
             let check = |members: &Vec<ReplicaRow>| {
-                members.iter().find(|member| is_stopped(member) && !is_gone(member))?;
+                members.iter().find(|member| is_stopped(member))?;
                 let left = members.iter().filter(|m| !is_stopped(m) && is_current(m));
                 let left = left.filter_map(|member| Some(&self.disk_of(member)?.daemon));
                 self.flaw_of(left, members.len())
@@ -66,7 +62,21 @@ impl HealthFacts {
         };
         let flaw = self.mds.quorums.iter().find_map(check);
         objections.extend(flaw.map(|flaw| format!("the MDS would {flaw}")));
+        let members = self.copysets.iter().flat_map(|copyset| &copyset.members);
+        if members.filter_map(|member| self.disk_of(member)).any(|disk| disk.is_full) {
+            objections.push("a disk is full, so writes of new data wait".into());
+        }
+        objections.extend(self.objection_of("IO waits already at", |c| !c.waiting.is_empty()));
+        let is_unheard = |client: &ClientFacts| !client.volumes.is_empty() && !client.is_steady;
+        objections.extend(self.objection_of("recent reports are missing from", is_unheard));
         objections
+    }
+
+    fn objection_of(&self, what: &str, test: fn(&ClientFacts) -> bool) -> Option<String> {
+        let mut clients = self.clients.iter().filter(|client| test(client)).peekable();
+        clients.peek()?;
+        let names = listed(clients.map(|client| format!("client \"{}\"", client.description)));
+        Some(format!("{what} {names}"))
     }
 
     /// Why these members of a group of `size` could not serve on their own.

@@ -42,6 +42,7 @@ fn healthy() -> HealthFacts {
     facts.clients.push(ClientFacts {
         description: "hv".into(),
         presence: Presence::Reporting,
+        is_steady: true,
         volumes: vec![7],
         ..Default::default()
     });
@@ -279,4 +280,42 @@ fn a_refused_guest_is_a_problem() {
     let mut facts = healthy();
     facts.clients[0].refused = vec![7];
     facts.assert_says(Severity::AtRisk, "refuses the guest of vm1");
+}
+
+#[test]
+fn nothing_may_stop_while_a_guest_waits_or_is_not_heard() {
+    let mut facts = healthy();
+    facts.clients[0].is_steady = false;
+    assert!(facts.may_stop().is_empty());
+    facts.clients[0].volumes.clear();
+    assert_eq!(facts.may_stop(), [1, 2, 3], "it has detached and ended");
+    facts.clients[0].waiting = vec![WaitingIo { volume: 7, seconds: 9 }];
+    assert!(facts.may_stop().is_empty());
+}
+
+#[test]
+fn a_silent_host_may_stop_only_if_the_others_can_serve() {
+    let mut facts = healthy();
+    facts.silence(3);
+    facts.replica(1).followers.pop();
+    assert_eq!(facts.may_stop(), [3]);
+    facts.clients[0].broken_links = vec![link_to(1), link_to(2)];
+    assert!(facts.may_stop().is_empty());
+}
+
+#[test]
+fn a_new_copyset_stalls_nobody_before_its_first_election() {
+    let mut facts = healthy();
+    facts.copysets[0].is_new = true;
+    (1..=3).for_each(|n| facts.replica(n).has_quorum = false);
+    facts.assert_says(Severity::AtRisk, "still starting");
+}
+
+#[test]
+fn lost_disks_and_pools_without_copysets_are_named() {
+    let mut facts = healthy();
+    facts.pools_without_copysets = vec!["fast".into()];
+    facts.assert_says(Severity::AtRisk, "pool fast has no copyset");
+    facts.disk(2).is_lost = true;
+    facts.assert_says(Severity::AtRisk, "declared lost and not replaced yet: chunkserver 2");
 }

@@ -10,8 +10,8 @@ use crate::health::{
 use crate::machine::command::Command;
 use crate::machine::events::{EventRow, OpenProblemsRow, RecordedProblem};
 use crate::machine::row::{
-    ChunkserverRow, ClusterRow, DeletedVolumeRow, LostCopysetRow, OutdatedRow, PoolRow, SalvageRow,
-    TaskRow, VolumeRow,
+    ChunkserverRow, ClusterRow, DeletedVolumeRow, LostChunkserverRow, LostCopysetRow, OutdatedRow,
+    PoolRow, SalvageRow, TaskRow, VolumeRow,
 };
 use crate::machine::tx::Tx;
 use crate::machine::{Step, info, namespace, salvage};
@@ -125,12 +125,13 @@ impl Core {
                 host: row.host,
                 zone: row.zone,
                 is_out: known.out,
+                is_lost: self.row::<LostChunkserverRow>(&id)?.is_some(),
                 is_nearly_full: known.room.is_some_and(|room| room.is_nearly_full()),
                 ..self.live.disk_facts(id, row.addr)
             };
             disks.insert(id, disk);
         }
-        let pools: HashMap<_, _> = self.rows::<PoolRow>()?.into_iter().collect();
+        let pools: BTreeMap<_, _> = self.rows::<PoolRow>()?.into_iter().collect();
         let salvages: HashMap<_, _> = self.rows::<SalvageRow>()?.into_iter().collect();
         let mut copysets = vec![];
         for (id, row) in &scene.copysets {
@@ -138,6 +139,8 @@ impl Core {
             let moving = scene.moves.get(id);
             copysets.push(CopysetFacts {
                 id: *id,
+                is_new: row.replicas.iter().all(|member| !member.created)
+                    || self.live.awaits_first_leader(*id),
                 is_being_salvaged: salvages.contains_key(id),
                 pool: pool.name.clone(),
                 wanted: pool.replicas as usize,
@@ -146,6 +149,8 @@ impl Core {
                 leader: self.live.leader(*id).chunkserver,
             });
         }
+        let stocked: BTreeSet<_> = scene.copysets.iter().map(|(_, row)| row.pool).collect();
+        let bare = pools.into_iter().filter(|(id, _)| !stocked.contains(id));
         let clients = self.client_facts()?;
         let volumes_with_losses = self.census()?.with_losses.clone();
         let daemons = self.daemon_versions()?;
@@ -153,6 +158,7 @@ impl Core {
         Ok(HealthFacts {
             disks,
             copysets,
+            pools_without_copysets: bare.map(|(_, pool)| pool.name).collect(),
             mds: self.mds_facts()?,
             paths: self.read(|tx| troubled_paths(tx, &clients, &volumes_with_losses))?,
             volumes_with_losses,
@@ -168,9 +174,12 @@ impl Core {
         let (reports, without_report) = self.live.client_reports();
         let mut clients = self.census()?.writers.clone();
         clients.values_mut().for_each(|client| client.presence = without_report);
-        for report in reports {
+        for heard in reports {
+            let is_steady = heard.is_steady();
+            let report = heard.report;
             let client = clients.entry(report.client).or_default();
             client.presence = Presence::Reporting;
+            client.is_steady = is_steady;
             client.description = report.description;
             client.waiting = report.waiting;
             client.refused = report.refused;

@@ -5,6 +5,7 @@
 //! | disaster | what happens | what must hold |
 //! | --- | --- | --- |
 //! | moved replicas | all replicas of a copyset move to other chunkservers | nobody notices |
+//! | changed pool | the pool goes to between one and five replicas, twice, and back to three | nobody notices |
 //! | old metadata | after such a move all MDS nodes get disks of yesterday, later the newest ones again | guests that run go on; nothing needed is deleted; a new volume reads as zeros |
 //! | empty node, old node | one of three MDS nodes was away when metadata changed; another comes back with an empty disk, or one of yesterday | with an empty disk the two decide nothing that contradicts the third; with an old one as above |
 //! | replaced nodes | MDS nodes are taken out one after the other, dead or alive, and hosts with empty disks join; a removed node may come back first | nobody notices; who was removed has no say |
@@ -40,6 +41,7 @@ pub(crate) const CLONE: Host = 50;
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Disaster {
     MovedReplicas,
+    ChangedPool,
     OldMetadata,
     EmptyNode,
     OldNode,
@@ -49,8 +51,9 @@ pub(crate) enum Disaster {
 }
 
 /// All, by name.
-const ALL: [(&str, Disaster); 7] = [
+const ALL: [(&str, Disaster); 8] = [
     ("moved-replicas", Disaster::MovedReplicas),
+    ("changed-pool", Disaster::ChangedPool),
     ("old-metadata", Disaster::OldMetadata),
     ("empty-node", Disaster::EmptyNode),
     ("old-node", Disaster::OldNode),
@@ -130,6 +133,7 @@ impl DisasterScript<'_> {
             self.faults.note(now, "disaster", &disaster);
             match disaster {
                 Disaster::MovedReplicas => self.moved_replicas(profile == Profile::Disasters)?,
+                Disaster::ChangedPool => self.changed_pool()?,
                 Disaster::OldMetadata => self.old_metadata()?,
                 Disaster::EmptyNode => self.forgetful_node(false)?,
                 Disaster::OldNode => self.forgetful_node(true)?,
@@ -227,6 +231,21 @@ impl DisasterScript<'_> {
         // With faults it may take long: the next task takes back who is out.
         let done = self.ask(Task::MoveReplicas { count }, TIMEOUT_MS / 4, chance)?;
         ensure!(done || chance, "replicas do not move: {}", self.world.tasks().status());
+        Ok(())
+    }
+
+    /// Always with faults by chance, and a change may interrupt the one before.
+    fn changed_pool(&mut self) -> Result<()> {
+        for _ in 0..2 {
+            let count = self.rng.random_range(1..=5);
+            let patience_ms = self.rng.random_range(2_000..15_000);
+            self.say("replicas", &count);
+            self.ask(Task::SetReplicas { count }, patience_ms, true)?;
+        }
+        let plan = self.world.plan();
+        self.faults.heal(&mut self.world.hosts, &plan)?;
+        let is_done = self.ask(Task::SetReplicas { count: 3 }, TIMEOUT_MS, false)?;
+        ensure!(is_done, "the pool does not change: {}", self.world.tasks().status());
         Ok(())
     }
 

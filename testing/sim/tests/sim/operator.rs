@@ -10,7 +10,7 @@
 use crate::net::Host;
 use anyhow::{Context, Result, bail, ensure};
 use bytes::Bytes;
-use ogee_client::{BlockDevice, Cluster, ClusterConfig, IoErrorKind, OpenMode, Volume};
+use ogee_client::{BlockDevice, Cluster, ClusterConfig, OpenMode, Volume};
 use ogee_common::clock;
 use ogee_common::name::VolumeRef;
 use ogee_history::{Layer, Recorded, Recorder, Target};
@@ -47,6 +47,8 @@ pub(crate) enum Task {
     /// Operator: empty some of the chunkservers that have the replicas of a copyset, then take them
     /// back.
     MoveReplicas { count: usize },
+    /// Operator: give the pool this many replicas, and wait until it has them.
+    SetReplicas { count: u32 },
     /// Operator: make a volume, if that is not refused.
     NewVolume,
     /// Operator: take the MDS node of a host out of the cluster.
@@ -159,11 +161,12 @@ async fn open_with_retries(cluster: &Cluster, path: &str, mode: OpenMode) -> Res
     }
 }
 
-/// The whole main of a guest, which pauses for up to `pause_ms` between requests.
+/// The whole main of a guest, which pauses for up to `pause_ms` between requests. Unless it
+/// `grows`, it needs no more space after its first write.
 ///
 /// # Errors
 /// What must not happen: the volume was lost, or cannot be attached.
-pub(crate) async fn guest(args: OperatorArgs, pause_ms: u64) -> Result<()> {
+pub(crate) async fn guest(args: OperatorArgs, pause_ms: u64, grows: bool) -> Result<()> {
     let name = format!("guest-{}", args.number);
     let cluster = connect(args.mds, &name)?;
     let recorder = Recorder::to_file(args.number, &args.file)?;
@@ -174,13 +177,16 @@ pub(crate) async fn guest(args: OperatorArgs, pause_ms: u64) -> Result<()> {
     let sectors = u32::try_from(SIZE_BYTES / 512).context("a small volume")?;
     recorder.layer(made.layer, Layer { volume: made.id, sectors, parent: None })?;
     let mut seen = 0;
+    let mut unwritten_pages = (HOT..sectors).step_by(8);
     loop {
         let device =
             open_with_retries(&cluster, &name, OpenMode::ReadWrite { steal: false }).await?;
         let target = Target::Layer(device.attach_info().layer.0);
         let epoch = device.attach_info().epoch.0;
         let disk = Recorded { device, recorder: recorder.clone(), target, epoch };
-        if seen != 0 {
+        if seen == 0 {
+            kept(disk.write(0, HOT).await?)?;
+        } else {
             args.tasks.done.fetch_max(seen, Ordering::Relaxed);
         }
         let task = loop {
@@ -188,7 +194,14 @@ pub(crate) async fn guest(args: OperatorArgs, pause_ms: u64) -> Result<()> {
             if task.0 > seen && matches!(task.1, Task::Reattach | Task::End) {
                 break task;
             }
-            request_once(&disk, &mut rng).await?;
+            if grows
+                && rng.random_bool(0.3)
+                && let Some(first) = unwritten_pages.next()
+            {
+                kept(disk.write(first, 8).await?)?;
+            } else {
+                request_once(&disk, &mut rng).await?;
+            }
             args.tasks.requests.fetch_add(1, Ordering::Relaxed);
             let pause = rng.random_range(1..pause_ms);
             tokio::time::sleep(Duration::from_millis(pause)).await;
@@ -216,12 +229,7 @@ async fn request_once(disk: &Recorded<Volume>, rng: &mut StdRng) -> Result<()> {
 
 /// Nobody else attaches the volume, and its requests wait for ever: so no error is allowed.
 fn kept(result: Result<(), ogee_client::IoError>) -> Result<()> {
-    match result {
-        Err(error) if error.kind != IoErrorKind::NoSpace => {
-            bail!("a guest that runs lost its volume: {error}: {:?}", error.source)
-        }
-        _ => Ok(()),
-    }
+    result.or_else(|error| bail!("a guest that runs got an error: {error}: {:?}", error.source))
 }
 
 /// The host that listens at an address (`net.rs`).
@@ -273,6 +281,7 @@ impl Operator {
         match task {
             Task::Repair => self.repair().await?,
             Task::MoveReplicas { count } => self.move_replicas(count).await?,
+            Task::SetReplicas { count } => self.set_replicas(count).await,
             Task::NewVolume => self.new_volume().await?,
             Task::RemoveNode { host } => self.remove_node(host).await?,
             Task::End => self.read_everything().await?,
@@ -361,6 +370,18 @@ impl Operator {
             }
         }
         Ok(())
+    }
+
+    async fn set_replicas(&self, count: u32) {
+        let request =
+            m::SetPoolRequest { name: "default".into(), replicas: Some(count), copysets: None };
+        loop {
+            match self.cluster.mds().set_pool(request.clone()).await {
+                Ok(pool) if pool.copysets_changing == 0 => return,
+                other => self.tasks.note(&other),
+            }
+            tokio::time::sleep(5 * RETRY).await;
+        }
     }
 
     async fn are_empty(&self, chunkservers: &[u32]) -> bool {

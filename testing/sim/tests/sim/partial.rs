@@ -2,7 +2,8 @@
 //!
 //! Two guests run on hosts of their own, and an observer with good links asks for the status. The
 //! script knows the true state of the network, and checks in every step:
-//! - A guest that reaches a connected majority with space waits for at most 10 s.
+//! - A guest that reaches a connected majority waits for at most 10 s. While any disk is full, that
+//!   holds only for the guest that needs no new space. No guest ever gets an error.
 //! - Status is not OK while a guest has waited for 15 s.
 //! - Status does not say "stalled" while guests and copysets work.
 //! - After a yes of `ok-to-stop` the host loses power, and the guests go on.
@@ -25,6 +26,8 @@ const NODES: [Host; 3] = [1, 2, 3];
 /// Each shares a machine with the MDS node of the same index.
 const DISKS: [Host; 3] = [11, 12, 13];
 pub(crate) const GUESTS: [Host; 2] = [52, 53];
+/// This one needs new space all the time. The other only overwrites.
+pub(crate) const GROWING_GUEST: Host = 53;
 pub(crate) const OBSERVER: Host = 51;
 
 const SERVED_WITHIN_MS: u64 = 10_000;
@@ -237,7 +240,8 @@ impl PartialScript<'_> {
             let host = guest.host;
             let reaches_majority =
                 |group| connected_pairs(group).any(|(a, b)| reaches(host, a) && reaches(host, b));
-            guest.must_be_served = reaches_majority(DISKS) && !self.has_full_disk;
+            let lacks_space = self.has_full_disk && host == GROWING_GUEST;
+            guest.must_be_served = reaches_majority(DISKS) && !lacks_space;
             guest.can_report = reaches_majority(NODES);
         }
         self.are_copysets_whole = connected_pairs(DISKS).count() == 3;
@@ -263,10 +267,9 @@ impl PartialScript<'_> {
         for host in [NODES[machine], DISKS[machine]] {
             self.world.hosts.power_off(host, &mut |n| self.rng.random_range(0..=n))?;
         }
-        let was_heard: Vec<bool> = self.guests.iter().map(|guest| guest.can_report).collect();
         self.survey();
-        for (guest, was_heard) in self.guests.iter_mut().zip(was_heard) {
-            guest.must_be_served |= was_heard && !self.has_full_disk;
+        for guest in &mut self.guests {
+            guest.must_be_served = true;
         }
         self.pass(SERVED_WITHIN_MS + 1_000)?;
         ensure!(self.seen.lock().asked_ms > self.changed_ms, "the stop has stopped the MDS");

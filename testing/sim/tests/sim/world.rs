@@ -230,7 +230,12 @@ async fn run_operator_and_guest(
         OperatorArgs { number, mds: shared.mds(), seed, file: file.into(), chunkservers, tasks };
     // Partial failures last long, and show with few requests.
     let pause_ms = if shared.plan.clients.is_empty() { 300 } else { 20 };
-    if is_operator { operator::operator(args).await } else { operator::guest(args, pause_ms).await }
+    let grows = host == partial::GROWING_GUEST;
+    if is_operator {
+        operator::operator(args).await
+    } else {
+        operator::guest(args, pause_ms, grows).await
+    }
 }
 
 async fn run_admin(shared: Arc<SharedState>) -> Result<()> {
