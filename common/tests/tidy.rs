@@ -100,6 +100,8 @@ fn unsafe_code_is_contained() {
         "server/disk/src/io.rs",
         "server/disk/src/cold_reads.rs",
         "vhost-blk/src/handover/exchange.rs",
+        // A handler for SIGBUS: docs/internals/guest-memory.md.
+        "vhost-blk/src/memory_guard.rs",
         "vhost-blk/tests/it/independent_driver.rs",
         "testing/sim/tests/sim/entropy.rs",
     ];

@@ -46,7 +46,7 @@ pub struct ChunkserverConfig {
     /// With 0, everything goes through the log.
     #[serde(default = "number::<LARGE_WRITE_KIB>")]
     pub large_write_kib: u32,
-    /// The `host:port` that serves `GET /metrics` for Prometheus (default: off). The endpoint has no
+    /// The `host:port` that serves `GET /metrics` for Prometheus (default: off). It has no
     /// authentication and shows no volume names.
     #[serde(default)]
     pub metrics: Option<Address>,

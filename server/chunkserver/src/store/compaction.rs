@@ -288,7 +288,14 @@ impl CopysetStore {
     ) -> Vec<(u32, NewPage)> {
         for (page, source) in read.bad_pages(run.start) {
             self.report_damage(&source, target.at.chunk.0, page);
-            self.state().find(target.row(row_of(page).0));
+            let copy = target.row(row_of(page).0);
+            let mut state = self.state();
+            if source.version().is_some_and(|version| state.is_file_lost(version)) {
+                // The copy has the same hole, and may outlive the original.
+                state.note_lost(copy);
+            } else {
+                state.find(copy);
+            }
         }
         run.enumerate().filter_map(|(i, page)| Some((page, copy_of(read, i)?))).collect()
     }

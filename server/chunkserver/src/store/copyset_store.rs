@@ -30,7 +30,7 @@ use std::ops::Bound;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
 
-/// Metadata store rows per scan while loading.
+/// Metadata store rows per scan or batch while loading.
 const SCAN_ROWS: usize = 4096;
 
 /// The chunks of one copyset.
@@ -254,14 +254,20 @@ impl CopysetStore {
     /// Loads the last checkpoint, removes files unknown to it, and returns its position. Call once.
     pub async fn load(self: &Arc<Self>) -> Result<Applied> {
         let store = Arc::clone(self);
-        let mut state = blocking(move || {
+        let (mut state, lost) = blocking(move || {
             let mut state = store.read_checkpoint()?;
             let files = store.list_files()?;
-            store.lost_rows(&state, &files)?.into_iter().for_each(|row| state.note_lost(row));
+            let lost = store.find_lost_files(&mut state, &files)?;
             state.orphans = store.sweep(&state, &files)?;
-            Ok(state)
+            Ok((state, lost))
         })
         .await?;
+        // Store the marks before a write or a repair can make one of the files again.
+        for records in lost.chunks(SCAN_ROWS) {
+            let mut batch = Batch::new();
+            self.put_records(&mut batch, std::iter::empty(), records);
+            self.write_batch(batch).await?;
+        }
         let applied = state.applied.clone();
         let mut now = self.state();
         state.log_end = now.log_end;
@@ -330,30 +336,49 @@ impl CopysetStore {
         Ok(self.process.dir.list(&directory)?.into_iter().filter_map(parse).collect())
     }
 
-    /// Whether data files were missing at the start, and are not all repaired yet.
+    /// Whether data files were found missing, and are not all repaired yet.
     pub fn lacks_files(&self) -> bool {
         self.state().lacks_files()
     }
 
-    /// The rows whose data file is missing. The replica opens however many they are, because it
-    /// may have the last copy of the others.
-    fn lost_rows(&self, state: &CopysetState, files: &BTreeSet<VersionKey>) -> Result<Vec<RowKey>> {
-        let mut lost = vec![];
-        for (key, version) in state.all_versions() {
-            if files.contains(&key) {
-                continue;
-            }
-            for row in rows_of(version.record.rows).map(|row| key.row(row)) {
+    /// Queues the rows of lost data files, and returns the records whose mark is not stored yet.
+    /// The replica opens however many they are, because it may have the last copy of the others.
+    fn find_lost_files(
+        &self,
+        state: &mut CopysetState,
+        files: &BTreeSet<VersionKey>,
+    ) -> Result<Vec<(VersionKey, VersionRecord)>> {
+        let records = state.all_versions().map(|(key, version)| (key, version.record));
+        let suspects: Vec<_> =
+            records.filter(|(key, record)| record.file_lost || !files.contains(key)).collect();
+        let mut marked = vec![];
+        for (key, record) in suspects {
+            for row in rows_of(record.rows).map(|row| key.row(row)) {
                 if self.read_row(row)?.is_some_and(|row| !row.data().is_empty()) {
-                    lost.push(row);
+                    state.note_lost(row);
                 }
             }
+            if state.is_file_lost(key) && !record.file_lost {
+                marked.push((key, VersionRecord { file_lost: true, ..record }));
+            }
         }
-        if !lost.is_empty() {
+        if state.lacks_files() {
             let copyset = self.id.0;
             tracing::warn!(copyset, "data files are missing; they are fetched from other replicas");
         }
-        Ok(lost)
+        Ok(marked)
+    }
+
+    /// Marks the file of a version as lost if it had to be created although the version has data.
+    pub(crate) fn note_file_created(&self, _guard: &WriteGuard<'_>, key: VersionKey) {
+        let rows = self.state().version(key).map_or(0, |version| version.record.rows);
+        for row in rows_of(rows).map(|row| key.row(row)) {
+            if !self.pages_with_data(row).is_empty() {
+                let mut state = self.state();
+                state.note_lost(row);
+                state.note_record_changed(key);
+            }
+        }
     }
 
     /// Removes files of versions that are not in the checkpoint. Either the process died before

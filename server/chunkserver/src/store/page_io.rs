@@ -34,7 +34,7 @@ pub(crate) struct PagesRead {
     pub(crate) bytes: BytesMut,
     /// Indexes of pages that failed verification.
     pub(crate) bad: Vec<usize>,
-    /// The bad pages that could not be read at all. Their content in `bytes` is meaningless.
+    /// The bad pages that could not be read, or whose file was lost. Their `bytes` mean nothing.
     pub(crate) unread: Vec<usize>,
 }
 
@@ -147,7 +147,9 @@ impl CopysetStore {
             PageSource::Absent | PageSource::Zero => false,
         };
         let bad: Vec<usize> = (0..sources.len()).filter(is_bad).collect();
-        let unread = bad.iter().copied().filter(is_unread).collect();
+        // The holes of a file that was made again must not pass for unverified bytes.
+        let is_lost = |i: usize| sources[i].version().is_some_and(|v| self.state().is_file_lost(v));
+        let unread = bad.iter().copied().filter(|i| is_unread(i) || is_lost(*i)).collect();
         Ok(PagesRead { sources, bytes, bad, unread })
     }
 
@@ -233,7 +235,7 @@ impl CopysetStore {
 
     pub(crate) fn open_or_create(
         &self,
-        _guard: &WriteGuard<'_>,
+        guard: &WriteGuard<'_>,
         version: VersionKey,
     ) -> Result<(DataFile, bool), DiskError> {
         let dir = &self.process.dir;
@@ -246,6 +248,7 @@ impl CopysetStore {
         // interrupted creation. The B slots are added on demand.
         let created = file.size()? < u64::from(CHUNK_BYTES);
         if created {
+            self.note_file_created(guard, version);
             file.set_size(u64::from(CHUNK_BYTES))?;
         }
         Ok((file, created))

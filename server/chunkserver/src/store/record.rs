@@ -167,13 +167,15 @@ pub struct VersionRecord {
     pub last_index: u64,
     /// A row awaited repair when the record was stored. The next process queues the rows again.
     pub needs_repair: bool,
+    /// The data file was lost. If it exists again, it may have holes where the rows have data.
+    pub file_lost: bool,
 }
 
 impl VersionRecord {
     /// Encodes the record.
     #[must_use]
     pub fn encode(&self, key: &[u8]) -> Vec<u8> {
-        let mut body = vec![FORMAT, u8::from(self.needs_repair)];
+        let mut body = vec![FORMAT, u8::from(self.needs_repair) | u8::from(self.file_lost) << 1];
         body.extend_from_slice(&self.rows.to_le_bytes());
         body.extend_from_slice(&self.last_index.to_le_bytes());
         seal(key, body)
@@ -182,8 +184,10 @@ impl VersionRecord {
     /// Decodes the record.
     pub fn decode(key: &[u8], record: &[u8]) -> Result<Self> {
         unseal("version record", key, record, |fields| {
-            let needs_repair = fields.u8()? == 1;
-            Ok(Self { rows: fields.u16()?, last_index: fields.u64()?, needs_repair })
+            let flags = fields.u8()?;
+            let needs_repair = flags & 1 != 0;
+            let file_lost = flags & 2 != 0;
+            Ok(Self { rows: fields.u16()?, last_index: fields.u64()?, needs_repair, file_lost })
         })
     }
 }

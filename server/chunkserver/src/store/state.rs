@@ -67,7 +67,7 @@ pub(crate) struct CopysetState {
     pub(crate) installing: bool,
     /// Rows with bad pages that await repair. Only `lost_files` exceed [`REPAIR_QUEUE_ROWS_MAX`].
     repair_queue: BTreeSet<RowKey>,
-    /// Versions whose file was missing at the start, and that still have rows in `repair_queue`.
+    /// Versions whose file was found missing, and that still have rows in `repair_queue`.
     lost_files: BTreeSet<VersionKey>,
     /// Round-robin cursor into `repair_queue`, so that unrepairable rows do not starve the others.
     repair_cursor: Option<RowKey>,
@@ -282,6 +282,18 @@ impl CopysetState {
         self.lost_files.insert(key.version);
     }
 
+    pub(crate) fn is_file_lost(&self, key: VersionKey) -> bool {
+        self.lost_files.contains(&key)
+    }
+
+    /// Has the next checkpoint store a version's record. An install needs a clean state, and
+    /// itself stores the records of the files that it writes.
+    pub(crate) fn note_record_changed(&mut self, key: VersionKey) {
+        if !self.installing {
+            self.dirty_versions.insert(key);
+        }
+    }
+
     pub(crate) fn lacks_files(&self) -> bool {
         !self.lost_files.is_empty()
     }
@@ -289,8 +301,8 @@ impl CopysetState {
     /// Takes a row off the repair queue.
     pub(crate) fn note_repaired(&mut self, key: RowKey) {
         self.repair_queue.remove(&key);
-        if !self.awaits_repair(key.version) {
-            self.lost_files.remove(&key.version);
+        if !self.awaits_repair(key.version) && self.lost_files.remove(&key.version) {
+            self.note_record_changed(key.version);
         }
     }
 
@@ -303,10 +315,14 @@ impl CopysetState {
         self.repair_queue.len()
     }
 
-    /// A version's record, with an up-to-date [`VersionRecord::needs_repair`].
+    /// A version's record, with up-to-date flags.
     pub(crate) fn record_to_store(&self, key: VersionKey) -> Option<VersionRecord> {
         let needs_repair = self.awaits_repair(key);
-        Some(VersionRecord { needs_repair, ..self.version(key)?.record })
+        Some(VersionRecord {
+            needs_repair,
+            file_lost: self.is_file_lost(key),
+            ..self.version(key)?.record
+        })
     }
 
     /// Tells running comparisons that the entry at `index` has changed a row.

@@ -35,7 +35,7 @@
 use super::compaction::BASE_SEQ;
 use super::copyset_store::{CopysetStore, LoadedRows, RowLookup, WriteGuard};
 use super::error::{ChunkStoreError, Result};
-use super::key::{ChunkKey, VersionKey, first_page, pages_of_row, row_of, slot_runs};
+use super::key::{ChunkKey, RowKey, VersionKey, first_page, pages_of_row, row_of, slot_runs};
 use super::lookup::{ChunkView, PageSource};
 use super::pages::PageSet;
 use super::process::count;
@@ -362,18 +362,22 @@ impl CopysetStore {
     pub fn needs_space(&self, at: &LayerHeader) -> bool {
         let target = Self::target(at);
         rows_touched(at).any(|row| {
-            let known = self.known_row(&self.state(), &LoadedRows::new(), target.row(row));
-            let data = match known {
-                RowLookup::Absent => PageSet::EMPTY,
-                RowLookup::Row(row) => row.data(),
-                // Treat an unreadable row as empty. The next user of the row reports the error.
-                RowLookup::Unknown => match self.read_row(target.row(row)) {
-                    Ok(Some(row)) => row.data(),
-                    _ => PageSet::EMPTY,
-                },
-            };
-            !pages_in_row(at, row).minus(data).is_empty()
+            !pages_in_row(at, row).minus(self.pages_with_data(target.row(row))).is_empty()
         })
+    }
+
+    /// The pages of a row that hold data. This may block on a metadata read.
+    pub(crate) fn pages_with_data(&self, key: RowKey) -> PageSet {
+        let known = self.known_row(&self.state(), &LoadedRows::new(), key);
+        match known {
+            RowLookup::Absent => PageSet::EMPTY,
+            RowLookup::Row(row) => row.data(),
+            // Treat an unreadable row as empty. The next user of the row reports the error.
+            RowLookup::Unknown => match self.read_row(key) {
+                Ok(Some(row)) => row.data(),
+                _ => PageSet::EMPTY,
+            },
+        }
     }
 
     /// Applies an admitted CopyUp entry. Returns [`ChunkStoreError::Entry`] on a checksum mismatch.

@@ -132,7 +132,7 @@ fn layers_with_merged_seqs() {
 #[test]
 fn versions() {
     let key = VERSION.encode(COPYSET);
-    let version = VersionRecord { rows: 0x8001, last_index: 0x0a0b, needs_repair: false };
+    let version = VersionRecord { rows: 0x8001, last_index: 0x0a0b, ..VersionRecord::default() };
     let record = version.encode(&key);
     golden(&key, &record, "01 00 0180 0b0a000000000000");
     assert_eq!(VersionRecord::decode(&key, &record).expect("decode"), version);

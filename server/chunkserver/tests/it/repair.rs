@@ -270,8 +270,7 @@ fn a_lost_data_file_is_made_again() {
         let (mut own, mut other) = pair().await;
         both(&mut own, &mut other, &zero(1, 4096, 4096)).await;
         own.checkpoint().await;
-        let file = VersionKey::new(LAYER, ChunkIndex(0), VolumeSeq(1)).file_name(COPYSET);
-        std::fs::remove_file(own.root().join(file)).expect("remove");
+        lose_file(&own);
         own.kill().await;
         let others = [Other(Some(other.store()))];
         let expected = [vec![7; 4096], vec![0; 4096], vec![7; 2 * 4096]].concat();
@@ -284,7 +283,85 @@ fn a_lost_data_file_is_made_again() {
         assert!(!own.store().lacks_files());
         own.checkpoint().await;
         own.kill().await;
+        assert!(!own.store().lacks_files());
         assert_eq!(own.read_at(1, 0, 4 * 4096).await.expect("durably"), expected);
+    });
+}
+
+fn lose_file(replica: &Replica) {
+    let file = VersionKey::new(LAYER, ChunkIndex(0), VolumeSeq(1)).file_name(COPYSET);
+    std::fs::remove_file(replica.root().join(file)).expect("remove");
+}
+
+#[test]
+fn a_file_that_is_made_again_in_part_stays_lost() {
+    for is_lost_while_running in [false, true] {
+        run(async {
+            let (mut own, mut other) = pair().await;
+            own.checkpoint().await;
+            // The new process has not opened the file.
+            own.kill().await;
+            lose_file(&own);
+            if !is_lost_while_running {
+                own.kill().await;
+            }
+            both(&mut own, &mut other, &write(1, 4096, vec![7; 4096])).await;
+            if is_lost_while_running {
+                own.checkpoint().await;
+            }
+            own.kill().await;
+            assert!(own.store().lacks_files());
+            own.confirm_alone().await;
+            assert!(own.store().lacks_files());
+            own.store().repair_queued(&[Other(Some(other.store()))]).await.expect("no fault");
+            assert!(!own.store().lacks_files());
+            assert_eq!(own.read_at(1, 0, 4 * 4096).await.expect("repaired"), [7; 4 * 4096]);
+        });
+    }
+}
+
+#[test]
+fn a_merge_passes_the_loss_of_a_file_on() {
+    run(async {
+        let (mut own, _) = pair().await;
+        own.apply(&write(2, 0, vec![6; 4096])).await;
+        own.checkpoint().await;
+        lose_file(&own);
+        own.kill().await;
+        let [after, seq, next] = [0, 1, 2].map(VolumeSeq);
+        let order = ogee_proto::data::DropVersionHeader { layer: LAYER, after, seq, next };
+        own.apply(&merge_chunk(order)).await;
+        own.checkpoint().await;
+        own.kill().await;
+        assert_eq!(own.store().versions().len(), 1);
+        assert!(own.store().lacks_files());
+    });
+}
+
+/// A replica that has nobody to ask believes its unverified pages.
+#[test]
+fn the_holes_of_a_file_that_is_made_again_are_never_data() {
+    run(async {
+        let (mut own, _) = pair().await;
+        own.checkpoint().await;
+        // Page 0 is unverified before the loss.
+        own.apply(&write(1, 512, vec![9; 512])).await;
+        own.kill().await;
+        own.apply(&write(1, 512, vec![9; 512])).await;
+        own.checkpoint().await;
+        lose_file(&own);
+        for _ in 0..2 {
+            own.kill().await;
+            // Replay makes the file again, and then writes into the hole at page 1.
+            own.apply(&write(1, 8192, vec![9; 4096])).await;
+            own.apply(&write(1, 4096 + 512, vec![9; 512])).await;
+            own.confirm_alone().await;
+            for page in [0, 1, 3] {
+                let read = read_with_repair(&own, &[], 1, page * 4096, 512).await;
+                assert!(is_corrupt(&read, page), "page {page}: {read:?}");
+            }
+            assert_eq!(own.read_at(1, 8192, 4096).await.expect("written whole"), [9; 4096]);
+        }
     });
 }
 

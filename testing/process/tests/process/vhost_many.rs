@@ -864,6 +864,12 @@ fn guests_go_on_when_their_daemon_is_restarted_after_a_recovery_of_the_metadata(
     cluster.shut_down()
 }
 
+fn refusal_in_status(cluster: &Cluster) -> Result<Option<String>> {
+    let status = cluster.json(&["status"])?;
+    let problems = status["problems"].as_array().context("problems")?;
+    Ok(problems.iter().find(|p| p["kind"] == "guest-refused").map(|p| p["text"].to_string()))
+}
+
 #[test]
 #[ignore = "system test"]
 fn a_front_end_that_shrinks_its_memory_is_refused_visibly_and_alone() -> Result<()> {
@@ -901,12 +907,15 @@ fn a_front_end_that_shrinks_its_memory_is_refused_visibly_and_alone() -> Result<
     let reason = listed["reason"].as_str().context("a reason")?;
     ensure!(reason.contains("but needs") && reason.contains("boot it again"), "{listed}");
     disk.finish()?;
+    let text = wait::for_value("status shows the refusal", || refusal_in_status(&cluster))?;
+    ensure!(text.contains("bad, which hangs") && !text.contains("good"), "{text}");
 
     let booted = Guest::new();
     let mut front = connect(&host.socket("bad"), &booted);
     Ring::start(&mut front, &booted, 0, FEATURES).call(IN, 0, &[(data, 4096, WRITE)], false);
     ensure!(booted.bytes(data, PAGE_LEN) == [7; PAGE_LEN], "lost memory was written");
     ensure!(host.listed("bad")?["state"] == "serving");
+    wait::for_value("its end", || Ok(refusal_in_status(&cluster)?.is_none().then_some(())))?;
     host.json(&["detach", "bad", "--force"])?;
     wait::until("the end of the log", || daemon.output().contains("no longer served"));
     let log = daemon.output().text();
