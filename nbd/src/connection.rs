@@ -19,7 +19,7 @@ use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
-use tokio::sync::watch;
+use tokio::sync::{Semaphore, watch};
 
 /// Minimum read size, so that one read gets the first options and reveals plaintext after STARTTLS.
 /// Plaintext that arrives later breaks the TLS handshake.
@@ -62,6 +62,8 @@ pub(crate) struct WorkerContext<D> {
     pub(crate) handshake_timeout: Duration,
     pub(crate) tls: Option<NbdTls>,
     pub(crate) counters: Arc<Counters>,
+    /// Shared by all threads; see `flow.rs`.
+    pub(crate) spare_shares: Arc<Semaphore>,
     /// True when the server stops.
     pub(crate) stop: watch::Receiver<bool>,
 }
@@ -73,8 +75,9 @@ impl<D: BlockDevice> WorkerContext<D> {
             let device = export.device.renewed().await?;
             let sector_bytes = device.info().sector_bytes;
             let order = export.order.clone();
+            let succession = export.succession.clone();
             let changed_since = export.changed_since.clone();
-            Some(OpenExport { device, sector_bytes, order, changed_since })
+            Some(OpenExport { device, sector_bytes, order, succession, changed_since })
         });
         futures_util::future::join_all(renewed).await
     }
@@ -136,7 +139,8 @@ async fn run<D: BlockDevice>(
     let name = &infos[agreed.export].name;
     let tls = stream.is_tls();
     tracing::info!(target: "controlpath", peer, export = name, framing = ?agreed.framing, tls, "NBD client attached");
-    let transmission = Transmission::new(stream, agreed, input, &thread.counters);
+    let transmission =
+        Transmission::new(stream, agreed, input, &thread.counters, &thread.spare_shares);
     let renewed = renewed.swap_remove(agreed.export);
     let ended =
         transmission.run(renewed.as_ref().unwrap_or(&thread.exports[agreed.export]), stop).await;

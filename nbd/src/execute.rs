@@ -10,6 +10,7 @@ use crate::context::{self, ContextExtents, StatusExtent};
 use crate::odd_range;
 use crate::reply::RequestOutcome;
 use crate::request::{Command, RequestRefusal};
+use crate::succession::Succession;
 use crate::wire::Errno;
 use bytes::{Bytes, BytesMut};
 use futures_util::StreamExt;
@@ -30,6 +31,8 @@ pub(crate) struct OpenExport<D> {
     pub(crate) sector_bytes: u32,
     /// Shared by all threads.
     pub(crate) order: Arc<WriteOrder>,
+    /// Shared by all threads.
+    pub(crate) succession: Arc<Succession>,
     /// The snapshot of each `ogee:changed:` context, in order.
     pub(crate) changed_since: Vec<SnapshotPosition>,
 }
@@ -143,6 +146,8 @@ async fn call<D: BlockDevice>(
             read_ahead(device, sectors.start, sectors.end - sectors.start).await?;
         }
         Command::BlockStatus { offset, len, one, contexts } => {
+            // A reported hole is as good as a read of zeros.
+            export.order.ready_to_read(offset..offset + len).await;
             let mut reported = Vec::new();
             for context in contexts.iter() {
                 let extents_max = if one { 1 } else { NBD_EXTENTS_MAX };
@@ -269,6 +274,7 @@ mod tests {
             device: device.clone(),
             sector_bytes: 512,
             order: Arc::default(),
+            succession: Arc::default(),
             changed_since: vec![],
         };
         let zeroes = |offset, len| Command::WriteZeroes { offset, len, allocate: true };

@@ -11,6 +11,8 @@
 //! | `context.rs` | metadata contexts: allocation, changes since snapshots |
 //! | `protection.rs` | options allowed before TLS (drawing) |
 //! | `transmission.rs` | requests in, work in flight, replies out |
+//! | `flow.rs` | how many requests a connection takes |
+//! | `succession.rs` | a new connection waits for what dead clients left |
 //! | `request.rs` | request decoding and validation (fuzzed) |
 //! | `execute.rs` | runs one request against the device |
 //! | `odd_range.rs` | unaligned ranges |
@@ -29,6 +31,7 @@ pub mod client;
 mod connection;
 mod context;
 mod execute;
+mod flow;
 mod handshake;
 pub mod kernel;
 mod listen;
@@ -40,6 +43,7 @@ mod request;
 mod server;
 mod stats;
 mod stream;
+mod succession;
 mod transmission;
 pub mod wire;
 

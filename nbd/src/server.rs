@@ -7,11 +7,13 @@
 
 use crate::connection::{WorkerContext, serve};
 use crate::execute::OpenExport;
+use crate::flow::SPARE_SHARES;
 use crate::handshake::ExportInfo;
 use crate::listen::{ListenError, ListenOn, Listener};
 use crate::protection::TlsOffer;
 use crate::stats::NbdStats;
 use crate::stream::Accepted;
+use crate::succession::Succession;
 use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
 use ogee_client::{BlockDevice, SnapshotPosition, WriteOrder};
@@ -251,10 +253,12 @@ impl<D: BlockDevice> NbdServer<D> {
     /// [`ServeError::Thread`], and [`ServeError::NotDrained`] after a stop.
     pub async fn run(self, stop: impl Future<Output = ()>) -> Result<(), ServeError> {
         let (stopping, stopped) = watch::channel(false);
-        let orders: Vec<Arc<WriteOrder>> = self.exports.iter().map(|_| Arc::default()).collect();
+        let orders: Vec<_> = self.exports.iter().map(|_| Default::default()).collect();
+        let spare_shares = Arc::new(Semaphore::new(SPARE_SHARES));
         let mut workers = vec![];
         for number in 0..self.config.threads {
-            let worker = ServerWorker::start(number, self.thread(number, &orders, &stopped));
+            let worker =
+                ServerWorker::start(number, self.thread(number, &orders, &spare_shares, &stopped));
             workers.push(worker.map_err(ServeError::Thread)?);
         }
         let slots = Arc::new(Semaphore::new(self.config.connections_max));
@@ -280,13 +284,15 @@ impl<D: BlockDevice> NbdServer<D> {
     fn thread(
         &self,
         number: usize,
-        orders: &[Arc<WriteOrder>],
+        orders: &[(Arc<WriteOrder>, Arc<Succession>)],
+        spare_shares: &Arc<Semaphore>,
         stop: &watch::Receiver<bool>,
     ) -> WorkerContext<D> {
-        let open = |(export, order): (&Export<D>, &Arc<WriteOrder>)| OpenExport {
+        let open = |(export, (order, succession)): (&Export<D>, &(_, _))| OpenExport {
             device: export.device.for_thread(),
             sector_bytes: export.device.info().sector_bytes,
-            order: order.clone(),
+            order: Arc::clone(order),
+            succession: Arc::clone(succession),
             changed_since: export.changed_since.iter().map(|(_, position)| *position).collect(),
         };
         let info = |export: &Export<D>| {
@@ -306,6 +312,7 @@ impl<D: BlockDevice> NbdServer<D> {
             handshake_timeout: self.config.handshake_timeout,
             tls: self.config.tls.clone(),
             counters: self.stats.thread(number),
+            spare_shares: spare_shares.clone(),
             stop: stop.clone(),
         }
     }

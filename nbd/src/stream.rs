@@ -13,7 +13,7 @@ use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::net::sockopt::set_socket_send_buffer_size_force;
 use socket2::{SockRef, TcpKeepalive};
 use std::io::{self, IoSlice};
-use std::os::fd::AsFd;
+use std::os::fd::{AsFd, BorrowedFd};
 use std::pin::Pin;
 use std::task::{Context, Poll};
 use tokio::io::{AsyncRead, AsyncWrite, BufReader, ReadBuf};
@@ -116,11 +116,21 @@ impl Stream {
             Socket::Left(tcp) => (tcp.as_fd(), PollFlags::RDHUP),
             Socket::Right(unix) => (unix.as_fd(), PollFlags::empty()),
         };
-        let now = Timespec { tv_sec: 0, tv_nsec: 0 };
-        // HUP and ERR are reported even with no events requested. A failed poll counts as open.
-        let mut look = [PollFd::from_borrowed_fd(fd, events)];
-        poll(&mut look, Some(&now)).is_ok_and(|reported| reported > 0)
+        reports(fd, events)
     }
+
+    /// Whether a TCP socket holds input. It may even after a read was pending: the runtime learns
+    /// of input late, and makes a busy task yield.
+    pub(crate) fn has_tcp_input(&self) -> bool {
+        matches!(self.socket(), Some(Socket::Left(tcp)) if reports(tcp.as_fd(), PollFlags::IN))
+    }
+}
+
+/// HUP and ERR are reported even with no events requested. A failed poll reports nothing.
+fn reports(fd: BorrowedFd<'_>, events: PollFlags) -> bool {
+    let now = Timespec { tv_sec: 0, tv_nsec: 0 };
+    let mut look = [PollFd::from_borrowed_fd(fd, events)];
+    poll(&mut look, Some(&now)).is_ok_and(|reported| reported > 0)
 }
 
 impl AsyncRead for Stream {

@@ -15,12 +15,13 @@
 //! - A client that hangs up may retry elsewhere at once, so requests it left in the socket or
 //!   buffer must never run. We check for a hang-up after entering the write order and before
 //!   starting them. A UNIX socket shows a hang-up immediately.
-//! - Reading pauses at `NBD_CONNECTION_BYTES_MAX` or `NBD_CONNECTION_REQUESTS_MAX`. A payload is a
-//!   slice of the receive buffer.
+//! - Reading starts when older connections have settled (`succession.rs`), and pauses at the limits
+//!   of `flow.rs`. A payload is a slice of the receive buffer.
 //! - Shutdown accepts no more requests and closes the connection. An unanswered request never ran.
 
 use crate::connection::{ConnectionError, io_error};
 use crate::execute::{OpenExport, RequestWork, execute, failed};
+use crate::flow::{FlowControl, Load, TICK};
 use crate::handshake::Agreement;
 use crate::reply::{Replies, ReplyTo, RequestOutcome};
 use crate::request::{Command, RequestHeader, check};
@@ -31,16 +32,13 @@ use bytes::{Buf, BytesMut};
 use futures_util::stream::{FuturesUnordered, StreamExt};
 use ogee_client::BlockDevice;
 use ogee_common::clock;
-use ogee_common::limits::{
-    NBD_CONNECTION_BYTES_MAX, NBD_CONNECTION_REQUESTS_MAX, NBD_READ_BYTES, NBD_READ_BYTES_MAX,
-};
+use ogee_common::limits::{NBD_READ_BYTES, NBD_READ_BYTES_MAX};
 use std::future::poll_fn;
 use std::io;
 use std::pin::{Pin, pin};
 use std::task::{Context, Poll};
-use std::time::Duration;
 use tokio::io::{AsyncReadExt, AsyncWrite};
-use tokio::sync::watch;
+use tokio::sync::{Semaphore, watch};
 use tokio::time::MissedTickBehavior;
 use tokio_util::sync::CancellationToken;
 
@@ -48,8 +46,6 @@ use tokio_util::sync::CancellationToken;
 const SPARE_BYTES_MIN: usize = 4096;
 /// A new buffer holds this many writes of the most recent size.
 const WRITES_IN_BUFFER: usize = 8;
-/// How often a connection that reads no requests checks whether its client has hung up.
-const HANG_UP_POLL: Duration = Duration::from_secs(1);
 
 /// What the connection keeps of a request until it answers it.
 struct RequestReceipt {
@@ -82,6 +78,9 @@ pub(crate) struct Transmission<'a> {
     unflushed: bool,
     /// Payload bytes of requests in flight.
     held: usize,
+    flow: FlowControl<'a>,
+    /// Older connections have not settled yet.
+    awaits_older: bool,
     /// Once set, no more requests are read.
     closing: Option<Result<(), ConnectionError>>,
     counters: &'a Counters,
@@ -96,8 +95,11 @@ impl<'a> Transmission<'a> {
         agreed: Agreement,
         input: BytesMut,
         counters: &'a Counters,
+        spare_shares: &'a Semaphore,
     ) -> Self {
         Self {
+            flow: FlowControl::new(spare_shares, stream.is_tcp()),
+            awaits_older: true,
             stream,
             agreed,
             input,
@@ -118,8 +120,11 @@ impl<'a> Transmission<'a> {
         mut stop: watch::Receiver<bool>,
     ) -> Result<(), ConnectionError> {
         let gone = CancellationToken::new();
-        let mut hang_up_poll = tokio::time::interval(HANG_UP_POLL);
-        hang_up_poll.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        let mut ticks = tokio::time::interval(TICK);
+        ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        ticks.reset();
+        let (mut successors, older_settled) = export.succession.join(!self.agreed.read_only);
+        let mut older_settled = pin!(older_settled);
         let mut stopped = pin!(async move {
             // A dropped sender also means that the server has stopped.
             let _ = stop.wait_for(|stop| *stop).await;
@@ -137,6 +142,9 @@ impl<'a> Transmission<'a> {
                 if self.closing.is_none() && stopped.as_mut().poll(cx).is_ready() {
                     self.closing = Some(Ok(()));
                 }
+                self.awaits_older =
+                    self.awaits_older && older_settled.as_mut().poll(cx).is_pending();
+                let is_awaited = successors.poll_any(cx, self.flow.traffic()) && !self.awaits_older;
                 let mut progress = self.poll_send(cx);
                 while self.takes_requests(in_flight.len() + fresh.len()) {
                     match self.next(export) {
@@ -167,13 +175,21 @@ impl<'a> Transmission<'a> {
                         )
                     });
                 }
-                if !in_flight.is_empty() && !self.takes_requests(in_flight.len()) {
-                    while hang_up_poll.poll_tick(cx).is_ready() {
-                        if !self.disconnected && self.stream.is_cut() {
-                            self.close(Err(ConnectionError::Cut { requests: in_flight.len() }));
-                            gone.cancel();
-                        }
-                    }
+                let requests = in_flight.len();
+                if !self.flow.has_room(self.load(requests)) {
+                    self.flow.paused();
+                }
+                let is_tick = ticks.poll_tick(cx).is_ready();
+                if (is_tick || is_awaited) && self.is_abandoned(requests) {
+                    self.close(Err(ConnectionError::Cut { requests }));
+                    gone.cancel();
+                }
+                if is_tick {
+                    self.tick(requests, is_awaited);
+                    progress = true;
+                }
+                if is_awaited && let Some(traffic) = self.settled_traffic(requests) {
+                    successors.release(traffic);
                 }
                 if !progress {
                     let is_sent = self.replies.bytes() == 0 && !self.unflushed;
@@ -187,10 +203,40 @@ impl<'a> Transmission<'a> {
         self.closing.take().unwrap_or(Ok(()))
     }
 
+    fn load(&self, requests: usize) -> Load {
+        Load { requests, bytes: self.held + self.replies.bytes() }
+    }
+
     fn takes_requests(&self, in_flight: usize) -> bool {
-        self.closing.is_none()
-            && in_flight < NBD_CONNECTION_REQUESTS_MAX
-            && self.held + self.replies.bytes() < NBD_CONNECTION_BYTES_MAX
+        self.closing.is_none() && !self.awaits_older && self.flow.has_room(self.load(in_flight))
+    }
+
+    /// Whether the client has hung up without DISC, while the connection waits and does not read.
+    fn is_abandoned(&self, in_flight: usize) -> bool {
+        (in_flight > 0 || self.awaits_older)
+            && !self.takes_requests(in_flight)
+            && !self.disconnected
+            && self.stream.is_cut()
+    }
+
+    fn tick(&mut self, in_flight: usize, is_awaited: bool) {
+        let has_unsent = self.replies.bytes() > 0;
+        let may_borrow = self.closing.is_none() && !has_unsent;
+        self.flow.tick(self.load(in_flight), !self.takes_requests(in_flight), may_borrow);
+        // A client that takes no replies must not keep all new ones out.
+        if is_awaited && has_unsent && self.flow.is_long_stalled() {
+            self.cannot_send(io::ErrorKind::TimedOut.into());
+        }
+    }
+
+    /// The newer connections that arrived at or before this much traffic may go on.
+    fn settled_traffic(&self, in_flight: usize) -> Option<u64> {
+        let is_cut = self.stream.is_cut();
+        if self.closing.is_some() {
+            (in_flight == 0 || !is_cut).then_some(u64::MAX)
+        } else {
+            self.flow.settled_traffic(self.stream.has_tcp_input()).filter(|_| !is_cut)
+        }
     }
 
     fn answer(&mut self, to: ReplyTo, taken: RequestStart, outcome: RequestOutcome) {
@@ -270,7 +316,7 @@ impl<'a> Transmission<'a> {
             Poll::Pending => return false,
             Poll::Ready(Ok(0)) if self.input.is_empty() => self.close(Ok(())),
             Poll::Ready(Ok(0)) => self.close(Err(ConnectionError::Truncated)),
-            Poll::Ready(Ok(_)) => {}
+            Poll::Ready(Ok(bytes)) => self.flow.received(bytes),
             // A close arrives as a reset if the client left data unread, or from some proxies.
             // Between requests, that is just a client that has left.
             Poll::Ready(Err(error))
@@ -294,6 +340,7 @@ impl<'a> Transmission<'a> {
                 Poll::Pending => return progress,
                 Poll::Ready(Ok(bytes)) if bytes > 0 => {
                     self.replies.sent(bytes);
+                    self.flow.sent(bytes);
                     self.unflushed = true;
                 }
                 Poll::Ready(other) => {

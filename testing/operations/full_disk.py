@@ -3,26 +3,29 @@ writes again when it gets new hosts."""
 
 from hosts import Host, attempt, cluster, ogee, say, scenario, text, wait_for, wait_for_balance
 
+# As on a disk of real size, the disk is low (88 %) only after it is nearly full (85 %).
+RESERVE = 30 << 20
+
 
 def complaints():
-    """On a busy machine a disk may really be slow, and guests can write to one that is low."""
-    return [p for p in ogee("status")["problems"] if p["kind"] not in ("disk-slow", "disk-low")]
+    """On a busy machine a disk may really be slow."""
+    return [p for p in ogee("status")["problems"] if p["kind"] != "disk-slow"]
 
 
 def story():
-    hosts = cluster(size="1G", copysets=8)
+    hosts = cluster(size="1G", copysets=8, reserve=RESERVE)
     ogee("volume create data --size 384M")
     ogee("bench data --prefill --rw read --bs 1M --runtime 1")
     content = ogee("checksum data")["sha256"]
     for host in hosts:
-        host.fill(97)
+        host.fill(98)
     wait_for("full disks", lambda: ogee("status")["chunkservers_full"] == 3)
     wait_for("a full volume", lambda: [v["state"] for v in ogee("cluster outage")] == ["full"])
     ogee("volume create more --size 16M")
     write = "bench more --prefill --rw read --runtime 1 --bs 1M"
     assert attempt(write).returncode != 0
 
-    hosts += [Host(number, 1, "1G").start() for number in (4, 5)]
+    hosts += [Host(number, 1, "1G", RESERVE).start() for number in (4, 5)]
     wait_for("space everywhere", lambda: not complaints())
     wait_for_balance()
     ogee(write)

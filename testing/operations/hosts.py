@@ -174,7 +174,7 @@ class Daemon:
 class Host:
     """Host `number` is 10.0.0.number. It has one disk: a tmpfs of `size`, or else a folder."""
 
-    def __init__(self, number, mds_nodes, size=None):
+    def __init__(self, number, mds_nodes, size=None, reserve=None):
         self.name, self.ip = f"node{number}", f"10.0.0.{number}"
         sh(f"""ip netns add {self.name}
             ip link add {self.name} type veth peer name eth0 netns {self.name}
@@ -186,7 +186,7 @@ class Host:
             metrics = "{self.ip}:{DISK_METRICS}"
             mds = {json.dumps(nodes)}
             zone = "{self.name}"
-            host = "{self.name}"\n""")
+            host = "{self.name}"\n""" + (f"reserve_bytes = {reserve}\n" if reserve else ""))
         if size:
             sh(f"mount -t tmpfs -o size={size} none {self.disk.data}")
         self.daemons = [self.disk]
@@ -224,9 +224,9 @@ class Host:
         return wait_for(f"the disk of {self.name}", poll)[-1]
 
 
-def cluster(hosts=3, mds_nodes=1, size=None, copysets=16):
+def cluster(hosts=3, mds_nodes=1, size=None, copysets=16, reserve=None):
     """Starts hosts, and makes the pool `default` of their disks."""
-    started = [Host(n + 1, mds_nodes, size).start() for n in range(hosts)]
+    started = [Host(n + 1, mds_nodes, size, reserve).start() for n in range(hosts)]
     for host in started:
         host.listed()
     ogee(f"pool create default --copysets {copysets}")

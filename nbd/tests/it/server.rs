@@ -52,6 +52,17 @@ impl HeldDevice {
         wait::until_async("writes at the device", arrived).await;
     }
 
+    /// Waits for `work` while the server's clock runs fast.
+    async fn hurry<T>(&self, work: impl Future<Output = T>) -> T {
+        let mut work = Box::pin(wait::watched("the server", work));
+        loop {
+            tokio::select! {
+                done = &mut work => return done,
+                () = self.advance_server_clock(Duration::from_secs(1)) => {}
+            }
+        }
+    }
+
     /// Moves the clock of a server with one thread forward.
     async fn advance_server_clock(&self, time: Duration) {
         let advance = async move {
@@ -456,6 +467,110 @@ async fn a_dead_tcp_clients_write_never_changes_what_its_successor_has_read() {
         assert_eq!(successor.reply(512).await, (2, 0, content.clone()));
         running.end().await;
         assert_eq!(device.inner.read(4096, 512).await.unwrap().to_vec(), content);
+    }
+}
+
+/// A server with one thread, so that a test can move its clock, and a client of it over TCP.
+async fn start_with_tcp_client(device: &HeldDevice) -> (Running, Client) {
+    let running = start(vec![("disk", device.clone())], |config| {
+        config.threads = 1;
+        config.listen.push(ListenOn::Tcp("127.0.0.1:0".parse().unwrap()));
+    });
+    let stream = Box::new(tokio::net::TcpStream::connect(running.tcp[0]).await.unwrap());
+    stream.set_nodelay(true).unwrap();
+    (running, Client::greeted_on(stream, Form::Structured).await.go("disk").await)
+}
+
+/// The client stays silent, as if its host had died. Nine shares are all that it can get.
+#[tokio::test]
+async fn a_dead_tcp_clients_unread_write_runs_before_its_successors() {
+    for shares in [1, 9] {
+        let device = HeldDevice::new(MemoryDevice::new(SIZE));
+        let (running, mut dead) = start_with_tcp_client(&device).await;
+        let count = shares * NBD_CONNECTION_REQUESTS_MAX;
+        let taken = async |count: usize| {
+            wait::until_async("the requests", || running.stats.now().in_flight >= count as u64)
+                .await;
+        };
+        dead.send(1, WRITE, 0, (4096, 512), &[1; 512]).await;
+        let fill = async {
+            for _ in 2..count {
+                dead.send(1, READ, 0, (4096, 512), &[]).await;
+            }
+            taken(count - 1).await;
+        };
+        device.hurry(fill).await;
+        // One packet holds the last request that fits, and the write.
+        let (near, mut far) = tokio::io::duplex(4096);
+        let mut encoder = Client { stream: Box::new(near), form: dead.form };
+        encoder.send(1, READ, 0, (4096, 512), &[]).await;
+        encoder.send(2, WRITE, 0, (8192, 512), &[2; 512]).await;
+        drop(encoder);
+        tokio::io::copy(&mut far, &mut dead.stream).await.unwrap();
+        taken(count).await;
+        let mut successor = Client::connect(&running, "disk", Form::Simple).await;
+        successor.send(3, WRITE, 0, (8192, 512), &[3; 512]).await;
+        for _ in 0..30 {
+            device.advance_server_clock(Duration::from_secs(1)).await;
+        }
+        device.permits.add_permits(1);
+        let replies = async {
+            for _ in 0..=count {
+                assert_eq!(dead.reply(0).await.1, 0, "it may be alive, so it gets no error");
+            }
+            successor.reply(0).await
+        };
+        assert_eq!(device.hurry(replies).await, (3, 0, vec![]));
+        assert_eq!(device.inner.read(8192, 512).await.unwrap().to_vec(), [3; 512]);
+    }
+}
+
+#[tokio::test]
+async fn a_hang_up_cancels_waiting_writes_before_a_successor_reads() {
+    let device = HeldDevice::new(MemoryDevice::new(SIZE));
+    let running = start(vec![("disk", device.clone())], |_| {});
+    let mut dead = Client::connect(&running, "disk", Form::Simple).await;
+    for _ in 0..NBD_CONNECTION_REQUESTS_MAX {
+        dead.send(1, WRITE, 0, (4096, 512), &[1; 512]).await;
+    }
+    device.until_waiting(1).await;
+    // By the end of this, the server has seen the full connection alive.
+    Client::connect(&running, "disk", Form::Simple).await.ask(FLUSH, 0, 0, 0, &[]).await;
+    drop(dead);
+    let mut successor = Client::connect(&running, "disk", Form::Simple).await;
+    assert_eq!(successor.ask(READ, 0, 4096, 512, &[]).await, (0, vec![0; 512]));
+    device.permits.add_permits(NBD_CONNECTION_REQUESTS_MAX);
+    drop(successor);
+    running.end().await;
+    assert_eq!(device.inner.read(4096, 512).await.unwrap().to_vec(), [0; 512]);
+}
+
+#[tokio::test]
+async fn a_client_that_takes_no_replies_does_not_keep_new_ones_out() {
+    let device = HeldDevice::new(MemoryDevice::with_data(vec![7; SIZE], false));
+    let (running, mut frozen) = start_with_tcp_client(&device).await;
+    for _ in 0..40 {
+        frozen.send(1, READ, 0, (0, SIZE as u64), &[]).await;
+    }
+    frozen.reply(SIZE).await;
+    let mut next = Client::connect(&running, "disk", Form::Simple).await;
+    assert_eq!(device.hurry(next.ask(READ, 0, 0, 512, &[])).await, (0, vec![7; 512]));
+}
+
+#[tokio::test]
+async fn reads_and_discards_pass_more_waiting_writes_than_a_connections_own_limit() {
+    for (count, len) in [(600, 512), (70, 1 << 20)] {
+        let device = HeldDevice::new(MemoryDevice::new(SIZE));
+        let running = start(vec![("disk", device.clone())], |c| c.threads = 1);
+        let mut client = Client::connect(&running, "disk", Form::Simple).await;
+        let io = async {
+            for _ in 0..count {
+                client.send(1, WRITE, 0, (4096, len as u64), &vec![1; len]).await;
+            }
+            assert_eq!(client.ask(READ, 0, 0, 512, &[]).await, (0, vec![0; 512]));
+            assert_eq!(client.ask(TRIM, 0, 0, 512, &[]).await.0, 0);
+        };
+        device.hurry(io).await;
     }
 }
 

@@ -31,7 +31,7 @@ const FLAG_GONE: u8 = 1;
 pub enum FetchRequest {
     /// Which versions exist, in order of chunk, layer and seq.
     List {
-        /// Where to begin: a [`column_start`] or a [`ListAnswer::next`].
+        /// Where to begin, such as a [`column_start`] or a [`ListAnswer::next`].
         from: VersionKey,
         /// Last chunk.
         to: ChunkIndex,

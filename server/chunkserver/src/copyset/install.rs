@@ -16,19 +16,13 @@
 //!   that version, so the replayed `Merge` copies nothing. The recreated content is never
 //!   visible at or above d.
 //! - A layer dropped by S' is recreated, and then dropped again by its entry.
-//! - A partial write to a child reads its parent, which may be gone at S'. Then the child is gone
-//!   too, or holds all its pages. Child and parent are in the *same* column, and a column is
-//!   refetched if one of its versions disappears during the fetch. So the child cannot lack a page
-//!   whose parent is gone. A version created during the fetch is left to replay: all its writes
-//!   came after the listing, hence above S, and the versions beneath it are present.
+//! - A partial write or a flatten reads an older version or a parent, which may have lost the page
+//!   by S'. Then the version that the entry writes already holds the page, or nobody reads it.
 //!
-//! A refetch keeps each version that has not changed since the listing before: fetching it again
-//! would give the same. So the attempts get shorter, unless the clones that remain keep writing to
-//! the column (`docs/NEXT.md`).
-//!
-//! A listing comes in parts, and a column may span several. Pages only ever move to a higher seq or
-//! to a child, and both come later in a listing. So a version that is gone when its turn comes has
-//! left its pages in one that is listed.
+//! The last point needs an order, because a column is not fetched at one instant. Pages only move
+//! to a higher seq or to a child, and both come later in a listing. **INV: if the receiver misses a
+//! page, it lists and fetches the rest of the column after the sender lost that page.** It never
+//! returns to an earlier layer. `docs/internals/rebuilds.md` has the argument.
 //!
 //! The receiver removes versions that the sender lacks. If they were merged away, their pages
 //! arrive with the target: unless the receiver's versions of a layer are a prefix of the sender's,
@@ -58,7 +52,7 @@ use crate::store::CopysetStore;
 use crate::store::copyset_store::WriteGuard;
 use crate::store::error::{ChunkStoreError, ChunkStoreErrorKind, Result, blocking};
 use crate::store::key::{
-    RowKey, TABLE_LAYER, TABLE_ROW, VersionKey, first_page, pages_of_row, slot_runs,
+    ChunkKey, RowKey, TABLE_LAYER, TABLE_ROW, VersionKey, first_page, pages_of_row, slot_runs,
 };
 use crate::store::layers::LayerTable;
 use crate::store::pages::PageSet;
@@ -67,11 +61,11 @@ use crate::store::row::Row;
 use crate::store::state::{CopysetState, rows_of};
 use bytes::Bytes;
 use ogee_common::checksum::PAGE;
-use ogee_common::id::ChunkIndex;
+use ogee_common::id::{ChunkIndex, VolumeSeq};
 use ogee_common::limits::{COLUMN_FETCH_ATTEMPTS, ROWS_PER_CHUNK};
 use ogee_disk::{Batch, DataFile};
 use ogee_raft::api::{Applied, RaftSnapshot, SnapshotSource, StateMachineError};
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
@@ -113,7 +107,7 @@ pub(crate) async fn install(
     let applied = store.applied();
     let install = Install { store, source, from_index: applied.pos.map_or(0, |p| p.index + 1) };
     store.begin_install().await?;
-    let list = install.list(ChunkIndex(0), ChunkIndex(u32::MAX)).await?;
+    let list = install.list(column_start(ChunkIndex(0)), ChunkIndex(u32::MAX)).await?;
     for chunk in store.chunk_indexes() {
         if !list.columns.contains_key(&chunk) {
             install.column(chunk, Column::default(), list.applied).await?;
@@ -147,8 +141,8 @@ impl<S: SnapshotSource> Install<'_, S> {
     }
 
     /// All parts of a listing, with the applied index of the first.
-    async fn list(&self, from: ChunkIndex, to: ChunkIndex) -> Result<ListAnswer, InstallError> {
-        let mut all = self.list_part(column_start(from), to).await?;
+    async fn list(&self, from: VersionKey, to: ChunkIndex) -> Result<ListAnswer, InstallError> {
+        let mut all = self.list_part(from, to).await?;
         while let Some(from) = all.next {
             let part = self.list_part(from, to).await?;
             all.next = part.next;
@@ -171,68 +165,87 @@ impl<S: SnapshotSource> Install<'_, S> {
         Ok(part)
     }
 
-    /// Fetches a column as a unit and makes it durable. The sender listed it at index `listed_at`.
+    /// Fetches a column, layer by layer, and makes it durable as a unit. The sender listed it at
+    /// index `listed_at`.
     async fn column(
         &self,
         chunk: ChunkIndex,
-        mut column: Column,
-        mut listed_at: u64,
+        column: Column,
+        listed_at: u64,
     ) -> Result<(), InstallError> {
-        let mut draft = ColumnDraft { chunk, ..ColumnDraft::default() };
-        for _ in 0..COLUMN_FETCH_ATTEMPTS {
-            let is_whole = self.fetch_column(&column, &mut draft).await?;
-            let mut list = self.list(chunk, chunk).await?;
-            // This listing is at least as new as every fetched row.
-            self.store.raise_install_high(list.applied).await?;
-            let now = list.columns.remove(&chunk).unwrap_or_default();
-            let remains = |v: &VersionKey| now.versions.binary_search_by_key(v, |n| n.0).is_ok();
-            if is_whole && column.versions.iter().all(|(version, _)| remains(version)) {
-                let _batch = self.store.process().throttle.work(&self.store.process().guests);
-                return Ok(self.store.commit_column(draft).await?);
+        let ours = by_layer(self.store.column_versions(chunk).into_iter());
+        let mut draft = ColumnDraft { chunk, listed_at, ..ColumnDraft::default() };
+        let mut rest = VecDeque::from(column.versions);
+        let mut longest = 0;
+        let mut fetches = 0;
+        while let Some(at) = rest.front().map(|(version, _)| version.at) {
+            // Clones that appear faster than we fetch them must not fill the disk.
+            longest = rest.len().max(longest);
+            fetches += 1;
+            if fetches > COLUMN_FETCH_ATTEMPTS * longest {
+                let what = "column (its versions keep changing)";
+                return Err(ChunkStoreError::Fetch { what }.into());
             }
-            for listed in &column.versions {
-                // A version that was ahead of the sender's log may change under the same index.
-                if listed.1 > listed_at || now.versions.binary_search(listed).is_err() {
-                    draft.fetched.remove(&listed.0);
+            let listed = first_layer(&rest, at);
+            let have = ours.get(&at).map_or(&[][..], Vec::as_slice);
+            let missed = self.fetch_layer(&listed, have, &mut draft).await?;
+            if missed != Missed::Nothing {
+                let mut list = self.list(VersionKey { at, seq: VolumeSeq(0) }, chunk).await?;
+                rest = list.columns.remove(&chunk).unwrap_or_default().versions.into();
+                let before = std::mem::replace(&mut draft.listed_at, list.applied);
+                let now = first_layer(&rest, at);
+                if missed == Missed::Version || now.keys().ne(listed.keys()) {
+                    for (version, index) in &listed {
+                        // A version ahead of the sender's log may change under the same index.
+                        let is_same = *index <= before && now.get(version) == Some(index);
+                        // Whether a part of a version is enough depends on the listing.
+                        if !is_same || draft.fetched.get(version) != Some(&true) {
+                            draft.forget(*version);
+                        }
+                    }
+                    continue;
                 }
             }
-            column = now;
-            listed_at = list.applied;
+            draft.versions.extend(rest.drain(..listed.len()).map(|(version, _)| version));
         }
-        Err(ChunkStoreError::Fetch { what: "column (its versions keep changing)" }.into())
+        // This answer is at least as new as every fetched row and every part of a listing.
+        let newest = self.list_part(column_start(chunk), chunk).await?;
+        self.store.raise_install_high(newest.applied).await?;
+        let _batch = self.store.process().throttle.work(&self.store.process().guests);
+        Ok(self.store.commit_column(draft).await?)
     }
 
-    /// Fetches what `draft` lacks of a column, and writes the data to the files. Returns `false` if
-    /// a version vanished.
-    async fn fetch_column(
+    /// Fetches what `draft` lacks of one layer's `listed` versions, and writes the data to the
+    /// files. This replica has the seqs in `have`.
+    async fn fetch_layer(
         &self,
-        column: &Column,
+        listed: &BTreeMap<VersionKey, u64>,
+        have: &[VolumeSeq],
         draft: &mut ColumnDraft,
-    ) -> Result<bool, InstallError> {
-        let ours = by_layer(self.store.column_versions(draft.chunk).into_iter());
-        let theirs = by_layer(column.versions.iter().map(|v| v.0));
-        draft.versions = column.versions.iter().map(|v| v.0).collect();
-        // Whether a part of a version is enough depends on the listing, so keep only whole ones.
-        draft.fetched.retain(|_, whole| *whole);
-        draft.rows.retain(|(key, _)| draft.fetched.contains_key(&key.version));
-        let mut is_whole = true;
-        for (version, last_index) in &column.versions {
-            let have = ours.get(&version.at).map_or(&[][..], Vec::as_slice);
-            let is_prefix = theirs.get(&version.at).is_some_and(|t| t.starts_with(have));
+    ) -> Result<Missed, InstallError> {
+        let is_prefix = listed.keys().map(|version| &version.seq).take(have.len()).eq(have);
+        let mut missed = Missed::Nothing;
+        for (version, last_index) in listed {
             let incremental = is_prefix && have.contains(&version.seq);
-            if draft.fetched.contains_key(version) || incremental && *last_index < self.from_index {
+            let is_drafted = draft.fetched.contains_key(version);
+            let is_here = is_drafted || incremental && *last_index < self.from_index;
+            // After a miss, the listing is too old to tell that a version is unchanged.
+            if is_here && missed == Missed::Nothing {
                 continue;
+            }
+            if is_drafted {
+                draft.forget(*version);
             }
             let from_index = if incremental { self.from_index } else { 0 };
             draft.written.insert(*version);
-            if self.fetch_version(*version, from_index, draft).await? {
-                draft.fetched.insert(*version, !incremental);
-            } else {
-                is_whole = false;
-            }
+            missed = missed.max(self.fetch_version(*version, from_index, draft).await?);
             self.store.limit_unflushed_files().await?;
+            if missed == Missed::Version {
+                break;
+            }
+            draft.fetched.insert(*version, !incremental);
         }
-        Ok(is_whole)
+        Ok(missed)
     }
 
     async fn fetch_version(
@@ -240,13 +253,14 @@ impl<S: SnapshotSource> Install<'_, S> {
         version: VersionKey,
         from_index: u64,
         draft: &mut ColumnDraft,
-    ) -> Result<bool, InstallError> {
+    ) -> Result<Missed, InstallError> {
+        let mut missed = Missed::Nothing;
         let mut from_row = 0;
         while u32::from(from_row) < ROWS_PER_CHUNK {
             let answer = self.ask(FetchRequest::Rows { version, from_index, from_row }).await?;
             let answer = RowsAnswer::decode(&answer)?;
             if answer.gone {
-                return Ok(false);
+                return Ok(Missed::Version);
             }
             let asked_for = |row: &FetchedRow| row.row >= from_row && row.row < answer.next_row;
             if answer.next_row <= from_row || !answer.rows.iter().all(asked_for) {
@@ -255,20 +269,40 @@ impl<S: SnapshotSource> Install<'_, S> {
             self.store.raise_install_high(answer.applied).await?;
             let _batch = self.store.process().throttle.work(&self.store.process().guests);
             for row in answer.rows {
+                if row.meta.last_index > draft.listed_at && !row.meta.zero().is_empty() {
+                    missed = Missed::Pages;
+                }
                 let slot_b = self.store.write_fetched(version, &row).await?;
                 let key = version.row(row.row);
                 draft.rows.push((key, row.meta.into_fetched().with_slots(slot_b)));
             }
             from_row = answer.next_row;
         }
-        Ok(true)
+        Ok(missed)
     }
+}
+
+/// What the sender may have lost between a listing and a fetch.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum Missed {
+    Nothing,
+    /// A row has changed and has zero pages. A reclaim may have made them.
+    Pages,
+    /// A listed version is gone.
+    Version,
+}
+
+/// The versions of `at` that begin a listing, each with the index of its last change.
+fn first_layer(listing: &VecDeque<(VersionKey, u64)>, at: ChunkKey) -> BTreeMap<VersionKey, u64> {
+    listing.iter().copied().take_while(|(version, _)| version.at == at).collect()
 }
 
 /// A fetched column, before it replaces ours.
 #[derive(Debug, Default)]
 struct ColumnDraft {
     chunk: ChunkIndex,
+    /// The sender's applied index at the latest listing.
+    listed_at: u64,
     /// Every version that the column has afterwards.
     versions: BTreeSet<VersionKey>,
     /// Versions with fetched rows. `true` means that the version has no other rows.
@@ -276,6 +310,13 @@ struct ColumnDraft {
     rows: Vec<(RowKey, Row)>,
     /// Versions whose files any attempt may have written.
     written: BTreeSet<VersionKey>,
+}
+
+impl ColumnDraft {
+    fn forget(&mut self, version: VersionKey) {
+        self.fetched.remove(&version);
+        self.rows.retain(|(key, _)| key.version != version);
+    }
 }
 
 /// The changes that commit a column, computed before anything is written.

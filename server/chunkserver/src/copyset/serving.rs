@@ -468,7 +468,14 @@ impl CopysetStore {
             |key: &VersionKey| key.at.chunk <= to && list_order(key) >= list_order(&from);
         let mut listed: Vec<_> = all.filter(|(key, _)| is_wanted(key)).collect();
         listed.sort_by_key(|(key, _)| list_order(key));
-        let most = self.process.tuning.listed_versions;
+        // An install needs a layer's versions of a chunk as of one instant: never split them.
+        let mut most = 0;
+        for layer in listed.chunk_by(|a, b| a.0.at == b.0.at) {
+            if most > 0 && most + layer.len() > self.process.tuning.listed_versions {
+                break;
+            }
+            most += layer.len();
+        }
         let next = listed.get(most).map(|(key, _)| *key);
         let mut columns: BTreeMap<ChunkIndex, Column> = BTreeMap::new();
         for (key, last_index) in listed.into_iter().take(most) {

@@ -63,9 +63,6 @@ impl Space {
         copysets: Arc<Copysets>,
         copying: Arc<Copying>,
     ) {
-        if ogee_common::sim::running() {
-            return;
-        }
         let mut caches = HashMap::new();
         for counts in 1_u32.. {
             let began = clock::now();
@@ -92,6 +89,11 @@ async fn count(
     let mut layers: BTreeMap<LayerId, LayerSpace> = BTreeMap::new();
     let mut copyset_bytes = HashMap::new();
     let all = copysets.all();
+    if ogee_common::sim::running() {
+        // What a real file system allocates does not follow from the seed.
+        copyset_bytes.extend(all.iter().map(|hosted| (hosted.copyset.0, 1 << 20)));
+        return Ok(mds::SpaceReport { copyset_bytes, ..Default::default() });
+    }
     caches.retain(|id, _| all.iter().any(|hosted| hosted.copyset == *id));
     for hosted in all {
         let cache = caches.entry(hosted.copyset).or_default();

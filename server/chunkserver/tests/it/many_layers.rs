@@ -1,19 +1,22 @@
 //! Very many layers, alive or deleted, on real files and a real RocksDB.
 //! `OGEE_CLONE_CYCLES` sets the number of clones that come and go (`make clone-cycles`).
 
-use crate::support::ops::{Other, at};
-use crate::support::replica::{reader, status_of};
+use crate::support::ops::{Other, at, merge_chunk};
+use crate::support::replica::{Replica, reader, status_of, tiny};
 use crate::support::run;
 use crate::support::world::COPYSET;
 use bytes::Bytes;
 use ogee_chunkserver::copyset::CopysetMachine;
-use ogee_chunkserver::store::{ChunkStore, CopysetStore, ReadOutcome, StoreTuning};
+use ogee_chunkserver::copyset::fetch::{FetchRequest, ListAnswer, column_start};
+use ogee_chunkserver::store::pages::PageSet;
+use ogee_chunkserver::store::{ChunkStore, CopysetStore, ReadOutcome, StoreTuning, VersionKey};
 use ogee_common::checksum::fragment_crcs;
-use ogee_common::id::{AttachEpoch, LayerId, Term, VolumeSeq};
+use ogee_common::id::{AttachEpoch, ChunkIndex, LayerId, Term, VolumeSeq};
 use ogee_common::limits::FRAME_BODY_BYTES_MAX;
 use ogee_disk::{DataDir, RocksStore};
 use ogee_proto::data::{
-    Ancestor, Command, LayerHeader, OpenLayerHeader, ReadHeader, Status, WriteHeader,
+    Ancestor, Command, DropVersionHeader, FlattenHeader, LayerHeader, OpenLayerHeader, ReadHeader,
+    ReclaimHeader, ReclaimPages, Status, WriteHeader,
 };
 use ogee_raft::api::{
     ApplyEntry, EntryKind, LogPos, SnapshotSource, StateMachine, StateMachineError,
@@ -268,6 +271,7 @@ fn a_rebuild_ends_while_clones_keep_being_deleted_and_holds_few_files_open() {
         new.machine.install(snapshot, &farm).await.expect("install");
         assert_eq!(farm.state.into_inner().1 / 20, 5, "each version is fetched once");
         new.apply(&[1, 2, 3, 4, 5].map(delete)).await;
+        new.machine.checkpoint().await.expect("checkpoint");
         assert_eq!(new.files(), 95);
         for layer in 6..=100 {
             assert_eq!(new.read(layer).await, Ok(page(layer)));
@@ -275,9 +279,8 @@ fn a_rebuild_ends_while_clones_keep_being_deleted_and_holds_few_files_open() {
     });
 }
 
-/// A known gap (`docs/NEXT.md`): the first install should succeed.
 #[test]
-fn a_rebuild_that_running_clones_outpace_gives_up_and_can_be_repeated() {
+fn a_rebuild_ends_while_some_clones_are_deleted_and_others_keep_writing() {
     run(async {
         let mut disk = Disk::new().await;
         for layer in 1..=50 {
@@ -287,16 +290,197 @@ fn a_rebuild_that_running_clones_outpace_gives_up_and_can_be_repeated() {
         let mut new = Disk::new().await;
         let receiver = new.temp.path().join("chunks");
         let farm = Farm { state: (disk, 0).into(), receiver, running: (26..=50).collect() };
-        let error = new.machine.install(snapshot, &farm).await.expect_err("outpaced");
-        assert!(format!("{error:?}").contains("keep changing"), "{error:?}");
-        let (mut disk, _) = farm.state.into_inner();
-        let snapshot = disk.machine.snapshot().await.expect("snapshot");
-        new.machine
-            .install(snapshot, &Other(Some(Arc::clone(&disk.store))))
-            .await
-            .expect("install");
+        new.machine.install(snapshot, &farm).await.expect("install");
+        let (disk, requests) = farm.state.into_inner();
+        assert_eq!(requests, 50 + 3, "each version once, and the listings");
+        for deleted in 1..=requests / 20 {
+            new.apply(&[delete(deleted)]).await;
+            new.apply(&Vec::from_iter((26..=50).map(write))).await;
+        }
         for layer in 1..=50 {
             assert_eq!(new.read(layer).await, disk.read(layer).await);
         }
+    });
+}
+
+/// A sender that applies `script(n)` before it answers request `n`.
+struct Scripted<F> {
+    /// The replica, and the requests so far.
+    state: tokio::sync::Mutex<(Replica, u64)>,
+    script: F,
+}
+
+impl<F: Fn(u64) -> Vec<Command> + Send + Sync + 'static> SnapshotSource for Scripted<F> {
+    async fn fetch(&self, request: Bytes) -> Result<Bytes, StateMachineError> {
+        let mut state = self.state.lock().await;
+        let (replica, requests) = &mut *state;
+        apply_all(replica, &(self.script)(*requests)).await;
+        *requests += 1;
+        let other = Other(Some(replica.store()));
+        other.fetch(request).await
+    }
+}
+
+async fn apply_all(replica: &mut Replica, commands: &[Command]) {
+    for command in commands {
+        replica.apply(command).await;
+    }
+}
+
+/// Every version, with the first page that a reader sees in it.
+async fn content(replica: &Replica) -> Vec<(VersionKey, Bytes)> {
+    let mut found = vec![];
+    let mut next = Some(column_start(ChunkIndex(0)));
+    while let Some(from) = next {
+        let request = FetchRequest::List { from, to: ChunkIndex(0) }.encode();
+        let answer = replica.store().serve_fetch(&request).await.expect("list");
+        let list = ListAnswer::decode(&answer).expect("list");
+        next = list.next;
+        for (version, _) in list.columns.into_values().flat_map(|column| column.versions) {
+            let at = reader(version.at.layer.0, version.seq.0.max(1));
+            let header = ReadHeader { at, reports_missing: false, chain: vec![] };
+            let bytes = match replica.store().read(&header).await.map(|answer| answer.outcome) {
+                Ok(ReadOutcome::AllZero) => Bytes::new(),
+                Ok(ReadOutcome::Data { bytes, .. }) => bytes,
+                Err(e) => panic!("{version:?}: {e:?}"),
+            };
+            found.push((version, bytes));
+        }
+    }
+    found
+}
+
+/// Installs a Raft snapshot taken after `before` on a replica that has `known` of these entries.
+/// Replays the script and compares the replicas. Returns the number of requests.
+async fn race(
+    before: &[Command],
+    known: usize,
+    listed_versions: usize,
+    script: impl Fn(u64) -> Vec<Command> + Send + Sync + 'static,
+) -> Result<u64, StateMachineError> {
+    let mut sender = Replica::new(StoreTuning { listed_versions, ..tiny() }).await;
+    let mut receiver = Replica::new(tiny()).await;
+    apply_all(&mut sender, before).await;
+    apply_all(&mut receiver, &before[..known]).await;
+    let snapshot = sender.snapshot().await;
+    let source = Scripted { state: (sender, 0).into(), script };
+    receiver.install(snapshot, &source).await?;
+    let (sender, requests) = source.state.into_inner();
+    apply_all(&mut receiver, &Vec::from_iter((0..requests).flat_map(source.script))).await;
+    let is_equal = content(&receiver).await == content(&sender).await;
+    assert!(is_equal, "the replicas differ: {known} entries known, parts of {listed_versions}");
+    Ok(requests)
+}
+
+/// Applies `during` before each request in turn, for every lag of the receiver, with whole
+/// listings and with the smallest parts.
+fn check_races(before: &[Command], during: &[Command]) {
+    run(async {
+        for (known, listed) in (0..before.len()).flat_map(|known| [(known, 1), (known, 99)]) {
+            for turn in 0..99 {
+                let during = during.to_vec();
+                let script = move |n| if n == turn { during.clone() } else { vec![] };
+                if race(before, known, listed, script).await.expect("install") <= turn + 1 {
+                    break;
+                }
+            }
+        }
+    });
+}
+
+/// Writes one sector, so that the rest of its page comes from below.
+fn patch(layer: u64, seq: u64, offset: u32) -> Command {
+    let at = LayerHeader { layer: LayerId(layer), ..at(seq, offset, 512) };
+    let data = Bytes::from(vec![0xee; 512]);
+    Command::Write(WriteHeader { at, crcs: fragment_crcs(offset, &data).collect() }, data)
+}
+
+fn flatten(layer: u64, parent: u64) -> Command {
+    Command::Flatten(FlattenHeader {
+        layer: LayerId(layer),
+        chunk: ChunkIndex(0),
+        row: 0,
+        pages: PageSet::range(0..1).encode(),
+        chain: vec![Ancestor { layer: LayerId(parent), seq: VolumeSeq(1) }],
+    })
+}
+
+/// Merges a version of the golden image into the next.
+fn fold(seq: u64) -> Command {
+    let [after, seq, next] = [seq - 1, seq, seq + 1].map(VolumeSeq);
+    merge_chunk(DropVersionHeader { layer: LayerId(GOLDEN), after, seq, next })
+}
+
+/// Frees a page of the golden image's first version.
+fn reclaim(page: u32) -> Command {
+    Command::Reclaim(ReclaimHeader {
+        layer: LayerId(GOLDEN),
+        chunk: ChunkIndex(0),
+        seq: VolumeSeq(1),
+        pages: ReclaimPages::Rows(vec![(0, PageSet::range(page..page + 1).encode())]),
+    })
+}
+
+#[test]
+fn a_rebuild_finds_pages_that_a_merge_moves() {
+    let before = [open(1, []), write(1), patch(1, 2, 4096), patch(1, 3, 8192)];
+    check_races(&before, &[fold(1), fold(2)]);
+    // The target is newer than the listing.
+    check_races(&before[..2], &[patch(1, 2, 4096), fold(1)]);
+}
+
+#[test]
+fn a_rebuild_finds_pages_of_a_source_that_is_deleted_after_a_flatten() {
+    let before = [open(1, []), write(1), open(2, [1]), patch(2, 1, 4096), open(9, [])];
+    check_races(&before, &[flatten(2, 1), open(2, []), delete(1)]);
+    // The clone has written the page, so the flatten has nothing to copy.
+    check_races(&before, &[patch(2, 1, 0), open(2, []), delete(1)]);
+}
+
+#[test]
+fn a_rebuild_finds_pages_that_move_to_layers_newer_than_its_manifest() {
+    let before = [open(1, []), write(1)];
+    check_races(&before, &[open(2, [1]), patch(2, 1, 0), open(2, []), delete(1)]);
+    // Nobody opens these clones, so the copyset has no record of their ancestry.
+    check_races(&before, &[flatten(2, 1), delete(1)]);
+    // The page moves on each time that the receiver asks for it.
+    let script = |n| match n {
+        1 | 3 | 5 => vec![flatten(n + 2, n), delete(n)],
+        _ => vec![],
+    };
+    run(async { assert_eq!(race(&before, 0, 99, script).await.expect("install"), 9) });
+}
+
+#[test]
+fn a_rebuild_finds_pages_whose_original_is_reclaimed() {
+    let before = [open(1, []), write(1), patch(1, 2, 4096)];
+    check_races(&before[..2], &[patch(1, 2, 0), reclaim(0)]);
+    check_races(&before, &[flatten(2, 1), patch(1, 2, 0), reclaim(0)]);
+    // The receiver may have the newer version, which the listing calls unchanged.
+    let before = [&before[..], &[reclaim(1)]].concat();
+    check_races(&before, &[patch(1, 2, 0), reclaim(0)]);
+}
+
+#[test]
+fn a_rebuild_ends_while_clones_are_replaced_before_their_turn() {
+    let before = Vec::from_iter((1..=40).flat_map(|layer| [open(layer, []), write(layer)]));
+    let script = |n: u64| {
+        if n % 4 != 1 {
+            return vec![];
+        }
+        let new = 100 + n;
+        let mut commands = vec![open(new, []), write(new), write(36), write(40)];
+        commands.extend((n < 36).then(|| delete(n + 2)));
+        commands
+    };
+    run(async { assert!(race(&before, 0, 99, script).await.expect("install") <= 40 + 2 * 9 + 2) });
+}
+
+#[test]
+fn a_rebuild_gives_up_if_it_never_reaches_the_newest_clone() {
+    run(async {
+        let script = |n| vec![flatten(n + 2, n + 1), delete(n + 1)];
+        let error = race(&[open(1, []), write(1)], 0, 99, script).await.expect_err("outpaced");
+        assert!(format!("{error:?}").contains("keep changing"), "{error:?}");
     });
 }

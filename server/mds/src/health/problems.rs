@@ -231,6 +231,7 @@ impl HealthFacts {
             }
             let next = match kind {
                 ProblemKind::PagesDamaged => "ogee scrub status",
+                ProblemKind::DiskLow => "add a disk, or see what the trash holds: ogee trash ls",
                 _ => "ogee cluster chunkservers",
             };
             for (host, ids) in by_host {
@@ -250,9 +251,8 @@ impl HealthFacts {
         check(ProblemKind::FilesLost, "lost data files that are not repaired yet", |disk| {
             disk.replicas.values().any(|replica| replica.lacks_files)
         });
-        check(ProblemKind::DiskLow, "too little space for imports and restores", |disk| {
-            disk.is_low && !disk.is_full
-        });
+        let what = "low on space, imports and restores fail, flattens and lazy restores pause";
+        check(ProblemKind::DiskLow, what, |disk| disk.is_low && !disk.is_full);
         check(ProblemKind::DiskSlow, "slower than peers", |disk| disk.is_slow);
         check(ProblemKind::DiskNearlyFull, "nearly full", |disk| {
             disk.is_nearly_full && !disk.is_full && !disk.is_out

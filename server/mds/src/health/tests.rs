@@ -132,6 +132,14 @@ fn the_host_between_two_that_are_cut_apart_leads_and_must_not_stop() {
 }
 
 #[test]
+fn a_low_disk_says_what_pauses_and_how_to_make_room() {
+    let mut facts = healthy();
+    facts.disk(2).is_low = true;
+    facts.assert_says(Severity::Served, "flattens and lazy restores pause: chunkserver 2 on h2");
+    facts.assert_says(Severity::Served, "ogee trash ls");
+}
+
+#[test]
 fn a_death_is_not_blamed_on_links() {
     let mut facts = healthy();
     facts.disk(1).daemon.broken_links = vec![BrokenLink { seconds: 3, ..link_to(2) }];

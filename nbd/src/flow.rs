@@ -1,0 +1,186 @@
+//! Flow control of one connection: how many requests it takes, and whether more may be unread.
+//!
+//! A *share* is `NBD_CONNECTION_REQUESTS_MAX` requests or `NBD_CONNECTION_BYTES_MAX` bytes. Each
+//! connection owns one. If waiting requests fill it, the connection borrows the server's spare
+//! shares, so that it reaches the reads and discards behind them. No IO; time comes as ticks.
+
+use ogee_common::limits::{NBD_CONNECTION_BYTES_MAX, NBD_CONNECTION_REQUESTS_MAX};
+use std::time::Duration;
+use tokio::sync::{Semaphore, SemaphorePermit};
+
+/// Time between two ticks. We take it as the longest round trip to a client.
+pub(crate) const TICK: Duration = Duration::from_secs(1);
+/// Spare shares of one server: 512 MiB, as much as 128 kernel requests of 4 MiB.
+pub(crate) const SPARE_SHARES: usize = 8;
+/// More than the socket buffers of both ends hold, so only a live client moves this many bytes.
+const LIVE_TRAFFIC_BYTES: u64 = 64 << 20;
+/// Ticks without a reply that make a stall. Two are a whole `TICK` apart.
+const STALL_TICKS: u32 = 2;
+/// Ticks for which a client that takes no replies may hold up newer connections.
+const UNRESPONSIVE_TICKS: u32 = 10;
+
+/// What a connection holds in memory.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct Load {
+    pub(crate) requests: usize,
+    pub(crate) bytes: usize,
+}
+
+impl Load {
+    fn full_shares(self) -> usize {
+        (self.requests / NBD_CONNECTION_REQUESTS_MAX).max(self.bytes / NBD_CONNECTION_BYTES_MAX)
+    }
+}
+
+/// A FIN cannot pass a closed TCP window, but a client that has hung up answers a reply with a
+/// reset. So a stalled connection that cannot borrow reads again only a round trip after a reply.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Probe {
+    Unneeded,
+    Due,
+    Sent,
+    EndsAtNextTick,
+}
+
+pub(crate) struct FlowControl<'a> {
+    spare: &'a Semaphore,
+    borrowed: Vec<SemaphorePermit<'a>>,
+    is_tcp: bool,
+    /// Bytes received and sent.
+    traffic: u64,
+    /// Ticks in a row at which reading was paused and nothing had been sent.
+    stalled_ticks: u32,
+    /// Ticks until all that the client sent during the last pause has arrived.
+    backlog_ticks: u32,
+    probe: Probe,
+}
+
+impl<'a> FlowControl<'a> {
+    pub(crate) const fn new(spare: &'a Semaphore, is_tcp: bool) -> Self {
+        Self {
+            spare,
+            borrowed: vec![],
+            is_tcp,
+            traffic: 0,
+            stalled_ticks: 0,
+            backlog_ticks: 0,
+            probe: Probe::Unneeded,
+        }
+    }
+
+    pub(crate) fn has_room(&self, load: Load) -> bool {
+        self.probe == Probe::Unneeded && load.full_shares() <= self.borrowed.len()
+    }
+
+    pub(crate) const fn traffic(&self) -> u64 {
+        self.traffic
+    }
+
+    pub(crate) const fn received(&mut self, bytes: usize) {
+        self.traffic += bytes as u64;
+    }
+
+    pub(crate) fn sent(&mut self, bytes: usize) {
+        self.traffic += bytes as u64;
+        self.stalled_ticks = 0;
+        if self.probe == Probe::Due {
+            self.probe = Probe::Sent;
+        }
+    }
+
+    /// Notes that the connection leaves requests unread. That hides no hang-up on a UNIX socket.
+    pub(crate) const fn paused(&mut self) {
+        if self.is_tcp {
+            self.backlog_ticks = STALL_TICKS;
+        }
+    }
+
+    /// `may_borrow`: nothing but waiting requests could keep the connection from reading.
+    pub(crate) fn tick(&mut self, load: Load, is_paused: bool, may_borrow: bool) {
+        self.backlog_ticks = self.backlog_ticks.saturating_sub(1);
+        if is_paused {
+            self.paused();
+            self.stalled_ticks = self.stalled_ticks.saturating_add(1);
+        } else {
+            self.stalled_ticks = 0;
+        }
+        self.borrowed.truncate(load.full_shares());
+        let is_stalled = self.stalled_ticks >= STALL_TICKS && !self.has_room(load);
+        match self.probe {
+            Probe::Unneeded if is_stalled && may_borrow => match self.spare.try_acquire() {
+                Ok(share) => self.borrowed.push(share),
+                Err(_) if self.is_tcp => self.probe = Probe::Due,
+                Err(_) => {}
+            },
+            Probe::Unneeded | Probe::Due => {}
+            Probe::Sent => self.probe = Probe::EndsAtNextTick,
+            Probe::EndsAtNextTick => self.probe = Probe::Unneeded,
+        }
+    }
+
+    pub(crate) const fn is_long_stalled(&self) -> bool {
+        self.stalled_ticks >= UNRESPONSIVE_TICKS
+    }
+
+    /// If the client died unnoticed at or before this much traffic, we have read all it sent.
+    pub(crate) const fn settled_traffic(&self, has_input: bool) -> Option<u64> {
+        let has_backlog = has_input || self.backlog_ticks > 0;
+        self.traffic.checked_sub(if has_backlog { LIVE_TRAFFIC_BYTES } else { 0 })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const fn shares(count: usize) -> Load {
+        Load { requests: 1, bytes: count * NBD_CONNECTION_BYTES_MAX }
+    }
+
+    #[test]
+    fn only_a_stalled_connection_borrows_and_it_gives_back() {
+        let spare = Semaphore::new(1);
+        let mut flow = FlowControl::new(&spare, false);
+        for _ in 0..5 {
+            flow.sent(16);
+            flow.tick(shares(1), true, true);
+        }
+        assert!(!flow.has_room(shares(1)));
+        flow.tick(shares(1), true, true);
+        assert!(flow.has_room(shares(1)));
+        flow.tick(shares(2), true, true);
+        assert!(!flow.has_room(shares(2)));
+        flow.tick(shares(0), false, true);
+        assert_eq!(spare.available_permits(), 1);
+    }
+
+    #[test]
+    fn after_a_stall_without_spare_shares_a_reset_has_time_to_arrive() {
+        let spare = Semaphore::new(0);
+        let mut flow = FlowControl::new(&spare, true);
+        (0..5).for_each(|_| flow.tick(shares(1), true, true));
+        flow.sent(16);
+        for _ in 0..2 {
+            assert!(!flow.has_room(shares(0)));
+            flow.tick(shares(0), true, true);
+        }
+        assert!(flow.has_room(shares(0)));
+        for _ in 0..2 {
+            assert_eq!(flow.settled_traffic(false), None);
+            flow.tick(shares(0), false, true);
+        }
+        assert_eq!(flow.settled_traffic(false), Some(16));
+        assert_eq!(flow.settled_traffic(true), None);
+    }
+
+    #[test]
+    fn a_client_that_always_has_a_backlog_settles_by_its_traffic() {
+        let spare = Semaphore::new(0);
+        let mut flow = FlowControl::new(&spare, true);
+        flow.paused();
+        flow.received(63 << 20);
+        assert_eq!(flow.settled_traffic(false), None);
+        flow.sent(2 << 20);
+        assert_eq!(flow.settled_traffic(false), Some(1 << 20));
+    }
+}

@@ -1,0 +1,61 @@
+//! Keeps a dead client's writes from running after the IO of its successor.
+//!
+//! NBD has no client identity, so any new connection may succeed any older one. Before it reads a
+//! request, it waits until each older connection to the export has *settled*: its client was alive
+//! after the new one arrived, or all its writes are in the write order or cancelled.
+//! `transmission.rs` decides that. A connection waits only for older ones, so this cannot deadlock.
+
+use parking_lot::Mutex;
+use std::task::{Context, Poll};
+use tokio::sync::{mpsc, oneshot};
+
+/// Dropping it lets the new connection go on.
+type Waiter = oneshot::Sender<()>;
+
+/// The connections that may write to one export.
+#[derive(Debug, Default)]
+pub(crate) struct Succession(Mutex<Vec<mpsc::Sender<Waiter>>>);
+
+impl Succession {
+    /// Adds a connection. The future ends when all older ones have settled.
+    pub(crate) fn join(&self, may_write: bool) -> (Successors, impl Future<Output = ()> + use<>) {
+        let (sender, arrivals) = mpsc::channel(1);
+        let mut all = self.0.lock();
+        all.retain(|connection| !connection.is_closed());
+        let older = all.clone();
+        all.extend(may_write.then_some(sender));
+        let settled = async move {
+            let each = older.into_iter().map(|connection| async move {
+                let (waiter, released) = oneshot::channel();
+                // A connection that has ended is settled too.
+                let _ = connection.send(waiter).await;
+                let _ = released.await;
+            });
+            futures_util::future::join_all(each).await;
+        };
+        (Successors { arrivals, waiting: vec![] }, settled)
+    }
+}
+
+/// The newer connections that wait for one connection. Dropping it releases them.
+pub(crate) struct Successors {
+    arrivals: mpsc::Receiver<Waiter>,
+    /// With the connection's traffic in bytes at the time of arrival.
+    waiting: Vec<(u64, Waiter)>,
+}
+
+impl Successors {
+    /// Takes new arrivals. Returns whether any connection waits.
+    pub(crate) fn poll_any(&mut self, cx: &mut Context<'_>, traffic: u64) -> bool {
+        while let Poll::Ready(Some(waiter)) = self.arrivals.poll_recv(cx) {
+            self.waiting.push((traffic, waiter));
+        }
+        self.waiting.retain(|(_, waiter)| !waiter.is_closed());
+        !self.waiting.is_empty()
+    }
+
+    /// Releases those that arrived at or before this much traffic.
+    pub(crate) fn release(&mut self, traffic: u64) {
+        self.waiting.retain(|(arrived, _)| *arrived > traffic);
+    }
+}
