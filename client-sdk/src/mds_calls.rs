@@ -124,8 +124,6 @@ rpcs! {
     pub delete_schedule(m::DeleteScheduleRequest) -> m::Empty;
     /// One page of the schedules, in the order of their names.
     pub list_schedules(m::ListSchedulesRequest) -> m::ScheduleList;
-    /// Reports that a layer no longer needs its backup. Idempotent.
-    pub complete_backup_parent(m::CompleteBackupParentRequest) -> m::Empty;
     /// One page of the layers that need a backup, ordered by id.
     pub list_backup_parents(m::ListBackupParentsRequest) -> m::BackupParentList;
     /// Permanently deletes one item in the trash, or all of them.
@@ -164,6 +162,8 @@ rpcs! {
 slow_rpcs! {
     /// Gives chunkservers up for good, and lists one page of the volumes that lose data.
     pub declare_lost(m::DeclareLostRequest) -> m::DeclareLostReply;
+    /// Reports that a layer no longer needs its backup. Idempotent.
+    pub complete_backup_parent(m::CompleteBackupParentRequest) -> m::Empty;
     /// Creates an empty volume.
     /// Errors: `already-exists`, `not-found` (parent folder or pool), `invalid-argument`, `limit`,
     /// `unavailable`.

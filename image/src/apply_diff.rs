@@ -172,7 +172,7 @@ async fn check_content(
     let conflict = |text| Err(fail::conflict(text));
     if since.is_some_and(|since| device.attach_info().is_salvaged(since)) {
         return conflict(format!(
-            "the snapshots of {volume} may have lost writes with their replicas; \
+            "the snapshots of {volume} may have changed in a salvage or a recovery; \
             export without --since, and apply that to a new volume"
         ));
     }

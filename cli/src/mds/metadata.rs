@@ -21,12 +21,13 @@ use std::time::Duration;
 const REPORT_TIMEOUT: Duration = Duration::from_secs(60);
 const NO_COPY: &str = "nothing was changed: no chunkserver has a copy of the metadata, so no volume would be recovered. Name a copy that \
     `ogee mds backup` wrote: ogee mds recover --from FILE";
+const VOLUMES_NAMED_MAX: usize = 10;
 /// Poll interval.
 const POLL_INTERVAL: Duration = Duration::from_millis(300);
 /// Bytes per request when uploading a copy.
 const PIECE_BYTES: usize = 1 << 20;
 
-#[derive(Debug, Clone, Args)]
+#[derive(Debug, Clone, Default, Args)]
 pub(crate) struct RecoverArgs {
     /// Only show what would be recovered
     #[arg(long)]
@@ -40,6 +41,9 @@ pub(crate) struct RecoverArgs {
     /// Continue even if no copy of the metadata exists; no volume is recovered
     #[arg(long)]
     without_copy: bool,
+    /// Continue even if new data that only lost replicas had will read as zeros
+    #[arg(long)]
+    accept_zeros: bool,
 }
 
 impl RecoverArgs {
@@ -49,7 +53,28 @@ impl RecoverArgs {
         let from = self.from.as_ref().map(|file| format!(" --from '{}'", file.display()));
         let from = from.unwrap_or_default();
         let without_copy = if self.without_copy { " --without-copy" } else { "" };
-        format!("ogee mds recover{dry_run}{from}{without_copy} --without {}", joined(silent, ","))
+        let zeros = if self.accept_zeros { " --accept-zeros" } else { "" };
+        let silent = joined(silent, ",");
+        format!("ogee mds recover{dry_run}{from}{without_copy}{zeros} --without {silent}")
+    }
+
+    /// Refuses a plan that loses more than the operator has accepted.
+    fn check(&self, planned: &m::RecoveryResult, has_copy: bool) -> Result<()> {
+        // Refuse even if no data was reported: freshly started chunkservers may not list it yet.
+        if !has_copy && !self.without_copy && planned.volumes == 0 {
+            return Err(fail::conflict(NO_COPY));
+        }
+        let named = planned.unknown.iter().filter_map(|l| l.strip_suffix(ogee_mds::MAY_READ_ZEROS));
+        let named: Vec<_> = named.take(VOLUMES_NAMED_MAX).collect();
+        if named.is_empty() || self.accept_zeros {
+            return Ok(());
+        }
+        Err(fail::conflict(format!(
+            "nothing was changed: most replicas of a copyset have not reported, so new data may \
+             read as zeros in {} (--dry-run lists all); start their chunkservers, or if they are \
+             lost, add --accept-zeros",
+            named.join(", ")
+        )))
     }
 }
 
@@ -163,13 +188,9 @@ pub(super) async fn recover(context: &Context, args: RecoverArgs) -> Result<()> 
     let finish = |dry_run| {
         mds.finish_recovery(m::FinishRecoveryRequest { recovery: state.recovery, dry_run })
     };
-    if state.copy_unix_ms == 0 && !args.dry_run && !args.without_copy {
+    if !args.dry_run {
         // Do a dry run first: after a real recovery, a copy found later cannot be used.
-        let planned = finish(true).await.context(action)?;
-        // Refuse even if no data was reported: freshly started chunkservers may not list it yet.
-        if planned.volumes == 0 {
-            return Err(fail::conflict(NO_COPY));
-        }
+        args.check(&finish(true).await.context(action)?, state.copy_unix_ms != 0)?;
     }
     let done = finish(args.dry_run).await.context(action)?;
     let view = RecoveryView {
@@ -256,12 +277,21 @@ mod tests {
     use super::*;
 
     #[test]
+    fn zeros_need_consent() {
+        let unknown = vec![format!("vm/a{}", ogee_mds::MAY_READ_ZEROS)];
+        let planned = m::RecoveryResult { unknown, ..Default::default() };
+        let args = RecoverArgs::default();
+        assert!(args.check(&planned, true).is_err_and(|e| e.to_string().contains("in vm/a ")));
+        RecoverArgs { accept_zeros: true, ..args }.check(&planned, true).expect("accepted");
+    }
+
+    #[test]
     fn the_advice_keeps_what_was_typed() {
         let args = RecoverArgs {
             dry_run: true,
             from: Some("/srv/a copy".into()),
             without: vec![4, 1, 77],
-            without_copy: false,
+            ..RecoverArgs::default()
         };
         let member = |chunkserver, reported| m::RecoveryMember {
             chunkserver,

@@ -5,6 +5,7 @@
 //! (`EXTENT_CHUNKS_MAX`). Unknown ranges count as changed data. Chunks are queried in parallel only
 //! while the first extent continues, so a short first extent costs one or two queries.
 
+use crate::attachment::Attachment;
 use crate::block_device::{Extent, ExtentKind, SnapshotPosition};
 use crate::path::attempt::{IoFailure, Result};
 use crate::path::io::{ChunkDevice, Unplaced, chunk_at};
@@ -15,6 +16,7 @@ use ogee_common::limits::{
     SEGMENT_BYTES,
 };
 use ogee_proto::data::{ChunkPages, PageMapReply};
+use ogee_proto::mds::AttachVolumeRequest;
 
 /// A list of extents that merges neighbours of the same kind.
 #[derive(Debug, Default)]
@@ -94,7 +96,36 @@ pub(crate) async fn extents(
         chunks += maps.len();
         ahead = EXTENT_CHUNKS_PARALLEL.min(ahead * 2);
     }
+    // Ask last: the MDS records a salvage before the copyset answers from its older state.
+    if let Some(since) = since
+        && chunks > 0
+        && runs.0.iter().any(|run| !run.changed)
+        && !Box::pin(is_still_intact(plain.at, since)).await
+    {
+        let compared = std::mem::take(&mut runs.0);
+        compared.into_iter().for_each(|run| runs.push(run.len, run.kind, true));
+    }
     Ok(runs.0)
+}
+
+/// Whether it is certain that no salvage has changed the snapshot at `since` during this attach.
+/// A salvage ends the attaches of writers, but the MDS does not know the readers.
+async fn is_still_intact(at: &Attachment, since: SnapshotPosition) -> bool {
+    if !at.is_read_only() {
+        return true;
+    }
+    let request = AttachVolumeRequest {
+        volume: at.info.volume.0,
+        path: at.info.name.path.to_string(),
+        snapshot: at.info.name.snapshot.clone().unwrap_or_default(),
+        read_only: true,
+        reads_backups: true,
+        ..AttachVolumeRequest::default()
+    };
+    let Ok(grant) = at.cluster.mds.attach_volume(request).await else { return false };
+    let layer = since.layer.0;
+    (grant.layer == layer || grant.ancestry.iter().any(|parent| parent.layer == layer))
+        && grant.salvaged_at.iter().all(|mark| mark.layer != layer || mark.seq <= since.seq.0)
 }
 
 #[cfg(test)]

@@ -260,3 +260,17 @@ async fn everything_has_changed_since_a_snapshot_from_before_a_salvage() {
     assert_eq!(map(&s2, Some(FIRST)).await, [(PAGE, Data, true), (SIZE - PAGE, Hole, true)]);
     assert!(s2.can_compare(s2.positions()[0]));
 }
+
+#[tokio::test(start_paused = true)]
+async fn a_reader_that_attached_before_a_salvage_stops_comparing() {
+    let f = Fixture::new().await;
+    let v = f.open_watched().await;
+    write(&v, 0, pattern(1, 4096)).await;
+    snapshot(&f, &v).await;
+    snapshot(&f, &v).await;
+    let s2 = f.open_as("vol@s2", OpenMode::ReadOnly).await;
+    assert_eq!(map(&s2, Some(FIRST)).await[0], (PAGE, Data, false));
+    f.mds.inner().volumes.get_mut("vol").expect("the volume").salvaged_at =
+        vec![m::Ancestor { layer: LAYER, seq: 3 }];
+    assert_eq!(map(&s2, Some(FIRST)).await[0], (PAGE, Data, true));
+}

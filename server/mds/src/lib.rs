@@ -43,4 +43,5 @@ mod survivor;
 
 pub use config::{ConfigError, ConfigProblem, MdsConfig, PeerConfig};
 pub use error::{MdsError, MdsErrorStage};
+pub use recover::MAY_READ_ZEROS;
 pub use run::run;

@@ -27,9 +27,11 @@ use ogee_common::id::{
     AttachEpoch, ChunkIndex, ChunkserverId, CopysetId, LayerId, PoolId, ReplicaId, SegmentIndex,
     VolumeId, VolumeSeq, VolumeSnapshotId,
 };
-use ogee_common::limits::{CHUNKS_PER_SEGMENT, RECOVERY_IDS_SKIPPED};
+use ogee_common::limits::{CHUNKS_PER_SEGMENT, RECOVERY_IDS_SKIPPED, SEGMENT_BYTES};
 use std::collections::{BTreeMap, BTreeSet};
 
+/// Follows a volume's path in a finding of a recovery. Such a finding needs the operator's consent.
+pub const MAY_READ_ZEROS: &str = ": a GiB that was first written after the copy may read as zeros";
 /// How many 32-bit ids to skip. Few, because operators type them.
 const SHORT_IDS_SKIPPED: u64 = 10;
 /// Generated names that are tried for a volume whose own is taken.
@@ -142,7 +144,41 @@ pub(crate) fn reconcile(
     heads_left_behind(tx, &known, &mut found)?;
     trash(tx, &known, &mut found)?;
     attaches(tx, &known, &ended, &mut found)?;
+    volumes_in_doubt(tx, facts, &mut found)?;
+    // The copy may not know of a salvage, so no backup may build on an earlier snapshot.
+    for (id, row) in tx.all::<LayerRow>()? {
+        tx.put(&id, &LayerRow { salvaged_at: row.seq, ..row });
+    }
     Ok(found)
+}
+
+/// Names the volumes that may have a segment which nobody has reported. It looks like an unwritten
+/// one, and errors for all of those would ruin every thin volume.
+fn volumes_in_doubt(
+    tx: &Tx<'_>,
+    facts: &[ChunkserverFacts],
+    found: &mut RecoveryFindings,
+) -> Step<()> {
+    let reported: BTreeSet<_> = facts.iter().flat_map(|f| &f.replicas).map(|r| r.replica).collect();
+    let mut pools = BTreeSet::new();
+    for (_, row) in tx.all::<CopysetRow>()? {
+        let silent = row.replicas.iter().filter(|r| !reported.contains(&r.replica));
+        if 2 * silent.count() > row.replicas.len() {
+            pools.insert(row.pool);
+        }
+    }
+    for (id, volume) in tx.all::<VolumeRow>()?.iter().filter(|(_, v)| pools.contains(&v.pool)) {
+        let head: LayerRow = tx.expect(&volume.layer)?;
+        let placed = layers::placement(tx, volume.layer, &head, SegmentIndex(0), u32::MAX)?;
+        // Segments that this recovery has placed have seq 0, and may lack chunks too.
+        let known = placed.values().filter(|segment| segment.seq.0 > 0).count() as u64;
+        if known < volume.size_bytes.div_ceil(SEGMENT_BYTES) {
+            let deleted = tx.get::<DeletedVolumeRow>(id)?;
+            let name = deleted.map_or_else(|| path(tx, *id), |row| Ok(row.path))?;
+            found.unknown.push(format!("{name}{MAY_READ_ZEROS}"));
+        }
+    }
+    Ok(())
 }
 
 fn chunkserver(
@@ -193,10 +229,7 @@ fn copysets(
     let of_copy = tx.all::<CopysetRow>()?.into_iter().map(|(id, _)| id);
     let silent: BTreeSet<_> = of_copy.filter(|id| !best.contains_key(id)).collect();
     for id in &silent {
-        found.unknown.push(format!(
-            "{id}: no replica has reported; a GiB that was first written after the copy, and only \
-             there, reads as zeros"
-        ));
+        found.unknown.push(format!("{id}: no replica has reported"));
     }
     for (id, report) in best {
         let old = tx.get::<CopysetRow>(&id)?;

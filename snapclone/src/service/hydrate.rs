@@ -39,6 +39,8 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
 /// The task fails after this many passes. In a healthy cluster the second finds nothing missing.
 const PASSES_MAX: usize = 16;
+/// A salvage raises the term of its copyset by at least this much.
+const SALVAGE_TERM_LEAP: u64 = 1 << 20;
 
 /// A bitmap of the blocks that hold data.
 struct DataBlocks(Vec<u64>);
@@ -109,19 +111,16 @@ async fn fill_layer(job: &Job<'_>, task: &HydrateTask) -> Result<Value> {
         Err(PassError::Failed(_)) | Ok(()) => {}
     }
     for _ in 0..PASSES_MAX {
+        let before = salvages(job).await?;
         let copied_up = match filling.pass().await {
             Err(PassError::Gone) => return done(),
             Err(PassError::Failed(failure)) => return Err(failure),
             Ok(copied_up) => copied_up,
         };
         failpoint::hit("hydrate-pass");
-        if copied_up == 0 {
-            job.lease.check().await?;
-            let request = m::CompleteBackupParentRequest { layer: task.layer };
-            let completed = job.cluster.mds().complete_backup_parent(request).await;
-            completed.map_err(|e| {
-                TaskFailure::call(&format!("mark volume {} as complete", task.volume), &e)
-            })?;
+        // A salvage may have taken pages away behind the pass.
+        if copied_up == 0 && salvages(job).await? == before {
+            complete(job, task).await?;
             failpoint::hit("hydrate-completed");
             return done();
         }
@@ -130,6 +129,29 @@ async fn fill_layer(job: &Job<'_>, task: &HydrateTask) -> Result<Value> {
         "pages of volume {} went missing again after they were copied up {PASSES_MAX} times",
         task.volume
     )))
+}
+
+/// A value that each salvage changes.
+async fn salvages(job: &Job<'_>) -> Result<Vec<(u32, u64)>> {
+    let list = job.cluster.mds().list_copysets().await;
+    let list = list.map_err(|e| TaskFailure::call("list the copysets", &e))?;
+    let leaps = list.copysets.iter().map(|copyset| (copyset.id, copyset.term / SALVAGE_TERM_LEAP));
+    Ok(leaps.filter(|(_, leaps)| *leaps > 0).collect())
+}
+
+/// Does not outwait a replica that is down: that would keep backups from running.
+async fn complete(job: &Job<'_>, task: &HydrateTask) -> Result<()> {
+    job.lease.check().await?;
+    let request = m::CompleteBackupParentRequest { layer: task.layer };
+    let volume = &task.volume;
+    match job.cluster.mds().complete_backup_parent(request).await {
+        Ok(_) => Ok(()),
+        Err(e) if e.kind == ogee_proto::MdsErrorKind::InUse => Err(TaskFailure::Passing(format!(
+            "{}; when all replicas are back: ogee volume hydrate {volume}",
+            e.message
+        ))),
+        Err(e) => Err(TaskFailure::call(&format!("mark volume {volume} as complete"), &e)),
+    }
 }
 
 fn result(task: &HydrateTask, read_bytes: u64) -> Value {

@@ -4,19 +4,43 @@ use super::{CallError, Core, RequestId, Result, names};
 use crate::machine::backups::{self, ListedBackup, PLACEMENTS_MAX};
 use crate::machine::command::{Command, CommandOutcome};
 use crate::machine::info::page;
-use crate::machine::namespace;
-use crate::machine::row::{BackupRow, ClusterRow, VolumeRow};
+use crate::machine::row::{
+    BackupRow, ClusterRow, CopysetRow, LostChunkserverRow, ReplicaRow, SalvageRow, VolumeRow,
+};
+use crate::machine::tx::Tx;
+use crate::machine::{Step, layers, namespace};
 use crate::refusal::CommandRefusal;
 use crate::segments;
 use ogee_common::id::LayerId;
 use ogee_common::limits::{
-    BACKUP_BLOCK_BYTES_MAX, BACKUP_BLOCK_BYTES_MIN, SEGMENT_BYTES, VOLUME_BYTES_MAX,
+    BACKUP_BLOCK_BYTES_MAX, BACKUP_BLOCK_BYTES_MIN, HEARTBEAT_INTERVAL, SEGMENT_BYTES,
+    VOLUME_BYTES_MAX,
 };
-use ogee_common::rng;
+use ogee_common::{clock, rng};
 use ogee_proto::mds;
+use std::time::Duration;
 
 /// Maximum layers per page of a listing.
 const LISTED_MAX: usize = 256;
+/// How long the completion of a layer waits for its replicas.
+const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(6);
+
+/// The members of each copyset of a hydrating layer, except lost ones. `None` during a salvage.
+fn replicas_of(tx: &Tx<'_>, layer: LayerId) -> Step<Option<Vec<Vec<ReplicaRow>>>> {
+    let mut groups = vec![];
+    if tx.has::<BackupRow>(&layer)? {
+        let lost = tx.all::<LostChunkserverRow>()?;
+        for copyset in layers::copysets(tx, layer, &tx.expect(&layer)?)? {
+            if tx.has::<SalvageRow>(&copyset)? {
+                return Ok(None);
+            }
+            let mut members = tx.expect::<CopysetRow>(&copyset)?.replicas;
+            members.retain(|r| lost.iter().all(|(id, _)| *id != r.chunkserver));
+            groups.push(members);
+        }
+    }
+    Ok(Some(groups))
+}
 
 pub(super) fn message((layer, row, path): ListedBackup) -> mds::BackupParent {
     mds::BackupParent {
@@ -87,17 +111,49 @@ impl Core {
         self.described(self.change_volume(id, command).await?)
     }
 
-    /// Records that a layer no longer needs its backup. Idempotent.
+    /// Records that a layer no longer needs its backup. Idempotent. Any replica may become the
+    /// survivor of a salvage, so all must have the pages first: missing ones would read as zeros.
     pub(crate) async fn complete_backup_parent(
         &self,
         r: mds::CompleteBackupParentRequest,
     ) -> Result<mds::Empty> {
         let layer = LayerId(names::id("layer", r.layer)?);
+        self.lead().await?;
+        let groups = self.read(|tx| replicas_of(tx, layer))?.ok_or(CallError::ReplicaBehind)?;
+        let caught_up = tokio::time::timeout(CATCH_UP_TIMEOUT, self.catch_up(&groups)).await;
+        caught_up.map_err(|_| CallError::ReplicaBehind)?;
         if self.propose(Command::CompleteBackup { layer }).await? != CommandOutcome::Done {
             return Err(CallError::OTHER_OUTCOME);
         }
         self.tell_complete(layer);
         Ok(mds::Empty {})
+    }
+
+    /// Waits until each replica has all that its group has committed by now.
+    async fn catch_up(&self, groups: &[Vec<ReplicaRow>]) {
+        let pause = || tokio::time::sleep(HEARTBEAT_INTERVAL / 10);
+        // The first heartbeat may have been on its way already.
+        for _ in 0..2 {
+            let began = clock::now();
+            while !groups.iter().flatten().all(|r| self.live.heard_after(r.chunkserver, began)) {
+                pause().await;
+            }
+        }
+        // A replica that runs without a log is damaged, and cannot be a survivor.
+        let log_ends = |group: &[ReplicaRow]| -> Vec<(u64, u64)> {
+            let logs = self.logs.lock();
+            let end = |r: &ReplicaRow| {
+                let Some(logs) = logs.get(&r.chunkserver) else { return Some((0, 0)) };
+                logs.iter().find(|log| log.replica == r.replica.0).map(|log| (log.term, log.index))
+            };
+            group.iter().filter_map(end).collect()
+        };
+        let goals: Vec<_> = groups.iter().map(|group| log_ends(group).into_iter().max()).collect();
+        for (group, goal) in groups.iter().zip(goals) {
+            while log_ends(group).into_iter().min() < goal {
+                pause().await;
+            }
+        }
     }
 
     /// Notifies the writers of this layer and its descendants. This is only an optimization: a

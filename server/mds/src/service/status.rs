@@ -59,6 +59,8 @@ pub(crate) enum CallError {
     /// No copyset has a majority of its chunkservers up.
     #[error("no copyset is reachable now")]
     NoCopyset,
+    #[error("a replica is down or behind, so the volume keeps its backup")]
+    ReplicaBehind,
     #[error("this MDS node does not lead")]
     NotLeader { leader: String },
     #[error("the MDS has no majority: node {node} cannot reach {}", list(missing.iter()))]
@@ -206,6 +208,7 @@ impl CallError {
             | Self::OnlyCutOff(_)
             | Self::SurvivorDown(..)
             | Self::OlderDaemons { .. }
+            | Self::ReplicaBehind
             | Self::SilentDaemons { .. } => MdsErrorKind::InUse,
             Self::NoCopyset
             | Self::RoomUnknown

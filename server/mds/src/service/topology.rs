@@ -194,8 +194,6 @@ impl Core {
                 hosted.iter().filter(|(_, row)| is_on(row)).map(|(id, _)| id.0).collect()
             };
             let own = hosted.iter().filter(|(_, row)| is_own(row));
-            let peers =
-                addrs.iter().map(|(id, addr)| mds::Peer { chunkserver: id.0, addr: addr.clone() });
             Ok(mds::HeartbeatReply {
                 mds: self.nodes.addrs(),
                 hand_over: hand_overs
@@ -216,7 +214,7 @@ impl Core {
                 create,
                 tasks: work.into_values().collect(),
                 deleted: r.deleted_from.map(|from| deleted_layers(tx, from)).transpose()?,
-                peers: peers.collect(),
+                peers: salvage::peers(tx, &addrs)?,
                 full: hosted_on(self.live.full()),
                 low_space: hosted_on(self.live.low_on_space()),
                 ..orders

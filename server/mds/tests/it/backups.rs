@@ -9,6 +9,7 @@ use ogee_proto::MdsErrorKind;
 use ogee_proto::mds as m;
 use ogee_proto::mds::attach_event::Event;
 use ogee_testkit::wait;
+use std::sync::atomic::Ordering;
 
 fn parent() -> m::BackupParent {
     m::BackupParent {
@@ -154,5 +155,21 @@ fn clients_that_depend_on_the_layer_hear_that_it_is_complete() {
             .await
             .expect("extend");
         assert!(!next_is_complete(&mut streams[1]).await, "another backup");
+    });
+}
+
+#[test]
+fn a_layer_keeps_its_backup_until_every_possible_survivor_has_its_pages() {
+    simulate(async {
+        let (_cluster, fleet, mut c) = started().await;
+        let volume = Some(create("a", 4 * GIB));
+        let request = m::CreateLazyVolumeRequest { volume, backup: Some(parent()) };
+        let layer = c.create_lazy_volume(request).await.expect("create").into_inner().layer;
+        let request = m::CompleteBackupParentRequest { layer };
+        fleet.servers[2].log_end.store(0, Ordering::SeqCst);
+        assert_eq!(refused(c.complete_backup_parent(request).await).0, MdsErrorKind::InUse);
+        assert!(backup_of(&mut c, "a").await.is_some());
+        fleet.servers[2].log_end.store(1, Ordering::SeqCst);
+        c.complete_backup_parent(request).await.expect("complete");
     });
 }

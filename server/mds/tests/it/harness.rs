@@ -231,6 +231,8 @@ pub(crate) struct FakeChunkserver {
     /// Tasks carried out.
     pub(crate) done: Mutex<Vec<m::LayerTask>>,
     pub(crate) heartbeats: AtomicU32,
+    /// The index at which all its logs end.
+    pub(crate) log_end: AtomicU32,
     /// The newest metadata that it was told of.
     pub(crate) seen: Mutex<Option<m::MetadataVersion>>,
     /// It was told that the metadata is outdated.
@@ -284,7 +286,10 @@ impl FakeChunkserver {
             };
             replicas.iter().map(report).collect()
         };
+        let index = self.log_end.load(Ordering::SeqCst).into();
+        let log = |replica| m::ReplicaLog { replica, term: 1, index, ..Default::default() };
         let request = m::HeartbeatRequest {
+            logs: copysets.iter().map(|report| log(report.replica)).collect(),
             chunkserver: self.id,
             uuid: self.uuid.to_vec().into(),
             addr: self.addr.clone(),
@@ -360,6 +365,7 @@ impl FakeChunkservers {
                 created: Mutex::default(),
                 done: Mutex::default(),
                 heartbeats: AtomicU32::new(0),
+                log_end: AtomicU32::new(1),
                 known_mds: Mutex::new(addrs.clone()),
             });
             fleet.tasks.push(tokio::spawn(send_heartbeats(server.clone())));

@@ -424,3 +424,27 @@ fn chunks_that_may_lie_in_a_silent_copyset_never_read_as_zeros() {
         }
     }
 }
+
+#[test]
+fn thin_volumes_are_named_if_a_majority_that_may_know_more_segments_is_silent() {
+    for reporting in 0..=3 {
+        let mut bench = Bench::with_pool(1);
+        for (path, size) in [("full", GIB), ("thin", 2 * GIB)] {
+            bench.create(path, size).expect("a volume");
+            bench.attach(path, 7);
+            bench.allocate(path, 0, 1).expect("placed");
+        }
+        let found = corrected(&bench, &reports(&MEMBERS, &[])[..reporting]);
+        let named = found.unknown.iter().filter_map(|l| l.strip_suffix(crate::MAY_READ_ZEROS));
+        assert_eq!(named.collect::<String>(), if reporting < 2 { "thin" } else { "" });
+    }
+}
+
+#[test]
+fn no_backup_builds_on_a_snapshot_from_before_a_recovery() {
+    let mut bench = Bench::with_pool(1);
+    let layer = bench.create("a", GIB).expect("a volume").layer;
+    let known = Layer { copyset: CopysetId(1), layer, min_seq: VolumeSeq(3), ..Layer::default() };
+    corrected(&bench, &reports(&MEMBERS, &[known]));
+    assert_eq!(bench.read(|tx| Ok(tx.expect::<LayerRow>(&layer)?)).salvaged_at, VolumeSeq(3));
+}

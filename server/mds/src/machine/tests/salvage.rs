@@ -227,3 +227,12 @@ fn the_loss_of_one_of_two_voters_fences_nobody() {
     assert!(b.row("hit").1.attached.is_some() && listed(&b).is_empty());
     assert_eq!((members(&b).len(), salvaged_at(&b, "hit")), (1, 0));
 }
+
+#[test]
+fn no_relay_leads_to_a_lost_chunkserver() {
+    let mut b = bench();
+    b.run(declare(Some(ReplicaId(1)))).expect("declared");
+    let addrs = (1..=3).map(|id| (ChunkserverId(id), String::new())).collect();
+    let left = mds::Peer { chunkserver: 1, addr: String::new() };
+    assert_eq!(b.read(|tx| calls::peers(tx, &addrs)), [left]);
+}
