@@ -107,11 +107,16 @@ impl<'a> FlowControl<'a> {
         self.borrowed.truncate(load.full_shares());
         let is_stalled = self.stalled_ticks >= STALL_TICKS && !self.has_room(load);
         match self.probe {
-            Probe::Unneeded if is_stalled && may_borrow => match self.spare.try_acquire() {
-                Ok(share) => self.borrowed.push(share),
-                Err(_) if self.is_tcp => self.probe = Probe::Due,
-                Err(_) => {}
-            },
+            Probe::Unneeded | Probe::Due if is_stalled && may_borrow => {
+                match self.spare.try_acquire() {
+                    Ok(share) => {
+                        self.borrowed.push(share);
+                        self.probe = Probe::Unneeded;
+                    }
+                    Err(_) if self.is_tcp => self.probe = Probe::Due,
+                    Err(_) => {}
+                }
+            }
             Probe::Unneeded | Probe::Due => {}
             Probe::Sent => self.probe = Probe::EndsAtNextTick,
             Probe::EndsAtNextTick => self.probe = Probe::Unneeded,
@@ -171,6 +176,16 @@ mod tests {
         }
         assert_eq!(flow.settled_traffic(false), Some(16));
         assert_eq!(flow.settled_traffic(true), None);
+    }
+
+    #[test]
+    fn a_stalled_connection_takes_a_share_that_becomes_free_later() {
+        let spare = Semaphore::new(0);
+        let mut flow = FlowControl::new(&spare, true);
+        (0..5).for_each(|_| flow.tick(shares(1), true, true));
+        spare.add_permits(1);
+        flow.tick(shares(1), true, true);
+        assert!(flow.has_room(shares(1)));
     }
 
     #[test]

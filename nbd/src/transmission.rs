@@ -76,6 +76,8 @@ pub(crate) struct Transmission<'a> {
     replies: Replies,
     /// Whether the TLS stream may still buffer written data.
     unflushed: bool,
+    /// A send has failed, perhaps within a reply. The client would take further bytes for its rest.
+    is_mute: bool,
     /// Payload bytes of requests in flight.
     held: usize,
     flow: FlowControl<'a>,
@@ -106,6 +108,7 @@ impl<'a> Transmission<'a> {
             buffer_bytes: NBD_READ_BYTES,
             replies: Replies::new(agreed.framing),
             unflushed: false,
+            is_mute: false,
             held: 0,
             closing: None,
             counters,
@@ -142,8 +145,7 @@ impl<'a> Transmission<'a> {
                 if self.closing.is_none() && stopped.as_mut().poll(cx).is_ready() {
                     self.closing = Some(Ok(()));
                 }
-                self.awaits_older =
-                    self.awaits_older && older_settled.as_mut().poll(cx).is_pending();
+                self.poll_older(cx, older_settled.as_mut());
                 let is_awaited = successors.poll_any(cx, self.flow.traffic()) && !self.awaits_older;
                 let mut progress = self.poll_send(cx);
                 while self.takes_requests(in_flight.len() + fresh.len()) {
@@ -203,6 +205,16 @@ impl<'a> Transmission<'a> {
         self.closing.take().unwrap_or(Ok(()))
     }
 
+    fn poll_older(&mut self, cx: &mut Context<'_>, settled: Pin<&mut impl Future<Output = ()>>) {
+        if self.awaits_older && settled.poll(cx).is_ready() {
+            self.awaits_older = false;
+            // The client may have filled its window during the wait.
+            if self.stream.has_tcp_input() {
+                self.flow.paused();
+            }
+        }
+    }
+
     fn load(&self, requests: usize) -> Load {
         Load { requests, bytes: self.held + self.replies.bytes() }
     }
@@ -233,7 +245,10 @@ impl<'a> Transmission<'a> {
     fn settled_traffic(&self, in_flight: usize) -> Option<u64> {
         let is_cut = self.stream.is_cut();
         if self.closing.is_some() {
-            (in_flight == 0 || !is_cut).then_some(u64::MAX)
+            // After DISC, waiting writes are not cancelled. They are in the write order, and must
+            // not keep out the client that would make room for them.
+            let waits_on = self.disconnected && self.flow.is_long_stalled();
+            (in_flight == 0 || !is_cut || waits_on).then_some(u64::MAX)
         } else {
             self.flow.settled_traffic(self.stream.has_tcp_input()).filter(|_| !is_cut)
         }
@@ -241,7 +256,9 @@ impl<'a> Transmission<'a> {
 
     fn answer(&mut self, to: ReplyTo, taken: RequestStart, outcome: RequestOutcome) {
         self.counters.end(taken, !matches!(outcome, RequestOutcome::Failed(_)), clock::now());
-        self.replies.push(to, outcome);
+        if !self.is_mute {
+            self.replies.push(to, outcome);
+        }
     }
 
     /// Drops the unstarted requests if any is a write and the client has hung up without DISC.
@@ -362,6 +379,7 @@ impl<'a> Transmission<'a> {
 
     /// Discards the queued replies and closes, after a failed send.
     fn cannot_send(&mut self, source: io::Error) {
+        self.is_mute = true;
         self.replies.clear();
         self.unflushed = false;
         self.close(Err(io_error("send replies")(source)));

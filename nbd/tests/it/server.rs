@@ -558,6 +558,40 @@ async fn a_client_that_takes_no_replies_does_not_keep_new_ones_out() {
 }
 
 #[tokio::test]
+async fn no_reply_follows_one_that_was_cut_short() {
+    let device = HeldDevice::new(MemoryDevice::with_data(vec![7; SIZE], false));
+    let (running, mut frozen) = start_with_tcp_client(&device).await;
+    let cookie = u64::from_be_bytes(*b"LATEWRIT");
+    frozen.send(cookie, WRITE, 0, (4096, 512), &[7; 512]).await;
+    let len = SIZE - 8192;
+    for _ in 0..40 {
+        frozen.send(1, READ, 0, (8192, len as u64), &[]).await;
+    }
+    frozen.reply(len).await;
+    let mut next = Client::connect(&running, "disk", Form::Simple).await;
+    device.hurry(next.ask(READ, 0, 0, 512, &[])).await;
+    device.permits.add_permits(1);
+    let mut rest = vec![];
+    // The connection may end with a reset.
+    let _ = device.hurry(frozen.stream.read_to_end(&mut rest)).await;
+    assert!(!rest.windows(8).any(|bytes| bytes == cookie.to_be_bytes()));
+}
+
+#[tokio::test]
+async fn a_write_that_waits_after_disc_does_not_keep_new_clients_out() {
+    let device = HeldDevice::new(MemoryDevice::new(SIZE));
+    let (running, mut left) = start_with_tcp_client(&device).await;
+    left.send(1, WRITE, 0, (4096, 512), &[1; 512]).await;
+    device.until_waiting(1).await;
+    left.send(2, DISC, 0, (0, 0), &[]).await;
+    drop(left);
+    let mut next = Client::connect(&running, "disk", Form::Simple).await;
+    assert_eq!(device.hurry(next.ask(TRIM, 0, 0, 512, &[])).await.0, 0);
+    device.permits.add_permits(1);
+    assert_eq!(next.ask(READ, 0, 4096, 512, &[]).await, (0, vec![1; 512]));
+}
+
+#[tokio::test]
 async fn reads_and_discards_pass_more_waiting_writes_than_a_connections_own_limit() {
     for (count, len) in [(600, 512), (70, 1 << 20)] {
         let device = HeldDevice::new(MemoryDevice::new(SIZE));
