@@ -17,10 +17,14 @@ def story():
     ogee("volume create data --size 384M")
     ogee("bench data --prefill --rw read --bs 1M --runtime 1")
     content = ogee("checksum data")["sha256"]
-    for host in hosts:
-        host.fill(98)
-    wait_for("full disks", lambda: ogee("status")["chunkservers_full"] == 3)
-    wait_for("a full volume", lambda: [v["state"] for v in ogee("cluster outage")] == ["full"])
+
+    def is_all_full():
+        for host in hosts:
+            host.fill(98)  # Again and again: a full chunkserver frees what it can.
+        states = [volume["state"] for volume in ogee("cluster outage")]
+        return ogee("status")["chunkservers_full"] == 3 and states == ["full"]
+
+    wait_for("full disks and a full volume", is_all_full)
     ogee("volume create more --size 16M")
     write = "bench more --prefill --rw read --runtime 1 --bs 1M"
     assert attempt(write).returncode != 0

@@ -214,7 +214,9 @@ class Host:
         begin_faults()
         disk = shutil.disk_usage(self.disk.data)
         size = disk.total * percent // 100 - disk.used
-        sh(f"fallocate -l {size} {self.disk.data}/ballast{percent}")
+        if size > 0:
+            with open(self.disk.data / f"ballast{percent}", "ab") as ballast:
+                os.posix_fallocate(ballast.fileno(), ballast.tell(), size)
 
     def listed(self):
         """Its line of `ogee cluster chunkservers`, as soon as it is up."""

@@ -98,6 +98,8 @@ pub struct Column {
 pub struct ListAnswer {
     /// Index applied by the sender.
     pub applied: u64,
+    /// The sender's own install may have given it data up to this index.
+    pub install_high: u64,
     /// First version that did not fit. It may belong to the last column.
     pub next: Option<VersionKey>,
     /// Columns with at least one version.
@@ -235,6 +237,7 @@ impl ListAnswer {
     pub fn encode(&self) -> Bytes {
         let mut out = vec![FORMAT, u8::from(self.next.is_some())];
         out.extend_from_slice(&self.applied.to_le_bytes());
+        out.extend_from_slice(&self.install_high.to_le_bytes());
         put_version(&self.next.unwrap_or(column_start(ChunkIndex(0))), &mut out);
         put_count(self.columns.len(), &mut out);
         for (chunk, column) in &self.columns {
@@ -257,6 +260,7 @@ impl ListAnswer {
     fn take(f: &mut FieldReader<'_>) -> Result<Self> {
         let has_next = f.u8()? == 1;
         let applied = f.u64()?;
+        let install_high = f.u64()?;
         let next = take_version(f)?;
         let mut columns = BTreeMap::new();
         for _ in 0..f.count(8)? {
@@ -272,7 +276,7 @@ impl ListAnswer {
             }
             columns.insert(chunk, Column { versions });
         }
-        Ok(Self { applied, next: has_next.then_some(next), columns })
+        Ok(Self { applied, install_high, next: has_next.then_some(next), columns })
     }
 }
 

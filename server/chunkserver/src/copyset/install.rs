@@ -43,6 +43,10 @@
 //! `install_high`. Replay or the next install converges by the same argument. The replica votes and
 //! appends as before, but serves no reads until it reaches `install_high`. A leader applies all
 //! committed entries, hence `install_high`, before its first lease read.
+//!
+//! **INV: the receiver keeps none of its rows if the sender is behind its `install_high`.** They
+//! may lack pages whose copies that sender has not made yet. So `install_high` outlasts the install
+//! and passes from sender to receiver, and an install fails if the sender's position goes back.
 
 use super::fetch::{
     Column, FetchRequest, FetchedRow, ListAnswer, RowsAnswer, by_layer, column_start,
@@ -67,7 +71,7 @@ use ogee_disk::{Batch, DataFile};
 use ogee_raft::api::{Applied, RaftSnapshot, SnapshotSource, StateMachineError};
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
+use std::sync::atomic::{AtomicU64, Ordering};
 
 /// An install flushes when it has written to this many files. Each stays open until then, and a
 /// column has a file for every clone and snapshot.
@@ -105,7 +109,10 @@ pub(crate) async fn install(
 ) -> Result<(), InstallError> {
     let layers = decode_manifest(&snapshot.manifest)?;
     let applied = store.applied();
-    let install = Install { store, source, from_index: applied.pos.map_or(0, |p| p.index + 1) };
+    let earlier_high = store.state().recovery.install_high;
+    let from_index = applied.pos.map_or(0, |p| p.index + 1);
+    let sender_index = AtomicU64::new(0);
+    let install = Install { store, source, from_index, earlier_high, sender_index };
     store.begin_install().await?;
     let list = install.list(column_start(ChunkIndex(0)), ChunkIndex(u32::MAX)).await?;
     for chunk in store.chunk_indexes() {
@@ -124,6 +131,10 @@ struct Install<'a, S> {
     source: &'a S,
     /// Rows changed below this index are already here.
     from_index: u64,
+    /// Earlier installs may have left the effects of entries up to this index.
+    earlier_high: u64,
+    /// The highest applied index that the sender has reported.
+    sender_index: AtomicU64,
 }
 
 impl<S: SnapshotSource> Install<'_, S> {
@@ -138,6 +149,14 @@ impl<S: SnapshotSource> Install<'_, S> {
         }
         self.store.process().throttle.pass(answer.len()).await;
         Ok(answer)
+    }
+
+    /// Fails if a restart has put the sender behind one of its earlier answers.
+    fn note_sender_index(&self, applied: u64) -> Result<()> {
+        if applied < self.sender_index.fetch_max(applied, Ordering::Relaxed) {
+            return Err(ChunkStoreError::Fetch { what: "position (the sender has restarted)" });
+        }
+        Ok(())
     }
 
     /// All parts of a listing, with the applied index of the first.
@@ -162,6 +181,8 @@ impl<S: SnapshotSource> Install<'_, S> {
         if part.next.is_some_and(|next| list_order(&next) <= list_order(&from)) {
             return Err(ChunkStoreError::Fetch { what: "list of versions" }.into());
         }
+        self.note_sender_index(part.applied)?;
+        self.store.raise_install_high(part.install_high).await?;
         Ok(part)
     }
 
@@ -173,7 +194,9 @@ impl<S: SnapshotSource> Install<'_, S> {
         column: Column,
         listed_at: u64,
     ) -> Result<(), InstallError> {
-        let ours = by_layer(self.store.column_versions(chunk).into_iter());
+        let is_ahead = self.earlier_high > listed_at;
+        let usable = if is_ahead { vec![] } else { self.store.column_versions(chunk) };
+        let ours = by_layer(usable.into_iter());
         let mut draft = ColumnDraft { chunk, listed_at, ..ColumnDraft::default() };
         let mut rest = VecDeque::from(column.versions);
         let mut longest = 0;
@@ -259,6 +282,7 @@ impl<S: SnapshotSource> Install<'_, S> {
         while u32::from(from_row) < ROWS_PER_CHUNK {
             let answer = self.ask(FetchRequest::Rows { version, from_index, from_row }).await?;
             let answer = RowsAnswer::decode(&answer)?;
+            self.note_sender_index(answer.applied)?;
             if answer.gone {
                 return Ok(Missed::Version);
             }
@@ -528,7 +552,7 @@ impl CopysetStore {
         let index = applied.pos.map_or(0, |p| p.index);
         let ahead = index.saturating_add(self.process.tuning.horizon_entries);
         let horizon = ahead.max(self.state().lenient_until);
-        let recovery = RecoveryRecord { horizon, install_high: 0, installing: false };
+        let recovery = RecoveryRecord { horizon, installing: false, ..self.state().recovery };
         let mut batch = Batch::new();
         batch.delete_prefix(TABLE_LAYER, &self.id.0.to_be_bytes());
         layers.iter().for_each(|(layer, info)| self.put_layer(&mut batch, layer, info));

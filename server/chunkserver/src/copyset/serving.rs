@@ -481,7 +481,8 @@ impl CopysetStore {
         for (key, last_index) in listed.into_iter().take(most) {
             columns.entry(key.at.chunk).or_default().versions.push((key, last_index));
         }
-        ListAnswer { applied: state.applied_index(), next, columns }
+        let install_high = state.recovery.install_high;
+        ListAnswer { applied: state.applied_index(), install_high, next, columns }
     }
 
     async fn rows_since(

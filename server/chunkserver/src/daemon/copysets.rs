@@ -316,7 +316,9 @@ impl Copysets {
                 || h.group.learners().contains_key(&h.replica);
             let voters =
                 h.group.voter_sets().into_iter().map(|replicas| mds::VoterSet { replicas });
-            let whole = is_member && term > 0 && h.store.state().recovery.install_high <= index;
+            let recovery = h.store.state().recovery;
+            let is_half_installed = recovery.installing && recovery.install_high > index;
+            let whole = is_member && term > 0 && !is_half_installed;
             mds::ReplicaLog {
                 replica: h.replica.0,
                 term,

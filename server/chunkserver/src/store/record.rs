@@ -131,7 +131,7 @@ pub struct RecoveryRecord {
     /// No entry above this index was applied before the process ended; see the module docs of
     /// `store`.
     pub horizon: u64,
-    /// During a Raft snapshot install, chunk data may be as new as this index; otherwise 0.
+    /// Installed chunk data may be as new as this index. A checkpoint that reaches it resets it.
     pub install_high: u64,
     /// Whether an install has begun and not ended.
     pub installing: bool,

@@ -214,13 +214,15 @@ fn answers() {
     let columns =
         BTreeMap::from([(ChunkIndex(0x33), Column { versions: vec![(VERSION, 0x1234)] })]);
     let list = ListAnswer {
+        install_high: 0x0708,
         applied: 0x2000,
         next: Some(VersionKey { seq: VolumeSeq(0x45), ..VERSION }),
         columns,
     };
     let next = "2211000000000000 33000000 4500000000000000";
     let column = "33000000 01000000 2211000000000000 4400000000000000 3412000000000000";
-    golden(&[], &list.encode(), &format!("01 01 0020000000000000 {next} 01000000 {column}"));
+    let indexes = "0020000000000000 0807000000000000";
+    golden(&[], &list.encode(), &format!("01 01 {indexes} {next} 01000000 {column}"));
     assert_eq!(ListAnswer::decode(&list.encode()).expect("decode"), list);
 
     let mut meta = Row::default();

@@ -7,7 +7,7 @@ use crate::support::run;
 use crate::support::world::COPYSET;
 use bytes::Bytes;
 use ogee_chunkserver::copyset::CopysetMachine;
-use ogee_chunkserver::copyset::fetch::{FetchRequest, ListAnswer, column_start};
+use ogee_chunkserver::copyset::fetch::{FetchRequest, ListAnswer, RowsAnswer, column_start};
 use ogee_chunkserver::store::pages::PageSet;
 use ogee_chunkserver::store::{ChunkStore, CopysetStore, ReadOutcome, StoreTuning, VersionKey};
 use ogee_common::checksum::fragment_crcs;
@@ -482,5 +482,120 @@ fn a_rebuild_gives_up_if_it_never_reaches_the_newest_clone() {
         let script = |n| vec![flatten(n + 2, n + 1), delete(n + 1)];
         let error = race(&[open(1, []), write(1)], 0, 99, script).await.expect_err("outpaced");
         assert!(format!("{error:?}").contains("keep changing"), "{error:?}");
+    });
+}
+
+/// A sender whose link may break after the first column.
+struct Link {
+    sender: Other,
+    breaks: bool,
+    /// Added to the applied index in every answer.
+    overstates: u64,
+}
+
+impl SnapshotSource for Link {
+    async fn fetch(&self, request: Bytes) -> Result<Bytes, StateMachineError> {
+        let answer = self.sender.fetch(request.clone()).await?;
+        let FetchRequest::Rows { version, .. } = FetchRequest::decode(&request).expect("request")
+        else {
+            let list = ListAnswer::decode(&answer).expect("list");
+            return Ok(ListAnswer { applied: list.applied + self.overstates, ..list }.encode());
+        };
+        if self.breaks && version.at.chunk != ChunkIndex(0) {
+            return Other(None).fetch(request).await;
+        }
+        let rows = RowsAnswer::decode(&answer).expect("rows");
+        Ok(RowsAnswer { applied: rows.applied + self.overstates, ..rows }.encode())
+    }
+}
+
+async fn replica_after(commands: &[Command]) -> Replica {
+    let mut replica = Replica::new(tiny()).await;
+    apply_all(&mut replica, commands).await;
+    replica
+}
+
+/// Installs data from after a page was copied and lost, replays a little, and then installs from a
+/// sender that has not made the copy yet. Returns for each history whether the bytes end up right.
+async fn installs_from_an_older_sender(overstates: u64) -> Vec<bool> {
+    let at = LayerHeader { layer: LayerId(GOLDEN), chunk: ChunkIndex(1), ..at(1, 0, 4096) };
+    let crcs = fragment_crcs(0, &page(1)).collect();
+    let start = [open(1, []), write(1), Command::Write(WriteHeader { at, crcs }, page(1))];
+    let mut results = vec![];
+    for (replayed, end) in [
+        (0, [open(8, []), open(9, []), flatten(2, 1), reclaim(0)]),
+        (0, [patch(1, 2, 4096), open(9, []), patch(1, 2, 0), reclaim(0)]),
+        // Replay recreates the deleted source with a low index, and without its first page.
+        (4, [patch(1, 1, 4096), open(9, []), flatten(2, 1), delete(1)]),
+    ] {
+        let log = [&start[..], &end[..]].concat();
+        for (breaks, is_relayed) in [(true, false), (false, false), (false, true)] {
+            let mut newest = replica_after(&log[..3]).await;
+            let snapshot = newest.snapshot().await;
+            apply_all(&mut newest, &log[3..]).await;
+            let mut sender = Other(Some(newest.store()));
+            let mut relay = Replica::new(tiny()).await;
+            if is_relayed {
+                relay.install(snapshot.clone(), &sender).await.expect("install");
+                sender = Other(Some(relay.store()));
+            }
+            let mut receiver = replica_after(&log[..2]).await;
+            let first = receiver.install(snapshot, &Link { sender, breaks, overstates: 0 }).await;
+            // The deletion leaves no second column to break at.
+            assert_eq!(first.is_err(), breaks && replayed == 0);
+            receiver.kill().await;
+            let next = receiver.next_index();
+            apply_all(&mut receiver, &log[next..next.max(replayed)]).await;
+
+            let mut older = replica_after(&log[..5]).await;
+            let link = Link { sender: Other(Some(older.store())), breaks: false, overstates };
+            receiver.install(older.snapshot().await, &link).await.expect("install");
+            apply_all(&mut receiver, &log[5..]).await;
+            results.push(content(&receiver).await == content(&newest).await);
+        }
+    }
+    results
+}
+
+#[test]
+fn a_rebuild_from_an_older_sender_replaces_what_an_earlier_install_left() {
+    run(async { assert_eq!(installs_from_an_older_sender(0).await, [true; 9]) });
+}
+
+/// Shows that each of these histories ends in wrong bytes if the receiver keeps its rows.
+#[test]
+fn a_rebuild_depends_on_knowing_that_the_sender_is_older() {
+    run(async { assert_eq!(installs_from_an_older_sender(2).await, [false; 9]) });
+}
+
+/// A sender that is back at its checkpoint when it is asked for a clone's rows.
+struct Restarting(tokio::sync::Mutex<Replica>);
+
+impl SnapshotSource for Restarting {
+    async fn fetch(&self, request: Bytes) -> Result<Bytes, StateMachineError> {
+        let mut replica = self.0.lock().await;
+        let asked = FetchRequest::decode(&request).expect("request");
+        if matches!(asked, FetchRequest::Rows { version, .. } if version.at.layer.0 != GOLDEN) {
+            replica.kill().await;
+        }
+        let other = Other(Some(replica.store()));
+        other.fetch(request).await
+    }
+}
+
+#[test]
+fn a_rebuild_starts_over_if_its_sender_goes_back() {
+    run(async {
+        let mut sender = replica_after(&[open(1, []), write(1)]).await;
+        let snapshot = sender.snapshot().await;
+        let rest = [flatten(2, 1), reclaim(0)];
+        apply_all(&mut sender, &rest).await;
+        let expected = content(&sender).await;
+        let source = Restarting(sender.into());
+        let mut receiver = Replica::new(tiny()).await;
+        receiver.install(snapshot.clone(), &source).await.expect_err("the sender went back");
+        receiver.install(snapshot, &source).await.expect("install");
+        apply_all(&mut receiver, &rest).await;
+        assert_eq!(content(&receiver).await, expected);
     });
 }
