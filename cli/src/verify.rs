@@ -10,6 +10,7 @@ use crate::output::joined;
 use crate::scrub::{BEGIN_LIMIT, ScrubView, judge, show_progress, text};
 use clap::Subcommand;
 use ogee_cli_support::fail::{self, ErrorContext};
+use ogee_cli_support::lookup;
 use ogee_common::clock;
 use ogee_common::name::VolumeRef;
 use ogee_proto::mds as m;
@@ -48,6 +49,7 @@ pub(crate) async fn run(context: &Context, command: VerifyCommand) -> Result<()>
         });
     }
     let views = watch(context, &mds, &source, ordered).await?;
+    check_nothing_lost(&mds, &source).await?;
     if views.is_empty() {
         return context.out.result(&views, |_| {
             "nothing was ever written to it: there is nothing to verify".to_owned()
@@ -60,6 +62,20 @@ pub(crate) async fn run(context: &Context, command: VerifyCommand) -> Result<()>
         return Err(fail::failure(what).with_advice("see: ogee cluster chunkservers"));
     }
     judge("verify", &views)
+}
+
+/// Ranges without any replica appear in no chunkserver's report.
+async fn check_nothing_lost(mds: &Mds, of: &VolumeRef) -> Result<()> {
+    let problems = mds.cluster_status().await.context("get the cluster's status")?.problems;
+    let Some(loss) = problems.iter().find(|problem| problem.kind == "data-lost") else {
+        return Ok(());
+    };
+    let volume = lookup::stat(mds, &of.path).await?;
+    if loss.volumes.contains(&volume.id) {
+        let what = format!("verify: parts of {} are lost", of.path);
+        return Err(fail::failure(what).with_advice("see: ogee restore --help"));
+    }
+    Ok(())
 }
 
 async fn order(mds: &Mds, of: &VolumeRef, cancel: bool) -> Result<m::OrderScrubReply> {

@@ -117,7 +117,6 @@ fn notes(sample: &m::IoSample, client: &m::ClientSample) -> Vec<String> {
         let copied = ByteLen(copy_rate(c));
         let troubles = [
             (c.state != "up", format!("is {}", c.state)),
-            (c.full, "is full".to_owned()),
             (!c.slow.is_empty(), format!("is slow: {}", c.slow)),
             (copied.0 > 0, format!("copies replicas at {copied}/s: ogee cluster moves")),
         ];
@@ -182,6 +181,8 @@ impl WhyView {
             "link-broken" => problem.volumes.is_empty() || is_own(problem),
             _ => false,
         };
+        let losses = sample.problems.iter().filter(|p| p.kind == "data-lost" && is_own(p));
+        self.notes.extend(losses.map(|problem| problem.text.clone()));
         // A link cannot be the reason for these.
         let is_explained = matches!(self.culprit, Some(DelayCause::Limits | DelayCause::Disk(_)));
         let causes: Vec<&m::Problem> = sample.problems.iter().filter(is_cause).collect();

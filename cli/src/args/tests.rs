@@ -107,6 +107,21 @@ fn documented_commands_parse() {
 }
 
 #[test]
+fn status_advises_only_commands_that_exist() {
+    let source = include_str!("../../../server/mds/src/health/problems.rs");
+    let root = Cli::command();
+    for advice in source.split("ogee ").skip(1) {
+        let mut words = advice.split([' ', ')', '"', '\\', '\n']).filter(|word| !word.is_empty());
+        let mut command = &root;
+        while command.is_subcommand_required_set() {
+            let word = words.next().expect("a subcommand");
+            command = command.find_subcommand(word).unwrap_or_else(|| panic!("ogee {advice:.40}"));
+        }
+        assert_ne!(command.get_name(), root.get_name());
+    }
+}
+
+#[test]
 fn wrong_arguments_are_named() {
     for (line, word) in [
         ("ogee", "command"),

@@ -395,9 +395,9 @@ impl Liveness {
         (state.clients.values().cloned().collect(), others)
     }
 
-    /// Whether replicas of the copyset have reported, but have applied nothing.
-    pub(crate) fn awaits_first_leader(&self, copyset: CopysetId) -> bool {
-        self.0.lock().newest.get(&copyset).is_some_and(|(_, applied)| *applied == 0)
+    /// Whether the copyset has applied any entry; `None` if no replica has reported.
+    pub(crate) fn has_applied(&self, copyset: CopysetId) -> Option<bool> {
+        self.0.lock().newest.get(&copyset).map(|(_, applied)| *applied > 0)
     }
 
     /// A replica's last reported applied index; 0 if it never reported.

@@ -142,6 +142,32 @@ pub(crate) struct MdsFacts {
     pub(crate) caught_up: BTreeSet<u32>,
 }
 
+impl MdsFacts {
+    /// How many more voters may fail, so that a majority still reaches each other.
+    pub(crate) fn may_fail(&self) -> usize {
+        let is_cut = |from: &DaemonFacts, to: &DaemonFacts| {
+            from.broken_links.iter().any(|link| link.addr == to.addr && to.outlives(link))
+        };
+        let spare = |voters: &BTreeSet<u32>| {
+            let nodes = voters.iter().filter_map(|id| self.nodes.get(id));
+            let mut linked: Vec<_> =
+                nodes.filter(|node| node.presence != Presence::Silent).collect();
+            // Leave out the worst connected, until the rest all reach each other.
+            loop {
+                let cuts = |at: &usize| {
+                    let node = linked[*at];
+                    linked.iter().filter(|other| is_cut(node, other) || is_cut(other, node)).count()
+                };
+                match (0..linked.len()).max_by_key(cuts).filter(|worst| cuts(worst) > 0) {
+                    Some(worst) => linked.remove(worst),
+                    None => return linked.len().saturating_sub(voters.len() / 2 + 1),
+                };
+            }
+        };
+        self.quorums.iter().map(spare).min().unwrap_or(0)
+    }
+}
+
 #[derive(Debug, Clone, Default)]
 pub(crate) struct ClientFacts {
     pub(crate) description: String,

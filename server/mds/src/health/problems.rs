@@ -1,7 +1,7 @@
 //! The list of what is wrong, in words. Each problem says what to look at next.
 //!
 //! Invariants: kind and subject identify a problem for as long as it lasts, while its text may
-//! change. The list stays short in a cluster of any size. `docs/guide/health.md` explains each kind.
+//! change. The list stays short in a cluster of any size. `docs/guide/health.md` has each kind.
 
 use super::{
     ClientFacts, CopysetFacts, CopysetHealth, CopysetState, DaemonFacts, DiskFacts, HealthFacts,
@@ -231,6 +231,7 @@ impl HealthFacts {
             }
             let next = match kind {
                 ProblemKind::PagesDamaged => "ogee scrub status",
+                ProblemKind::DiskFull => "add a disk, or delete volumes or snapshots with --now",
                 ProblemKind::DiskLow => "add a disk, or see what the trash holds: ogee trash ls",
                 _ => "ogee cluster chunkservers",
             };
@@ -279,7 +280,8 @@ impl HealthFacts {
         if !self.volumes_with_losses.is_empty() {
             let volumes = self.volumes_with_losses.clone();
             let text = format!(
-                "parts of {} are lost, and IO on them fails (ogee backup restore --help)",
+                "parts of {} are lost, and IO on them fails (restore them, and delete the old \
+                 volumes: ogee restore --help)",
                 self.paths_of(&volumes)
             );
             found.push(Problem { volumes, ..ProblemKind::DataLost.about("", text) });
@@ -353,11 +355,7 @@ impl HealthFacts {
     fn check_mds(&self, found: &mut Vec<Problem>) {
         let nodes = &self.mds.nodes;
         let is_silent = |id: &u32| nodes.get(id).is_none_or(|n| n.presence == Presence::Silent);
-        let has_spare = self.mds.quorums.iter().all(|voters| {
-            let up = voters.iter().filter(|id| !is_silent(id)).count();
-            is_majority(up.saturating_sub(1), voters.len())
-        });
-        let (kind, effect) = match has_spare {
+        let (kind, effect) = match self.mds.may_fail() > 0 {
             true => (ProblemKind::MdsNodeSilent, ""),
             false => {
                 (ProblemKind::MdsAtRisk, "; if one more fails, nothing can be created or attached")

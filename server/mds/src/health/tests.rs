@@ -327,3 +327,20 @@ fn lost_disks_and_pools_without_copysets_are_named() {
     facts.disk(2).is_lost = true;
     facts.assert_says(Severity::AtRisk, "declared lost and not replaced yet: chunkserver 2");
 }
+
+#[test]
+fn the_mds_can_spare_only_nodes_that_no_link_depends_on() {
+    let mut mds = healthy().mds;
+    assert_eq!(mds.may_fail(), 1);
+    let cut = BrokenLink { addr: "h1:7000".into(), ..link_to(1) };
+    mds.nodes.get_mut(&2).unwrap().broken_links = vec![cut.clone()];
+    assert_eq!(mds.may_fail(), 0);
+    for n in [4, 5] {
+        let broken_links = vec![cut.clone()];
+        mds.nodes.insert(n, DaemonFacts { broken_links, ..daemon(format!("h{n}:7000")) });
+        mds.quorums[0].insert(n);
+    }
+    assert_eq!(mds.may_fail(), 1, "four of five reach each other");
+    mds.quorums.push([1].into());
+    assert_eq!(mds.may_fail(), 0, "until the change is done, everything hangs on the first node");
+}

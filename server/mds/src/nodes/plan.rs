@@ -119,14 +119,6 @@ pub(crate) fn needed_to_remove(scene: &NodeScene, node: u32) -> Vec<u32> {
     if ready.len() > missing.len() { vec![] } else { missing }
 }
 
-/// How many more voters may fail without losing the majority.
-pub(crate) fn may_fail(scene: &NodeScene) -> usize {
-    let is_up = |n: &&u32| scene.nodes.get(n).is_some_and(|s| s.up);
-    let spare =
-        |set: &BTreeSet<u32>| set.iter().filter(is_up).count().saturating_sub(set.len() / 2 + 1);
-    scene.quorums.iter().map(spare).min().unwrap_or(0)
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -238,20 +230,12 @@ mod tests {
     #[test]
     fn a_removal_that_costs_the_majority_is_refused() {
         let mut five = scene(&[1, 2, 3, 4, 5], &[]);
-        assert_eq!((needed_to_remove(&five, 1), may_fail(&five)), (vec![], 2));
+        assert_eq!(needed_to_remove(&five, 1), [0; 0]);
         for dead in [4, 5] {
             five.nodes.insert(dead, DEAD);
         }
-        assert_eq!(may_fail(&five), 0);
         assert_eq!(needed_to_remove(&five, 1), [4, 5], "who is dead goes first");
         assert_eq!(needed_to_remove(&five, 4), [0; 0]);
-        let mut joining = scene(&[1, 2, 3], &[]);
-        joining.quorums.push(set(&[1]));
-        assert_eq!(
-            may_fail(&joining),
-            0,
-            "until the change is done everything hangs on the first node"
-        );
         let two = scene(&[1], &[2]);
         assert_eq!((needed_to_remove(&two, 1), needed_to_remove(&two, 2)), (vec![], vec![]));
     }

@@ -136,11 +136,11 @@ impl Core {
         let mut copysets = vec![];
         for (id, row) in &scene.copysets {
             let Some(pool) = pools.get(&row.pool) else { continue };
+            let is_created = row.replicas.iter().any(|member| member.created);
             let moving = scene.moves.get(id);
             copysets.push(CopysetFacts {
                 id: *id,
-                is_new: row.replicas.iter().all(|member| !member.created)
-                    || self.live.awaits_first_leader(*id),
+                is_new: !self.live.has_applied(*id).unwrap_or(is_created),
                 is_being_salvaged: salvages.contains_key(id),
                 pool: pool.name.clone(),
                 wanted: pool.replicas as usize,

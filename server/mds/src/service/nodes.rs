@@ -117,7 +117,7 @@ impl Core {
                 behind: if leader { 0 } else { behind.unwrap_or(0) },
             }
         };
-        let may_fail = scene.as_ref().map_or(0, plan::may_fail);
+        let may_fail = self.mds_facts()?.may_fail();
         Ok((rows.iter().map(peer).collect(), count_of(may_fail)))
     }
 

@@ -151,6 +151,10 @@ async fn io_waits_where_nobody_leads_though_all_are_up() {
         || core.known_status(&core.scene().expect("rows")).expect("status").copysets_stopped;
     assert_eq!(stopped(), 0, "nobody was heard of yet");
     (1..=3).for_each(|id| core.live.heard(ChunkserverId(id), Vitals::default()));
+    assert_eq!(stopped(), 0, "they are new, and hold no data");
+    let used =
+        |copyset| ogee_proto::mds::CopysetReport { copyset, applied: 5, ..Default::default() };
+    core.live.note_replicas(ChunkserverId(1), &[used(1), used(2)], std::time::Duration::ZERO);
     assert_eq!(stopped(), 2);
     for member in &core.scene().expect("rows").copysets[0].1.replicas {
         let report = ogee_proto::mds::CopysetReport {

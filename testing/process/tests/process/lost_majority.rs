@@ -177,6 +177,8 @@ async fn ranges_without_a_survivor_give_errors_and_the_rest_works() -> Result<()
         let refusal = cluster.refused(copy)?;
         ensure!(refusal.contains("are lost"), "{refusal}");
     }
+    let refusal = cluster.refused(&["verify", "volume", "disk"])?;
+    ensure!(refusal.contains("are lost"), "{refusal}");
     create(&cluster, &sdk, "new", 2).await?.detach().await?;
     cluster.ok(&["snapshot", "rm", "disk@s", "--now"])?;
     cluster.ok(&["volume", "rm", "disk", "--now"])?;
