@@ -6,6 +6,7 @@
 //!
 //! Invariants, however much is missing:
 //! - No id is reused: every counter is raised far above any reported value.
+//! - No seq is reused: the next attach or snapshot calls [`layers::skip_lost_seqs`].
 //! - No attached client shares its epoch with a later client.
 //! - Each chunk with data maps to its copyset, or [`RecoveryFindings::unknown`] names its volume.
 //! - Nothing is deleted: layers and replicas that are not in the copy are kept and reported.
@@ -145,9 +146,11 @@ pub(crate) fn reconcile(
     trash(tx, &known, &mut found)?;
     attaches(tx, &known, &ended, &mut found)?;
     volumes_in_doubt(tx, facts, &mut found)?;
-    // The copy may not know of a salvage, so no backup may build on an earlier snapshot.
+    // The copy may not know of a salvage, so no backup may build on an earlier snapshot. That
+    // includes snapshots that left no trace, because nothing was written after them.
     for (id, row) in tx.all::<LayerRow>()? {
-        tx.put(&id, &LayerRow { salvaged_at: row.seq, ..row });
+        let salvaged_at = VolumeSeq(row.seq.max(row.salvaged_at).0 + RECOVERY_IDS_SKIPPED);
+        tx.put(&id, &LayerRow { salvaged_at, ..row });
     }
     Ok(found)
 }
@@ -382,6 +385,10 @@ fn layer(
         return Ok(false);
     }
     let seq = known.min_seq.max(known.newest_seq);
+    if row.head && seq >= row.salvaged_at {
+        // The seqs that were skipped after an earlier recovery are no snapshots.
+        layers::skip_lost_seqs(tx, id, &mut row)?;
+    }
     if row.head && seq > row.seq {
         let older = (seq.0 - row.seq.0).saturating_sub(LOST_SNAPSHOTS_MAX);
         if older > 0 {
@@ -629,6 +636,7 @@ fn attaches(
         let fence = known.get(&row.layer).map_or(AttachEpoch(0), |layer| layer.fence);
         if ended.contains(&id) {
             row.attached = None;
+            attach::mark_unclean(tx, row.layer)?;
         } else if fence > row.epoch {
             // The client's id is unknown, so only its epoch identifies it.
             let description =

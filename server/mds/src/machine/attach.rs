@@ -55,6 +55,9 @@ pub(crate) fn attach(
             taking::fence_older(tx, &volume)?;
         }
     }
+    let mut layer: LayerRow = tx.expect(&volume.layer)?;
+    layers::skip_lost_seqs(tx, volume.layer, &mut layer)?;
+    tx.put(&volume.layer, &layer);
     volume.attached =
         Some(AttachRow { epoch: volume.epoch, client, description: description.to_owned() });
     tx.put(&id, &volume);

@@ -114,6 +114,20 @@ pub(crate) fn order(tx: &mut Tx<'_>, id: LayerId, kind: TaskKind, effect: TaskEf
     tasks::create(tx, id, kind, effect, &copysets).map(drop)
 }
 
+/// Moves a head past the seqs that a metadata recovery may have forgotten: a client, a reader or a
+/// backup may still hold one. Call this before giving out its seq. The caller writes `layer`.
+pub(crate) fn skip_lost_seqs(tx: &mut Tx<'_>, id: LayerId, layer: &mut LayerRow) -> Step<()> {
+    let next = layer.salvaged_at;
+    if next <= layer.seq {
+        return Ok(());
+    }
+    // Copysets keep overwritten data for every seq that is not merged. A client that still writes
+    // with a skipped seq does no harm: a copyset refuses it once a newer version exists.
+    let [after, seq] = [layer.seq.0 - 1, next.0 - 1].map(VolumeSeq);
+    layer.seq = next;
+    order(tx, id, TaskKind::DropVersion { after, seq, next }, TaskEffect::None)
+}
+
 /// The layer, if it is no longer a head and is not being deleted.
 fn former_head(tx: &Tx<'_>, id: LayerId) -> Step<Option<LayerRow>> {
     Ok(tx.get::<LayerRow>(&id)?.filter(|layer| !layer.head && !layer.dropping))
@@ -141,7 +155,8 @@ pub(crate) fn free_unread(tx: &mut Tx<'_>, id: LayerId) -> Step<()> {
     let Some(layer) = former_head(tx, id)?.filter(|l| l.snapshots > 0) else { return Ok(()) };
     let snapshots = tx.under::<LayerSnapshotRow>(&id)?;
     let after = snapshots.last().map_or(VolumeSeq(0), |((_, seq), _)| *seq);
-    let kind = TaskKind::DropVersion { after, seq: layer.seq, next: NOBODY_READS };
+    let seq = layer.seq.max(layer.salvaged_at);
+    let kind = TaskKind::DropVersion { after, seq, next: NOBODY_READS };
     order(tx, id, kind, TaskEffect::None)
 }
 

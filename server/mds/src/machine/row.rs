@@ -248,6 +248,7 @@ pub(crate) struct LayerRow {
     /// The layer is being deleted. Only the deletion task refers to it.
     pub(crate) dropping: bool,
     /// Its seq at the last salvage that may have changed its snapshots; 0 if there was none.
+    /// A metadata recovery sets it above `seq`: see [`super::layers::skip_lost_seqs`].
     pub(crate) salvaged_at: VolumeSeq,
 }
 

@@ -171,7 +171,7 @@ fn lose(tx: &mut Tx<'_>, copyset: CopysetId, row: &CopysetRow) -> Step<()> {
 fn go_back(tx: &mut Tx<'_>, copysets: &BTreeSet<CopysetId>) -> Step<()> {
     for (id, layer) in tx.all::<LayerRow>()? {
         if !layer.dropping && !layers::copysets(tx, id, &layer)?.is_disjoint(copysets) {
-            tx.put(&id, &LayerRow { salvaged_at: layer.seq, ..layer });
+            tx.put(&id, &LayerRow { salvaged_at: layer.salvaged_at.max(layer.seq), ..layer });
         }
     }
     end_attaches(tx, copysets)

@@ -79,6 +79,7 @@ pub(crate) fn begin(tx: &mut Tx<'_>, new: &NewSnapshot<'_>) -> Step<PendingSnaps
         let path = namespace::path_of(tx, &volume)?;
         return Err(CommandRefusal::SnapshotTaken { path, name }.into());
     }
+    layers::skip_lost_seqs(tx, volume.layer, &mut layer)?;
     let seq = layer.seq;
     layer.seq = VolumeSeq(seq.0 + 1);
     layer.snapshots += 1;

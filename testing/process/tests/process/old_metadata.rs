@@ -255,6 +255,31 @@ fn without_copy_and_catalog_a_recovery_changes_nothing_and_asks_for_a_backup() -
     cluster.shut_down()
 }
 
+/// Nothing is written after the lost snapshot, so only the client knows the newest seq.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "system test"]
+async fn a_snapshot_that_left_no_trace_hides_no_later_write() -> Result<()> {
+    let mut cluster = Cluster::start_with("traceless", 3, 1, &["--copysets", "1"])?;
+    cluster.ok(&["volume", "create", "guest", "--size", "16M"])?;
+    let sdk = cluster.connect().await?;
+    let volume = cluster.attach("guest").await?;
+    volume.write(0, vec![1; 8192].into()).await?;
+    wait_for_copies(&cluster)?;
+    (1..=3).try_for_each(|n| cluster.kill(&format!("cs-{n}")))?;
+    cluster.ok(&["snapshot", "create", "guest@lost"])?;
+    lose_metadata(&mut cluster)?;
+    recover(&cluster, 1)?;
+    cluster.revive()?;
+    volume.write(0, vec![2; 4096].into()).await?;
+    cluster.ok(&["snapshot", "create", "guest@new"])?;
+    volume.write(0, vec![3; 8192].into()).await?;
+    let new = Volume::open(&sdk, &VolumeRef::parse("guest@new")?, OpenMode::ReadOnly).await?;
+    let found = new.read(0, 8192).await?.to_vec();
+    ensure!(found == [[2; 4096], [1; 4096]].concat(), "the snapshot lacks an acknowledged write");
+    volume.detach().await?;
+    cluster.shut_down()
+}
+
 /// Starts one MDS node by hand, because `dev up` would start all.
 fn start_node(cluster: &Cluster, node: u32) -> Result<Process> {
     cluster.spawn(&["mds", "--config", &format!("cluster/mds-{node}/mds.toml")])

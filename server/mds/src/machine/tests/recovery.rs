@@ -6,7 +6,7 @@ use super::super::pools::PoolCommand;
 use super::super::recovery::{RecoveryCommand, is_taken};
 use super::super::row::{
     Consistency, CopysetRow, CounterRow, DeletedVolumeRow, LayerRow, LostCopysetRow,
-    MetadataVersion, PoolRow, Row as _, SegmentRow, TABLES, VolumeRow,
+    MetadataVersion, PoolRow, Row as _, SegmentRow, TABLES, TaskKind, TaskRow, VolumeRow,
 };
 use super::super::trash::TrashCommand;
 use super::super::tx::Tx;
@@ -18,6 +18,7 @@ use crate::refusal::CommandRefusal;
 use ogee_common::id::{
     AttachEpoch, ChunkIndex, ChunkserverId, CopysetId, LayerId, ReplicaId, SegmentIndex, VolumeSeq,
 };
+use ogee_common::limits::RECOVERY_IDS_SKIPPED;
 use ogee_disk::meta::{Durability, MetaStore as _};
 use std::collections::BTreeMap;
 
@@ -154,6 +155,7 @@ fn what_happened_after_the_copy_is_found_on_the_chunkservers() {
     assert_eq!(placed[&SegmentIndex(1)].copysets[6], CopysetId(1));
     let row: LayerRow = bench.read(|tx| Ok(tx.expect(&layer)?));
     assert_eq!((row.seq, row.snapshots), (VolumeSeq(2), 1));
+    assert!(row.unclean, "its client has not detached");
     assert_eq!(
         bench.row("a").1.attached,
         None,
@@ -446,5 +448,49 @@ fn no_backup_builds_on_a_snapshot_from_before_a_recovery() {
     let layer = bench.create("a", GIB).expect("a volume").layer;
     let known = Layer { copyset: CopysetId(1), layer, min_seq: VolumeSeq(3), ..Layer::default() };
     corrected(&bench, &reports(&MEMBERS, &[known]));
-    assert_eq!(bench.read(|tx| Ok(tx.expect::<LayerRow>(&layer)?)).salvaged_at, VolumeSeq(3));
+    assert_eq!(head(&bench).salvaged_at, VolumeSeq(3 + RECOVERY_IDS_SKIPPED));
+}
+
+fn head(bench: &Bench) -> LayerRow {
+    let layer = bench.row("a").1.layer;
+    bench.read(|tx| Ok(tx.expect(&layer)?))
+}
+
+/// Snapshots from seq 2 on may have left no trace. A backup or the client may know them.
+#[test]
+fn neither_a_snapshot_nor_an_attach_gets_a_seq_that_the_copy_may_lack() {
+    for attaches in [false, true] {
+        let mut bench = Bench::with_pool(1);
+        bench.create("a", GIB).expect("a volume");
+        let epoch = bench.attach("a", 7);
+        bench.allocate("a", 0, 1).expect("placed");
+        bench.snapshot("a", Some("kept"), Consistency::Quiesced).expect("snapshot");
+        corrected(&bench, &reports(&MEMBERS, &[]));
+        let next = VolumeSeq(2 + RECOVERY_IDS_SKIPPED);
+        if attaches {
+            let volume = bench.row("a").0;
+            bench.run(Command::DetachVolume { volume, epoch, unclean: false }).expect("detach");
+            bench.attach("a", 8);
+            assert_eq!(head(&bench).seq, next);
+        }
+        let new = bench.snapshot("a", Some("new"), Consistency::Quiesced).expect("snapshot");
+        assert_eq!((new.seq, head(&bench).salvaged_at), (next, next));
+        let tasks = bench.read(|tx| Ok(tx.all::<TaskRow>()?));
+        let kinds: Vec<_> = tasks.into_iter().map(|(_, task)| task.kind).collect();
+        let seq = VolumeSeq(next.0 - 1);
+        assert_eq!(kinds, [TaskKind::DropVersion { after: VolumeSeq(1), seq, next }]);
+    }
+}
+
+#[test]
+fn a_second_recovery_skips_further_and_takes_no_skipped_seq_for_a_snapshot() {
+    for newest_seq in [1, 1 + RECOVERY_IDS_SKIPPED].map(VolumeSeq) {
+        let mut bench = Bench::with_pool(1);
+        let layer = bench.create("a", GIB).expect("a volume").layer;
+        corrected(&bench, &reports(&MEMBERS, &[]));
+        let known = Layer { copyset: CopysetId(1), layer, newest_seq, ..Layer::default() };
+        assert_eq!(corrected(&bench, &reports(&MEMBERS, &[known])), RecoveryFindings::default());
+        bench.attach("a", 7);
+        assert_eq!(head(&bench).seq, VolumeSeq(1 + 2 * RECOVERY_IDS_SKIPPED));
+    }
 }
