@@ -9,6 +9,7 @@ use ogee_common::id::LayerId;
 use ogee_proto::mds;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
+use std::time::Duration;
 use tonic::Status;
 
 /// Approximate size of one message, a quarter of gRPC's limit.
@@ -17,6 +18,9 @@ const MESSAGE_BYTES: usize = 1 << 20;
 const LAYER_BYTES: usize = 64;
 /// Maximum size of an ancestor or a span of seqs.
 const PAIR_BYTES: usize = 24;
+/// A replica without a majority never catches up. Well below the patience of `ogee mds recover`.
+const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(20);
+const CATCH_UP_POLL: Duration = Duration::from_millis(100);
 
 impl Control {
     /// Starts a report, unless one is already running.
@@ -36,6 +40,11 @@ impl Control {
 
     async fn report(&self, recovery: u64) -> Result<(), Status> {
         self.offer_copy(recovery).await?;
+        if tokio::time::timeout(CATCH_UP_TIMEOUT, self.catch_up()).await.is_err() {
+            tracing::warn!(
+                "a replica has not applied its log; the report may lack its last writes"
+            );
+        }
         let mut parts = vec![mds::RecoveryFacts {
             recovery,
             identity: Some(self.identity.request()),
@@ -66,6 +75,19 @@ impl Control {
                 .await?;
         }
         Ok(())
+    }
+
+    /// Waits until each replica has applied its present log. After a restart, acknowledged writes
+    /// are only there until an election, and a segment that no report names would read as zeros.
+    async fn catch_up(&self) {
+        for hosted in self.copysets.all() {
+            let log_end = || hosted.group.log_end().map_or(0, |end| end.index);
+            let goal = log_end();
+            // A new leader may shorten the log.
+            while hosted.group.applied_index() < goal.min(log_end()) {
+                tokio::time::sleep(CATCH_UP_POLL).await;
+            }
+        }
     }
 
     async fn offer_copy(&self, recovery: u64) -> Result<(), Status> {

@@ -122,7 +122,9 @@ fn the_death_of_a_follower_is_not_felt() {
     assert!(longest <= STEP + commit * 3, "{longest:?}");
     let before = cluster.net.lookups.load(Ordering::Relaxed);
     advance(RAFT_RECONNECT_MAX * 4);
-    let attempts = (cluster.net.lookups.load(Ordering::Relaxed) - before) / 2;
+    // Both living processes also look up their two peers every 500 ms, to probe the links.
+    let for_probes = 2 * 2 * 4;
+    let attempts = (cluster.net.lookups.load(Ordering::Relaxed) - before - for_probes) / 2;
     assert!((1..=8).contains(&attempts), "jitter at most halves the backoff: {attempts}");
     cluster.boot(follower);
     let expected = cluster.node(leader).commands(1);
