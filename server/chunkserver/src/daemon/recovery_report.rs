@@ -5,6 +5,7 @@
 use super::control::Control;
 use super::copysets::HostedReplica;
 use crate::store::LayerInventory;
+use ogee_common::clock;
 use ogee_common::id::LayerId;
 use ogee_proto::mds;
 use std::sync::Arc;
@@ -19,7 +20,7 @@ const LAYER_BYTES: usize = 64;
 /// Maximum size of an ancestor or a span of seqs.
 const PAIR_BYTES: usize = 24;
 /// A replica without a majority never catches up. Well below the patience of `ogee mds recover`.
-const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(20);
+const QUORUM_TIMEOUT: Duration = Duration::from_secs(20);
 const CATCH_UP_POLL: Duration = Duration::from_millis(100);
 
 impl Control {
@@ -40,11 +41,7 @@ impl Control {
 
     async fn report(&self, recovery: u64) -> Result<(), Status> {
         self.offer_copy(recovery).await?;
-        if tokio::time::timeout(CATCH_UP_TIMEOUT, self.catch_up()).await.is_err() {
-            tracing::warn!(
-                "a replica has not applied its log; the report may lack its last writes"
-            );
-        }
+        self.catch_up().await;
         let mut parts = vec![mds::RecoveryFacts {
             recovery,
             identity: Some(self.identity.request()),
@@ -79,12 +76,19 @@ impl Control {
 
     /// Waits until each replica has applied its present log. After a restart, acknowledged writes
     /// are only there until an election, and a segment that no report names would read as zeros.
+    /// Gives up only on a replica that has no quorum, never on a slow one.
     async fn catch_up(&self) {
+        let began = clock::now();
         for hosted in self.copysets.all() {
             let log_end = || hosted.group.log_end().map_or(0, |end| end.index);
             let goal = log_end();
             // A new leader may shorten the log.
             while hosted.group.applied_index() < goal.min(log_end()) {
+                if !hosted.group.has_quorum() && began.elapsed() > QUORUM_TIMEOUT {
+                    let copyset = hosted.copyset.0;
+                    tracing::warn!(copyset, "no quorum; the report may lack the last writes");
+                    break;
+                }
                 tokio::time::sleep(CATCH_UP_POLL).await;
             }
         }
