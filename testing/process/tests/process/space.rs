@@ -96,8 +96,12 @@ fn wait_reported(cluster: &Cluster, volume: &DataFiles, trash: &DataFiles) -> Re
     let space = |view: serde_json::Value| parts.map(|part| view["space"][part].as_u64());
     let mut last = String::new();
     wait::for_value("an exact report of the space", || {
-        let in_trash = trash.allocated_bytes();
-        let expected = [volume.allocated_bytes(), 0, in_trash, 0].map(Some);
+        // On a fragmented disk, ext4 adds blocks for extent trees. They count for the volume in a
+        // chunk with one version, and as unread in one with several (`store::space`).
+        let all = volume.allocated_bytes() + trash.allocated_bytes();
+        let in_trash: u64 = trash.0.values().sum();
+        let in_volume = if in_trash == 0 { all } else { volume.0.values().sum() };
+        let expected = [in_volume, 0, in_trash, all.saturating_sub(in_volume + in_trash)].map(Some);
         let status = space(cluster.json(&["status"])?);
         let info = space(cluster.json(&["volume", "info", "disk"])?);
         let listed = cluster.json(&["trash", "ls"])?[0]["held_bytes"].as_u64().unwrap_or(0);
