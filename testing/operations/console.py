@@ -287,7 +287,9 @@ def trouble_never_looks_healthy(user, hosts, console):
     user.check_layout("stale")
     hosts[0].mds.process.send_signal(signal.SIGCONT)
     expect(user.page.locator(".stale")).to_have_count(0)
-    for host in hosts[1:]:
+    # A replica must survive to report the stall; else the state of an idle copyset is unknown.
+    # The drain may have left the first host without one.
+    for host in [hosts[0], *hosts[2:]]:
         host.disk.stop(signal.SIGKILL)
     expect(headline).to_contain_text("Stalled")
     expect(user.page.get_by_role("row", name="web1")).to_contain_text("IO waits")
