@@ -76,15 +76,17 @@ impl Control {
 
     /// Waits until each replica has applied its present log. After a restart, acknowledged writes
     /// are only there until an election, and a segment that no report names would read as zeros.
-    /// Gives up only on a replica that has no quorum, never on a slow one.
+    /// Gives up only after it has seen no quorum for [`QUORUM_TIMEOUT`], however slow the replay.
     async fn catch_up(&self) {
-        let began = clock::now();
+        let mut quorum_seen = clock::now();
         for hosted in self.copysets.all() {
             let log_end = || hosted.group.log_end().map_or(0, |end| end.index);
             let goal = log_end();
             // A new leader may shorten the log.
             while hosted.group.applied_index() < goal.min(log_end()) {
-                if !hosted.group.has_quorum() && began.elapsed() > QUORUM_TIMEOUT {
+                if hosted.group.has_quorum() {
+                    quorum_seen = clock::now();
+                } else if quorum_seen.elapsed() > QUORUM_TIMEOUT {
                     let copyset = hosted.copyset.0;
                     tracing::warn!(copyset, "no quorum; the report may lack the last writes");
                     break;
