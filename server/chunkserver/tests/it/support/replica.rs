@@ -390,27 +390,21 @@ impl Replica {
     /// Counts with a cache that knows all earlier counts. That must give the same as a fresh count.
     pub async fn count_space(&self) -> BTreeMap<LayerId, LayerSpace> {
         let store = self.store();
+        // Otherwise a file may grow between the counts: ext4 extends its extent tree at write-back.
+        for path in self.files() {
+            std::fs::File::open(path).and_then(|file| file.sync_data()).expect("flush");
+        }
         let throttle = Throttle::new(0);
         let mut cache = self.parts.as_ref().expect("running").cache.lock().await;
         let fresh = store.space(&mut SpaceCache::default(), &throttle).await.expect("count");
         let cached = store.space(&mut cache, &throttle).await.expect("count");
-        // The unread bytes are the rest of the files, which may grow between the counts: ext4 adds
-        // blocks for their extent trees at write-back. `check_counted` checks them on flushed files.
-        let of_pages = |all: &BTreeMap<LayerId, LayerSpace>| -> Vec<_> {
-            all.iter()
-                .map(|(layer, space)| (*layer, space.newest_bytes, space.older_bytes))
-                .collect()
-        };
-        assert_eq!(of_pages(&cached), of_pages(&fresh), "from the cache");
+        assert_eq!(cached, fresh, "from the cache");
         cached
     }
 
     /// Checks that every block is counted, and that data only snapshots read counts as older.
     async fn check_counted(&self, held: &HeldPages) {
         let store = self.store();
-        for path in self.files() {
-            std::fs::File::open(path).and_then(|file| file.sync_data()).expect("flush");
-        }
         let counted = self.count_space().await;
         let files = |layer: &LayerId| -> u64 {
             let versions =
