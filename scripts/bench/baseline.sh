@@ -3,6 +3,10 @@
 #
 #   OGEE_BASELINE_BIN=$(scripts/bench/baseline.sh [COMMIT])
 #
+# It uses that commit's scripts/dist.sh, because the `release` profile of older commits leaves many
+# crates unoptimised. With OGEE_PROFILE=none it builds without PGO: for the default commit, these
+# are the settings of today's `cargo build --release`.
+#
 # The binary is cached in ~/.cache/ogee-baseline. A comparison is fair only if both builds have the
 # same compiler, flags and RocksDB, so these are part of the cache key. The build runs in a
 # temporary clone and does not touch the checkout or its target folder.
@@ -22,9 +26,12 @@ then
     unset ROCKSDB_LIB_DIR ROCKSDB_STATIC
 fi
 
+variant=
+[ "${OGEE_PROFILE:-}" != none ] || variant=-no-pgo
+
 key=$({ rustc -vV && echo "$commit ${RUSTFLAGS:-} ${ROCKSDB_LIB_DIR:-}"; } | sha256sum | cut -c-16)
 cache=${XDG_CACHE_HOME:-$HOME/.cache}/ogee-baseline/$key
-binary=$cache/ogee-${commit:0:8}
+binary=$cache/ogee-${commit:0:8}$variant
 
 mkdir -p "$cache"
 exec 9>"$cache/lock"
@@ -37,8 +44,9 @@ if [ ! -x "$binary" ]; then
     git clone --quiet --shared --no-checkout . "$build"
     cd "$build"
     git checkout --quiet --detach "$commit"
-    # The current build has PGO, so the baseline needs it too, with a profile of its own.
-    CARGO_TARGET_DIR=$build/target OGEE_PROFILE=$build/profile scripts/dist.sh >&2 9>&-
+    # If the current build has PGO, the baseline needs it too, with a profile of its own.
+    [ "${OGEE_PROFILE:-}" = none ] || export OGEE_PROFILE=$build/profile
+    CARGO_TARGET_DIR=$build/target scripts/dist.sh >&2 9>&-
     mv target/dist/ogee "$binary"
 fi
 echo "$binary"
