@@ -183,6 +183,13 @@ bench: dist quick hooks ## Ogee beside its baseline, Ceph, qemu-storage-daemon a
 	scripts/bench/install-deps.sh
 	$(WITH_BASELINE) $(BENCH) $(BENCH_ARGS)
 
+# With OGEE_PROFILE=none both builds go without PGO. Root is for the row that mounts small disks.
+bench-sustained: dist ## loads of 60 s with their write-back, beside the baseline (over an hour)
+	scripts/bench/install-deps.sh --quick
+	baseline=$$(scripts/bench/baseline.sh $(BASELINE)) && \
+		$(SUDO) python3 -B scripts/bench/sustained.py --ogee "$(CARGO_TARGET_DIR)/dist/ogee" \
+		--baseline "$$baseline" $(or $(BENCH_ARGS),--publish)
+
 bench-quick: dist quick ## Ogee and the raw disk alone, in about five minutes
 	scripts/bench/install-deps.sh --quick
 	$(BENCH) --quick $(BENCH_ARGS)
