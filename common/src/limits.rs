@@ -330,24 +330,22 @@ pub const CORRUPT_RETRIES_MAX: u32 = 4;
 const _: () = assert!(MDS_SLOW_ATTEMPT_TIMEOUT.as_millis() > QUIESCE_TIMEOUT.as_millis());
 const _: () = assert!(MDS_CALL_TIMEOUT.as_millis() > MDS_SLOW_ATTEMPT_TIMEOUT.as_millis());
 
-/// Metadata rows of chunk versions kept clean in memory per chunkserver: about 80 MiB, they
-/// describe 64 GiB of data.
-pub const ROW_CACHE_ROWS: usize = 65_536;
-/// Changed metadata rows that one chunkserver holds before its copysets checkpoint by themselves
-/// (about 160 MiB).
-pub const DIRTY_ROWS_MAX: usize = 131_072;
-/// Data files with unflushed writes of one chunkserver before its copysets checkpoint by
-/// themselves; each is open.
-pub const DIRTY_FILES_MAX: usize = 16_384;
-/// Clean data files that one chunkserver keeps open.
-pub const OPEN_DATA_FILES_MAX: usize = 4_096;
-/// Bytes written to data files of a copyset before their write-back starts without a checkpoint.
-pub const WRITEBACK_BYTES: u64 = 32 << 20;
-/// Bytes that a write-back normally queues before it waits for the disk: 32 random pages.
-pub const WRITEBACK_STEP_BYTES: u64 = 128 << 10;
-/// Times [`WRITEBACK_BYTES`] that a copyset may write while its last write-back has not ended;
-/// then the next entry waits. This caps the dirty bytes of data files.
-pub const WRITEBACK_LAG_MAX: u64 = 4;
+/// Memory for the clean metadata rows of a chunkserver, unless configured.
+pub const ROW_CACHE_BYTES: usize = 256 << 20;
+/// Memory for the changed metadata rows of a chunkserver. Beyond it, its copysets checkpoint by
+/// themselves.
+pub const DIRTY_ROW_BYTES_MAX: u64 = 160 << 20;
+/// Bytes in a chunkserver's write buffer at which their write-back starts.
+pub const WRITEBACK_BYTES: usize = 512 << 10;
+/// Times [`WRITEBACK_BYTES`] that may wait in the write buffer; then the next entry waits too.
+pub const WRITEBACK_LAG_MAX: usize = 16;
+/// Least free data blocks that a chunkserver keeps for overwrites, in bytes. It aims at half of
+/// its space reserve.
+pub const HEADROOM_BYTES_MIN: u64 = 8 << 20;
+/// The most that it keeps.
+pub const HEADROOM_BYTES_MAX: u64 = 32 << 20;
+/// Avoidable seeks in 1 MiB of a volume from which it is defragmented.
+pub const DEFRAG_SEEKS_MIN: usize = 16;
 /// Free bytes below which a chunkserver takes no write that would allocate: room for logs,
 /// checkpoints and entries that were already proposed (1 GiB).
 pub const SPACE_RESERVE_BYTES: u64 = 1 << 30;
@@ -363,9 +361,6 @@ pub const fn space_reserve_bytes(disk_bytes: u64) -> u64 {
     if disk_bytes / 20 < SPACE_RESERVE_BYTES { disk_bytes / 20 } else { SPACE_RESERVE_BYTES }
 }
 
-/// Log entries by which a copyset's recovery horizon runs ahead of its checkpoint. Costs one extra
-/// flush per this many entries.
-pub const HORIZON_ENTRIES: u64 = 16_384;
 /// Bytes of one answer to a replica that installs a Raft snapshot (4 MiB): three to four full
 /// metadata rows.
 pub const FETCH_BYTES_MAX: usize = 4 << 20;
@@ -380,7 +375,7 @@ pub const BACKGROUND_REST: u32 = 7;
 pub const BACKGROUND_REST_MAX: Duration = Duration::from_millis(500);
 /// Pause before retrying the write of a committed entry on a full disk.
 pub const NO_SPACE_PAUSE: Duration = Duration::from_millis(500);
-/// How long a read waits for a stalled write to the same pages before it fails with "not ready".
+/// How long a read waits for the repair of other pages before it fails with "not ready".
 pub const BUSY_READ_WAIT: Duration = Duration::from_secs(1);
 /// Rows that one client read may repair from other replicas before the client must retry.
 pub const READ_REPAIRS_MAX: usize = 16;
@@ -419,9 +414,7 @@ pub const WAL_GROUPS_MAX: usize = 4096;
 pub const WAL_SPARE_SEGMENTS: usize = 16;
 /// Pause before the log retries on a full disk.
 pub const WAL_NO_SPACE_RETRY: Duration = Duration::from_millis(500);
-/// How long a chunk version keeps the blocks of its inactive slots after its last shadow write.
-pub const SPARE_SLOT_RETENTION: Duration = Duration::from_secs(60);
-/// Pages that may be copied to free a chunk version that is no longer read on its own: 1 MiB.
+/// Pages that may be moved to free a chunk version that is no longer read on its own: 1 MiB.
 pub const FOLD_PAGES: usize = 256;
 /// A log that was idle this long marks its end.
 pub const WAL_MARK_AFTER: Duration = Duration::from_millis(200);

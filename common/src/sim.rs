@@ -20,6 +20,8 @@ pub enum InjectedBug {
     SkipFence,
     /// A checkpoint leaves out a row of the page map.
     ForgetRow,
+    /// A data block is used again before the checkpoint that frees it.
+    EarlyBlockReuse,
     /// A leader serves reads without looking at its lease.
     IgnoreLease,
     /// A quiesce is acknowledged before the writes in flight are done.

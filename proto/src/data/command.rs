@@ -188,25 +188,21 @@ impl FlattenHeader {
     }
 }
 
-/// Merge versions of one chunk, a row at a time. In the Raft log only. Unlike a single
-/// [`DropVersionHeader`], it blocks writes for only one row, even if the merge copies gigabytes.
+/// Merge versions of one chunk. In the Raft log only. A whole [`DropVersionHeader`] in one entry
+/// would hold up writes for as long as the layer is large.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct MergeHeader {
     /// The versions to merge.
     pub order: DropVersionHeader,
     /// The chunk.
     pub chunk: ChunkIndex,
-    /// The row of 256 pages to copy. `None` copies the rest of the chunk and deletes the obsolete
-    /// versions.
-    pub row: Option<u8>,
 }
 
 impl MergeHeader {
     /// Encodes the header.
     pub fn encode(&self) -> Bytes {
-        let mut b = BytesMut::with_capacity(38);
+        let mut b = BytesMut::with_capacity(37);
         b.put_u8(Opcode::Merge as u8);
-        b.put_u8(self.row.unwrap_or(u8::MAX));
         b.put_u32_le(self.chunk.0);
         let DropVersionHeader { layer, after, seq, next } = self.order;
         [layer.0, after.0, seq.0, next.0].into_iter().for_each(|id| b.put_u64_le(id));
@@ -217,15 +213,10 @@ impl MergeHeader {
     pub fn decode(header: &[u8]) -> Result<Self> {
         let mut r = Reader(header);
         reject_if(r.u8("opcode")? != Opcode::Merge as u8, "opcode")?;
-        let row = match r.u8("row")? {
-            u8::MAX => None,
-            row if u32::from(row) < ROWS_PER_CHUNK => Some(row),
-            _ => return Err(DecodeError::OutOfRange("row")),
-        };
         let chunk = ChunkIndex(r.u32("chunk")?);
         let order = DropVersionHeader::take(&mut r)?;
         r.finish()?;
-        Ok(Self { order, chunk, row })
+        Ok(Self { order, chunk })
     }
 }
 

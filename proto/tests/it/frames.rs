@@ -275,7 +275,6 @@ fn all_commands() -> Vec<(&'static str, Command)> {
                     next: VolumeSeq(3),
                 },
                 chunk: ChunkIndex(7),
-                row: Some(15),
             }),
         ),
         ("command_reclaim_version", reclaim(layer, ReclaimPages::Version)),

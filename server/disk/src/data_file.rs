@@ -1,4 +1,4 @@
-//! [`DataFile`]: the sparse file of one chunk version.
+//! [`DataFile`]: a large file of data blocks.
 //!
 //! Writes go to the page cache and are durable only after [`DataFile::sync_data`]. Until then the
 //! caller must keep the log entries that replay them. Every function except
@@ -8,7 +8,7 @@ use crate::aligned::ALIGN;
 use crate::error::{DiskError, Result};
 use crate::fault::{self, DiskOp, Faults};
 use bytes::BytesMut;
-use rustix::fs::{FsWord, OFlags, fcntl_getfl, fcntl_setfl, fstatfs};
+use rustix::fs::{FallocateFlags, FsWord, OFlags, fallocate, fcntl_getfl, fcntl_setfl, fstatfs};
 use std::fs::File;
 use std::io;
 use std::io::ErrorKind::{InvalidInput, Unsupported, WouldBlock};
@@ -161,6 +161,26 @@ impl DataFile {
         Ok(())
     }
 
+    /// Takes the space of a range from the file system, if that can reserve space at all. Fails
+    /// with `NoSpace` or `Io`.
+    pub fn reserve(&self, offset: u64, len: u64) -> Result<()> {
+        let op = "reserve space in data file";
+        fault::check(&self.faults, DiskOp::Create, op, &self.path)?;
+        let reserve = || fallocate(&self.file, FallocateFlags::empty(), offset, len);
+        match rustix::io::retry_on_intr(reserve) {
+            Ok(()) | Err(rustix::io::Errno::OPNOTSUPP) => Ok(()),
+            Err(e) => Err(self.fail(op)(e.into())),
+        }
+    }
+
+    /// Whether its path still leads to this file. Writes to a deleted file succeed, and are lost.
+    pub fn has_its_name(&self) -> bool {
+        match (self.file.metadata(), self.path.metadata()) {
+            (Ok(open), Ok(named)) => open.dev() == named.dev() && open.ino() == named.ino(),
+            _ => false,
+        }
+    }
+
     /// Frees the blocks of a range, which then reads as zeros.
     pub fn punch_hole(&self, offset: u64, len: u64) -> Result<()> {
         let op = "punch data file";
@@ -208,14 +228,6 @@ impl DataFile {
     pub fn start_writeback(&self, offset: u64, len: u64) -> Result<()> {
         crate::io::start_writeback(&self.file, offset, len)
             .map_err(self.fail("write back data file"))
-    }
-
-    /// Waits for the writeback that was started. This makes nothing durable, and the next
-    /// [`DataFile::sync_data`] still reports its errors. Does not wait for a removed file.
-    pub fn wait_for_writeback(&self) -> Result<()> {
-        // The kernel reports an error once per handle, so this needs a handle of its own.
-        let Ok(own) = File::open(&self.path) else { return Ok(()) };
-        crate::io::wait_for_writeback(&own).map_err(self.fail("write back data file"))
     }
 }
 

@@ -37,12 +37,6 @@ pub(crate) fn write_back(file: &File, offset: u64, len: u64) -> io::Result<()> {
     sync_range(file, offset, len, libc::SYNC_FILE_RANGE_WRITE | libc::SYNC_FILE_RANGE_WAIT_AFTER)
 }
 
-/// Waits for the writeback that is in flight in the whole file. As with [`write_back`], the next
-/// flush of `file` does not report an error again.
-pub(crate) fn wait_for_writeback(file: &File) -> io::Result<()> {
-    sync_range(file, 0, 0, libc::SYNC_FILE_RANGE_WAIT_BEFORE)
-}
-
 fn sync_range(file: &File, offset: u64, len: u64, flags: libc::c_uint) -> io::Result<()> {
     // SAFETY: sync_file_range takes no pointers; the descriptor is open for the life of `file`.
     let rc = unsafe {

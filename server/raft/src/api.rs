@@ -106,13 +106,9 @@ pub trait FetchHandler: Send + Sync + 'static {
 /// - The data stays until a checkpoint at or above its index is durable. Until then, other
 ///   replicas may need the entry from this log.
 /// - A bypass write never touches data that another entry reads or writes, either in the state
-///   machine or in a replay from its last checkpoint.
+///   machine or in a replay from its last checkpoint. After a restart,
+///   [`crate::Wal::references_after`] tells which data that is.
 pub trait WalBypass: Send + Sync + 'static {
-    /// Reports the last log index when the replica opens. Called once, before any other method.
-    /// The implementation does not know which locations those entries touch, so it must write
-    /// nothing until all of them are applied.
-    fn opened(&self, log_end: u64);
-
     /// Decides, without blocking, whether a command that is being appended bypasses the log. If so,
     /// a call to [`WalBypass::write_data`] follows, and applying the entry may wait for it.
     fn expect(&self, pos: LogPos, command: &Bytes) -> bool;

@@ -400,6 +400,22 @@ impl Wal {
         self.shared().read(group, range, max_bytes).await
     }
 
+    /// The references to bypassed data in a group's entries above `index`. Call it before the first
+    /// append. Fails like [`Wal::read`].
+    pub async fn references_after(&self, group: u64, index: u64) -> Result<Vec<Bytes>> {
+        let indexes: Vec<u64> = self.shared().lock().groups.get(&group).map_or(vec![], |log| {
+            let slots = (log.base.unwrap_or(0)..).zip(&log.slots);
+            let found = slots.filter(|(at, slot)| *at > index && slot.kind == EntryKind::Reference);
+            found.map(|(at, _)| at).collect()
+        });
+        let mut references = vec![];
+        for run in indexes.chunk_by(|at, next| at + 1 == *next) {
+            let entries = self.read(group, run[0]..run[0] + run.len() as u64, usize::MAX).await?;
+            references.extend(entries.into_iter().map(|entry| entry.payload));
+        }
+        Ok(references)
+    }
+
     /// Returns each group with live entries outside the newest `keep_bytes` of segments, and the
     /// index of its last such entry. Purging up to these indexes frees the older segments. The tail
     /// segment always counts as inside. Bypassed data counts for the segment that refers to it.

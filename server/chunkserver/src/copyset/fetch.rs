@@ -3,15 +3,13 @@
 //! `docs/internals/formats/chunkserver.md`.
 //!
 //! Invariants: every message starts with a format version and ends with a CRC32C over the rest.
-//! Decoders never panic and use bounded memory. Every page in a decoded reply matches its checksum,
-//! unless it is unverified and has none.
+//! Decoders never panic and use bounded memory. Every page in a decoded reply matches its checksum.
 
 use crate::store::ChunkKey;
 use crate::store::MergedSeqs;
 use crate::store::error::{ChunkStoreError, Result};
 use crate::store::key::{RowKey, VersionKey};
 use crate::store::layers::{LayerInfo, LayerTable};
-use crate::store::pages::PageSet;
 use crate::store::record::{FORMAT, FieldReader, seal, unseal};
 use crate::store::row::{PageState, Row};
 use bytes::Bytes;
@@ -111,17 +109,25 @@ pub struct ListAnswer {
 pub struct FetchedRow {
     /// Number of the row.
     pub row: u8,
-    /// Bitmaps and checksums.
+    /// States and checksums. A page's block is its place in `data`.
     pub meta: Row,
     /// Data pages that are not damaged, in order.
     pub data: Bytes,
+}
+
+impl FetchedRow {
+    /// The bytes of a page of the row, if the sender has them.
+    #[must_use]
+    pub fn page(&self, page: u32) -> Option<&[u8]> {
+        let sent = self.meta.mapped();
+        sent.contains(page).then(|| &self.data[sent.rank(page) * PAGE..][..PAGE])
+    }
 }
 
 /// Answer to [`FetchRequest::Rows`] and [`FetchRequest::Row`].
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct RowsAnswer {
     /// The sender's applied index, taken after reading for `Rows` and before reading for `Row`.
-    /// For `Row` it is 0 if the sender must finish its replay before it can vouch for the row.
     pub applied: u64,
     /// The version does not exist any more.
     pub gone: bool,
@@ -295,7 +301,7 @@ impl RowsAnswer {
         seal(&[], out).into()
     }
 
-    /// Decodes an answer and verifies every page in it that has a checksum.
+    /// Decodes an answer and verifies every page in it.
     pub fn decode(message: &Bytes) -> Result<Self> {
         open("rows of a version", message, |f| Self::take(f, message))
     }
@@ -307,11 +313,11 @@ impl RowsAnswer {
         for _ in 0..count {
             let row = f.u8()?;
             let meta = Row::take(f)?;
-            let pages = pages_sent(&meta);
+            let pages = meta.mapped();
             let data = message.slice_ref(f.take(pages.len() * PAGE)?);
             let is_good = |(page, bytes): (u32, &[u8])| match meta.page(page) {
                 PageState::Data { crc, .. } => crc == crc32c(bytes),
-                state => matches!(state, PageState::Unverified(_)),
+                _ => false,
             };
             let good = pages.iter().zip(data.chunks_exact(PAGE)).all(is_good);
             if !good
@@ -365,12 +371,6 @@ impl DigestsAnswer {
             Ok(Self { before, after, complete, rows })
         })
     }
-}
-
-/// The pages of a row whose data is sent.
-#[must_use]
-pub fn pages_sent(row: &Row) -> PageSet {
-    row.data().minus(row.damaged())
 }
 
 /// Encodes the layers of a Raft snapshot.

@@ -9,11 +9,12 @@
 //!
 //! A column fetched when the sender had applied S' >= S holds the effects of entries up to S'. The
 //! receiver then replays the log from S. It refuses exactly the same entries, because fences,
-//! minimum seqs and tombstones are those of S. For pages, the argument in the module docs of
-//! `store` applies: a fetched page is just a newer file. The set of versions may be newer too:
+//! minimum seqs and tombstones are those of S. A fetched page may be newer than the entry that
+//! changes it. But a sector that no entry after S writes is the same in every state of the page,
+//! and the last write to any other sector is replayed. The set of versions may be newer too:
 //! - Suppose a `Merge` at d, S < d <= S', merged a version away. Replayed writes below d
 //!   recreate it, without the correct data beneath it. But the target already holds every page of
-//!   that version, so the replayed `Merge` copies nothing. The recreated content is never
+//!   that version, so the replayed `Merge` moves nothing. The recreated content is never
 //!   visible at or above d.
 //! - A layer dropped by S' is recreated, and then dropped again by its entry.
 //! - A partial write or a flatten reads an older version or a parent, which may have lost the page
@@ -28,18 +29,14 @@
 //! arrive with the target: unless the receiver's versions of a layer are a prefix of the sender's,
 //! it fetches all of that layer's rows in the column, however old.
 //!
-//! A restarted sender that needs the receiver for a majority cannot replay its log first, so its
-//! files are newer than its rows. It sends such pages as they are, marked as unverified. The
-//! receiver replays the same log over the same bytes (module docs of `store`).
-//!
 //! # Crashes
 //!
-//! The receiver marks the install durably before it writes anything. Before writing a reply's data,
-//! it persists the sender's position as `install_high`. It flushes a column's data and then writes
-//! its rows in one batch. The applied position and the layers change only at the end.
+//! Fetched pages go to fresh blocks. A complete column replaces ours at once, and ordinary
+//! checkpoints make it durable, with an install mark and the sender's position as `install_high`.
+//! The applied position and the layers change only at the end.
 //!
 //! So after a crash the position is still the old one, A, and the log from A on still exists
-//! (openraft purges it only after the install). Some columns or files are ahead, by entries up to
+//! (openraft purges it only after the install). Some columns are ahead, by entries up to
 //! `install_high`. Replay or the next install converges by the same argument. The replica votes and
 //! appends as before, but serves no reads until it reaches `install_high`. A leader applies all
 //! committed entries, hence `install_high`, before its first lease read.
@@ -50,32 +47,24 @@
 
 use super::fetch::{
     Column, FetchRequest, FetchedRow, ListAnswer, RowsAnswer, by_layer, column_start,
-    decode_manifest, list_order, pages_sent,
+    decode_manifest, list_order,
 };
 use crate::store::CopysetStore;
-use crate::store::copyset_store::WriteGuard;
-use crate::store::error::{ChunkStoreError, ChunkStoreErrorKind, Result, blocking};
-use crate::store::key::{
-    ChunkKey, RowKey, TABLE_LAYER, TABLE_ROW, VersionKey, first_page, pages_of_row, slot_runs,
-};
+use crate::store::block_pool::{Allocation, BlockRequest, Priority};
+use crate::store::copyset_store::LoadedRows;
+use crate::store::error::{ChunkStoreError, ChunkStoreErrorKind, Result};
+use crate::store::key::{ChunkKey, VersionKey, pages_of_row};
 use crate::store::layers::LayerTable;
-use crate::store::pages::PageSet;
-use crate::store::record::{RecoveryRecord, VersionRecord};
-use crate::store::row::Row;
-use crate::store::state::{CopysetState, rows_of};
+use crate::store::lookup::ChunkView;
+use crate::store::row::{PageState, Row};
 use bytes::Bytes;
 use ogee_common::checksum::PAGE;
 use ogee_common::id::{ChunkIndex, VolumeSeq};
-use ogee_common::limits::{COLUMN_FETCH_ATTEMPTS, ROWS_PER_CHUNK};
-use ogee_disk::{Batch, DataFile};
+use ogee_common::limits::{COLUMN_FETCH_ATTEMPTS, PAGES_PER_CHUNK, ROWS_PER_CHUNK};
 use ogee_raft::api::{Applied, RaftSnapshot, SnapshotSource, StateMachineError};
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-
-/// An install flushes when it has written to this many files. Each stays open until then, and a
-/// column has a file for every clone and snapshot.
-const UNFLUSHED_FILES_MAX: usize = 256;
 
 /// Why an install ended early.
 #[derive(Debug, thiserror::Error)]
@@ -100,8 +89,8 @@ impl InstallError {
     }
 }
 
-/// Durably replaces a copyset's state with a Raft snapshot. The caller must checkpoint first. On
-/// error, the data fetched so far is kept.
+/// Replaces a copyset's state with a Raft snapshot. The caller must checkpoint afterwards. On
+/// error, the columns fetched so far are kept.
 pub(crate) async fn install(
     store: &Arc<CopysetStore>,
     snapshot: &RaftSnapshot,
@@ -113,7 +102,7 @@ pub(crate) async fn install(
     let from_index = applied.pos.map_or(0, |p| p.index + 1);
     let sender_index = AtomicU64::new(0);
     let install = Install { store, source, from_index, earlier_high, sender_index };
-    store.begin_install().await?;
+    store.state().recovery.installing = true;
     let list = install.list(column_start(ChunkIndex(0)), ChunkIndex(u32::MAX)).await?;
     for chunk in store.chunk_indexes() {
         if !list.columns.contains_key(&chunk) {
@@ -123,7 +112,8 @@ pub(crate) async fn install(
     for (chunk, column) in list.columns {
         install.column(chunk, column, list.applied).await?;
     }
-    Ok(store.finish_install(&snapshot.applied, layers).await?)
+    store.finish_install(&snapshot.applied, layers).await;
+    Ok(())
 }
 
 struct Install<'a, S> {
@@ -182,11 +172,11 @@ impl<S: SnapshotSource> Install<'_, S> {
             return Err(ChunkStoreError::Fetch { what: "list of versions" }.into());
         }
         self.note_sender_index(part.applied)?;
-        self.store.raise_install_high(part.install_high).await?;
+        self.store.raise_install_high(part.install_high);
         Ok(part)
     }
 
-    /// Fetches a column, layer by layer, and makes it durable as a unit. The sender listed it at
+    /// Fetches a column, layer by layer, and replaces ours with it. The sender listed it at
     /// index `listed_at`.
     async fn column(
         &self,
@@ -233,13 +223,17 @@ impl<S: SnapshotSource> Install<'_, S> {
         }
         // This answer is at least as new as every fetched row and every part of a listing.
         let newest = self.list_part(column_start(chunk), chunk).await?;
-        self.store.raise_install_high(newest.applied).await?;
+        self.store.raise_install_high(newest.applied);
         let _batch = self.store.process().throttle.work(&self.store.process().guests);
-        Ok(self.store.commit_column(draft).await?)
+        self.store.replace_column(draft).await?;
+        if self.store.checkpoint_due() {
+            self.store.checkpoint().await?;
+        }
+        Ok(())
     }
 
-    /// Fetches what `draft` lacks of one layer's `listed` versions, and writes the data to the
-    /// files. This replica has the seqs in `have`.
+    /// Fetches what `draft` lacks of one layer's `listed` versions, and writes the data to fresh
+    /// blocks. This replica has the seqs in `have`.
     async fn fetch_layer(
         &self,
         listed: &BTreeMap<VersionKey, u64>,
@@ -260,9 +254,7 @@ impl<S: SnapshotSource> Install<'_, S> {
                 draft.forget(*version);
             }
             let from_index = if incremental { self.from_index } else { 0 };
-            draft.written.insert(*version);
             missed = missed.max(self.fetch_version(*version, from_index, draft).await?);
-            self.store.limit_unflushed_files().await?;
             if missed == Missed::Version {
                 break;
             }
@@ -290,15 +282,13 @@ impl<S: SnapshotSource> Install<'_, S> {
             if answer.next_row <= from_row || !answer.rows.iter().all(asked_for) {
                 return Err(ChunkStoreError::Fetch { what: "rows of a version" }.into());
             }
-            self.store.raise_install_high(answer.applied).await?;
             let _batch = self.store.process().throttle.work(&self.store.process().guests);
             for row in answer.rows {
                 if row.meta.last_index > draft.listed_at && !row.meta.zero().is_empty() {
                     missed = Missed::Pages;
                 }
-                let slot_b = self.store.write_fetched(version, &row).await?;
-                let key = version.row(row.row);
-                draft.rows.push((key, row.meta.into_fetched().with_slots(slot_b)));
+                let written = self.store.write_fetched(version, &row).await?;
+                draft.rows.entry(version).or_default().insert(row.row, written);
             }
             from_row = answer.next_row;
         }
@@ -322,7 +312,7 @@ fn first_layer(listing: &VecDeque<(VersionKey, u64)>, at: ChunkKey) -> BTreeMap<
 }
 
 /// A fetched column, before it replaces ours.
-#[derive(Debug, Default)]
+#[derive(Default)]
 struct ColumnDraft {
     chunk: ChunkIndex,
     /// The sender's applied index at the latest listing.
@@ -331,26 +321,21 @@ struct ColumnDraft {
     versions: BTreeSet<VersionKey>,
     /// Versions with fetched rows. `true` means that the version has no other rows.
     fetched: BTreeMap<VersionKey, bool>,
-    rows: Vec<(RowKey, Row)>,
-    /// Versions whose files any attempt may have written.
-    written: BTreeSet<VersionKey>,
+    rows: BTreeMap<VersionKey, BTreeMap<u8, DraftRow>>,
+}
+
+/// A fetched row with this replica's addresses.
+struct DraftRow {
+    row: Row,
+    /// The blocks that it does not share with our old row.
+    fresh: Allocation,
 }
 
 impl ColumnDraft {
     fn forget(&mut self, version: VersionKey) {
         self.fetched.remove(&version);
-        self.rows.retain(|(key, _)| key.version != version);
+        self.rows.remove(&version);
     }
-}
-
-/// The changes that commit a column, computed before anything is written.
-struct ColumnChange {
-    records: Vec<(VersionKey, VersionRecord)>,
-    removed: Vec<(VersionKey, u16)>,
-    /// Rows to delete from versions that remain.
-    dropped_rows: Vec<RowKey>,
-    files: Vec<Arc<DataFile>>,
-    created: bool,
 }
 
 impl CopysetStore {
@@ -359,210 +344,103 @@ impl CopysetStore {
         self.state().all_versions().map(|(key, _)| key.at.chunk).collect()
     }
 
-    /// Flushes and releases the files that an install has written, if they are many.
-    async fn limit_unflushed_files(self: &Arc<Self>) -> Result<()> {
-        let _guard = self.write_lock.lock().await;
-        let (keys, files): (Vec<_>, Vec<_>) = {
-            let state = self.state();
-            if state.dirty_files.len() < UNFLUSHED_FILES_MAX.min(self.process.tuning.open_files) {
-                return Ok(());
-            }
-            state.dirty_files.iter().map(|(key, dirty)| (*key, Arc::clone(&dirty.file))).unzip()
-        };
-        let store = Arc::clone(self);
-        blocking(move || store.flush_files(files.iter(), true)).await?;
-        let mut state = self.state();
-        keys.into_iter().for_each(|key| self.clean_file(&mut state, key));
-        self.recount(&mut state);
-        Ok(())
-    }
-
     /// Our versions of a chunk index, of all layers, in order.
     fn column_versions(&self, chunk: ChunkIndex) -> Vec<VersionKey> {
         let state = self.state();
         state.all_versions().map(|(key, _)| key).filter(|key| key.at.chunk == chunk).collect()
     }
 
-    /// Marks the copyset as being installed, durably. Nothing may be dirty.
-    async fn begin_install(self: &Arc<Self>) -> Result<()> {
-        self.change_recovery(|now| RecoveryRecord { installing: true, ..now }).await?;
-        // Files may now get ahead of rows. Evict the cached rows to clear their `touched` bits.
-        let mut state = self.state();
-        assert!(!state.is_dirty(), "an install begins from a checkpoint");
-        state.cleaned += 1;
-        let rows = state
-            .all_versions()
-            .flat_map(|(key, v)| rows_of(v.record.rows).map(move |row| key.row(row)));
-        self.evict_rows(rows);
-        Ok(())
+    /// Records that the rows may hold the sender's data up to `index`.
+    fn raise_install_high(&self, index: u64) {
+        let recovery = &mut self.state().recovery;
+        recovery.install_high = recovery.install_high.max(index);
     }
 
-    /// Records durably that the files may hold the sender's data up to `index`.
-    async fn raise_install_high(self: &Arc<Self>, index: u64) -> Result<()> {
-        if index <= self.state().recovery.install_high {
-            return Ok(());
-        }
-        self.change_recovery(|now| RecoveryRecord {
-            install_high: index,
-            horizon: now.horizon.max(index),
-            ..now
-        })
-        .await?;
-        let mut state = self.state();
-        state.lenient_until = state.lenient_until.max(index);
-        Ok(())
-    }
-
-    /// Writes the pages of a fetched row to the version's file. The row itself is written with the
-    /// column. Returns the pages that live in slot B on this replica.
+    /// Gives the pages of a fetched row blocks. A page whose bytes we have already keeps its block,
+    /// so a replica that has missed a few writes needs room only for those.
     async fn write_fetched(
         self: &Arc<Self>,
         version: VersionKey,
-        row: &FetchedRow,
-    ) -> Result<PageSet> {
-        let guard = self.write_lock.lock().await;
-        let first = first_page(row.row);
-        let loaded = self.rows_to_change(version, pages_of_row(row.row)).await?;
-        let slot_b = self.pages_in_slot_b(&loaded, version.row(row.row));
-        let mut data = row.data.as_ref();
-        let mut pieces: Vec<(u32, &[u8])> = vec![];
-        for run in pages_sent(&row.meta).runs() {
-            let (now, rest) = data.split_at(run.len() * PAGE);
-            pieces.push((first + run.start, now));
-            data = rest;
+        fetched: &FetchedRow,
+    ) -> Result<DraftRow> {
+        let ours = self.read_pages(&ChunkView::Version(version), pages_of_row(fetched.row)).await?;
+        let mut pages = vec![];
+        for page in fetched.meta.mapped().iter() {
+            let i = page as usize;
+            let is_same = !ours.bad.contains(&i) && fetched.page(page) == Some(ours.page(i));
+            pages.push((page, ours.sources[i].block().filter(|_| is_same)));
         }
-        if !pieces.is_empty() {
-            self.write_file(&guard, version, &loaded, &pieces).await?;
-        }
-        Ok(slot_b)
-    }
-
-    /// Replaces a column with a fetched one: flushes its files, writes its rows in one batch, then
-    /// frees obsolete files and blocks.
-    async fn commit_column(self: &Arc<Self>, draft: ColumnDraft) -> Result<()> {
-        let guard = self.write_lock.lock().await;
-        let work = Arc::new((self.column_change(&guard, &draft), draft));
-        let store = Arc::clone(self);
-        let flush = Arc::clone(&work);
-        blocking(move || store.flush_files(flush.0.files.iter(), flush.0.created)).await?;
-        let (change, draft) = &*work;
-        self.write_batch(self.column_batch(change, draft)).await?;
-        self.replace_column(&guard, change, draft);
-        self.unlink(&guard, change.removed.iter().map(|(key, _)| *key).collect()).await?;
-        self.punch_unused(&guard, draft).await
-    }
-
-    fn column_change(&self, _guard: &WriteGuard<'_>, draft: &ColumnDraft) -> ColumnChange {
-        let mut ours = draft.written.clone();
-        ours.extend(self.column_versions(draft.chunk));
-        let state = self.state();
-        let record = |key: &VersionKey| state.record_to_store(*key);
-        let gone = ours.iter().filter(|key| !draft.versions.contains(key));
-        let removed = gone.map(|key| (*key, record(key).map_or(0, |r| r.rows))).collect();
-        let mut dropped_rows = vec![];
-        let mut records: BTreeMap<VersionKey, VersionRecord> = BTreeMap::new();
-        for (key, whole) in &draft.fetched {
-            let old = record(key).unwrap_or_default();
-            if *whole {
-                dropped_rows.extend(rows_of(old.rows).map(|row| key.row(row)));
+        let blocks = pages.iter().filter(|(_, kept)| kept.is_none()).count() as u64;
+        // The draft may hold the blocks for long, so it must leave some for overwrites.
+        let priority = if blocks > 0 { Priority::Growth } else { Priority::Overwrite };
+        let pool = &self.process.pool;
+        let fresh = loop {
+            match pool.allocate(BlockRequest { blocks, priority }) {
+                Err(ChunkStoreError::NoBlocks(request)) => self.wait_for_blocks(request).await?,
+                fresh => break fresh?,
             }
-            records.insert(*key, if *whole { VersionRecord::default() } else { old });
+        };
+        let mut row = fetched.meta.clone();
+        let mut unused = fresh.blocks().collect::<Vec<_>>().into_iter();
+        for ((page, kept), bytes) in pages.into_iter().zip(fetched.data.chunks_exact(PAGE)) {
+            let PageState::Data { crc, .. } = row.page(page) else { unreachable!("it is mapped") };
+            let block = kept.unwrap_or_else(|| {
+                let block = unused.next().expect("one for each new page");
+                pool.buffer().put(block, bytes);
+                block
+            });
+            row.set(page, PageState::Data { crc, block });
         }
-        for (key, row) in &draft.rows {
-            let record = records.entry(key.version).or_default();
-            record.rows |= 1 << key.row;
-            record.needs_repair |= row.needs_repair();
-            record.last_index = record.last_index.max(row.last_index);
-        }
-        let dirty: Vec<_> =
-            draft.fetched.keys().filter_map(|key| state.dirty_files.get(key)).collect();
-        ColumnChange {
-            records: records.into_iter().collect(),
-            removed,
-            dropped_rows,
-            files: dirty.iter().map(|d| Arc::clone(&d.file)).collect(),
-            created: dirty.iter().any(|d| d.created),
-        }
+        self.limit_buffer().await?;
+        Ok(DraftRow { row, fresh })
     }
 
-    fn column_batch(&self, change: &ColumnChange, draft: &ColumnDraft) -> Batch {
-        let mut batch = self.removal_batch(&change.removed);
-        change.dropped_rows.iter().for_each(|key| batch.delete(TABLE_ROW, &key.encode(self.id)));
-        let rows = draft.rows.iter().map(|(key, row)| (key, row));
-        self.put_records(&mut batch, rows, &change.records);
-        batch
-    }
-
-    /// Updates the in-memory state to match the written batch.
-    fn replace_column(&self, guard: &WriteGuard<'_>, change: &ColumnChange, draft: &ColumnDraft) {
+    /// Replaces a column with a fetched one, at one instant for readers and checkpoints.
+    async fn replace_column(self: &Arc<Self>, mut draft: ColumnDraft) -> Result<()> {
+        let guard = self.write_lock.lock().await;
+        draft.fetched.retain(|version, _| draft.versions.contains(version));
+        let mut loaded = LoadedRows::new();
+        for version in draft.fetched.keys() {
+            loaded.extend(self.rows_to_change(*version, 0..PAGES_PER_CHUNK).await?);
+        }
+        let ours = self.column_versions(draft.chunk);
         let mut state = self.state();
-        for (key, _) in &change.removed {
-            self.forget_version(guard, &mut state, *key);
-            state.removed.remove(key);
-            // A version that vanished during the fetch has a file, but never had a record.
-            state.dirty_files.remove(key);
+        for gone in ours.into_iter().filter(|version| !draft.versions.contains(version)) {
+            self.delete_version(&guard, &mut state, gone);
         }
-        // Queue bad pages for repair now: the sender may lose its disk before the next read.
-        for (key, _) in draft.rows.iter().filter(|(_, row)| row.needs_repair()) {
-            state.find(*key);
+        for (version, is_whole) in draft.fetched {
+            let mut rows = BTreeMap::new();
+            for (number, fetched) in draft.rows.remove(&version).unwrap_or_default() {
+                state.taken.extend(fetched.fresh.into_extents());
+                rows.insert(number, fetched.row);
+            }
+            for (number, old) in self.detach_version(&guard, &mut state, version, &loaded) {
+                if !is_whole {
+                    rows.entry(number).or_insert_with(|| old.unstored());
+                }
+                for page in old.mapped().iter() {
+                    let kept = rows.get(&number).and_then(|new| new.page(page).block());
+                    if let Some(block) = old.page(page).block().filter(|b| Some(*b) != kept) {
+                        state.release(block..block + 1);
+                    }
+                }
+            }
+            for (number, new) in rows {
+                state.change_row(version.row(number), Arc::default, |row| *row = new);
+            }
+            state.scattered.insert(version.at, true);
         }
-        for (key, record) in &change.records {
-            state.set_record(*key, *record);
-            self.clean_file(&mut state, *key);
-        }
-        state.cleaned += 1;
-        let fetched = draft.rows.iter().map(|(key, _)| key);
-        self.evict_rows(change.dropped_rows.iter().chain(fetched).copied());
+        state.want_checkpoint();
         self.recount(&mut state);
-    }
-
-    /// Moves a file that needs no more flush from the dirty ones to the cache.
-    fn clean_file(&self, state: &mut CopysetState, key: VersionKey) {
-        if let Some(dirty) = state.dirty_files.remove(&key) {
-            self.process.files.lock().insert((self.id, key), dirty.file);
-        }
-    }
-
-    /// Frees the blocks of pages without data in the fetched rows. A crash before this step leaks
-    /// the blocks until they are overwritten.
-    async fn punch_unused(
-        self: &Arc<Self>,
-        guard: &WriteGuard<'_>,
-        draft: &ColumnDraft,
-    ) -> Result<()> {
-        for (key, row) in &draft.rows {
-            if row.data().is_empty() {
-                continue;
-            }
-            // Punch only the active slot: the log may refer to data in the other one.
-            let unused = PageSet::ALL.minus(row.data());
-            for (run, slot_b) in slot_runs(key.row, unused.split(row.slot_b())) {
-                self.punch(guard, key.version, run, slot_b).await?;
-            }
-            // The holes need not be durable: nothing reads there.
-            let mut state = self.state();
-            self.clean_file(&mut state, key.version);
-            self.recount(&mut state);
-        }
         Ok(())
     }
 
-    /// Finishes an install by writing the Raft snapshot's position and layers in one synced batch.
-    async fn finish_install(self: &Arc<Self>, applied: &Applied, layers: LayerTable) -> Result<()> {
-        let index = applied.pos.map_or(0, |p| p.index);
-        let ahead = index.saturating_add(self.process.tuning.horizon_entries);
-        let horizon = ahead.max(self.state().lenient_until);
-        let recovery = RecoveryRecord { horizon, installing: false, ..self.state().recovery };
-        let mut batch = Batch::new();
-        batch.delete_prefix(TABLE_LAYER, &self.id.0.to_be_bytes());
-        layers.iter().for_each(|(layer, info)| self.put_layer(&mut batch, layer, info));
-        self.put_position(&mut batch, applied, recovery);
-        self.write_batch(batch).await?;
+    /// Takes over the position and the layers of the Raft snapshot.
+    async fn finish_install(&self, applied: &Applied, layers: LayerTable) {
+        let _guard = self.write_lock.lock().await;
         let mut state = self.state();
-        state.layers = layers;
+        state.layers.replace(layers);
         state.applied = applied.clone();
-        state.checkpointed = applied.clone();
-        state.recovery = recovery;
-        Ok(())
+        state.recovery.installing = false;
     }
 }

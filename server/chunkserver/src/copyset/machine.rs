@@ -10,14 +10,14 @@
 //! A command's reply is the status (u16, little-endian), then the head ([`LayerRefusal::reply`]).
 
 use super::install::InstallError;
+use crate::store::copyset_store::WriteGuard;
 use crate::store::error::{ChunkStoreError, Result};
-use crate::store::record::RecoveryRecord;
-use crate::store::wal_bypass::{CopysetBypass, ShadowReservation, ShadowWrite};
-use crate::store::{CopysetStore, LayerRefusal};
+use crate::store::reservations::ShadowWrite;
+use crate::store::wal_bypass::CopysetBypass;
+use crate::store::{CopysetStore, LayerRefusal, ReplicaFault};
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use ogee_common::id::CopysetId;
-use ogee_common::limits::WRITEBACK_LAG_MAX;
 use ogee_proto::data::{Command, MergeHeader, Status, WriteHeader, ZeroHeader};
 use ogee_raft::api::{
     Applied, ApplyEntry, EntryKind, LogPos, RaftSnapshot, SnapshotSource, StateMachine,
@@ -25,64 +25,68 @@ use ogee_raft::api::{
 };
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
-use tokio::task::JoinHandle;
 
 /// The state machine of one copyset replica.
 #[derive(Debug)]
 pub struct CopysetMachine {
     store: Arc<CopysetStore>,
-    /// The latest write-back, joined before the next one starts. An entry waits for it only when it
-    /// lags far behind.
-    writeback: Option<JoinHandle<Result<()>>>,
     failed: bool,
 }
 
 impl CopysetMachine {
     /// Creates the state machine, which shares `store` with readers. At most one per copyset.
     pub const fn new(store: Arc<CopysetStore>) -> Self {
-        Self { store, writeback: None, failed: false }
+        Self { store, failed: false }
     }
 
-    /// Only a large write has `bypassed`: where its data lies already, and whether an earlier
-    /// process put it there.
+    /// Applies a command. A large write has a `shadow` if its data is on the disk already.
     async fn apply_command(
-        &mut self,
+        &self,
         pos: LogPos,
         command: Command,
-        bypassed: Option<(&ShadowWrite, bool)>,
+        shadow: Option<Arc<ShadowWrite>>,
     ) -> Result<Bytes> {
-        let in_place = match &command {
-            Command::Write(header, _) if bypassed.is_none() => Some(&header.at),
-            Command::Zero(header) => Some(&header.at),
-            _ => None,
-        };
-        // Rare: a replay would still need the data of a large write that this one overwrites.
-        if in_place.is_some_and(|at| self.store.needs_checkpoint_before(at)) {
-            self.store.checkpoint().await?;
-        }
-        // Checks the fence.
-        if let Err(refusal) = self.admit(&command, pos) {
-            if let Some((shadow, _)) = bypassed {
-                let refused = ShadowReservation::Refused(Arc::new(shadow.clone()));
-                self.store.state().reservations.insert((pos.index, pos.term.0), refused);
+        loop {
+            let guard = self.store.write_lock.lock().await;
+            match self.execute(&guard, pos, &command, shadow.as_ref()).await {
+                // Only the admission has had an effect, and it has none the second time.
+                Err(ChunkStoreError::NoBlocks(request)) => {
+                    drop(guard);
+                    self.store.wait_for_blocks(request).await?;
+                }
+                // Under the lock, so that a checkpoint gets the effects with their position.
+                reply => return reply.inspect(|_| self.store.state().applied.pos = Some(pos)),
             }
+        }
+    }
+
+    async fn execute(
+        &self,
+        guard: &WriteGuard<'_>,
+        pos: LogPos,
+        command: &Command,
+        shadow: Option<&Arc<ShadowWrite>>,
+    ) -> Result<Bytes> {
+        let store = &self.store;
+        // Checks the fence.
+        if let Err(refusal) = self.admit(command, pos) {
             return Ok(refusal.reply().into());
         }
         if matches!(command, Command::Write(..) | Command::Zero(_)) {
-            self.store.process().guests.served();
+            store.process().guests.served();
         }
         match command {
-            Command::Write(header, data) => match bypassed {
-                Some((shadow, replayed)) => self.store.flip(pos.index, shadow, replayed).await?,
-                // Into the chunk's file, without a flush: until a checkpoint the log has the data.
-                None => self.store.write(pos.index, &header, &data).await?,
+            Command::Write(header, data) => match shadow {
+                Some(shadow) => store.apply_shadow(guard, shadow).await?,
+                // Into the write buffer, without a flush: until a checkpoint the log has the data.
+                None => store.write(guard, pos.index, header, data).await?,
             },
-            Command::Zero(header) => self.store.zero(pos.index, &header).await?,
-            Command::CopyUp(header, data) => self.store.copy_up(pos.index, &header, &data).await?,
-            Command::DropLayers(ids) => self.store.drop_layers(&ids).await,
-            Command::Flatten(header) => self.store.flatten(pos.index, &header).await?,
-            Command::Merge(header) => self.store.merge_part(pos.index, &header).await?,
-            Command::Reclaim(header) => self.store.reclaim(pos.index, &header).await?,
+            Command::Zero(header) => store.zero(guard, pos.index, header).await?,
+            Command::CopyUp(header, data) => store.copy_up(guard, pos.index, header, data).await?,
+            Command::DropLayers(ids) => store.drop_layers(guard, ids),
+            Command::Flatten(header) => store.flatten(guard, pos.index, header).await?,
+            Command::Merge(header) => store.merge(guard, pos.index, header).await?,
+            Command::Reclaim(header) => store.reclaim(guard, pos.index, header).await?,
             Command::OpenLayer(_) | Command::Seal(_) | Command::Fence(..) => {}
         }
         Ok(Bytes::from_static(&const { Status::Ok.code().to_le_bytes() }))
@@ -123,12 +127,14 @@ impl CopysetMachine {
         }
     }
 
-    async fn apply_entry(&mut self, entry: ApplyEntry) -> Result<Bytes> {
-        self.extend_horizon(entry.pos.index).await?;
+    async fn apply_entry(&self, entry: ApplyEntry) -> Result<Bytes> {
         let reply = match entry.kind {
-            EntryKind::Blank => Bytes::new(),
+            EntryKind::Blank => {
+                self.store.state().applied.pos = Some(entry.pos);
+                Bytes::new()
+            }
             EntryKind::Membership(membership) => {
-                self.store.state().applied.membership = membership;
+                self.store.state().applied = Applied { pos: Some(entry.pos), membership };
                 Bytes::new()
             }
             EntryKind::Command(command) => {
@@ -138,52 +144,23 @@ impl CopysetMachine {
                     |source| ChunkStoreError::UnknownEntry { index: entry.pos.index, source };
                 let command = Command::decode(&command).map_err(unknown)?;
                 let shadow = self.store.shadow(entry.pos).await;
-                let bypassed = shadow.as_deref().map(|bypassed| (bypassed, false));
-                self.apply_command(entry.pos, command, bypassed).await?
+                self.apply_command(entry.pos, command, shadow).await?
             }
             EntryKind::Reference(reference) => {
-                let shadow = ShadowWrite::decode(&reference)?;
-                let command = Command::Write(shadow.header.clone(), Bytes::new());
-                self.apply_command(entry.pos, command, Some((&shadow, true))).await?
+                let logged = ShadowWrite::decode(&reference)?;
+                let shadow = self.store.shadow(entry.pos).await;
+                if shadow.as_deref() != Some(&logged) {
+                    return Err(ChunkStoreError::Record { what: "the data of a log entry" });
+                }
+                let command = Command::Write(logged.header, Bytes::new());
+                self.apply_command(entry.pos, command, shadow).await?
             }
         };
-        {
-            let mut state = self.store.state();
-            state.applied.pos = Some(entry.pos);
-            state.end_reservations(entry.pos.index);
-        }
         if self.store.checkpoint_due() {
             self.store.checkpoint().await?;
         }
-        self.start_writeback().await?;
+        self.store.limit_buffer().await?;
         Ok(reply)
-    }
-
-    /// Makes sure that the recovery horizon lies at or above an entry before it is applied.
-    async fn extend_horizon(&self, index: u64) -> Result<()> {
-        if index <= self.store.state().recovery.horizon {
-            return Ok(());
-        }
-        let ahead = index.saturating_add(self.store.process().tuning.horizon_entries);
-        // A checkpoint may have raised it meanwhile.
-        self.store
-            .change_recovery(|now| RecoveryRecord { horizon: ahead.max(now.horizon), ..now })
-            .await
-    }
-
-    async fn start_writeback(&mut self) -> Result<()> {
-        let is_busy = self.writeback.as_ref().is_some_and(|task| !task.is_finished());
-        let due = self.store.process().tuning.writeback_bytes;
-        let limit = if is_busy { due.saturating_mul(WRITEBACK_LAG_MAX) } else { due };
-        if self.store.state().unsubmitted < limit {
-            return Ok(());
-        }
-        if let Some(task) = self.writeback.take() {
-            let _urgent = self.store.process().writeback.make_urgent();
-            task.await.map_err(|_| ChunkStoreError::Stopped)??;
-        }
-        self.writeback = Some(tokio::spawn(self.store.write_back()));
-        Ok(())
     }
 
     /// Converts an error and marks the machine as failed, so that later calls are refused.
@@ -196,7 +173,10 @@ impl CopysetMachine {
     }
 
     fn check(&self, verb: &'static str) -> Result<(), StateMachineError> {
-        if self.failed || self.store.checkpoint_failed.load(Ordering::SeqCst) {
+        if self.failed
+            || self.store.fault() == Some(ReplicaFault::Disk)
+            || self.store.checkpoint_failed.load(Ordering::SeqCst)
+        {
             return Err(StateMachineError { verb, source: Box::new(ChunkStoreError::Stopped) });
         }
         Ok(())
@@ -227,7 +207,6 @@ impl StateMachine for CopysetMachine {
     async fn checkpoint(&mut self) -> Result<Applied, StateMachineError> {
         let verb = "checkpoint a copyset";
         self.check(verb)?;
-        // A write-back may still wait for its turn. The flush covers its pages and its errors.
         let result = self.store.checkpoint().await;
         self.judge(verb, result)
     }
@@ -238,12 +217,8 @@ impl StateMachine for CopysetMachine {
         let verb = "checkpoint a copyset";
         self.check(verb).ok()?;
         let begun = self.store.begin_checkpoint()?;
-        let store = Arc::clone(&self.store);
         Some(Box::pin(async move {
-            begun.finish().await.map_err(|e| {
-                store.note(&e);
-                StateMachineError { verb, source: Box::new(e) }
-            })
+            begun.finish().await.map_err(|e| StateMachineError { verb, source: Box::new(e) })
         }))
     }
 
@@ -258,13 +233,11 @@ impl StateMachine for CopysetMachine {
         source: &(impl SnapshotSource + 'static),
     ) -> Result<(), StateMachineError> {
         let verb = "install a Raft snapshot";
-        // Checkpoint first, because the fetch replaces checkpointed rows. The flag keeps repairs
-        // from dirtying anything afterwards.
+        self.check(verb)?;
         self.store.set_installing(true).await;
-        self.checkpoint().await?;
         let result = super::install::install(&self.store, &snapshot, source).await;
         self.store.set_installing(false).await;
-        let Err(e) = result else { return Ok(()) };
+        let Err(e) = result else { return self.checkpoint().await.map(drop) };
         // If the source failed, the install mark stays set, and the leader retries.
         if e.is_fatal() {
             self.failed = true;

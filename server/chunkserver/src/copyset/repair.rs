@@ -3,54 +3,40 @@
 //! The replica asks all peers for the *row* (256 pages of one version) that holds the page. If it
 //! knows the page's checksum, any copy that matches it will do.
 //!
-//! Damaged and unverified pages have no checksum. For them only peers count that are *in step*:
-//! each side has applied the other's last change to the row. Rows are a function of the log, so the
-//! pages must then be equal. A peer whose bytes equal our unverified ones counts as well, if it has
-//! got past our replay. Of these copies and our own, the repair takes:
-//! 1. one that matches its replica's checksum;
-//! 2. else an unverified one that two replicas made independently, each from its own disk;
-//! 3. else an unverified one that *all* replicas hold. Then there is nothing left to compare it
-//!    with: the pool has one replica, or the others were rebuilt from this one in the meantime.
+//! A damaged page has no checksum. For it only a peer counts that is *in step*: each side has
+//! applied the other's last change to the row. Rows are a function of the log, so the pages must
+//! then be equal.
 //!
 //! A read waits while a peer that could help is missing or out of step. It fails with `Corrupt`
 //! only when all peers have answered. Under constant writes a leader is always ahead of its peers,
 //! so for a waiting read it briefly holds back writes to that row.
 //!
-//! A repair can safely run alongside the apply task. It holds the write lock and writes only bytes
-//! that the current row already describes, so replay still converges (module docs of `store`). It
-//! never changes which pages a row holds, or its last index. The next checkpoint flushes the file,
-//! and stops the replica if that fails. After a crash before then, the page is simply repaired
-//! again.
+//! A repair can safely run alongside the apply task. It holds the write lock, and gives the page a
+//! fresh block. It never changes which pages a row holds, or its last index. After a crash before
+//! the next checkpoint, the page is simply repaired again.
 //!
 //! # Scrubbing
 //!
 //! Scrubbing reads all data, to find corruption while another replica can still repair it.
 //!
 //! The daemon calls this row by row, on leaders and followers, and chooses the pace and order.
-//! Invariants: a page counts as bad only if it fails its checksum while nothing changes it *and*
-//! the replica has replayed all that an earlier process may have applied. Until then the file may
-//! legitimately be newer than the row. Only a repair rewrites pages.
-//!
 //! A scrub evicts a row from the page cache before it reads it, so that it checks the disk.
 
-use super::fetch::{FetchRequest, FetchedRow, RowsAnswer, pages_sent};
+use super::fetch::{FetchRequest, FetchedRow, RowsAnswer};
 use super::serving::{ReadAnswer, ReadError};
 use crate::store::CopysetStore;
-use crate::store::error::{ChunkStoreErrorKind, Result, blocking};
+use crate::store::error::{ChunkStoreErrorKind, Result};
 use crate::store::key::{RowKey, VersionKey, first_page, pages_of_row, row_of};
 use crate::store::lookup::{ChunkView, PageSource};
-use crate::store::page_io::{PagesRead, offset_of};
-use crate::store::process::count;
-use crate::store::row::{PageOrigin, PageState};
+use crate::store::page_io::{PagesRead, block_runs, blocks_of};
 use crate::store::write::{NewPage, rows_touched};
 use futures_util::StreamExt as _;
 use futures_util::stream::FuturesUnordered;
-use ogee_common::checksum::{PAGE, crc32c};
+use ogee_common::checksum::crc32c;
 use ogee_common::clock;
 use ogee_common::id::LayerId;
 use ogee_common::limits::{
-    BUSY_READ_WAIT, PAGE_BYTES, PAGES_PER_ROW, READ_REPAIR_PAUSE, READ_REPAIR_ROUNDS,
-    READ_REPAIRS_MAX,
+    BUSY_READ_WAIT, READ_REPAIR_PAUSE, READ_REPAIR_ROUNDS, READ_REPAIRS_MAX,
 };
 use ogee_proto::data::{LayerHeader, ReadHeader};
 use ogee_raft::api::SnapshotSource;
@@ -73,7 +59,7 @@ pub enum RepairOutcome {
     Good,
     /// A peer lags or is ahead. It may help later.
     OutOfStep,
-    /// A peer is missing or still replays its log, or this replica cannot be written now.
+    /// A peer is missing, or this replica cannot be written now.
     Postponed,
     /// All peers have answered, and no copy can be proved right.
     Lost,
@@ -93,31 +79,11 @@ struct Peer {
     answer: Option<PeerRow>,
 }
 
-/// One replica's copy of a page.
-#[derive(Debug, Clone, Copy)]
-struct PageCopy<'a> {
-    bytes: &'a [u8],
-    state: PageState,
-}
-
-impl PeerRow {
-    /// `None` if the peer has no usable bytes of this page of the row.
-    fn copy(&self, page: u32) -> Option<PageCopy<'_>> {
-        let nth = pages_sent(&self.row.meta).iter().position(|sent| sent == page)?;
-        Some(PageCopy {
-            bytes: &self.row.data[nth * PAGE..][..PAGE],
-            state: self.row.meta.page(page),
-        })
-    }
-}
-
 /// Our row during a repair, and where it stands in the log.
 struct OwnRow {
     read: PagesRead,
     last_index: u64,
     applied: u64,
-    /// No entry above this index made a page unverified.
-    replay_end: u64,
 }
 
 impl OwnRow {
@@ -125,39 +91,19 @@ impl OwnRow {
         peer.applied >= self.last_index && self.applied >= peer.row.meta.last_index
     }
 
-    fn copy(&self, page: u32) -> Option<PageCopy<'_>> {
-        let state = self.read.state(page as usize);
-        let bytes = &self.read.bytes[page as usize * PAGE..][..PAGE];
-        matches!(state, PageState::Unverified(_)).then_some(PageCopy { bytes, state })
-    }
-
     /// The right content of a bad page of the row, if the rules in the module docs prove one.
-    fn proven<'a>(&'a self, page: u32, peers: &'a [Peer]) -> Option<&'a [u8]> {
-        let answers = peers.iter().filter_map(|peer| peer.answer.as_ref());
-        let offered = answers.filter_map(|peer| Some((peer, peer.copy(page)?)));
-        if let PageSource::Data { crc, .. } = self.read.sources[page as usize] {
-            return offered.map(|(_, copy)| copy.bytes).find(|bytes| crc32c(bytes) == crc);
-        }
-        let own = self.copy(page);
-        let counts = |(peer, copy): &(&PeerRow, PageCopy<'_>)| {
-            let is_equal = own.is_some_and(|own| own.bytes == copy.bytes);
-            self.is_in_step(peer) || (is_equal && peer.applied > self.replay_end)
-        };
-        let copies: Vec<_> = offered.filter(counts).map(|(_, copy)| copy).chain(own).collect();
-        let is_verified = |copy: &&PageCopy<'_>| matches!(copy.state, PageState::Data { .. });
-        let is_agreed = |copy: &&PageCopy<'_>| {
-            let equal = || copies.iter().filter(|other| other.bytes == copy.bytes);
-            let independent =
-                equal().filter(|c| c.state == PageState::Unverified(PageOrigin::Local));
-            independent.count() >= 2 || equal().count() == peers.len() + 1
-        };
-        let chosen = copies.iter().find(is_verified).or_else(|| copies.iter().find(is_agreed));
-        chosen.map(|copy| copy.bytes)
+    fn proven<'a>(&self, page: u32, peers: &'a [Peer]) -> Option<&'a [u8]> {
+        peers.iter().filter_map(|peer| peer.answer.as_ref()).find_map(|peer| {
+            peer.row.page(page).filter(|bytes| match self.read.sources[page as usize] {
+                PageSource::Data { crc, .. } => crc32c(bytes) == crc,
+                _ => self.is_in_step(peer),
+            })
+        })
     }
 
     /// What it means if these peers prove nothing about a page.
     fn outcome_without_proof(&self, peers: &[Peer]) -> RepairOutcome {
-        let ready = || peers.iter().filter_map(|p| p.answer.as_ref()).filter(|p| p.applied > 0);
+        let ready = || peers.iter().filter_map(|p| p.answer.as_ref());
         if !ready().all(|peer| self.is_in_step(peer)) {
             RepairOutcome::OutOfStep
         } else if ready().count() < peers.len() {
@@ -222,8 +168,7 @@ impl CopysetStore {
     }
 
     /// Repairs a page of a chunk version, and other bad pages in its row. `others` must be all
-    /// other voters, and this replica must have caught up ([`CopysetStore::caught_up`]). Runs one
-    /// repair at a time per copyset. Errors are always local.
+    /// other voters. Runs one repair at a time per copyset. Errors are always local.
     pub async fn repair(
         self: &Arc<Self>,
         version: VersionKey,
@@ -321,11 +266,7 @@ impl CopysetStore {
         page: u32,
         peers: &[Peer],
     ) -> Result<RepairOutcome> {
-        // An entry holds the write lock for as long as it waits for space.
-        let Ok(guard) = tokio::time::timeout(BUSY_READ_WAIT, self.write_lock.lock()).await else {
-            return Ok(RepairOutcome::Postponed);
-        };
-        self.after_direct_writes(&guard, version).await;
+        let guard = self.write_lock.lock().await;
         let row = row_of(page).0;
         let first = first_page(row);
         let loaded = self.rows_to_change(version, pages_of_row(row)).await?;
@@ -337,61 +278,39 @@ impl CopysetStore {
             self.read_pages_locked(&guard, &ChunkView::Version(version), pages_of_row(row)).await?;
         let own = {
             let state = self.state();
-            if !state.may_verify() {
+            if !state.may_rewrite() {
                 return Ok(RepairOutcome::Postponed);
             }
-            OwnRow {
-                read,
-                last_index,
-                applied: state.applied_index(),
-                replay_end: state.lenient_until,
-            }
+            OwnRow { read, last_index, applied: state.applied_index() }
         };
         let mut outcome = RepairOutcome::Good;
-        let mut pieces = vec![];
-        let mut checksums = vec![];
-        let mut repaired = 0;
-        for (bad, source) in own.read.bad_pages(first) {
+        let mut pages = vec![];
+        for (bad, _) in own.read.bad_pages(first) {
             let Some(bytes) = own.proven(bad - first, peers) else {
                 if bad == page {
                     outcome = own.outcome_without_proof(peers);
                 }
                 continue;
             };
-            pieces.push((bad, bytes));
-            if !matches!(source, PageSource::Data { .. }) {
-                checksums.push((bad, NewPage::Data(crc32c(bytes))));
-            }
-            match own.copy(bad - first) {
-                Some(unverified) if unverified.bytes == bytes => continue,
-                // Only now is it known that this disk had wrong bytes.
-                Some(_) => count(&self.process.counters.corrupt_pages),
-                None => {}
-            }
-            repaired += 1;
+            pages.push((bad, NewPage::of(bytes)));
         }
-        if pieces.is_empty() {
+        if pages.is_empty() {
             return Ok(outcome);
         }
-        // Avoid `write_file`: it would wait for space under the write lock and stall the copyset. A
-        // lost file is recreated once there is space.
-        match self.write_at(&guard, version, &self.at_active_slots(version, &loaded, &pieces)) {
+        // Index 0: the row keeps the index of its last change.
+        match self.store_pages(&guard, 0, version, &mut pages).await {
             Ok(()) => {}
             Err(e) if e.kind() == ChunkStoreErrorKind::NoSpace => {
                 return Ok(RepairOutcome::Postponed);
             }
-            Err(e) => {
-                // Like a failed write of an entry, this stops the replica.
-                self.note(&e);
-                return Err(e);
-            }
+            Err(e) => return Err(e),
         }
-        // Index 0: the row keeps the index of its last change.
-        self.set_pages(&guard, 0, version, &checksums, &loaded);
-        if repaired > 0 {
-            self.process().counters.repaired_pages.fetch_add(repaired, Ordering::Relaxed);
-            tracing::warn!(copyset = self.id.0, ?version, row, pages = repaired, "pages repaired");
-        }
+        drop(guard);
+        self.state().want_checkpoint();
+        let pages = pages.len() as u64;
+        self.process().counters.repaired_pages.fetch_add(pages, Ordering::Relaxed);
+        tracing::warn!(copyset = self.id.0, ?version, row, pages, "pages repaired");
+        self.limit_buffer().await?;
         Ok(outcome)
     }
 
@@ -401,10 +320,9 @@ impl CopysetStore {
     }
 
     /// Repairs some of the queued rows from `others`, which must be all other voters. Returns how
-    /// many are good now. Does nothing until the replica has caught up
-    /// ([`CopysetStore::caught_up`]). Local disk and metadata errors are fatal.
+    /// many are good now. Local disk and metadata errors are fatal.
     pub async fn repair_queued(self: &Arc<Self>, others: &[impl SnapshotSource]) -> Result<u32> {
-        if !self.state().may_verify() {
+        if !self.state().may_rewrite() {
             return Ok(0);
         }
         let found = self.state().next_to_repair();
@@ -424,9 +342,7 @@ impl CopysetStore {
     /// The first page of a queued row that may be bad. If none is, takes the row off the queue.
     async fn recheck(self: &Arc<Self>, key: RowKey) -> Result<Option<u32>> {
         let pages = pages_of_row(key.row);
-        let Ok(guard) = tokio::time::timeout(BUSY_READ_WAIT, self.write_lock.lock()).await else {
-            return Ok(Some(pages.start));
-        };
+        let guard = self.write_lock.lock().await;
         let read =
             self.read_pages_locked(&guard, &ChunkView::Version(key.version), pages.clone()).await?;
         let bad = read.bad_pages(pages.start).next().map(|(page, _)| page);
@@ -469,34 +385,24 @@ impl CopysetStore {
         versions.map(|(_, v)| u64::from(v.record.rows.count_ones())).sum()
     }
 
-    /// Verifies the pages of a row and repairs bad ones from `others`. The replica must have caught
-    /// up ([`CopysetStore::caught_up`]). Returns `None` if it is not ready; retry later. Local disk
-    /// and metadata errors are fatal.
+    /// Verifies the pages of a row and repairs bad ones from `others`. Returns `None` if the
+    /// replica is not ready; retry later. Local disk and metadata errors are fatal.
     pub async fn scrub_row(
         self: &Arc<Self>,
         key: RowKey,
         others: &[impl SnapshotSource],
     ) -> Result<Option<RowScrubbed>> {
-        if !self.state().may_verify() {
+        if !self.state().may_rewrite() {
             return Ok(None);
         }
         self.evict(key).await?;
-        let read =
-            match self.read_pages(&ChunkView::Version(key.version), pages_of_row(key.row)).await {
-                Err(e) if e.kind() == ChunkStoreErrorKind::Busy => return Ok(None),
-                other => other?,
-            };
+        let read = self.read_pages(&ChunkView::Version(key.version), pages_of_row(key.row)).await?;
         let pages = read.sources.iter().filter(|source| !source.is_zero()).count();
         let count = |n: usize| u32::try_from(n).expect("a row has 256 pages");
         let mut done = RowScrubbed { pages: count(pages), bad: count(read.bad.len()), repaired: 0 };
         for (page, source) in read.bad_pages(first_page(key.row)) {
             self.report_damage(&source, key.version.at.chunk.0, page);
             let repaired = self.repair(key.version, page, others).await? == RepairOutcome::Good;
-            if repaired && matches!(source, PageSource::Unverified { .. }) {
-                // A trace of a crash. If its bytes were wrong, the repair has said so.
-                done.bad -= 1;
-                continue;
-            }
             done.repaired += u32::from(repaired);
             tracing::warn!(
                 target: "scrub",
@@ -510,10 +416,6 @@ impl CopysetStore {
                 "a page did not match its checksum"
             );
         }
-        // The list of spare slots is lost on restart, so free them here too.
-        if self.state().may_bypass() {
-            self.free_row_slots(key.version, key.row).await?;
-        }
         let counters = &self.process().counters;
         counters.scrubbed_pages.fetch_add(u64::from(done.pages), Ordering::Relaxed);
         counters.scrub_bad_pages.fetch_add(u64::from(done.bad), Ordering::Relaxed);
@@ -522,18 +424,15 @@ impl CopysetStore {
     }
 
     /// Drops the clean pages of a row from the page cache.
-    async fn evict(&self, key: RowKey) -> Result<()> {
-        // A version of zeros has no file. The read that follows reports one that is lost.
-        let Ok(file) = self.process.dir.open_data(&key.version.file_name(self.id)) else {
-            return Ok(());
-        };
-        blocking(move || {
-            for slot_b in [false, true] {
-                let offset = offset_of(first_page(key.row), slot_b);
-                file.drop_cached(offset, u64::from(PAGES_PER_ROW * PAGE_BYTES));
+    async fn evict(self: &Arc<Self>, key: RowKey) -> Result<()> {
+        let view = ChunkView::Version(key.version);
+        let sources = self.sources_of(&view, pages_of_row(key.row)).await?;
+        let evict = self.process.on_pool(move |pool| {
+            for run in block_runs(blocks_of(&sources)) {
+                pool.files.evict(run.first, run.range.len());
             }
             Ok(())
-        })
-        .await
+        });
+        evict.await
     }
 }

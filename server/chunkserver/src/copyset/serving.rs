@@ -43,13 +43,7 @@
 //! The sending side of a Raft snapshot install.
 //!
 //! It runs while entries are applied. Invariants: a page that fails its checksum is flagged as
-//! damaged or unverified. A reply carries the applied index from *after* it was gathered, and only
-//! unverified pages can be newer than that.
-//!
-//! After a restart, files are newer than rows until the log is replayed, which needs a majority. If
-//! that majority needs a Raft snapshot from us, waiting for replay would deadlock. So we send such
-//! pages as they are, as unverified, and the receiver replays the same log over them. Sending them
-//! as damaged would leave their last copy on our disk.
+//! damaged. A reply carries the applied index from *after* it was gathered.
 
 use super::fetch::{
     Column, FetchRequest, FetchedRow, ListAnswer, RowsAnswer, encode_manifest, list_order,
@@ -60,7 +54,7 @@ use crate::store::key::{ChunkKey, VersionKey, first_page, pages_of_row};
 use crate::store::lookup::ChunkView;
 use crate::store::page_io::PagesRead;
 use crate::store::pages::PageSet;
-use crate::store::row::{PageOrigin, PageState, Row};
+use crate::store::row::{PageState, Row};
 use crate::store::{CopysetStore, LayerRefusal, PageSource};
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
@@ -154,7 +148,7 @@ pub enum ReadError {
     /// A fence or tombstone forbids the read.
     #[error("read refused")]
     Refused(#[source] LayerRefusal),
-    /// A page fails its checksum, has none, or its file is gone. Another replica may have it.
+    /// A page fails its checksum, has none, or cannot be read. Another replica may have it.
     #[error("page {page} of chunk {} does not match its checksum", .at.chunk)]
     Corrupt {
         /// The chunk that was read.
@@ -164,8 +158,8 @@ pub enum ReadError {
         /// The version that holds the page.
         version: VersionKey,
     },
-    /// The replica is starting, installing, stalled by a full disk, or waits for another replica
-    /// to repair a page. Retry later.
+    /// The replica is starting, installing, or waits for another replica to repair a page.
+    /// Retry later.
     #[error("the replica cannot be read now")]
     NotReady,
     /// The store failed.
@@ -205,7 +199,6 @@ impl CopysetStore {
     pub async fn read(self: &Arc<Self>, header: &ReadHeader) -> Result<ReadAnswer, ReadError> {
         self.process().guests.served();
         self.process().unread.read(header.at.layer);
-        self.caught_up();
         self.admit_read(&header.at).map_err(ReadError::Refused)?;
         let range = ReadRange::of(header);
         let read = self.read_verified(&range).await;
@@ -352,7 +345,6 @@ impl CopysetStore {
         self: &Arc<Self>,
         header: &PageMapHeader,
     ) -> Result<PageMapReply, ReadError> {
-        self.caught_up();
         self.admit_read(&header.at).map_err(ReadError::Refused)?;
         let at = ChunkKey { layer: header.at.layer, chunk: header.at.chunk };
         let view =
@@ -422,18 +414,6 @@ impl CopysetStore {
         let state = self.state();
         let manifest = encode_manifest(&state.layers);
         RaftSnapshot { applied: state.checkpointed.clone(), manifest }
-    }
-
-    /// Records that every entry committed before this process started has been applied, which ends
-    /// the recovery horizon's lenient checks. Call it after a successful read barrier. Costs a lock
-    /// and a comparison.
-    pub fn caught_up(&self) {
-        let mut state = self.state();
-        // Data from an install is still ahead of the applied position.
-        if state.installing || !state.servable() {
-            return;
-        }
-        state.lenient_until = state.lenient_until.min(state.applied_index());
     }
 
     /// Serves another replica's fetch request. May run while entries are applied.
@@ -511,18 +491,13 @@ impl CopysetStore {
     }
 
     /// One row, for a repair. It holds the effects of all entries up to `applied` and of none above
-    /// its `last_index`. During a replay that is not true of pages without a checksum, so `applied`
-    /// is then 0. The row is still sent: a peer that knows a page's checksum can use it.
+    /// its `last_index`.
     async fn row_now(self: &Arc<Self>, version: VersionKey, row: u8) -> Result<RowsAnswer> {
         if u32::from(row) >= ROWS_PER_CHUNK {
             return Err(ChunkStoreError::Fetch { what: "request for a row" });
         }
-        let is_replaying = self.may_be_ahead();
-        let mut applied = self.state().applied_index();
+        let applied = self.state().applied_index();
         let rows = Vec::from_iter(self.fetched_row(version, row, 0).await?);
-        if is_replaying && rows.iter().any(|row| row.meta.needs_repair()) {
-            applied = 0;
-        }
         let gone = self.state().version(version).is_none();
         Ok(RowsAnswer { applied, gone, next_row: row + 1, rows })
     }
@@ -539,48 +514,28 @@ impl CopysetStore {
         if before < from_index {
             return Ok(None);
         }
-        let is_replaying = self.may_be_ahead();
         let read = self.read_pages(&ChunkView::Version(version), pages).await?;
         let mut meta = Row::default();
         // The row may have changed during the read. An index that is too high is harmless.
         meta.changed_by(before.max(self.last_index(version, row).await?.unwrap_or(0)));
         let mut data = Vec::with_capacity(read.bytes.len());
-        for (i, bytes) in read.bytes.chunks_exact(PAGE).enumerate() {
-            let page = u32::try_from(i).expect("a row has 256 pages");
-            let state = match is_replaying && read.may_be_newer(i) {
-                true => PageState::Unverified(PageOrigin::Local),
-                false => read.state(i),
+        for (page, (i, source)) in (0..).zip(read.sources.iter().enumerate()) {
+            let state = match *source {
+                PageSource::Absent => continue,
+                PageSource::Zero => PageState::Zero,
+                PageSource::Data { crc, .. } if !read.bad.contains(&i) => {
+                    let block = (data.len() / PAGE) as u64;
+                    data.extend_from_slice(read.page(i));
+                    PageState::Data { crc, block }
+                }
+                PageSource::Data { .. } | PageSource::Damaged { .. } => {
+                    self.report_damage(source, version.at.chunk.0, first_page(row) + page);
+                    PageState::Damaged
+                }
             };
-            match state {
-                PageState::Absent => {}
-                PageState::Zero => meta.set_zero(page),
-                PageState::Data { crc, .. } => {
-                    meta.set_data(page, crc);
-                    data.extend_from_slice(bytes);
-                }
-                PageState::Unverified(origin) => {
-                    self.state().find(version.row(row));
-                    meta.set_unverified(page, origin);
-                    data.extend_from_slice(bytes);
-                }
-                PageState::Damaged => {
-                    self.report_damage(
-                        &read.sources[i],
-                        version.at.chunk.0,
-                        first_page(row) + page,
-                    );
-                    meta.set_damaged(page);
-                }
-            }
+            meta.set(page, state);
         }
         Ok(Some(FetchedRow { row, meta, data: data.into() }))
-    }
-
-    /// Whether files may be newer than rows, because the log of an earlier process is still being
-    /// replayed.
-    pub(crate) fn may_be_ahead(&self) -> bool {
-        let state = self.state();
-        state.applied_index() < state.lenient_until
     }
 
     pub(super) async fn last_index(

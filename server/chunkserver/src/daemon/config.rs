@@ -38,11 +38,11 @@ pub struct ChunkserverConfig {
     /// smaller of 1 GiB and 5 %).
     #[serde(default)]
     pub reserve_bytes: Option<u64>,
-    /// MiB of page metadata kept in memory (default 256). Each written TiB has 1 GiB of metadata.
+    /// MiB of page metadata kept in memory (default 256). Each written TiB has 1.5 to 3.5 GiB.
     #[serde(default = "number::<256>")]
     pub metadata_cache_mib: u32,
-    /// Writes of at least this many KiB go straight to the data file and the log keeps only a
-    /// reference, so the data is written once (default 256, docs/adr/0017-large-writes-once.md).
+    /// Writes of at least this many KiB go straight to data blocks and the log keeps only a
+    /// reference, so the data is written once (default 64, docs/adr/0017-large-writes-once.md).
     /// With 0, everything goes through the log.
     #[serde(default = "number::<LARGE_WRITE_KIB>")]
     pub large_write_kib: u32,
@@ -86,7 +86,7 @@ const fn number<const N: u32>() -> u32 {
 }
 
 /// The default of `large_write_kib`.
-pub const LARGE_WRITE_KIB: u32 = 256;
+pub const LARGE_WRITE_KIB: u32 = 64;
 
 /// Why a configuration was rejected.
 type ConfigError = ogee_config::ConfigError<ConfigProblem>;

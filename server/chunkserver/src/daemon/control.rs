@@ -14,6 +14,7 @@ use super::moves::Moves;
 use super::scrub::Scrub;
 use super::space::Space;
 use super::tombstones::TombstoneMerger;
+use crate::store::error::with_causes;
 use crate::store::{ChunkStore, FlattenOrder, SpaceState};
 use ogee_common::id::{AttachEpoch, CopysetId, LayerId, ReplicaId, VolumeSeq};
 use ogee_common::limits::HEARTBEAT_INTERVAL;
@@ -226,11 +227,11 @@ impl Control {
     }
 
     fn request(&self) -> mds::HeartbeatRequest {
-        let usage = self.dir.usage();
+        let usage = self.store.disk_usage();
         let (total, free) = usage.as_ref().map_or((0, 0), |u| (u.total_bytes, u.free_bytes));
         let capacity = self.capacity_bytes.unwrap_or(total);
         let disk_error = match (&usage, self.copysets.stopped()) {
-            (Err(e), _) => e.to_string(),
+            (Err(e), _) => with_causes(e),
             (_, n) if n > 0 => format!("{n} copyset replicas stopped"),
             _ => String::new(),
         };

@@ -1,19 +1,18 @@
-//! The leader's side of layer tasks that copy pages: flattens, and merges of versions that no
+//! The leader's side of layer tasks that copy or move pages: flattens, and merges of versions that no
 //! snapshot needs (`crate::store::compaction`).
 //!
 //! Invariants: the process runs one flatten and one merge at a time, under one shared rate limit. A
 //! task continues only while heartbeats repeat the order and this replica leads. It is done only if
 //! nothing is left to copy after all entries from before the order were applied here. Tasks keep no
 //! state: the next leader resumes from the data that it finds. On a full disk, flattens pause, but
-//! merges continue slowly because they free space. Guests wait for a salvage, so it has no rate
+//! merges continue because they free space. Guests wait for a salvage, so it has no rate
 //! limit, and its flattens do not queue.
 
 use super::config::ChunkserverConfig;
 use super::copysets::HostedReplica;
-use crate::store::error::ChunkStoreErrorKind;
+use crate::store::FlattenOrder;
 use crate::store::pages::PageSet;
 use crate::store::throttle::Throttle;
-use crate::store::{FlattenOrder, SpaceState};
 use ogee_common::id::{ChunkIndex, LayerId, VolumeSeq};
 use ogee_common::limits::PAGE_BYTES;
 use ogee_proto::data::{Ancestor, Command, DropVersionHeader, MergeHeader, NOBODY_READS, Status};
@@ -22,8 +21,10 @@ use parking_lot::Mutex;
 use std::collections::HashSet;
 use std::time::Duration;
 
-/// Delay before retrying on a replica that is busy or out of space.
+/// Delay before retrying on a replica that is out of space.
 const PAUSE: Duration = Duration::from_secs(1);
+/// Merging a chunk rewrites its rows. It counts as copying this many pages.
+const MERGE_COST_PAGES: usize = 16;
 
 /// The right to flatten. A salvage needs none.
 type FlattenTurn<'a> = Option<tokio::sync::MutexGuard<'a, ()>>;
@@ -194,29 +195,13 @@ impl Copying {
             return self.free_behind(hosted, order, &goes_on).await;
         }
         for header in hosted.store.merges(order) {
-            let pages = match hosted.store.merge_pages(&header).await {
-                Ok(Some(pages)) => pages,
-                Ok(None) => continue,
-                Err(error) => {
-                    tracing::error!(copyset = %hosted.copyset, error = &error as &dyn std::error::Error, "look for pages to merge");
-                    return CopyOutcome::Broken;
-                }
-            };
-            if pages == 0 && header.row.is_some() {
-                continue;
-            }
             let batch = self.throttle.work(&hosted.store.process().guests);
             if !goes_on() || !proposed(hosted, Command::Merge(header)).await {
                 return CopyOutcome::Broken;
             }
             drop(batch);
-            self.pace(task, pages).await;
+            self.pace(task, MERGE_COST_PAGES).await;
             ogee_common::failpoint::hit_async("pages-copied").await;
-            if header.row.is_none() && hosted.store.space_state() == SpaceState::Full {
-                // Removed versions free their space only at the next checkpoint. Until then, each
-                // merged chunk uses up more of the reserve.
-                tokio::time::sleep(PAUSE).await;
-            }
         }
         CopyOutcome::Done
     }
@@ -252,9 +237,6 @@ impl Copying {
             match hosted.store.flatten_pages(order, chunk, row, &hosted.group.others()).await {
                 Ok(pages) if pages.is_empty() || has_room() => return Some(pages),
                 Ok(_) => self.pause_while(task, turn, || !has_room() && goes_on()).await,
-                Err(error) if error.kind() == ChunkStoreErrorKind::Busy => {
-                    tokio::time::sleep(PAUSE).await
-                }
                 Err(error) => {
                     let error = &error as &dyn std::error::Error;
                     tracing::error!(copyset = %hosted.copyset, error, "look for pages to flatten");
@@ -266,9 +248,9 @@ impl Copying {
     }
 }
 
-/// A Merge of a nonexistent chunk. It copies nothing and only records the order in the copyset.
+/// A Merge of a nonexistent chunk. It moves nothing and only records the order in the copyset.
 const fn announcement(order: &DropVersionHeader) -> MergeHeader {
-    MergeHeader { order: *order, chunk: ChunkIndex(u32::MAX), row: None }
+    MergeHeader { order: *order, chunk: ChunkIndex(u32::MAX) }
 }
 
 pub(super) async fn proposed(hosted: &HostedReplica, command: Command) -> bool {

@@ -72,6 +72,7 @@ impl HostedReplica {
         let running = self.group.state().borrow().status == GroupStatus::Running;
         if running && self.store.fault().is_some() {
             tracing::error!(copyset = %self.copyset, replica = %self.replica, "a failed replica is stopped");
+            self.store.stop_waiting();
             self.group.shutdown().await;
         }
     }
@@ -325,7 +326,7 @@ impl Copysets {
                 index,
                 voters: voters.collect(),
                 whole,
-                lacks_files: h.store.lacks_files(),
+                lacks_files: false,
             }
         };
         self.all().iter().filter(|h| !h.has_failed()).map(log).collect()
@@ -501,6 +502,9 @@ impl Copysets {
     }
 
     async fn close(&self, copyset: CopysetId, hosted: Option<HostedReplica>) {
+        if let Some(hosted) = &hosted {
+            hosted.store.stop_waiting();
+        }
         self.process.close_group(u64::from(copyset.0)).await;
         if let Some(hosted) = hosted {
             let store = Arc::downgrade(&hosted.store);
@@ -516,9 +520,7 @@ impl Copysets {
     async fn delete(&self, copyset: CopysetId, replica: ReplicaId) -> Result<()> {
         let removed = self.process.wal().remove_group(u64::from(copyset.0)).await;
         removed.map_err(|e| self.fail("delete the log of a replica in", e))?;
-        let store = self.store.clone();
-        let removed = sim::spawn_blocking(move || store.remove_copyset(copyset)).await;
-        let removed = removed.map_err(|e| self.fail("delete the data of a replica in", e))?;
+        let removed = self.store.remove_copyset(copyset).await;
         removed.map_err(|e| self.fail("delete the data of a replica in", e))?;
         let (key, _) = encode_row(copyset, replica);
         let mut batch = Batch::new();
@@ -551,7 +553,7 @@ impl Copysets {
                     voters: ids(voters),
                     learners: ids(learners),
                     has_quorum: h.group.has_quorum(),
-                    lacks_files: h.store.lacks_files(),
+                    lacks_files: false,
                     followers: h.group.followers().into_iter().map(|replica| replica.0).collect(),
                     copyset: h.copyset.0,
                     replica: h.replica.0,

@@ -1,6 +1,6 @@
 //! Why a chunkserver does not start or stops.
 
-use crate::store::error::with_causes;
+use crate::store::error::{ChunkStoreError, with_causes};
 use ogee_raft::WalError;
 use std::error::Error;
 use std::path::{Path, PathBuf};
@@ -60,6 +60,7 @@ impl DaemonError {
         use DaemonErrorReason::{Condemned, DamagedSuperblock, NoSuperblock};
         let is_damage = std::iter::successors(Error::source(&self), |&e| e.source()).any(|e| {
             WalError::is_corruption(e)
+                || matches!(e.downcast_ref(), Some(ChunkStoreError::BlockFileLost { .. }))
                 || matches!(e.downcast_ref(), Some(&(Condemned | DamagedSuperblock | NoSuperblock)))
         });
         if !is_damage {

@@ -23,11 +23,6 @@ const TICK: Duration = Duration::from_millis(250);
 const QUIET_TICKS: u32 = 8;
 /// Frame buffers that were not used for this many ticks are freed.
 const BUFFER_TICKS: u64 = 4;
-/// Each tick handles one in this many of the versions whose spare slots are due.
-const FREE_SPREAD_TICKS: usize = 32;
-/// Maximum versions whose slots are freed per tick, even on a full disk: freeing delays checkpoints
-/// and space checks.
-const FREE_VERSIONS_MAX: usize = 64;
 /// Table and key of the address book, a postcard list of (chunkserver id, address).
 const TABLE_PEERS: Table = Table::new(33, "address_book");
 const PEERS_KEY: &[u8] = b"book";
@@ -56,7 +51,7 @@ impl Maintenance {
             if tick.is_multiple_of(BUFFER_TICKS) {
                 release_idle_frames(ogee_disk::release_pages);
             }
-            let space = self.control.refresh_space();
+            let space = self.log_space();
             let records = self.wal.stats().records;
             let is_quiet =
                 std::mem::replace(&mut written, records) == records && space != SpaceState::Full;
@@ -65,19 +60,13 @@ impl Maintenance {
                 continue;
             }
             self.end_failed_replicas().await;
-            let part = match space {
-                SpaceState::Full => 1,
-                _ if quiet > QUIET_TICKS => FREE_SPREAD_TICKS / QUIET_TICKS as usize,
-                _ => FREE_SPREAD_TICKS,
-            };
-            self.free_spare_slots(part).await;
             self.wal.set_plenty_of_space(budget.is_large() && space == SpaceState::Available);
             let log_bytes = budget.keep_bytes(&self.wal.pressure(), space);
             for due in self.due(&mut schedule, log_bytes).await {
                 let Some(hosted) = self.control.copysets.get(due.copyset) else { continue };
                 let applied = hosted.group.applied_index();
                 if schedule.begin(&due, clock::now(), self.logged_bytes(), applied) {
-                    self.throttled_checkpoint(&hosted, &due).await;
+                    self.watched_checkpoint(&hosted, &mut budget).await;
                 }
                 // Something more pressing may have come up. The next tick begins at once.
                 if due.can_wait() && began.elapsed() >= TICK {
@@ -99,16 +88,20 @@ impl Maintenance {
         }
     }
 
-    /// Makes a checkpoint. That may take seconds. Meanwhile this adjusts its pace, and goes on
-    /// watching the free space and the replicas.
-    async fn throttled_checkpoint(&self, hosted: &HostedReplica, due: &DueCheckpoint) {
-        let writeback = &self.control.store.writeback;
+    /// The state of the disk for the log, which cannot grow into free data blocks.
+    fn log_space(&self) -> SpaceState {
+        let free = self.control.dir.usage().map_or(u64::MAX, |usage| usage.free_bytes);
+        let reserve = self.control.store.tuning.space_reserve_bytes;
+        self.control.refresh_space().max(SpaceState::Available.next(free, reserve))
+    }
+
+    /// Makes a checkpoint. That may take seconds, so meanwhile this goes on watching the free space,
+    /// the log and the replicas. It does not wait for a replica that waits for a full disk.
+    async fn watched_checkpoint(&self, hosted: &HostedReplica, budget: &mut LogBudget) {
         let watch = async {
-            loop {
-                let is_full = self.control.refresh_space() == SpaceState::Full;
-                let _urgent = is_full.then(|| writeback.make_urgent());
-                writeback.set_step(Some(due.step_bytes(self.logged_bytes())));
+            while !hosted.store.is_stalled() {
                 tokio::time::sleep(TICK).await;
+                self.raft.trim_log(budget.keep_bytes(&self.wal.pressure(), self.log_space())).await;
                 self.end_failed_replicas().await;
             }
         };
@@ -117,30 +110,13 @@ impl Maintenance {
             () = watch => {}
             () = checkpoint(hosted) => {}
         }
-        writeback.set_step(None);
     }
 
     /// Bytes written to the log since the process started. Bytes that bypassed it count too,
-    /// because only a checkpoint makes their slots reusable.
+    /// because only a checkpoint frees the blocks that they replace.
     fn logged_bytes(&self) -> u64 {
         let log = self.wal.stats();
         log.bytes + log.bypassed_bytes
-    }
-
-    /// Frees 1/`n` of the spare slots that are due. A file system that sends discards to the disk
-    /// stalls all flushes meanwhile.
-    async fn free_spare_slots(&self, n: usize) {
-        let all = self.control.copysets.all();
-        let due: usize = all.iter().map(|hosted| hosted.store.spare_slots_due()).sum();
-        let mut most = due.div_ceil(n).min(FREE_VERSIONS_MAX);
-        for hosted in all {
-            match hosted.store.free_spare_slots(most).await {
-                Ok(freed) => most -= freed,
-                Err(error) => {
-                    tracing::warn!(copyset = %hosted.copyset, error = &error as &dyn std::error::Error, "free spare slots");
-                }
-            }
-        }
     }
 
     /// The copysets that need a checkpoint now; the log is trimmed to `log_bytes`.
@@ -149,9 +125,7 @@ impl Maintenance {
         let now = |hosted: &HostedReplica| CheckpointCandidate {
             copyset: hosted.copyset,
             applied: hosted.group.applied_index(),
-            asks: hosted.store.checkpoint_due()
-                || hosted.store.flips_need_checkpoint()
-                || hosted.store.should_unlink(),
+            asks: hosted.store.checkpoint_due(),
             holds: held.contains(&u64::from(hosted.copyset.0)),
         };
         let copysets: Vec<_> = self.control.copysets.all().iter().map(now).collect();

@@ -14,7 +14,7 @@ use ogee_raft::Wal;
 use std::fmt;
 use std::net::SocketAddr;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicU64, Ordering};
 
 pub(super) struct Metrics {
     pub(super) control: Arc<Control>,
@@ -83,10 +83,10 @@ impl Metrics {
 
     fn disk(&self, page: &mut Page<'_>) -> fmt::Result {
         let data = self.control.dir.data_counters();
-        let meaning = "Bytes written to data files";
+        let meaning = "Bytes written to block files";
         page.counter("data_written_bytes", meaning, get(&data.written_bytes))?;
         page.counter("data_direct_bytes", "Those that used direct IO", get(&data.direct_bytes))?;
-        page.counter("data_syncs", "fdatasync calls on data files", get(&data.syncs))?;
+        page.counter("data_syncs", "fdatasync calls on block files", get(&data.syncs))?;
         let Some(meta) = self.meta.counters() else { return Ok(()) };
         page.counter("meta_batches", "Batches applied to the metadata store", get(&meta.batches))?;
         page.counter("meta_batch_bytes", "Bytes of these batches", get(&meta.batch_bytes))?;
@@ -96,7 +96,6 @@ impl Metrics {
     fn chunks(&self, page: &mut Page<'_>) -> fmt::Result {
         let store = &self.control.store;
         let c = &self.control.store.counters;
-        let gauge = |n: &AtomicUsize| count(n.load(Ordering::Relaxed));
         let meaning = "Checkpoints of copysets that wrote something";
         page.counter("store_checkpoints", meaning, get(&c.checkpoints))?;
         let meaning = "Metadata rows read from the metadata store";
@@ -111,17 +110,19 @@ impl Metrics {
         page.counter("store_wal_bypass_pages", meaning, get(&c.wal_bypass_pages))?;
         let meaning = "Damaged pages repaired from another replica";
         page.counter("store_repaired_pages", meaning, get(&c.repaired_pages))?;
-        let unverified = "Partial writes of a replay onto pages that failed their checksum";
-        page.counter("store_unverified_pages", unverified, get(&c.unverified_pages))?;
+        let meaning = "Pages rewritten to make their blocks consecutive";
+        page.counter("store_defragmented_pages", meaning, get(&c.defragmented_pages))?;
         let meaning = "Pauses because of a full disk";
         page.counter("store_no_space_pauses", meaning, get(&c.no_space_pauses))?;
-        let meaning = "Changed metadata rows in memory";
-        page.gauge("store_dirty_rows", meaning, gauge(&store.dirty_rows))?;
-        let meaning = "Data files with unflushed writes";
-        page.gauge("store_dirty_files", meaning, gauge(&store.dirty_files))?;
+        let meaning = "Memory of changed metadata rows";
+        page.gauge("store_dirty_row_bytes", meaning, get(&store.dirty_bytes))?;
+        let blocks = store.block_usage();
+        page.gauge("store_used_block_bytes", "Data blocks in use", blocks.used_bytes)?;
+        let meaning = "Data blocks that the next checkpoints will free";
+        page.gauge("store_released_block_bytes", meaning, blocks.released_bytes)?;
+        page.gauge("store_free_block_bytes", "Free space in the block files", blocks.free_bytes)?;
         let meaning = "Clean metadata rows in memory";
         page.gauge("store_cached_rows", meaning, count(store.cached_rows()))?;
-        page.gauge("store_open_files", "Clean data files kept open", count(store.cached_files()))?;
         let is_full = store.space_state() == SpaceState::Full;
         page.gauge(
             "store_full",
@@ -168,14 +169,11 @@ impl Metrics {
         page.gauge("raft_groups_led", "Of these, those that lead", count(led))?;
         let meaning = "Of these, those that stopped because of an error";
         page.gauge("raft_groups_failed", meaning, count(failed))?;
-        let replaying = all.iter().filter(|hosted| hosted.store.may_be_ahead()).count();
-        let meaning = "Of these, those that have not caught up since a restart or a Raft snapshot";
-        page.gauge("raft_groups_replaying", meaning, count(replaying))?;
         let records = all.iter().map(|hosted| hosted.store.layer_records()).sum();
         let meaning = "Records of layers and tombstones, all replicas";
         page.gauge("store_layer_records", meaning, count(records))?;
         let rows = all.iter().map(|hosted| hosted.store.rows_awaiting_repair()).sum();
-        let meaning = "Ranges of 1 MiB with damaged or unverified pages that are queued for repair";
+        let meaning = "Ranges of 1 MiB with bad pages that are queued for repair";
         page.gauge("store_rows_awaiting_repair", meaning, count(rows))?;
         let meaning = "Raft entries applied, all replicas, since they were made";
         page.counter("raft_applied_entries", meaning, applied)

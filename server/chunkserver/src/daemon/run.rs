@@ -20,9 +20,11 @@ use super::metrics::{self, Metrics};
 use super::older_copy::HighWaterMark;
 use super::scrub::{Depth, Scrub};
 use super::superblock::Superblock;
-use super::{damage, reclaiming, repair_worker};
-use crate::store::{ChunkStore, StoreTuning};
+use super::{block_keeping, damage, reclaiming, repair_worker};
+use crate::store::error::{blocking, with_causes};
+use crate::store::{ChunkStore, ChunkStoreError, ChunkStoreErrorKind, StoreTuning, index};
 use futures_util::future::BoxFuture;
+use ogee_common::id::CopysetId;
 use ogee_common::limits;
 use ogee_disk::{DataDir, MetaStore, StoreError};
 use ogee_metrics::MetricsServer;
@@ -30,7 +32,10 @@ use ogee_proto::data::{Role, use_frame_arena};
 use ogee_proto::link::serve;
 use ogee_proto::net::{self, Address, Network, Plane};
 use ogee_proto::service_manager::notify_ready;
-use ogee_raft::{AddressBook as _, Identity, RaftProcess, RaftTuning, Wal, WalError, WalOptions};
+use ogee_raft::{
+    AddressBook as _, Identity, RaftProcess, RaftTuning, Wal, WalError, WalErrorKind, WalOptions,
+};
+use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::path::Path;
 use std::sync::Arc;
@@ -119,7 +124,10 @@ impl Process {
             Identity { process: own, role: Role::Chunkserver, cluster, network: network.clone() };
         let raft = RaftProcess::new(in_raft, wal.clone(), addresses.clone(), RaftTuning::default());
         witness.keep_catalog_in(meta.clone());
-        let store = ChunkStore::new(dir.clone(), meta.clone(), store_tuning(config, &dir));
+        let store = tokio::select! {
+            store = open_chunk_store(config, &dir, meta.clone(), &wal) => store?,
+            never = identity.send_keepalives() => match never {},
+        };
         let copysets =
             Arc::new(Copysets::new(raft.clone(), store.clone(), meta.clone(), path.clone()));
         tokio::select! {
@@ -191,10 +199,16 @@ impl Process {
         let Control { dir, store, copysets, copying, .. } = &**control;
         let mut tasks = JoinSet::new();
         tasks.spawn(reclaiming::run(copysets.clone(), copying.clone()));
-        tasks.spawn(control.space.clone().run(dir.clone(), copysets.clone(), copying.clone()));
+        tasks.spawn(control.space.clone().run(
+            dir.clone(),
+            store.clone(),
+            copysets.clone(),
+            copying.clone(),
+        ));
         tasks.spawn(control.tombstones.clone().run(copysets.clone()));
         tasks.spawn(control.load.clone().run());
         tasks.spawn(control.clone().run());
+        tasks.spawn(block_keeping::run(store.clone()));
         tasks.spawn(self.maintenance.run());
         tasks.spawn(control.scrub.clone().run());
         tasks.spawn(self.compare.run());
@@ -214,7 +228,7 @@ impl Process {
             }
             why = log_end(self.wal.ended()) => Err(Kind::Disk.error("write log in", path, why)),
         };
-        let _urgent = store.writeback.make_urgent();
+        store.stop_waiting();
         tasks.shutdown().await;
         for hosted in copysets.all() {
             if outcome.is_ok() {
@@ -227,6 +241,34 @@ impl Process {
         }
         outcome
     }
+}
+
+/// Opens the chunk store, with the blocks reserved that the log refers to.
+async fn open_chunk_store(
+    config: &ChunkserverConfig,
+    dir: &DataDir,
+    meta: Arc<dyn MetaStore>,
+    wal: &Wal,
+) -> Result<Arc<ChunkStore>, DaemonError> {
+    let path = &config.data_dir;
+    let failed = |error: ChunkStoreError| match error.kind() {
+        ChunkStoreErrorKind::MetaCorrupt => damage::mark_damaged(dir, path, &with_causes(&error)),
+        _ => Kind::DataDir.error("open the data blocks of", path, error),
+    };
+    let mut references = BTreeMap::new();
+    for group in wal.groups() {
+        let Ok(copyset) = u32::try_from(group).map(CopysetId) else { continue };
+        let checkpoint = index::checkpoint_index(&*meta, copyset).map_err(failed)?;
+        match wal.references_after(group, checkpoint).await {
+            Ok(found) => drop(references.insert(copyset, found)),
+            // The log has marked this replica as damaged. The others go on.
+            Err(error) if error.kind() == WalErrorKind::Corrupt => {}
+            Err(error) => return Err(Kind::Disk.error("read log in", path, error)),
+        }
+    }
+    let tuning = store_tuning(config, dir);
+    let dir = dir.clone();
+    blocking(move || ChunkStore::open(dir, meta, tuning, &references)).await.map_err(failed)
 }
 
 /// Opens every replica. Marks the disk as damaged if the metadata store is corrupt.
@@ -243,14 +285,15 @@ async fn open_replicas(
 }
 
 fn store_tuning(config: &ChunkserverConfig, dir: &DataDir) -> StoreTuning {
-    /// Bytes that a cached row of 256 pages costs.
-    const ROW_BYTES: usize = 1280;
     let mib = usize::try_from(config.metadata_cache_mib).expect("32 bits fit");
     let disk_bytes = dir.usage().map_or(u64::MAX, |u| u.total_bytes);
     let space_reserve_bytes =
         config.reserve_bytes.unwrap_or_else(|| limits::space_reserve_bytes(disk_bytes));
     StoreTuning {
-        row_cache_rows: (mib << 20) / ROW_BYTES,
+        row_cache_bytes: mib << 20,
+        headroom_bytes: (space_reserve_bytes / 2)
+            .max(limits::HEADROOM_BYTES_MIN)
+            .min(StoreTuning::default().headroom_bytes),
         space_reserve_bytes,
         install_bytes_per_second: u64::from(config.rebuild_mib_per_second) << 20,
         bypass_bytes_min: match config.large_write_kib {
@@ -333,13 +376,7 @@ fn require_stores(dir: &DataDir) -> Result<(), Cause> {
 
 /// Waits until the data directory or a part of it is deleted, or its disk is removed.
 async fn directory_gone(dir: &DataDir) {
-    let mut had_chunks = false;
     while Superblock::is_in_place(dir) && require_stores(dir).is_ok() {
-        let has_chunks = dir.holds("chunks");
-        if had_chunks && !has_chunks {
-            return;
-        }
-        had_chunks = has_chunks;
         tokio::time::sleep(DIRECTORY_POLL_INTERVAL).await;
     }
 }

@@ -4,7 +4,7 @@
 //! (ADR 0024). The schedule limits two things:
 //! - Replay after a crash. A copyset's *lag* is how far the log has grown since its oldest
 //!   uncheckpointed entry. From [`LAG_DUE`] on, one copyset per tick is due, and from [`LAG_LATE`]
-//!   on, all are. The greater the lag, the more of the disk a checkpoint takes.
+//!   on, all are.
 //! - Log size. The newest [`LOG_BYTES_MAX`] are kept for lagging followers, and the rest is purged.
 //!   A copyset whose last checkpoint is older than that gets a new one.
 //!
@@ -13,7 +13,7 @@
 use crate::store::SpaceState;
 use ogee_common::clock::Instant;
 use ogee_common::id::CopysetId;
-use ogee_common::limits::{WAL_SEGMENT_BYTES, WRITEBACK_STEP_BYTES};
+use ogee_common::limits::WAL_SEGMENT_BYTES;
 use ogee_common::sim;
 use ogee_raft::WalPressure;
 use std::collections::HashMap;
@@ -31,8 +31,6 @@ const LAG_WORTHWHILE: u64 = 32 << 20;
 const LAG_DUE: u64 = 256 << 20;
 /// From this lag on, it does not wait for its turn.
 const LAG_LATE: u64 = 384 << 20;
-/// A write-back step doubles with this much lag. It has its normal size at [`LAG_LATE`].
-const LAG_PER_DOUBLING: u64 = 64 << 20;
 /// The log is calm if it grows by less than this in a tick.
 const CALM_BYTES: u64 = 128 << 10;
 /// Maximum size of the retained log.
@@ -85,8 +83,7 @@ impl LogBudget {
 pub(super) struct CheckpointCandidate {
     pub(super) copyset: CopysetId,
     pub(super) applied: u64,
-    /// Its store asks for a checkpoint: memory for dirty metadata runs short, or large writes wait
-    /// to be settled.
+    /// Its store asks for a checkpoint: memory for dirty metadata runs short.
     pub(super) asks: bool,
     /// Its last checkpoint prevents an oversized log from being purged.
     pub(super) holds: bool,
@@ -95,7 +92,7 @@ pub(super) struct CheckpointCandidate {
 /// Why a checkpoint is due, the most pressing reason first.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum CheckpointReason {
-    /// Memory, log space or large writes wait for it, or it is late.
+    /// Memory or log space waits for it, or it is late.
     Needed,
     /// A replay would be long.
     Lag,
@@ -116,17 +113,6 @@ impl DueCheckpoint {
     /// Whether it could be left to a later tick. Then so could all that follow it.
     pub(super) fn can_wait(&self) -> bool {
         self.reason != CheckpointReason::Needed
-    }
-
-    /// The bytes that its write-back should queue at a time, when the log has reached `log_bytes`.
-    pub(super) fn step_bytes(&self, log_bytes: u64) -> u64 {
-        let doublings = |lag: u64| (lag.saturating_sub(LAG_DUE) / LAG_PER_DOUBLING).min(7);
-        let smallest = WRITEBACK_STEP_BYTES >> doublings(LAG_LATE);
-        let by_lag = smallest << doublings(log_bytes - self.since_bytes);
-        match self.reason {
-            CheckpointReason::Lag => by_lag,
-            CheckpointReason::Needed | CheckpointReason::Calm => by_lag.max(WRITEBACK_STEP_BYTES),
-        }
     }
 }
 
@@ -278,15 +264,13 @@ mod tests {
     }
 
     #[test]
-    fn steps_grow_with_the_lag_and_a_needed_checkpoint_goes_first() {
+    fn a_needed_checkpoint_goes_first() {
         let mut schedule = Schedule::default();
         let now = clock::now();
         schedule.tick(now, 0, &[copyset(1, 0), copyset(2, 0)]);
         let asking = CheckpointCandidate { asks: true, ..copyset(2, 9) };
         let due = schedule.tick(now, LAG_DUE, &[copyset(1, 9), asking]);
-        let kib =
-            |nth: usize| [256, 384, 512, 1 << 30].map(|mib| due[nth].step_bytes(mib * MIB) >> 10);
-        assert_eq!((kib(0), kib(1)), ([128, 128, 512, 4096], [32, 128, 512, 4096]));
+        assert_eq!([due[0].copyset, due[1].copyset], [CopysetId(2), CopysetId(1)]);
     }
 
     #[test]

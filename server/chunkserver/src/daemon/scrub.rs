@@ -16,7 +16,6 @@
 
 use super::config::ChunkserverConfig;
 use super::copysets::{Copysets, HostedReplica};
-use crate::store::row::ROW_MEMORY_BYTES;
 use crate::store::throttle::Throttle;
 use crate::store::{ChunkStoreError, RowKey, VersionKey};
 use ogee_common::clock::{self, Instant};
@@ -30,6 +29,8 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::Notify;
 
+/// Bytes charged to the throttle for comparing a row.
+const ROW_COST_BYTES: usize = 1280;
 /// Key: [`Depth::key`]. Value: format version, then [`ScrubProgress`] as postcard. Read only at
 /// startup; an unreadable record is ignored.
 const TABLE_SCRUB: Table = Table::new(35, "scrub");
@@ -323,7 +324,6 @@ impl Scrub {
         if !hosted.group.has_caught_up().await {
             return ScrubStep::Wait;
         }
-        hosted.store.caught_up();
         let (after, rows) = self.rows_after(&hosted, after);
         if rows.is_empty() {
             let Some(mut p) = self.progress_of(order) else { return ScrubStep::Done };
@@ -341,7 +341,7 @@ impl Scrub {
             }
         }
         if self.depth == Depth::Light {
-            self.throttle.pass(rows.len() * ROW_MEMORY_BYTES).await;
+            self.throttle.pass(rows.len() * ROW_COST_BYTES).await;
             let Some(mut p) = self.progress_of(order) else { return ScrubStep::Done };
             p.copyset = hosted.copyset.0;
             p.after = rows.last().copied().map(position_of);

@@ -5,7 +5,7 @@
 
 use super::copying::Copying;
 use super::copysets::Copysets;
-use crate::store::{LayerSpace, SpaceCache};
+use crate::store::{ChunkStore, LayerSpace, SpaceCache};
 use ogee_common::clock;
 use ogee_common::id::{CopysetId, LayerId};
 use ogee_disk::DataDir;
@@ -13,6 +13,7 @@ use ogee_proto::mds;
 use parking_lot::Mutex;
 use std::collections::{BTreeMap, HashMap, VecDeque};
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 /// Pause between two counts.
@@ -60,6 +61,7 @@ impl Space {
     pub(super) async fn run(
         self: Arc<Self>,
         dir: DataDir,
+        store: Arc<ChunkStore>,
         copysets: Arc<Copysets>,
         copying: Arc<Copying>,
     ) {
@@ -67,7 +69,10 @@ impl Space {
         for counts in 1_u32.. {
             let began = clock::now();
             match count(&dir, &copysets, &copying, &mut caches).await {
-                Ok(report) => *self.last.lock() = Some(report),
+                Ok(report) => {
+                    store.pool.index_bytes.store(report.metadata_bytes, Ordering::Relaxed);
+                    *self.last.lock() = Some(report);
+                }
                 Err(error) => {
                     tracing::warn!(error = &*error, "measure disk usage")
                 }

@@ -3,7 +3,7 @@
 //! | offset | bytes | field |
 //! | --: | --: | --- |
 //! | 0 | 8 | magic `OGEECS\0\1` |
-//! | 8 | 4 | format of the whole data directory, 3 |
+//! | 8 | 4 | format of the whole data directory, 4 |
 //! | 12 | 4 | chunkserver id; 0 until the MDS gave one |
 //! | 16 | 16 | uuid, random, for life |
 //! | 32 | 16 | cluster; zeros until known |
@@ -17,6 +17,7 @@
 //! one of them has lost it.
 
 use super::error::{Cause, DaemonErrorKind, DaemonErrorReason, Result};
+use crate::store::BLOCKS_FOLDER;
 use ogee_common::checksum::crc32c;
 use ogee_common::id::ChunkserverId;
 use ogee_common::rng;
@@ -26,7 +27,7 @@ use std::path::Path;
 /// File name in the data directory.
 const FILE: &str = "superblock";
 const MAGIC: [u8; 8] = *b"OGEECS\0\x01";
-const VERSION: u32 = 3;
+const VERSION: u32 = 4;
 const BYTES: usize = 64;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -105,7 +106,7 @@ impl Superblock {
             return Self::decode(&bytes).map_err(|e| fail("read superblock", e.into()));
         }
         let names = dir.list("").map_err(|e| fail("list data directory of", e.into()))?;
-        if ["meta", "wal", "chunks"].iter().any(|part| dir.holds(part)) {
+        if ["meta", "wal", BLOCKS_FOLDER].iter().any(|part| dir.holds(part)) {
             return Err(fail("read superblock", DaemonErrorReason::NoSuperblock.into()));
         }
         // A crash while the very first superblock was written leaves its temporary file and nothing
@@ -149,7 +150,7 @@ mod tests {
             &hex[..120],
             concat!(
                 "4f47454543530001",
-                "03000000",
+                "04000000",
                 "07000000",
                 "abababababababababababababababab",
                 "cdcdcdcdcdcdcdcdcdcdcdcdcdcdcdcd",

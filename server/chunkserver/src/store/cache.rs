@@ -1,8 +1,8 @@
-//! [`ClockCache`]: a bounded map with CLOCK (second chance) eviction. It holds clean metadata rows
-//! and open data files. Dirty ones are kept elsewhere and never evicted.
+//! [`ClockCache`]: a bounded map with CLOCK (second chance) eviction. It holds clean metadata rows.
+//! Dirty ones are kept elsewhere and never evicted.
 //!
-//! Invariant: the cache holds at most `capacity` entries, and an entry stays until it is evicted,
-//! replaced or removed.
+//! Invariant: the weights of the entries add up to at most `capacity`, unless there is only one. An
+//! entry stays until it is evicted, replaced or removed.
 
 use std::collections::HashMap;
 use std::hash::Hash;
@@ -11,13 +11,15 @@ use std::hash::Hash;
 struct CacheEntry<K, V> {
     key: K,
     value: V,
+    weight: usize,
     used: bool,
 }
 
-/// A map of at most `capacity` entries.
+/// A map of entries that weigh at most `capacity` together.
 #[derive(Debug)]
 pub(crate) struct ClockCache<K, V> {
     capacity: usize,
+    weight: usize,
     indexes: HashMap<K, usize>,
     entries: Vec<Option<CacheEntry<K, V>>>,
     free: Vec<usize>,
@@ -26,8 +28,14 @@ pub(crate) struct ClockCache<K, V> {
 
 impl<K: Hash + Eq + Copy, V: Clone> ClockCache<K, V> {
     pub(crate) fn new(capacity: usize) -> Self {
-        let capacity = capacity.max(1);
-        Self { capacity, indexes: HashMap::new(), entries: vec![], free: vec![], hand: 0 }
+        Self {
+            capacity,
+            weight: 0,
+            indexes: HashMap::new(),
+            entries: vec![],
+            free: vec![],
+            hand: 0,
+        }
     }
 
     pub(crate) fn len(&self) -> usize {
@@ -40,27 +48,23 @@ impl<K: Hash + Eq + Copy, V: Clone> ClockCache<K, V> {
         Some(entry.value.clone())
     }
 
-    pub(crate) fn insert(&mut self, key: K, value: V) {
-        let entry = Some(CacheEntry { key, value, used: true });
-        if let Some(index) = self.indexes.get(&key) {
-            self.entries[*index] = entry;
-            return;
+    pub(crate) fn insert(&mut self, key: K, value: V, weight: usize) {
+        self.remove(&key);
+        while self.weight > 0 && self.weight + weight > self.capacity {
+            self.evict();
         }
-        let index = match self.free.pop() {
-            Some(index) => index,
-            None if self.entries.len() < self.capacity => {
-                self.entries.push(None);
-                self.entries.len() - 1
-            }
-            None => self.evict(),
-        };
-        self.entries[index] = entry;
+        let index = self.free.pop().unwrap_or_else(|| {
+            self.entries.push(None);
+            self.entries.len() - 1
+        });
+        self.entries[index] = Some(CacheEntry { key, value, weight, used: true });
         self.indexes.insert(key, index);
+        self.weight += weight;
     }
 
     pub(crate) fn remove(&mut self, key: &K) {
         if let Some(index) = self.indexes.remove(key) {
-            self.entries[index] = None;
+            self.weight -= self.entries[index].take().map_or(0, |entry| entry.weight);
             self.free.push(index);
         }
     }
@@ -72,18 +76,17 @@ impl<K: Hash + Eq + Copy, V: Clone> ClockCache<K, V> {
         }
     }
 
-    /// Frees the first slot that was not used since the hand last passed. Takes at most two rounds.
-    fn evict(&mut self) -> usize {
+    /// Removes the first entry that was not used since the hand last passed, within two rounds.
+    fn evict(&mut self) {
         loop {
             let index = self.hand;
             self.hand = (self.hand + 1) % self.entries.len();
-            if let Some(entry) = self.entries[index].as_mut() {
-                if std::mem::take(&mut entry.used) {
-                    continue;
-                }
-                self.indexes.remove(&entry.key);
+            if let Some(entry) = self.entries[index].as_mut()
+                && !std::mem::take(&mut entry.used)
+            {
+                let key = entry.key;
+                return self.remove(&key);
             }
-            return index;
         }
     }
 }
@@ -101,11 +104,11 @@ mod tests {
             let mut model = HashMap::new();
             for (op, key, value) in ops {
                 match op {
-                    0 => { cache.insert(key, value); model.insert(key, value); prop_assert_eq!(cache.get(&key), Some(value)); }
+                    0 => { cache.insert(key, value, value as usize % capacity + 1); model.insert(key, value); prop_assert_eq!(cache.get(&key), Some(value)); }
                     1 => { cache.remove(&key); model.remove(&key); prop_assert_eq!(cache.get(&key), None); }
                     _ => if let Some(v) = cache.get(&key) { prop_assert_eq!(Some(&v), model.get(&key)); },
                 }
-                prop_assert!(cache.len() <= capacity && cache.entries.len() <= capacity);
+                prop_assert!(cache.entries.iter().flatten().map(|e| e.weight).sum::<usize>() <= capacity && cache.entries.len() <= capacity);
             }
         }
     }
@@ -114,11 +117,11 @@ mod tests {
     fn used_entries_are_not_evicted() {
         let mut cache = ClockCache::new(3);
         for k in 0..3 {
-            cache.insert(k, k);
+            cache.insert(k, k, 1);
         }
-        cache.insert(3, 3); // clears every mark and evicts 0
+        cache.insert(3, 3, 1); // clears every mark and evicts 0
         assert_eq!(cache.get(&1), Some(1));
-        cache.insert(4, 4);
+        cache.insert(4, 4, 1);
         assert_eq!(cache.get(&1), Some(1), "used since the hand passed");
         assert_eq!(cache.get(&2), None);
     }

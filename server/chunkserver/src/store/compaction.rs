@@ -6,17 +6,14 @@
 //! Applies Merge and DropLayers entries, and splits the MDS's DropVersion into Merges.
 //!
 //! The *sources* are the versions in `(after, seq]`; the *target* is the oldest in `(seq, next]`.
-//! Newest first, each source copies the pages that the target lacks and is then removed. A chunk
-//! without a target stays unchanged, and `next` reads the older version. Invariant: no step changes
-//! what seqs up to `after` and from `next` on read, because pages are copied before their source is
-//! removed. Merging is idempotent: a repeated order finds no source.
+//! Newest first, each source hands the target the pages that it lacks, and is then removed. Only
+//! their addresses move, so a merge reads and writes no data. A chunk without a target stays
+//! unchanged, and `next` reads the older version. Invariant: a merge does not change what seqs up
+//! to `after` and from `next` on read. It is idempotent: a repeated order finds no source.
 //!
-//! All this in one entry would block other entries: on a 3 GiB volume it delayed
-//! a guest write by 21 seconds. So the leader splits the order into one entry per row, throttled in
-//! favour of guest IO. A final entry per chunk removes the sources. By the same invariant the early
-//! copies are invisible, so repeated entries, entries from an old leader and entries of a finished
-//! order are harmless. An entry contains only positions. Its effect depends only on earlier entries
-//! and is the same on every replica.
+//! A large layer in one entry would block other entries. So the leader splits the order into one
+//! entry per chunk, throttled in favour of guest IO. An entry contains only positions. Its effect
+//! depends only on earlier entries and is the same on every replica.
 //!
 //! # Reclaim
 //!
@@ -34,8 +31,8 @@
 //!
 //! The leader scans the chunks in `CopysetState::unswept` and proposes one of two entries:
 //!
-//! - **A merge** if few pages are still needed. They move to the next version, and the file is
-//!   deleted.
+//! - **A merge** if few pages are still needed. They move to the next version. Moving many would
+//!   make the next incremental backup take them for changed.
 //! - **A reclaim** otherwise, and always for the base version, which is never merged. The entry
 //!   lists the version and pages, so its effect depends only on the log. The pages become *zero
 //!   pages*, which the version still holds. So no merge, flatten or copy-up refills them, no
@@ -45,10 +42,6 @@
 //! **INV: hidden pages stay hidden**, so an entry may arrive late, twice or from an old leader.
 //! Merged seqs are never read again, and a version loses a page only to a newer version that the
 //! same readers see.
-//!
-//! **INV: blocks are freed only after a checkpoint covers the entry.** Until then, replay may run
-//! an earlier flatten or partial write that reads the page. Released pages therefore count as
-//! *flipped* in their row, and [`CopysetStore::free_spare_slots`] frees them later.
 //!
 //! # Flatten
 //!
@@ -78,7 +71,7 @@
 //!
 //! An entry reads ancestors at or below the seqs in its chain. Those versions are immutable because
 //! the entry, like OpenLayer, first raises the ancestors' minimum seqs. A later merge also comes
-//! later in every replay, and removed files are unlinked only after a checkpoint covers the
+//! later in every replay, and blocks are freed only after a checkpoint covers the
 //! removal. The entry fills only pages that the base version lacks, always with the same bytes. So
 //! replay from a checkpoint converges. After a Raft snapshot install, rows may be ahead of the log.
 //! A column without the ancestor's versions then already has the base version's pages
@@ -88,19 +81,16 @@
 //! replicas have. Their rows stay equal, and the bad copy is later detected and repaired, as the
 //! source would have been. The leader repairs its own source first.
 
-use super::copyset_store::{CopysetStore, LoadedRows, WriteGuard};
+use super::copyset_store::{CopysetStore, WriteGuard};
 use super::error::Result;
-use super::key::{ChunkKey, VersionKey, first_page, pages_of_row, row_of, runs_of};
+use super::key::{ChunkKey, VersionKey, first_page, pages_of_row, runs_of};
 use super::lookup::{ChunkView, PageSource};
 use super::page_io::PagesRead;
 use super::pages::{ChunkSet, PageSet, each, page_count};
 use super::process::SpaceState;
-use super::record::VersionRecord;
 use super::row::{PageState, Row};
 use super::state::{CopysetState, rows_of};
 use super::write::NewPage;
-use ogee_common::checksum::PAGE;
-use ogee_common::clock;
 use ogee_common::id::{ChunkIndex, LayerId, VolumeSeq};
 use ogee_common::limits::{PAGES_PER_CHUNK, ROWS_PER_CHUNK};
 use ogee_proto::data::{
@@ -108,7 +98,7 @@ use ogee_proto::data::{
 };
 use ogee_raft::api::SnapshotSource;
 use std::collections::{BTreeMap, BTreeSet};
-use std::ops::{Range, RangeInclusive};
+use std::ops::RangeInclusive;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
@@ -148,33 +138,14 @@ impl CopysetStore {
     }
 
     /// Deletes every version of these layers.
-    pub(crate) async fn drop_layers(&self, ids: &RangeInclusive<LayerId>) {
-        let guard = self.write_lock.lock().await;
+    pub(crate) fn drop_layers(&self, guard: &WriteGuard<'_>, ids: &RangeInclusive<LayerId>) {
         let mut state = self.state();
         for at in state.chunks_in(ids) {
             let seqs: Vec<_> = state.versions(at).iter().map(|v| v.seq).collect();
             for seq in seqs {
-                self.forget_version(&guard, &mut state, VersionKey { at, seq });
+                self.delete_version(guard, &mut state, VersionKey { at, seq });
             }
         }
-        self.recount(&mut state);
-    }
-
-    pub(crate) async fn merge_part(
-        self: &Arc<Self>,
-        index: u64,
-        header: &MergeHeader,
-    ) -> Result<()> {
-        let at = ChunkKey { layer: header.order.layer, chunk: header.chunk };
-        let merging = merging(&self.state(), at, &header.order);
-        let Some((sources, target)) = merging else { return Ok(()) };
-        for source in sources {
-            match header.row {
-                Some(row) => self.merge_row(index, source, target, row).await?,
-                None => self.merge(index, source, target).await?,
-            }
-        }
-        Ok(())
     }
 
     /// Splits an order into a sequence of Merges. The list is complete once this replica has
@@ -182,122 +153,42 @@ impl CopysetStore {
     #[must_use]
     pub fn merges(&self, order: &DropVersionHeader) -> Vec<MergeHeader> {
         let state = self.state();
-        let mut headers = vec![];
-        for at in state.chunks_of(order.layer) {
-            let Some((sources, _)) = merging(&state, at, order) else { continue };
-            let sources = sources.iter().filter_map(|source| state.version(*source));
-            let rows = sources.fold(0, |mask, v| mask | v.record.rows);
-            let header = |row| MergeHeader { order: *order, chunk: at.chunk, row };
-            headers.extend(rows_of(rows).map(|row| header(Some(row))).chain([header(None)]));
-        }
-        headers
+        let mut chunks = state.chunks_of(order.layer);
+        chunks.retain(|at| merging(&state, *at, order).is_some());
+        chunks.into_iter().map(|at| MergeHeader { order: *order, chunk: at.chunk }).collect()
     }
 
-    /// How many pages a Merge of one row would copy now; `None` if the chunk has nothing to merge.
-    pub async fn merge_pages(self: &Arc<Self>, header: &MergeHeader) -> Result<Option<usize>> {
-        let at = ChunkKey { layer: header.order.layer, chunk: header.chunk };
-        let merging = merging(&self.state(), at, &header.order);
-        let Some((sources, target)) = merging else { return Ok(None) };
-        let Some(row) = header.row else { return Ok(Some(0)) };
-        let pages = pages_of_row(row);
-        let taken = self.sources_of(&ChunkView::Version(target), pages.clone()).await?;
-        let mut lacking: Vec<bool> = taken.iter().map(|s| *s == PageSource::Absent).collect();
-        let mut copied = 0;
-        for source in sources {
-            let given = self.sources_of(&ChunkView::Version(source), pages.clone()).await?;
-            for (lacking, page) in lacking.iter_mut().zip(&given) {
-                copied += usize::from(*lacking && *page != PageSource::Absent);
-                *lacking &= *page == PageSource::Absent;
-            }
-        }
-        Ok(Some(copied))
-    }
-
-    async fn merge(
-        self: &Arc<Self>,
-        index: u64,
-        source: VersionKey,
-        target: VersionKey,
-    ) -> Result<()> {
-        let rows = self.state().version(source).map_or(0, |v| v.record.rows);
-        for row in rows_of(rows) {
-            self.merge_row(index, source, target, row).await?;
-            tokio::task::yield_now().await;
-        }
-        let guard = self.write_lock.lock().await;
-        let mut state = self.state();
-        self.forget_version(&guard, &mut state, source);
-        self.recount(&mut state);
-        Ok(())
-    }
-
-    async fn merge_row(
-        self: &Arc<Self>,
-        index: u64,
-        source: VersionKey,
-        target: VersionKey,
-        row: u8,
-    ) -> Result<()> {
-        let guard = self.write_lock.lock().await;
-        let first = first_page(row);
-        let loaded = self.rows_to_change(target, pages_of_row(row)).await?;
-        let from = self.rows_to_change(source, pages_of_row(row)).await?;
-        let (zero, data) = {
-            let state = self.state();
-            let get = |loaded, key: VersionKey| {
-                self.known_row(&state, loaded, key.row(row)).loaded().unwrap_or_default()
-            };
-            let from = get(&from, source);
-            let to = get(&loaded, target);
-            (from.zero().minus(to.held()), from.data().minus(to.held()))
-        };
-        let mut pages: Vec<(u32, NewPage)> =
-            zero.iter().map(|p| (first + p, NewPage::Zero)).collect();
-        for run in runs_of(row, data) {
-            pages.extend(self.copy_run(&guard, source, target, &loaded, run).await?);
-        }
-        if !pages.is_empty() {
-            self.set_pages(&guard, index, target, &pages, &loaded);
-        }
-        Ok(())
-    }
-
-    /// Copies pages and their checksums from `source` to `target`. Returns their new states.
-    async fn copy_run(
+    /// Applies an admitted Merge entry.
+    pub(crate) async fn merge(
         self: &Arc<Self>,
         guard: &WriteGuard<'_>,
-        source: VersionKey,
-        target: VersionKey,
-        loaded: &LoadedRows,
-        run: Range<u32>,
-    ) -> Result<Vec<(u32, NewPage)>> {
-        debug_assert_eq!(row_of(run.start).0, row_of(run.end - 1).0);
-        let read = self.read_pages_locked(guard, &ChunkView::Version(source), run.clone()).await?;
-        self.write_file(guard, target, loaded, &[(run.start, &read.bytes)]).await?;
-        debug_assert_eq!(read.bytes.len(), run.len() * PAGE);
-        Ok(self.copies_of(&read, target, run))
-    }
-
-    /// The new states of the pages in `run`, which were read to be copied into `target`. Queues bad
-    /// originals and their copies for repair.
-    fn copies_of(
-        &self,
-        read: &PagesRead,
-        target: VersionKey,
-        run: Range<u32>,
-    ) -> Vec<(u32, NewPage)> {
-        for (page, source) in read.bad_pages(run.start) {
-            self.report_damage(&source, target.at.chunk.0, page);
-            let copy = target.row(row_of(page).0);
-            let mut state = self.state();
-            if source.version().is_some_and(|version| state.is_file_lost(version)) {
-                // The copy has the same hole, and may outlive the original.
-                state.note_lost(copy);
-            } else {
-                state.find(copy);
+        index: u64,
+        header: &MergeHeader,
+    ) -> Result<()> {
+        let at = ChunkKey { layer: header.order.layer, chunk: header.chunk };
+        let merging = merging(&self.state(), at, &header.order);
+        let Some((sources, target)) = merging else { return Ok(()) };
+        let mut loaded = self.rows_to_change(target, 0..PAGES_PER_CHUNK).await?;
+        for source in &sources {
+            loaded.extend(self.rows_to_change(*source, 0..PAGES_PER_CHUNK).await?);
+        }
+        let mut state = self.state();
+        for source in sources {
+            for (row, old) in self.detach_version(guard, &mut state, source, &loaded) {
+                let new = self.known_row(&state, &loaded, target.row(row)).loaded();
+                let hidden = new.map_or(PageSet::EMPTY, |row| row.held());
+                for block in hidden.iter().filter_map(|page| old.page(page).block()) {
+                    state.release(block..block + 1);
+                }
+                let moved = old.held().minus(hidden).iter();
+                let pages: Vec<_> = moved.map(|p| (first_page(row) + p, old.page(p))).collect();
+                self.set_pages(guard, &mut state, index, target, &pages, &loaded);
+                if state.note_repaired(source.row(row)) {
+                    state.find(target.row(row));
+                }
             }
         }
-        run.enumerate().filter_map(|(i, page)| Some((page, copy_of(read, i)?))).collect()
+        Ok(())
     }
 }
 
@@ -361,14 +252,14 @@ impl CopysetStore {
                 _ => (above[0], self.pages_now(&above[..1], Row::held).await?),
             };
             let hidden = each(&data, &over, PageSet::intersection);
-            let copied = each(&each(&data, &hidden, PageSet::minus), &held, PageSet::minus);
-            if version.seq != BASE_SEQ && page_count(&copied) <= self.process.tuning.fold_pages {
+            let moved = each(&each(&data, &hidden, PageSet::minus), &held, PageSet::minus);
+            if version.seq != BASE_SEQ && page_count(&moved) <= self.process.tuning.fold_pages {
                 let [after, seq] = [version.seq.0 - 1, next.seq.0 - 1].map(VolumeSeq);
                 let order = DropVersionHeader { layer: at.layer, after, seq, next: next.seq };
-                // First reclaim pages that only other versions hide, so the merge does not copy
+                // First reclaim pages that only other versions hide, so the merge does not move
                 // them.
                 entries.extend(reclaim_entry(version, &each(&hidden, &held, PageSet::minus)));
-                entries.push(Command::Merge(MergeHeader { order, chunk: at.chunk, row: None }));
+                entries.push(Command::Merge(MergeHeader { order, chunk: at.chunk }));
                 target = Some((next, each(&held, &own, PageSet::union)));
             } else {
                 entries.extend(reclaim_entry(version, &hidden));
@@ -412,32 +303,29 @@ impl CopysetStore {
 
     pub(crate) async fn reclaim(
         self: &Arc<Self>,
+        guard: &WriteGuard<'_>,
         index: u64,
         header: &ReclaimHeader,
     ) -> Result<()> {
-        let guard = self.write_lock.lock().await;
         let version = VersionKey::new(header.layer, header.chunk, header.seq);
         if self.state().version(version).is_none() {
             return Ok(());
         }
         match &header.pages {
-            ReclaimPages::Version => {
-                let mut state = self.state();
-                self.forget_version(&guard, &mut state, version);
-                self.recount(&mut state);
-            }
+            ReclaimPages::Version => self.delete_version(guard, &mut self.state(), version),
             ReclaimPages::Rows(rows) => {
                 let loaded = self.rows_to_change(version, 0..PAGES_PER_CHUNK).await?;
-                let pages = rows.iter().flat_map(|(row, set)| {
-                    let first = first_page(*row);
-                    PageSet::decode(set).iter().map(move |page| (first + page, NewPage::Released))
-                });
-                self.set_pages(&guard, index, version, &pages.collect::<Vec<_>>(), &loaded);
-                self.state().spare_slots.insert(version, clock::now());
+                let mut pages = vec![];
+                for (row, listed) in rows {
+                    let Some(known) = self.loaded_row(&loaded, version.row(*row)) else { continue };
+                    let held = PageSet::decode(listed).intersection(known.held());
+                    pages.extend(held.iter().map(|p| (first_page(*row) + p, PageState::Zero)));
+                }
+                let mut state = self.state();
+                self.set_pages(guard, &mut state, index, version, &pages, &loaded);
+                state.want_checkpoint();
             }
         }
-        // Request a checkpoint soon: the space can be freed only after one.
-        self.state().flipped_since.get_or_insert_with(clock::now);
         Ok(())
     }
 }
@@ -492,7 +380,6 @@ impl CopysetStore {
     }
 
     /// The pages of a row that still need copying. Tries to repair bad ones from `others` first.
-    /// The caller can retry after [`super::ChunkStoreError::Busy`].
     pub async fn flatten_pages(
         self: &Arc<Self>,
         order: &FlattenOrder,
@@ -531,56 +418,41 @@ impl CopysetStore {
     /// Applies an admitted Flatten entry.
     pub(crate) async fn flatten(
         self: &Arc<Self>,
+        guard: &WriteGuard<'_>,
         index: u64,
         header: &FlattenHeader,
     ) -> Result<()> {
         let Some(above) = ancestors_view(&header.chain, header.chunk) else { return Ok(()) };
-        let guard = self.write_lock.lock().await;
         let target = VersionKey::new(header.layer, header.chunk, BASE_SEQ);
         let loaded = self.rows_to_change(target, pages_of_row(header.row)).await?;
         let known = self.loaded_row(&loaded, target.row(header.row));
         let held = known.map_or(PageSet::EMPTY, |row| row.held());
-        let mut pages = vec![];
+        let mut reads = vec![];
         for run in runs_of(header.row, PageSet::decode(&header.pages).minus(held)) {
-            let read = self.read_pages_locked(&guard, &above, run.clone()).await?;
-            let pieces = data_pieces(&read, run.start);
-            if !pieces.is_empty() {
-                self.state().ensure_version(target, VersionRecord::default());
-                self.write_file(&guard, target, &loaded, &pieces).await?;
-            }
-            pages.extend(self.copies_of(&read, target, run));
+            reads.push((run.clone(), self.read_pages_locked(guard, &above, run).await?));
         }
-        if !pages.is_empty() {
-            self.state().ensure_version(target, VersionRecord::default());
-            self.set_pages(&guard, index, target, &pages, &loaded);
-            self.process.counters.flattened_pages.fetch_add(pages.len() as u64, Ordering::Relaxed);
+        let mut pages = vec![];
+        for (run, read) in &reads {
+            let copy = |(i, page)| Some((page, copy_of(read, i)?));
+            pages.extend(run.clone().enumerate().filter_map(copy));
+        }
+        self.store_pages(guard, index, target, &mut pages).await?;
+        self.process.counters.flattened_pages.fetch_add(pages.len() as u64, Ordering::Relaxed);
+        for (page, source) in reads.iter().flat_map(|(run, read)| read.bad_pages(run.start)) {
+            self.report_damage(&source, header.chunk.0, page);
+            self.state().find(target.row(header.row));
         }
         Ok(())
     }
 }
 
-/// The state of a copy of the `i`th page; `None` if there is nothing to copy.
-fn copy_of(read: &PagesRead, i: usize) -> Option<NewPage> {
-    match (read.sources[i], read.state(i)) {
-        (PageSource::Absent, _) => None,
-        (PageSource::Zero, _) => Some(NewPage::Zero),
+/// A copy of the `i`th page; `None` if there is nothing to copy.
+fn copy_of(read: &PagesRead, i: usize) -> Option<NewPage<'_>> {
+    match read.sources[i] {
+        PageSource::Absent => None,
+        PageSource::Zero => Some(NewPage::Zero),
         // A bad page keeps the checksum that it fails.
-        (PageSource::Data { crc, .. }, _) => Some(NewPage::Data(crc)),
-        (_, PageState::Unverified(origin)) => Some(NewPage::Unverified(origin)),
-        _ => Some(NewPage::Damaged),
+        PageSource::Data { crc, .. } => Some(NewPage::Data { crc, bytes: read.page(i) }),
+        PageSource::Damaged { .. } => Some(NewPage::Damaged),
     }
-}
-
-/// The bytes to write, grouped into contiguous runs.
-fn data_pieces(read: &PagesRead, first: u32) -> Vec<(u32, &[u8])> {
-    let mut pieces = vec![];
-    let mut at = 0;
-    for run in read.sources.chunk_by(|a, b| a.version().is_some() == b.version().is_some()) {
-        if run[0].version().is_some() {
-            let page = first + u32::try_from(at).expect("a row has 256 pages");
-            pieces.push((page, &read.bytes[at * PAGE..(at + run.len()) * PAGE]));
-        }
-        at += run.len();
-    }
-    pieces
 }

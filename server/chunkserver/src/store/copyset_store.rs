@@ -2,36 +2,34 @@
 //! connections read it.
 //!
 //! `state` is a short, uncontended lock that is never held across an await or disk IO. `write_lock`
-//! is an async lock around every change to data files and the rows that describe them. A reader
-//! takes the write lock only to tell whether a checksum mismatch was a race or real damage. So a
-//! normal read never waits for a write, and a race is never reported as damage.
+//! is an async lock around each entry and every other change to the rows. Blocks are freed under it
+//! too. A reader takes it only for a second attempt, so a normal read never waits for a write.
 
 use super::error::{ChunkStoreError, ChunkStoreErrorKind, Result, blocking};
+use super::index;
 use super::key::{
-    KIND_APPLIED, KIND_RECOVERY, RowKey, TABLE_COPYSET, TABLE_LAYER, TABLE_ROW, TABLE_VERSION,
-    VersionKey, copyset_key, directory,
+    KIND_RECOVERY, RowKey, TABLE_COPYSET, TABLE_LAYER, TABLE_VERSION, VersionKey, copyset_key,
 };
 use super::layers::{LayerInfo, LayerRefusal};
 use super::process::{ChunkStore, SpaceState, count};
-use super::record::{RecoveryRecord, VersionRecord, decode_applied};
+use super::record::{RecoveryRecord, VersionRecord};
+use super::reservations::Reservations;
 use super::row::Row;
 use super::state::{CopysetState, RowStamp, rows_of};
 use super::throttle::Throttle;
 use ogee_common::id::{CopysetId, LayerId};
-use ogee_common::limits::{CHUNK_BYTES, COPYSETS_PER_CHUNKSERVER_MAX};
-use ogee_disk::meta::KeyValue;
-use ogee_disk::{Batch, Durability, Table};
+use ogee_common::limits::COPYSETS_PER_CHUNKSERVER_MAX;
 use ogee_proto::data::{DropVersionHeader, LayerHeader};
 use ogee_raft::api::Applied;
 use parking_lot::{Mutex, MutexGuard};
-use std::collections::{BTreeSet, HashMap};
+use std::collections::HashMap;
 use std::error::Error;
-use std::ops::Bound;
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, OnceLock};
+use std::time::Duration;
 
-/// Metadata store rows per scan or batch while loading.
-const SCAN_ROWS: usize = 4096;
+/// A checkpoint that the store wants waits this long for more of its kind.
+const WANTED_CHECKPOINT_DELAY: Duration = Duration::from_secs(1);
 
 /// The chunks of one copyset.
 #[derive(Debug)]
@@ -40,14 +38,16 @@ pub struct CopysetStore {
     pub(crate) id: CopysetId,
     state: Mutex<CopysetState>,
     pub(crate) write_lock: tokio::sync::Mutex<WriteLock>,
+    pub(crate) reservations: Arc<Mutex<Reservations>>,
     /// Notified when a shadow write completes or is abandoned.
     pub(crate) shadow_done: tokio::sync::Notify,
     /// Held while a page is repaired from another replica.
     pub(crate) repairing: tokio::sync::Mutex<()>,
     /// Held by the running checkpoint.
     pub(crate) checkpointing: Arc<tokio::sync::Mutex<()>>,
-    /// Held from reading the recovery record until the updated record is durable.
-    pub(crate) recovering: tokio::sync::Mutex<()>,
+    /// Tasks that wait for a full disk.
+    pub(super) stalled: AtomicUsize,
+    pub(super) is_closing: AtomicBool,
     /// A checkpoint failed or was abandoned, so no later one may succeed.
     pub(crate) checkpoint_failed: AtomicBool,
     /// The first [`ReplicaFault`] that was noted.
@@ -60,7 +60,7 @@ pub struct CopysetStore {
     pub(crate) copied_bytes: AtomicU64,
 }
 
-/// The right to change a copyset's data files and rows. Only [`CopysetStore::new`] makes one.
+/// The right to change a copyset's rows. Only [`CopysetStore::new`] makes one.
 #[derive(Debug)]
 pub(crate) struct WriteLock(());
 
@@ -119,22 +119,28 @@ impl RowReader<'_> {
 }
 
 /// Purges the copyset from the process-wide counters and caches. The next replica of this copyset
-/// may be a different one whose rows and files have the same names.
+/// may be a different one whose rows have the same keys.
 impl Drop for CopysetStore {
     fn drop(&mut self) {
-        let (rows, files) = self.state.get_mut().counted;
-        self.process.dirty_rows.fetch_sub(rows, Ordering::Relaxed);
-        self.process.dirty_files.fetch_sub(files, Ordering::Relaxed);
-        self.process.copysets.fetch_sub(1, Ordering::Relaxed);
+        let state = self.state.get_mut();
+        let [dirty_bytes, released_blocks] = state.counted;
+        self.process.dirty_bytes.fetch_sub(dirty_bytes, Ordering::Relaxed);
+        self.process.pool.released_blocks.fetch_sub(released_blocks, Ordering::Relaxed);
+        // A failed checkpoint may be durable all the same. The next start finds out.
+        if !*self.checkpoint_failed.get_mut() {
+            self.process.pool.buffer().abandon(std::mem::take(&mut state.taken));
+        }
         let own = self.id;
         self.process.rows.lock().retain(|(copyset, _)| *copyset != own);
-        self.process.files.lock().retain(|(copyset, _)| *copyset != own);
     }
 }
 
 impl CopysetStore {
-    pub(crate) fn new(process: Arc<ChunkStore>, id: CopysetId) -> Arc<Self> {
-        process.copysets.fetch_add(1, Ordering::Relaxed);
+    pub(crate) fn new(
+        process: Arc<ChunkStore>,
+        id: CopysetId,
+        reservations: Arc<Mutex<Reservations>>,
+    ) -> Arc<Self> {
         Arc::new(Self {
             process,
             id,
@@ -143,7 +149,9 @@ impl CopysetStore {
             shadow_done: tokio::sync::Notify::new(),
             repairing: tokio::sync::Mutex::default(),
             checkpointing: Arc::default(),
-            recovering: tokio::sync::Mutex::default(),
+            reservations,
+            stalled: 0.into(),
+            is_closing: false.into(),
             checkpoint_failed: AtomicBool::new(false),
             fault: OnceLock::new(),
             fullest_replica: Mutex::new(SpaceState::Available),
@@ -184,17 +192,11 @@ impl CopysetStore {
     /// Records an error if it is fatal for the replica. A failed disk or metadata store also stops
     /// the process.
     pub(crate) fn note(&self, error: &ChunkStoreError) {
+        self.process.note(error);
         let cause = error as &dyn Error;
         let fault = match error.kind() {
             ChunkStoreErrorKind::Corrupt => ReplicaFault::Damaged,
-            ChunkStoreErrorKind::Disk => {
-                self.process.note_failure(error);
-                ReplicaFault::Disk
-            }
-            ChunkStoreErrorKind::MetaCorrupt => {
-                self.process.note_damage(error);
-                ReplicaFault::Disk
-            }
+            ChunkStoreErrorKind::Disk | ChunkStoreErrorKind::MetaCorrupt => ReplicaFault::Disk,
             // Data and disk are fine, so no rebuild is needed. The heartbeat reports the stop.
             ChunkStoreErrorKind::UnknownEntry => {
                 tracing::error!(copyset = self.id.0, error = cause, "a replica stops");
@@ -251,50 +253,31 @@ impl CopysetStore {
         self.state().all_versions().map(|(key, _)| key).collect()
     }
 
-    /// Loads the last checkpoint, removes files unknown to it, and returns its position. Call once.
+    /// Loads the last checkpoint and returns its position. Call once.
     pub async fn load(self: &Arc<Self>) -> Result<Applied> {
         let store = Arc::clone(self);
-        let (mut state, lost) = blocking(move || {
-            let mut state = store.read_checkpoint()?;
-            let files = store.list_files()?;
-            let lost = store.find_lost_files(&mut state, &files)?;
-            state.orphans = store.sweep(&state, &files)?;
-            Ok((state, lost))
-        })
-        .await?;
-        // Store the marks before a write or a repair can make one of the files again.
-        for records in lost.chunks(SCAN_ROWS) {
-            let mut batch = Batch::new();
-            self.put_records(&mut batch, std::iter::empty(), records);
-            self.write_batch(batch).await?;
-        }
-        let applied = state.applied.clone();
-        let mut now = self.state();
-        state.log_end = now.log_end;
-        *now = state;
-        Ok(applied)
+        let state = blocking(move || store.read_checkpoint()).await?;
+        *self.state() = state;
+        Ok(self.applied())
     }
 
     fn read_checkpoint(&self) -> Result<CopysetState> {
-        let meta = &self.process.meta;
+        let meta = &*self.process.meta;
         let mut state = CopysetState::default();
-        let key = copyset_key(self.id, KIND_APPLIED);
-        if let Some(record) = meta.get(TABLE_COPYSET, &key)? {
-            state.applied = decode_applied(&key, &record)?;
-        }
+        state.applied = index::read_applied(meta, self.id)?;
         state.checkpointed = state.applied.clone();
         let key = copyset_key(self.id, KIND_RECOVERY);
         if let Some(record) = meta.get(TABLE_COPYSET, &key)? {
             state.recovery = RecoveryRecord::decode(&key, &record)?;
         }
-        state.lenient_until = state.recovery.horizon.max(state.recovery.install_high);
-        self.scan(TABLE_LAYER, |(key, record)| {
+        let prefix = self.id.0.to_be_bytes();
+        index::scan(meta, TABLE_LAYER, &prefix, |(key, record)| {
             let id = key.last_chunk().ok_or(ChunkStoreError::Record { what: "layer key" })?;
             let info = LayerInfo::decode(&key, &record)?;
             state.layers.restore(LayerId(u64::from_be_bytes(*id)), info);
             Ok(())
         })?;
-        self.scan(TABLE_VERSION, |(key, record)| {
+        index::scan(meta, TABLE_VERSION, &prefix, |(key, record)| {
             let version =
                 VersionKey::decode(&key).ok_or(ChunkStoreError::Record { what: "version key" })?;
             let record = VersionRecord::decode(&key, &record)?;
@@ -306,96 +289,6 @@ impl CopysetStore {
         })?;
         state.loaded = true;
         Ok(state)
-    }
-
-    fn scan(&self, table: Table, mut row: impl FnMut(KeyValue) -> Result<()>) -> Result<()> {
-        let start = self.id.0.to_be_bytes().to_vec();
-        let end = ogee_disk::meta::prefix_end(&start);
-        let mut from = Bound::Included(start);
-        loop {
-            let start = from.as_ref().map(Vec::as_slice);
-            let rows = self.process.meta.scan(table, start, end.as_deref(), SCAN_ROWS)?;
-            let Some((last, _)) = rows.last() else { return Ok(()) };
-            from = Bound::Excluded(last.clone());
-            rows.into_iter().try_for_each(&mut row)?;
-        }
-    }
-
-    /// The versions that have a data file. A folder that cannot be read is an error of the disk,
-    /// and never counts as empty.
-    fn list_files(&self) -> Result<BTreeSet<VersionKey>> {
-        let directory = directory(self.id);
-        self.process.dir.create_dir(&directory)?;
-        let parse = |name: String| {
-            let key = VersionKey::parse_name(&name);
-            if key.is_none() {
-                tracing::warn!(copyset = self.id.0, name, "foreign file in a copyset's directory");
-            }
-            key
-        };
-        Ok(self.process.dir.list(&directory)?.into_iter().filter_map(parse).collect())
-    }
-
-    /// Whether data files were found missing, and are not all repaired yet.
-    pub fn lacks_files(&self) -> bool {
-        self.state().lacks_files()
-    }
-
-    /// Queues the rows of lost data files, and returns the records whose mark is not stored yet.
-    /// The replica opens however many they are, because it may have the last copy of the others.
-    fn find_lost_files(
-        &self,
-        state: &mut CopysetState,
-        files: &BTreeSet<VersionKey>,
-    ) -> Result<Vec<(VersionKey, VersionRecord)>> {
-        let records = state.all_versions().map(|(key, version)| (key, version.record));
-        let suspects: Vec<_> =
-            records.filter(|(key, record)| record.file_lost || !files.contains(key)).collect();
-        let mut marked = vec![];
-        for (key, record) in suspects {
-            for row in rows_of(record.rows).map(|row| key.row(row)) {
-                if self.read_row(row)?.is_some_and(|row| !row.data().is_empty()) {
-                    state.note_lost(row);
-                }
-            }
-            if state.is_file_lost(key) && !record.file_lost {
-                marked.push((key, VersionRecord { file_lost: true, ..record }));
-            }
-        }
-        if state.lacks_files() {
-            let copyset = self.id.0;
-            tracing::warn!(copyset, "data files are missing; they are fetched from other replicas");
-        }
-        Ok(marked)
-    }
-
-    /// Marks the file of a version as lost if it had to be created although the version has data.
-    pub(crate) fn note_file_created(&self, _guard: &WriteGuard<'_>, key: VersionKey) {
-        let rows = self.state().version(key).map_or(0, |version| version.record.rows);
-        for row in rows_of(rows).map(|row| key.row(row)) {
-            if !self.pages_with_data(row).is_empty() {
-                let mut state = self.state();
-                state.note_lost(row);
-                state.note_record_changed(key);
-            }
-        }
-    }
-
-    /// Removes files of versions that are not in the checkpoint. Either the process died before
-    /// unlinking them, or they are newer and replay recreates them. Keeps and returns files with
-    /// shadow data, because the log may refer to them.
-    fn sweep(&self, state: &CopysetState, files: &BTreeSet<VersionKey>) -> Result<Vec<VersionKey>> {
-        let mut orphans = vec![];
-        let dir = &self.process.dir;
-        for key in files.iter().filter(|key| state.version(**key).is_none()) {
-            let path = key.file_name(self.id);
-            if dir.open_data(&path)?.size()? > u64::from(CHUNK_BYTES) {
-                orphans.push(*key);
-            } else {
-                dir.unlink(&path)?;
-            }
-        }
-        Ok(orphans)
     }
 
     /// Looks up a row in memory, without IO.
@@ -469,7 +362,7 @@ impl CopysetStore {
             }
             let missing = || ChunkStoreError::Record { what: "metadata row" };
             let row = Arc::new(row.ok_or_else(missing).inspect_err(|e| self.note(e))?);
-            self.process.rows.lock().insert((self.id, key), Arc::clone(&row));
+            self.process.rows.lock().insert((self.id, key), Arc::clone(&row), row.memory_bytes());
             loaded.insert(key, (stamp, row));
         }
         Ok(())
@@ -477,85 +370,80 @@ impl CopysetStore {
 
     pub(crate) fn read_row(&self, key: RowKey) -> Result<Option<Row>> {
         count(&self.process.counters.row_loads);
-        let bytes = key.encode(self.id);
-        let record = self.process.meta.get(TABLE_ROW, &bytes)?;
-        record.map(|record| Row::decode(&bytes, &record)).transpose()
+        index::read_row(&*self.process.meta, self.id, key)
     }
 
-    /// Removes a version from memory. The next checkpoint deletes its rows and file.
-    pub(crate) fn forget_version(
+    /// Removes a version. The next checkpoint deletes its rows and frees its blocks.
+    pub(crate) fn delete_version(
+        &self,
+        guard: &WriteGuard<'_>,
+        state: &mut CopysetState,
+        key: VersionKey,
+    ) {
+        let mut clean_rows = 0;
+        for row in rows_of(state.version(key).map_or(0, |v| v.record.rows)) {
+            match state.take_dirty_row(key.row(row)) {
+                Some(dirty) => dirty.extents().into_iter().for_each(|extent| state.release(extent)),
+                None => clean_rows |= 1 << row,
+            }
+        }
+        self.remove_version(guard, state, key, clean_rows);
+    }
+
+    /// Removes a version whose rows are all loaded, and returns them. The caller must release each
+    /// of their blocks, or give it to another row.
+    pub(crate) fn detach_version(
+        &self,
+        guard: &WriteGuard<'_>,
+        state: &mut CopysetState,
+        key: VersionKey,
+        loaded: &LoadedRows,
+    ) -> Vec<(u8, Arc<Row>)> {
+        let get = |row| self.known_row(state, loaded, key.row(row)).loaded().expect("it is loaded");
+        let mask = state.version(key).map_or(0, |v| v.record.rows);
+        let rows = rows_of(mask).map(|row| (row, get(row))).collect();
+        self.remove_version(guard, state, key, 0);
+        rows
+    }
+
+    fn remove_version(
         &self,
         _guard: &WriteGuard<'_>,
         state: &mut CopysetState,
         key: VersionKey,
+        unreleased_rows: u16,
     ) {
-        let rows = state.version(key).map_or(0, |v| v.record.rows);
-        state.remove_version(key);
-        self.evict_rows(rows_of(rows).map(|row| key.row(row)));
-        self.process.files.lock().remove(&(self.id, key));
+        for row in rows_of(state.version(key).map_or(0, |v| v.record.rows)) {
+            self.process.rows.lock().remove(&(self.id, key.row(row)));
+        }
+        state.remove_version(key, unreleased_rows);
+        self.recount(state);
     }
 
-    /// Removes rows from the cache of clean rows.
-    pub(crate) fn evict_rows(&self, keys: impl Iterator<Item = RowKey>) {
-        let mut cache = self.process.rows.lock();
-        keys.for_each(|key| cache.remove(&(self.id, key)));
-    }
-
-    /// Updates the process-wide counts of dirty rows and files.
+    /// Updates the process-wide counts of dirty bytes and released blocks.
     pub(crate) fn recount(&self, state: &mut CopysetState) {
-        let now = (state.dirty_rows.len(), state.dirty_files.len());
+        let now = [state.dirty_bytes, state.released_blocks()];
         let before = std::mem::replace(&mut state.counted, now);
-        for (counter, now, before) in [
-            (&self.process.dirty_rows, now.0, before.0),
-            (&self.process.dirty_files, now.1, before.1),
-        ] {
-            if now >= before {
-                counter.fetch_add(now - before, Ordering::Relaxed);
-            } else {
-                counter.fetch_sub(before - now, Ordering::Relaxed);
-            }
+        let counters = [&self.process.dirty_bytes, &self.process.pool.released_blocks];
+        for (i, counter) in counters.into_iter().enumerate() {
+            counter.fetch_add(now[i].wrapping_sub(before[i]), Ordering::Relaxed);
         }
     }
 
-    /// Whether the process has too much dirty state and this copyset holds more than its share.
+    /// Whether the process has too many dirty rows and this copyset holds more than its share.
     /// When the process is over the limit, at least the dirtiest copyset qualifies.
     pub fn checkpoint_due(&self) -> bool {
-        let (rows, files) = self.state().counted;
-        let tuning = &self.process.tuning;
-        let copysets = self.process.copysets.load(Ordering::Relaxed);
-        let share = copysets.max(COPYSETS_PER_CHUNKSERVER_MAX as usize);
-        let over = |all: usize, own: usize, max: usize| all > max && own > max / share;
-        over(self.process.dirty_rows.load(Ordering::Relaxed), rows, tuning.dirty_rows)
-            || over(self.process.dirty_files.load(Ordering::Relaxed), files, tuning.dirty_files)
+        let limit = self.process.tuning.dirty_row_bytes;
+        if self.process.dirty_bytes.load(Ordering::Relaxed) <= limit {
+            return false;
+        }
+        let copysets = self.process.copysets.lock().len() as u64;
+        self.state().dirty_bytes > limit / copysets.max(COPYSETS_PER_CHUNKSERVER_MAX.into())
     }
 
-    /// Whether the disk is low on space and a checkpoint would delete files.
-    pub fn should_unlink(&self) -> bool {
-        self.process.space_state() >= SpaceState::Low && !self.state().removed.is_empty()
-    }
-
-    /// Changes the recovery record, durably.
-    pub(crate) async fn change_recovery(
-        self: &Arc<Self>,
-        change: impl FnOnce(RecoveryRecord) -> RecoveryRecord,
-    ) -> Result<()> {
-        let _alone = self.recovering.lock().await;
-        let recovery = change(self.state().recovery);
-        let mut batch = Batch::new();
-        let key = copyset_key(self.id, KIND_RECOVERY);
-        batch.put(TABLE_COPYSET, &key, &recovery.encode(&key));
-        self.write_batch(batch).await?;
-        self.state().recovery = recovery;
-        Ok(())
-    }
-
-    /// Writes a batch durably on the blocking pool, waiting for space if need be.
-    pub(crate) async fn write_batch(self: &Arc<Self>, batch: Batch) -> Result<()> {
-        self.retry_when_full(|| {
-            let store = Arc::clone(self);
-            let batch = batch.clone();
-            blocking(move || Ok(store.process.meta.write(batch, Durability::Synced)?))
-        })
-        .await
+    /// Whether deleted data or a rewrite has waited long enough for a checkpoint.
+    pub fn wants_checkpoint(&self) -> bool {
+        let since = self.state().checkpoint_wanted_since;
+        since.is_some_and(|since| since.elapsed() >= WANTED_CHECKPOINT_DELAY)
     }
 }

@@ -4,6 +4,7 @@
 //! replica. Failed disk operations are never retried, except that callers retry on a full disk.
 //! Damaged *pages* are not errors of this type; reads report them in their result.
 
+use super::block_pool::BlockRequest;
 use ogee_disk::{DiskError, DiskErrorKind, StoreError, StoreErrorKind};
 use ogee_proto::data::DecodeError;
 
@@ -13,7 +14,7 @@ pub type Result<T, E = ChunkStoreError> = std::result::Result<T, E>;
 /// The category of a [`ChunkStoreError`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub enum ChunkStoreErrorKind {
-    /// A data file or the metadata store failed. The replica stops.
+    /// A block file or the metadata store failed. The replica stops.
     Disk,
     /// The disk is full; the same operation may succeed later.
     NoSpace,
@@ -21,7 +22,7 @@ pub enum ChunkStoreErrorKind {
     Corrupt,
     /// The metadata store itself is damaged. The whole disk is unusable.
     MetaCorrupt,
-    /// A stalled entry is writing the pages. Retry later.
+    /// The replica is not ready. Retry later.
     Busy,
     /// Another replica sent unusable data. The install fails and is retried.
     Fetch,
@@ -34,9 +35,21 @@ pub enum ChunkStoreErrorKind {
 /// A failure of the chunk store.
 #[derive(Debug, thiserror::Error)]
 pub enum ChunkStoreError {
-    /// IO on a data file failed.
-    #[error("use data file")]
+    /// IO on a block file failed.
+    #[error("use block file")]
     Disk(#[from] DiskError),
+    /// A block file could not be flushed. Even on a full disk, trying again would prove nothing.
+    #[error("make block file durable")]
+    Flush(#[source] DiskError),
+    /// A block file was deleted, replaced or cut short.
+    #[error("the file blocks/{number:04} is missing or was cut short")]
+    BlockFileLost {
+        /// The number of the file.
+        number: u64,
+    },
+    /// There are too few free data blocks now. Nothing was changed.
+    #[error("no room for {} data blocks", .0.blocks)]
+    NoBlocks(BlockRequest),
     /// The metadata store failed.
     #[error("use metadata store")]
     Meta(#[from] StoreError),
@@ -66,8 +79,8 @@ pub enum ChunkStoreError {
     /// An earlier checkpoint failed, so nothing can be made durable any more.
     #[error("an earlier checkpoint failed")]
     CheckpointFailed,
-    /// The pages are changing, or a write to them waits for space. The caller can retry.
-    #[error("the pages are being changed; try again")]
+    /// The replica is starting or installing a Raft snapshot. The caller can retry.
+    #[error("the replica is not ready; try again")]
     Busy,
     /// Another replica's reply is malformed or does not match the request.
     #[error("fetched {what} cannot be used")]
@@ -75,8 +88,8 @@ pub enum ChunkStoreError {
         /// Which part.
         what: &'static str,
     },
-    /// A blocking task was cancelled or panicked.
-    #[error("blocking task ended early")]
+    /// The replica is closing or has failed, or a blocking task has panicked.
+    #[error("the replica has stopped")]
     Stopped,
 }
 
@@ -89,7 +102,12 @@ impl ChunkStoreError {
             Self::Meta(e) if e.kind() == StoreErrorKind::Corrupt => {
                 ChunkStoreErrorKind::MetaCorrupt
             }
-            Self::Disk(_) | Self::Meta(_) | Self::CheckpointFailed => ChunkStoreErrorKind::Disk,
+            Self::NoBlocks(_) => ChunkStoreErrorKind::NoSpace,
+            Self::Disk(_)
+            | Self::Flush(_)
+            | Self::BlockFileLost { .. }
+            | Self::Meta(_)
+            | Self::CheckpointFailed => ChunkStoreErrorKind::Disk,
             Self::Record { .. } | Self::Entry { .. } => ChunkStoreErrorKind::Corrupt,
             Self::UnknownEntry { .. } => ChunkStoreErrorKind::UnknownEntry,
             Self::Busy => ChunkStoreErrorKind::Busy,

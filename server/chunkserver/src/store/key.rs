@@ -1,8 +1,8 @@
-//! Metadata store keys and file names of chunks, chunk versions and rows. Pure. Byte tables:
+//! Metadata store keys of chunks, chunk versions and rows. Pure. Byte tables:
 //! `docs/internals/formats/chunkserver.md`.
 //!
 //! Invariant: keys are big-endian, so they sort by (copyset, layer, chunk, seq, row), and all rows
-//! of a copyset, layer or version share a prefix. A key or file name is never reused for other
+//! of a copyset, layer or version share a prefix. A key is never reused for other
 //! content: layer ids are unique, and a merged version's seq stays below the minimum seq forever.
 
 use super::pages::PageSet;
@@ -17,12 +17,16 @@ pub const TABLE_COPYSET: Table = Table::new(16, "copyset");
 pub const TABLE_LAYER: Table = Table::new(17, "layer");
 /// Per chunk version: which rows exist.
 pub const TABLE_VERSION: Table = Table::new(18, "version");
-/// Per chunk version and row: bitmaps and checksums.
+/// Per chunk version and row: states, checksums and addresses of its pages, and a patch.
 pub const TABLE_ROW: Table = Table::new(19, "row");
+/// Per slab with blocks that stored rows refer to: which ones.
+pub const TABLE_BITMAP: Table = Table::new(20, "bitmap");
+/// Per slab that was taken from the file system: an empty value.
+pub const TABLE_SLAB: Table = Table::new(21, "slab");
 
 /// Second part of a [`TABLE_COPYSET`] key: applied position and membership.
 pub const KIND_APPLIED: u8 = 0;
-/// Second part of a [`TABLE_COPYSET`] key: recovery horizon and install mark.
+/// Second part of a [`TABLE_COPYSET`] key: the state of an install.
 pub const KIND_RECOVERY: u8 = 1;
 
 /// A chunk of a layer.
@@ -64,30 +68,6 @@ impl VersionKey {
         RowKey { version: self, row }
     }
 
-    /// The path of the data file, relative to the data directory.
-    #[must_use]
-    pub fn file_name(&self, copyset: CopysetId) -> String {
-        let Self { at: ChunkKey { layer, chunk }, seq } = self;
-        format!("{}/{:08x}.{:016x}.{:016x}", directory(copyset), chunk.0, layer.0, seq.0)
-    }
-
-    /// Parses a file name in the copyset's directory; `None` if it is not a data file name.
-    #[must_use]
-    pub fn parse_name(name: &str) -> Option<Self> {
-        let mut parts = name.split('.');
-        let mut hex = |digits: usize| {
-            let part = parts.next().filter(|p| p.len() == digits)?;
-            u64::from_str_radix(part, 16).ok()
-        };
-        let chunk = hex(8)?;
-        let layer = hex(16)?;
-        let seq = hex(16)?;
-        if parts.next().is_some() {
-            return None;
-        }
-        Some(Self::new(LayerId(layer), ChunkIndex(u32::try_from(chunk).ok()?), VolumeSeq(seq)))
-    }
-
     /// Its key in [`TABLE_VERSION`].
     #[must_use]
     pub fn encode(&self, copyset: CopysetId) -> Vec<u8> {
@@ -121,12 +101,14 @@ impl RowKey {
         key.push(self.row);
         key
     }
-}
 
-/// Directory of a copyset's data files, below the data directory.
-#[must_use]
-pub fn directory(copyset: CopysetId) -> String {
-    format!("chunks/{:08x}", copyset.0)
+    /// The key of its patch in [`TABLE_ROW`].
+    #[must_use]
+    pub fn encode_patch(&self, copyset: CopysetId) -> Vec<u8> {
+        let mut key = self.encode(copyset);
+        key.push(0);
+        key
+    }
 }
 
 /// Key of a copyset's record in [`TABLE_COPYSET`].
@@ -140,7 +122,9 @@ pub fn copyset_key(copyset: CopysetId, kind: u8) -> Vec<u8> {
 /// Key of a layer in [`TABLE_LAYER`]; also the prefix of its versions and rows.
 #[must_use]
 pub fn layer_key(copyset: CopysetId, layer: LayerId) -> Vec<u8> {
-    let mut key = copyset.0.to_be_bytes().to_vec();
+    // With room for the longest key that begins with it.
+    let mut key = Vec::with_capacity(26);
+    key.extend_from_slice(&copyset.0.to_be_bytes());
     key.extend_from_slice(&layer.0.to_be_bytes());
     key
 }
@@ -169,15 +153,6 @@ pub(crate) fn runs_of(row: u8, pages: PageSet) -> impl Iterator<Item = Range<u32
     pages.runs().map(move |run| first_page(row) + run.start..first_page(row) + run.end)
 }
 
-/// The runs of a row's pages in slot A (`false`), then those in slot B (`true`).
-pub(crate) fn slot_runs(
-    row: u8,
-    [first, slot_b]: [PageSet; 2],
-) -> impl Iterator<Item = (Range<u32>, bool)> {
-    let first = runs_of(row, first).map(|run| (run, false));
-    first.chain(runs_of(row, slot_b).map(|run| (run, true)))
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -185,16 +160,8 @@ mod tests {
     const KEY: VersionKey = VersionKey::new(LayerId(0x1122), ChunkIndex(0x33), VolumeSeq(0x44));
 
     #[test]
-    fn names_and_keys_are_pinned() {
+    fn keys_are_pinned() {
         let copyset = CopysetId(0xAB);
-        let name = KEY.file_name(copyset);
-        assert_eq!(name, "chunks/000000ab/00000033.0000000000001122.0000000000000044");
-        assert_eq!(VersionKey::parse_name(name.rsplit('/').next().expect("a name")), Some(KEY));
-        for foreign in
-            ["", "x", "00000033.1122.44", "00000033.0000000000001122.0000000000000044.new"]
-        {
-            assert_eq!(VersionKey::parse_name(foreign), None);
-        }
         let golden =
             [0, 0, 0, 0xAB, 0, 0, 0, 0, 0, 0, 0x11, 0x22, 0, 0, 0, 0x33, 0, 0, 0, 0, 0, 0, 0, 0x44];
         assert_eq!(KEY.encode(copyset), golden);

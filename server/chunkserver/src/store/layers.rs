@@ -154,6 +154,12 @@ impl LayerTable {
         self.layers.insert(layer, info);
     }
 
+    /// Replaces all records with those of a Raft snapshot.
+    pub(crate) fn replace(&mut self, other: Self) {
+        self.dirty.extend(self.layers.keys().chain(other.layers.keys()));
+        self.layers = other.layers;
+    }
+
     /// Whether a layer was changed since the last [`LayerTable::take_dirty`].
     pub fn is_dirty(&self) -> bool {
         !self.dirty.is_empty()

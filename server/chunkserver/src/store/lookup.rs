@@ -5,7 +5,7 @@
 
 use super::key::{ChunkKey, VersionKey};
 use super::pages::PageSet;
-use super::row::{PageOrigin, PageState, Row};
+use super::row::{PageState, Row};
 use ogee_common::id::{ChunkIndex, LayerId, VolumeSeq};
 use ogee_proto::data::Ancestor;
 use std::sync::Arc;
@@ -17,49 +17,34 @@ pub enum PageSource {
     Absent,
     /// A version marks the page as zero.
     Zero,
-    /// Data in the file of a version.
+    /// Data of a version.
     Data {
         /// The version.
         version: VersionKey,
         /// CRC32C of the page.
         crc: u32,
-        /// Whether it was written since the process started.
-        touched: bool,
-        /// Whether the page is in slot B.
-        slot_b: bool,
+        /// The data block that holds it.
+        block: u64,
     },
-    /// A version holds it, but its data is known to be wrong.
+    /// A version holds it, but this replica has lost its data.
     Damaged {
         /// The version.
         version: VersionKey,
-        /// Whether the page is in slot B.
-        slot_b: bool,
-    },
-    /// A version holds it, but no checksum proves its data.
-    Unverified {
-        /// The version.
-        version: VersionKey,
-        /// Whether the page is in slot B.
-        slot_b: bool,
-        /// Where its bytes come from.
-        origin: PageOrigin,
     },
 }
 
 impl PageSource {
-    /// The version whose file holds the page, if any does.
-    pub fn version(&self) -> Option<VersionKey> {
-        self.location().map(|(version, _)| version)
-    }
-
-    /// The version whose file holds the page, if any, and whether the page is in slot B.
-    pub const fn location(&self) -> Option<(VersionKey, bool)> {
+    /// The version that holds the page's data, if any does.
+    pub const fn version(&self) -> Option<VersionKey> {
         match self {
-            Self::Data { version, slot_b, .. }
-            | Self::Damaged { version, slot_b }
-            | Self::Unverified { version, slot_b, .. } => Some((*version, *slot_b)),
+            Self::Data { version, .. } | Self::Damaged { version } => Some(*version),
             Self::Absent | Self::Zero => None,
         }
+    }
+
+    /// The data block of the page, if it has one.
+    pub const fn block(&self) -> Option<u64> {
+        if let Self::Data { block, .. } = self { Some(*block) } else { None }
     }
 
     /// Whether the page reads as zeros.
@@ -107,12 +92,10 @@ pub fn resolve(
 ) -> PageSet {
     let hits = wanted.intersection(row.held());
     for page in hits.iter() {
-        let slot_b = row.slot_b().contains(page);
         out[(page - first) as usize] = match row.page(page) {
             PageState::Zero => PageSource::Zero,
-            PageState::Data { crc, touched } => PageSource::Data { version, crc, touched, slot_b },
-            PageState::Damaged => PageSource::Damaged { version, slot_b },
-            PageState::Unverified(origin) => PageSource::Unverified { version, slot_b, origin },
+            PageState::Data { crc, block } => PageSource::Data { version, crc, block },
+            PageState::Damaged => PageSource::Damaged { version },
             PageState::Absent => PageSource::Absent,
         };
     }
@@ -155,9 +138,9 @@ mod tests {
                 let mut row = Row::default();
                 for op in ops {
                     match *op {
-                        PageOp::Data(p, crc) => { row.set_data(p, crc); oracle[i][p as usize] = Some(PageSource::Data { version: key(i), crc, touched: true, slot_b: false }); }
-                        PageOp::Zero(p) => { row.set_zero(p); oracle[i][p as usize] = Some(PageSource::Zero); }
-                        PageOp::Damage(p) => { row.set_damaged(p); oracle[i][p as usize] = Some(PageSource::Damaged { version: key(i), slot_b: false }); }
+                        PageOp::Data(p, crc) => { row.set(p, PageState::Data { crc, block: 7 }); oracle[i][p as usize] = Some(PageSource::Data { version: key(i), crc, block: 7 }); }
+                        PageOp::Zero(p) => { row.set(p, PageState::Zero); oracle[i][p as usize] = Some(PageSource::Zero); }
+                        PageOp::Damage(p) => { row.set(p, PageState::Damaged); oracle[i][p as usize] = Some(PageSource::Damaged { version: key(i) }); }
                     }
                 }
                 rows.push(row);

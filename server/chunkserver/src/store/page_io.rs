@@ -1,29 +1,23 @@
-//! Verified page reads, and writes that wait for space.
+//! Verified page reads.
 //!
-//! Invariant: [`CopysetStore::read_pages`] checks every page against a checksum that was current at
-//! some point during the call. Mismatches are listed in [`PagesRead::bad`] and never used as data.
+//! Invariant: a page comes from a block that belonged to it during the whole read, and matches its
+//! checksum. The checksum alone would not prove whose data a reused block holds. Mismatches are
+//! listed in [`PagesRead::bad`], and their bytes are wiped.
 
-use super::copyset_store::{CopysetStore, LoadedRows, RowReader, WriteGuard};
-use super::error::{ChunkStoreError, ChunkStoreErrorKind, Result, blocking};
-use super::key::{RowKey, VersionKey, first_page, row_of};
+use super::block_files::FILE_BLOCKS;
+use super::copyset_store::{CopysetStore, RowReader, WriteGuard};
+use super::error::{ChunkStoreError, Result};
+use super::key::{first_page, row_of};
 use super::lookup::{ChunkView, PageSource, resolve};
 use super::pages::PageSet;
-use super::process::count;
-use super::row::PageState;
 use bytes::BytesMut;
 use ogee_common::checksum::{PAGE, crc32c};
-use ogee_common::limits::{BUSY_READ_WAIT, CHUNK_BYTES, PAGE_BYTES, PAGES_PER_ROW};
-use ogee_disk::{DataFile, DiskError, DiskErrorKind, Part};
+use ogee_common::limits::PAGES_PER_ROW;
+use ogee_disk::Part;
 use smallvec::SmallVec;
 use std::error::Error;
 use std::ops::Range;
 use std::sync::Arc;
-
-/// Holes up to this many bytes are punched on the caller's thread; larger ones on the blocking
-/// pool.
-const PUNCH_INLINE_BYTES: u64 = 256 << 10;
-/// Log one line per this many pauses for space.
-const NO_SPACE_LOG_EVERY: u64 = 60;
 
 /// Pages as they were at one moment.
 #[derive(Debug)]
@@ -34,49 +28,65 @@ pub(crate) struct PagesRead {
     pub(crate) bytes: BytesMut,
     /// Indexes of pages that failed verification.
     pub(crate) bad: Vec<usize>,
-    /// The bad pages that could not be read, or whose file was lost. Their `bytes` mean nothing.
-    pub(crate) unread: Vec<usize>,
 }
 
-/// Byte offset of a page in its file, in slot A or B.
-pub(crate) fn offset_of(page: u32, slot_b: bool) -> u64 {
-    u64::from(page) * u64::from(PAGE_BYTES) + if slot_b { u64::from(CHUNK_BYTES) } else { 0 }
+/// Consecutive blocks of one file, and their bytes in a read's buffer.
+pub(crate) struct BlockRun {
+    pub(crate) first: u64,
+    pub(crate) range: Range<usize>,
+}
+
+/// Groups blocks into runs. Each comes with the index of its page in the buffer.
+pub(crate) fn block_runs(blocks: impl Iterator<Item = (usize, u64)>) -> SmallVec<[BlockRun; 2]> {
+    let mut runs = SmallVec::<[BlockRun; 2]>::new();
+    for (i, block) in blocks {
+        match runs.last_mut() {
+            Some(run)
+                if run.range.end == i * PAGE
+                    && run.first + (run.range.len() / PAGE) as u64 == block
+                    && !block.is_multiple_of(FILE_BLOCKS) =>
+            {
+                run.range.end += PAGE;
+            }
+            _ => runs.push(BlockRun { first: block, range: i * PAGE..(i + 1) * PAGE }),
+        }
+    }
+    runs
+}
+
+/// The block of each source that has one, with the source's index.
+pub(crate) fn blocks_of(sources: &[PageSource]) -> impl Iterator<Item = (usize, u64)> {
+    sources.iter().enumerate().filter_map(|(i, source)| Some((i, source.block()?)))
 }
 
 impl CopysetStore {
-    /// Reads and verifies pages of a chunk. Cached pages need no thread switch. Returns
-    /// [`ChunkStoreError::Busy`] if it times out waiting for the write lock.
+    /// Reads and verifies pages of a chunk. Cached pages need no thread switch.
     pub(crate) async fn read_pages(
         self: &Arc<Self>,
         view: &ChunkView,
         pages: Range<u32>,
     ) -> Result<PagesRead> {
-        let sources = self.sources_of(view, pages.clone()).await?;
-        let read = self.fill(sources, pages.start).await?;
-        if read.is_settled() {
+        let checkpoints = self.state().checkpoints;
+        let read = self.fill(self.sources_of(view, pages.clone()).await?).await?;
+        if read.bad.is_empty() && self.state().checkpoints == checkpoints {
             return Ok(read);
         }
-        // Either we raced with a write, or the page is damaged. Reread under the write lock to find
-        // out.
-        let guard = tokio::time::timeout(BUSY_READ_WAIT, self.write_lock.lock())
-            .await
-            .map_err(|_| ChunkStoreError::Busy)?;
-        self.read_pages_locked(&guard, view, pages).await
+        // A checkpoint may have freed our blocks meanwhile. A bad page gets a second read too.
+        self.read_pages_locked(&self.write_lock.lock().await, view, pages).await
     }
 
-    /// Like [`CopysetStore::read_pages`], but no write can race, so one read is enough.
+    /// Like [`CopysetStore::read_pages`], but no block can be freed, so one read is enough.
     pub(crate) async fn read_pages_locked(
         self: &Arc<Self>,
         _guard: &WriteGuard<'_>,
         view: &ChunkView,
         pages: Range<u32>,
     ) -> Result<PagesRead> {
-        let sources = self.sources_of(view, pages.clone()).await?;
-        self.fill(sources, pages.start).await
+        self.fill(self.sources_of(view, pages).await?).await
     }
 
     /// Where each page is read from now.
-    pub(crate) async fn sources_of(
+    pub async fn sources_of(
         self: &Arc<Self>,
         view: &ChunkView,
         pages: Range<u32>,
@@ -108,261 +118,62 @@ impl CopysetStore {
     }
 
     /// Reads the bytes of planned pages and verifies them.
-    async fn fill(&self, sources: Vec<PageSource>, first: u32) -> Result<PagesRead> {
-        // Zero-fill only the gaps between reads.
+    pub(super) async fn fill(&self, sources: Vec<PageSource>) -> Result<PagesRead> {
+        let pool = &self.process.pool;
         let mut bytes = BytesMut::with_capacity(sources.len() * PAGE);
+        let mut buffered = vec![];
+        let runs = {
+            let buffer = pool.buffer();
+            block_runs(blocks_of(&sources).filter(|(i, block)| {
+                let page = buffer.get(*block);
+                buffered.extend(page.map(|page| (*i, page.to_vec())));
+                page.is_none()
+            }))
+        };
         let mut cold = vec![];
         let mut failed = vec![];
-        let warn = |e: DiskError| {
-            tracing::warn!(copyset = self.id.0, error = &e as &dyn Error, "read of a page failed");
-        };
-        for run in self.runs(&sources, first, &mut failed) {
-            bytes.resize(run.range.start, 0);
-            match run.file.append_nowait(&mut bytes, run.range.len(), run.offset) {
+        for BlockRun { first, range } in runs {
+            // Zero-fill only the gaps between reads.
+            bytes.resize(range.start, 0);
+            let (file, offset) = pool.files.locate(first)?;
+            match file.append_nowait(&mut bytes, range.len(), offset) {
                 Ok(true) => {}
-                Ok(false) => cold.push(run),
-                Err(e) => {
-                    warn(e);
-                    failed.push(run.range);
-                }
+                Ok(false) => cold.push(Part { file, offset, range }),
+                Err(error) => failed.push((range, error)),
             }
         }
         bytes.resize(sources.len() * PAGE, 0);
+        for (i, page) in buffered {
+            bytes[i * PAGE..][..PAGE].copy_from_slice(&page);
+        }
         if !cold.is_empty() {
+            // Writes queue their chunk too, but a restart forgets that.
+            if cold.len() > self.process.tuning.defrag_seeks_min
+                && let Some(version) = sources.iter().find_map(PageSource::version)
+            {
+                self.state().scattered.entry(version.at).or_default();
+            }
             let read = self.process.cold_reads.read(bytes, cold).await;
             let (read, unread) = read.map_err(|_| ChunkStoreError::Stopped)?;
             bytes = read;
-            for (range, e) in unread {
-                warn(e);
-                failed.push(range);
-            }
+            failed.extend(unread);
+        }
+        for (_, error) in &failed {
+            let error = error as &dyn Error;
+            tracing::warn!(copyset = self.id.0, error, "read of a page failed");
         }
         // An unreadable page is bad even if the zeros in the buffer happen to match its checksum.
-        let is_unread = |i: &usize| failed.iter().any(|range| range.contains(&(i * PAGE)));
+        let is_unread = |i: &usize| failed.iter().any(|(range, _)| range.contains(&(i * PAGE)));
         let is_bad = |i: &usize| match sources[*i] {
             PageSource::Data { crc, .. } => {
-                is_unread(i) || crc32c(&bytes[i * PAGE..(i + 1) * PAGE]) != crc
+                is_unread(i) || crc32c(&bytes[i * PAGE..][..PAGE]) != crc
             }
-            PageSource::Damaged { .. } | PageSource::Unverified { .. } => true,
+            PageSource::Damaged { .. } => true,
             PageSource::Absent | PageSource::Zero => false,
         };
         let bad: Vec<usize> = (0..sources.len()).filter(is_bad).collect();
-        // The holes of a file that was made again must not pass for unverified bytes.
-        let is_lost = |i: usize| sources[i].version().is_some_and(|v| self.state().is_file_lost(v));
-        let unread = bad.iter().copied().filter(|i| is_unread(i) || is_lost(*i)).collect();
-        Ok(PagesRead { sources, bytes, bad, unread })
-    }
-
-    /// Groups pages into contiguous reads. Adds byte ranges without a file to `failed`.
-    fn runs(
-        &self,
-        sources: &[PageSource],
-        first: u32,
-        failed: &mut Vec<Range<usize>>,
-    ) -> Vec<Part> {
-        let mut runs = vec![];
-        let mut at = 0;
-        for run in sources.chunk_by(|a, b| a.location() == b.location()) {
-            let range = at..at + run.len() * PAGE;
-            at = range.end;
-            let Some((version, slot_b)) = run[0].location() else { continue };
-            let offset = offset_of(first, slot_b) + range.start as u64;
-            match self.file_to_read(version) {
-                Some(file) => runs.push(Part { file, offset, range }),
-                None => failed.push(range),
-            }
-        }
-        runs
-    }
-
-    /// The open file of a version, or `None` when it is not there (removed meanwhile, or lost).
-    pub(crate) fn file_to_read(&self, version: VersionKey) -> Option<Arc<DataFile>> {
-        let created_at = {
-            let state = self.state();
-            if let Some(dirty) = state.dirty_files.get(&version) {
-                return Some(Arc::clone(&dirty.file));
-            }
-            state.version(version)?.created_at
-        };
-        if let Some(file) = self.process.files.lock().get(&(self.id, version)) {
-            return Some(file);
-        }
-        match self.process.dir.open_data(&version.file_name(self.id)) {
-            Ok(file) => {
-                let file = Arc::new(file);
-                // Cache the handle only if the version was not removed or recreated meanwhile.
-                let state = self.state();
-                if state.version(version).is_some_and(|v| v.created_at == created_at) {
-                    self.process.files.lock().insert((self.id, version), Arc::clone(&file));
-                }
-                Some(file)
-            }
-            Err(e) => {
-                let error = &e as &dyn Error;
-                tracing::warn!(copyset = self.id.0, error, "cannot open a data file");
-                None
-            }
-        }
-    }
-
-    /// The file of a version for writing, created if missing and marked dirty.
-    pub(crate) fn file_to_write(
-        &self,
-        guard: &WriteGuard<'_>,
-        version: VersionKey,
-    ) -> Result<Arc<DataFile>> {
-        if let Some(file) = self.state().dirty_file_to_write(version) {
-            return Ok(file);
-        }
-        let cached = self.process.files.lock().get(&(self.id, version));
-        let (file, created) = match cached {
-            Some(file) => (file, false),
-            None => {
-                let (file, created) = self.open_or_create(guard, version)?;
-                (Arc::new(file), created)
-            }
-        };
-        let mut state = self.state();
-        // A running shadow write, or one in a killed process, may have created the file without
-        // making its name durable.
-        let created =
-            created || state.is_writing_shadow(version) || state.orphans.contains(&version);
-        state.add_dirty_file(version, Arc::clone(&file), created);
-        self.process.files.lock().remove(&(self.id, version));
-        self.recount(&mut state);
-        Ok(file)
-    }
-
-    pub(crate) fn open_or_create(
-        &self,
-        guard: &WriteGuard<'_>,
-        version: VersionKey,
-    ) -> Result<(DataFile, bool), DiskError> {
-        let dir = &self.process.dir;
-        let name = version.file_name(self.id);
-        let file = match dir.open_data(&name) {
-            Err(e) if e.kind() == DiskErrorKind::NotFound => dir.create_data(&name)?,
-            other => other?,
-        };
-        // Set the size once, so that a trailing hole reads as zeros. This also completes an
-        // interrupted creation. The B slots are added on demand.
-        let created = file.size()? < u64::from(CHUNK_BYTES);
-        if created {
-            self.note_file_created(guard, version);
-            file.set_size(u64::from(CHUNK_BYTES))?;
-        }
-        Ok((file, created))
-    }
-
-    /// Maps page-aligned pieces to file offsets in each page's active slot. The caller must have
-    /// loaded the rows.
-    pub(crate) fn at_active_slots<'a>(
-        &self,
-        version: VersionKey,
-        loaded: &LoadedRows,
-        pieces: &[(u32, &'a [u8])],
-    ) -> SmallVec<[(u64, &'a [u8]); 3]> {
-        let mut located = SmallVec::with_capacity(pieces.len());
-        for (first, bytes) in pieces {
-            let mut page = *first;
-            let mut rest = *bytes;
-            while !rest.is_empty() {
-                let (row, at) = row_of(page);
-                let slot_b = self.pages_in_slot_b(loaded, version.row(row));
-                let is_slot_b = slot_b.contains(at);
-                let last = PAGES_PER_ROW.min(
-                    at + u32::try_from(rest.len().div_ceil(PAGE)).expect("a chunk has 4096 pages"),
-                );
-                let run = (at..last).take_while(|p| slot_b.contains(*p) == is_slot_b).count();
-                let (now, behind) = rest.split_at(rest.len().min(run * PAGE));
-                located.push((offset_of(page, is_slot_b), now));
-                page += u32::try_from(run).expect("a row has 256 pages");
-                rest = behind;
-            }
-        }
-        located
-    }
-
-    /// The pages of a row that are in slot B. The caller must have loaded the row.
-    pub(crate) fn pages_in_slot_b(&self, loaded: &LoadedRows, key: RowKey) -> PageSet {
-        self.loaded_row(loaded, key).map_or(PageSet::EMPTY, |row| row.slot_b())
-    }
-
-    /// Writes the result of [`CopysetStore::at_active_slots`] to a version's file, without retries.
-    pub(crate) fn write_at(
-        &self,
-        guard: &WriteGuard<'_>,
-        version: VersionKey,
-        pieces: &[(u64, &[u8])],
-    ) -> Result<()> {
-        let file = self.file_to_write(guard, version)?;
-        pieces.iter().try_for_each(|(offset, bytes)| Ok(file.write_at(bytes, *offset)?))
-    }
-
-    /// Writes page-aligned pieces to a version's file ([`CopysetStore::at_active_slots`]), waiting
-    /// if the disk is full. Any other error is fatal for the replica.
-    pub(crate) async fn write_file(
-        &self,
-        guard: &WriteGuard<'_>,
-        version: VersionKey,
-        loaded: &LoadedRows,
-        pieces: &[(u32, &[u8])],
-    ) -> Result<()> {
-        self.after_direct_writes(guard, version).await;
-        let pieces = self.at_active_slots(version, loaded, pieces);
-        self.retry_when_full(|| async { self.write_at(guard, version, &pieces) }).await?;
-        let written: u64 = pieces.iter().map(|(_, bytes)| bytes.len() as u64).sum();
-        let mut state = self.state();
-        state.unsubmitted += written;
-        if let Some(dirty) = state.dirty_files.get_mut(&version) {
-            dirty.unsubmitted += written;
-        }
-        Ok(())
-    }
-
-    /// Frees the blocks of a range of pages in slot A or B.
-    pub(crate) async fn punch(
-        &self,
-        guard: &WriteGuard<'_>,
-        version: VersionKey,
-        pages: Range<u32>,
-        slot_b: bool,
-    ) -> Result<()> {
-        let offset = offset_of(pages.start, slot_b);
-        let len = offset_of(pages.end, slot_b) - offset;
-        self.after_direct_writes(guard, version).await;
-        self.retry_when_full(|| async move {
-            let file = self.file_to_write(guard, version)?;
-            let punch = move || Ok(file.punch_hole(offset, len)?);
-            if len <= PUNCH_INLINE_BYTES { punch() } else { blocking(punch).await }
-        })
-        .await
-    }
-
-    /// Repeats `attempt`, with pauses, for as long as it finds the disk full.
-    pub(crate) async fn retry_when_full<F: Future<Output = Result<()>>>(
-        &self,
-        attempt: impl Fn() -> F,
-    ) -> Result<()> {
-        let mut pauses = 0_u64;
-        loop {
-            let full = match attempt().await {
-                Err(e) if e.kind() == ChunkStoreErrorKind::NoSpace => e,
-                other => return other,
-            };
-            if pauses.is_multiple_of(NO_SPACE_LOG_EVERY) {
-                let error = &full as &dyn Error;
-                tracing::error!(
-                    copyset = self.id.0,
-                    error,
-                    pauses,
-                    "disk full: a committed entry waits for space"
-                );
-            }
-            pauses += 1;
-            count(&self.process.counters.no_space_pauses);
-            tokio::time::sleep(self.process.tuning.no_space_pause).await;
-        }
+        bad.iter().for_each(|i| bytes[i * PAGE..][..PAGE].fill(0));
+        Ok(PagesRead { sources, bytes, bad })
     }
 }
 
@@ -373,32 +184,8 @@ impl PagesRead {
         self.bad.iter().copied().map(move |i| (page(i), self.sources[i]))
     }
 
-    /// The state of the `i`th page as it was found: damaged if it failed its checksum or could not
-    /// be read.
-    pub(crate) fn state(&self, i: usize) -> PageState {
-        match self.sources[i] {
-            PageSource::Absent => PageState::Absent,
-            PageSource::Zero => PageState::Zero,
-            PageSource::Data { crc, touched, .. } if !self.bad.contains(&i) => {
-                PageState::Data { crc, touched }
-            }
-            PageSource::Unverified { origin, .. } if !self.unread.contains(&i) => {
-                PageState::Unverified(origin)
-            }
-            _ => PageState::Damaged,
-        }
-    }
-
-    /// Whether the `i`th page fails its checksum in the way that a page does whose file is newer
-    /// than its row. A page that cannot be read, or that this process wrote, does not.
-    pub(crate) fn may_be_newer(&self, i: usize) -> bool {
-        matches!(self.sources[i], PageSource::Data { touched: false, .. })
-            && self.bad.contains(&i)
-            && !self.unread.contains(&i)
-    }
-
-    /// Whether the result is final, so that rereading under the write lock would not help.
-    fn is_settled(&self) -> bool {
-        self.bad.iter().all(|i| matches!(self.sources[*i], PageSource::Damaged { .. }))
+    /// The bytes of the `i`th page.
+    pub(crate) fn page(&self, i: usize) -> &[u8] {
+        &self.bytes[i * PAGE..][..PAGE]
     }
 }

@@ -67,10 +67,35 @@ impl PageSet {
         self.zip(other, |a, b| a & !b)
     }
 
-    /// The pages that are not in `other`, and those that are.
+    /// How many of the pages lie below `page`.
     #[must_use]
-    pub fn split(self, other: Self) -> [Self; 2] {
-        [self.minus(other), self.intersection(other)]
+    pub fn rank(&self, page: u32) -> usize {
+        let (below, rest) = self.0.split_at(page as usize / 64);
+        let whole: u32 = below.iter().map(|word| word.count_ones()).sum();
+        (whole + (rest[0] & !(u64::MAX << (page % 64))).count_ones()) as usize
+    }
+
+    /// The highest page that is not above `page`.
+    #[must_use]
+    pub fn last_up_to(&self, mut page: u32) -> Option<u32> {
+        loop {
+            let word = self.0[page as usize / 64] << (63 - page % 64);
+            if word != 0 {
+                return Some(page - word.leading_zeros());
+            }
+            page = (page / 64 * 64).checked_sub(1)?;
+        }
+    }
+
+    /// The lowest page that is not below `page`, which may be 256.
+    fn first_from(&self, mut page: u32) -> Option<u32> {
+        loop {
+            let word = self.0.get(page as usize / 64)? >> (page % 64);
+            if word != 0 {
+                return Some(page + word.trailing_zeros());
+            }
+            page = (page + 1).next_multiple_of(64);
+        }
     }
 
     /// Whether the set is empty.
@@ -85,15 +110,15 @@ impl PageSet {
 
     /// The pages in order.
     pub fn iter(self) -> impl Iterator<Item = u32> {
-        (0..PAGES_PER_ROW).filter(move |p| self.contains(*p))
+        std::iter::successors(self.first_from(0), move |page| self.first_from(page + 1))
     }
 
     /// The pages as maximal runs, in order.
     pub fn runs(self) -> impl Iterator<Item = Range<u32>> {
         let mut at = 0;
         std::iter::from_fn(move || {
-            let start = (at..PAGES_PER_ROW).find(|p| self.contains(*p))?;
-            let end = (start..PAGES_PER_ROW).find(|p| !self.contains(*p)).unwrap_or(PAGES_PER_ROW);
+            let start = self.first_from(at)?;
+            let end = Self::ALL.minus(self).first_from(start).unwrap_or(PAGES_PER_ROW);
             at = end;
             Some(start..end)
         })
@@ -144,6 +169,10 @@ mod tests {
             prop_assert_eq!(x.union(y).iter().collect::<BTreeSet<_>>(), &a | &b);
             prop_assert_eq!(x.intersection(y).iter().collect::<BTreeSet<_>>(), &a & &b);
             prop_assert_eq!(x.minus(y).iter().collect::<BTreeSet<_>>(), &a - &b);
+            for page in b {
+                prop_assert_eq!(x.rank(page), a.range(..page).count());
+                prop_assert_eq!(x.last_up_to(page), a.range(..=page).last().copied());
+            }
             prop_assert_eq!(x.len(), a.len());
             prop_assert_eq!(x.is_empty(), a.is_empty());
             prop_assert_eq!(x.runs().flatten().collect::<BTreeSet<_>>(), a.clone());

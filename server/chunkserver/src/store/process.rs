@@ -1,88 +1,34 @@
-//! [`ChunkStore`]: the state shared by all copysets of a process. It has the data directory, the
-//! metadata store, the caches of clean rows and open files, dirty counts and the free space check.
+//! [`ChunkStore`]: the state shared by all copysets of a process. It has the data blocks, the
+//! metadata store, the cache of clean rows and the free space check.
 //!
-//! Invariants: the caches hold only what can be reloaded from disk, and never exceed their limits.
-//! A copyset's rows and files are accessed only through its [`CopysetStore`].
+//! Invariants: no block is handed out before the log's references are reserved. Batches that change
+//! the allocation bitmap are written one at a time. A copyset's rows are accessed only through its
+//! [`CopysetStore`].
 
+use super::block_pool::{BlockPool, BlockUsage};
 use super::cache::ClockCache;
 use super::copyset_store::CopysetStore;
-use super::error::{ChunkStoreError, Result, with_causes};
-use super::key::{
-    RowKey, TABLE_COPYSET, TABLE_LAYER, TABLE_ROW, TABLE_VERSION, VersionKey, directory,
-};
+use super::error::{ChunkStoreError, ChunkStoreErrorKind, Result, blocking, with_causes};
+use super::extent::BlockSet;
+use super::index;
+use super::key::{RowKey, TABLE_COPYSET, TABLE_LAYER, TABLE_ROW, TABLE_VERSION};
+use super::reservations::Reservations;
 use super::row::Row;
 use super::throttle::{GuestActivity, Throttle};
+use super::tuning::StoreTuning;
 use super::unread::UnreadBytes;
-use super::writeback::WritebackScheduler;
+use bytes::Bytes;
 use ogee_common::id::CopysetId;
-use ogee_common::{limits, sim};
-use ogee_disk::{Batch, ColdReads, DataDir, DataFile, Durability, MetaStore};
+use ogee_common::limits;
+use ogee_disk::{Batch, ColdReads, DataDir, DiskUsage, Durability, MetaStore};
 use parking_lot::Mutex;
-use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
-use std::time::Duration;
+use std::collections::BTreeMap;
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::{Arc, Weak};
 use tokio::sync::watch;
 
-/// Replaces [`limits::SPARE_SLOT_RETENTION`] in simulations, which last only seconds.
-const SPARE_SLOT_RETENTION_SIMULATED: Duration = Duration::from_secs(1);
-
-const BYPASS_BYTES_MIN_SIMULATED: u32 = 8 << 10;
-
-/// Tunable limits. The defaults come from [`ogee_common::limits`]; tests use small values.
-#[derive(Debug, Clone)]
-pub struct StoreTuning {
-    /// Clean metadata rows kept in memory.
-    pub row_cache_rows: usize,
-    /// Clean data files kept open.
-    pub open_files: usize,
-    /// Process-wide number of dirty metadata rows that triggers a checkpoint.
-    pub dirty_rows: usize,
-    /// Process-wide number of dirty data files that triggers a checkpoint.
-    pub dirty_files: usize,
-    /// A copyset starts write-back after writing this many bytes.
-    pub writeback_bytes: u64,
-    /// Free bytes below which nothing new is allocated.
-    pub space_reserve_bytes: u64,
-    /// Entries by which the recovery horizon runs ahead.
-    pub horizon_entries: u64,
-    /// Delay before retrying a committed entry on a full disk.
-    pub no_space_pause: Duration,
-    /// Minimum size of a write that bypasses the log; `None` disables the bypass.
-    pub bypass_bytes_min: Option<u32>,
-    /// How long an inactive slot keeps its blocks after the last shadow write.
-    pub spare_slot_retention: Duration,
-    /// A version with at most this many needed pages is merged into the next one.
-    pub fold_pages: usize,
-    /// Chunk versions in one part of the listing for an install; at least 1.
-    pub listed_versions: usize,
-    /// Bytes per second that all installs together fetch from other replicas; 0: no limit.
-    pub install_bytes_per_second: u64,
-}
-
-impl Default for StoreTuning {
-    fn default() -> Self {
-        Self {
-            row_cache_rows: limits::ROW_CACHE_ROWS,
-            open_files: limits::OPEN_DATA_FILES_MAX,
-            dirty_rows: limits::DIRTY_ROWS_MAX,
-            dirty_files: limits::DIRTY_FILES_MAX,
-            writeback_bytes: limits::WRITEBACK_BYTES,
-            space_reserve_bytes: limits::SPACE_RESERVE_BYTES,
-            horizon_entries: limits::HORIZON_ENTRIES,
-            no_space_pause: limits::NO_SPACE_PAUSE,
-            bypass_bytes_min: sim::running().then_some(BYPASS_BYTES_MIN_SIMULATED),
-            spare_slot_retention: if sim::running() {
-                SPARE_SLOT_RETENTION_SIMULATED
-            } else {
-                limits::SPARE_SLOT_RETENTION
-            },
-            fold_pages: limits::FOLD_PAGES,
-            // Each takes at most 32 bytes.
-            listed_versions: limits::FETCH_BYTES_MAX / 32,
-            install_bytes_per_second: limits::INSTALL_BYTES_PER_SECOND,
-        }
-    }
-}
+/// Log one line per this many pauses for space.
+const NO_SPACE_LOG_EVERY: u64 = 60;
 
 /// Event counts since the process started.
 #[derive(Debug, Default)]
@@ -105,8 +51,8 @@ pub struct StoreCounters {
     pub corrupt_pages: AtomicU64,
     /// Damaged pages repaired from another replica.
     pub repaired_pages: AtomicU64,
-    /// Pages that a replayed partial write left unverified, until a repair compares them.
-    pub unverified_pages: AtomicU64,
+    /// Pages that were rewritten to make their blocks consecutive.
+    pub defragmented_pages: AtomicU64,
     /// Pauses because a committed entry hit a full disk.
     pub no_space_pauses: AtomicU64,
     /// Checkpoints that wrote something.
@@ -158,16 +104,18 @@ impl SpaceState {
 
 /// The chunk store of a process.
 pub struct ChunkStore {
-    pub(crate) dir: DataDir,
+    pub(crate) pool: Arc<BlockPool>,
+    /// The allocation bitmap in the metadata store; `None` if a failed batch has left it unknown.
+    stored: tokio::sync::Mutex<Option<BlockSet>>,
+    /// They outlive a [`CopysetStore`], as its log does.
+    reservations: Mutex<BTreeMap<CopysetId, Arc<Mutex<Reservations>>>>,
     pub(crate) meta: Arc<dyn MetaStore>,
     pub(crate) cold_reads: ColdReads,
     pub(crate) tuning: StoreTuning,
     pub(crate) rows: Mutex<ClockCache<(CopysetId, RowKey), Arc<Row>>>,
-    pub(crate) files: Mutex<ClockCache<(CopysetId, VersionKey), Arc<DataFile>>>,
-    pub(crate) dirty_rows: AtomicUsize,
-    pub(crate) dirty_files: AtomicUsize,
-    /// Copysets that are open.
-    pub(crate) copysets: AtomicUsize,
+    /// The memory of all dirty rows.
+    pub(crate) dirty_bytes: AtomicU64,
+    pub(crate) copysets: Mutex<BTreeMap<CopysetId, Weak<CopysetStore>>>,
     space: Mutex<SpaceState>,
     /// Throttles fetches for our installs.
     pub(crate) throttle: Throttle,
@@ -176,7 +124,9 @@ pub struct ChunkStore {
     /// The guest activity that both throttles yield to.
     pub(crate) guests: GuestActivity,
     pub(crate) unread: UnreadBytes,
-    pub(crate) writeback: Arc<WritebackScheduler>,
+    /// A write-back runs in the background.
+    pub(crate) is_writing_back: AtomicBool,
+    is_closing: AtomicBool,
     /// Set once the metadata store itself was found damaged.
     damage: watch::Sender<Option<Arc<str>>>,
     /// Set on the first fatal disk error.
@@ -187,61 +137,155 @@ pub struct ChunkStore {
 
 impl std::fmt::Debug for ChunkStore {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("ChunkStore").field("dir", &self.dir).finish_non_exhaustive()
+        f.debug_struct("ChunkStore").finish_non_exhaustive()
     }
 }
 
 impl ChunkStore {
-    /// A store in a directory. Reads nothing yet; each copyset is read by [`CopysetStore::load`].
-    pub fn new(dir: DataDir, meta: Arc<dyn MetaStore>, tuning: StoreTuning) -> Arc<Self> {
-        let rows = Mutex::new(ClockCache::new(tuning.row_cache_rows));
-        let files = Mutex::new(ClockCache::new(tuning.open_files));
-        let throttle = Throttle::new(tuning.install_bytes_per_second);
-        Arc::new(Self {
-            dir,
+    /// Opens the store and recovers its data blocks. [`CopysetStore::load`] reads each copyset.
+    /// `references` are all that the copysets' logs hold beyond [`index::checkpoint_index`]; older
+    /// ones are ignored. Blocks. Fails with [`ChunkStoreError::BlockFileLost`] if data is missing.
+    pub fn open(
+        dir: DataDir,
+        meta: Arc<dyn MetaStore>,
+        tuning: StoreTuning,
+        references: &BTreeMap<CopysetId, Vec<Bytes>>,
+    ) -> Result<Arc<Self>> {
+        let stored = match index::read_bitmap(&*meta)? {
+            Some(stored) => stored,
+            None => index::rebuild_bitmap(&*meta)?,
+        };
+        let pool = BlockPool::open(dir, Arc::clone(&meta), &tuning, &stored)?;
+        let mut reservations = BTreeMap::new();
+        for (copyset, references) in references {
+            let checkpoint = index::checkpoint_index(&*meta, *copyset)?;
+            let claimed = Reservations::claim(&mut pool.allocator(), references, checkpoint);
+            reservations.insert(*copyset, Arc::new(Mutex::new(claimed)));
+        }
+        pool.recover()?;
+        Ok(Arc::new(Self {
+            pool: Arc::new(pool),
+            stored: Some(stored).into(),
+            reservations: Mutex::new(reservations),
             meta,
             cold_reads: ColdReads::default(),
             unread: UnreadBytes::default(),
-            writeback: Arc::default(),
-            tuning,
-            rows,
-            files,
-            dirty_rows: AtomicUsize::new(0),
-            dirty_files: AtomicUsize::new(0),
-            copysets: AtomicUsize::new(0),
+            is_writing_back: false.into(),
+            is_closing: false.into(),
+            rows: Mutex::new(ClockCache::new(tuning.row_cache_bytes)),
+            dirty_bytes: 0.into(),
+            copysets: Mutex::default(),
             space: Mutex::new(SpaceState::Available),
-            throttle,
+            throttle: Throttle::new(tuning.install_bytes_per_second),
+            tuning,
             serving: Throttle::new(0),
             guests: GuestActivity::default(),
             damage: watch::Sender::new(None),
             failure: watch::Sender::new(None),
             counters: StoreCounters::default(),
-        })
+        }))
     }
 
     /// The copyset's part of the store. At most one may live at a time per copyset.
     #[must_use]
     pub fn copyset(self: &Arc<Self>, copyset: CopysetId) -> Arc<CopysetStore> {
-        CopysetStore::new(Arc::clone(self), copyset)
+        let reservations = Arc::clone(self.reservations.lock().entry(copyset).or_default());
+        reservations.lock().forget_applied();
+        let store = CopysetStore::new(Arc::clone(self), copyset, reservations);
+        self.copysets.lock().insert(copyset, Arc::downgrade(&store));
+        store
     }
 
-    /// Deletes a removed replica: first its rows, durably, then its files. Blocks for several
-    /// flushes. Safe to repeat after a crash.
-    pub fn remove_copyset(&self, copyset: CopysetId) -> Result<()> {
-        let prefix = copyset.0.to_be_bytes();
+    pub(crate) fn open_copysets(&self) -> Vec<Arc<CopysetStore>> {
+        self.copysets.lock().values().filter_map(Weak::upgrade).collect()
+    }
+
+    /// Deletes a closed replica whose log is gone, durably, and frees its blocks. Safe to repeat
+    /// after a crash. Only the end of the process may cancel it.
+    pub async fn remove_copyset(&self, copyset: CopysetId) -> Result<()> {
+        let meta = Arc::clone(&self.meta);
+        let found = blocking(move || {
+            let mut blocks = BlockSet::default();
+            let add = |_, _, row: &Row| blocks.extend(row.extents());
+            Ok((index::visit_rows(&*meta, Some(copyset), add)?, blocks))
+        });
+        let (damaged, mut blocks) = found.await.inspect_err(|error| self.note(error))?;
         let mut batch = Batch::new();
         for table in [TABLE_COPYSET, TABLE_LAYER, TABLE_VERSION, TABLE_ROW] {
-            batch.delete_prefix(table, &prefix);
+            batch.delete_prefix(table, &copyset.0.to_be_bytes());
         }
-        self.meta.write(batch, Durability::Synced)?;
-        let directory = directory(copyset);
-        if !self.dir.path(&directory).is_dir() {
-            return Ok(());
+        if damaged > 0 {
+            index::request_bitmap_rebuild(&mut batch);
         }
-        for name in self.dir.list(&directory)? {
-            self.dir.unlink(&format!("{directory}/{name}"))?;
+        let none = BlockSet::default();
+        if index::unless_damaged(self.commit(batch.clone(), &none, &blocks).await)?.is_none() {
+            // Its addresses are wrong, so some may be those of other replicas.
+            blocks = BlockSet::default();
+            index::request_bitmap_rebuild(&mut batch);
+            self.commit(batch, &none, &none).await?;
         }
+        self.copysets.lock().remove(&copyset);
+        self.pool.allocator().free(&blocks);
+        let reservations = self.reservations.lock().remove(&copyset).unwrap_or_default();
+        reservations.lock().forget_applied();
+        let unused = reservations.lock().end(u64::MAX);
+        self.pool.allocator().free(&unused);
         Ok(())
+    }
+
+    /// Durably writes a batch of rows that have gained the blocks `taken` and then lost `released`,
+    /// together with the allocation bitmap. Waits if the disk is full.
+    pub(crate) async fn commit(
+        &self,
+        mut batch: Batch,
+        taken: &BlockSet,
+        released: &BlockSet,
+    ) -> Result<()> {
+        let mut slot = self.stored.lock().await;
+        let mut stored = slot.take().ok_or(ChunkStoreError::CheckpointFailed)?;
+        if let Err(error) = index::change_bitmap(&mut stored, &mut batch, taken, released) {
+            *slot = Some(stored);
+            return Err(error);
+        }
+        let batch = Arc::new(batch);
+        loop {
+            let meta = Arc::clone(&self.meta);
+            let batch = Arc::clone(&batch);
+            let write = move || Ok(meta.write(Batch::clone(&batch), Durability::Synced)?);
+            let Err(error) = blocking(write).await else { break };
+            let is_full = error.kind() == ChunkStoreErrorKind::NoSpace;
+            if !is_full || self.is_closing.load(Ordering::Relaxed) {
+                self.note(&error);
+                return Err(error);
+            }
+            self.pause_for_space(&error).await;
+        }
+        *slot = Some(stored);
+        Ok(())
+    }
+
+    /// Runs blocking work on the block pool, and reports a failed disk.
+    pub(crate) async fn on_pool<T: Send + 'static>(
+        &self,
+        work: impl FnOnce(&Arc<BlockPool>) -> Result<T> + Send + 'static,
+    ) -> Result<T> {
+        let pool = Arc::clone(&self.pool);
+        blocking(move || work(&pool)).await.inspect_err(|error| self.note(error))
+    }
+
+    pub(crate) async fn pause_for_space(&self, full: &ChunkStoreError) {
+        let pauses = self.counters.no_space_pauses.fetch_add(1, Ordering::Relaxed);
+        if pauses.is_multiple_of(NO_SPACE_LOG_EVERY) {
+            let error = full as &dyn std::error::Error;
+            tracing::error!(error, pauses, "disk full: a committed entry waits for space");
+        }
+        tokio::time::sleep(self.tuning.no_space_pause).await;
+    }
+
+    /// Makes all that waits for a full disk fail, now and later, so that the process can end.
+    pub fn stop_waiting(&self) {
+        self.is_closing.store(true, Ordering::Relaxed);
+        self.open_copysets().iter().for_each(|copyset| copyset.stop_waiting());
     }
 
     /// Receives the error if the metadata store is damaged. The owner must then retire the disk.
@@ -254,20 +298,24 @@ impl ChunkStore {
         self.failure.subscribe()
     }
 
-    /// Reports a damaged metadata store. Only the first error is kept.
-    pub(crate) fn note_damage(&self, error: &ChunkStoreError) {
-        note_first(&self.damage, error);
+    /// Reports an error if it means a failed disk or a damaged metadata store. The first is kept.
+    pub(crate) fn note(&self, error: &ChunkStoreError) {
+        match error.kind() {
+            ChunkStoreErrorKind::Disk => note_first(&self.failure, error),
+            ChunkStoreErrorKind::MetaCorrupt => note_first(&self.damage, error),
+            _ => {}
+        }
     }
 
-    /// Reports a failed disk. Only the first error is kept.
-    pub(crate) fn note_failure(&self, error: &ChunkStoreError) {
-        note_first(&self.failure, error);
+    /// The size of the file system, and the space for new data in it and in the block files.
+    pub fn disk_usage(&self) -> Result<DiskUsage> {
+        self.pool.disk_usage()
     }
 
     /// Checks free space and decides whether new data may be allocated. Call it at least once a
     /// second; it costs one system call.
     pub fn refresh_space(&self) -> Result<SpaceState> {
-        let free = self.dir.usage()?.free_bytes;
+        let free = self.disk_usage()?.free_bytes;
         let mut space = self.space.lock();
         *space = space.next(free, self.tuning.space_reserve_bytes);
         Ok(*space)
@@ -283,9 +331,9 @@ impl ChunkStore {
         self.rows.lock().len()
     }
 
-    /// Clean files open.
-    pub fn cached_files(&self) -> usize {
-        self.files.lock().len()
+    /// What the block files hold now.
+    pub fn block_usage(&self) -> BlockUsage {
+        self.pool.usage()
     }
 }
 

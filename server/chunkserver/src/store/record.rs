@@ -128,9 +128,6 @@ pub fn decode_applied(key: &[u8], record: &[u8]) -> Result<Applied> {
 /// What recovery must know beyond the checkpoint.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct RecoveryRecord {
-    /// No entry above this index was applied before the process ended; see the module docs of
-    /// `store`.
-    pub horizon: u64,
     /// Installed chunk data may be as new as this index. A checkpoint that reaches it resets it.
     pub install_high: u64,
     /// Whether an install has begun and not ended.
@@ -142,7 +139,6 @@ impl RecoveryRecord {
     #[must_use]
     pub fn encode(&self, key: &[u8]) -> Vec<u8> {
         let mut body = vec![FORMAT, u8::from(self.installing), 0, 0];
-        body.extend_from_slice(&self.horizon.to_le_bytes());
         body.extend_from_slice(&self.install_high.to_le_bytes());
         seal(key, body)
     }
@@ -151,9 +147,8 @@ impl RecoveryRecord {
     pub fn decode(key: &[u8], record: &[u8]) -> Result<Self> {
         unseal("recovery record", key, record, |fields| {
             let [installing, _, _] = fields.array::<3>()?;
-            let horizon = fields.u64()?;
             let install_high = fields.u64()?;
-            Ok(Self { horizon, install_high, installing: installing == 1 })
+            Ok(Self { install_high, installing: installing == 1 })
         })
     }
 }
@@ -167,16 +162,17 @@ pub struct VersionRecord {
     pub last_index: u64,
     /// A row awaited repair when the record was stored. The next process queues the rows again.
     pub needs_repair: bool,
-    /// The data file was lost. If it exists again, it may have holes where the rows have data.
-    pub file_lost: bool,
+    /// Pages with a data block.
+    pub blocks: u16,
 }
 
 impl VersionRecord {
     /// Encodes the record.
     #[must_use]
     pub fn encode(&self, key: &[u8]) -> Vec<u8> {
-        let mut body = vec![FORMAT, u8::from(self.needs_repair) | u8::from(self.file_lost) << 1];
+        let mut body = vec![FORMAT, u8::from(self.needs_repair)];
         body.extend_from_slice(&self.rows.to_le_bytes());
+        body.extend_from_slice(&self.blocks.to_le_bytes());
         body.extend_from_slice(&self.last_index.to_le_bytes());
         seal(key, body)
     }
@@ -184,10 +180,10 @@ impl VersionRecord {
     /// Decodes the record.
     pub fn decode(key: &[u8], record: &[u8]) -> Result<Self> {
         unseal("version record", key, record, |fields| {
-            let flags = fields.u8()?;
-            let needs_repair = flags & 1 != 0;
-            let file_lost = flags & 2 != 0;
-            Ok(Self { rows: fields.u16()?, last_index: fields.u64()?, needs_repair, file_lost })
+            let needs_repair = fields.u8()? == 1;
+            let rows = fields.u16()?;
+            let blocks = fields.u16()?;
+            Ok(Self { rows, last_index: fields.u64()?, needs_repair, blocks })
         })
     }
 }

@@ -1,54 +1,50 @@
-//! [`Row`]: the metadata of 256 pages of a chunk version. Pure.
+//! [`Row`]: the index of 256 pages of a chunk version. Pure.
 //!
-//! A page is in exactly one [`PageState`]. Only the row determines which, not the data file. A
-//! write of the whole page leads to *data* from every state, and zeroing it leads to *zero*. A
-//! write to part of a page that fails its checksum leaves the page without one:
+//! A page is in exactly one [`PageState`]. A write of the whole page leads to *data* from every
+//! state, and zeroing it leads to *zero*. A write to part of a page that fails its checksum leaves
+//! it *damaged*, until a repair fetches it from another replica.
 //!
-//! ```text
-//!  data(crc) ─┬─ in a replay, when the file may be newer than the row ──> unverified ─┐
-//!      ^      └─ at any other time ─────────────────────────────────────> damaged ────┤
-//!      └────────────────────── repair, with the other replicas ───────────────────────┘
-//! ```
+//! Consecutive pages in consecutive blocks share one address, in memory and on disk. A large row
+//! with few changes is stored as its old record plus a *patch*, so that one random write does not
+//! cost 2 KiB of index.
 //!
-//! A data file has two *slots* for every page: A in its first half, B in its second. One bit per
-//! page selects the *active* slot, initially A. Only a shadow write *flips* that bit
-//! (`super::wal_bypass`). All other writes go to the active slot.
-//!
-//! Invariants: data and zero pages are disjoint, pages without a checksum are a subset of data
-//! pages, and `last_index` never decreases.
+//! Invariants: a page never becomes absent again, and `last_index` never decreases. Addresses are
+//! private to a replica; all else is a function of the log, except for damage.
 
 use super::error::Result;
+use super::extent::{Extent, push_extent};
 use super::pages::PageSet;
 use super::record::{FORMAT, FieldReader, seal, unseal};
 use ogee_common::checksum::crc32c;
 use ogee_common::limits::PAGES_PER_ROW;
+use smallvec::SmallVec;
 
-/// Bytes of a row in memory, roughly; for sizing the cache.
-pub const ROW_MEMORY_BYTES: usize = std::mem::size_of::<Row>() + 64;
+/// A record with fewer data pages is cheap enough to rewrite.
+const PATCHED_ROW_PAGES_MIN: usize = 64;
+/// A patch has at most this many pages.
+const PATCH_PAGES_MAX: usize = 24;
+/// Bytes of a stored block number, which limits a chunkserver to 4 PiB.
+const ADDRESS_BYTES: usize = 5;
+/// Bytes of memory that a row costs in the maps that hold it.
+const MAP_ENTRY_BYTES: usize = 160;
 
-/// Flag in the encoded row: the set of pages without a checksum follows.
-const FLAG_NO_CHECKSUM: u8 = 1;
-/// Flag in the stored row: the set of pages in slot B follows. Never sent to other
-/// replicas, because each replica chooses its own slots.
-const FLAG_SLOT_B: u8 = 2;
-
-/// Bitmaps and checksums of 256 pages.
-#[derive(Debug, Clone, PartialEq, Eq)]
+/// States, checksums and data blocks of 256 pages.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Row {
     /// Raft index of the last entry that changed the row.
     pub last_index: u64,
-    data: PageSet,
+    /// Pages with a block and a checksum.
+    mapped: PageSet,
     zero: PageSet,
-    /// Damaged and unverified pages. Their slot in `crcs` holds 0 or a [`PageOrigin`].
-    no_checksum: PageSet,
-    /// Pages changed since the process started; in memory only, see the recovery horizon.
-    touched: PageSet,
-    /// Pages whose active slot is B, whether or not they hold data.
-    slot_b: PageSet,
-    /// Pages flipped or released since the last durable checkpoint. Replay would still need their
-    /// old slots. In memory only.
-    flipped: PageSet,
-    crcs: [u32; PAGES_PER_ROW as usize],
+    damaged: PageSet,
+    /// One for each mapped page.
+    crcs: SmallVec<[u32; 4]>,
+    /// Mapped pages whose block does not follow that of the page before.
+    extent_starts: PageSet,
+    /// The block of each of those.
+    addresses: SmallVec<[u64; 2]>,
+    /// The pages changed since the row was stored whole; `None` if that record takes no patch.
+    patched: Option<PageSet>,
 }
 
 /// The state of one page in a row.
@@ -58,70 +54,64 @@ pub enum PageState {
     Absent,
     /// Reads as zeros, whatever older versions hold.
     Zero,
-    /// Data with this checksum is in the file.
+    /// Data with a checksum.
     Data {
         /// CRC32C of the page.
         crc: u32,
-        /// Whether it was written since the process started.
-        touched: bool,
+        /// The data block that holds it.
+        block: u64,
     },
-    /// The data is known to be wrong.
+    /// This replica has lost the data, and does not know its checksum.
     Damaged,
-    /// The data is probably right, but no checksum proves it. No client gets it before a repair.
-    Unverified(PageOrigin),
 }
 
-/// Where the bytes of an unverified page come from. The numbers are stored.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum PageOrigin {
-    /// This replica's own disk. Rot on another disk cannot have changed them.
-    Local = 1,
-    /// Another replica, with a Raft snapshot. They share any rot of the original.
-    Fetched = 2,
-}
-
-impl Default for Row {
-    fn default() -> Self {
-        Self {
-            last_index: 0,
-            data: PageSet::EMPTY,
-            zero: PageSet::EMPTY,
-            no_checksum: PageSet::EMPTY,
-            touched: PageSet::EMPTY,
-            slot_b: PageSet::EMPTY,
-            flipped: PageSet::EMPTY,
-            crcs: [0; PAGES_PER_ROW as usize],
-        }
+impl PageState {
+    /// The data block of the page, if it has one.
+    pub const fn block(self) -> Option<u64> {
+        if let Self::Data { block, .. } = self { Some(block) } else { None }
     }
+}
+
+/// How a checkpoint stores a row.
+#[derive(Debug, Clone, Copy)]
+pub(crate) enum RowForm {
+    Whole { replaces_patch: bool },
+    Patch,
 }
 
 impl Row {
     /// The state of a page.
     #[must_use]
     pub fn page(&self, page: u32) -> PageState {
-        if self.zero.contains(page) {
-            PageState::Zero
-        } else if self.no_checksum.contains(page) {
-            match self.crcs[page as usize] {
-                n if n == PageOrigin::Local as u32 => PageState::Unverified(PageOrigin::Local),
-                n if n == PageOrigin::Fetched as u32 => PageState::Unverified(PageOrigin::Fetched),
-                _ => PageState::Damaged,
-            }
-        } else if self.data.contains(page) {
-            PageState::Data { crc: self.crcs[page as usize], touched: self.touched.contains(page) }
-        } else {
-            PageState::Absent
+        match self.block(page) {
+            Some(block) => PageState::Data { crc: self.crcs[self.mapped.rank(page)], block },
+            None if self.zero.contains(page) => PageState::Zero,
+            None if self.damaged.contains(page) => PageState::Damaged,
+            None => PageState::Absent,
         }
+    }
+
+    fn block(&self, page: u32) -> Option<u64> {
+        if page >= PAGES_PER_ROW || !self.mapped.contains(page) {
+            return None;
+        }
+        let start = self.extent_starts.last_up_to(page).expect("a mapped page lies in an extent");
+        Some(self.addresses[self.extent_starts.rank(start)] + u64::from(page - start))
     }
 
     /// Pages that mask older versions.
     pub fn held(&self) -> PageSet {
-        self.data.union(self.zero)
+        self.data().union(self.zero)
     }
 
-    /// Pages with data in the file, damaged ones included.
-    pub const fn data(&self) -> PageSet {
-        self.data
+    /// Pages with data, damaged ones included.
+    pub fn data(&self) -> PageSet {
+        self.mapped.union(self.damaged)
+    }
+
+    /// Pages with a data block.
+    pub const fn mapped(&self) -> PageSet {
+        self.mapped
     }
 
     /// Pages that read as zeros.
@@ -129,40 +119,32 @@ impl Row {
         self.zero
     }
 
-    /// Pages whose active slot is B.
-    pub const fn slot_b(&self) -> PageSet {
-        self.slot_b
+    /// Pages whose data is lost.
+    pub const fn damaged(&self) -> PageSet {
+        self.damaged
     }
 
-    /// Pages flipped or released since the last durable checkpoint.
-    pub const fn flipped(&self) -> PageSet {
-        self.flipped
-    }
-
-    /// Replaces the slot bits of a fetched row with this replica's.
-    #[must_use]
-    pub fn with_slots(self, slot_b: PageSet) -> Self {
-        Self { slot_b, ..self }
-    }
-
-    /// Clears the `flipped` bits of `before`, the copy of this row that a checkpoint made durable.
-    #[must_use]
-    pub fn settled(&self, before: &Self) -> Self {
-        Self { flipped: self.flipped.minus(before.flipped), ..self.clone() }
-    }
-
-    /// Pages whose data is known to be wrong.
-    pub fn damaged(&self) -> PageSet {
-        let mut damaged = PageSet::EMPTY;
-        for page in self.no_checksum.iter().filter(|page| self.page(*page) == PageState::Damaged) {
-            damaged.insert(page);
-        }
-        damaged
-    }
-
-    /// Whether a page is damaged or unverified.
+    /// Whether a page is damaged.
     pub fn needs_repair(&self) -> bool {
-        !self.no_checksum.is_empty()
+        !self.damaged.is_empty()
+    }
+
+    /// The data blocks, in the order of their pages.
+    pub fn extents(&self) -> Vec<Extent> {
+        let mut extents = vec![];
+        for block in self.mapped.iter().filter_map(|page| self.block(page)) {
+            push_extent(&mut extents, block..block + 1);
+        }
+        extents
+    }
+
+    /// Roughly the memory that it takes to keep the row.
+    pub fn memory_bytes(&self) -> usize {
+        // A vector that grows doubles its capacity.
+        size_of::<Self>()
+            + MAP_ENTRY_BYTES
+            + size_of_val(&self.crcs[..]).next_power_of_two()
+            + size_of_val(&self.addresses[..]).next_power_of_two()
     }
 
     /// CRC32C over the page states and checksums; `None` if the row needs repair, since that is
@@ -171,19 +153,8 @@ impl Row {
         if self.needs_repair() {
             return None;
         }
-        let crcs: Vec<u8> =
-            self.data.iter().flat_map(|page| self.crcs[page as usize].to_le_bytes()).collect();
-        Some(crc32c(&[&self.data.encode()[..], &self.zero.encode()[..], &crcs].concat()))
-    }
-
-    /// Turns another replica's row into ours: this process changed none of its pages, and its
-    /// unverified pages are copies.
-    #[must_use]
-    pub fn into_fetched(mut self) -> Self {
-        for page in self.no_checksum.minus(self.damaged()).iter() {
-            self.set_unverified(page, PageOrigin::Fetched);
-        }
-        Self { touched: PageSet::EMPTY, ..self }
+        let crcs: Vec<u8> = self.crcs.iter().flat_map(|crc| crc.to_le_bytes()).collect();
+        Some(crc32c(&[&self.mapped.encode()[..], &self.zero.encode()[..], &crcs].concat()))
     }
 
     /// Records that an entry changed the row.
@@ -191,105 +162,99 @@ impl Row {
         self.last_index = self.last_index.max(index);
     }
 
-    /// Marks a page as holding data with this checksum.
-    pub fn set_data(&mut self, page: u32, crc: u32) {
+    /// Changes a page and returns the block that it had. Panics for [`PageState::Absent`].
+    pub fn set(&mut self, page: u32, state: PageState) -> Option<u64> {
+        let old = self.block(page);
+        let before = page.checked_sub(1).and_then(|before| self.block(before));
+        let after = self.block(page + 1);
+        self.set_address(page, state.block(), before);
+        if after.is_some() {
+            self.set_address(page + 1, after, state.block());
+        }
+        let crc = if let PageState::Data { crc, .. } = state { Some(crc) } else { None };
+        set_value(&mut self.mapped, &mut self.crcs, page, crc);
         self.zero.remove(page);
-        self.no_checksum.remove(page);
-        self.data.insert(page);
-        self.touched.insert(page);
-        self.crcs[page as usize] = crc;
-    }
-
-    /// Records a page of a shadow write. `replayed` means that an earlier process wrote it. Even
-    /// then, a page that changed slots since the last checkpoint holds this entry's bytes: an
-    /// overwrite would have had to wait for a checkpoint that covers the entry.
-    pub fn set_shadow(&mut self, page: u32, crc: u32, slot_b: bool, replayed: bool) {
-        self.set_data(page, crc);
-        if self.slot_b.contains(page) != slot_b {
-            self.flipped.insert(page);
-        } else if replayed {
-            self.touched.remove(page);
+        self.damaged.remove(page);
+        match state {
+            PageState::Data { .. } => {}
+            PageState::Zero => self.zero.insert(page),
+            PageState::Damaged => self.damaged.insert(page),
+            PageState::Absent => panic!("a page never becomes absent"),
         }
-        if slot_b {
-            self.slot_b.insert(page);
-        } else {
-            self.slot_b.remove(page);
+        if let Some(patched) = &mut self.patched {
+            patched.insert(page);
+        }
+        old
+    }
+
+    /// Starts an extent at `page`, unless its block follows the block of the page `before`.
+    fn set_address(&mut self, page: u32, block: Option<u64>, before: Option<u64>) {
+        let address = block.filter(|block| before.is_none_or(|before| before + 1 != *block));
+        set_value(&mut self.extent_starts, &mut self.addresses, page, address);
+    }
+
+    pub(crate) const fn takes_patches(&self) -> bool {
+        self.patched.is_some()
+    }
+
+    /// Decides how a checkpoint stores the row, and assumes from now on that it did.
+    pub(crate) fn begin_store(&mut self) -> RowForm {
+        if self.patched.is_some_and(|patched| patched.len() <= PATCH_PAGES_MAX) {
+            return RowForm::Patch;
+        }
+        let replaces_patch = self.takes_patches();
+        self.note_stored_whole();
+        RowForm::Whole { replaces_patch }
+    }
+
+    fn note_stored_whole(&mut self) {
+        self.patched = (self.mapped.len() >= PATCHED_ROW_PAGES_MIN).then_some(PageSet::EMPTY);
+    }
+
+    /// A copy that has no stored record to patch.
+    pub(crate) fn unstored(&self) -> Self {
+        Self { patched: None, ..self.clone() }
+    }
+
+    /// A row with only the pages that have changed since this one was stored whole.
+    pub(crate) fn patch(&self) -> Self {
+        let mut patch = Self { last_index: self.last_index, ..Self::default() };
+        for page in self.patched.unwrap_or_default().iter() {
+            patch.set(page, self.page(page));
+        }
+        patch
+    }
+
+    pub(crate) fn apply_patch(&mut self, patch: &Self) {
+        self.changed_by(patch.last_index);
+        for page in patch.held().iter() {
+            self.set(page, patch.page(page));
         }
     }
 
-    /// Marks a page as zero.
-    pub fn set_zero(&mut self, page: u32) {
-        self.data.remove(page);
-        self.no_checksum.remove(page);
-        self.zero.insert(page);
-        self.touched.insert(page);
-    }
-
-    /// Marks a page as damaged.
-    pub fn set_damaged(&mut self, page: u32) {
-        self.zero.remove(page);
-        self.data.insert(page);
-        self.no_checksum.insert(page);
-        self.touched.insert(page);
-        self.crcs[page as usize] = 0;
-    }
-
-    /// Marks a page as unverified.
-    pub fn set_unverified(&mut self, page: u32, origin: PageOrigin) {
-        self.set_damaged(page);
-        self.crcs[page as usize] = origin as u32;
-    }
-
-    /// Releases a hidden page's data. A zero mark remains, so that nothing refills the page. Its
-    /// blocks can be freed after the next checkpoint.
-    pub fn release(&mut self, page: u32) {
-        if self.data.contains(page) {
-            self.set_zero(page);
-            self.flipped.insert(page);
-        }
-    }
-
-    /// Appends the fields that are sent to other replicas, without format version and checksum.
+    /// Appends the fields that are sent to other replicas: all but the addresses.
     pub(crate) fn put(&self, out: &mut Vec<u8>) {
-        self.put_with(PageSet::EMPTY, out);
-    }
-
-    fn put_with(&self, slot_b: PageSet, out: &mut Vec<u8>) {
-        let flag = |set: PageSet, flag| if set.is_empty() { 0 } else { flag };
-        let flags = flag(self.no_checksum, FLAG_NO_CHECKSUM) | flag(slot_b, FLAG_SLOT_B);
-        out.extend_from_slice(&[flags, 0, 0]);
         out.extend_from_slice(&self.last_index.to_le_bytes());
-        out.extend_from_slice(&self.data.encode());
-        out.extend_from_slice(&self.zero.encode());
-        if flags & FLAG_NO_CHECKSUM != 0 {
-            out.extend_from_slice(&self.no_checksum.encode());
+        for pages in [self.mapped, self.zero, self.damaged] {
+            put_pages(pages, out);
         }
-        if flags & FLAG_SLOT_B != 0 {
-            out.extend_from_slice(&slot_b.encode());
-        }
-        for page in self.data.iter() {
-            out.extend_from_slice(&self.crcs[page as usize].to_le_bytes());
-        }
+        self.crcs.iter().for_each(|crc| out.extend_from_slice(&crc.to_le_bytes()));
     }
 
+    /// Reads what [`Row::put`] wrote. The blocks are numbered from 0, as the pages of a message.
     pub(crate) fn take(fields: &mut FieldReader<'_>) -> Result<Self> {
-        let [flags, _, _] = fields.array::<3>()?;
         let mut row = Self { last_index: fields.u64()?, ..Self::default() };
-        row.data = PageSet::decode(&fields.array()?);
-        row.zero = PageSet::decode(&fields.array()?);
-        if flags & FLAG_NO_CHECKSUM != 0 {
-            row.no_checksum = PageSet::decode(&fields.array()?);
-        }
-        if flags & FLAG_SLOT_B != 0 {
-            row.slot_b = PageSet::decode(&fields.array()?);
-        }
-        let sound = row.data.intersection(row.zero).is_empty()
-            && row.no_checksum.minus(row.data).is_empty();
-        if flags & !(FLAG_NO_CHECKSUM | FLAG_SLOT_B) != 0 || !sound {
+        row.mapped = take_pages(fields)?;
+        row.zero = take_pages(fields)?;
+        row.damaged = take_pages(fields)?;
+        if row.held().len() != row.mapped.len() + row.zero.len() + row.damaged.len() {
             return Err(fields.error());
         }
-        for page in row.data.iter() {
-            row.crcs[page as usize] = fields.u32()?;
+        let (crcs, _) = fields.take(4 * row.mapped.len())?.as_chunks();
+        row.crcs = crcs.iter().map(|crc| u32::from_le_bytes(*crc)).collect();
+        for run in row.mapped.runs() {
+            row.extent_starts.insert(run.start);
+            row.addresses.push(row.mapped.rank(run.start) as u64);
         }
         Ok(row)
     }
@@ -297,13 +262,139 @@ impl Row {
     /// Encodes the row as it is stored under `key`.
     #[must_use]
     pub fn encode(&self, key: &[u8]) -> Vec<u8> {
-        let mut body = vec![FORMAT];
-        self.put_with(self.slot_b, &mut body);
+        let mut body = Vec::with_capacity(160 + (4 + ADDRESS_BYTES) * self.crcs.len());
+        body.push(FORMAT);
+        self.put(&mut body);
+        put_pages(self.extent_starts, &mut body);
+        for address in &self.addresses {
+            body.extend_from_slice(&address.to_le_bytes()[..ADDRESS_BYTES]);
+        }
         seal(key, body)
     }
 
     /// Decodes a stored row. Fails if it is damaged or belongs to another key.
     pub fn decode(key: &[u8], record: &[u8]) -> Result<Self> {
-        unseal("metadata row", key, record, Self::take)
+        unseal("metadata row", key, record, |fields| {
+            let mut row = Self::take(fields)?;
+            let starts = take_pages(fields)?;
+            // Each run of mapped pages begins with an address.
+            if !row.extent_starts.minus(starts).union(starts.minus(row.mapped)).is_empty() {
+                return Err(fields.error());
+            }
+            row.extent_starts = starts;
+            let address = |stored: &[u8]| {
+                let mut bytes = [0; 8];
+                bytes[..ADDRESS_BYTES].copy_from_slice(stored);
+                u64::from_le_bytes(bytes)
+            };
+            let stored = fields.take(ADDRESS_BYTES * starts.len())?;
+            row.addresses = stored.chunks_exact(ADDRESS_BYTES).map(address).collect();
+            row.note_stored_whole();
+            Ok(row)
+        })
+    }
+}
+
+/// Sets or removes a page's value in a list that has one value for each page of `pages`.
+fn set_value<A: smallvec::Array>(
+    pages: &mut PageSet,
+    values: &mut SmallVec<A>,
+    page: u32,
+    value: Option<A::Item>,
+) {
+    match (pages.contains(page), value) {
+        (true, Some(value)) => values[pages.rank(page)] = value,
+        (false, Some(value)) => {
+            values.insert(pages.rank(page), value);
+            pages.insert(page);
+        }
+        (true, None) => {
+            values.remove(pages.rank(page));
+            pages.remove(page);
+        }
+        (false, None) => {}
+    }
+}
+
+/// Appends a length byte, then the page numbers or, from 32 pages on, the bitmap.
+fn put_pages(pages: PageSet, out: &mut Vec<u8>) {
+    let len = pages.len().min(PageSet::BYTES);
+    out.push(u8::try_from(len).expect("at most 32"));
+    if len == PageSet::BYTES {
+        out.extend_from_slice(&pages.encode());
+    } else {
+        out.extend(pages.iter().map(|page| page.to_le_bytes()[0]));
+    }
+}
+
+fn take_pages(fields: &mut FieldReader<'_>) -> Result<PageSet> {
+    let len = usize::from(fields.u8()?);
+    if len == PageSet::BYTES {
+        return Ok(PageSet::decode(&fields.array()?));
+    }
+    let mut pages = PageSet::EMPTY;
+    fields.take(len)?.iter().for_each(|page| pages.insert((*page).into()));
+    Ok(pages)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::store::{VersionKey, index};
+    use ogee_common::id::{ChunkIndex, CopysetId, LayerId, VolumeSeq};
+    use ogee_disk::{Batch, Durability, MemStore, MetaStore};
+    use proptest::prelude::*;
+
+    proptest! {
+        #[test]
+        fn agrees_with_an_array_through_checkpoints(
+            steps in prop::collection::vec(
+                (0u32..256, prop_oneof![3 => 1u32..8, 1 => 60u32..256], 0u32..6, any::<bool>()),
+                1..20,
+            ),
+        ) {
+            let meta = MemStore::new();
+            let key = VersionKey::new(LayerId(1), ChunkIndex(2), VolumeSeq(3)).row(4);
+            let mut row = Row::default();
+            let mut plain = [PageState::Absent; 256];
+            for (index, (first, len, kind, checkpoints)) in (1..).zip(steps) {
+                row.changed_by(index);
+                for page in first..256.min(first + len) {
+                    let block = u64::from(kind) << 36 | u64::from(page);
+                    let state = match kind {
+                        0 => PageState::Zero,
+                        1 => PageState::Damaged,
+                        _ => PageState::Data { crc: page * len, block },
+                    };
+                    let old = std::mem::replace(&mut plain[page as usize], state);
+                    prop_assert_eq!(row.set(page, state), old.block());
+                }
+                prop_assert!((0..256).map(|page| row.page(page)).eq(plain));
+                prop_assert_eq!(row.addresses.len(), row.extents().len());
+                if checkpoints {
+                    let mut batch = Batch::new();
+                    let form = row.begin_store();
+                    index::put_row(&mut batch, CopysetId(1), key, &row, form);
+                    meta.write(batch, Durability::Synced).expect("write");
+                    let stored = index::read_row(&meta, CopysetId(1), key).expect("read");
+                    prop_assert_eq!(stored.as_ref(), Some(&row));
+                }
+            }
+        }
+    }
+
+    #[test]
+    fn a_random_write_to_a_scattered_row_stores_a_tenth_of_it() {
+        let mut row = Row::default();
+        let mut stored_bytes = 0;
+        for n in 0..2560 {
+            row.set(n * 77 % 256, PageState::Data { crc: n, block: n.into() });
+            stored_bytes += match row.begin_store() {
+                RowForm::Patch => row.patch().encode(&[]).len(),
+                RowForm::Whole { .. } => row.encode(&[]).len(),
+            };
+        }
+        assert_eq!(row.encode(&[]).len(), 2385);
+        assert!(stored_bytes / 2560 < 250, "{} bytes", stored_bytes / 2560);
     }
 }

@@ -1,17 +1,17 @@
 //! What a copyset holds, by layer: its contents and its disk usage. Metadata recovery has no other
-//! source for the contents. The usage is measured from the files, so every byte is accounted for.
+//! source for the contents.
 //!
 //! | category | content |
 //! | --- | --- |
 //! | newest | data visible at the newest seq |
 //! | older | data visible only at older seqs: to snapshots and the layers based on them |
-//! | unread | hidden data that is freed soon ([`super::compaction`]), and blocks that hold no page |
+//! | unread | hidden data that is freed soon ([`super::compaction`]) |
 //!
-//! Invariant: the three add up to exactly the files' allocated size. A chunk with one version costs
-//! one stat. The rows of other chunks are reread only when a [`CountedVersion`] differs.
+//! Invariant: the three add up to exactly the blocks of the layer's rows. A chunk with one version
+//! costs no IO. Other chunks' rows are reread only when a [`CountedVersion`] differs.
 
 use super::copyset_store::CopysetStore;
-use super::error::{Result, blocking};
+use super::error::Result;
 use super::key::{ChunkKey, VersionKey};
 use super::layers::LayerInfo;
 use super::merged::MergedSeqs;
@@ -24,8 +24,6 @@ use std::collections::{BTreeMap, HashMap};
 use std::ops::AddAssign;
 use std::sync::Arc;
 
-/// Files to stat per batch.
-const FILES: usize = 256;
 /// Bytes charged to the throttle for reading the rows of a chunk with several versions.
 const CHUNK_COST_BYTES: usize = 32 << 10;
 
@@ -59,12 +57,11 @@ impl AddAssign for LayerSpace {
     }
 }
 
-/// Everything about a version that its chunk's usage depends on. The file's size is not enough:
-/// shadow data takes its blocks before its entry is applied, and zeros take none.
+/// Everything about a version that its chunk's usage depends on.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 struct CountedVersion {
     seq: VolumeSeq,
-    /// The allocated size of its file.
+    /// The size of its data blocks.
     bytes: u64,
     /// [`super::state::Version::reshaped`] before the rows were read; 0 if the version is gone.
     reshaped: u64,
@@ -109,91 +106,69 @@ impl CopysetStore {
         let all = self.versions();
         let mut layers: BTreeMap<LayerId, LayerSpace> = BTreeMap::new();
         let mut counted = HashMap::new();
-        let mut rest = &all[..];
-        while !rest.is_empty() {
-            // Whole chunks only.
-            let mut end = rest.len().min(FILES);
-            while rest.get(end).is_some_and(|next| next.at == rest[end - 1].at) {
-                end += 1;
-            }
-            let (part, others) = rest.split_at(end);
-            rest = others;
-            let sizes = self.file_sizes(part.to_vec()).await?;
-            for versions in
-                part.iter().zip(sizes).collect::<Vec<_>>().chunk_by(|(a, _), (b, _)| a.at == b.at)
-            {
-                let at = versions[0].0.at;
-                let files: Vec<_> =
-                    versions.iter().map(|(key, bytes)| self.counted(**key, *bytes)).collect();
-                let space = match (&files[..], cache.0.remove(&at)) {
-                    ([only], _) => LayerSpace { newest_bytes: only.bytes, ..LayerSpace::default() },
-                    (_, Some((before, space))) if before == files => space,
-                    _ => {
-                        let batch = throttle.work(&self.process.guests);
-                        let space = self.space_of(at, &files).await?;
-                        drop(batch);
-                        throttle.pass(CHUNK_COST_BYTES).await;
-                        space
-                    }
-                };
-                *layers.entry(at.layer).or_default() += space;
-                if files.len() > 1 {
-                    counted.insert(at, (files, space));
+        for keys in all.chunk_by(|a, b| a.at == b.at) {
+            let at = keys[0].at;
+            let versions: Vec<_> = keys.iter().map(|key| self.counted(*key)).collect();
+            let space = match (&versions[..], cache.0.remove(&at)) {
+                ([only], _) => LayerSpace { newest_bytes: only.bytes, ..LayerSpace::default() },
+                (_, Some((before, space))) if before == versions => space,
+                _ => {
+                    let batch = throttle.work(&self.process.guests);
+                    let space = self.space_of(at, &versions).await?;
+                    drop(batch);
+                    throttle.pass(CHUNK_COST_BYTES).await;
+                    space
                 }
+            };
+            *layers.entry(at.layer).or_default() += space;
+            if versions.len() > 1 {
+                counted.insert(at, (versions, space));
             }
+            tokio::task::consume_budget().await;
         }
         cache.0 = counted;
         Ok(layers)
     }
 
-    fn counted(&self, key: VersionKey, bytes: u64) -> CountedVersion {
+    fn counted(&self, key: VersionKey) -> CountedVersion {
         let state = self.state();
         let none = MergedSeqs::default();
         let merged = state.layers.get(key.at.layer).map_or(&none, |info| &info.merged);
         let reshaped = state.version(key).map_or(0, |version| version.reshaped);
+        let blocks = state.version(key).map_or(0, |version| version.record.blocks);
+        let bytes = u64::from(blocks) * u64::from(PAGE_BYTES);
         CountedVersion { seq: key.seq, bytes, reshaped, read_at: merged.readable_from(key.seq) }
     }
 
-    /// The allocated size of each version's file; 0 if the file is gone.
-    async fn file_sizes(self: &Arc<Self>, versions: Vec<VersionKey>) -> Result<Vec<u64>> {
-        let store = self.clone();
-        blocking(move || {
-            let size =
-                |key: &VersionKey| Ok(store.process.dir.taken_bytes(&key.file_name(store.id))?);
-            versions.iter().map(size).collect()
-        })
-        .await
-    }
-
-    /// The usage of a chunk. `files` are its versions, oldest first.
+    /// The usage of a chunk. Its versions come oldest first.
     async fn space_of(
         self: &Arc<Self>,
         at: ChunkKey,
-        files: &[CountedVersion],
+        versions: &[CountedVersion],
     ) -> Result<LayerSpace> {
-        let key = |file: &CountedVersion| VersionKey { at, seq: file.seq };
+        let key = |version: &CountedVersion| VersionKey { at, seq: version.seq };
         let mut held = vec![];
-        for file in files {
-            held.push(self.pages_now(&[key(file)], Row::held).await?);
+        for version in versions {
+            held.push(self.pages_now(&[key(version)], Row::held).await?);
             // Reading cached rows never yields, so let guest IO run.
             tokio::task::yield_now().await;
         }
         let none = vec![PageSet::EMPTY; ROWS_PER_CHUNK as usize];
         let mut space = LayerSpace::default();
         let mut over = none.clone();
-        for (n, file) in files.iter().enumerate().rev() {
-            let hiding = files[n + 1..].partition_point(|newer| newer.seq <= file.read_at);
+        for (n, version) in versions.iter().enumerate().rev() {
+            let hiding = versions[n + 1..].partition_point(|newer| newer.seq <= version.read_at);
             let hidden = held[n + 1..][..hiding]
                 .iter()
                 .fold(none.clone(), |all, set| each(&all, set, PageSet::union));
-            let data = self.pages_now(&[key(file)], Row::data).await?;
+            let data = self.pages_now(&[key(version)], Row::mapped).await?;
             let newer = pages(&each(&data, &over, PageSet::intersection));
             let unread = pages(&each(&data, &hidden, PageSet::intersection));
-            // A compressing file system may use fewer blocks than there are pages.
-            let newest_bytes = (pages(&data) - newer).min(file.bytes);
-            let older_bytes = (newer - unread).min(file.bytes - newest_bytes);
-            let unread_bytes = file.bytes - newest_bytes - older_bytes;
-            space += LayerSpace { newest_bytes, older_bytes, unread_bytes };
+            space += LayerSpace {
+                newest_bytes: pages(&data) - newer,
+                older_bytes: newer - unread,
+                unread_bytes: unread,
+            };
             over = each(&over, &held[n], PageSet::union);
             tokio::task::yield_now().await;
         }

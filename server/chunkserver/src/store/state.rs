@@ -1,25 +1,23 @@
-//! [`CopysetState`]: a copyset's in-memory state. Only the apply task changes it, apart from
-//! page repairs under the write lock. Many tasks read it.
+//! [`CopysetState`]: a copyset's in-memory state. Its rows and versions change only under the write
+//! lock. Many tasks read it.
 //!
 //! Invariants:
 //! - The versions of a chunk are unique and sorted by seq.
 //! - A row that differs from the stored one is in `dirty_rows`, and its version in
 //!   `dirty_versions`.
-//! - `dirty_files` keeps each file written since the last checkpoint open, so that no write-back
-//!   error is missed.
+//! - A block that a row loses is in `released`, unless another row has gained it.
 //! - A checkpoint drains `dirty_versions`, `removed` and the changed layers when it starts.
 //! - A row that is clean at two moments with the same [`RowStamp`] did not change in between.
 
+use super::extent::{Extent, block_count, push_extent};
 use super::key::{ChunkKey, RowKey, VersionKey};
 use super::layers::LayerTable;
 use super::lookup::ChunkView;
 use super::record::{RecoveryRecord, VersionRecord};
 use super::row::Row;
-use super::wal_bypass::ShadowReservation;
-use ogee_common::clock::Instant;
+use ogee_common::clock::{self, Instant};
 use ogee_common::id::{ChunkIndex, LayerId, VolumeSeq};
 use ogee_common::limits::{REPAIR_BATCH_ROWS, REPAIR_QUEUE_ROWS_MAX};
-use ogee_disk::DataFile;
 use ogee_raft::api::Applied;
 use parking_lot::Mutex;
 use smallvec::SmallVec;
@@ -42,19 +40,16 @@ pub(crate) struct Version {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct RowStamp {
     created_at: u64,
-    cleaned: u64,
+    checkpoints: u64,
 }
 
-/// A data file with writes that are not flushed.
-#[derive(Debug)]
-pub(crate) struct DirtyFile {
-    pub(crate) file: Arc<DataFile>,
-    /// Its name is not durable yet.
-    pub(crate) created: bool,
-    /// Bytes written since write-back was last started.
-    pub(crate) unsubmitted: u64,
-    /// Logical time of the last access for writing, unique across all files.
-    pub(crate) written: u64,
+/// A version for the next checkpoint to delete. Bit r of each mask stands for row r.
+#[derive(Debug, Clone, Copy, Default)]
+pub(crate) struct RemovedVersion {
+    pub(crate) rows: u16,
+    /// The checkpoint must read these rows to free their blocks. So deleting a large layer does not
+    /// hold up other entries.
+    pub(crate) unreleased_rows: u16,
 }
 
 /// For some rows, their [`Row::digest`] after each entry that changed them, by the entry's index.
@@ -65,18 +60,14 @@ pub(crate) struct CopysetState {
     pub(crate) loaded: bool,
     /// A Raft snapshot is being installed: nothing is repaired meanwhile.
     pub(crate) installing: bool,
-    /// Rows with bad pages that await repair. Only `lost_files` exceed [`REPAIR_QUEUE_ROWS_MAX`].
+    /// Rows with bad pages that await repair.
     repair_queue: BTreeSet<RowKey>,
-    /// Versions whose file was found missing, and that still have rows in `repair_queue`.
-    lost_files: BTreeSet<VersionKey>,
     /// Round-robin cursor into `repair_queue`, so that unrepairable rows do not starve the others.
     repair_cursor: Option<RowKey>,
     pub(crate) applied: Applied,
     /// The position in the metadata store.
     pub(crate) checkpointed: Applied,
     pub(crate) recovery: RecoveryRecord,
-    /// Entries up to this index may have been applied by an earlier process.
-    pub(crate) lenient_until: u64,
     /// The leader proposes no writes to this row until then, so that a repair finds the replicas in
     /// step.
     pub(crate) quiesced: Option<(RowKey, Instant)>,
@@ -86,32 +77,26 @@ pub(crate) struct CopysetState {
     chunks: BTreeMap<ChunkKey, SmallVec<[Version; 1]>>,
     pub(crate) dirty_rows: HashMap<RowKey, Arc<Row>>,
     pub(crate) dirty_versions: BTreeSet<VersionKey>,
-    pub(crate) dirty_files: HashMap<VersionKey, DirtyFile>,
-    /// Versions to delete at the next checkpoint, with the rows they had.
-    pub(crate) removed: BTreeMap<VersionKey, u16>,
-    /// Bytes written since write-back was last started.
-    pub(crate) unsubmitted: u64,
-    /// Pending and completed shadow writes, by index and term, until the applied index passes them.
-    pub(crate) reservations: BTreeMap<(u64, u64), ShadowReservation>,
-    /// The latest shadow write uses direct IO.
-    pub(crate) shadow_is_direct: bool,
-    /// Where the log ended when the replica was opened; `None` before.
-    pub(crate) log_end: Option<u64>,
-    /// When the first page was flipped since the last checkpoint started.
-    pub(crate) flipped_since: Option<Instant>,
-    /// Versions whose inactive slots may hold blocks, with the time of the last shadow write.
-    pub(crate) spare_slots: BTreeMap<VersionKey, Instant>,
-    /// The scan for spare slots left by earlier processes has run.
-    pub(crate) spare_slots_found: bool,
+    /// The memory of `dirty_rows`.
+    pub(crate) dirty_bytes: u64,
+    pub(crate) removed: BTreeMap<VersionKey, RemovedVersion>,
+    /// Blocks that rows have gained since the last durable checkpoint, except by shadow writes.
+    pub(crate) taken: Vec<Extent>,
+    /// Blocks that rows have lost since the last checkpoint started.
+    pub(crate) released: Vec<Extent>,
+    /// Their number, with those of the running checkpoint.
+    released_blocks: u64,
+    /// Since when freed space or a rewrite has waited for a checkpoint.
+    pub(crate) checkpoint_wanted_since: Option<Instant>,
     /// Chunks in which a version may hold pages that nobody can read ([`super::compaction`]).
     pub(crate) unswept: BTreeSet<ChunkKey>,
-    /// Files that the last checkpoint does not know but the log may refer to.
-    pub(crate) orphans: Vec<VersionKey>,
+    /// Chunks that may need defragmentation, each with whether it was written lately.
+    pub(crate) scattered: BTreeMap<ChunkKey, bool>,
     clock: u64,
-    /// Raised whenever dirty rows become clean or clean rows are replaced.
-    pub(crate) cleaned: u64,
-    /// This copyset's share of the process-wide dirty counts: (rows, files).
-    pub(crate) counted: (usize, usize),
+    /// Raised whenever dirty rows become clean, and before blocks are freed.
+    pub(crate) checkpoints: u64,
+    /// This copyset's share of the process-wide counts of dirty bytes and released blocks.
+    pub(crate) counted: [u64; 2],
 }
 
 impl CopysetState {
@@ -132,7 +117,7 @@ impl CopysetState {
 
     /// The stamp of a version's rows; `None` when there is no such version.
     pub(crate) fn stamp(&self, key: VersionKey) -> Option<RowStamp> {
-        Some(RowStamp { created_at: self.version(key)?.created_at, cleaned: self.cleaned })
+        Some(RowStamp { created_at: self.version(key)?.created_at, checkpoints: self.checkpoints })
     }
 
     pub(crate) fn ensure_version(&mut self, key: VersionKey, record: VersionRecord) {
@@ -154,8 +139,9 @@ impl CopysetState {
         self.unswept.extend(chunks);
     }
 
-    /// Forgets a version; the next checkpoint deletes it.
-    pub(crate) fn remove_version(&mut self, key: VersionKey) {
+    /// Forgets a version; the next checkpoint deletes it. The caller answers for its blocks, except
+    /// for those of `unreleased_rows`, which must be clean.
+    pub(crate) fn remove_version(&mut self, key: VersionKey, unreleased_rows: u16) {
         let Some(versions) = self.chunks.get_mut(&key.at) else { return };
         let Ok(i) = versions.binary_search_by_key(&key.seq, |v| v.seq) else { return };
         let version = versions.remove(i);
@@ -163,63 +149,74 @@ impl CopysetState {
             self.chunks.remove(&key.at);
             // Only a leader sweeps, so a follower would keep this for ever.
             self.unswept.remove(&key.at);
+            self.scattered.remove(&key.at);
         }
         for row in rows_of(version.record.rows) {
-            self.dirty_rows.remove(&key.row(row));
+            self.take_dirty_row(key.row(row));
         }
         self.dirty_versions.remove(&key);
-        self.dirty_files.remove(&key);
-        *self.removed.entry(key).or_default() |= version.record.rows;
+        let removed = self.removed.entry(key).or_default();
+        removed.rows |= version.record.rows;
+        removed.unreleased_rows |= unreleased_rows;
+        self.want_checkpoint();
     }
 
-    /// Replaces the record of a fetched version without marking it dirty.
-    pub(crate) fn set_record(&mut self, key: VersionKey, record: VersionRecord) {
-        self.ensure_version(key, record);
-        if let Some(version) = self.version_mut(key) {
-            version.record = record;
-        }
-        self.note_reshaped(key);
+    pub(crate) fn take_dirty_row(&mut self, key: RowKey) -> Option<Arc<Row>> {
+        self.dirty_rows.remove(&key).inspect(|row| self.dirty_bytes -= row.memory_bytes() as u64)
     }
 
-    /// Advances [`Version::reshaped`].
-    pub(crate) fn note_reshaped(&mut self, key: VersionKey) {
-        self.clock += 1;
-        let now = self.clock;
-        if let Some(version) = self.version_mut(key) {
-            version.reshaped = now;
-        }
-    }
-
-    /// The file of a version that is about to be written, if it is dirty already.
-    pub(crate) fn dirty_file_to_write(&mut self, key: VersionKey) -> Option<Arc<DataFile>> {
-        self.clock += 1;
-        let dirty = self.dirty_files.get_mut(&key)?;
-        dirty.written = self.clock;
-        Some(Arc::clone(&dirty.file))
-    }
-
-    /// Notes a file that is about to be written and was not dirty.
-    pub(crate) fn add_dirty_file(&mut self, key: VersionKey, file: Arc<DataFile>, created: bool) {
-        self.clock += 1;
-        self.dirty_files
-            .insert(key, DirtyFile { file, created, unsubmitted: 0, written: self.clock });
-    }
-
-    /// Returns the dirty row for the entry at `index` to change, starting from `clean` if needed.
-    pub(crate) fn row_mut(
+    /// Changes a row, which starts from `clean` unless it is dirty. Creates its version if needed.
+    pub(crate) fn change_row(
         &mut self,
         key: RowKey,
-        index: u64,
         clean: impl FnOnce() -> Arc<Row>,
-    ) -> &mut Row {
-        self.dirty_versions.insert(key.version);
-        if let Some(version) = self.version_mut(key.version) {
-            version.record.rows |= 1 << key.row;
-            version.record.last_index = version.record.last_index.max(index);
+        change: impl FnOnce(&mut Row),
+    ) {
+        self.ensure_version(key.version, VersionRecord::default());
+        let mut row = self.take_dirty_row(key).unwrap_or_else(clean);
+        let mapped = row.mapped();
+        let held = row.held();
+        change(Arc::make_mut(&mut row));
+        let now = self.clock;
+        let version = self.version_mut(key.version).expect("created above");
+        let record = &mut version.record;
+        record.rows |= 1 << key.row;
+        record.last_index = record.last_index.max(row.last_index);
+        let blocks = (usize::from(record.blocks) + row.mapped().len()).saturating_sub(mapped.len());
+        record.blocks = u16::try_from(blocks).expect("a chunk has 4096 pages");
+        if row.mapped() != mapped || row.held() != held {
+            version.reshaped = now;
         }
-        let row = Arc::make_mut(self.dirty_rows.entry(key).or_insert_with(clean));
-        row.changed_by(index);
-        row
+        if row.needs_repair() {
+            self.find(key);
+        }
+        self.dirty_bytes += row.memory_bytes() as u64;
+        self.dirty_rows.insert(key, row);
+        self.dirty_versions.insert(key.version);
+    }
+
+    /// Has the next checkpoint free blocks that no row refers to any more.
+    pub(crate) fn release(&mut self, extent: Extent) {
+        self.released_blocks += block_count(&extent);
+        push_extent(&mut self.released, extent);
+    }
+
+    pub(crate) fn note_freed(&mut self, released: &[Extent]) {
+        self.released_blocks -= released.iter().map(block_count).sum::<u64>();
+    }
+
+    pub(crate) const fn released_blocks(&self) -> u64 {
+        self.released_blocks
+    }
+
+    /// Whether a checkpoint may free blocks.
+    pub(crate) fn frees_blocks(&self) -> bool {
+        self.released_blocks > 0 || !self.removed.is_empty()
+    }
+
+    /// Asks for a checkpoint soon, whatever the log does.
+    pub(crate) fn want_checkpoint(&mut self) {
+        self.checkpoint_wanted_since.get_or_insert_with(clock::now);
     }
 
     /// Chunks of a layer, in order.
@@ -276,34 +273,9 @@ impl CopysetState {
         }
     }
 
-    /// Queues a row whose data file is missing.
-    pub(crate) fn note_lost(&mut self, key: RowKey) {
-        self.repair_queue.insert(key);
-        self.lost_files.insert(key.version);
-    }
-
-    pub(crate) fn is_file_lost(&self, key: VersionKey) -> bool {
-        self.lost_files.contains(&key)
-    }
-
-    /// Has the next checkpoint store a version's record. An install needs a clean state, and
-    /// itself stores the records of the files that it writes.
-    pub(crate) fn note_record_changed(&mut self, key: VersionKey) {
-        if !self.installing {
-            self.dirty_versions.insert(key);
-        }
-    }
-
-    pub(crate) fn lacks_files(&self) -> bool {
-        !self.lost_files.is_empty()
-    }
-
-    /// Takes a row off the repair queue.
-    pub(crate) fn note_repaired(&mut self, key: RowKey) {
-        self.repair_queue.remove(&key);
-        if !self.awaits_repair(key.version) && self.lost_files.remove(&key.version) {
-            self.note_record_changed(key.version);
-        }
+    /// Takes a row off the repair queue. Returns whether it was there.
+    pub(crate) fn note_repaired(&mut self, key: RowKey) -> bool {
+        self.repair_queue.remove(&key)
     }
 
     fn awaits_repair(&self, key: VersionKey) -> bool {
@@ -318,11 +290,7 @@ impl CopysetState {
     /// A version's record, with up-to-date flags.
     pub(crate) fn record_to_store(&self, key: VersionKey) -> Option<VersionRecord> {
         let needs_repair = self.awaits_repair(key);
-        Some(VersionRecord {
-            needs_repair,
-            file_lost: self.is_file_lost(key),
-            ..self.version(key)?.record
-        })
+        Some(VersionRecord { needs_repair, ..self.version(key)?.record })
     }
 
     /// Tells running comparisons that the entry at `index` has changed a row.
@@ -365,15 +333,14 @@ impl CopysetState {
             && (!self.recovery.installing || self.applied_index() >= self.recovery.install_high)
     }
 
-    /// Whether the files match the rows, so that a page that fails its checksum is really bad.
-    pub(crate) fn may_verify(&self) -> bool {
-        self.servable() && !self.installing && self.applied_index() >= self.lenient_until
+    /// Whether a repair or a defragmentation may give pages new blocks.
+    pub(crate) fn may_rewrite(&self) -> bool {
+        self.servable() && !self.installing
     }
 
     pub(crate) fn is_dirty(&self) -> bool {
         self.applied != self.checkpointed
             || !self.removed.is_empty()
-            || !self.dirty_files.is_empty()
             || !self.dirty_versions.is_empty()
             || self.layers.is_dirty()
     }

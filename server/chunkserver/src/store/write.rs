@@ -1,7 +1,7 @@
 //! Applies Write and Zero entries. The state machine calls this for one admitted entry at a time.
 //!
-//! Invariant: the file is written before the in-memory row is updated, both under the write lock.
-//! After a crash, replay makes them consistent again (module docs of `store`).
+//! Invariant: data goes to fresh blocks, never over old ones. An operation takes all its blocks
+//! before it changes a row, so after [`ChunkStoreError::NoBlocks`] it can simply be repeated.
 //!
 //! # Copy-up
 //!
@@ -32,18 +32,20 @@
 //! same result: a client writes part of a page only if the page is already present (then this entry
 //! changes nothing) or the backup has zeros there.
 
+use super::block_pool::{BlockRequest, Priority};
 use super::compaction::BASE_SEQ;
 use super::copyset_store::{CopysetStore, LoadedRows, RowLookup, WriteGuard};
 use super::error::{ChunkStoreError, Result};
-use super::key::{ChunkKey, RowKey, VersionKey, first_page, pages_of_row, row_of, slot_runs};
+use super::key::{ChunkKey, RowKey, VersionKey, first_page, pages_of_row, row_of};
 use super::lookup::{ChunkView, PageSource};
 use super::pages::PageSet;
 use super::process::count;
-use super::record::VersionRecord;
-use super::row::{PageOrigin, PageState};
+use super::row::{PageState, Row};
+use super::state::CopysetState;
 use ogee_common::checksum::{PAGE, crc32c};
 use ogee_common::geometry::{PageFragment, page_fragments};
 use ogee_common::limits::{PAGE_BYTES, PAGES_PER_ROW};
+use ogee_common::sim::{self, InjectedBug};
 use ogee_proto::data::{CopyUpHeader, LayerHeader, WriteHeader, ZeroHeader};
 use smallvec::SmallVec;
 use std::ops::Range;
@@ -54,39 +56,34 @@ use std::sync::atomic::Ordering;
 struct PatchedPage {
     page: u32,
     bytes: Vec<u8>,
-    /// The state of the old page.
-    old: PageState,
+    /// The old page failed its checksum, so the new one must not get a valid one.
+    is_damaged: bool,
 }
 
 impl PatchedPage {
-    /// Only a page made from verified bytes gets a checksum.
-    fn new_page(&self) -> (u32, NewPage) {
-        let new = match self.old {
-            PageState::Damaged => NewPage::Damaged,
-            PageState::Unverified(origin) => NewPage::Unverified(origin),
-            PageState::Absent | PageState::Zero | PageState::Data { .. } => {
-                NewPage::Data(crc32c(&self.bytes))
-            }
-        };
-        (self.page, new)
+    fn new_page(&self) -> (u32, NewPage<'_>) {
+        (self.page, if self.is_damaged { NewPage::Damaged } else { NewPage::of(&self.bytes) })
     }
 }
 
-/// The new state of a page.
+/// The new content of a page.
 #[derive(Debug, Clone, Copy)]
-pub(crate) enum NewPage {
-    Data(u32),
+pub(crate) enum NewPage<'a> {
+    Data { crc: u32, bytes: &'a [u8] },
     Zero,
     Damaged,
-    Unverified(PageOrigin),
-    /// The data is hidden from all readers.
-    Released,
-    /// A shadow write has stored the data; in an earlier process if `replayed`.
-    Shadow {
-        crc: u32,
-        slot_b: bool,
-        replayed: bool,
-    },
+}
+
+impl<'a> NewPage<'a> {
+    pub(crate) fn of(bytes: &'a [u8]) -> Self {
+        Self::Data { crc: crc32c(bytes), bytes }
+    }
+}
+
+/// Splits a list of a chunk's pages where the row changes.
+fn by_row<T>(pages: &[(u32, T)]) -> impl Iterator<Item = (u8, &[(u32, T)])> {
+    let rows = pages.chunk_by(|(a, _), (b, _)| row_of(*a).0 == row_of(*b).0);
+    rows.map(|in_row| (row_of(in_row[0].0).0, in_row))
 }
 
 pub(crate) fn pages_of(at: &LayerHeader) -> Range<u32> {
@@ -119,6 +116,7 @@ impl CopysetStore {
     /// Applies an admitted Write. Returns [`ChunkStoreError::Entry`] on a checksum mismatch.
     pub(crate) async fn write(
         self: &Arc<Self>,
+        guard: &WriteGuard<'_>,
         index: u64,
         header: &WriteHeader,
         data: &[u8],
@@ -130,46 +128,35 @@ impl CopysetStore {
         if fragments.len() != header.crcs.len() || !fragments.iter().zip(&header.crcs).all(good) {
             return Err(ChunkStoreError::Entry { index });
         }
-        let guard = self.write_lock.lock().await;
         let mut patched = vec![];
         for f in fragments.iter().filter(|f| !f.is_whole_page()) {
-            let mut page = self.old_page(&guard, index, at, f.page).await?.1;
+            let mut page = self.old_page(guard, at, f.page).await?.1;
             page.bytes[f.offset..f.offset + f.range.len()].copy_from_slice(&data[f.range.clone()]);
             patched.push(page);
         }
         let whole = fragments.iter().zip(&header.crcs).filter(|(f, _)| f.is_whole_page());
-        let mut pages: SmallVec<[(u32, NewPage); 4]> =
-            whole.map(|(f, crc)| (f.page, NewPage::Data(*crc))).collect();
-        let mut pieces = SmallVec::<[(u32, &[u8]); 3]>::new();
-        if let (Some((first, _)), Some(f)) =
-            (pages.first(), fragments.iter().find(|f| f.is_whole_page()))
-        {
-            pieces.push((*first, &data[f.range.start..f.range.start + pages.len() * PAGE]));
-        }
-        for p in &patched {
-            pieces.push((p.page, &p.bytes));
-            pages.push(p.new_page());
-        }
-        let target = Self::target(at);
-        let loaded = self.rows_to_change(target, pages_of(at)).await?;
-        self.state().ensure_version(target, VersionRecord::default());
-        self.write_file(&guard, target, &loaded, &pieces).await?;
-        self.set_pages(&guard, index, target, &pages, &loaded);
-        Ok(())
+        let mut pages: SmallVec<[_; 4]> = whole
+            .map(|(f, crc)| (f.page, NewPage::Data { crc: *crc, bytes: &data[f.range.clone()] }))
+            .collect();
+        pages.extend(patched.iter().map(PatchedPage::new_page));
+        self.store_pages(guard, index, Self::target(at), &mut pages).await
     }
 
     /// Applies an admitted Zero. Whole pages become zero pages. A partial page is written like
     /// data, unless it already reads as zeros.
-    pub(crate) async fn zero(self: &Arc<Self>, index: u64, header: &ZeroHeader) -> Result<()> {
+    pub(crate) async fn zero(
+        self: &Arc<Self>,
+        guard: &WriteGuard<'_>,
+        index: u64,
+        header: &ZeroHeader,
+    ) -> Result<()> {
         let at = &header.at;
-        let guard = self.write_lock.lock().await;
         let target = Self::target(at);
         let first_whole = at.offset.div_ceil(PAGE_BYTES);
         let whole = first_whole..((at.offset + at.len) / PAGE_BYTES).max(first_whole);
         let mut patched = vec![];
-        let touched = pages_of(at);
-        for page in touched.clone().filter(|p| !whole.contains(p)) {
-            let (source, mut old) = self.old_page(&guard, index, at, page).await?;
+        for page in pages_of(at).filter(|p| !whole.contains(p)) {
+            let (source, mut old) = self.old_page(guard, at, page).await?;
             if !source.is_zero() {
                 let start = at.offset.max(page * PAGE_BYTES) - page * PAGE_BYTES;
                 let end = (at.offset + at.len).min((page + 1) * PAGE_BYTES) - page * PAGE_BYTES;
@@ -177,24 +164,11 @@ impl CopysetStore {
                 patched.push(old);
             }
         }
-        let masks = !whole.is_empty() && (header.masks || self.must_mask(at, target));
-        if patched.is_empty() && !masks {
-            return Ok(());
-        }
-        let loaded = self.rows_to_change(target, touched).await?;
-        self.state().ensure_version(target, VersionRecord::default());
-        let pieces: Vec<(u32, &[u8])> =
-            patched.iter().map(|p| (p.page, p.bytes.as_slice())).collect();
-        if !pieces.is_empty() {
-            self.write_file(&guard, target, &loaded, &pieces).await?;
-        }
-        let mut pages: Vec<(u32, NewPage)> = patched.iter().map(PatchedPage::new_page).collect();
-        if masks {
-            self.punch_data(&guard, target, whole.clone(), &loaded).await?;
+        let mut pages: Vec<_> = patched.iter().map(PatchedPage::new_page).collect();
+        if header.masks || self.must_mask(at, target) {
             pages.extend(whole.map(|p| (p, NewPage::Zero)));
         }
-        self.set_pages(&guard, index, target, &pages, &loaded);
-        Ok(())
+        self.store_pages(guard, index, target, &mut pages).await
     }
 
     /// Whether zero marks are needed because this version, an older one or a parent may hold data.
@@ -204,73 +178,26 @@ impl CopysetStore {
         has_chain || state.versions(target.at).iter().any(|v| v.seq <= at.seq)
     }
 
-    /// Frees the blocks of pages that hold data.
-    async fn punch_data(
-        &self,
-        guard: &WriteGuard<'_>,
-        target: VersionKey,
-        pages: Range<u32>,
-        loaded: &LoadedRows,
-    ) -> Result<()> {
-        let mut at = pages.start;
-        let mut holes: Vec<(Range<u32>, bool)> = vec![];
-        while at < pages.end {
-            let (row, first) = row_of(at);
-            let end = (first_page(row) + PAGES_PER_ROW).min(pages.end);
-            if let RowLookup::Row(known) = self.known_row(&self.state(), loaded, target.row(row)) {
-                let data = known.data().intersection(PageSet::range(first..first + (end - at)));
-                for (run, slot_b) in slot_runs(row, data.split(known.slot_b())) {
-                    match holes.last_mut() {
-                        Some((last, its)) if last.end == run.start && *its == slot_b => {
-                            last.end = run.end
-                        }
-                        _ => holes.push((run, slot_b)),
-                    }
-                }
-            }
-            at = end;
-        }
-        for (hole, slot_b) in holes {
-            self.punch(guard, target, hole, slot_b).await?;
-        }
-        Ok(())
-    }
-
-    /// Reads the page that a partial write changes, and verifies it by the recovery horizon rule.
+    /// Reads and verifies the page that a partial write changes.
     async fn old_page(
         self: &Arc<Self>,
         guard: &WriteGuard<'_>,
-        index: u64,
         at: &LayerHeader,
         page: u32,
     ) -> Result<(PageSource, PatchedPage)> {
         let read = self.read_pages_locked(guard, &self.write_view(at), page..page + 1).await?;
         let source = read.sources[0];
-        let is_replayed = read.may_be_newer(0)
-            && source.version() == Some(Self::target(at))
-            && index <= self.state().lenient_until;
-        let old = if is_replayed {
-            count(&self.process.counters.unverified_pages);
-            // An interrupted install may have written another replica's bytes here.
-            let is_fetched = self.state().recovery.installing;
-            PageState::Unverified(if is_fetched { PageOrigin::Fetched } else { PageOrigin::Local })
-        } else {
-            if !read.bad.is_empty() {
-                self.report_damage(&source, at.chunk.0, page);
-            }
-            read.state(0)
-        };
-        Ok((source, PatchedPage { page, bytes: read.bytes.to_vec(), old }))
+        let is_damaged = !read.bad.is_empty();
+        if is_damaged {
+            self.report_damage(&source, at.chunk.0, page);
+        }
+        Ok((source, PatchedPage { page, bytes: read.bytes.to_vec(), is_damaged }))
     }
 
-    /// Queues a page that failed verification for repair. Counts and logs it, unless it is merely
-    /// unverified: that is normal after a crash.
+    /// Queues a page that failed verification for repair. Counts and logs it.
     pub(crate) fn report_damage(&self, source: &PageSource, chunk: u32, page: u32) {
         if let Some(version) = source.version() {
             self.state().find(version.row(row_of(page).0));
-        }
-        if matches!(source, PageSource::Unverified { .. }) {
-            return;
         }
         count(&self.process.counters.corrupt_pages);
         let copyset = self.id.0;
@@ -312,50 +239,88 @@ impl CopysetStore {
         }
     }
 
-    /// Records the new page states. `loaded` must have been loaded under the same guard.
+    /// Gives pages of a version new content, all or none. The data goes to the write buffer.
+    pub(crate) async fn store_pages(
+        self: &Arc<Self>,
+        guard: &WriteGuard<'_>,
+        index: u64,
+        target: VersionKey,
+        pages: &mut [(u32, NewPage<'_>)],
+    ) -> Result<()> {
+        pages.sort_unstable_by_key(|(page, _)| *page);
+        let (Some(first), Some(last)) = (pages.first(), pages.last()) else { return Ok(()) };
+        let loaded = self.rows_to_change(target, first.0..last.0 + 1).await?;
+        let needed = pages.iter().filter(|(_, new)| matches!(new, NewPage::Data { .. })).count();
+        let mut replaced = 0;
+        for (row, in_row) in by_row(pages) {
+            let old = self.loaded_row(&loaded, target.row(row));
+            let mapped = old.map_or(PageSet::EMPTY, |row| row.mapped());
+            replaced += in_row.iter().filter(|(page, _)| mapped.contains(row_of(*page).1)).count();
+        }
+        let priority = if needed > replaced { Priority::Growth } else { Priority::Overwrite };
+        let pool = &self.process.pool;
+        let fresh = pool.allocate(BlockRequest { blocks: needed as u64, priority })?;
+        let states: SmallVec<[_; 4]> = {
+            let mut blocks = fresh.blocks();
+            let mut buffer = pool.buffer();
+            let mut store = |new| match new {
+                NewPage::Data { crc, bytes } => {
+                    let block = blocks.next().expect("one for each page");
+                    buffer.put(block, bytes);
+                    PageState::Data { crc, block }
+                }
+                NewPage::Zero => PageState::Zero,
+                NewPage::Damaged => PageState::Damaged,
+            };
+            pages.iter().map(|(page, new)| (*page, store(*new))).collect()
+        };
+        let mut state = self.state();
+        state.taken.extend(fresh.into_extents());
+        self.set_pages(guard, &mut state, index, target, &states, &loaded);
+        if needed < replaced {
+            state.want_checkpoint();
+        } else if needed > 0 {
+            state.scattered.insert(target.at, true);
+        }
+        Ok(())
+    }
+
+    /// Records the new page states and releases the old blocks. `loaded` must have been loaded
+    /// under the same guard.
+    #[expect(clippy::too_many_arguments, reason = "two of them are the locks")]
     pub(crate) fn set_pages(
         &self,
         _guard: &WriteGuard<'_>,
+        state: &mut CopysetState,
         index: u64,
         target: VersionKey,
-        pages: &[(u32, NewPage)],
+        pages: &[(u32, PageState)],
         loaded: &LoadedRows,
     ) {
-        let mut state = self.state();
-        for in_row in pages.chunk_by(|(a, _), (b, _)| row_of(*a).0 == row_of(*b).0) {
-            let key = target.row(row_of(in_row[0].0).0);
-            if !state.dirty_rows.contains_key(&key) {
+        let mut old_blocks = SmallVec::<[u64; 4]>::new();
+        for (row, in_row) in by_row(pages) {
+            let key = target.row(row);
+            let clean = || {
                 self.process.rows.lock().remove(&(self.id, key));
-            }
-            let clean = || loaded.get(&key).map(|(_, row)| Arc::clone(row)).unwrap_or_default();
-            let row = state.row_mut(key, index, clean);
-            let shape = (row.data(), row.zero());
-            for (page, new) in in_row {
-                let page = row_of(*page).1;
-                match new {
-                    NewPage::Data(crc) => row.set_data(page, *crc),
-                    NewPage::Zero => row.set_zero(page),
-                    NewPage::Damaged => row.set_damaged(page),
-                    NewPage::Unverified(origin) => row.set_unverified(page, *origin),
-                    NewPage::Released => row.release(page),
-                    NewPage::Shadow { crc, slot_b, replayed } => {
-                        row.set_shadow(page, *crc, *slot_b, *replayed)
-                    }
+                loaded.get(&key).map(|(_, row)| Arc::clone(row)).unwrap_or_default()
+            };
+            state.change_row(key, clean, |row: &mut Row| {
+                row.changed_by(index);
+                for (page, new) in in_row {
+                    old_blocks.extend(row.set(row_of(*page).1, *new));
                 }
-            }
-            let needs_repair = row.needs_repair();
-            if (row.data(), row.zero()) != shape {
-                state.note_reshaped(target);
-            }
-            if needs_repair {
-                state.find(key);
-            }
+            });
             state.record_digest(key, index);
         }
-        self.recount(&mut state);
+        let released = old_blocks.iter().map(|block| *block..block + 1);
+        if sim::injected(InjectedBug::EarlyBlockReuse) {
+            self.process.pool.allocator().free(&released.clone().collect());
+        }
+        released.for_each(|extent| state.release(extent));
+        self.recount(state);
     }
 
-    /// Whether a Write would allocate blocks because the target version lacks data for some page.
+    /// Whether a Write would take more space because the target version lacks data for some page.
     /// If so, do not propose it. This may block on a metadata read, so call it only when
     /// [`CopysetStore::space_state`] forbids allocating.
     #[must_use]
@@ -367,7 +332,7 @@ impl CopysetStore {
     }
 
     /// The pages of a row that hold data. This may block on a metadata read.
-    pub(crate) fn pages_with_data(&self, key: RowKey) -> PageSet {
+    fn pages_with_data(&self, key: RowKey) -> PageSet {
         let known = self.known_row(&self.state(), &LoadedRows::new(), key);
         match known {
             RowLookup::Absent => PageSet::EMPTY,
@@ -383,6 +348,7 @@ impl CopysetStore {
     /// Applies an admitted CopyUp entry. Returns [`ChunkStoreError::Entry`] on a checksum mismatch.
     pub(crate) async fn copy_up(
         self: &Arc<Self>,
+        guard: &WriteGuard<'_>,
         index: u64,
         header: &CopyUpHeader,
         data: &[u8],
@@ -390,7 +356,6 @@ impl CopysetStore {
         if !header.pages.matches(data) {
             return Err(ChunkStoreError::Entry { index });
         }
-        let guard = self.write_lock.lock().await;
         let target = VersionKey::new(header.layer, header.chunk, BASE_SEQ);
         let row = header.pages.row;
         let first = first_page(header.pages.row);
@@ -402,21 +367,12 @@ impl CopysetStore {
             .zip(data.chunks_exact(PAGE))
             .zip(&header.pages.crcs);
         let mut pages = vec![];
-        let mut pieces = vec![];
         for ((page, bytes), crc) in carried.filter(|((page, _), _)| !held.contains(*page)) {
-            pages.push((first + page, NewPage::Data(*crc)));
-            pieces.push((first + page, bytes));
+            pages.push((first + page, NewPage::Data { crc: *crc, bytes }));
         }
         let zero = PageSet::decode(&header.pages.zero).minus(held);
         pages.extend(zero.iter().map(|page| (first + page, NewPage::Zero)));
-        if pages.is_empty() {
-            return Ok(());
-        }
-        self.state().ensure_version(target, VersionRecord::default());
-        if !pieces.is_empty() {
-            self.write_file(&guard, target, &loaded, &pieces).await?;
-        }
-        self.set_pages(&guard, index, target, &pages, &loaded);
+        self.store_pages(guard, index, target, &mut pages).await?;
         self.process.counters.copied_up_pages.fetch_add(pages.len() as u64, Ordering::Relaxed);
         Ok(())
     }

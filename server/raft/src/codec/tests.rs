@@ -94,8 +94,6 @@ impl WalBypass for UniformCommands {
         (command.len() > 5).then(|| crc32c_append(before, &vec![command[0]; command.len()]))
     }
 
-    fn opened(&self, _: u64) {}
-
     fn expect(&self, _: LogPos, _: &Bytes) -> bool {
         false
     }

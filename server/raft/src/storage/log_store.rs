@@ -122,7 +122,6 @@ impl LogStore {
 
     /// Enables the WAL bypass for large commands. Call this before using the log.
     pub(crate) fn bypass_with(&mut self, bypass: Arc<dyn WalBypass>) {
-        bypass.opened(self.wal.group(self.group).last.map_or(0, |last| last.index));
         self.writer = Some(BypassWriter::new(bypass));
     }
 

@@ -8,8 +8,9 @@
 
 use crate::net::{self, Host, Net};
 use anyhow::{Context, Result, ensure};
+use ogee_chunkserver::store::{BLOCKS_FOLDER, check};
 use ogee_common::sim;
-use ogee_disk::{FaultPlan, MemStore, SimulatedDisk};
+use ogee_disk::{DataDir, FaultPlan, MemStore, SimulatedDisk};
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::pin::Pin;
@@ -178,6 +179,21 @@ impl Hosts {
         inside(wire, &disk, || drop(running));
         // Failures were of that run.
         machine.disk.faults.clear();
+        self.check_chunk_store(host)
+    }
+
+    /// Runs the offline check on the disk of a host that is down, if it is a chunkserver's.
+    fn check_chunk_store(&mut self, host: Host) -> Result<()> {
+        let folder = folder(&self.root, host);
+        if !folder.join(BLOCKS_FOLDER).exists() {
+            return Ok(());
+        }
+        let dir = DataDir::open(&folder)?;
+        let report = check::check(&*self.machine(host)?.disk.meta, Some(&dir), |_, _| ())?;
+        ensure!(
+            report.is_consistent() && !report.bitmap_is_stale && report.bad_pages == 0,
+            "the chunk store of host {host} fails its check: {report:?}"
+        );
         Ok(())
     }
 
@@ -193,7 +209,7 @@ impl Hosts {
         machine.disk.faults.power_cut(survive).context("cut the power")?;
         machine.disk.faults = new_plan();
         machine.disk.meta.power_cut(survive(machine.disk.meta.deferred()));
-        Ok(())
+        self.check_chunk_store(host)
     }
 
     /// A millisecond passes.

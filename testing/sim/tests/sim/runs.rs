@@ -25,10 +25,11 @@ const SEEDS: u64 = 200;
 const FAULT_SEEDS: u64 = 10;
 const DISASTER_SEEDS: u64 = 3;
 /// The injected bugs: name, and the profile in which they are looked for.
-const BUGS: [(&str, InjectedBug, Profile); 12] = [
+const BUGS: [(&str, InjectedBug, Profile); 13] = [
     ("ack-before-flush", InjectedBug::AckBeforeFlush, Profile::Faults),
     ("skip-fence", InjectedBug::SkipFence, Profile::Faults),
     ("forget-row", InjectedBug::ForgetRow, Profile::Faults),
+    ("early-block-reuse", InjectedBug::EarlyBlockReuse, Profile::Faults),
     ("ignore-lease", InjectedBug::IgnoreLease, Profile::Faults),
     ("stale-vote", InjectedBug::StaleVote, Profile::Faults),
     ("unflushed-copy", InjectedBug::UnflushedCopy, Profile::Faults),

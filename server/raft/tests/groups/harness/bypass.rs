@@ -24,15 +24,12 @@ impl FileBypass {
 }
 
 impl WalBypass for FileBypass {
-    fn opened(&self, _log_end: u64) {
-        std::fs::create_dir_all(&self.dir).expect("a folder");
-    }
-
     fn expect(&self, _pos: LogPos, command: &Bytes) -> bool {
         command.len() > 1000
     }
 
     fn write_data(&self, commands: Vec<(LogPos, Bytes)>) -> BoxFuture<'_, Vec<Option<Bytes>>> {
+        std::fs::create_dir_all(&self.dir).expect("a folder");
         Box::pin(async move {
             let mut bypass_paused = self.watched.bypass_paused.subscribe();
             // An error cannot be: the sender lives in `watched`.

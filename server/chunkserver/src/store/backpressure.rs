@@ -1,0 +1,106 @@
+//! Where a copyset waits: for free blocks, for room in the write buffer, and for a full disk.
+//!
+//! A committed entry cannot be refused. So the leader does not propose new data while
+//! [`CopysetStore::space_state`] is `Full`. If an entry still finds no room, its copyset stalls,
+//! keeps serving reads, and resumes by itself. Invariant: nobody waits here with the write lock,
+//! so that checkpoints can free blocks meanwhile.
+
+use super::block_pool::BlockRequest;
+use super::copyset_store::CopysetStore;
+use super::error::{ChunkStoreError, ChunkStoreErrorKind, Result};
+use ogee_common::limits::WRITEBACK_LAG_MAX;
+use std::cmp::Reverse;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
+
+/// Counts a task as stalled while it lives.
+struct StallGuard<'a>(&'a AtomicUsize);
+
+impl<'a> StallGuard<'a> {
+    fn new(stalled: &'a AtomicUsize) -> Self {
+        stalled.fetch_add(1, Ordering::Relaxed);
+        Self(stalled)
+    }
+}
+
+impl Drop for StallGuard<'_> {
+    fn drop(&mut self) {
+        self.0.fetch_sub(1, Ordering::Relaxed);
+    }
+}
+
+impl CopysetStore {
+    /// Whether an entry or a checkpoint waits for a full disk.
+    pub fn is_stalled(&self) -> bool {
+        self.stalled.load(Ordering::Relaxed) > 0
+    }
+
+    /// Makes all that waits for a full disk fail, now and later, so that the replica can close.
+    pub fn stop_waiting(&self) {
+        self.is_closing.store(true, Ordering::Relaxed);
+    }
+
+    /// Repeats `attempt`, with pauses, for as long as it finds the disk full.
+    pub(crate) async fn retry_when_full<F: Future<Output = Result<()>>>(
+        &self,
+        attempt: impl Fn() -> F,
+    ) -> Result<()> {
+        let mut stall = None;
+        loop {
+            match attempt().await {
+                Err(full) if full.kind() == ChunkStoreErrorKind::NoSpace => {
+                    if self.is_closing.load(Ordering::Relaxed) {
+                        return Err(ChunkStoreError::Stopped);
+                    }
+                    stall.get_or_insert_with(|| StallGuard::new(&self.stalled));
+                    self.process.pause_for_space(&full).await;
+                }
+                other => return other,
+            }
+        }
+    }
+
+    /// Waits until the pool could grant a request. Another copyset may still be quicker.
+    pub(crate) async fn wait_for_blocks(&self, request: BlockRequest) -> Result<()> {
+        self.retry_when_full(|| self.make_room(request)).await
+    }
+
+    /// Tries each source of blocks once, the cheapest first.
+    async fn make_room(&self, request: BlockRequest) -> Result<()> {
+        let process = &self.process;
+        process.on_pool(|pool| pool.top_up().and(pool.write_back())).await?;
+        let mut holders = process.open_copysets();
+        holders.retain(|store| store.fault().is_none() && store.state().frees_blocks());
+        holders.sort_by_cached_key(|store| Reverse(store.state().released_blocks()));
+        for store in holders {
+            if process.pool.can_grant(request) {
+                return Ok(());
+            }
+            // An error has stopped that replica.
+            let _ = store.checkpoint().await;
+        }
+        process.on_pool(move |pool| pool.grow_for(request)).await?;
+        process.pool.can_grant(request).then_some(()).ok_or(ChunkStoreError::NoBlocks(request))
+    }
+
+    /// Starts a write-back when it is due, and waits for it if the disk has fallen far behind.
+    pub(crate) async fn limit_buffer(&self) -> Result<()> {
+        let process = &self.process;
+        let waiting = process.pool.buffer().waiting_bytes();
+        if waiting < process.tuning.writeback_bytes {
+            return Ok(());
+        }
+        if waiting / WRITEBACK_LAG_MAX >= process.tuning.writeback_bytes {
+            return self.retry_when_full(|| process.on_pool(|pool| pool.write_back())).await;
+        }
+        if !process.is_writing_back.swap(true, Ordering::Relaxed) {
+            let process = Arc::clone(process);
+            tokio::spawn(async move {
+                // A failed disk is noted. On a full one the pages stay buffered.
+                let _ = process.on_pool(|pool| pool.write_back().and(pool.top_up())).await;
+                process.is_writing_back.store(false, Ordering::Relaxed);
+            });
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,371 @@
+//! [`BlockPool`]: the data blocks of a chunkserver, shared by all its copysets. It grows into the
+//! file system and shrinks again, slab by slab.
+//!
+//! An overwrite needs a free block, and gives its old one back only at a checkpoint. So the pool
+//! keeps a *headroom* of free blocks, and does not count it as free space. [`Priority`] says who may
+//! use it. Invariant: new data never takes the last quarter, so overwrites can always go on.
+
+use super::allocator::Allocator;
+use super::block_files::BlockFiles;
+use super::error::{ChunkStoreError, ChunkStoreErrorKind, Result};
+use super::extent::{BLOCK_BYTES, BlockSet, Extent, SLAB_BLOCKS, SLAB_BYTES};
+use super::index;
+use super::key::TABLE_SLAB;
+use super::tuning::StoreTuning;
+use super::write_buffer::{PageBatch, WriteBuffer};
+use ogee_common::limits::BULK_RESERVE_FACTOR;
+use ogee_disk::{Batch, DataDir, DiskUsage, Durability, MetaStore};
+use parking_lot::{Mutex, MutexGuard};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+
+/// The index of scattered pages takes up to one byte for this many bytes of blocks: 10 bytes for a
+/// page, and as much again until RocksDB has compacted it.
+const BYTES_PER_INDEX_BYTE: u64 = 200;
+/// Upper limit of [`FileSystemFloor::Metadata`].
+const METADATA_FLOOR_BYTES_MAX: u64 = 256 << 20;
+
+/// How much of the headroom a request may take.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Priority {
+    /// None: the caller can do without the blocks.
+    Optional,
+    /// Three quarters: new data that cannot be refused any more.
+    Growth,
+    /// All: the next checkpoint frees at least as many blocks.
+    Overwrite,
+}
+
+/// A request for data blocks.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct BlockRequest {
+    /// How many.
+    pub blocks: u64,
+    /// How urgent it is.
+    pub priority: Priority,
+}
+
+/// The data blocks of a chunkserver, in bytes. The three add up to the size of its slabs.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct BlockUsage {
+    /// In use by pages and by the log's references.
+    pub used_bytes: u64,
+    /// Free after the next checkpoints.
+    pub released_bytes: u64,
+    /// Free now, including the headroom.
+    pub free_bytes: u64,
+}
+
+/// How much free space a growing pool leaves in the file system.
+#[derive(Debug, Clone, Copy)]
+enum FileSystemFloor {
+    /// What the log and the metadata store need to go on.
+    Metadata,
+    /// The reserve, and room for the index to grow.
+    Reserve,
+    /// So much that nobody misses the space.
+    Plenty,
+}
+
+/// Blocks that nothing refers to yet. Dropping this frees them.
+pub(crate) struct Allocation {
+    pool: Arc<BlockPool>,
+    extents: Vec<Extent>,
+}
+
+impl Allocation {
+    pub(crate) fn extents(&self) -> &[Extent] {
+        &self.extents
+    }
+
+    pub(crate) fn blocks(&self) -> impl Iterator<Item = u64> {
+        self.extents.iter().cloned().flatten()
+    }
+
+    /// Makes the caller responsible for freeing the blocks.
+    pub(crate) fn into_extents(mut self) -> Vec<Extent> {
+        std::mem::take(&mut self.extents)
+    }
+}
+
+impl Drop for Allocation {
+    fn drop(&mut self) {
+        if !self.extents.is_empty() {
+            self.pool.buffer().abandon(std::mem::take(&mut self.extents));
+        }
+    }
+}
+
+pub(crate) struct BlockPool {
+    dir: DataDir,
+    meta: Arc<dyn MetaStore>,
+    pub(crate) files: BlockFiles,
+    allocator: Mutex<Allocator>,
+    buffer: Mutex<WriteBuffer>,
+    /// Held by the running write-back.
+    writing: Mutex<()>,
+    /// Held while slabs are added or removed.
+    resizing: Mutex<()>,
+    headroom_blocks: u64,
+    reserve_bytes: u64,
+    /// The file system refused the last slab, although it shows free space: a quota does that.
+    is_refused: AtomicBool,
+    /// Blocks that the next checkpoints will free.
+    pub(crate) released_blocks: AtomicU64,
+    /// The size of the metadata store when it was last measured.
+    pub(crate) index_bytes: AtomicU64,
+}
+
+impl BlockPool {
+    /// Opens the pool with the blocks of the last checkpoints in use. Blocks.
+    pub(crate) fn open(
+        dir: DataDir,
+        meta: Arc<dyn MetaStore>,
+        tuning: &StoreTuning,
+        stored: &BlockSet,
+    ) -> Result<Self> {
+        let mut allocator = Allocator::default();
+        index::scan(&*meta, TABLE_SLAB, &[], |(key, _)| {
+            allocator.add_slab(index::slab_number(&key)?);
+            Ok(())
+        })?;
+        allocator.claim(stored);
+        Ok(Self {
+            files: BlockFiles::open(dir.clone())?,
+            index_bytes: dir.taken_bytes("meta")?.into(),
+            dir,
+            meta,
+            allocator: Mutex::new(allocator),
+            buffer: Mutex::default(),
+            writing: Mutex::default(),
+            resizing: Mutex::default(),
+            headroom_blocks: tuning.headroom_bytes / BLOCK_BYTES,
+            reserve_bytes: tuning.space_reserve_bytes,
+            is_refused: false.into(),
+            released_blocks: 0.into(),
+        })
+    }
+
+    /// Makes the files agree with the list of slabs, which a crash may have left ahead of them or
+    /// behind. All blocks that hold data must have been claimed. Blocks.
+    pub(crate) fn recover(&self) -> Result<()> {
+        let slabs: Vec<_> = self.allocator().slabs().collect();
+        for (slab, _) in slabs.iter().filter(|(_, is_empty)| !is_empty) {
+            self.files.require(*slab)?;
+        }
+        let mut next = 0;
+        for (slab, is_empty) in slabs {
+            if next < slab {
+                unless_full(self.files.punch(&(next..slab)))?;
+            }
+            // A full XFS refuses this even if the file has the space already.
+            if is_empty && !unless_full(self.files.reserve(slab))? {
+                self.files.require(slab)?;
+            }
+            next = slab + 1;
+        }
+        unless_full(self.files.punch(&(next..u64::MAX)))?;
+        self.top_up()
+    }
+
+    pub(crate) fn allocator(&self) -> MutexGuard<'_, Allocator> {
+        self.allocator.lock()
+    }
+
+    pub(crate) fn buffer(&self) -> MutexGuard<'_, WriteBuffer> {
+        self.buffer.lock()
+    }
+
+    /// How many free blocks there must be to grant a request.
+    const fn needed_for(&self, request: BlockRequest) -> u64 {
+        request.blocks
+            + match request.priority {
+                Priority::Optional => self.headroom_blocks,
+                Priority::Growth => self.headroom_blocks / 4,
+                Priority::Overwrite => 0,
+            }
+    }
+
+    pub(crate) fn can_grant(&self, request: BlockRequest) -> bool {
+        self.allocator().free_blocks() >= self.needed_for(request)
+    }
+
+    /// Takes blocks without waiting, or fails with [`ChunkStoreError::NoBlocks`].
+    pub(crate) fn allocate(self: &Arc<Self>, request: BlockRequest) -> Result<Allocation> {
+        let mut allocator = self.allocator();
+        let is_granted = allocator.free_blocks() >= self.needed_for(request);
+        let extents = is_granted.then(|| allocator.allocate(request.blocks)).flatten();
+        let extents = extents.ok_or(ChunkStoreError::NoBlocks(request))?;
+        Ok(Allocation { pool: Arc::clone(self), extents })
+    }
+
+    /// Takes consecutive blocks outside the headroom, from a new slab if need be. Blocks.
+    pub(crate) fn allocate_run(self: &Arc<Self>, blocks: u64) -> Result<Option<Allocation>> {
+        let needed = self.needed_for(BlockRequest { blocks, priority: Priority::Optional });
+        self.grow_while(FileSystemFloor::Reserve, |now| {
+            now.empty_slabs() == 0 || now.free_blocks() < needed
+        })?;
+        let mut allocator = self.allocator();
+        let run = (allocator.free_blocks() >= needed).then(|| allocator.allocate_run(blocks));
+        Ok(run.flatten().map(|run| Allocation { pool: Arc::clone(self), extents: vec![run] }))
+    }
+
+    /// Moves all buffered pages to the files. After a failure they stay buffered. Blocks.
+    pub(crate) fn write_back(&self) -> Result<()> {
+        let _exclusive = self.writing.lock();
+        let unfinished = self.buffer().unfinished();
+        if let Some(batch) = unfinished {
+            self.write_pages(&batch)?;
+        }
+        let batch = self.buffer().begin_writeback();
+        self.write_pages(&batch)
+    }
+
+    fn write_pages(&self, batch: &PageBatch) -> Result<()> {
+        let runs = batch.runs();
+        for (first, bytes) in &runs {
+            self.files.write(*first, bytes)?;
+        }
+        self.buffer().end_writeback();
+        let abandoned = batch.abandoned.iter().cloned().collect();
+        self.allocator().free(&abandoned);
+        if runs.is_empty() { Ok(()) } else { self.files.start_writeback() }
+    }
+
+    /// Adds slabs ahead of need, as far as the file system has room. Blocks if it adds one.
+    pub(crate) fn top_up(&self) -> Result<()> {
+        let headroom = self.headroom_blocks;
+        self.grow_while(FileSystemFloor::Reserve, |now| now.free_blocks() < 2 * headroom)?;
+        self.grow_while(FileSystemFloor::Metadata, |now| {
+            now.free_blocks() + self.released_blocks.load(Ordering::Relaxed) < headroom
+        })?;
+        // A run of pages costs a tenth of as many single ones. So while space is cheap, leave the
+        // gaps in old slabs to widen, until half of the pool is free.
+        self.grow_while(FileSystemFloor::Plenty, |now| {
+            now.empty_slabs() * SLAB_BLOCKS < headroom && now.free_blocks() < now.used_blocks()
+        })
+    }
+
+    /// Grows into the reserve for a request that cannot be refused. Blocks.
+    pub(crate) fn grow_for(&self, request: BlockRequest) -> Result<()> {
+        let needed = self.needed_for(request);
+        self.grow_while(FileSystemFloor::Metadata, |now| now.free_blocks() < needed)
+    }
+
+    fn grow_while(
+        &self,
+        floor: FileSystemFloor,
+        is_short: impl Fn(&Allocator) -> bool,
+    ) -> Result<()> {
+        while is_short(&self.allocator()) {
+            let _exclusive = self.resizing.lock();
+            let disk = self.dir.usage()?;
+            let has_room = disk.free_bytes.saturating_sub(self.floor(floor, disk)) >= SLAB_BYTES;
+            if !has_room || !is_short(&self.allocator()) {
+                break;
+            }
+            let slab = self.allocator().next_slab();
+            let is_reserved = unless_full(self.files.reserve(slab))?;
+            self.is_refused.store(!is_reserved, Ordering::Relaxed);
+            if !is_reserved {
+                // The file system may have granted a part.
+                unless_full(self.files.punch(&(slab..slab + 1)))?;
+                break;
+            }
+            // If this record is lost, the next start gives the slab back unless it is in use.
+            let mut batch = Batch::new();
+            batch.put(TABLE_SLAB, &slab.to_be_bytes(), &[]);
+            unless_full(self.meta.write(batch, Durability::Deferred).map_err(Into::into))?;
+            self.allocator().add_slab(slab);
+        }
+        Ok(())
+    }
+
+    /// Empty slabs that [`BlockPool::top_up`] would not take again.
+    pub(crate) fn surplus_slabs(&self) -> u64 {
+        let kept = (2 * self.headroom_blocks).div_ceil(SLAB_BLOCKS);
+        self.allocator().empty_slabs().saturating_sub(kept)
+    }
+
+    /// Gives up to `slabs_max` empty slabs back to the file system, but not the headroom. Blocks.
+    pub(crate) fn shrink(&self, slabs_max: u64) -> Result<()> {
+        for _ in 0..slabs_max {
+            let _exclusive = self.resizing.lock();
+            let mut allocator = self.allocator();
+            let can_spare = allocator.free_blocks() >= self.headroom_blocks + SLAB_BLOCKS;
+            let Some(slab) = can_spare.then(|| allocator.remove_empty_slab()).flatten() else {
+                break;
+            };
+            drop(allocator);
+            if !unless_full(self.files.punch(&(slab..slab + 1)))? {
+                self.allocator().add_slab(slab);
+                break;
+            }
+            self.is_refused.store(false, Ordering::Relaxed);
+            let mut batch = Batch::new();
+            batch.delete(TABLE_SLAB, &slab.to_be_bytes());
+            unless_full(self.meta.write(batch, Durability::Deferred).map_err(Into::into))?;
+        }
+        Ok(())
+    }
+
+    /// How many slabs the file system lacks of its reserve.
+    pub(crate) fn reserve_deficit_slabs(&self) -> Result<u64> {
+        let disk = self.dir.usage()?;
+        let floor = self.floor(FileSystemFloor::Reserve, disk);
+        Ok(floor.saturating_sub(disk.free_bytes).div_ceil(SLAB_BYTES))
+    }
+
+    fn floor(&self, floor: FileSystemFloor, disk: DiskUsage) -> u64 {
+        let reserve = self.reserve_bytes;
+        match floor {
+            FileSystemFloor::Metadata => (reserve / 2).min(METADATA_FLOOR_BYTES_MAX),
+            FileSystemFloor::Reserve => reserve.saturating_add(self.index_growth_bytes()),
+            FileSystemFloor::Plenty => {
+                reserve.saturating_mul(BULK_RESERVE_FACTOR).saturating_add(disk.total_bytes / 16)
+            }
+        }
+    }
+
+    /// How much the index may still grow by overwrites alone.
+    fn index_growth_bytes(&self) -> u64 {
+        let usage = self.usage();
+        let all = usage.used_bytes + usage.released_bytes + usage.free_bytes;
+        (all / BYTES_PER_INDEX_BYTE).saturating_sub(self.index_bytes.load(Ordering::Relaxed))
+    }
+
+    pub(crate) fn usage(&self) -> BlockUsage {
+        let allocator = self.allocator();
+        let released = self.released_blocks.load(Ordering::Relaxed).min(allocator.used_blocks());
+        BlockUsage {
+            used_bytes: (allocator.used_blocks() - released) * BLOCK_BYTES,
+            released_bytes: released * BLOCK_BYTES,
+            free_bytes: allocator.free_blocks() * BLOCK_BYTES,
+        }
+    }
+
+    /// The size of the file system, and the space for new data in it and in the pool together.
+    pub(crate) fn disk_usage(&self) -> Result<DiskUsage> {
+        let disk = self.dir.usage()?;
+        // Free blocks are no use if their index has no room.
+        if disk.free_bytes < self.floor(FileSystemFloor::Metadata, disk) / 2 {
+            return Ok(disk);
+        }
+        let usage = self.usage();
+        let outside = match self.is_refused.load(Ordering::Relaxed) {
+            true => disk.free_bytes.min(self.reserve_bytes),
+            false => disk.free_bytes,
+        };
+        let kept = self.headroom_blocks * BLOCK_BYTES + self.index_growth_bytes();
+        let free_bytes = (outside + usage.free_bytes + usage.released_bytes).saturating_sub(kept);
+        Ok(DiskUsage { free_bytes, ..disk })
+    }
+}
+
+/// Whether an operation that may be left out on a full disk has succeeded.
+pub(crate) fn unless_full(result: Result<()>) -> Result<bool> {
+    match result {
+        Err(error) if error.kind() == ChunkStoreErrorKind::NoSpace => Ok(false),
+        other => other.map(|()| true),
+    }
+}

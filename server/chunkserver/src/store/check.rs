@@ -1,0 +1,93 @@
+//! The offline check: compares the index of a stopped chunkserver with its allocation bitmap and
+//! its data blocks. It sees the last checkpoints, which no crash may have changed.
+
+use super::block_files::BlockFiles;
+use super::error::Result;
+use super::extent::BlockSet;
+use super::index;
+use super::row::PageState;
+use ogee_common::checksum::{PAGE, crc32c};
+use ogee_disk::{DataDir, MetaStore};
+use serde::Serialize;
+
+/// What [`check`] found. A data block has 4 KiB.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize)]
+pub struct CheckReport {
+    /// Blocks that the index refers to.
+    pub used_blocks: u64,
+    /// Blocks that are allocated although nothing refers to them.
+    pub leaked_blocks: u64,
+    /// References to a block that another page uses too.
+    pub doubly_used_blocks: u64,
+    /// Blocks that count as free although the index refers to them.
+    pub unallocated_blocks: u64,
+    /// Records of the index that are damaged or missing.
+    pub damaged_records: u64,
+    /// Pages whose block is unreadable or fails its checksum; 0 if the data was not read.
+    pub bad_pages: u64,
+    /// Pages that the index marks as waiting for a repair. They have no block.
+    pub marked_pages: u64,
+    /// The next start rebuilds the bitmap anyway, so it was not compared.
+    pub bitmap_is_stale: bool,
+}
+
+impl CheckReport {
+    /// Whether the index is readable and each allocated block has exactly one user.
+    pub const fn is_consistent(&self) -> bool {
+        self.leaked_blocks == 0
+            && self.doubly_used_blocks == 0
+            && self.unallocated_blocks == 0
+            && self.damaged_records == 0
+    }
+}
+
+/// Checks a store that nobody uses, and with `data` also reads every page. Calls `progress` with
+/// the blocks done and their total (0 if unknown). Blocks. Fails only if the metadata store or the
+/// folder cannot be read.
+pub fn check(
+    meta: &dyn MetaStore,
+    data: Option<&DataDir>,
+    mut progress: impl FnMut(u64, u64),
+) -> Result<CheckReport> {
+    let files = data.cloned().map(BlockFiles::open).transpose()?;
+    let bitmap = index::read_bitmap(meta)?;
+    let total = bitmap.as_ref().map_or(0, BlockSet::count);
+    let mut report = CheckReport { bitmap_is_stale: bitmap.is_none(), ..CheckReport::default() };
+    let mut used = BlockSet::default();
+    report.damaged_records = index::visit_rows(meta, None, |_, _, row| {
+        for page in row.data().iter() {
+            let PageState::Data { crc, block } = row.page(page) else {
+                report.marked_pages += 1;
+                continue;
+            };
+            if used.contains(block) {
+                report.doubly_used_blocks += 1;
+            } else {
+                report.used_blocks += 1;
+                used.insert(block..block + 1);
+            }
+            if files.as_ref().is_some_and(|files| crc_of(files, block) != Some(crc)) {
+                report.bad_pages += 1;
+            }
+        }
+        progress(report.used_blocks, total);
+    })?;
+    if let Some(bitmap) = bitmap {
+        report.leaked_blocks = bitmap.minus(&used).count();
+        report.unallocated_blocks = used.minus(&bitmap).count();
+    }
+    Ok(report)
+}
+
+/// Rebuilds the allocation bitmap of a store that nobody uses. That mends leaked and unallocated
+/// blocks, and touches no data. Blocks.
+pub fn rebuild_bitmap(meta: &dyn MetaStore) -> Result<()> {
+    index::rebuild_bitmap(meta).map(drop)
+}
+
+fn crc_of(files: &BlockFiles, block: u64) -> Option<u32> {
+    let (file, offset) = files.locate(block).ok()?;
+    let mut page = [0; PAGE];
+    file.read_at(&mut page, offset).ok()?;
+    Some(crc32c(&page))
+}

@@ -1,0 +1,198 @@
+//! The index and the allocation bitmap as the metadata store holds them. Every function that takes
+//! the store blocks. Byte tables: `docs/internals/formats/chunkserver.md`.
+//!
+//! Invariant: the bitmap has exactly the blocks that the stored rows refer to, because both change
+//! in one batch. Only the removal of an unreadable row breaks that. Its batch then asks the next
+//! start to rebuild the bitmap from the rows.
+
+use super::error::{ChunkStoreError, ChunkStoreErrorKind, Result};
+use super::extent::{BlockSet, SlabBits};
+use super::key::{
+    KIND_APPLIED, RowKey, TABLE_BITMAP, TABLE_COPYSET, TABLE_ROW, TABLE_VERSION, VersionKey,
+    copyset_key,
+};
+use super::record::{FORMAT, VersionRecord, decode_applied, seal, unseal};
+use super::row::{Row, RowForm};
+use super::state::rows_of;
+use ogee_common::id::CopysetId;
+use ogee_disk::{Batch, Durability, KeyValue, MetaStore, Table};
+use ogee_raft::api::Applied;
+use std::collections::BTreeSet;
+use std::ops::Bound;
+
+/// Records per scan.
+const SCAN_RECORDS: usize = 4096;
+/// In [`TABLE_BITMAP`]: the bitmap may have blocks that no row refers to.
+const REBUILD_KEY: &[u8] = b"rebuild";
+
+/// Visits the records whose keys start with `prefix`, in order.
+pub(crate) fn scan(
+    meta: &dyn MetaStore,
+    table: Table,
+    prefix: &[u8],
+    mut visit: impl FnMut(KeyValue) -> Result<()>,
+) -> Result<()> {
+    let end = ogee_disk::meta::prefix_end(prefix);
+    let mut from = Bound::Included(prefix.to_vec());
+    loop {
+        let start = from.as_ref().map(Vec::as_slice);
+        let records = meta.scan(table, start, end.as_deref(), SCAN_RECORDS)?;
+        let Some((last, _)) = records.last() else { return Ok(()) };
+        from = Bound::Excluded(last.clone());
+        records.into_iter().try_for_each(&mut visit)?;
+    }
+}
+
+/// Turns a damaged record into `None`. Errors of the metadata store itself remain.
+pub(crate) fn unless_damaged<T>(result: Result<T>) -> Result<Option<T>> {
+    match result {
+        Err(error) if error.kind() == ChunkStoreErrorKind::Corrupt => Ok(None),
+        other => other.map(Some),
+    }
+}
+
+pub(crate) fn read_applied(meta: &dyn MetaStore, copyset: CopysetId) -> Result<Applied> {
+    let key = copyset_key(copyset, KIND_APPLIED);
+    let record = meta.get(TABLE_COPYSET, &key)?;
+    record.map_or(Ok(Applied::default()), |record| decode_applied(&key, &record))
+}
+
+/// The log index of a copyset's last checkpoint, or 0. It is `u64::MAX` if the record is damaged,
+/// because that replica will never replay anything.
+pub fn checkpoint_index(meta: &dyn MetaStore, copyset: CopysetId) -> Result<u64> {
+    let applied = unless_damaged(read_applied(meta, copyset))?;
+    Ok(applied.map_or(u64::MAX, |applied| applied.pos.map_or(0, |pos| pos.index)))
+}
+
+/// Reads a row with its patch. That takes two steps, so the result is void if a checkpoint wrote
+/// the row meanwhile.
+pub fn read_row(meta: &dyn MetaStore, copyset: CopysetId, key: RowKey) -> Result<Option<Row>> {
+    let row_key = key.encode(copyset);
+    let Some(record) = meta.get(TABLE_ROW, &row_key)? else { return Ok(None) };
+    let mut row = Row::decode(&row_key, &record)?;
+    let patch_key = key.encode_patch(copyset);
+    if row.takes_patches()
+        && let Some(patch) = meta.get(TABLE_ROW, &patch_key)?
+    {
+        row.apply_patch(&Row::decode(&patch_key, &patch)?);
+    }
+    Ok(Some(row))
+}
+
+pub(crate) fn put_row(
+    batch: &mut Batch,
+    copyset: CopysetId,
+    key: RowKey,
+    row: &Row,
+    form: RowForm,
+) {
+    match form {
+        RowForm::Patch => {
+            let key = key.encode_patch(copyset);
+            batch.put(TABLE_ROW, &key, &row.patch().encode(&key));
+        }
+        RowForm::Whole { replaces_patch } => {
+            if replaces_patch {
+                batch.delete(TABLE_ROW, &key.encode_patch(copyset));
+            }
+            let key = key.encode(copyset);
+            batch.put(TABLE_ROW, &key, &row.encode(&key));
+        }
+    }
+}
+
+/// Visits the stored rows of one copyset or of all, which must not change meanwhile. Returns how
+/// many records were damaged or missing.
+pub fn visit_rows(
+    meta: &dyn MetaStore,
+    only: Option<CopysetId>,
+    mut visit: impl FnMut(CopysetId, RowKey, &Row),
+) -> Result<u64> {
+    let mut damaged = 0;
+    let prefix = only.map_or(vec![], |copyset| copyset.0.to_be_bytes().to_vec());
+    scan(meta, TABLE_VERSION, &prefix, |(key, record)| {
+        let (Some(copyset), Some(version), Ok(record)) =
+            (key.first_chunk(), VersionKey::decode(&key), VersionRecord::decode(&key, &record))
+        else {
+            damaged += 1;
+            return Ok(());
+        };
+        let copyset = CopysetId(u32::from_be_bytes(*copyset));
+        for key in rows_of(record.rows).map(|row| version.row(row)) {
+            match unless_damaged(read_row(meta, copyset, key))?.flatten() {
+                Some(row) => visit(copyset, key, &row),
+                None => damaged += 1,
+            }
+        }
+        Ok(())
+    })?;
+    Ok(damaged)
+}
+
+pub(crate) fn slab_number(key: &[u8]) -> Result<u64> {
+    let key = key.try_into().map_err(|_| ChunkStoreError::Record { what: "slab key" })?;
+    Ok(u64::from_be_bytes(key))
+}
+
+/// Adds `taken` to the bitmap and then removes `released`, in `stored` and in the batch. Fails
+/// without a change if a block would be allocated twice or freed twice.
+pub(crate) fn change_bitmap(
+    stored: &mut BlockSet,
+    batch: &mut Batch,
+    taken: &BlockSet,
+    released: &BlockSet,
+) -> Result<()> {
+    if taken.minus(stored) != *taken || released.minus(stored).minus(taken).count() > 0 {
+        return Err(ChunkStoreError::Record { what: "the allocation of a data block" });
+    }
+    let slabs: BTreeSet<u64> = taken.slabs().chain(released.slabs()).map(|(n, _)| n).collect();
+    for slab in slabs {
+        let bits = stored.slab(slab).union(&taken.slab(slab)).minus(&released.slab(slab));
+        put_bitmap(batch, slab, &bits);
+        stored.set_slab(slab, bits);
+    }
+    Ok(())
+}
+
+fn put_bitmap(batch: &mut Batch, slab: u64, bits: &SlabBits) {
+    let key = slab.to_be_bytes();
+    if *bits == SlabBits::default() {
+        return batch.delete(TABLE_BITMAP, &key);
+    }
+    let mut body = vec![FORMAT];
+    body.extend_from_slice(bits.0.map(u64::to_le_bytes).as_flattened());
+    batch.put(TABLE_BITMAP, &key, &seal(&key, body));
+}
+
+pub(crate) fn request_bitmap_rebuild(batch: &mut Batch) {
+    batch.put(TABLE_BITMAP, REBUILD_KEY, &[]);
+}
+
+/// The stored bitmap; `None` if it must be rebuilt.
+pub(crate) fn read_bitmap(meta: &dyn MetaStore) -> Result<Option<BlockSet>> {
+    if meta.get(TABLE_BITMAP, REBUILD_KEY)?.is_some() {
+        return Ok(None);
+    }
+    let mut blocks = BlockSet::default();
+    let scanned = scan(meta, TABLE_BITMAP, &[], |(key, record)| {
+        let mut bits = SlabBits::default();
+        unseal("allocation bitmap", &key, &record, |fields| {
+            bits.0.iter_mut().try_for_each(|word| fields.u64().map(|read| *word = read))
+        })?;
+        blocks.set_slab(slab_number(&key)?, bits);
+        Ok(())
+    });
+    Ok(unless_damaged(scanned)?.map(|()| blocks))
+}
+
+/// Replaces the bitmap with the blocks of all readable rows. Nothing else may use the store.
+pub(crate) fn rebuild_bitmap(meta: &dyn MetaStore) -> Result<BlockSet> {
+    tracing::warn!("rebuilding the allocation bitmap from the index");
+    let mut blocks = BlockSet::default();
+    visit_rows(meta, None, |_, _, row| blocks.extend(row.extents()))?;
+    let mut batch = Batch::new();
+    batch.delete_prefix(TABLE_BITMAP, &[]);
+    blocks.slabs().for_each(|(slab, bits)| put_bitmap(&mut batch, slab, bits));
+    meta.write(batch, Durability::Synced)?;
+    Ok(blocks)
+}

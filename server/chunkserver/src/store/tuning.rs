@@ -1,0 +1,61 @@
+//! [`StoreTuning`]: the limits of a chunk store.
+
+use ogee_common::{limits, sim};
+use std::time::Duration;
+
+/// Tunable limits. The defaults come from [`ogee_common::limits`]; tests use small values.
+#[derive(Debug, Clone)]
+pub struct StoreTuning {
+    /// Bytes of memory for clean metadata rows.
+    pub row_cache_bytes: usize,
+    /// Bytes of memory for dirty metadata rows, beyond which copysets checkpoint by themselves.
+    pub dirty_row_bytes: u64,
+    /// Write-back starts when this many bytes are buffered.
+    pub writeback_bytes: usize,
+    /// Free bytes below which no new data is accepted.
+    pub space_reserve_bytes: u64,
+    /// Bytes of free data blocks that are kept for overwrites. A quarter must hold the largest.
+    pub headroom_bytes: u64,
+    /// Delay before retrying a committed entry on a full disk.
+    pub no_space_pause: Duration,
+    /// Minimum size of a write that bypasses the log; `None` disables the bypass.
+    pub bypass_bytes_min: Option<u32>,
+    /// A row is defragmented if reading it takes at least this many avoidable seeks; at least 1.
+    pub defrag_seeks_min: usize,
+    /// A version with at most this many needed pages is merged into the next one.
+    pub fold_pages: usize,
+    /// Chunk versions in one part of the listing for an install; at least 1.
+    pub listed_versions: usize,
+    /// Bytes per second that all installs together fetch from other replicas; 0: no limit.
+    pub install_bytes_per_second: u64,
+}
+
+impl Default for StoreTuning {
+    fn default() -> Self {
+        let real = Self {
+            row_cache_bytes: limits::ROW_CACHE_BYTES,
+            dirty_row_bytes: limits::DIRTY_ROW_BYTES_MAX,
+            writeback_bytes: limits::WRITEBACK_BYTES,
+            space_reserve_bytes: limits::SPACE_RESERVE_BYTES,
+            headroom_bytes: limits::HEADROOM_BYTES_MAX,
+            no_space_pause: limits::NO_SPACE_PAUSE,
+            bypass_bytes_min: None,
+            defrag_seeks_min: limits::DEFRAG_SEEKS_MIN,
+            fold_pages: limits::FOLD_PAGES,
+            // Each takes at most 32 bytes.
+            listed_versions: limits::FETCH_BYTES_MAX / 32,
+            install_bytes_per_second: limits::INSTALL_BYTES_PER_SECOND,
+        };
+        if !sim::running() {
+            return real;
+        }
+        // A simulation writes little, and must still take every path.
+        Self {
+            writeback_bytes: 16 << 10,
+            headroom_bytes: 2 << 20,
+            bypass_bytes_min: Some(8 << 10),
+            defrag_seeks_min: 2,
+            ..real
+        }
+    }
+}
