@@ -120,14 +120,12 @@ impl Context {
         let network = self.network()?;
         let backups = self.repositories()?.map(|all| -> Arc<dyn BackupOpener> { Arc::new(all) });
         let io_timeout = Some(COMMAND_IO_TIMEOUT);
-        let never_polls = std::env::var_os("OGEE_POLL").is_some_and(|value| value == "0");
         Ok(ClusterConfig {
             mds,
             network,
             description,
             io_timeout,
             backups,
-            never_polls,
             workload: Workload::Bulk,
             ..Default::default()
         })

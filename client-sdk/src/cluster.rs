@@ -66,8 +66,6 @@ pub struct ClusterConfig {
     /// The repositories this client can read. If `None`, the MDS refuses it any volume that still
     /// needs a backup.
     pub backups: Option<Arc<dyn BackupOpener>>,
-    /// Always sleep for a reply. By default a lone read polls briefly first (ADR 0023).
-    pub never_polls: bool,
 }
 
 #[derive(Debug)]

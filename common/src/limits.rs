@@ -79,8 +79,6 @@ pub const CONNECTION_REQUESTS_MAX: usize = 2048;
 
 /// Timeout for one attempt of a data request. The SDK then retries, possibly on another replica.
 pub const ATTEMPT_TIMEOUT: Duration = Duration::from_millis(1500);
-/// How long a lone read polls for its reply: a cached read from a nearby chunkserver.
-pub const POLL_WINDOW: Duration = Duration::from_micros(150);
 /// Pause before the first retry.
 pub const RETRY_BACKOFF_MIN: Duration = Duration::from_millis(5);
 /// Longest pause between retries.

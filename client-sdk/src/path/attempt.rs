@@ -29,14 +29,13 @@ use ogee_common::clock::{self, Instant};
 use ogee_common::geometry::ChunkSpan;
 use ogee_common::id::{ChunkserverId, CopysetId, VolumeSeq};
 use ogee_common::limits::{
-    ATTEMPT_TIMEOUT, CORRUPT_RETRIES_MAX, POLL_WINDOW, RETRY_BACKOFF_MAX, RETRY_BACKOFF_MIN,
+    ATTEMPT_TIMEOUT, CORRUPT_RETRIES_MAX, RETRY_BACKOFF_MAX, RETRY_BACKOFF_MIN,
 };
 use ogee_common::rng;
 use ogee_proto::data::{Frame, Opcode, Status};
 use ogee_proto::mds::RequestTimes;
 use std::error::Error;
 use std::ops::Range;
-use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -125,11 +124,8 @@ impl<'a> DataPath<'a> {
         let at = self.at;
         let session = self.session;
         let chunkserver = target.chunkserver;
-        let polls = opcode == Opcode::Read && !at.cluster.config.never_polls;
         async move {
-            let reply = pin!(tokio::time::timeout(ATTEMPT_TIMEOUT, reply));
-            let window = if polls { POLL_WINDOW } else { Duration::ZERO };
-            match session.polling.wait(window, || session.has_lone_request(), reply).await {
+            match tokio::time::timeout(ATTEMPT_TIMEOUT, reply).await {
                 Ok(Ok(frame)) => return Some(frame),
                 Ok(Err(error)) => {
                     tracing::debug!(target: "datapath", %chunkserver, %error, "attempt")

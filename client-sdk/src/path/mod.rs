@@ -17,7 +17,6 @@ pub(crate) mod full_pool;
 pub(crate) mod io;
 pub(crate) mod layout;
 pub(crate) mod pages;
-pub(crate) mod polling;
 pub(crate) mod request;
 pub(crate) mod resolve;
 pub(crate) mod routing;

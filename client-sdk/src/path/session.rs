@@ -32,7 +32,6 @@
 //! An abandoned write (IO timeout, dropped future) has no attempt B; see `abandoned.rs`.
 
 use crate::cluster::Workload;
-use crate::path::polling::Polling;
 use crate::path::routing::{LeaderTarget, ReplicaAddr};
 use ogee_common::clock::{self, Instant};
 use ogee_common::id::{ChunkserverId, ConnectionGeneration, CopysetId, SessionId};
@@ -152,7 +151,6 @@ pub(crate) struct ClientSession {
     requests: Semaphore,
     bytes: Semaphore,
     keepalive_timer: Arc<KeepaliveTimer>,
-    pub(crate) polling: Polling,
 }
 
 #[derive(Debug, Clone)]
@@ -181,7 +179,6 @@ impl ClientSession {
             requests: Semaphore::new(INFLIGHT_REQUESTS_MAX),
             bytes: Semaphore::new(INFLIGHT_BYTES_MAX / PERMIT_BYTES),
             keepalive_timer: Arc::default(),
-            polling: Polling::default(),
         })
     }
 
@@ -208,11 +205,6 @@ impl ClientSession {
             _request: self.requests.acquire().await.expect("the semaphore is never closed"),
             _bytes: self.bytes.acquire_many(units).await.expect("the semaphore is never closed"),
         }
-    }
-
-    /// Whether exactly one request is in flight.
-    pub(crate) fn has_lone_request(&self) -> bool {
-        self.requests.available_permits() + 1 == INFLIGHT_REQUESTS_MAX
     }
 
     /// The lock for a copyset's leader discovery.
