@@ -133,6 +133,7 @@ async fn start_threads<S: Source>(
         let started = started.clone();
         let ready = say_ready.clone();
         let run = move || {
+            ogee_client::share_connections_on_this_thread();
             let done = new_runtime().and_then(|r| r.block_on(load(share, live, started, ready)));
             // The receiver is gone only if the phase was aborted.
             let _ = finished.send(done);

@@ -2,7 +2,7 @@
 //!
 //! Invariant: the identity of the attach (volume, layer, epoch, ancestry) never changes. Only the
 //! admission state (seq, lifecycle), the caches and the size do, and the size only grows. Sessions
-//! are not shared: each handle has its own.
+//! belong to the handles.
 
 use crate::backed::profile::ProfileRecorder;
 use crate::block_device::{IoErrorKind, SnapshotPosition};

@@ -169,8 +169,8 @@ pub trait BlockDevice: Clone + Send + Sync + 'static {
     /// Size and properties as of now; the size may grow (see [`BlockDevice::resized`]).
     fn info(&self) -> DeviceInfo;
 
-    /// A handle whose IO is driven by the runtime that first uses it. One per queue thread: sockets
-    /// and buffers are not shared between threads.
+    /// A handle whose IO is driven by the runtime that first uses it. It has its own connections,
+    /// unless the calling thread has called [`crate::share_connections_on_this_thread`].
     #[must_use]
     fn for_thread(&self) -> Self;
 

@@ -21,7 +21,7 @@ use std::time::Duration;
 use tokio::runtime::Handle;
 
 /// What a client writes for. This decides what happens when a pool runs out of space.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Default)]
 pub enum Workload {
     /// A disk in use. Its writes may take all space, and then wait for more, or for the IO timeout.
     /// An error would make a file system abort its journal.

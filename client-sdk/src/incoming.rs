@@ -98,7 +98,7 @@ struct IncomingShared {
 }
 
 /// A volume that attaches when its guest starts. Clones share the attach;
-/// [`BlockDevice::for_thread`] makes a handle with its own connections.
+/// [`BlockDevice::for_thread`] makes a handle for another thread.
 #[derive(Debug, Clone)]
 pub struct IncomingVolume {
     shared: Arc<IncomingShared>,

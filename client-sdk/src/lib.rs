@@ -61,6 +61,7 @@ pub use health::ReportedRefusal;
 pub use incoming::{IncomingEnd, IncomingVolume};
 pub use mds_client::{MdsCallError, MdsClient};
 pub use memory::{MemoryCounters, MemoryDevice};
+pub use path::session::share_connections_on_this_thread;
 pub use path::space::VolumeSpace;
 pub use path::write_order::{QueuedWrite, WriteOrder};
 pub use standby::StandbyVolume;

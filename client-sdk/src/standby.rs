@@ -37,7 +37,7 @@ struct StandbyShared {
 }
 
 /// A volume that is ready to be taken over from another process. Clones share the attach;
-/// [`BlockDevice::for_thread`] makes a handle with its own connections.
+/// [`BlockDevice::for_thread`] makes a handle for another thread.
 #[derive(Debug, Clone)]
 pub struct StandbyVolume {
     shared: Arc<StandbyShared>,

@@ -2,7 +2,7 @@
 //!
 //! `write` checks a write, lets it wait its turn and hands it to `path/io.rs`. Invariants: no IO is
 //! sent after the detach request. All handles of a volume share its lifecycle, seq and statistics,
-//! but each has its own connections.
+//! but each has its own limits on requests in flight.
 
 mod open;
 
@@ -88,7 +88,7 @@ impl BlockDevice for Volume {
     }
 
     fn for_thread(&self) -> Self {
-        Self { session: self.session.another(), ..self.clone() }
+        Self { session: self.session.for_thread(self.at.cluster.client), ..self.clone() }
     }
 
     async fn read(&self, offset: u64, len: u32) -> IoResult<ReadData> {
@@ -160,7 +160,7 @@ impl BlockDevice for Volume {
             return None;
         }
         let now = Box::pin(renew::renewed(self)).await?;
-        Some(Self { serial: self.serial.clone(), ..now })
+        Some(Self { serial: self.serial.clone(), ..now.for_thread() })
     }
 
     fn leave(&self) {

@@ -70,12 +70,14 @@ pub const COPYSETS_PER_CHUNKSERVER_MAX: u32 = 50;
 /// Highest configurable value of that limit. Each replica costs a heartbeat entry and idle CPU.
 pub const COPYSETS_PER_CHUNKSERVER_LIMIT: u32 = 1024;
 
-/// Requests in flight of one SDK session; more wait in the SDK.
+/// Requests in flight of one SDK handle; more wait in the SDK.
 pub const INFLIGHT_REQUESTS_MAX: usize = 1024;
-/// Payload bytes in flight of one SDK session; more wait in the SDK.
+/// Payload bytes in flight of one SDK handle; more wait in the SDK.
 pub const INFLIGHT_BYTES_MAX: usize = 64 << 20;
 /// Requests of one connection that a chunkserver holds unanswered; more stay in the socket.
-pub const CONNECTION_REQUESTS_MAX: usize = 2048;
+/// Many volumes share a connection, so those that wait for a stalled copyset must not fill it. This
+/// is room for 512 full virtqueues of the default size.
+pub const CONNECTION_REQUESTS_MAX: usize = 64 * INFLIGHT_REQUESTS_MAX;
 
 /// Timeout for one attempt of a data request. The SDK then retries, possibly on another replica.
 pub const ATTEMPT_TIMEOUT: Duration = Duration::from_millis(1500);
@@ -120,8 +122,10 @@ const _: () = assert!(IO_BYTES_MAX as usize <= INFLIGHT_BYTES_MAX);
 const _: () = assert!(VOLUME_BYTES_MAX / (CHUNK_BYTES as u64) <= u32::MAX as u64);
 const _: () = assert!(QUIESCE_TIMEOUT.as_millis() < QUIESCE_RELEASE_AFTER.as_millis());
 
-/// Virtqueues of one vhost-user-blk device: the back end assigns queues to threads by a 64-bit
-/// mask.
+/// Threads that serve the virtqueues of one process, if it has as many CPUs. Each has a connection
+/// to every chunkserver.
+pub const VHOST_IO_THREADS_MAX: usize = 16;
+/// Virtqueues of one vhost-user-blk device.
 pub const VHOST_QUEUES_MAX: u16 = 64;
 /// Entries of one virtqueue: the largest split ring (virtio 1.2, 2.7). The driver picks the size
 /// without asking the back end. QEMU's rings have at most 1,024.
@@ -140,6 +144,10 @@ pub const VHOST_CHAIN_DESCRIPTORS_MAX: usize = 1024;
 /// Bytes in flight of one virtqueue's reads, and again of its writes, before further ones wait; one
 /// request may exceed it.
 pub const VHOST_QUEUE_BYTES_MAX: usize = 64 << 20;
+/// The part of [`VHOST_QUEUE_BYTES_MAX`] that a virtqueue has whatever others hold.
+pub const VHOST_QUEUE_BYTES_OWN: usize = 1 << 20;
+/// Bytes in flight that all virtqueues of a process may borrow beyond their own.
+pub const VHOST_SHARED_BYTES: usize = 1 << 30;
 /// A write of up to this size starts even beyond [`VHOST_QUEUE_BYTES_MAX`]: 64 KiB. A whole queue
 /// of them takes that much memory once more.
 pub const VHOST_SMALL_WRITE_BYTES: usize =
@@ -165,7 +173,7 @@ pub const VHOST_UPGRADE_ACCEPT: Duration = Duration::from_secs(1);
 /// How long a new daemon spends opening connections before it takes over anyway.
 pub const VHOST_UPGRADE_WARM_UP: Duration = Duration::from_secs(5);
 
-/// Volumes per `ogee vhost-blk serve`. Each has a socket and, while in use, a thread per queue.
+/// Volumes per `ogee vhost-blk serve`. Each has a socket and a thread, and another while in use.
 pub const VHOST_VOLUMES_MAX: usize = 1024;
 /// Concurrent attaches per `ogee vhost-blk serve`, so that startup does not flood the MDS.
 pub const VHOST_ATTACHES_PARALLEL: usize = 16;

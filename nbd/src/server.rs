@@ -1,9 +1,10 @@
 //! The server: accepts connections, assigns each to a thread, and stops without losing a reply.
 //!
 //! Each thread has its own runtime and device handles, so threads share no SDK sockets or buffers.
-//! A connection stays on its thread. Invariants: connections beyond `connections_max` are logged
-//! and closed at once. At shutdown the server stops accepting, answers the requests in flight, and
-//! ends within `drain_timeout`.
+//! All exports share the thread's connections to chunkservers. An NBD connection stays on its
+//! thread. Invariants: connections beyond `connections_max` are logged and closed at once. At
+//! shutdown the server stops accepting, answers the requests in flight, and ends within
+//! `drain_timeout`.
 
 use crate::connection::{WorkerContext, serve};
 use crate::execute::OpenExport;
@@ -259,7 +260,7 @@ impl<D: BlockDevice> NbdServer<D> {
         for number in 0..self.config.threads {
             let worker =
                 ServerWorker::start(number, self.thread(number, &orders, &spare_shares, &stopped));
-            workers.push(worker.map_err(ServeError::Thread)?);
+            workers.push(worker.await.map_err(ServeError::Thread)?);
         }
         let slots = Arc::new(Semaphore::new(self.config.connections_max));
         let accepting = accept_all(&self.listeners, &workers, &slots, &self.stats);
@@ -289,7 +290,7 @@ impl<D: BlockDevice> NbdServer<D> {
         stop: &watch::Receiver<bool>,
     ) -> WorkerContext<D> {
         let open = |(export, (order, succession)): (&Export<D>, &(_, _))| OpenExport {
-            device: export.device.for_thread(),
+            device: export.device.clone(),
             sector_bytes: export.device.info().sector_bytes,
             order: Arc::clone(order),
             succession: Arc::clone(succession),
@@ -367,16 +368,23 @@ struct ServerWorker<D> {
 }
 
 impl<D: BlockDevice> ServerWorker<D> {
-    fn start(number: usize, shared: WorkerContext<D>) -> io::Result<Self> {
+    async fn start(number: usize, mut shared: WorkerContext<D>) -> io::Result<Self> {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
         let handle = runtime.handle().clone();
         let (end, ended) = oneshot::channel();
+        let (prepared, context) = oneshot::channel();
         let thread =
             std::thread::Builder::new().name(format!("nbd-{number}")).spawn(move || {
+                ogee_client::share_connections_on_this_thread();
+                for export in &mut shared.exports {
+                    export.device = export.device.for_thread();
+                }
                 // An error means that the server is gone, so the thread exits either way.
+                let _ = prepared.send(Arc::new(shared));
                 let _ = runtime.block_on(ended);
             })?;
-        Ok(Self { runtime: handle, shared: Arc::new(shared), end, thread })
+        let shared = context.await.map_err(io::Error::other)?;
+        Ok(Self { runtime: handle, shared, end, thread })
     }
 
     /// Serves a client on this thread.

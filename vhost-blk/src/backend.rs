@@ -1,9 +1,9 @@
-//! The back end for one front end: the device, its queues and their threads.
+//! The back end for one front end: the device, its queues and their tasks.
 //!
 //! The server creates one per connection, so no state (features, write cache mode, a broken ring)
 //! leaks to the next front end. The protocol handler configures rings; this module starts and stops
-//! them. Invariants: each queue has one thread; a ring stops only after the requests taken from it
-//! have completed; only [`Backend::end_threads`] ends a thread.
+//! them. Invariants: each queue has one task; a ring stops only after the requests taken from it
+//! have completed; only [`Backend::end_tasks`] ends a task.
 //!
 //! | why a ring stops | requests in flight |
 //! | --- | --- |
@@ -20,14 +20,16 @@
 //! may be skipped.
 
 use crate::HandOverTimeouts;
+use crate::budget::DeviceBudget;
 use crate::config_space::ConfigSpace;
 use crate::handler::refused;
 use crate::identity::{Identity, admit};
 use crate::inflight::QueueRecord;
+use crate::io_threads::{IoTask, IoThreads};
 use crate::memory_guard::MemoryGuard;
 use crate::queue_loop::{QueueLoop, TakenChain, Vring, started_kick};
+use crate::queue_mailbox::{QueueCommand, QueueMailbox};
 use crate::queue_phase::{PhaseEvent, QueuePhase};
-use crate::queue_thread::{QueueCommand, QueueMailbox};
 use crate::refusal::FrontEndRefusal;
 use crate::resubmit::recover;
 use crate::server::VhostBlkConfig;
@@ -45,9 +47,7 @@ use std::path::PathBuf;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::mpsc::{SyncSender, sync_channel};
 use std::sync::{Arc, OnceLock, Weak};
-use std::thread::JoinHandle;
 use std::time::Duration;
-use tokio::runtime::{Builder, Runtime};
 use vhost::vhost_user;
 use vhost_user_backend::VringT;
 use virtio_queue::QueueT;
@@ -57,35 +57,25 @@ use vm_memory::{Bytes, GuestAddress, GuestAddressSpace, GuestMemoryAtomic, Guest
 const USED_ENTRIES_AT: u64 = 4;
 const USED_ENTRY_BYTES: u64 = 8;
 
-/// The runtime and device handle owned by one queue thread.
-struct QueueWorker<D> {
-    runtime: Runtime,
-    device: D,
-}
-
-impl<D: BlockDevice> QueueWorker<D> {
-    /// Opens connections ahead of the first request.
-    fn warm_up(&self, ready: &SyncSender<()>) {
-        let warm =
-            async { tokio::time::timeout(VHOST_UPGRADE_WARM_UP, self.device.warm_up()).await };
-        if self.runtime.block_on(warm).is_err() {
-            tracing::warn!(target: "controlpath", "not all connections are open at the take-over");
-        }
-        // The receiver may have stopped waiting.
-        let _ = ready.send(());
+/// Opens a handle's connections ahead of the first request.
+async fn warm_up(device: &impl BlockDevice, ready: SyncSender<()>) {
+    if tokio::time::timeout(VHOST_UPGRADE_WARM_UP, device.warm_up()).await.is_err() {
+        tracing::warn!(target: "controlpath", "not all connections are open at the take-over");
     }
+    // The channel has room for every queue. The receiver may have stopped waiting.
+    let _ = ready.send(());
 }
 
-/// One virtqueue and its thread.
+/// One virtqueue and its task.
 pub(crate) struct Queue {
     pub(crate) vring: Vring,
     pub(crate) phase: QueuePhase,
     summons: QueueMailbox,
-    /// The in-flight record. The queue thread holds this lock while its loop runs.
-    record: Mutex<Option<QueueRecord>>,
+    /// The in-flight record. The queue task holds this lock while its loop runs.
+    record: tokio::sync::Mutex<Option<QueueRecord>>,
     /// Whether the ring had an in-flight record when it last started.
     recorded: AtomicBool,
-    /// Set when the ring starts, cleared once the thread has recovered the in-flight record.
+    /// Set when the ring starts, cleared once the task has recovered the in-flight record.
     unrecovered: AtomicBool,
 }
 
@@ -101,7 +91,7 @@ impl Queue {
         stats: &VhostBlkStats,
         shut: impl FnOnce(&Vring),
     ) -> Result<(), GaveUp> {
-        // A dead back end's requests are in flight too, even before our thread has found them.
+        // A dead back end's requests are in flight too, even before our task has found them.
         if self.is_started() && self.vring.get_ref().is_enabled() {
             self.phase.wait_started();
         }
@@ -137,7 +127,9 @@ pub(crate) struct Backend<D> {
     has_begun: AtomicBool,
     arrival: OnceLock<Arrival>,
     stats: Arc<VhostBlkStats>,
-    threads: Mutex<Vec<JoinHandle<()>>>,
+    budget: DeviceBudget,
+    pub(crate) threads: IoThreads,
+    tasks: Mutex<Vec<IoTask>>,
 }
 
 /// The state behind [`Backend::arrival`] that a hand-over passes to the new daemon.
@@ -169,7 +161,7 @@ pub(crate) enum FreezeError {
 }
 
 impl<D: BlockDevice> Backend<D> {
-    /// Creates a back end with idle queues and starts their threads.
+    /// Creates a back end with idle queues and starts their tasks.
     pub(crate) fn start(
         device: D,
         config: &VhostBlkConfig,
@@ -183,7 +175,7 @@ impl<D: BlockDevice> Backend<D> {
                 vring,
                 phase: QueuePhase::default(),
                 summons: QueueMailbox::default(),
-                record: Mutex::new(None),
+                record: tokio::sync::Mutex::new(None),
                 recorded: AtomicBool::new(false),
                 unrecovered: AtomicBool::new(false),
             })
@@ -204,53 +196,38 @@ impl<D: BlockDevice> Backend<D> {
             arrival: OnceLock::new(),
             device,
             stats,
-            threads: Mutex::new(Vec::new()),
+            budget: DeviceBudget::new(),
+            threads: IoThreads::for_device()?,
+            tasks: Mutex::new(Vec::new()),
         });
-        for index in 0..usize::from(config.num_queues) {
-            if let Err(error) = backend.start_thread(index) {
-                backend.end_threads();
-                return Err(error);
-            }
+        for index in 0..backend.queues.len() {
+            let shared = Arc::clone(&backend);
+            let task = backend.threads.spawn(index, move || Box::pin(shared.serve_queue(index)));
+            backend.tasks.lock().push(task);
         }
         Ok(backend)
     }
 
-    fn start_thread(self: &Arc<Self>, index: usize) -> io::Result<()> {
-        let worker = QueueWorker {
-            runtime: Builder::new_current_thread().enable_all().build()?,
-            device: self.device.for_thread(),
-        };
-        let backend = Arc::clone(self);
-        // The span names the volume in the thread's logs, since a process may serve many.
-        let span = tracing::Span::current();
-        let thread =
-            std::thread::Builder::new().name(format!("vhost-queue-{index}")).spawn(move || {
-                let _span = span.enter();
-                let queue = &backend.queues[index];
-                while let Some(call) = queue.summons.wait() {
-                    match call {
-                        QueueCommand::Run => {
-                            if let Err(refusal) = backend.run_queue(index, &worker) {
-                                backend.report(&refusal);
-                            }
-                        }
-                        QueueCommand::WarmUp(ready) => worker.warm_up(&ready),
+    /// The task of one queue.
+    async fn serve_queue(self: Arc<Self>, index: usize) {
+        let device = self.device.for_thread();
+        while let Some(command) = self.queues[index].summons.wait().await {
+            match command {
+                QueueCommand::Run => {
+                    if let Err(refusal) = self.run_queue(index, &device).await {
+                        self.report(&refusal);
                     }
                 }
-            });
-        self.threads.lock().push(thread?);
-        Ok(())
-    }
-
-    /// Stops and joins the threads. Every queue must be closed and idle.
-    pub(crate) fn end_threads(&self) {
-        self.queues.iter().for_each(|queue| queue.summons.end());
-        let threads = std::mem::take(&mut *self.threads.lock());
-        for thread in threads {
-            if thread.join().is_err() {
-                tracing::error!(target: "controlpath", "a virtqueue's thread panicked");
+                QueueCommand::WarmUp(ready) => warm_up(&device, ready).await,
             }
         }
+    }
+
+    /// Stops and joins the tasks. Every queue must be closed and idle.
+    pub(crate) fn end_tasks(&self) {
+        self.queues.iter().for_each(|queue| queue.summons.end());
+        let tasks = std::mem::take(&mut *self.tasks.lock());
+        tasks.into_iter().for_each(IoTask::join);
     }
 
     /// Closes every queue; see [`QueuePhase::close`].
@@ -265,12 +242,12 @@ impl<D: BlockDevice> Backend<D> {
         self.queues.iter().all(|queue| queue.phase.wait_idle(left()))
     }
 
-    /// Lets the threads of the first `count` queues open their connections, and waits for them.
+    /// Lets the tasks of the first `count` queues open their connections, and waits for them.
     pub(crate) fn warm_up(&self, count: usize) {
         let (sender, ready) = sync_channel(self.queues.len());
         self.queues.iter().take(count).for_each(|queue| queue.summons.warm_up(sender.clone()));
         drop(sender);
-        // Cannot hang: each thread's warm-up has a timeout.
+        // Cannot hang: each task's warm-up has a timeout.
         while ready.recv().is_ok() {}
     }
 
@@ -300,14 +277,14 @@ impl<D: BlockDevice> Backend<D> {
         }
     }
 
-    /// Starts a configured ring and wakes its thread. Requests in flight are tracked in `record`.
+    /// Starts a configured ring and wakes its task. Requests in flight are tracked in `record`.
     pub(crate) fn start_ring(&self, queue: &Queue, record: Option<QueueRecord>) {
         self.created_device.get_or_init(|| false);
         queue.recorded.store(record.is_some(), Ordering::Release);
-        *queue.record.lock() = record;
+        *queue.record.blocking_lock() = record;
         queue.unrecovered.store(true, Ordering::Release);
         if !self.is_new.load(Ordering::Acquire) {
-            // Decide here, in message order. The queue thread might not run until the front end has
+            // Decide here, in message order. The queue task might not run until the front end has
             // read the size, and would then mistake it for a new hypervisor.
             self.arrival.get_or_init(|| Arrival::Back);
         }
@@ -320,7 +297,7 @@ impl<D: BlockDevice> Backend<D> {
         queue.summons.call();
     }
 
-    /// Enables a ring and wakes its thread.
+    /// Enables a ring and wakes its task.
     pub(crate) fn enable_ring(&self, queue: &Queue) {
         queue.vring.set_enabled(true);
         queue.summons.call();
@@ -449,7 +426,7 @@ impl<D: BlockDevice> Backend<D> {
     }
 
     /// Runs the loop of a queue until its ring stops.
-    fn run_queue(&self, index: usize, worker: &QueueWorker<D>) -> Result<(), FrontEndRefusal> {
+    async fn run_queue(&self, index: usize, device: &D) -> Result<(), FrontEndRefusal> {
         let queue = &self.queues[index];
         let Some(_running) = queue.phase.enter() else { return Ok(()) };
         let Some(kick) = started_kick(&queue.vring).transpose() else { return Ok(()) };
@@ -462,13 +439,14 @@ impl<D: BlockDevice> Backend<D> {
         if !self.is_admitted() {
             return Ok(());
         }
-        worker.device.guest_starts(arrival);
-        let mut record = queue.record.lock();
+        device.guest_starts(arrival);
+        let mut record = queue.record.lock().await;
         let again = self.left_in_flight(index, queue, record.as_mut())?;
         self.stats.refusals.ring_is_served();
         let queue_loop = QueueLoop {
             index,
-            device: &worker.device,
+            device,
+            budget: &self.budget,
             stats: &self.stats,
             phase: &queue.phase,
             vring: &queue.vring,
@@ -477,7 +455,7 @@ impl<D: BlockDevice> Backend<D> {
             record: RefCell::new(record.as_mut()),
             turn: RefCell::default(),
         };
-        let served = worker.runtime.block_on(queue_loop.run(kick, again));
+        let served = queue_loop.run(kick, again).await;
         served.map_err(|error| FrontEndRefusal::Kick(Some(error)))
     }
 }

@@ -1,6 +1,6 @@
 //! The channel for requests from the back end to the front end.
 //!
-//! The protocol thread receives the channel, and a second thread uses it to report resizes.
+//! The protocol thread receives the channel, and a task uses it to report resizes.
 //! Invariant: a front end that does not read its channel blocks a sender for at most
 //! [`SEND_LIMIT`]. Then the channel is closed.
 //!
@@ -8,6 +8,7 @@
 //! we peek at each message (MSG_PEEK) before the crate reads it, and copy the descriptor of
 //! SET_BACKEND_REQ_FD.
 
+use crate::io_threads::{IoTask, IoThreads};
 use ogee_client::BlockDevice;
 use parking_lot::Mutex;
 use rustix::io::retry_on_intr;
@@ -15,9 +16,9 @@ use rustix::net::{RecvAncillaryBuffer, RecvAncillaryMessage, RecvFlags, recvmsg}
 use std::io::{self, IoSliceMut, Write};
 use std::mem::MaybeUninit;
 use std::os::unix::net::UnixStream;
+use std::sync::Arc;
 use std::time::Duration;
-use tokio::runtime::{Builder, Runtime};
-use tokio::sync::{Notify, watch};
+use tokio::sync::oneshot;
 use vhost::vhost_user::message::{BackendReq, FrontendReq};
 
 /// A message header holds request, flags and body length, each 4 bytes in native byte order.
@@ -87,41 +88,42 @@ pub(crate) fn peek_message(stream: &UnixStream) -> io::Result<(u32, Option<UnixS
     Ok((request, descriptors.flatten().next().map(UnixStream::from)))
 }
 
-/// Waits for changes of the device's size in a thread of its own.
+/// Tells a front end when the size of its device changes.
 #[derive(Debug)]
 pub(crate) struct ResizeWatch {
-    runtime: Runtime,
-    size: watch::Receiver<u64>,
-    end: Notify,
+    /// Dropping it ends the task.
+    running: oneshot::Sender<()>,
+    task: IoTask,
 }
 
 impl ResizeWatch {
-    /// Watches for size changes after this call.
-    pub(crate) fn new<D: BlockDevice>(device: &D) -> io::Result<Self> {
+    /// Reports each change after this call, until [`ResizeWatch::end`] or until the device closes.
+    pub(crate) fn start(
+        threads: &IoThreads,
+        device: &impl BlockDevice,
+        channel: Arc<Channel>,
+    ) -> Self {
         let mut size = device.resized();
         size.mark_unchanged();
-        Ok(Self { runtime: Builder::new_current_thread().build()?, size, end: Notify::new() })
-    }
-
-    /// Calls `changed` after each change, until [`ResizeWatch::end`] or until the device closes.
-    pub(crate) fn run(&self, changed: impl Fn()) {
-        let mut size = self.size.clone();
-        self.runtime.block_on(async {
+        let (running, mut ended) = oneshot::channel();
+        let watch = async move {
             loop {
                 tokio::select! {
                     biased;
-                    () = self.end.notified() => return,
-                    found = size.changed() => match found {
-                        Ok(()) => changed(),
-                        Err(_) => return,
-                    },
+                    _ = &mut ended => return,
+                    changed = size.changed() => if changed.is_err() { return },
                 }
+                let channel = Arc::clone(&channel);
+                let sent = tokio::task::spawn_blocking(move || channel.config_changed()).await;
+                sent.expect("sending does not panic");
             }
-        });
+        };
+        Self { running, task: threads.spawn(0, move || Box::pin(watch)) }
     }
 
-    /// Stops the watch, even if it has not started yet.
-    pub(crate) fn end(&self) {
-        self.end.notify_one();
+    /// Stops the watch, and waits for a message that it is sending.
+    pub(crate) fn end(self) {
+        drop(self.running);
+        self.task.join();
     }
 }

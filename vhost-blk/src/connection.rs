@@ -24,7 +24,7 @@ pub(crate) struct Connection<D> {
     pub(crate) backend: Arc<Backend<D>>,
     /// Only the protocol thread uses this, unless it is parked.
     pub(crate) handler: Arc<Mutex<Handler<D>>>,
-    pub(crate) channel: Channel,
+    pub(crate) channel: Arc<Channel>,
     pub(crate) parking: Parking,
 }
 
@@ -46,7 +46,7 @@ impl<D: BlockDevice> Connection<D> {
         let handler = Arc::new(Mutex::new(Handler::new(Arc::clone(&backend))));
         let requests = BackendReqHandler::from_stream(stream.try_clone()?, Arc::clone(&handler));
         let stream = backend.share_stream(stream);
-        let channel = Channel::default();
+        let channel = Arc::default();
         let parking = Parking::new()?;
         Ok((Self { stream, backend, handler, channel, parking }, requests))
     }

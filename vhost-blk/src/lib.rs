@@ -10,9 +10,10 @@
 //! | `connection.rs`, `parking.rs` | the message loop, and pausing it for a hand-over |
 //! | `channel.rs` | configuration change notifications |
 //! | `handler.rs` | handling of each front-end message |
-//! | `backend.rs` | device, queues and threads of one front end; draining requests |
-//! | `queue_phase.rs`, `queue_thread.rs` | life cycle of a queue's loop (drawing) and thread |
-//! | `queue_loop.rs` | one thread per queue: take chains, run them, answer |
+//! | `backend.rs` | device, queues and tasks of one front end; draining requests |
+//! | `queue_phase.rs`, `queue_mailbox.rs` | life cycle of a queue's loop (drawing) and task |
+//! | `queue_loop.rs` | one task per queue: take chains, run them, answer |
+//! | `io_threads.rs`, `budget.rs` | the threads and the memory that all devices share |
 //! | `handover.rs` and its folder, `handler/taken.rs` | upgrade without a reconnection (drawing) |
 //! | `identity.rs` | keeps a guest from resuming on different data |
 //! | `inflight.rs`, `resubmit.rs` | recording requests in flight, resubmitting them after a crash |
@@ -36,6 +37,7 @@
 //! SET_VRING_ENDIAN. We do not offer the protocol feature for it, so QEMU starts no ring.
 
 mod backend;
+mod budget;
 mod channel;
 mod config_space;
 mod connection;
@@ -46,12 +48,13 @@ mod handover;
 mod hypervisor;
 mod identity;
 mod inflight;
+mod io_threads;
 mod libvirt;
 mod memory_guard;
 mod parking;
 mod queue_loop;
+mod queue_mailbox;
 mod queue_phase;
-mod queue_thread;
 mod refusal;
 mod reply;
 mod request;

@@ -1,6 +1,6 @@
 //! The loop of one virtqueue: takes chains, runs them against the device and answers them.
 //!
-//! The queue's thread runs the loop from the start of the ring until it stops. One tokio runtime
+//! The queue's task runs the loop from the start of the ring until it stops. One tokio runtime
 //! polls the kick, the requests in flight and the device's sockets. So a request stays on the
 //! thread that received it, and connections are serviced even while the guest is idle. One
 //! iteration of the loop is a *turn*: `take` pops descriptor chains from the ring, `parse` checks
@@ -23,11 +23,13 @@
 //! - A turn that begins in phase `Holding` writes no guest memory and starts no request.
 //! - Chains in flight are limited by the ring size, the in-flight record's size (which may be
 //!   smaller) and [`VHOST_QUEUE_REQUESTS_MAX`]. The rest waits in the ring.
-//! - Reads and writes each have a budget of [`VHOST_QUEUE_BYTES_MAX`]. A large write beyond it is
+//! - Every turn sleeps or yields, so a busy guest cannot keep the thread from other queues.
+//! - Reads and writes each have a budget of bytes (`budget.rs`). A large write beyond it is
 //!   *deferred*, even a resubmitted one: its data stays in guest memory, and other requests pass
 //!   it. So writes that wait for space do not block the queue. Virtio does not order requests that
 //!   are in flight together.
 
+use crate::budget::{DeviceBudget, QueueBudget};
 use crate::inflight::QueueRecord;
 use crate::memory_guard::MemoryGuard;
 use crate::queue_phase::{LoopPhase, PhaseEvent, QueuePhase, TurnLog};
@@ -38,9 +40,7 @@ use crate::resubmit::Overlaps;
 use crate::stats::{RequestKind, VhostBlkStats};
 use futures_util::stream::{FuturesUnordered, StreamExt};
 use ogee_client::{BlockDevice, IoError};
-use ogee_common::limits::{
-    VHOST_QUEUE_BYTES_MAX, VHOST_QUEUE_REQUESTS_MAX, VHOST_SMALL_WRITE_BYTES,
-};
+use ogee_common::limits::{VHOST_QUEUE_REQUESTS_MAX, VHOST_SMALL_WRITE_BYTES};
 use std::cell::RefCell;
 use std::collections::VecDeque;
 use std::future::{Future, poll_fn};
@@ -87,14 +87,14 @@ enum RingState {
 }
 
 /// The payload bytes of the requests in flight.
-#[derive(Debug, Default)]
-struct PayloadBytes {
-    reads: usize,
-    writes: usize,
+#[derive(Debug)]
+struct PayloadBytes<'a> {
+    reads: QueueBudget<'a>,
+    writes: QueueBudget<'a>,
 }
 
-impl PayloadBytes {
-    fn of(&mut self, is_write: bool) -> &mut usize {
+impl<'a> PayloadBytes<'a> {
+    fn of(&mut self, is_write: bool) -> &mut QueueBudget<'a> {
         if is_write { &mut self.writes } else { &mut self.reads }
     }
 }
@@ -102,6 +102,7 @@ impl PayloadBytes {
 pub(crate) struct QueueLoop<'a, D> {
     pub(crate) index: usize,
     pub(crate) device: &'a D,
+    pub(crate) budget: &'a DeviceBudget,
     pub(crate) stats: &'a VhostBlkStats,
     pub(crate) phase: &'a QueuePhase,
     pub(crate) vring: &'a Vring,
@@ -128,7 +129,8 @@ impl<D: BlockDevice> QueueLoop<'_, D> {
         let mut waiting = VecDeque::new();
         let mut finished = Vec::new();
         let mut deferred = VecDeque::new();
-        let mut payload = PayloadBytes::default();
+        let mut payload =
+            PayloadBytes { reads: self.budget.for_queue(), writes: self.budget.for_queue() };
         let mut ring = RingState::Open;
         let mut overlaps = Overlaps::default();
         loop {
@@ -157,8 +159,8 @@ impl<D: BlockDevice> QueueLoop<'_, D> {
                 overlaps.clear();
             }
             // 2. Start their requests. `overlaps` orders only those that a dead daemon left.
-            while payload.reads < VHOST_QUEUE_BYTES_MAX {
-                let has_room = payload.writes < VHOST_QUEUE_BYTES_MAX;
+            while payload.reads.has_room() {
+                let has_room = payload.writes.has_room();
                 let was_deferred = has_room && !deferred.is_empty();
                 let next: Option<TakenChain> = if was_deferred {
                     deferred.pop_front()
@@ -180,7 +182,7 @@ impl<D: BlockDevice> QueueLoop<'_, D> {
                 match parsed {
                     Parsed::Request(request) => {
                         let is_write = matches!(request.operation, Operation::Write { .. });
-                        *payload.of(is_write) += request.operation.payload_bytes();
+                        payload.of(is_write).charge(request.operation.payload_bytes());
                         in_flight.push(execute(self.device, self.stats, head, request, memory));
                     }
                     Parsed::Refused { reply, refusal } => {
@@ -205,19 +207,24 @@ impl<D: BlockDevice> QueueLoop<'_, D> {
                 }
             }
             let stopped = phase != LoopPhase::Running || ring == RingState::Shut;
+            let mut has_slept = false;
             // 3. Wait. But if the last resubmitted request just started, check the ring first.
             if finished.is_empty() && (all_resubmitted || !again.is_empty()) {
                 let all_started = waiting.is_empty() && again.is_empty() && deferred.is_empty();
                 if stopped && in_flight.is_empty() && all_started {
                     return Ok(());
                 }
-                self.wait(Some(&kick), changed.as_mut(), &mut in_flight, &mut finished).await;
+                has_slept =
+                    self.wait(Some(&kick), changed.as_mut(), &mut in_flight, &mut finished).await;
             }
             // 4. Answer what has finished.
             for done in &finished {
-                *payload.of(done.is_write) -= done.payload_bytes;
+                payload.of(done.is_write).release(done.payload_bytes);
             }
             self.answer(&mut finished);
+            if !has_slept {
+                tokio::task::yield_now().await;
+            }
         }
     }
 
@@ -283,14 +290,15 @@ impl<D: BlockDevice> QueueLoop<'_, D> {
     }
 
     /// Drives the requests in flight and collects their completions, until the phase changes. With
-    /// a `kick`, that and a completion end the wait too.
+    /// a `kick`, that and a completion end the wait too. Returns whether it had to sleep.
     async fn wait<'a>(
         &'a self,
         kick: Option<&AsyncFd<EventConsumer>>,
         mut changed: Pin<&mut Notified<'a>>,
         in_flight: &mut FuturesUnordered<impl Future<Output = FinishedRequest>>,
         finished: &mut Vec<FinishedRequest>,
-    ) {
+    ) -> bool {
+        let mut has_slept = false;
         poll_fn(|cx| {
             let mut woken = changed.as_mut().poll(cx).is_ready();
             while let Poll::Ready(Some(done)) = in_flight.poll_next_unpin(cx) {
@@ -302,12 +310,14 @@ impl<D: BlockDevice> QueueLoop<'_, D> {
                 guard.clear_ready();
                 woken = true;
             }
+            has_slept |= !woken;
             if woken { Poll::Ready(()) } else { Poll::Pending }
         })
         .await;
         if changed.as_mut().enable() {
             changed.set(self.phase.changed());
         }
+        has_slept
     }
 
     /// Takes chains from the ring as long as there is room.

@@ -1,4 +1,4 @@
-//! The state machine of one virtqueue's loop, shared by the queue thread and the protocol thread.
+//! The state machine of one virtqueue's loop, shared by the queue task and the protocol thread.
 //!
 //! ```text
 //!            enter                    drain (disable, stop, pause)
@@ -55,7 +55,7 @@ pub(crate) enum LoopPhase {
 /// Triggers a phase transition.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum PhaseEvent {
-    /// The thread starts the loop.
+    /// The task starts the loop.
     Enter,
     /// The ring stops; requests taken are completed.
     Drain,
@@ -67,7 +67,7 @@ pub(crate) enum PhaseEvent {
     Discard,
     /// Requests in flight are dropped, and their outcome is unknown.
     GiveUp,
-    /// The thread left the loop.
+    /// The task left the loop.
     Leave,
 }
 
@@ -153,13 +153,13 @@ impl QueuePhase {
         Some(LoopGuard(self))
     }
 
-    /// Set when the ring starts, and cleared when its thread has seen it started and enabled.
+    /// Set when the ring starts, and cleared when its task has seen it started and enabled.
     pub(crate) fn set_starting(&self, starting: bool) {
         self.state.lock().starting = starting;
         self.idle.notify_all();
     }
 
-    /// Waits until the thread has seen the start of an enabled ring, or the queue is closed.
+    /// Waits until the task has seen the start of an enabled ring, or the queue is closed.
     pub(crate) fn wait_started(&self) {
         self.idle.wait_while(&mut self.state.lock(), |state| state.starting && !state.closed);
     }
@@ -211,7 +211,7 @@ impl QueuePhase {
         !turning(&mut state)
     }
 
-    /// Resumes after a failed hand-over. The caller must wake the queue thread, because the loop
+    /// Resumes after a failed hand-over. The caller must wake the queue task, because the loop
     /// may have exited.
     pub(crate) fn thaw(&self) {
         let mut state = self.state.lock();

@@ -49,7 +49,7 @@ const GONE_POLL: Duration = Duration::from_millis(50);
 pub struct VhostBlkConfig {
     /// The UNIX socket; at most 107 bytes.
     pub socket: PathBuf,
-    /// Queues offered, 1 to 64; each costs a thread while a front end is connected.
+    /// Queues offered, 1 to 64.
     pub num_queues: u16,
     /// The front end's ring size, a power of two from 4 to 1,024. It only determines the maximum
     /// segments per request; rings of other sizes work too.
@@ -389,7 +389,7 @@ impl<D: BlockDevice> VhostBlkServer<D> {
             Ok((connection, requests)) => self.serve_connection(&connection, requests),
             Err(error) => {
                 backend.close(PhaseEvent::Discard);
-                backend.end_threads();
+                backend.end_tasks();
                 Err(error)
             }
         }
@@ -408,7 +408,7 @@ impl<D: BlockDevice> VhostBlkServer<D> {
             self.leave_front_end(backend);
             self.stats.set_draining(false);
         }
-        backend.end_threads();
+        backend.end_tasks();
         *self.current.lock() = None;
         self.stats.count_end_of_connection();
         served
@@ -429,7 +429,8 @@ impl<D: BlockDevice> VhostBlkServer<D> {
                 "front end connected");
         }
         let (gone, notifier) = new_event().map_err(io_error("create connection event"))?;
-        let resizes = ResizeWatch::new(&self.device).map_err(io_error("watch size"))?;
+        let channel = Arc::clone(&connection.channel);
+        let resizes = ResizeWatch::start(&connection.backend.threads, &self.device, channel);
         let span = tracing::Span::current();
         let (ended, waited) = std::thread::scope(|scope| {
             let protocol = scope.spawn(|| {
@@ -437,7 +438,6 @@ impl<D: BlockDevice> VhostBlkServer<D> {
                 let ended = connection.converse(requests);
                 notifier.notify().map(|()| ended)
             });
-            scope.spawn(|| resizes.run(|| connection.channel.config_changed()));
             let waited = self.wait_for_end(connection, &gone);
             let ended = protocol.join();
             resizes.end();
@@ -520,7 +520,7 @@ impl<D: BlockDevice> Drop for EndOnPanic<'_, D> {
         if std::thread::panicking() {
             self.0.close(PhaseEvent::GiveUp);
             while !self.0.wait_idle(GONE_POLL) {}
-            self.0.end_threads();
+            self.0.end_tasks();
         }
     }
 }

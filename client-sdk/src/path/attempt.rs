@@ -44,7 +44,7 @@ const QUICK_RETRIES_MAX: u32 = 4;
 
 pub(crate) type Result<T, E = IoFailure> = std::result::Result<T, E>;
 
-/// The data path of one IO: the shared attachment and the handle's own session.
+/// The data path of one IO: the shared attachment and the handle's session.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct DataPath<'a> {
     pub(crate) at: &'a Attachment,

@@ -1,7 +1,7 @@
 //! Lets a guest's requests wait while the pool has no space for them.
 //!
 //! Invariants:
-//! - A waiting request does not count against the session's limits, so other IO passes it. It keeps
+//! - A waiting request does not count against the handle's limits, so other IO passes it. It keeps
 //!   its write permit and its place in the write order, like any request that is retried.
 //! - Only a request that was refused waits. The client cannot know which writes need space.
 //! - The requests that wait for one copyset take turns, one per `SPACE_PROBE_INTERVAL`. So the load

@@ -5,7 +5,7 @@
 //! - A request's payload is a slice of the caller's buffer, never a copy.
 //! - An IO with a single part is a plain future, without a `FuturesUnordered`.
 //! - All parts of a write finish even if one fails, so none is still running when the call returns.
-//! - A part counts against the session's limits while it is in flight.
+//! - A part counts against the handle's limits while it is in flight.
 
 use crate::attachment::Attachment;
 use crate::block_device::{IoErrorKind, ReadData, ReadPiece, SnapshotPosition};

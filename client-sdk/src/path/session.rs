@@ -1,7 +1,8 @@
-//! A session: one thread's connections to chunkservers, and its limits on requests in flight.
+//! A session: one thread's connections to chunkservers, and each handle's limits on its requests.
 //!
 //! `Volume::for_thread` creates it; `attempt.rs` and `resolve.rs` use it. Connections are opened on
-//! demand, on the runtime that needs them.
+//! demand, on the runtime that needs them. Handles of many volumes may share them (ADR 0028), but
+//! never their limits: a stalled volume must hold nothing that another one waits for.
 //!
 //! # Why a retried write is never applied after a later write
 //!
@@ -41,10 +42,11 @@ use ogee_proto::data::{HelloHeader, PROTOCOL_MAX, PROTOCOL_MIN, Role, Status};
 use ogee_proto::link::{Link, LinkError};
 use ogee_proto::net::Network;
 use parking_lot::Mutex;
+use std::cell::RefCell;
 use std::collections::HashMap;
 use std::net::SocketAddr;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 use tokio::sync::{Semaphore, SemaphorePermit};
 
@@ -52,6 +54,27 @@ use tokio::sync::{Semaphore, SemaphorePermit};
 const PERMIT_BYTES: usize = 1024;
 /// Below the timeout of any attempt; see [`KeepaliveTimer`].
 const TIMER_PERIOD: Duration = Duration::from_millis(500);
+
+thread_local! {
+    /// The sessions that new handles join. `None` on a thread that does not share connections.
+    static THREAD_SESSIONS: RefCell<Option<HashMap<SessionKey, Weak<SessionState>>>> =
+        const { RefCell::new(None) };
+}
+
+/// From now on, all handles that this thread makes with [`crate::BlockDevice::for_thread`] share
+/// their connections, whatever their volume. The thread must drive these handles on one runtime,
+/// and keep polling every IO that it has begun. The connections close with the last handle.
+pub fn share_connections_on_this_thread() {
+    THREAD_SESSIONS.set(Some(HashMap::new()));
+}
+
+/// What handles must agree on to share a session.
+#[derive(Debug, PartialEq, Eq, Hash)]
+struct SessionKey {
+    cluster: [u8; 16],
+    client: u64,
+    workload: Workload,
+}
 
 /// The session's connection to one chunkserver.
 #[derive(Debug, Default)]
@@ -140,17 +163,46 @@ impl KeepaliveTimer {
     }
 }
 
+/// What the handles of a session share.
+#[derive(Debug)]
+struct SessionState {
+    id: SessionId,
+    slots: Mutex<HashMap<ChunkserverId, Arc<ConnectionSlot>>>,
+    rounds: Mutex<HashMap<CopysetId, Round>>,
+    keepalive_timer: Arc<KeepaliveTimer>,
+}
+
+impl SessionState {
+    fn new() -> Arc<Self> {
+        Arc::new(Self {
+            id: SessionId(rng::nonzero_u64()),
+            slots: Mutex::default(),
+            rounds: Mutex::default(),
+            keepalive_timer: Arc::default(),
+        })
+    }
+
+    /// This thread's session if it shares connections, or else a new one.
+    fn for_thread(key: SessionKey) -> Arc<Self> {
+        THREAD_SESSIONS.with_borrow_mut(|sessions| {
+            let Some(sessions) = sessions else { return Self::new() };
+            sessions.retain(|_, session| session.strong_count() > 0);
+            let session = sessions.get(&key).and_then(Weak::upgrade).unwrap_or_else(Self::new);
+            sessions.insert(key, Arc::downgrade(&session));
+            session
+        })
+    }
+}
+
+/// A session as one handle uses it.
 #[derive(Debug)]
 pub(crate) struct ClientSession {
-    id: SessionId,
+    shared: Arc<SessionState>,
     cluster: [u8; 16],
     network: Network,
     pub(crate) workload: Workload,
-    slots: Mutex<HashMap<ChunkserverId, Arc<ConnectionSlot>>>,
-    rounds: Mutex<HashMap<CopysetId, Round>>,
     requests: Semaphore,
     bytes: Semaphore,
-    keepalive_timer: Arc<KeepaliveTimer>,
 }
 
 #[derive(Debug, Clone)]
@@ -169,26 +221,34 @@ pub(crate) struct InFlight<'a> {
 impl ClientSession {
     /// A session with a new identity and no connection.
     pub(crate) fn new(cluster: [u8; 16], network: Network, workload: Workload) -> Arc<Self> {
+        Self::join(SessionState::new(), cluster, network, workload)
+    }
+
+    fn join(
+        shared: Arc<SessionState>,
+        cluster: [u8; 16],
+        network: Network,
+        workload: Workload,
+    ) -> Arc<Self> {
         Arc::new(Self {
-            id: SessionId(rng::nonzero_u64()),
+            shared,
             cluster,
             network,
             workload,
-            slots: Mutex::default(),
-            rounds: Mutex::default(),
             requests: Semaphore::new(INFLIGHT_REQUESTS_MAX),
             bytes: Semaphore::new(INFLIGHT_BYTES_MAX / PERMIT_BYTES),
-            keepalive_timer: Arc::default(),
         })
     }
 
-    pub(crate) const fn id(&self) -> SessionId {
-        self.id
+    pub(crate) fn id(&self) -> SessionId {
+        self.shared.id
     }
 
-    /// A new session to the same cluster.
-    pub(crate) fn another(&self) -> Arc<Self> {
-        Self::new(self.cluster, self.network.clone(), self.workload)
+    /// The session for a new handle of `client`; see [`share_connections_on_this_thread`].
+    pub(crate) fn for_thread(&self, client: u64) -> Arc<Self> {
+        let Self { cluster, workload, .. } = *self;
+        let shared = SessionState::for_thread(SessionKey { cluster, client, workload });
+        Self::join(shared, cluster, self.network.clone(), workload)
     }
 
     /// A new session for work that no guest waits for.
@@ -199,7 +259,7 @@ impl ClientSession {
     /// Waits for room for one request with `bytes` of payload. Permits are always taken in the same
     /// order, so this cannot deadlock.
     pub(crate) async fn admit(&self, bytes: u32) -> InFlight<'_> {
-        self.keepalive_timer.keep();
+        self.shared.keepalive_timer.keep();
         let units = bytes.div_ceil(1024).max(1);
         InFlight {
             _request: self.requests.acquire().await.expect("the semaphore is never closed"),
@@ -209,11 +269,11 @@ impl ClientSession {
 
     /// The lock for a copyset's leader discovery.
     pub(crate) fn round(&self, copyset: CopysetId) -> Round {
-        self.rounds.lock().entry(copyset).or_default().clone()
+        self.shared.rounds.lock().entry(copyset).or_default().clone()
     }
 
     fn slot(&self, chunkserver: ChunkserverId) -> Arc<ConnectionSlot> {
-        self.slots.lock().entry(chunkserver).or_default().clone()
+        self.shared.slots.lock().entry(chunkserver).or_default().clone()
     }
 
     /// The open connection to a target, if there is one. Queue the request on it at once, without
@@ -266,7 +326,7 @@ impl ClientSession {
             },
             process: 0,
             target: to.chunkserver.0,
-            session: self.id,
+            session: self.id(),
             generation,
             cluster: self.cluster,
         };

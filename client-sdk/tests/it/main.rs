@@ -18,6 +18,7 @@ mod oracle;
 mod order;
 mod quiesce;
 mod routing;
+mod sharing;
 mod standby;
 mod threads;
 mod timeouts;

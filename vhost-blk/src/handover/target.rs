@@ -103,7 +103,7 @@ impl Upgrade {
         self.volume
     }
 
-    /// Starts the queue threads and opens their connections. Blocks, so do not call it from a tokio
+    /// Starts the queue tasks and opens their connections. Blocks, so do not call it from a tokio
     /// worker thread.
     pub fn prepare<D: BlockDevice>(
         self,
@@ -146,7 +146,7 @@ impl<D: BlockDevice> Drop for PreparedUpgrade<D> {
     fn drop(&mut self) {
         if let Some(backend) = self.backend.take() {
             backend.close(PhaseEvent::GiveUp);
-            backend.end_threads();
+            backend.end_tasks();
         }
     }
 }
@@ -213,7 +213,7 @@ impl<D: BlockDevice> PreparedUpgrade<D> {
     ) -> Result<TakenConnection<D>, HandOverError> {
         let handler = Arc::new(Mutex::new(Handler::new(Arc::clone(&backend))));
         let requests = led(&stream, &handler, &state)?;
-        let channel = Channel::default();
+        let channel = Arc::new(Channel::default());
         if let Some(found) = state.channel.take() {
             channel.set(found);
         }

@@ -4,6 +4,7 @@
 #![allow(clippy::unwrap_used, missing_docs, unreachable_pub, reason = "test code")]
 
 use anyhow::{Context, Result, ensure};
+use ogee_common::limits::VHOST_IO_THREADS_MAX;
 use ogee_testkit::cluster::Cluster;
 use ogee_testkit::metrics;
 use ogee_testkit::vhost::VhostBackend;
@@ -920,6 +921,56 @@ fn a_front_end_that_shrinks_its_memory_is_refused_visibly_and_alone() -> Result<
     wait::until("the end of the log", || daemon.output().contains("no longer served"));
     let log = daemon.output().text();
     ensure!(log.matches(reason).count() == 1, "{log}");
+    daemon.stop()?;
+    cluster.shut_down()
+}
+
+/// The names of a daemon's threads, without tokio's, which come and go.
+fn thread_names(daemon: &VhostBackend) -> Result<Vec<String>> {
+    let threads = std::fs::read_dir(format!("/proc/{}/task", daemon.pid()))?.flatten();
+    let names = threads.flat_map(|thread| std::fs::read_to_string(thread.path().join("comm")));
+    Ok(names.filter(|name| !name.starts_with("tokio")).collect())
+}
+
+#[test]
+#[ignore = "system test"]
+fn guests_share_threads_and_connections() -> Result<()> {
+    let cluster = Cluster::start("vhost-shared", 3, 1)?;
+    let mut host = HostDaemon::new(&cluster, "vhost-shared-daemon");
+    let daemon = host.start()?;
+    let threads_before = thread_names(&daemon)?.len();
+    let guests: Vec<_> = (0..VHOST_IO_THREADS_MAX + 4).map(|_| Guest::new()).collect();
+    let mut fronts = vec![];
+    let mut disks = vec![];
+    for (number, guest) in (0..).zip(&guests) {
+        let name = format!("v{number}");
+        cluster.ok(&["volume", "create", &name, "--size", "64M"])?;
+        host.json(&["attach", &name])?;
+        let mut front = connect(&host.socket(&name), guest);
+        disks.push(Disk::new(guest, Ring::start(&mut front, guest, 0, FEATURES), number));
+        fronts.push(front);
+    }
+    disks.iter_mut().for_each(Disk::fill);
+    disks.iter_mut().try_for_each(Disk::finish)?;
+
+    let names = thread_names(&daemon)?;
+    let io_threads = names.iter().filter(|name| name.starts_with("vhost-io")).count();
+    ensure!((1..=VHOST_IO_THREADS_MAX).contains(&io_threads), "{names:?}");
+    ensure!(names.len() <= threads_before + io_threads + 2 * guests.len(), "{names:?}");
+    let connections = || -> Result<usize> {
+        let mut most = 0;
+        for chunkserver in cluster.daemons().iter().filter(|it| !it.name.starts_with("mds")) {
+            let page = cluster.metrics(&chunkserver.name)?;
+            let count = page.lines().find_map(|it| it.strip_prefix("ogee_session_connections "));
+            most = most.max(count.context("the count of connections")?.parse()?);
+        }
+        Ok(most)
+    };
+    wait::for_value("one connection per IO thread and chunkserver", || {
+        Ok((1..=io_threads).contains(&connections()?).then_some(()))
+    })?;
+    drop(fronts);
+    wait::for_value("connections to close", || Ok((connections()? == 0).then_some(())))?;
     daemon.stop()?;
     cluster.shut_down()
 }
