@@ -287,12 +287,6 @@ impl Liveness {
         state.newest.remove(&copyset);
     }
 
-    /// Whether the replica last reported that it has lost data files.
-    pub(crate) fn lacks_files(&self, id: ChunkserverId, replica: ReplicaId) -> bool {
-        let state = self.0.lock();
-        state.replicas.get(&id).and_then(|all| all.get(&replica)).is_some_and(|r| r.lacks_files)
-    }
-
     /// Takes the copyset reports of a heartbeat. `flush_wait` is how long the disk's present log
     /// write has taken. It counts as lag, because a leader applies what only its followers have.
     pub(crate) fn note_replicas(
@@ -316,7 +310,6 @@ impl Liveness {
             progress.advance(report.applied, leader_applied, now);
             let facts = ReplicaFacts {
                 has_quorum: report.has_quorum,
-                lacks_files: report.lacks_files,
                 followers: report.followers.iter().copied().map(ReplicaId).collect(),
                 lag: flush_wait.max(now - progress.current_at),
             };

@@ -49,7 +49,7 @@ pub(crate) fn fate(replicas: &[ReplicaState], members: usize, is_cut_down: bool)
         return CopysetFate::KeepsMajority;
     }
     let left = replicas[..members].iter().filter(|r| !matches!(r, ReplicaState::Dead)).count();
-    match (absent, logs.iter().filter(|log| log.whole).min_by_key(|log| log.lacks_files)) {
+    match (absent, logs.iter().find(|log| log.whole)) {
         (Some(_), _) if 2 * left > members => CopysetFate::KeepsMajority,
         (Some(id), _) => CopysetFate::DependsOn(id),
         (None, Some(best)) => CopysetFate::Survivor(ReplicaId(best.replica)),
@@ -84,15 +84,7 @@ mod tests {
 
     fn log(replica: u64, index: u64, voters: &[&[u64]]) -> ReplicaLog {
         let voters = voters.iter().map(|set| VoterSet { replicas: set.to_vec() }).collect();
-        ReplicaLog { replica, term: 1, index, voters, whole: true, lacks_files: false }
-    }
-
-    #[test]
-    fn a_replica_that_lacks_files_is_the_last_choice() {
-        let holed = || Runs(ReplicaLog { lacks_files: true, ..log(1, 9, &[OLD]) });
-        assert_eq!(fate(&[holed(), Dead, Dead], 3, false), Survivor(ReplicaId(1)));
-        let learner = Runs(log(4, 8, &[OLD]));
-        assert_eq!(fate(&[holed(), Dead, Dead, learner], 3, false), Survivor(ReplicaId(4)));
+        ReplicaLog { replica, term: 1, index, voters, whole: true }
     }
 
     #[test]

@@ -320,14 +320,7 @@ impl Copysets {
             let recovery = h.store.state().recovery;
             let is_half_installed = recovery.installing && recovery.install_high > index;
             let whole = is_member && term > 0 && !is_half_installed;
-            mds::ReplicaLog {
-                replica: h.replica.0,
-                term,
-                index,
-                voters: voters.collect(),
-                whole,
-                lacks_files: false,
-            }
+            mds::ReplicaLog { replica: h.replica.0, term, index, voters: voters.collect(), whole }
         };
         self.all().iter().filter(|h| !h.has_failed()).map(log).collect()
     }
@@ -553,7 +546,6 @@ impl Copysets {
                     voters: ids(voters),
                     learners: ids(learners),
                     has_quorum: h.group.has_quorum(),
-                    lacks_files: false,
                     followers: h.group.followers().into_iter().map(|replica| replica.0).collect(),
                     copyset: h.copyset.0,
                     replica: h.replica.0,

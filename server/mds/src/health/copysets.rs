@@ -22,8 +22,6 @@ pub(crate) enum ReplicaState {
     Missing,
     /// It runs, but it lags or has no contact with the leader.
     Stuck,
-    /// It votes, but it has lost data files and needs the others to read them.
-    Incomplete,
 }
 
 impl ReplicaState {
@@ -33,7 +31,6 @@ impl ReplicaState {
             Self::Silent => "silent",
             Self::Missing => "missing",
             Self::Stuck => "stuck",
-            Self::Incomplete => "incomplete",
         }
     }
 }
@@ -104,7 +101,6 @@ impl HealthFacts {
             return ReplicaState::Missing;
         }
         match self.report_of(member) {
-            Some(report) if report.lacks_files => ReplicaState::Incomplete,
             Some(report) if report.has_quorum && report.lag <= LAG_MAX => ReplicaState::Current,
             Some(_) => ReplicaState::Stuck,
             None if disk.daemon.reports() => ReplicaState::Missing,

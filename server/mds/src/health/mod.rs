@@ -112,7 +112,6 @@ pub(crate) struct ReplicaFacts {
     pub(crate) followers: Vec<ReplicaId>,
     /// It has applied all that its leader had applied this long before its report.
     pub(crate) lag: Duration,
-    pub(crate) lacks_files: bool,
 }
 
 #[derive(Debug, Clone, Default)]

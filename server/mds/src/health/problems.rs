@@ -72,7 +72,6 @@ kinds! {
     IoWaits "io-waits" Stalled,
     DataLost "data-lost" AtRisk,
     GuestRefused "guest-refused" AtRisk,
-    FilesLost "files-lost" AtRisk,
     MetadataOutdated "metadata-outdated" AtRisk,
     ReportsAwaited "reports-awaited" AtRisk,
     LinkBroken "link-broken" AtRisk,
@@ -248,9 +247,6 @@ impl HealthFacts {
         });
         check(ProblemKind::PagesDamaged, "damaged pages that a scrub could not repair", |disk| {
             disk.unrepaired_pages > 0
-        });
-        check(ProblemKind::FilesLost, "lost data files that are not repaired yet", |disk| {
-            disk.replicas.values().any(|replica| replica.lacks_files)
         });
         let what = "low on space, imports and restores fail, flattens and lazy restores pause";
         check(ProblemKind::DiskLow, what, |disk| disk.is_low && !disk.is_full);

@@ -275,15 +275,6 @@ fn the_guide_explains_every_kind() {
 }
 
 #[test]
-fn a_replica_without_its_files_stands_in_for_no_other() {
-    let mut facts = healthy();
-    facts.replica(2).lacks_files = true;
-    facts.assert_says(Severity::AtRisk, "not repaired yet: chunkserver 2");
-    assert_eq!(facts.may_stop(), [2]);
-    assert_eq!(facts.heirs().1, [3]);
-}
-
-#[test]
 fn a_refused_guest_is_a_problem() {
     let mut facts = healthy();
     facts.clients[0].refused = vec![7];

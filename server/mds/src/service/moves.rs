@@ -185,7 +185,6 @@ impl Core {
             let (vitals, silent) = self.live.vitals(r.chunkserver);
             Some(r.replica) != moving.removed
                 && silent < age
-                && !self.live.lacks_files(r.chunkserver, r.replica)
                 && self.live.is_up(r.chunkserver)
                 && vitals.is_some_and(|vitals| !vitals.failed.contains(&r.replica))
         };

@@ -208,8 +208,7 @@ pub(crate) fn plan_loss(
             }
         };
         let member = row.replicas.iter().find(|r| Some(r.replica) == survivor);
-        let complete = member.and_then(log_of).filter(|log| !log.lacks_files);
-        let may_lose_writes = !complete.is_some_and(survivor::is_in_every_majority);
+        let may_lose_writes = !member.and_then(log_of).is_some_and(survivor::is_in_every_majority);
         let conf_epoch = row.conf_epoch;
         plan.dead.push(DeadCopyset { copyset, conf_epoch, survivor, may_lose_writes });
     }

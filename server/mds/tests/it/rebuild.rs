@@ -99,7 +99,6 @@ impl FakePool {
                     copied_bytes: 0,
                     has_quorum: true,
                     followers: vec![],
-                    lacks_files: false,
                     copyset,
                     replica,
                     leader,

@@ -135,8 +135,7 @@ fn lose(b: &mut Bench, lost: &[u32], running: u32, voters: &[u64]) -> Option<Dea
     let all = b.read(|tx| salvage::replicas(tx, COPYSET));
     let replica = all.iter().find(|r| r.chunkserver == running).expect("a replica").replica.0;
     let voters = vec![mds::VoterSet { replicas: voters.into() }];
-    let log =
-        mds::ReplicaLog { replica, term: 1, index: 9, voters, whole: true, lacks_files: false };
+    let log = mds::ReplicaLog { replica, term: 1, index: 9, voters, whole: true };
     let reports =
         calls::ReplicaReports { logs: [(running, vec![log])].into(), ..Default::default() };
     let named: BTreeSet<_> = lost.iter().copied().map(ChunkserverId).collect();
