@@ -153,7 +153,7 @@ pub(crate) enum Command {
     /// metadata
     #[command(after_help = mds::EXAMPLES)]
     Mds(mds::MdsArgs),
-    /// Run a chunkserver in the foreground
+    /// Run a chunkserver in the foreground, or check the disk of a stopped one
     #[command(after_help = "Example:\n  ogee chunkserver --config /etc/ogee/chunkserver.toml")]
     Chunkserver(ChunkserverArgs),
     /// Run a worker for tasks submitted with --detach, in the foreground; you can run any number

@@ -112,7 +112,7 @@ fn parse_and_act(arguments: Vec<OsString>) -> Result<()> {
         Command::Setup(args) => setup::run(&context, args),
         Command::Manual(args) => manual::run(&context, &args),
         Command::Mds(args) if args.command.is_none() => mds::run_daemon(&args),
-        Command::Chunkserver(args) => daemon::chunkserver::run(&args),
+        Command::Chunkserver(args) => daemon::chunkserver::run(&context, &args),
         Command::Snapclone(args) => daemon::run_snapclone(&args),
         command => {
             logging::start_for_command();

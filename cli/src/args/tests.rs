@@ -97,6 +97,7 @@ const DOCUMENTED: &[&str] = &[
     "ogee mds ls --json",
     "ogee mds rm 3",
     "ogee chunkserver --config f",
+    "ogee chunkserver check --config f --data --rebuild-bitmap --json",
 ];
 
 #[test]
@@ -164,6 +165,8 @@ fn wrong_arguments_are_named() {
         ("ogee libvirt-xml a --vcpus 4", "--domain"),
         ("ogee libvirt-xml a --domain --device", "--device"),
         ("ogee mds", "--config"),
+        ("ogee chunkserver", "--config"),
+        ("ogee chunkserver check", "--config"),
     ] {
         let text = refusal(line);
         assert!(text.contains(word), "{line}: {text}");

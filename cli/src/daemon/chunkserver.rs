@@ -1,18 +1,26 @@
 //! `ogee chunkserver`.
 
+use super::check::{self, CheckArgs};
 use super::{DaemonArgs, allow_many_files, on_one_thread};
-use crate::Result;
-use clap::Args;
+use crate::{Context, Result};
+use clap::{Args, Subcommand};
 use ogee_chunkserver::{ChunkserverConfig, StartOptions};
-use ogee_cli_support::fail::OrError;
+use ogee_cli_support::fail::{self, OrError};
 use ogee_cli_support::process::detach_if_asked;
 use ogee_dev::NEW_DISK_VARIABLE;
 use ogee_setup::refuse_root_on;
 
 #[derive(Debug, Clone, Args)]
+#[command(
+    args_conflicts_with_subcommands = true,
+    subcommand_negates_reqs = true,
+    disable_help_subcommand = true
+)]
 pub(crate) struct ChunkserverArgs {
+    #[command(subcommand)]
+    command: Option<ChunkserverCommand>,
     #[command(flatten)]
-    daemon: DaemonArgs,
+    daemon: Option<DaemonArgs>,
     /// Confirm that the data folder is empty because the disk is new, not unmounted, and start a
     /// new chunkserver in place of the old one. Needed only once
     #[arg(long)]
@@ -21,6 +29,22 @@ pub(crate) struct ChunkserverArgs {
     /// Writes made after the copy are lost. Needed only once
     #[arg(long)]
     accept_older_copy: bool,
+}
+
+#[derive(Debug, Clone, Subcommand)]
+enum ChunkserverCommand {
+    /// Check the disk of a stopped chunkserver for leaked, doubly used and damaged blocks
+    #[command(after_help = "Example:\n  \
+        ogee chunkserver check --config /etc/ogee/chunkserver/disk1.toml --data\n\n\
+        It needs no cluster. If it finds something, it says what to do and exits with 1.")]
+    Check(CheckArgs),
+}
+
+pub(crate) fn run(context: &Context, args: &ChunkserverArgs) -> Result<()> {
+    match &args.command {
+        Some(ChunkserverCommand::Check(args)) => check::run(context, args),
+        None => run_daemon(args),
+    }
 }
 
 /// The command to start this chunkserver by hand. It switches to the systemd unit's user, if any,
@@ -32,10 +56,11 @@ fn own_command(file: &str, unit_user: Option<String>) -> String {
 
 /// Runs a chunkserver until SIGINT or SIGTERM. The runtime is single-threaded, so a request never
 /// changes threads.
-pub(crate) fn run(args: &ChunkserverArgs) -> Result<()> {
+fn run_daemon(args: &ChunkserverArgs) -> Result<()> {
     detach_if_asked();
     allow_many_files();
-    let file = &args.daemon.config;
+    let missing = "chunkserver: use --config FILE; see: ogee chunkserver --help";
+    let file = &args.daemon.as_ref().ok_or_else(|| fail::usage(missing))?.config;
     let action = format!("chunkserver {}", file.display());
     let unit_user = std::env::var_os("NOTIFY_SOCKET").and(std::env::var("USER").ok());
     let options = StartOptions {

@@ -1,6 +1,7 @@
 //! `ogee mds`, `ogee chunkserver` and `ogee snapclone`: run a daemon in the foreground until SIGINT
 //! or SIGTERM.
 
+mod check;
 pub(crate) mod chunkserver;
 
 use crate::signals::StopSignals;
@@ -51,8 +52,8 @@ pub(crate) fn run_snapclone(args: &DaemonArgs) -> Result<()> {
     done
 }
 
-/// Raises the open file limit to the hard limit. A chunkserver keeps thousands of chunk files open,
-/// but a login session defaults to 1,024.
+/// Raises the open file limit to the hard limit. A daemon may have thousands of connections, but a
+/// login session defaults to 1,024.
 pub(crate) fn allow_many_files() {
     use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
     let limit = getrlimit(Resource::Nofile);

@@ -366,6 +366,19 @@ impl Cluster {
         crate::metrics::scrape(config["metrics"].as_str().context("the address of the metrics")?)
     }
 
+    /// One metric of a chunkserver, by its number in `ogee dev up`.
+    pub fn disk_metric(&self, number: u64, name: &str) -> Result<u64> {
+        let page = self.metrics(&format!("cs-{number}"))?;
+        crate::metrics::value(&page, name).with_context(|| format!("cs-{number} has no {name}"))
+    }
+
+    /// The bytes of a chunkserver's data blocks that are not free.
+    pub fn stored_bytes(&self, number: u64) -> Result<u64> {
+        let page = self.metrics(&format!("cs-{number}"))?;
+        let value = |name| crate::metrics::value(&page, name).context(name);
+        Ok(value("ogee_store_used_block_bytes")? + value("ogee_store_released_block_bytes")?)
+    }
+
     /// Kills a daemon with SIGKILL and waits until it is gone.
     pub fn kill(&self, daemon: &str) -> Result<()> {
         self.logs.begin_faults()?;

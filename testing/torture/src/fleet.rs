@@ -5,6 +5,7 @@
 //! with a new number and history.
 
 use super::network::Network;
+use super::replicas::check_offline;
 use anyhow::{Context, Result, bail, ensure};
 use ogee_disk::fault_file::FAULTS_VARIABLE;
 use ogee_testkit::process::{send, tied, wait_exit};
@@ -100,8 +101,8 @@ impl Fleet {
             let addr = SocketAddr::from((network.join(&name, Some((&disk, &mount)))?, PORT));
             let data = mount.join("data");
             std::fs::create_dir_all(network.path(&name, &data)?)?;
-            // Odd chunkservers use the large-write path from one page up, even ones from 256 KiB.
-            let large_write_kib = if n % 2 == 1 { 4 } else { 256 };
+            // Odd chunkservers use the large-write path from one page up.
+            let large_write_kib = if n % 2 == 1 { 4 } else { ogee_chunkserver::LARGE_WRITE_KIB };
             let text = format!(
                 "data_dir = {data:?}\nlisten = \"{addr}\"\nmds = {list:?}\npool = \"default\"\nzone = \"zone-{n}\"\nhost = \"host-{n}\"\nmetadata_cache_mib = 16\nscrub_mib_per_second = 1024\nlarge_write_kib = {large_write_kib}\n"
             );
@@ -168,6 +169,20 @@ impl Fleet {
             .envs(FAKETIME.iter().copied());
         command.env("FAKETIME_TIMESTAMP_FILE", self.clock_of(name));
         self.spawn(name, command)
+    }
+
+    /// Stops each chunkserver and checks its disk. Returns the number of blocks checked.
+    pub(super) fn check_disks(&mut self) -> Result<u64> {
+        let mut blocks = 0;
+        for name in self.names("cs-") {
+            self.process(&name)?.end()?;
+            let status = self.process(&name)?.wait()?;
+            ensure!(status.success(), "{name} ended with {status}; see its log");
+            let ogee = self.network.command(&name, &self.binary)?;
+            blocks += check_offline(ogee, &self.folder.join(format!("{name}.toml")))?;
+        }
+        ensure!(blocks > 0, "the offline check saw no data");
+        Ok(blocks)
     }
 
     fn faults_of(&self, name: &str) -> PathBuf {

@@ -1,6 +1,6 @@
 //! A torture test with real processes and seeded faults. Clients compete for volumes while an
 //! administrator takes snapshots, clones and rolls back. At the end, the whole history is checked
-//! and the replicas are compared.
+//! and the replicas are compared. Then each disk must pass the offline check.
 //!
 //! | file | what it is |
 //! | --- | --- |
@@ -9,7 +9,7 @@
 //! | `faults.rs` | the seeded fault schedule |
 //! | `client.rs` | a client: attaches with `steal`, writes, reads, loses the volume, repeats |
 //! | `admin.rs` | the administrator |
-//! | `replicas.rs` | checks that all replicas are identical |
+//! | `replicas.rs` | checks that all replicas are identical; the offline check |
 //!
 //! [`run`] is the director and needs root. It re-executes this program as client and administrator,
 //! so its caller must call [`run_role`] first in `main`. Invariants:
@@ -66,7 +66,7 @@ pub struct TortureReport {
     pub checked: Checked,
     /// Faults by kind.
     pub faults: BTreeMap<&'static str, u32>,
-    /// The administrator's final output.
+    /// The administrator's final output, and the result of the offline check.
     pub summary: Vec<String>,
 }
 
@@ -196,6 +196,7 @@ fn direct(options: Options, folder: &Path, faults: &mut Faults) -> Result<(Check
         is_clean || is_excused,
         "pages are bad although no disk refused to be read: {summary:?}"
     );
+    summary.push(format!("checked {} blocks offline", fleet.check_disks()?));
     let histories = std::mem::take(&mut fleet.histories);
     drop(fleet);
     let checked = check_files(&histories)?;

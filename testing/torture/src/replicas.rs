@@ -6,7 +6,6 @@ use ogee_chunkserver::copyset::fetch::{
     FetchRequest, FetchedRow, ListAnswer, RowsAnswer, column_start,
 };
 use ogee_chunkserver::store::key::VersionKey;
-use ogee_chunkserver::store::row::PageState;
 use ogee_client::Cluster;
 use ogee_common::clock;
 use ogee_common::id::{ChunkIndex, ConnectionGeneration, SessionId};
@@ -18,6 +17,8 @@ use ogee_proto::net::Network;
 use ogee_testkit::wait::WATCHDOG;
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
+use std::path::Path;
+use std::process::Command;
 use std::time::Duration;
 
 /// What a replica holds: its rows by version and number.
@@ -81,7 +82,7 @@ impl Peer {
     }
 
     /// Fetches the applied index and all content. Returns `None` if the replica changed meanwhile,
-    /// or has yet to confirm pages after a crash.
+    /// or has yet to repair pages.
     async fn content(&self) -> Result<Option<(u64, Content)>> {
         let mut content = Content::new();
         let mut from = Some(column_start(ChunkIndex(0)));
@@ -99,15 +100,9 @@ impl Peer {
                     let request =
                         FetchRequest::Rows { version: *version, from_index: 0, from_row: row };
                     let rows = RowsAnswer::decode(&self.fetch(request).await?)?;
-                    let is_unverified = |row: &FetchedRow| {
-                        row.meta
-                            .data()
-                            .iter()
-                            .any(|page| matches!(row.meta.page(page), PageState::Unverified(_)))
-                    };
                     if rows.gone
                         || Some(rows.applied) != applied
-                        || rows.rows.iter().any(is_unverified)
+                        || rows.rows.iter().any(|row| row.meta.needs_repair())
                     {
                         return Ok(None);
                     }
@@ -127,6 +122,18 @@ impl Peer {
     }
 }
 
+/// Runs the offline check, with data, on a chunkserver that is down. `ogee` is the program without
+/// arguments. Fails on any finding, and returns the number of blocks checked.
+pub fn check_offline(mut ogee: Command, config: &Path) -> Result<u64> {
+    let done =
+        ogee.args(["chunkserver", "check", "--data", "--json", "--config"]).arg(config).output()?;
+    let [said, error] = [&done.stdout, &done.stderr].map(|bytes| String::from_utf8_lossy(bytes));
+    ensure!(done.status.success(), "the offline check ended with {}: {said}{error}", done.status);
+    let report: serde_json::Value = serde_json::from_str(&said)?;
+    ensure!(report["bitmap_is_stale"] == false, "{}: {report}", config.display());
+    report["used_blocks"].as_u64().context("used_blocks")
+}
+
 /// Compares all replicas.
 ///
 /// # Errors
@@ -144,7 +151,7 @@ pub async fn compare(cluster: &Cluster) -> Result<Compared> {
                 Ok(None) if clock::now() < deadline => {}
                 Ok(None) => {
                     bail!(
-                        "the replicas of copyset {} do not come to the same entry, or keep unverified pages",
+                        "the replicas of copyset {} stay at different entries, or stay damaged",
                         copyset.id
                     )
                 }

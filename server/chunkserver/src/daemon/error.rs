@@ -12,6 +12,10 @@ pub enum DaemonErrorKind {
     Config,
     /// The data directory cannot be used: locked, foreign, wiped or damaged.
     DataDir,
+    /// An offline command found no chunkserver's data in the directory.
+    NoData,
+    /// An offline command found the directory in use.
+    InUse,
     /// The TLS certificates are unusable.
     Certificate,
     /// The listening address cannot be bound.
@@ -70,14 +74,16 @@ impl DaemonError {
     }
 }
 
-/// The disk has lost something that it acknowledged. Its files may hold the last copy of some data,
-/// so the advice deletes nothing.
+/// What to do with a damaged disk. Its files may hold the last copy of some data, so this deletes
+/// nothing.
+pub const REPLACE_DISK_ADVICE: &str = "\
+    start all other chunkservers; if `ogee status` then shows a leader for every copyset, type \
+    `ogee cluster out ID` (see: ogee cluster chunkservers), move all files out of the data \
+    directory and start once with --new-disk; keep them until the status is OK";
+
+/// The disk has lost something that it acknowledged.
 #[derive(Debug, thiserror::Error)]
-#[error(
-    "it is damaged ({0}); start all other chunkservers; if `ogee status` then shows a leader for \
-     every copyset, type `ogee cluster out ID` (see: ogee cluster chunkservers), move all files \
-     out of the data directory and start once with --new-disk; keep them until the status is OK"
-)]
+#[error("it is damaged ({0}); {advice}", advice = REPLACE_DISK_ADVICE)]
 pub(super) struct DamagedDisk(pub(super) String);
 
 /// Error causes with a fixed message.
@@ -85,6 +91,10 @@ pub(super) struct DamagedDisk(pub(super) String);
 pub(super) enum DaemonErrorReason {
     #[error("it holds files that are not a chunkserver's; set data_dir to an empty folder")]
     NotEmpty,
+    #[error("it holds no chunkserver's superblock; check data_dir, and that the disk is mounted")]
+    NoData,
+    #[error("it is in use; stop its chunkserver first, if `ogee cluster ok-to-stop` allows that")]
+    InUse,
     #[error("the superblock is missing")]
     NoSuperblock,
     /// Superblock of wrong length, magic or checksum.

@@ -22,6 +22,7 @@ mod mds_channel;
 mod metadata_witness;
 mod metrics;
 mod moves;
+mod offline;
 mod older_copy;
 mod reclaiming;
 mod recovery_report;
@@ -36,7 +37,8 @@ mod superblock;
 mod tombstones;
 
 pub use config::{ChunkserverConfig, LARGE_WRITE_KIB};
-pub use error::{DaemonError, DaemonErrorKind};
+pub use error::{DaemonError, DaemonErrorKind, REPLACE_DISK_ADVICE};
 pub use identity::StartOptions;
+pub use offline::OfflineStore;
 pub use run::{run, run_with};
 pub(crate) use superblock::superblock_fuzz;

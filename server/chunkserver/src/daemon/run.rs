@@ -369,7 +369,7 @@ async fn open_and_listen(
 }
 
 /// Fails if the metadata store or the log is missing.
-fn require_stores(dir: &DataDir) -> Result<(), Cause> {
+pub(super) fn require_stores(dir: &DataDir) -> Result<(), Cause> {
     ogee_disk::require_meta(&dir.path("meta"))?;
     Ok(Wal::require(dir, "wal")?)
 }

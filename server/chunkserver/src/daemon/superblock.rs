@@ -94,6 +94,17 @@ impl Superblock {
         Self { id: ChunkserverId(0), uuid, cluster: [0; 16] }
     }
 
+    /// Reads the superblock without locking or changing the directory.
+    pub(super) fn peek(path: &Path) -> Result<Option<Self>> {
+        let file = path.join(FILE);
+        let fail = |source: Cause| DaemonErrorKind::DataDir.error("read superblock", &file, source);
+        match std::fs::read(&file) {
+            Ok(bytes) => Self::decode(&bytes).map(Some).map_err(|e| fail(e.into())),
+            Err(error) if error.kind() == std::io::ErrorKind::NotFound => Ok(None),
+            Err(error) => Err(fail(error.into())),
+        }
+    }
+
     /// Reads the superblock, or stores `fresh` in an empty directory.
     ///
     /// # Errors

@@ -34,10 +34,12 @@ pub struct CheckReport {
 impl CheckReport {
     /// Whether the index is readable and each allocated block has exactly one user.
     pub const fn is_consistent(&self) -> bool {
-        self.leaked_blocks == 0
-            && self.doubly_used_blocks == 0
-            && self.unallocated_blocks == 0
-            && self.damaged_records == 0
+        self.leaked_blocks == 0 && self.unallocated_blocks == 0 && !self.index_is_damaged()
+    }
+
+    /// Whether the index itself is wrong, so that a new bitmap would not help.
+    pub const fn index_is_damaged(&self) -> bool {
+        self.doubly_used_blocks > 0 || self.damaged_records > 0
     }
 }
 
@@ -77,6 +79,13 @@ pub fn check(
         report.unallocated_blocks = used.minus(&bitmap).count();
     }
     Ok(report)
+}
+
+/// Fails if a block file with allocated blocks is missing or too short. Blocks.
+pub(crate) fn require_files(meta: &dyn MetaStore, dir: &DataDir) -> Result<()> {
+    let files = BlockFiles::open(dir.clone())?;
+    let bitmap = index::read_bitmap(meta)?.unwrap_or_default();
+    bitmap.slabs().try_for_each(|(slab, _)| files.require(slab))
 }
 
 /// Rebuilds the allocation bitmap of a store that nobody uses. That mends leaked and unallocated

@@ -2,6 +2,7 @@
 //!
 //! They assert outcomes only. Benchmarks measure how long anything takes.
 
+mod blocks;
 mod byte_flips;
 mod cancelled;
 mod clear_errors;
@@ -19,6 +20,7 @@ mod merge;
 mod meta_flipped;
 mod nbd_clients;
 mod nbd_map;
+mod offline_check;
 mod old_metadata;
 mod operator;
 mod pools;

@@ -2,7 +2,7 @@
 
 use anyhow::{Context, Result, ensure};
 use ogee_chunkserver::store::key::TABLE_ROW;
-use ogee_chunkserver::store::row::Row;
+use ogee_chunkserver::store::row::{PageState, Row};
 use ogee_client::BlockDevice;
 use ogee_disk::{Batch, Durability, MetaStore, RocksStore};
 use ogee_testkit::cluster::Cluster;
@@ -10,7 +10,7 @@ use ogee_testkit::corrupt::data;
 use ogee_testkit::load::Load;
 
 /// A cluster with one copyset, and a volume whose first row holds data.
-async fn with_one_row(name: &str) -> Result<Cluster> {
+pub(super) async fn with_one_row(name: &str) -> Result<Cluster> {
     let cluster = Cluster::start_with(name, 3, 1, &["--copysets", "1"])?;
     cluster.ok(&["volume", "create", "disk", "--size", "16M"])?;
     let volume = cluster.attach("disk").await?;
@@ -45,7 +45,7 @@ async fn a_difference_in_the_first_row_of_a_volume_is_found() -> Result<()> {
     let meta = RocksStore::open(&data(&cluster, 2).join("meta"))?;
     let (key, record) = meta.scan_prefix(TABLE_ROW, &[], 1)?.pop().context("a row")?;
     let mut row = Row::decode(&key, &record)?;
-    row.set_zero(255);
+    row.set(255, PageState::Zero);
     let mut batch = Batch::new();
     batch.put(TABLE_ROW, &key, &row.encode(&key));
     meta.write(batch, Durability::Synced)?;

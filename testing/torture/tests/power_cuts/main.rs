@@ -2,8 +2,9 @@
 //!
 //! Three MDS nodes and three chunkservers each have their own disk with a volatile write cache. All
 //! disks lose power at one instant, while a client writes, volumes are created and a deleted
-//! snapshot is merged. Then every daemon must start by itself, and all that was acknowledged must
-//! be there. A control with disks that ignore flushes must lose data.
+//! snapshot is merged. Then every chunkserver's disk must pass the offline check, every daemon must
+//! start by itself, and all that was acknowledged must be there. A control with disks that ignore
+//! flushes must lose data.
 //!
 //! `OGEE_POWER_CUTS` sets the cuts on each file system (default 3). `OGEE_SEED` chooses the load
 //! and what the disks lose, but not the timing.
@@ -21,6 +22,7 @@ use ogee_testkit::load::Load;
 use ogee_testkit::number_from_env;
 use ogee_testkit::process::{self, is_alive, send, tied};
 use ogee_testkit::wait;
+use ogee_torture::replicas::check_offline;
 use parking_lot::Mutex;
 use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
@@ -109,6 +111,10 @@ impl Site {
         let creating =
             tokio::spawn(create_volumes(self.cluster.mds(), round, self.volumes.clone()));
         self.load.goes_on(&running, 50).await?;
+        // The other cuts may come before any checkpoint, so that a log is replayed twice.
+        if round % 2 == 1 {
+            self.wait_for_checkpoints()?;
+        }
         tokio::time::sleep(Duration::from_millis(self.rng.random_range(0..1500))).await;
         for daemon in self.cluster.daemons() {
             ensure!(is_alive(daemon.pid), "{} has ended by itself", daemon.name);
@@ -138,8 +144,28 @@ impl Site {
         for (number, mount) in self.mounts.iter().enumerate() {
             run("mount -o loop", &[&self.disks.path(number), mount])?;
         }
+        self.check_disks()?;
         self.cluster.revive().context("start the daemons")?;
         Ok(lost)
+    }
+
+    /// Waits for a new checkpoint on each chunkserver. The load's discards ask for one each second.
+    fn wait_for_checkpoints(&self) -> Result<()> {
+        let count = |number| self.cluster.disk_metric(number, "ogee_store_checkpoints_total");
+        for (number, before) in (1..).zip([count(1)?, count(2)?, count(3)?]) {
+            wait::for_count("a checkpoint under load", before + 1, || count(number))?;
+        }
+        Ok(())
+    }
+
+    /// Checks the last checkpoints before a replay can hide what the cut did to them.
+    fn check_disks(&self) -> Result<()> {
+        for number in 1..=3 {
+            let config = self.cluster.path(&format!("cluster/cs-{number}/chunkserver.toml"));
+            let blocks = check_offline(self.cluster.command(&[]), &config)?;
+            ensure!(blocks > 0, "cs-{number} has no data in a checkpoint");
+        }
+        Ok(())
     }
 
     /// Checks every sector, the snapshot and the list of volumes.

@@ -1,0 +1,53 @@
+//! [`OfflineStore`]: the data directory of a stopped chunkserver, for `ogee chunkserver check`.
+//!
+//! Invariant: it creates no part of a data directory, because a new part would hide a loss.
+
+use super::damage::refuse_damaged;
+use super::error::{Cause, DaemonError, DaemonErrorKind as Kind, DaemonErrorReason, Result};
+use super::run::require_stores;
+use super::superblock::Superblock;
+use crate::store::check::{self, CheckReport};
+use ogee_disk::{DataDir, DiskErrorKind, RocksStore};
+use std::path::Path;
+
+/// A locked data directory. No chunkserver can start on it meanwhile. All methods block.
+#[derive(Debug)]
+pub struct OfflineStore {
+    meta: RocksStore,
+    dir: DataDir,
+}
+
+impl OfflineStore {
+    /// Opens a complete data directory of this format. The metadata store recovers as at a start.
+    pub fn open(path: &Path) -> Result<Self> {
+        let verb = "use data directory";
+        let superblock = Superblock::peek(path).map_err(DaemonError::with_advice)?;
+        if superblock.is_none_or(|superblock| superblock.id.0 == 0) {
+            return Err(Kind::NoData.error(verb, path, DaemonErrorReason::NoData));
+        }
+        let dir = DataDir::open(path).map_err(|error| match error.kind() {
+            DiskErrorKind::Locked => Kind::InUse.error(verb, path, DaemonErrorReason::InUse),
+            _ => Kind::DataDir.error(verb, path, error),
+        })?;
+        refuse_damaged(&dir, path).map_err(DaemonError::with_advice)?;
+        require_stores(&dir).map_err(|e| failed(verb, &dir, e))?;
+        let meta = RocksStore::open(&dir.path("meta")).map_err(|e| failed(verb, &dir, e))?;
+        check::require_files(&meta, &dir).map_err(|e| failed(verb, &dir, e))?;
+        Ok(Self { meta, dir })
+    }
+
+    /// See [`check::check`].
+    pub fn check(&self, reads_data: bool, progress: impl FnMut(u64, u64)) -> Result<CheckReport> {
+        check::check(&self.meta, reads_data.then_some(&self.dir), progress)
+            .map_err(|e| failed("read the index of", &self.dir, e))
+    }
+
+    /// See [`check::rebuild_bitmap`].
+    pub fn rebuild_bitmap(&self) -> Result<()> {
+        check::rebuild_bitmap(&self.meta).map_err(|e| failed("rebuild the bitmap of", &self.dir, e))
+    }
+}
+
+fn failed(verb: &'static str, dir: &DataDir, cause: impl Into<Cause>) -> DaemonError {
+    Kind::DataDir.error(verb, &dir.path(""), cause).with_advice()
+}
