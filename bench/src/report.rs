@@ -42,7 +42,7 @@ pub struct Report {
     /// Chunkserver flushes per 1,000 writes and replica.
     pub(crate) flushes_per_1000: Option<f64>,
     pub(crate) flushes_per_1000_of: Option<Flushes>,
-    /// Bytes that chunkservers write to the log, data files and metadata store, per byte written
+    /// Bytes that chunkservers write to the log, block files and metadata store, per byte written
     /// and replica. Data that is overwritten before it reaches the disk counts each time. `/proc`
     /// cannot measure this: it counts a whole page cache folio, up to 2 MiB, for one dirty page.
     pub(crate) write_amplification: Option<f64>,

@@ -17,7 +17,7 @@ const PAGE_BYTES_MAX: u64 = 1 << 20;
 pub(crate) struct Counters {
     /// Durable writes of the log.
     pub(crate) log_flushes: u64,
-    /// fdatasync calls on data files.
+    /// fdatasync calls on block files.
     pub(crate) data_syncs: u64,
     /// Durable writes of the metadata store.
     pub(crate) meta_syncs: u64,
@@ -179,7 +179,11 @@ mod tests {
         let c = Counters::parse(PAGE).expect("a chunkserver's page");
         assert_eq!((c.log_flushes, c.data_syncs, c.meta_syncs), (7, 1, 2));
         assert_eq!((c.log_bytes, c.data_bytes, c.meta_bytes), (8192, 4096, 100));
-        assert_eq!(Counters::parse("ogee_wal_flushes_total 7\n"), None, "an MDS has no data files");
+        assert_eq!(
+            Counters::parse("ogee_wal_flushes_total 7\n"),
+            None,
+            "an MDS has no block files"
+        );
         assert_eq!(value(PAGE, "ogee_wal_flushes"), None);
     }
 

@@ -66,7 +66,7 @@ class Ogee:
         return [disk["replicas"] for disk in view["disks"]], not busy
 
     def copied_bytes(self):
-        """Writes to data files: they show a copy by Raft log as well as one by Raft snapshot."""
+        """Writes to block files: they show a copy by Raft log as well as one by Raft snapshot."""
         total = 0
         for config in self.home.glob("cs-*/chunkserver.toml"):
             address = re.search('metrics = "(.*)"', config.read_text())[1]

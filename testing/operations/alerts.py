@@ -21,6 +21,7 @@ from hosts import Guest, cluster, ogee, say, scenario, sh, spawn, text, wait_for
 
 CACHE = Path(os.environ.get("CARGO_TARGET_DIR", Path.home() / ".cache/ogee-target")) / "prometheus"
 TOOLS = CACHE / "usr/bin"
+BLOCK_FILE = "blocks/0000"
 RULES = ROOT / "packaging/prometheus/ogee.rules.yml"
 PROMETHEUS, GUEST, SNAPCLONE = "127.0.0.1:9090", "127.0.0.1:9200", "127.0.0.1:9300"
 FIRING = 'ALERTS{alertstate="firing"}'
@@ -127,10 +128,16 @@ def start_snapclone():
     return spawn("snapclone", [OGEE, "snapclone", "--config", "snapclone.toml"])
 
 
-def disk_faults(alerts, host, chunks):
-    for chunk in chunks:
-        with chunk.open("r+b") as file:
-            os.pwrite(file.fileno(), b"rotten bytes", os.lseek(file.fileno(), 0, os.SEEK_DATA))
+def first_data(host):
+    """The range of the first bytes in a host's block file that are not zero, if there are any."""
+    content = (host.disk.data / BLOCK_FILE).read_bytes()
+    start = len(content) - len(content.lstrip(b"\0"))
+    return range(start, min(start + 12, len(content)))
+
+
+def disk_faults(alerts, host, archived):
+    with (host.disk.data / BLOCK_FILE).open("r+b") as file:
+        os.pwrite(file.fileno(), bytes(len(archived)), archived.start)
     disk = str(host.listed()["id"])
     text(f"scrub start {disk}")
     alerts.expect("DataDamaged", instance=f"{host.ip}:{DISK_METRICS}")
@@ -178,9 +185,14 @@ def space_faults(alerts, hosts):
         host.fill(75)
     alerts.expect("SpaceEndsSoon")
     # The forecast calms down a DAY after the growth ends.
-    hosts[0].fill(88)
+    hosts[0].fill(90)  # Free data blocks make up another 3 %.
     alerts.expect("DiskNearlyFull", may="SpaceEndsSoon", chunkserver=str(hosts[0].listed()["id"]))
-    hosts[0].fill(97)
+
+    def is_full():
+        hosts[0].fill(97)  # Again and again: the chunkserver gives its free data blocks back.
+        return ogee("status")["chunkservers_full"] == 1
+
+    wait_for("a full disk", is_full)
     alerts.expect("DiskNearlyFull DiskFull", may="SpaceEndsSoon")
     sh("rm */ballast*")
 
@@ -224,7 +236,7 @@ def story():
     ogee("volume create archive --size 1M")
     ogee("bench archive --prefill --rw read --bs 1M --runtime 1")
     # No guest writes to these, so damage stays until the scrub finds it.
-    chunks = wait_for("data", lambda: [p for p in one.disk.data.glob("chunks/**/*") if p.is_file()])
+    archived = wait_for("data", lambda: first_data(one))
     text(f"backup init --repo file://{Path.cwd()}/backups")
     snapclone = start_snapclone()
     text("backup schedule set archive --repo main --every 10s --keep-last 100")
@@ -242,7 +254,7 @@ def story():
     alerts.expect("")
 
     begin_faults()
-    disk_faults(alerts, one, chunks)
+    disk_faults(alerts, one, archived)
     backup_faults(alerts, snapclone)
     host_faults(alerts, hosts)
     guest.stop()

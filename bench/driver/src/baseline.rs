@@ -100,10 +100,18 @@ impl Group for TwoBuilds {
             settings.ramp = SUSTAINED_SECONDS;
             settings.runtime = settings.runtime.max(SUSTAINED_SECONDS);
         }
-        let written = || cluster.metric("ogee_data_written_bytes_total");
+        let written = || {
+            // The baseline does not defragment.
+            let moved_pages = match point.system {
+                BASELINE => 0,
+                _ => cluster.metric("ogee_store_defragmented_pages_total")?,
+            };
+            anyhow::Ok(cluster.metric("ogee_data_written_bytes_total")? - moved_pages * 4096)
+        };
         let before = written()?;
         let mut run = cluster.bench(&settings, &point.load, seed, &[VOLUME.to_owned()])?;
-        let counted = (written()? - before) as f64 / f64::from(point.load.block_bytes * REPLICAS);
+        let counted =
+            written()?.saturating_sub(before) as f64 / f64::from(point.load.block_bytes * REPLICAS);
         if point.load.pattern.writes() && counted > 0.0 {
             // Write-back starts late, so the ramp is faster than the rest. Count its writes.
             let factor = settings.assumed_ios(&run) / counted;

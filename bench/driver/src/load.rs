@@ -48,7 +48,7 @@ pub(crate) const RANDREAD_D1: Load = load("4k-randread-d1", Pattern::RandomRead,
 pub(crate) const SEQWRITE: Load = load("1m-seqwrite-d16", Pattern::SequentialWrite, 1 << 20, 16, 1);
 pub(crate) const SEQREAD: Load = load("1m-seqread-d16", Pattern::SequentialRead, 1 << 20, 16, 1);
 
-/// [`RANDWRITE_D32`] for so long that the data files must keep up with the log.
+/// [`RANDWRITE_D32`] for so long that the block files must keep up with the log.
 pub(crate) const SUSTAINED: Load = Load { name: "4k-randwrite-d32-sustained", ..RANDWRITE_D32 };
 
 /// The loads of a disk, in the order in which they are run.

@@ -49,11 +49,10 @@ pub fn id_of(cluster: &Cluster, number: u64) -> Result<u64> {
     at_addr.filter_map(|c| c["id"].as_u64()).max().with_context(|| format!("no {addr} in {list}"))
 }
 
-/// The data files of a chunkserver, sorted.
-pub fn data_files(cluster: &Cluster, number: u64) -> Result<Vec<PathBuf>> {
-    let mut found = vec![];
-    files(&data(cluster, number).join("chunks"), &mut found)?;
-    Ok(found)
+/// The block file of a chunkserver. Up to 1 TiB it has only one.
+#[must_use]
+pub fn block_file(cluster: &Cluster, number: u64) -> PathBuf {
+    data(cluster, number).join("blocks/0000")
 }
 
 /// Scrubs one chunkserver and returns the numbers of read, bad and repaired pages.

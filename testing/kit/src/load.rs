@@ -25,6 +25,8 @@ const OPERATION_SECTORS: usize = 128;
 const LARGE_PAGES: usize = 160;
 /// The write number that stands for zeros.
 const ZERO: u64 = 0;
+/// Spreads a write number over all bits of a stamp.
+const STAMP_FACTOR: u64 = 0x9E37_79B9_7F4A_7C15;
 
 #[derive(Debug, Clone, Default)]
 struct Sector {
@@ -69,11 +71,19 @@ fn fill(sector: usize, write: u64, out: &mut [u8]) {
         out.fill(0);
         return;
     }
-    let stamp = (sector as u64).rotate_left(32) ^ write.wrapping_mul(0x9E37_79B9_7F4A_7C15);
+    let stamp = (sector as u64).rotate_left(32) ^ write.wrapping_mul(STAMP_FACTOR);
     for (i, part) in out.chunks_exact_mut(16).enumerate() {
         part[..8].copy_from_slice(&write.to_le_bytes());
         part[8..].copy_from_slice(&(stamp ^ i as u64).to_le_bytes());
     }
+}
+
+/// The number of the sector that a load has filled with these bytes; `None` for zeros.
+#[must_use]
+pub fn sector_of(bytes: &[u8]) -> Option<u64> {
+    let (write, rest) = bytes.split_first_chunk()?;
+    let [write, stamp] = [*write, *rest.first_chunk()?].map(u64::from_le_bytes);
+    (write != ZERO).then(|| (stamp ^ write.wrapping_mul(STAMP_FACTOR)).rotate_right(32))
 }
 
 /// Which of the possible writes filled these bytes.

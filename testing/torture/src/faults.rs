@@ -33,16 +33,16 @@ enum Undo {
     SetClock(String),
 }
 
-/// Disk faults for the log, data files and metadata store, as rules of
+/// Disk faults for the log, block files and metadata store, as rules of
 /// `server/disk/src/fault_file.rs`.
 const DISK_FAULTS: [(&str, &str); 12] = [
     ("disk: flush of the log fails", "sync segment- {skip} 1 errno:5"),
     ("disk: short write of the log", "write segment- {skip} 1 torn:{bytes}"),
     ("disk: write of the log fails", "write segment- {skip} 1 errno:5"),
-    ("disk: flush of a data file fails", "sync blocks/ {few} 1 errno:5"),
-    ("disk: short write of a data file", "write blocks/ {skip} 1 torn:{bytes}"),
-    ("disk: write of a data file fails", "write blocks/ {skip} 1 errno:5"),
-    ("disk: reads of data files fail", "read blocks/ {skip} {times} errno:5"),
+    ("disk: flush of a block file fails", "sync blocks/ {few} 1 errno:5"),
+    ("disk: short write of a block file", "write blocks/ {skip} 1 torn:{bytes}"),
+    ("disk: write of a block file fails", "write blocks/ {skip} 1 errno:5"),
+    ("disk: reads of block files fail", "read blocks/ {skip} {times} errno:5"),
     ("disk: flush of metadata fails", "sync meta {few} 1 errno:5"),
     ("disk: write of metadata fails", "write meta {few} 1 errno:5"),
     ("disk: no space for new files", "create - 0 {times} errno:28"),

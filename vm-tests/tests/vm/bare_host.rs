@@ -6,9 +6,6 @@ use ogee_testkit::cluster::Cluster;
 use ogee_testkit::nbd::NbdServer;
 use ogee_testkit::wait::{self, WATCHDOG};
 use ogee_vm_tests::uml::Uml;
-use std::io::ErrorKind;
-use std::os::unix::fs::MetadataExt;
-use std::path::Path;
 
 /// The free space that is filled with data. The rest is only allocated, which is faster.
 const FILL_BYTES: u64 = 48 << 20;
@@ -40,10 +37,9 @@ impl BareHost {
         })
     }
 
-    /// The disk space of the chunk files of all three replicas.
+    /// The bytes of data blocks that are not free, on all three replicas.
     fn disk_bytes(&self) -> Result<u64> {
-        let chunks = |n| self.cluster.folder().join(format!("cluster/cs-{n}/data/chunks"));
-        (1..=3).map(|n| allocated_bytes(&chunks(n))).sum()
+        (1..=3).map(|number| self.cluster.stored_bytes(number)).sum()
     }
 
     fn fill_and_trim(&mut self) -> Result<()> {
@@ -98,21 +94,6 @@ impl BareHost {
         self.server.stop()?;
         self.cluster.shut_down()
     }
-}
-
-/// Like `du`, but files may disappear meanwhile.
-fn allocated_bytes(folder: &Path) -> Result<u64> {
-    let mut bytes = 0;
-    for entry in std::fs::read_dir(folder)? {
-        let entry = entry?;
-        bytes += match entry.metadata() {
-            Ok(found) if found.is_dir() => allocated_bytes(&entry.path())?,
-            Ok(found) => found.blocks() * 512,
-            Err(error) if error.kind() == ErrorKind::NotFound => 0,
-            Err(error) => return Err(error.into()),
-        };
-    }
-    Ok(bytes)
 }
 
 #[test]

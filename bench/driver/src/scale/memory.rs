@@ -23,14 +23,14 @@ pub(super) const MIB_PER_TIB: &str = "mib_per_tib";
 /// Memory of a chunkserver at the first level, MiB.
 pub(super) const BASE_MIB: &str = "base_mib";
 /// The levels, GiB.
-pub(super) const LEVELS_GIB: [u64; 2] = [12, 76];
+pub(super) const LEVELS_GIB: [u64; 2] = [24, 88];
 
 const VOLUME: &str = "memory";
 const MIB: u64 = 1 << 20;
 const PAGE: u32 = 4096;
 /// Writes or reads in flight.
 const DEPTH: u64 = 64;
-/// The setting that `ogee dev up` writes, and the minimum. 8 GiB of data fill the minimum.
+/// The setting that `ogee dev up` writes, and the minimum. 21 GiB of such rows fill the minimum.
 const CACHE: [&str; 2] = ["metadata_cache_mib = 64", "metadata_cache_mib = 8"];
 
 /// What is done with one page of each MiB.

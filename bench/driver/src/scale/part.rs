@@ -201,7 +201,7 @@ fn memory_text(rows: &[Row]) -> String {
     let sentence = format!(
         "Extrapolated from {low} and {high} GiB, with one page written per MiB.\n\
         Caches are not included: the log keeps 64 MiB, and `metadata_cache_mib`\n\
-        (256) limits the page metadata, of which a TiB has 1 GiB."
+        (256) limits the page metadata, of which a TiB has 1.5 to 3.5 GiB."
     );
     cases("Memory", &header, [cells], &sentence)
 }

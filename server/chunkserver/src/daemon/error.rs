@@ -93,7 +93,7 @@ pub(super) enum DaemonErrorReason {
     NotEmpty,
     #[error("it holds no chunkserver's superblock; check data_dir, and that the disk is mounted")]
     NoData,
-    #[error("it is in use; stop its chunkserver first, if `ogee cluster ok-to-stop` allows that")]
+    #[error("it is in use; stop its chunkserver first, if `ogee cluster ok-to-stop ID` agrees")]
     InUse,
     #[error("the superblock is missing")]
     NoSuperblock,

@@ -1,8 +1,9 @@
-//! Single bytes flip on the disk of one chunkserver after the other: in data files of a running and
+//! Single bytes flip on the disk of one chunkserver after the other: in the data of a running and
 //! of a stopped one, in the log, its identity and the superblock of a killed one. What clients read
 //! never changes, every flip in live bytes is reported, and in the end all replicas are equal
 //! again.
 
+use crate::blocks::{StoredPage, pages_after_restart, stored_pages};
 use anyhow::{Context, Result, bail, ensure};
 use ogee_client::{BlockDevice as _, Cluster as Sdk, OpenMode, Volume};
 use ogee_common::name::VolumeRef;
@@ -14,8 +15,6 @@ use ogee_torture::replicas;
 use rand::rngs::StdRng;
 use rand::seq::SliceRandom;
 use rand::{Rng, SeedableRng};
-use std::fs::File;
-use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 
 const SIZE: u64 = 64 << 20;
@@ -25,29 +24,12 @@ const SEED: u64 = 4;
 /// Pages that each round corrupts.
 const PAGES_FLIPPED: usize = 110;
 
-/// Flips one byte in each of some pages that hold data, anywhere in the data files.
-fn flip_pages(cluster: &Cluster, number: u64, rng: &mut StdRng) -> Result<usize> {
-    let mut paths = vec![];
-    files(&data(cluster, number).join("chunks"), &mut paths)?;
-    let mut pages = vec![];
-    for path in &paths {
-        let file = File::open(path)?;
-        for page in 0..CHUNK / PAGE as u64 {
-            let mut bytes = [0; PAGE];
-            file.read_exact_at(&mut bytes, page * PAGE as u64)?;
-            if bytes.iter().any(|b| *b != 0) {
-                pages.push((path, page));
-            }
-        }
-    }
+/// Flips one byte in each of some of these pages.
+fn flip_pages(mut pages: Vec<StoredPage>, rng: &mut StdRng) -> Result<usize> {
     ensure!(pages.len() > 4 * PAGES_FLIPPED, "only {} pages hold something", pages.len());
     pages.shuffle(rng);
-    for (path, page) in &pages[..PAGES_FLIPPED] {
-        flip(
-            path,
-            page * PAGE as u64 + rng.random_range(0..PAGE as u64),
-            1 << rng.random_range(0..8),
-        )?;
+    for page in &pages[..PAGES_FLIPPED] {
+        page.flip(rng.random_range(0..PAGE as u64), 1 << rng.random_range(0..8))?;
     }
     Ok(PAGES_FLIPPED)
 }
@@ -138,7 +120,7 @@ fn kill_when_idle(cluster: &mut Cluster, number: u64) -> Result<Vec<PathBuf>> {
 
 /// Flips under a running chunkserver, found by verifying the volume they belong to; another volume
 /// on the same disks has nothing to do with it.
-async fn found_by_verifying(cluster: &Cluster, sdk: &Sdk, rng: &mut StdRng) -> Result<()> {
+async fn found_by_verifying(cluster: &mut Cluster, sdk: &Sdk, rng: &mut StdRng) -> Result<()> {
     let nothing = cluster.ok(&["verify", "volume", "other"])?;
     ensure!(nothing.contains("nothing was ever written"), "{nothing}");
     let other =
@@ -157,7 +139,7 @@ async fn found_by_verifying(cluster: &Cluster, sdk: &Sdk, rng: &mut StdRng) -> R
     cluster.ok(&["snapshot", "create", "disk@s"])?;
     cluster.ok(&["clone", "disk@s", "child"])?;
     replicas::compare(sdk).await?;
-    let flipped = flip_pages(cluster, 1, rng)? as u64;
+    let flipped = flip_pages(pages_after_restart(cluster, 1)?, rng)? as u64;
     // A page of the other volume may be among them.
     let [_, bad, repaired] = verify_volume(cluster, "child")?;
     ensure!(
@@ -191,12 +173,12 @@ async fn flipped_bytes_are_never_read_are_reported_and_repaired() -> Result<()> 
     load.goes_on(&running, 3000).await?;
     running.finish().await?;
 
-    // A follower may be many entries behind, and would write over flips.
+    // A follower may be many entries behind, and would replace flipped pages.
     replicas::compare(&sdk).await?;
-    // Data files under a running chunkserver. Nobody reads: the scrub alone has to find every one
+    // Pages under a running chunkserver. Nobody reads: the scrub alone has to find every one
     // of them.
     let first = id_of(&cluster, 1)?;
-    let flipped = flip_pages(&cluster, 1, &mut rng)? as u64;
+    let flipped = flip_pages(pages_after_restart(&mut cluster, 1)?, &mut rng)? as u64;
     let [pages, bad, repaired] = scrub(&cluster, first)?;
     ensure!(
         (bad, repaired) == (flipped, flipped),
@@ -210,14 +192,14 @@ async fn flipped_bytes_are_never_read_are_reported_and_repaired() -> Result<()> 
     ensure!(again[1] == 0, "something is bad still: {again:?}");
     load.verify(&volume).await?;
 
-    found_by_verifying(&cluster, &sdk, &mut rng).await?;
+    found_by_verifying(&mut cluster, &sdk, &mut rng).await?;
     load.verify(&volume).await?;
 
-    // Data files of one that was stopped, and so has checkpointed: no replay writes over the flips.
+    // Pages of one that was stopped, and so has checkpointed: no replay writes over the flips.
     // Then the load goes on.
     let second = id_of(&cluster, 2)?;
     cluster.stop("cs-2")?;
-    let flipped = flip_pages(&cluster, 2, &mut rng)?;
+    let flipped = flip_pages(stored_pages(&cluster, 2)?, &mut rng)?;
     cluster.revive()?;
     let running = load.start(&volume, 1);
     load.goes_on(&running, 100).await?;

@@ -1,13 +1,14 @@
-//! A clone and a rollback of a 64 GiB volume, written in every segment, touch no data file.
+//! A clone and a rollback of a 64 GiB volume, written in every segment, write no data block.
 //! `make bench-scale` measures how long they take.
 
-use crate::space::DataFiles;
+use crate::space::wait_stored;
 use anyhow::{Result, ensure};
 use bytes::Bytes;
 use ogee_client::{BlockDevice, OpenMode, Volume};
 use ogee_common::limits::SEGMENT_BYTES;
 use ogee_common::name::VolumeRef;
 use ogee_testkit::cluster::Cluster;
+use ogee_testkit::wait;
 
 const SEGMENTS: u64 = 64;
 
@@ -24,14 +25,17 @@ async fn clones_and_rollbacks_copy_no_data() -> Result<()> {
     volume.detach().await?;
     cluster.ok(&["snapshot", "create", "big@s"])?;
     // Followers apply the last write a moment later.
-    let before = DataFiles::wait_for(&cluster, SEGMENTS * 4096)?;
+    let written = || -> Result<u64> {
+        (1..=3).map(|number| cluster.disk_metric(number, "ogee_data_written_bytes_total")).sum()
+    };
+    wait::for_count("the write-back", 3 * SEGMENTS * 4096, written)?;
     for number in 0..5 {
         cluster.ok(&["clone", "big@s", &format!("copy-{number}")])?;
         cluster.ok(&["rollback", "big@s"])?;
     }
     crate::flatten::no_tasks(&cluster)?;
-    let after = DataFiles::of(&cluster)?;
-    ensure!(after == before, "the data files have changed from {before:?} to {after:?}");
+    wait_stored(&cluster, SEGMENTS * 4096)?;
+    ensure!(written()? == 3 * SEGMENTS * 4096, "data was copied");
     let copy = Volume::open(&sdk, &VolumeRef::parse("copy-4")?, OpenMode::ReadOnly).await?;
     for segment in [0, 31, SEGMENTS - 1] {
         let data = copy.read(segment * SEGMENT_BYTES, 8192).await?.to_vec();

@@ -1,5 +1,5 @@
 //! One disk operation fails under a verified load: a flush or write of the log, or a write of a
-//! data file. Only that chunkserver exits, and it logs why. No IO fails, and the MDS notices. After
+//! block file. Only that chunkserver exits, and logs why. No IO fails, and the MDS notices. After
 //! a restart, the chunkserver has the same data as the others.
 
 use anyhow::{Context, Result, ensure};
@@ -19,7 +19,7 @@ const FAULTS: [(&str, &str); 4] = [
     ("sync segment- 20 1 errno:5", "Input/output error"),
     ("write segment- 20 1 torn:512", "segment-"),
     ("write segment- 20 1 errno:5", "Input/output error"),
-    ("write chunks/ 20 1 errno:5", "Input/output error"),
+    ("write blocks/ 20 1 errno:5", "Input/output error"),
 ];
 
 /// What the MDS says of a chunkserver.

@@ -13,7 +13,7 @@ use std::path::PathBuf;
 
 const SIZE: u64 = 64 << 20;
 
-/// Pauses flattens and merges after each row, so that a fault always meets them half way.
+/// Pauses flattens after each row and merges after each chunk, so that a fault meets them half way.
 pub(super) struct SingleStep {
     /// Exists while a chunkserver pauses.
     file: PathBuf,
@@ -35,12 +35,12 @@ impl SingleStep {
         cluster.revive_with(&[("FAILPOINTS", &failpoint)])
     }
 
-    /// Lets each chunkserver copy a row, and waits until one has done so.
+    /// Lets each chunkserver take a step, and waits until one has done so.
     pub(super) fn step(&self) -> Result<()> {
         if self.file.exists() {
             std::fs::remove_file(&self.file)?;
         }
-        wait::for_value("a row to be copied", || Ok(self.file.exists().then_some(())))
+        wait::for_value("a step", || Ok(self.file.exists().then_some(())))
     }
 
     pub(super) fn disable(self, cluster: &Cluster) -> Result<()> {

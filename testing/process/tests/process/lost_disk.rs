@@ -3,7 +3,7 @@
 
 use anyhow::{Context, Result, ensure};
 use ogee_testkit::cluster::Cluster;
-use ogee_testkit::corrupt::{self, data, data_files, id_of};
+use ogee_testkit::corrupt::{self, data, id_of};
 use ogee_testkit::load::Load;
 use ogee_testkit::process::is_alive;
 use ogee_testkit::wait;
@@ -99,9 +99,9 @@ async fn a_lost_disk_is_rebuilt_and_a_good_one_drained() -> Result<()> {
     cluster.ok(&["cluster", "out", &drained.to_string()])?;
     wait_rebuilt(&cluster, drained)?;
     wait::for_value("the drained chunkserver to delete its data", || {
-        Ok(data_files(&cluster, 3)?.is_empty().then_some(()))
+        Ok((cluster.stored_bytes(3)? == 0).then_some(()))
     })?;
-    ensure!(!data_files(&cluster, 2)?.is_empty(), "no data is where it should have gone");
+    ensure!(cluster.stored_bytes(2)? > 0, "no data is where it should have gone");
     load.goes_on(&running, 200).await?;
 
     // And back again: a disk that had a replica of a copyset gets another one of it.

@@ -4,6 +4,7 @@
 
 use crate::flatten::{SingleStep, no_tasks, open};
 use anyhow::{Context, Result, ensure};
+use ogee_client::BlockDevice;
 use ogee_testkit::cluster::Cluster;
 use ogee_testkit::load::Load;
 use ogee_torture::replicas;
@@ -15,7 +16,7 @@ const SIZE: u64 = 64 << 20;
 async fn the_next_leader_continues_a_merge() -> Result<()> {
     let mut cluster = Cluster::start("merge", 3, 1)?;
     let steps = SingleStep::enable(&mut cluster)?;
-    cluster.ok(&["volume", "create", "disk", "--size", "64M"])?;
+    cluster.ok(&["volume", "create", "disk", "--size", "320M"])?;
     let sdk = cluster.connect().await?;
     let disk = open(&sdk, "disk").await?;
     let load = Load::new(SIZE, 4, 43);
@@ -24,6 +25,10 @@ async fn the_next_leader_continues_a_merge() -> Result<()> {
         let running = load.start(&disk, operations);
         load.goes_on(&running, operations).await?;
         running.finish().await?;
+        // A step merges a whole chunk, and the load has only four.
+        for chunk in 0..16 {
+            disk.write(SIZE + (chunk << 24) + operations * 4096, vec![1; 4096].into()).await?;
+        }
         cluster.ok(&["snapshot", "create", snapshot])?;
     }
     let running = load.start(&disk, 0);

@@ -2,7 +2,7 @@
 
 use anyhow::{Context, Result, ensure};
 use ogee_testkit::cluster::Cluster;
-use ogee_testkit::corrupt::{data_files, wait_rebuilt};
+use ogee_testkit::corrupt::wait_rebuilt;
 use ogee_testkit::load::Load;
 use ogee_testkit::wait;
 
@@ -60,7 +60,7 @@ async fn a_pool_changes_under_load_and_goes_when_it_is_empty() -> Result<()> {
     cluster.ok(&["volume", "rm", "disk", "--now"])?;
     cluster.ok(&["pool", "rm", "default"])?;
     for n in 1..=3 {
-        wait::for_value("an empty disk", || Ok(data_files(&cluster, n)?.is_empty().then_some(())))?;
+        wait::for_value("an empty disk", || Ok((cluster.stored_bytes(n)? == 0).then_some(())))?;
     }
     let created =
         cluster.ogee(&["pool", "create", "default", "--replicas", "2", "--copysets", "1"])?;

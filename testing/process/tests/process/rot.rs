@@ -1,66 +1,57 @@
-//! Silent corruption under load: bytes of data files are flipped behind the back of the
+//! Silent corruption under load: bytes of block files are flipped behind the back of the
 //! chunkservers, each page on one replica only. Nobody ever reads wrong data or an error, and what
 //! is read is repaired in place.
 
+use crate::blocks::{StoredPage, stored_pages};
 use anyhow::{Context, Result, ensure};
 use ogee_client::{BlockDevice, Volume};
 use ogee_testkit::cluster::Cluster;
-use ogee_testkit::corrupt::{data, files, flip};
-use ogee_testkit::load::Load;
-use ogee_testkit::metrics;
+use ogee_testkit::corrupt::{block_file, flip};
+use ogee_testkit::load::{Load, sector_of};
 use ogee_testkit::wait;
-use std::fs::{File, OpenOptions};
-use std::os::unix::fs::FileExt;
 
 const SIZE: u64 = 64 << 20;
 const PAGE: usize = 4096;
-const CHUNK: u64 = 16 << 20;
 
-/// Pages of a data file that `share` of the three chunkservers is to lose, and that hold something.
-fn pages_of(file: &File, share: u64) -> Result<Vec<(u64, [u8; PAGE])>> {
-    let mut pages = vec![];
-    for page in (share..CHUNK / PAGE as u64).step_by(3) {
-        let mut bytes = [0; PAGE];
-        file.read_exact_at(&mut bytes, page * PAGE as u64)?;
-        if bytes.iter().any(|b| *b != 0) {
-            pages.push((page, bytes));
-        }
-    }
-    Ok(pages)
+/// Whether all threads of a process have obeyed SIGSTOP, so that none is in the middle of a write.
+fn is_paused(pid: u32) -> Result<bool> {
+    let mut threads = std::fs::read_dir(format!("/proc/{pid}/task"))?.flatten();
+    Ok(threads.all(|thread| {
+        std::fs::read_to_string(thread.path().join("stat")).is_ok_and(|stat| stat.contains(") T "))
+    }))
 }
 
-/// Flips a bit in every third page of every data file of chunkserver `number`. Returns how many.
+/// Flips a bit in every third page of the volume on chunkserver `number`, and in their older
+/// copies. A block's content tells which page it holds. Returns how many blocks it has changed.
 fn rot(cluster: &Cluster, number: u64) -> Result<usize> {
-    let mut paths = vec![];
-    files(&data(cluster, number).join("chunks"), &mut paths)?;
+    // Otherwise a block could go to another page between the read and the flip.
+    let daemon = cluster.daemon(&format!("cs-{number}"))?;
+    cluster.pause(&daemon.name)?;
+    wait::for_value("the pause", || Ok(is_paused(daemon.pid)?.then_some(())))?;
+    let path = block_file(cluster, number);
     let mut count = 0;
-    for path in paths {
-        let file = OpenOptions::new().read(true).write(true).open(&path)?;
-        for (page, bytes) in pages_of(&file, number - 1)? {
-            let at = page * 7 % PAGE as u64;
-            file.write_all_at(&[bytes[usize::try_from(at)?] ^ 0x20], page * PAGE as u64 + at)?;
+    for (block, bytes) in (0..).zip(std::fs::read(&path)?.chunks_exact(PAGE)) {
+        let page = bytes.chunks_exact(512).find_map(sector_of).map(|sector| sector / 8);
+        if page.is_some_and(|page| page % 3 == number - 1) {
+            flip(&path, block * PAGE as u64 + block * 7 % PAGE as u64, 0x20)?;
             count += 1;
         }
     }
+    cluster.resume(&daemon.name)?;
     Ok(count)
 }
 
 /// A metric of each chunkserver.
 fn metric(cluster: &Cluster, name: &str) -> Result<Vec<u64>> {
-    let of = |number| {
-        let page = cluster.metrics(&format!("cs-{number}"))?;
-        metrics::value(&page, name).with_context(|| format!("cs-{number} has no metric {name}"))
-    };
-    (1..=3).map(of).collect()
+    (1..=3).map(|number| cluster.disk_metric(number, name)).collect()
 }
 
 /// Waits until all replicas have applied the same entries and repaired what they know to be bad.
 fn wait_settled(cluster: &Cluster) -> Result<()> {
     wait::for_value("all replicas catch up and repair", || {
         let applied = metric(cluster, "ogee_raft_applied_entries_total")?;
-        let replaying = metric(cluster, "ogee_raft_groups_replaying")?;
         let queued = metric(cluster, "ogee_store_rows_awaiting_repair")?;
-        Ok((applied == [applied[0]; 3] && replaying == [0; 3] && queued == [0; 3]).then_some(()))
+        Ok((applied == [applied[0]; 3] && queued == [0; 3]).then_some(()))
     })
 }
 
@@ -87,11 +78,12 @@ async fn rot_is_never_read_and_is_repaired_from_the_other_replicas() -> Result<(
     running.finish().await?;
     verify_all(&load, &volume, "after all three rotted").await?;
     verify_all(&load, &volume, "once more").await?;
+    let repaired = metric(&cluster, "ogee_store_repaired_pages_total")?;
+    ensure!(repaired.iter().sum::<u64>() > 100, "the rot has missed the data: {repaired:?}");
     // Those that led have repaired what was read of them; whoever takes over has only one other to
     // ask.
     for number in 1..=3 {
         let victim = format!("cs-{number}");
-        // A page that is rotten on one replica and unverified on the second needs the third.
         wait_settled(&cluster)?;
         cluster.kill(&victim)?;
         verify_all(&load, &volume, &format!("without {victim}")).await?;
@@ -111,12 +103,9 @@ async fn rot_is_never_read_and_is_repaired_from_the_other_replicas() -> Result<(
     cluster.shut_down()
 }
 
-/// Flips a bit in a page of the only data file of a chunkserver, outside the page's first sector.
-fn rot_page(cluster: &Cluster, number: u64, page: u64) -> Result<()> {
-    let mut paths = vec![];
-    files(&data(cluster, number).join("chunks"), &mut paths)?;
-    ensure!(paths.len() == 1, "one data file: {paths:?}");
-    flip(&paths[0], page * PAGE as u64 + 2000, 1)
+/// Flips a bit outside the page's first sector.
+fn rot_page(page: &StoredPage) -> Result<()> {
+    page.flip(2000, 1)
 }
 
 /// A cluster with one copyset, whose replicas all have four pages of ones in a checkpoint.
@@ -149,16 +138,15 @@ async fn partial_writes_around_a_restart_do_not_hide_rot() -> Result<()> {
     // Page 0: the write is replayed. Page 1: it is made while the replica is down.
     write_sector(&volume, 0).await?;
     cluster.kill("cs-1")?;
-    rot_page(&cluster, 1, 0)?;
-    rot_page(&cluster, 1, 1)?;
+    let pages = stored_pages(&cluster, 1)?;
+    rot_page(&pages[0])?;
+    rot_page(&pages[1])?;
     write_sector(&volume, 1).await?;
     cluster.revive()?;
     // Page 2: rot and write come after it has caught up.
     wait_settled(&cluster)?;
-    // cs-2 must die before this write. A replay would leave its copy of the page unverified, and
-    // the read would rightly wait for cs-3.
     cluster.kill("cs-2")?;
-    rot_page(&cluster, 1, 2)?;
+    rot_page(&pages[2])?;
     write_sector(&volume, 2).await?;
     // Only cs-1 and cs-3 have the whole log, and cs-3 stays away. So cs-1 must lead.
     write_sector(&volume, 3).await?;
@@ -173,7 +161,7 @@ async fn partial_writes_around_a_restart_do_not_hide_rot() -> Result<()> {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "system test"]
-async fn after_a_crash_of_all_replicas_rot_is_outvoted_while_its_page_is_written() -> Result<()> {
+async fn after_a_crash_of_all_replicas_rot_is_repaired_while_its_page_is_written() -> Result<()> {
     let (mut cluster, volume) = with_four_pages("rot-all-crash").await?;
     for page in 1..=3 {
         write_sector(&volume, page).await?;
@@ -181,7 +169,9 @@ async fn after_a_crash_of_all_replicas_rot_is_outvoted_while_its_page_is_written
     wait_settled(&cluster)?;
     cluster.kill_all()?;
     // Whichever replica leads has one rotten page.
-    (1..=3).try_for_each(|number| rot_page(&cluster, number, number))?;
+    for page in 1..=3 {
+        rot_page(&stored_pages(&cluster, page as u64)?[page])?;
+    }
     let writers = [1, 2, 3].map(|page| {
         let volume = volume.clone();
         tokio::spawn(async move { while write_sector(&volume, page).await.is_ok() {} })

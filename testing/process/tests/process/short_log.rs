@@ -3,7 +3,7 @@
 use anyhow::{Result, ensure};
 use ogee_client::BlockDevice;
 use ogee_testkit::cluster::Cluster;
-use ogee_testkit::corrupt::{data, files, id_of, log_of, scrub, wait_rebuilt};
+use ogee_testkit::corrupt::{block_file, data, files, id_of, log_of, scrub};
 use ogee_testkit::process::is_alive;
 use ogee_testkit::wait;
 use std::fs::File;
@@ -76,14 +76,19 @@ async fn a_lost_part_of_a_folder_is_not_made_anew() -> Result<()> {
         cluster.revive()?;
     }
 
+    let file = block_file(&cluster, 1);
+    let is_advice = |said: &str| said.contains("blocks/0000") && said.contains("--new-disk");
     let pid = cluster.daemon("cs-1")?.pid;
-    std::fs::remove_dir_all(data(&cluster, 1).join("chunks"))?;
-    wait::until("the end of the chunkserver without chunks", || !is_alive(pid));
+    std::fs::rename(&file, cluster.path("blocks"))?;
+    wait::until("the end of the chunkserver without its block file", || !is_alive(pid));
+    ensure!(log_of(&cluster, 1)?.contains("blocks/0000 is missing"), "it does not say why");
+    let said = start_refused(&mut cluster, "cs-1")?;
+    ensure!(is_advice(&said) && !file.exists(), "{said}");
+    File::create(&file)?.set_len(4096)?;
+    let said = start_refused(&mut cluster, "cs-1")?;
+    ensure!(is_advice(&said) && file.metadata()?.len() == 4096, "{said}");
+    std::fs::rename(cluster.path("blocks"), &file)?;
     cluster.revive()?;
-    wait::for_value("a repair", || {
-        Ok(log_of(&cluster, 1)?.contains("pages repaired").then_some(()))
-    })?;
-    wait_rebuilt(&cluster)?;
     ensure!(scrub(&cluster, id_of(&cluster, 1)?)? == [1, 0, 0], "the page is back");
     cluster.shut_down()
 }

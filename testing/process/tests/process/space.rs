@@ -1,18 +1,15 @@
 //! Data that no volume or snapshot can reach is freed, and the reported space is exact.
 
+use crate::blocks::pages_after_restart;
 use crate::flatten::{no_tasks, open};
 use anyhow::{Context as _, Result, ensure};
 use bytes::Bytes;
 use ogee_client::{BlockDevice, Volume};
+use ogee_common::limits::HEADROOM_BYTES_MAX;
 use ogee_testkit::cluster::Cluster;
-use ogee_testkit::corrupt::{data, data_files};
+use ogee_testkit::corrupt::block_file;
 use ogee_testkit::wait;
-use rustix::fs::{SeekFrom, seek};
-use rustix::io::Errno;
-use std::collections::BTreeMap;
-use std::fs::File;
 use std::os::unix::fs::MetadataExt;
-use std::path::{Path, PathBuf};
 
 const MIB: u64 = 1 << 20;
 const SIZE: u64 = 48 * MIB;
@@ -25,83 +22,25 @@ async fn fill(disk: &Volume, byte: u8) -> Result<()> {
     Ok(())
 }
 
-/// The bytes of a file outside its holes. Unlike its allocated blocks, this leaves out the file
-/// system's extent tree, whose size depends on fragmentation.
-fn data_bytes(file: &File) -> Result<u64> {
-    let mut bytes = 0;
-    let mut end = 0;
-    loop {
-        let start = match seek(file, SeekFrom::Data(end)) {
-            Err(Errno::NXIO) => return Ok(bytes),
-            start => start?,
-        };
-        end = seek(file, SeekFrom::Hole(start))?;
-        bytes += end - start;
-    }
+/// Waits until each chunkserver has exactly `bytes` in data blocks, and has freed all others.
+pub(super) fn wait_stored(cluster: &Cluster, bytes: u64) -> Result<()> {
+    let mut stored = vec![];
+    wait::for_value(&format!("{bytes} bytes of data on each chunkserver"), || {
+        stored = (1..=REPLICAS).map(|n| cluster.stored_bytes(n)).collect::<Result<_>>()?;
+        Ok(stored.iter().all(|found| *found == bytes).then_some(()))
+    })
+    .with_context(|| format!("they have {stored:?}"))
 }
 
-/// The bytes of data in each data file of three chunkservers.
-#[derive(Debug, Default, PartialEq, Eq)]
-pub(super) struct DataFiles(BTreeMap<PathBuf, u64>);
-
-impl DataFiles {
-    pub(super) fn of(cluster: &Cluster) -> Result<Self> {
-        let mut files = BTreeMap::new();
-        for number in 1..=REPLICAS {
-            for path in data_files(cluster, number)? {
-                // The chunkserver may have deleted it meanwhile.
-                if let Ok(file) = File::open(&path) {
-                    files.insert(path, data_bytes(&file)?);
-                }
-            }
-        }
-        Ok(Self(files))
-    }
-
-    /// Waits until all chunkservers have the same files, and each stores exactly `bytes`.
-    pub(super) fn wait_for(cluster: &Cluster, bytes: u64) -> Result<Self> {
-        let mut files = Self::default();
-        wait::for_value(&format!("{bytes} bytes of data on each chunkserver"), || {
-            files = Self::of(cluster)?;
-            let [first, second, third] =
-                [1, 2, 3].map(|number| files.below(&data(cluster, number)));
-            Ok((first == second && first == third && first.values().sum::<u64>() == bytes)
-                .then_some(()))
-        })
-        .with_context(|| format!("{files:#?}"))?;
-        Ok(files)
-    }
-
-    fn below(&self, root: &Path) -> BTreeMap<&Path, u64> {
-        self.0
-            .iter()
-            .filter_map(|(path, bytes)| Some((path.strip_prefix(root).ok()?, *bytes)))
-            .collect()
-    }
-
-    fn without(mut self, others: &Self) -> Self {
-        self.0.retain(|path, _| !others.0.contains_key(path));
-        self
-    }
-
-    /// What the file system has allocated to these files now.
-    fn allocated_bytes(&self) -> u64 {
-        self.0.keys().filter_map(|path| path.metadata().ok()).map(|file| file.blocks() * 512).sum()
-    }
-}
-
-/// Waits until the commands report exactly the space of these files, and nothing else.
-fn wait_reported(cluster: &Cluster, volume: &DataFiles, trash: &DataFiles) -> Result<()> {
+/// Waits until the disks hold exactly the volume and this much trash, and the commands say so.
+fn wait_reported(cluster: &Cluster, trash_bytes: u64) -> Result<()> {
+    wait_stored(cluster, SIZE + trash_bytes)?;
+    let in_trash = REPLICAS * trash_bytes;
+    let expected = [REPLICAS * SIZE, 0, in_trash, 0].map(Some);
     let parts = ["volume_bytes", "snapshot_bytes", "trash_bytes", "to_be_freed_bytes"];
     let space = |view: serde_json::Value| parts.map(|part| view["space"][part].as_u64());
     let mut last = String::new();
     wait::for_value("an exact report of the space", || {
-        // On a fragmented disk, ext4 adds blocks for extent trees. They count for the volume in a
-        // chunk with one version, and as unread in one with several (`store::space`).
-        let all = volume.allocated_bytes() + trash.allocated_bytes();
-        let in_trash: u64 = trash.0.values().sum();
-        let in_volume = if in_trash == 0 { all } else { volume.0.values().sum() };
-        let expected = [in_volume, 0, in_trash, all.saturating_sub(in_volume + in_trash)].map(Some);
         let status = space(cluster.json(&["status"])?);
         let info = space(cluster.json(&["volume", "info", "disk"])?);
         let listed = cluster.json(&["trash", "ls"])?[0]["held_bytes"].as_u64().unwrap_or(0);
@@ -114,7 +53,7 @@ fn wait_reported(cluster: &Cluster, volume: &DataFiles, trash: &DataFiles) -> Re
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "system test"]
 async fn what_nobody_can_reach_leaves_the_disks() -> Result<()> {
-    let cluster = Cluster::start("space", 3, 1)?;
+    let mut cluster = Cluster::start("space", 3, 1)?;
     cluster.ok(&["volume", "create", "disk", "--size", &SIZE.to_string()])?;
     let sdk = cluster.connect().await?;
     let disk = open(&sdk, "disk").await?;
@@ -124,13 +63,9 @@ async fn what_nobody_can_reach_leaves_the_disks() -> Result<()> {
         cluster.ok(&["snapshot", "create", "disk@backup"])?;
         cluster.ok(&["snapshot", "rm", "disk@backup", "--now"])?;
         no_tasks(&cluster)?;
-        let before = DataFiles::of(&cluster)?;
         fill(&disk, night).await?;
-        let new = DataFiles::of(&cluster)?.without(&before);
-        ensure!(!new.0.is_empty(), "night {night} wrote no version of its own");
     }
-    let volume = DataFiles::wait_for(&cluster, SIZE)?;
-    wait_reported(&cluster, &volume, &DataFiles::default())?;
+    wait_reported(&cluster, 0)?;
 
     // A rollback leaves behind what was written since the snapshot; it can be taken back until the
     // trash is emptied.
@@ -142,16 +77,27 @@ async fn what_nobody_can_reach_leaves_the_disks() -> Result<()> {
         cluster.ok(&["trash", "ls"])?.contains("before rollback to good"),
         "a rollback cannot be taken back"
     );
-    let trash = DataFiles::wait_for(&cluster, 2 * SIZE)?.without(&volume);
-    wait_reported(&cluster, &volume, &trash)?;
+    wait_reported(&cluster, SIZE)?;
     cluster.ok(&["trash", "empty"])?;
-    DataFiles::wait_for(&cluster, SIZE)?;
-    wait_reported(&cluster, &volume, &DataFiles::default())?;
+    wait_reported(&cluster, 0)?;
 
     let disk = open(&sdk, "disk").await?;
     let data = disk.read(SIZE - MIB, 1 << 20).await?;
     ensure!(data.to_vec().iter().all(|b| *b == 5), "the volume is not as it was at its snapshot");
     disk.detach().await?;
+    let pages = pages_after_restart(&mut cluster, 1)?;
+    ensure!(pages.iter().all(|page| page.version.seq.0 == 5), "not every night had its version");
+
+    // The file system gets back all but the spare blocks. Its extent tree takes a few more.
+    cluster.ok(&["snapshot", "rm", "disk@good", "--now"])?;
+    cluster.ok(&["volume", "rm", "disk", "--now"])?;
+    wait_stored(&cluster, 0)?;
+    for number in 1..=REPLICAS {
+        wait::for_value("the block file to shrink", || {
+            let taken = block_file(&cluster, number).metadata()?.blocks() * 512;
+            Ok((taken < 2 * HEADROOM_BYTES_MAX + MIB).then_some(()))
+        })?;
+    }
     cluster.shut_down()
 }
 
