@@ -2,89 +2,116 @@
 
 use crate::support;
 use ogee_chunkserver::copyset::CopysetMachine;
-use ogee_chunkserver::store::{ChunkStore, SpaceState, StoreTuning};
+use ogee_chunkserver::store::row::Row;
+use ogee_chunkserver::store::{ChunkStore, ReadOutcome, SpaceState, StoreTuning};
 use ogee_disk::meta::{KeyValue, RowSink};
 use ogee_disk::{
-    Batch, DataDir, DiskOp, Durability, Fault, FaultRule, MemStore, MetaStore, StoreError,
-    StoreErrorKind, Table,
+    Batch, DataDir, DiskOp, Durability, MemStore, MetaStore, StoreError, StoreErrorKind, Table,
 };
+use ogee_proto::data::{Command, ReadHeader};
 use ogee_raft::api::StateMachine;
+use ogee_testkit::wait;
 use std::ops::Bound;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use support::ops::{at, entry, open, write, zero};
+use support::neighbour::Neighbour;
+use support::ops::{LAYER, at, entry, open, with_pages, write, zero};
 use support::replica::{Replica, tiny};
 use support::run;
 use support::world::COPYSET;
 
-/// A committed entry on a full disk waits, readers do not, and everything goes on by itself.
+/// A file system that copies on write may refuse a write to reserved space.
 #[test]
 fn a_committed_entry_waits_for_space() {
-    for op in [DiskOp::Write, DiskOp::Create, DiskOp::Punch] {
-        run(async {
-            let mut replica = Replica::new(tiny()).await;
-            replica.apply(&open()).await;
-            replica.apply(&write(1, 0, vec![7; 8192])).await;
-            let rule = |times| FaultRule {
-                op,
-                path_contains: "chunks".into(),
-                skip: 0,
-                times,
-                fault: Fault::Errno(libc::ENOSPC),
-            };
-            replica.faults.add(rule(3));
-            match op {
-                DiskOp::Punch => replica.apply(&zero(1, 4096, 4096)).await,
-                _ => replica.apply(&write(2, 4096, vec![0; 4096])).await,
-            }
-            assert_eq!(replica.faults.fired(), 3);
-            assert_eq!(replica.parts().process.counters.no_space_pauses.load(Ordering::Relaxed), 3);
-            assert_eq!(replica.read_at(2, 4096, 4096).await.expect("read"), [0; 4096]);
-            assert_eq!(replica.read_at(2, 0, 4096).await.expect("read"), [7; 4096]);
-        });
-    }
+    run(async {
+        let mut replica = with_pages().await;
+        replica.fail(DiskOp::Write, libc::ENOSPC, 3);
+        replica.apply(&write(2, 4096, vec![8; 4096])).await;
+        assert_eq!(replica.parts().process.counters.no_space_pauses.load(Ordering::Relaxed), 3);
+        let read = replica.read_at(2, 0, 8192).await.expect("read");
+        assert_eq!(read, [[7; 4096], [8; 4096]].concat());
+        replica.check_no_leaks().await;
+    });
 }
 
 #[test]
-fn reads_go_on_while_an_entry_waits() {
+fn overwrites_go_on_when_the_pool_cannot_grow() {
     run(async {
-        let mut replica = Replica::new(tiny()).await;
-        replica.apply(&open()).await;
-        replica.apply(&write(1, 0, vec![7; 8192])).await;
-        let fault = Fault::Errno(libc::ENOSPC);
-        let path_contains = "chunks".into();
-        replica.faults.add(FaultRule {
-            op: DiskOp::Write,
-            path_contains,
-            skip: 0,
-            times: u64::MAX,
-            fault,
-        });
-        let faults = Arc::clone(&replica.faults);
-        let store = replica.store();
-        let index = replica.next_index();
-        let mut parts = replica.parts.take().expect("running");
-        let waiting = tokio::spawn(async move {
-            let entry = entry(index, &write(2, 0, vec![8; 4096]));
-            parts.machine.apply(vec![entry]).await.expect("apply at last");
-            parts
-        });
-        ogee_testkit::wait::until_async("five attempts", || faults.fired() >= 5).await;
-        let header = ogee_proto::data::ReadHeader {
-            at: at(1, 0, 8192),
-            reports_missing: false,
-            chain: vec![],
-        };
-        match store.read(&header).await.expect("read").outcome {
-            ogee_chunkserver::store::ReadOutcome::Data { bytes, .. } => {
-                assert_eq!(bytes, [7; 8192].as_slice())
+        let mut replica = with_pages().await;
+        replica.fill_pool().await;
+        // Each process writes five times as many blocks as are free.
+        for byte in 0..40 {
+            if byte == 20 {
+                replica.checkpoint().await;
+                replica.kill().await;
             }
-            other => panic!("{other:?}"),
+            let offset = (1 << 20) + u32::from(byte) * 13 * 512;
+            let data = vec![byte; 64 << 10];
+            let command = write(1, offset, data.clone());
+            let reference = wait::watched("an overwrite", replica.append_and_apply(&command)).await;
+            assert_eq!(reference, None, "a shadow write leaves the headroom alone");
+            assert!(replica.read_at(1, offset, 64 << 10).await.expect("read") == data);
+            assert_eq!(replica.parts().process.counters.no_space_pauses.load(Ordering::Relaxed), 0);
         }
-        faults.clear();
-        replica.parts = Some(waiting.await.expect("task"));
-        assert_eq!(replica.read_at(2, 0, 4096).await.expect("read"), [8; 4096]);
+        replica.faults.clear();
+        replica.check_no_leaks().await;
     });
+}
+
+/// What ends the wait of an entry that has found no blocks.
+#[derive(Clone, Copy, PartialEq)]
+enum Relief {
+    PoolGrows,
+    NeighbourDeletes,
+    ReplicaCloses,
+}
+
+#[test]
+fn a_stalled_entry_holds_up_neither_reads_nor_other_copysets_nor_its_own_closing() {
+    for relief in [Relief::PoolGrows, Relief::NeighbourDeletes, Relief::ReplicaCloses] {
+        run(async {
+            let mut replica = with_pages().await;
+            let mut neighbour = Neighbour::of(&replica).await;
+            neighbour.write_durably(vec![1; 128 << 10]).await;
+            replica.fill_pool().await;
+            let store = replica.store();
+            let faults = Arc::clone(&replica.faults);
+            let before = store.applied();
+            let meanwhile = async move {
+                wait::until_async("the entry to stall", || store.is_stalled()).await;
+                let header =
+                    ReadHeader { at: at(1, 0, 4096), reports_missing: false, chain: vec![] };
+                let read = store.read(&header).await.expect("read").outcome;
+                assert!(matches!(read, ReadOutcome::Data { bytes, .. } if bytes[..] == [7; 4096]));
+                for byte in 0..6 {
+                    neighbour.apply(write(1, 0, vec![byte; 128 << 10])).await;
+                }
+                assert_eq!(store.checkpoint().await.expect("checkpoint"), before);
+                assert!(store.is_stalled());
+                match relief {
+                    Relief::PoolGrows => faults.clear(),
+                    Relief::NeighbourDeletes => {
+                        neighbour.apply(Command::DropLayers(LAYER..=LAYER)).await;
+                    }
+                    Relief::ReplicaCloses => store.stop_waiting(),
+                }
+                neighbour
+            };
+            let new_data = write(2, 0, vec![8; 4096]);
+            let both = Box::pin(async { tokio::join!(replica.try_apply(&new_data), meanwhile) });
+            let (reply, neighbour) = wait::watched("the entry to end", both).await;
+            drop(neighbour);
+            assert_eq!(reply.is_err(), relief == Relief::ReplicaCloses);
+            assert!(!replica.store().is_stalled() && replica.store().fault().is_none());
+            replica.faults.clear();
+            if reply.is_err() {
+                replica.reopen().await;
+                replica.apply(&new_data).await;
+            }
+            assert_eq!(replica.read_at(2, 0, 4096).await.expect("read"), [8; 4096]);
+            replica.check_no_leaks().await;
+        });
+    }
 }
 
 /// A metadata store that is full for a while.
@@ -127,8 +154,8 @@ fn a_checkpoint_waits_for_space() {
     run(async {
         let temp = tempfile::tempdir().expect("temp dir");
         let meta = Arc::new(FullMeta(MemStore::new(), AtomicU64::new(0)));
-        let process =
-            ChunkStore::new(DataDir::open(temp.path()).expect("dir"), meta.clone(), tiny());
+        let dir = DataDir::open(temp.path()).expect("dir");
+        let process = ChunkStore::open(dir, meta.clone(), tiny(), &[].into()).expect("open");
         let mut machine = CopysetMachine::new(process.copyset(COPYSET));
         machine.load().await.expect("load");
         machine
@@ -191,38 +218,31 @@ fn a_full_disk_takes_only_overwrites() {
         drop((store, process));
         replica.kill().await;
         assert!(!replica.store().needs_space(&at(1, 4096, 4096)), "also when the row must be read");
+        let mut roomy = Replica::new(tiny()).await;
+        assert_eq!(roomy.parts().process.refresh_space().expect("usage"), SpaceState::Available);
     });
-    let temp = tempfile::tempdir().expect("temp dir");
-    let tuning = StoreTuning { space_reserve_bytes: 0, ..tiny() };
-    let process = ChunkStore::new(
-        DataDir::open(temp.path()).expect("dir"),
-        Arc::new(MemStore::new()),
-        tuning,
-    );
-    assert_eq!(process.refresh_space().expect("usage"), SpaceState::Available);
 }
 
-/// Rows and files in memory never exceed the tuning, however much is touched.
+/// Rows in memory never exceed the tuning, however much is touched.
 #[test]
 fn memory_is_bounded() {
     run(async {
+        let row_bytes = Row::default().memory_bytes();
         let tuning = StoreTuning {
-            row_cache_rows: 10,
-            open_files: 4,
-            dirty_rows: 30,
-            dirty_files: 8,
+            row_cache_bytes: 10 * row_bytes,
+            dirty_row_bytes: 30 * row_bytes as u64,
             ..StoreTuning::default()
         };
         let mut replica = Replica::new(tuning).await;
         replica.apply(&open()).await;
         for i in 0..400u32 {
             let mut command = write(1 + u64::from(i / 40), (i % 16) * (1 << 20), vec![1; 4096]);
-            if let ogee_proto::data::Command::Write(header, _) = &mut command {
+            if let Command::Write(header, _) = &mut command {
                 header.at.chunk.0 = i / 16 % 5;
             }
             replica.apply(&command).await;
             let process = &replica.parts().process;
-            assert!(process.cached_rows() <= 10 && process.cached_files() <= 4);
+            assert!(process.cached_rows() <= 10);
         }
         let checkpoints = replica.parts().process.counters.checkpoints.load(Ordering::Relaxed);
         assert!(checkpoints >= 400 / 32, "the store checkpoints by itself: {checkpoints}");
@@ -231,7 +251,7 @@ fn memory_is_bounded() {
         for row in 0..16u32 {
             replica.read_at(99, row << 20, 4096).await.expect("read");
             let process = &replica.parts().process;
-            assert!(process.cached_rows() <= 10 && process.cached_files() <= 4);
+            assert!(process.cached_rows() <= 10);
         }
         assert!(
             replica.parts().process.counters.row_loads.load(Ordering::Relaxed) > loads,
@@ -247,19 +267,19 @@ fn memory_is_bounded() {
 #[test]
 fn a_removed_copyset_is_gone() {
     run(async {
-        let mut replica = Replica::new(tiny()).await;
-        replica.apply(&open()).await;
-        replica.apply(&write(1, 0, vec![7; 4096])).await;
+        let mut replica = with_pages().await;
         replica.checkpoint().await;
-        replica.parts().process.remove_copyset(COPYSET).expect("remove");
-        replica.parts().process.remove_copyset(COPYSET).expect("again");
+        let overwrite = write(1, 0, vec![8; 4096]);
+        replica.append_and_apply(&overwrite).await.expect("bypasses the log");
+        replica.append_next(&overwrite).await.expect("bypasses the log");
+        for _ in 0..2 {
+            replica.remove().await;
+            assert_eq!(replica.allocated(), 0);
+        }
         replica.kill().await;
         assert_eq!(replica.next_index(), 0);
         assert!(replica.store().versions().is_empty());
-        assert_eq!(
-            std::fs::read_dir(replica.root().join("chunks/00000007")).expect("dir").count(),
-            0
-        );
+        assert_eq!(replica.checked_blocks(), 0);
     });
 }
 
@@ -274,12 +294,6 @@ fn zeros_take_no_space() {
         replica.apply(&write(1, 0, vec![7; 1 << 20])).await;
         replica.apply(&zero(1, 0, 16 << 20)).await;
         replica.checkpoint().await;
-        let file = std::fs::read_dir(replica.root().join("chunks/00000007"))
-            .expect("dir")
-            .next()
-            .expect("a file");
-        let stat = file.expect("entry").metadata().expect("stat");
-        assert_eq!(std::os::unix::fs::MetadataExt::blocks(&stat), 0);
-        assert_eq!(stat.len(), 16 << 20);
+        assert_eq!(replica.allocated(), 0);
     });
 }

@@ -6,7 +6,7 @@ use bytes::Bytes;
 use ogee_chunkserver::copyset::compare::Comparison;
 use ogee_chunkserver::store::VersionKey;
 use ogee_chunkserver::store::key::TABLE_ROW;
-use ogee_chunkserver::store::row::Row;
+use ogee_chunkserver::store::row::{PageState, Row};
 use ogee_common::id::{ChunkIndex, VolumeSeq};
 use ogee_disk::{Batch, Durability, MetaStore as _};
 use ogee_proto::data::Command;
@@ -54,13 +54,10 @@ async fn compare(replicas: &[Replica], own: usize) -> Comparison {
 /// valid.
 async fn falsify(replica: &mut Replica) {
     replica.checkpoint().await;
-    let key = VersionKey::new(LAYER, ChunkIndex(0), VolumeSeq(1)).row(0).encode(COPYSET);
-    let record = replica.meta().get(TABLE_ROW, &key).expect("read").expect("a row");
-    let mut row = Row::decode(&key, &record).expect("sound");
-    row.set_data(1, 0xDEAD_BEEF);
-    let mut batch = Batch::new();
-    batch.put(TABLE_ROW, &key, &row.encode(&key));
-    replica.meta().write(batch, Durability::Synced).expect("write");
+    replica.edit_first_row(|row| {
+        let block = row.page(1).block().expect("it has data");
+        row.set(1, PageState::Data { crc: 0xDEAD_BEEF, block });
+    });
     replica.kill().await;
 }
 

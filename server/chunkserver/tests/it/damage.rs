@@ -2,41 +2,30 @@
 //! failed disk stops the replica.
 
 use crate::support;
+use ogee_chunkserver::store::ReadError;
 use ogee_chunkserver::store::key::{
     KIND_APPLIED, TABLE_COPYSET, TABLE_ROW, TABLE_VERSION, copyset_key,
 };
-use ogee_chunkserver::store::{ChunkStoreErrorKind, ReadError, VersionKey};
 use ogee_common::id::{ChunkIndex, VolumeSeq};
-use ogee_disk::{Batch, DiskOp, Durability, Fault, FaultRule, MetaStore};
+use ogee_disk::DiskOp;
 use ogee_proto::data::{Command, DropVersionHeader, Status};
 use ogee_raft::api::StateMachine;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
-use support::ops::{LAYER, Other, is_corrupt, merge_chunk, open, write, zero};
+use support::ops::{LAYER, Other, is_corrupt, merge_chunk, version, with_pages, write, zero};
 use support::replica::{Replica, tiny};
 use support::run;
 use support::world::COPYSET;
 
-async fn with_pages() -> Replica {
-    let mut replica = Replica::new(tiny()).await;
-    replica.apply(&open()).await;
-    replica.apply(&write(1, 0, vec![7; 4 * 4096])).await;
-    replica
-}
-
 fn corrupt_pages(replica: &mut Replica) -> u64 {
     replica.parts().process.counters.corrupt_pages.load(Ordering::Relaxed)
-}
-
-fn unverified_pages(replica: &mut Replica) -> u64 {
-    replica.parts().process.counters.unverified_pages.load(Ordering::Relaxed)
 }
 
 #[test]
 fn a_flipped_bit_is_never_data() {
     run(async {
         let mut replica = with_pages().await;
-        replica.rot(1, 4096 + 100);
+        replica.rot(1, 4096 + 100).await;
         let result = replica.read_at(1, 0, 4 * 4096).await;
         assert!(is_corrupt(&result, 1), "{result:?}");
         assert_eq!(result.expect_err("corrupt").status(), Status::Corrupt);
@@ -56,7 +45,7 @@ fn a_flipped_bit_is_never_data() {
 fn a_partial_write_does_not_launder_rot() {
     run(async {
         let mut replica = with_pages().await;
-        replica.rot(1, 100);
+        replica.rot(1, 100).await;
         replica.apply(&write(1, 512, vec![9; 512])).await;
         assert!(
             is_corrupt(&replica.read_at(1, 512, 512).await, 0),
@@ -75,7 +64,6 @@ fn a_partial_write_does_not_launder_rot() {
         assert_eq!(replica.read_at(1, 0, 4096).await.expect("zeroed whole"), [0; 4096]);
         replica.apply(&write(1, 512, vec![9; 512])).await;
         assert_eq!(replica.read_at(1, 512, 512).await.expect("a good page again"), [9; 512]);
-        assert_eq!(unverified_pages(&mut replica), 0);
     });
 }
 
@@ -83,10 +71,10 @@ fn a_partial_write_does_not_launder_rot() {
 fn rot_in_an_older_version_is_not_laundered_into_a_newer_one() {
     run(async {
         let mut replica = with_pages().await;
-        replica.rot(1, 4096);
+        replica.rot(1, 4096).await;
         replica.apply(&write(2, 4096 + 512, vec![9; 512])).await;
         assert!(is_corrupt(&replica.read_at(2, 4096, 4096).await, 1));
-        replica.rot(1, 8192);
+        replica.rot(1, 8192).await;
         let order = DropVersionHeader {
             layer: LAYER,
             after: VolumeSeq(0),
@@ -100,153 +88,46 @@ fn rot_in_an_older_version_is_not_laundered_into_a_newer_one() {
     });
 }
 
-/// The rule of the recovery horizon, from both sides.
 #[test]
-fn only_a_replay_leaves_pages_unverified() {
+fn replay_verifies_the_page_under_a_partial_write() {
     run(async {
         let mut replica = with_pages().await;
         replica.checkpoint().await;
-        // The process writes page 0 and dies: the file is newer than the checkpoint.
-        replica.apply(&write(1, 1024, vec![9; 512])).await;
+        let log = [write(1, 1024, vec![9; 512]), write(1, 4096 + 1024, vec![9; 512])];
+        for command in &log {
+            replica.apply(command).await;
+        }
         replica.kill().await;
-        replica.apply(&write(1, 1024, vec![9; 512])).await;
-        assert_eq!(unverified_pages(&mut replica), 1);
-        assert!(is_corrupt(&replica.read_at(1, 0, 4096).await, 0), "it has no checksum yet");
-        // A page rots after this process wrote it: strict, though the entry is below the horizon.
-        replica.apply(&write(1, 8192, vec![9; 4096])).await;
-        replica.rot(1, 8192);
-        replica.apply(&write(1, 8192 + 2048, vec![9; 512])).await;
-        replica.confirm_alone().await;
-        assert!(is_corrupt(&replica.read_at(1, 8192, 4096).await, 2));
+        replica.rot(1, 4096 + 100).await;
+        for command in &log {
+            replica.apply(command).await;
+        }
+        assert_eq!(corrupt_pages(&mut replica), 1, "the crash alone raises no alarm");
         let mut expected = vec![7; 4096];
         expected[1024..1536].fill(9);
         assert_eq!(replica.read_at(1, 0, 4096).await.expect("replayed"), expected);
-        // Once the replica has caught up, strict for every page.
-        replica.rot(1, 4096);
-        replica.apply(&write(1, 4096 + 512, vec![9; 512])).await;
         assert!(is_corrupt(&replica.read_at(1, 4096, 4096).await, 1));
-        assert_eq!(unverified_pages(&mut replica), 1);
+        replica.checkpoint().await;
+        assert_eq!(replica.check_offline().marked_pages, 1);
     });
 }
 
-/// A page that cannot be read during replay is damaged. The buffer's content must not get a valid
-/// checksum. The torture test found this bug.
 #[test]
-fn replay_does_not_take_a_page_that_cannot_be_read_for_a_newer_one() {
-    for lost in [false, true] {
-        run(async {
-            let mut replica = with_pages().await;
-            replica.checkpoint().await;
-            replica.apply(&write(1, 1024, vec![9; 512])).await;
-            let file = VersionKey::new(LAYER, ChunkIndex(0), VolumeSeq(1)).file_name(COPYSET);
-            if lost {
-                std::fs::remove_file(replica.root().join(file)).expect("remove");
-            }
-            replica.kill().await;
-            if !lost {
-                let fault = Fault::Errno(libc::EIO);
-                replica.faults.add(FaultRule {
-                    op: DiskOp::Read,
-                    path_contains: "chunks".into(),
-                    skip: 0,
-                    times: 1,
-                    fault,
-                });
-            }
-            replica.apply(&write(1, 1024, vec![9; 512])).await;
-            assert_eq!(
-                (replica.faults.fired(), unverified_pages(&mut replica)),
-                (u64::from(!lost), 0)
-            );
-            assert!(
-                is_corrupt(&replica.read_at(1, 0, 4096).await, 0),
-                "there is no checksum for it"
-            );
-            replica.apply(&write(1, 2048, vec![9; 512])).await;
-            assert!(is_corrupt(&replica.read_at(1, 0, 4096).await, 0), "nor after another one");
-            replica.apply(&write(1, 0, vec![8; 4096])).await;
-            assert_eq!(replica.read_at(1, 0, 4096).await.expect("written whole"), [8; 4096]);
-        });
-    }
-}
-
-/// The stored horizon covers every applied entry, even far beyond the checkpoint and after crashes
-/// during replay.
-#[test]
-fn the_horizon_covers_whatever_was_applied() {
+fn a_page_that_replay_cannot_read_is_damaged() {
     run(async {
         let mut replica = with_pages().await;
+        // The zeros that a failed read leaves in the buffer match this page's checksum.
+        replica.apply(&write(1, 0, vec![0; 4096])).await;
         replica.checkpoint().await;
-        let far = 4 * tiny().horizon_entries;
-        for i in 0..far {
-            replica
-                .apply(&write(1, 8192 + 512 * u32::try_from(i % 8).expect("small"), vec![1; 512]))
-                .await;
+        replica.apply(&write(1, 1024, vec![9; 512])).await;
+        replica.kill().await;
+        replica.fail(DiskOp::Read, libc::EIO, 1);
+        for offset in [1024, 2048] {
+            replica.apply(&write(1, offset, vec![9; 512])).await;
+            assert!(is_corrupt(&replica.read_at(1, 0, 4096).await, 0), "it has no checksum");
         }
-        let last = write(1, 512, vec![9; 512]);
-        replica.apply(&last).await;
-        replica.kill().await;
-        // A part of the replay, a checkpoint, and the next crash.
-        replica.apply(&write(1, 8192, vec![1; 512])).await;
-        replica.checkpoint().await;
-        replica.kill().await;
-        for i in 1..far {
-            replica
-                .apply(&write(1, 8192 + 512 * u32::try_from(i % 8).expect("small"), vec![1; 512]))
-                .await;
-        }
-        replica.apply(&last).await;
-        replica.confirm_alone().await;
-        assert_eq!(replica.read_at(1, 512, 512).await.expect("replayed"), [9; 512]);
-        assert_eq!(replica.read_at(1, 8192, 4096).await.expect("replayed"), [1; 4096]);
-        assert_eq!(replica.read_at(1, 0, 512).await.expect("replayed"), [7; 512]);
-    });
-}
-
-#[test]
-fn above_the_horizon_every_page_is_verified() {
-    run(async {
-        let mut replica = with_pages().await;
-        replica.checkpoint().await;
-        replica.kill().await;
-        for _ in 0..tiny().horizon_entries + 1 {
-            replica.apply(&write(1, 12288, vec![1; 4096])).await;
-        }
-        replica.rot(1, 0);
-        replica.apply(&write(1, 512, vec![9; 512])).await;
-        replica.confirm_alone().await;
-        assert!(is_corrupt(&replica.read_at(1, 0, 4096).await, 0));
-    });
-}
-
-#[test]
-fn a_lost_data_file_is_damage() {
-    run(async {
-        let mut replica = with_pages().await;
-        replica.checkpoint().await;
-        let file = VersionKey::new(LAYER, ChunkIndex(0), VolumeSeq(1)).file_name(COPYSET);
-        std::fs::remove_file(replica.root().join(file)).expect("remove");
-        replica.kill().await;
-        assert_eq!(replica.store().rows_awaiting_repair(), 1, "found before anybody reads it");
-        assert!(is_corrupt(&replica.read_at(1, 0, 4096).await, 0));
-        std::fs::remove_dir_all(replica.root().join("chunks")).expect("remove");
-        let store = replica.parts().process.copyset(COPYSET);
-        store.load().await.expect("it opens, however much is lost");
-        assert!(store.lacks_files());
-    });
-}
-
-#[test]
-fn a_folder_that_cannot_be_read_is_no_damage() {
-    run(async {
-        let mut replica = with_pages().await;
-        replica.checkpoint().await;
-        let chunks = replica.root().join("chunks");
-        std::fs::rename(&chunks, replica.root().join("away")).expect("rename");
-        // Unlike a lack of permission, a loop stops root too.
-        std::os::unix::fs::symlink("chunks", &chunks).expect("link");
-        let error = replica.parts().process.copyset(COPYSET).load().await.expect_err("unreadable");
-        assert_eq!(error.kind(), ChunkStoreErrorKind::Disk);
+        replica.apply(&write(1, 0, vec![8; 4096])).await;
+        assert_eq!(replica.read_at(1, 0, 4096).await.expect("written whole"), [8; 4096]);
     });
 }
 
@@ -256,16 +137,8 @@ fn damaged_metadata_is_found() {
         let mut replica = with_pages().await;
         replica.checkpoint().await;
         replica.kill().await;
-        let version = VersionKey::new(LAYER, ChunkIndex(0), VolumeSeq(1));
-        let meta = replica.meta();
-        let flip = |table, key: &[u8]| {
-            let mut record = meta.get(table, key).expect("get").expect("a record");
-            let middle = record.len() / 2;
-            record[middle] ^= 1;
-            let mut batch = Batch::new();
-            batch.put(table, key, &record);
-            meta.write(batch, Durability::Synced).expect("write");
-        };
+        let version = version(1);
+        let flip = |table, key: &[u8]| replica.edit_record(table, key, |record| record[8] ^= 1);
         flip(TABLE_ROW, &version.row(0).encode(COPYSET));
         let error = replica.read_at(1, 0, 4096).await.expect_err("damaged row");
         assert!(matches!(error, ReadError::Store(_)));
@@ -275,7 +148,7 @@ fn damaged_metadata_is_found() {
             (TABLE_COPYSET, copyset_key(COPYSET, KIND_APPLIED)),
         ] {
             flip(table, &key);
-            let store = replica.parts().process.copyset(COPYSET);
+            let store = replica.store().process().copyset(COPYSET);
             let mut machine = ogee_chunkserver::copyset::CopysetMachine::new(store);
             machine.load().await.expect_err("a damaged record is not believed");
             flip(table, &key);
@@ -288,14 +161,7 @@ fn a_failed_disk_ends_the_replica() {
     for op in [DiskOp::Write, DiskOp::Sync] {
         run(async {
             let mut replica = with_pages().await;
-            let path_contains = "chunks".into();
-            replica.faults.add(FaultRule {
-                op,
-                path_contains,
-                skip: 0,
-                times: 1,
-                fault: Fault::Errno(libc::EIO),
-            });
+            replica.fail(op, libc::EIO, 1);
             let written = replica.try_apply(&write(1, 0, vec![8; 4096])).await;
             let flushed = replica.parts().machine.checkpoint().await;
             assert!(written.is_err() || flushed.is_err());
@@ -316,15 +182,7 @@ fn a_checkpoint_that_fails_or_is_given_up_is_the_last() {
             let mut replica = with_pages().await;
             replica.apply(&write(1, 0, vec![8; 4096])).await;
             if !gives_up {
-                let path_contains = "chunks".into();
-                let fault = Fault::Errno(libc::EIO);
-                replica.faults.add(FaultRule {
-                    op: DiskOp::Sync,
-                    path_contains,
-                    skip: 0,
-                    times: 1,
-                    fault,
-                });
+                replica.fail(DiskOp::Sync, libc::EIO, 1);
             }
             let begun =
                 replica.parts().machine.background_checkpoint().expect("nothing is in its way");
@@ -363,7 +221,7 @@ fn an_entry_that_does_not_match_its_checksums_ends_the_replica() {
 fn an_install_passes_damage_on_and_nothing_else() {
     run(async {
         let mut sender = with_pages().await;
-        sender.rot(1, 4096);
+        sender.rot(1, 4096).await;
         let snapshot = sender.snapshot().await;
         let mut receiver = Replica::new(tiny()).await;
         receiver.install(snapshot, &Other(Some(sender.store()))).await.expect("install");
@@ -403,12 +261,7 @@ fn reads_race_with_writes() {
                 len: 4 * 4096,
             };
             while !stopped.load(Ordering::Relaxed) {
-                let outcome = match store.read_range(&range).await {
-                    // The read raced with a write and timed out waiting for it. A client retries.
-                    Err(ogee_chunkserver::store::ReadError::NotReady) => continue,
-                    other => other.expect("never corrupt"),
-                };
-                match outcome {
+                match store.read_range(&range).await.expect("never corrupt") {
                     ogee_chunkserver::store::ReadOutcome::AllZero => {}
                     ogee_chunkserver::store::ReadOutcome::Data { bytes, .. } => {
                         bytes.chunks_exact(4096).for_each(|page| assert!(page == [page[0]; 4096]));
@@ -419,14 +272,14 @@ fn reads_race_with_writes() {
             }
             reads
         });
-        for i in 0..3000u64 {
-            let seq = 1 + i / 1000;
+        for i in 0..900u64 {
+            let seq = 1 + i / 300;
             let byte = u8::try_from(i % 250).expect("small") + 1;
             match i % 10 {
                 9 => replica.apply(&zero(seq, 0, 4 * 4096)).await,
                 _ => replica.apply(&write(seq, 0, vec![byte; 4 * 4096])).await,
             }
-            if i % 500 == 499 {
+            if i % 25 == 24 {
                 replica.checkpoint().await;
             }
             tokio::task::yield_now().await;

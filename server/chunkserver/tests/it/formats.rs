@@ -2,19 +2,24 @@
 //! (`docs/internals/formats/chunkserver.md`). A change here is a change of format: it needs a new
 //! version byte and a reader for the old one.
 
+use crate::support::ops::{version, with_pages, write};
+use crate::support::{run, world};
 use bytes::Bytes;
 use ogee_chunkserver::copyset::fetch::{
     Column, DigestsAnswer, FetchRequest, FetchedRow, ListAnswer, RowDigest, RowsAnswer,
     decode_manifest, encode_manifest,
 };
-use ogee_chunkserver::store::key::{KIND_APPLIED, KIND_RECOVERY, copyset_key, layer_key};
+use ogee_chunkserver::store::key::{
+    KIND_APPLIED, KIND_RECOVERY, TABLE_BITMAP, TABLE_ROW, TABLE_SLAB, copyset_key, layer_key,
+};
 use ogee_chunkserver::store::record::{
     RecoveryRecord, VersionRecord, decode_applied, encode_applied,
 };
-use ogee_chunkserver::store::row::{PageOrigin, Row};
-use ogee_chunkserver::store::{LayerInfo, LayerTable, MergedSeqs, VersionKey};
+use ogee_chunkserver::store::row::{PageState, Row};
+use ogee_chunkserver::store::{LayerInfo, LayerTable, MergedSeqs, VersionKey, block_location};
 use ogee_common::checksum::{ZERO_PAGE_CRC, crc32c};
 use ogee_common::id::{AttachEpoch, ChunkIndex, CopysetId, LayerId, Term, VolumeSeq};
+use ogee_disk::MetaStore;
 use ogee_proto::data::{Ancestor, DropVersionHeader};
 use ogee_raft::api::{Applied, LogPos};
 use std::collections::BTreeMap;
@@ -71,9 +76,9 @@ fn applied() {
 #[test]
 fn recovery() {
     let key = copyset_key(COPYSET, KIND_RECOVERY);
-    let recovery = RecoveryRecord { horizon: 0x0506, install_high: 0x0708, installing: true };
+    let recovery = RecoveryRecord { install_high: 0x0708, installing: true };
     let record = recovery.encode(&key);
-    golden(&key, &record, "01 01 0000 0605000000000000 0807000000000000");
+    golden(&key, &record, "01 01 0000 0807000000000000");
     assert_eq!(RecoveryRecord::decode(&key, &record).expect("decode"), recovery);
     is_guarded(&key, &record, RecoveryRecord::decode);
 }
@@ -132,46 +137,71 @@ fn layers_with_merged_seqs() {
 #[test]
 fn versions() {
     let key = VERSION.encode(COPYSET);
-    let version = VersionRecord { rows: 0x8001, last_index: 0x0a0b, ..VersionRecord::default() };
+    let version =
+        VersionRecord { rows: 0x8001, last_index: 0x0a0b, needs_repair: true, blocks: 0x0102 };
     let record = version.encode(&key);
-    golden(&key, &record, "01 00 0180 0b0a000000000000");
+    golden(&key, &record, "01 01 0180 0201 0b0a000000000000");
     assert_eq!(VersionRecord::decode(&key, &record).expect("decode"), version);
     is_guarded(&key, &record, VersionRecord::decode);
 }
 
-fn row() -> Row {
-    let mut row = Row::default();
-    row.changed_by(0x1234);
-    row.set_data(0, 0xAABB_CCDD);
-    row.set_data(255, ZERO_PAGE_CRC);
-    row.set_zero(8);
-    row
-}
-
-const DATA_SET: &str = "01000000000000000000000000000000000000000000000000000000000000 80";
-const ZERO_SET: &str = "00010000000000000000000000000000000000000000000000000000000000 00";
-
 #[test]
 fn rows() {
     let key = VERSION.row(15).encode(COPYSET);
-    let record = row().encode(&key);
-    golden(
-        &key,
-        &record,
-        &format!("01 00 0000 3412000000000000 {DATA_SET} {ZERO_SET} ddccbbaa 8941f998"),
-    );
-    assert_eq!(Row::decode(&key, &record).expect("decode"), row().into_fetched());
+    let mut row = Row::default();
+    row.changed_by(0x1234);
+    row.set(0, PageState::Data { crc: 0xAABB_CCDD, block: 0x01_0203_0405 });
+    row.set(1, PageState::Data { crc: 1, block: 0x01_0203_0406 });
+    row.set(255, PageState::Data { crc: 2, block: 7 });
+    row.set(8, PageState::Damaged);
+    for page in 16..48 {
+        row.set(page, PageState::Zero);
+    }
+    let record = row.encode(&key);
+    let sets = format!("03 0001ff  20 0000ffffffff{}  01 08", "00".repeat(26));
+    let crcs = "ddccbbaa 01000000 02000000";
+    let extents = "02 00ff 0504030201 0700000000";
+    golden(&key, &record, &format!("01 3412000000000000 {sets} {crcs} {extents}"));
+    assert_eq!(Row::decode(&key, &record).expect("decode"), row);
     is_guarded(&key, &record, Row::decode);
-    let mut damaged = row();
-    damaged.set_damaged(255);
-    let record = damaged.encode(&key);
-    let set = "00000000000000000000000000000000000000000000000000000000000000 80";
-    golden(
-        &key,
-        &record,
-        &format!("01 01 0000 3412000000000000 {DATA_SET} {ZERO_SET} {set} ddccbbaa 00000000"),
-    );
-    assert_eq!(Row::decode(&key, &record).expect("decode"), damaged.into_fetched());
+}
+
+#[test]
+fn patches_bitmaps_and_slabs() {
+    run(async {
+        let mut replica = with_pages().await;
+        for command in [write(1, 4 * 4096, vec![1; 60 * 4096]), write(1, 4096, vec![0; 4096])] {
+            replica.apply(&command).await;
+            replica.checkpoint().await;
+        }
+        let stored =
+            |table, key: &[u8]| replica.meta().get(table, key).expect("get").expect("a record");
+        let key = [version(1).row(0).encode(world::COPYSET), vec![0]].concat();
+        let patch = "01 0300000000000000 0101 00 00 8941f998 0101 4000000000";
+        golden(&key, &stored(TABLE_ROW, &key), patch);
+        let slab = [0; 8];
+        let bitmap = format!("01 fdffffffffffffff 01{}", "00".repeat(119));
+        golden(&slab, &stored(TABLE_BITMAP, &slab), &bitmap);
+        assert!(stored(TABLE_SLAB, &slab).is_empty());
+    });
+}
+
+#[test]
+fn references_of_the_log() {
+    run(async {
+        let command = write(1, 0, vec![1; 3 * 4096]);
+        let reference = with_pages().await.append_next(&command).await.expect("bypasses the log");
+        let entry = command.encode();
+        let header = hex::encode(&entry[..entry.len() - 3 * 4096]);
+        let fields = "01 0100000000000000 0200000000000000 01000000 0400000000000000 0300";
+        assert_eq!(hex::encode(reference), fields.replace(' ', "") + &header);
+    });
+}
+
+#[test]
+fn block_files() {
+    assert_eq!(block_location((1 << 28) - 1), ("blocks/0000".into(), (1 << 40) - 4096));
+    assert_eq!(block_location((12 << 28) + 3), ("blocks/0012".into(), 3 * 4096));
 }
 
 #[test]
@@ -227,31 +257,17 @@ fn answers() {
 
     let mut meta = Row::default();
     meta.changed_by(0x1234);
-    meta.set_data(0, ZERO_PAGE_CRC);
-    meta.set_data(255, ZERO_PAGE_CRC);
-    meta.set_zero(8);
-    meta.set_damaged(255);
-    let meta = meta.into_fetched();
+    meta.set(0, PageState::Data { crc: ZERO_PAGE_CRC, block: 0 });
+    meta.set(8, PageState::Zero);
+    meta.set(255, PageState::Damaged);
     let fetched = FetchedRow { row: 7, meta, data: vec![0; 4096].into() };
     let rows = RowsAnswer { applied: 0x2000, gone: false, next_row: 16, rows: vec![fetched] };
-    let damaged = "00000000000000000000000000000000000000000000000000000000000000 80";
-    let page = "00".repeat(4096);
-    let row = format!(
-        "07 01 0000 3412000000000000 {DATA_SET} {ZERO_SET} {damaged} 8941f998 00000000 {page}"
-    );
+    let row = format!("07 3412000000000000 0100 0108 01ff 8941f998 {}", "00".repeat(4096));
     golden(&[], &rows.encode(), &format!("01 00 10 01 0020000000000000 {row}"));
     assert_eq!(RowsAnswer::decode(&rows.encode()).expect("decode"), rows);
-    let mut unverified = rows;
-    let fetched = &mut unverified.rows[0];
-    fetched.meta.set_unverified(255, PageOrigin::Local);
-    fetched.meta = fetched.meta.clone().into_fetched();
-    RowsAnswer::decode(&unverified.encode()).expect_err("unverified, and not sent");
-    unverified.rows[0].data = vec![0; 8192].into();
-    let row = format!(
-        "07 01 0000 3412000000000000 {DATA_SET} {ZERO_SET} {damaged} 8941f998 02000000 {page}{page}"
-    );
-    golden(&[], &unverified.encode(), &format!("01 00 10 01 0020000000000000 {row}"));
-    assert_eq!(RowsAnswer::decode(&unverified.encode()).expect("decode"), unverified);
+    let mut rotten = rows;
+    rotten.rows[0].data = vec![1; 4096].into();
+    RowsAnswer::decode(&rotten.encode()).expect_err("the page fails its checksum");
 
     let digest = |row, crc| RowDigest { key: VERSION.row(row), last_index: 0x1234, crc };
     let digests = DigestsAnswer {

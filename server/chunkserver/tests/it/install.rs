@@ -1,20 +1,22 @@
 //! Raft snapshots: onto an empty and onto a lagging replica, while the sender goes on applying,
-//! with failures and crashes in the middle; checked against the oracle.
+//! with failures and crashes in the middle, and with defragmentation and checkpoints from other
+//! tasks; checked against the oracle.
 
 use crate::support;
 use bytes::Bytes;
 use ogee_chunkserver::copyset::fetch::{
     FetchRequest, ListAnswer, RowsAnswer, column_start, decode_manifest, encode_manifest,
 };
-use ogee_chunkserver::store::{ChunkStoreErrorKind, LayerTable, StoreTuning};
+use ogee_chunkserver::store::{ChunkStoreErrorKind, CopysetStore, LayerTable};
 use ogee_common::id::ChunkIndex;
 use ogee_raft::api::{RaftSnapshot, SnapshotSource, StateMachineError};
 use proptest::prelude::*;
 use std::sync::Arc;
-use support::replica::{Replica, tiny};
+use support::replica::{Replica, spawn_upkeep, tiny, varied};
 use support::world::{Step, World};
 use support::{Rng, run};
 use tokio::sync::Mutex;
+use tokio::task::JoinHandle;
 
 /// The sending replica as the receiver sees it: it applies entries between answers and fails when
 /// its budget is spent.
@@ -23,6 +25,13 @@ struct Sender {
     log: Arc<Vec<Step>>,
     /// Entries applied between two answers, at most.
     entries_per_fetch: u64,
+    /// The receiver, and the tasks that run beside its install.
+    upkeep: Mutex<Option<ReceiverUpkeep>>,
+}
+
+struct ReceiverUpkeep {
+    store: Arc<CopysetStore>,
+    tasks: Vec<JoinHandle<()>>,
 }
 
 impl Sender {
@@ -31,7 +40,21 @@ impl Sender {
             state: Mutex::new((replica, Rng::new(seed), u64::MAX)),
             log: Arc::clone(log),
             entries_per_fetch,
+            upkeep: Mutex::default(),
         }
+    }
+
+    async fn install_beside_upkeep(
+        &self,
+        receiver: &mut Replica,
+        snapshot: RaftSnapshot,
+    ) -> Result<(), StateMachineError> {
+        *self.upkeep.lock().await = Some(ReceiverUpkeep { store: receiver.store(), tasks: vec![] });
+        let result = receiver.install(snapshot, self).await;
+        for task in self.upkeep.lock().await.take().expect("set above").tasks {
+            task.await.expect("upkeep");
+        }
+        result
     }
 
     async fn advance(&self, to: usize) {
@@ -57,10 +80,14 @@ impl SnapshotSource for Sender {
         let at = replica.next_index();
         let more = usize::try_from(rng.below(self.entries_per_fetch + 1)).expect("small");
         replica.catch_up(&self.log, (at + more).min(self.log.len())).await;
-        if rng.chance(8) {
-            replica.checkpoint().await;
+        if let Some(receiver) = self.upkeep.lock().await.as_mut().filter(|_| rng.chance(4)) {
+            receiver.tasks.push(spawn_upkeep(Arc::clone(&receiver.store), rng));
         }
+        let upkeep = rng.chance(8).then(|| spawn_upkeep(replica.store(), rng));
         let answer = replica.store().serve_fetch(&request).await;
+        if let Some(upkeep) = upkeep {
+            upkeep.await.expect("upkeep");
+        }
         answer.map_err(|e| StateMachineError { verb: "serve", source: Box::new(e) })
     }
 }
@@ -71,15 +98,14 @@ fn part(rng: &mut Rng, n: usize) -> usize {
 
 /// A replica that applied a part of the log, with a checkpoint somewhere, perhaps killed since.
 async fn lagging(world: &World, upto: usize, rng: &mut Rng) -> Replica {
-    let listed_versions = rng.pick(&[2, 5, 1000]);
-    let mut replica = Replica::new(StoreTuning { listed_versions, ..tiny() }).await;
+    let mut replica = Replica::new(varied(rng)).await;
     replica.catch_up(&world.log, part(rng, upto)).await;
     if rng.chance(2) {
         replica.checkpoint().await;
     }
     replica.catch_up(&world.log, upto).await;
     if rng.chance(3) {
-        replica.kill().await;
+        replica.crash(rng).await;
     }
     replica
 }
@@ -96,12 +122,12 @@ async fn bring_up(receiver: &mut Replica, sender: &Sender, world: &World, rng: &
         if position <= before {
             break;
         }
-        match receiver.install(snapshot.clone(), sender).await {
+        match sender.install_beside_upkeep(receiver, snapshot.clone()).await {
             Ok(()) => {
                 assert_eq!(receiver.next_index(), position);
                 assert_eq!(receiver.store().applied(), snapshot.applied);
                 if rng.chance(2) {
-                    receiver.kill().await;
+                    receiver.crash(rng).await;
                     assert_eq!(receiver.next_index(), position, "an install is durable");
                 }
                 break;
@@ -112,7 +138,7 @@ async fn bring_up(receiver: &mut Replica, sender: &Sender, world: &World, rng: &
                     .is_some_and(|s| format!("{s:?}").contains("keep changing"));
                 assert!(fails || chased, "{e}: {:?}", std::error::Error::source(&e));
                 if rng.chance(2) {
-                    receiver.kill().await;
+                    receiver.crash(rng).await;
                 }
                 assert!(receiver.next_index() <= before, "a broken install moves nothing");
                 // The log may still be there: it is as good as another install.
@@ -132,11 +158,12 @@ async fn bring_up(receiver: &mut Replica, sender: &Sender, world: &World, rng: &
         if rng.chance(2) {
             receiver.checkpoint().await;
         }
-        receiver.kill().await;
+        receiver.crash(rng).await;
     }
     receiver.catch_up(&world.log, world.log.len()).await;
     assert!(receiver.store().servable(), "the log has overtaken every fetch");
     receiver.check(world).await;
+    receiver.check_no_leaks().await;
 }
 
 async fn history(seed: u64, events: u32, mut world: World) {
@@ -150,19 +177,15 @@ async fn history(seed: u64, events: u32, mut world: World) {
         Sender::new(lagging(&world, sent_at, &mut rng).await, &log, seed ^ 1, rng.below(6));
     // A sender that was restarted has caught up with what it knew before it leads.
     sender.advance(sent_at).await;
-    sender.state.lock().await.0.store().caught_up();
     bring_up(&mut receiver, &sender, &world, &mut rng).await;
     // The receiver's rows must tell its own changes: it is the sender now.
-    receiver.checkpoint().await;
     let third_at = part(&mut rng, log.len() - 1);
     let mut third = lagging(&world, third_at, &mut rng).await;
-    receiver.store().caught_up();
     let sender = Sender::new(receiver, &log, seed ^ 2, 0);
     bring_up(&mut third, &sender, &world, &mut rng).await;
 }
 
-/// The sender was restarted and has no majority without the receiver: it cannot replay its log, and
-/// its files are newer than its rows.
+/// The sender was restarted and has no majority without the receiver: it cannot replay its log.
 async fn history_of_a_restart(seed: u64, events: u32, mut world: World) {
     let mut rng = Rng::new(seed);
     (0..events).for_each(|_| world.event(&mut rng));
@@ -174,11 +197,7 @@ async fn history_of_a_restart(seed: u64, events: u32, mut world: World) {
     sender.catch_up(&world.log, part(&mut rng, sent_at - 1) + 1).await;
     sender.checkpoint().await;
     sender.catch_up(&world.log, sent_at).await;
-    if rng.chance(2) {
-        sender.kill().await
-    } else {
-        sender.power_cut(&mut rng).await
-    }
+    sender.crash(&mut rng).await;
     let sender = Sender::new(sender, &log, seed ^ 1, 0);
     bring_up(&mut receiver, &sender, &world, &mut rng).await;
 }
@@ -288,12 +307,15 @@ fn a_half_installed_replica_is_not_read() {
         let log = Arc::new(world.log.clone());
         let mut sender = Replica::new(tiny()).await;
         sender.catch_up(&world.log, world.log.len()).await;
+        let first_column = sender.store().versions().iter().filter(|v| v.at.chunk.0 == 0).count();
         let sender = Sender::new(sender, &log, 1, 0);
         let mut receiver = Replica::new(tiny()).await;
         receiver.catch_up(&world.log, 10).await;
-        let snapshot = sender.snapshot(4).await;
+        // Enough for the list, the first column and its check.
+        let snapshot = sender.snapshot(first_column as u64 + 2).await;
         receiver.install(snapshot, &sender).await.expect_err("the link breaks");
         assert!(!receiver.store().servable());
+        receiver.checkpoint().await;
         receiver.kill().await;
         assert!(!receiver.store().servable());
         let range = ogee_chunkserver::store::ReadRange {
@@ -320,8 +342,7 @@ fn a_half_installed_replica_is_not_read() {
     });
 }
 
-/// The install breaks after a file got ahead of its row, and the same process goes on from its log:
-/// the partial write that made the file newer is replayed onto it.
+/// The install breaks with fetched pages in blocks that no row has gained.
 #[test]
 fn a_broken_install_is_followed_by_the_log_in_the_same_process() {
     run(async {
@@ -347,7 +368,7 @@ fn a_broken_install_is_followed_by_the_log_in_the_same_process() {
         let mut expected = vec![7; 8192];
         expected[1024..1536].fill(8);
         expected[4608..5632].fill(9);
-        receiver.confirm_alone().await;
+        receiver.check_no_leaks().await;
         assert_eq!(receiver.read_at(1, 0, 8192).await.expect("read"), expected);
     });
 }

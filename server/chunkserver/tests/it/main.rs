@@ -1,5 +1,6 @@
 //! The chunk store and its replicas, without a network.
 
+mod blocks;
 mod bounds;
 mod compare;
 mod copy_up;
@@ -9,9 +10,9 @@ mod install;
 mod many_layers;
 mod merge;
 mod model;
+mod offline_check;
 mod readers;
 mod reclaim;
 mod repair;
 mod support;
-mod unverified;
 mod wal_bypass;

@@ -2,7 +2,7 @@
 //! `OGEE_CLONE_CYCLES` sets the number of clones that come and go (`make clone-cycles`).
 
 use crate::support::ops::{Other, at, merge_chunk};
-use crate::support::replica::{Replica, reader, status_of, tiny};
+use crate::support::replica::{Replica, end_process, reader, status_of, tiny};
 use crate::support::run;
 use crate::support::world::COPYSET;
 use bytes::Bytes;
@@ -68,8 +68,9 @@ impl Disk {
     async fn start(temp: TempDir) -> Self {
         let dir = DataDir::open(temp.path()).expect("data dir");
         let meta = Arc::new(RocksStore::open(&temp.path().join("meta")).expect("metadata store"));
-        let tuning = StoreTuning { open_files: 8, listed_versions: 32, ..StoreTuning::default() };
-        let store = ChunkStore::new(dir.clone(), meta, tuning).copyset(COPYSET);
+        let tuning = StoreTuning { listed_versions: 32, ..StoreTuning::default() };
+        let process = ChunkStore::open(dir.clone(), meta, tuning, &[].into()).expect("open");
+        let store = process.copyset(COPYSET);
         let mut machine = CopysetMachine::new(Arc::clone(&store));
         machine.load().await.expect("load");
         Self { machine, store, dir, temp }
@@ -77,7 +78,9 @@ impl Disk {
 
     async fn restart(self) -> Self {
         let Self { machine, store, dir, temp } = self;
+        let process = Arc::clone(store.process());
         drop((machine, store, dir));
+        end_process(process).await;
         Self::start(temp).await
     }
 
@@ -126,8 +129,10 @@ impl Disk {
         (new, bytes)
     }
 
-    fn files(&self) -> usize {
-        self.dir.list("chunks/00000007").expect("list").len()
+    /// Data blocks that are not free.
+    fn blocks(&self) -> u64 {
+        let usage = self.store.process().block_usage();
+        (usage.used_bytes + usage.released_bytes) / 4096
     }
 }
 
@@ -160,13 +165,13 @@ fn clone_cycles_leave_memory_disk_and_rebuilds_as_they_were() {
             disk.merge(2..=KEPT - 1).await;
             disk.merge(KEPT + 1..=layer).await;
             disk.machine.checkpoint().await.expect("checkpoint");
-            assert_eq!((disk.store.layer_records(), disk.files()), (4, 2));
+            assert_eq!((disk.store.layer_records(), disk.blocks()), (4, 2));
             if batch != 1 && !batch.is_multiple_of(batches.div_ceil(10)) {
                 continue;
             }
             let (mut new, manifest) = disk.rebuild().await;
             new.check_refuses(layer - 2).await;
-            assert_eq!((new.read(KEPT).await, new.files()), (Ok(page(KEPT)), 2));
+            assert_eq!((new.read(KEPT).await, new.blocks()), (Ok(page(KEPT)), 2));
             let memory = resident_kib();
             let taken = disk.dir.taken_bytes("").expect("stat") >> 10;
             let cycles = batch * BATCH;
@@ -231,16 +236,12 @@ fn a_replica_with_more_layers_than_fit_a_frame_is_copied() {
 struct Farm {
     /// The disk, and the requests so far.
     state: tokio::sync::Mutex<(Disk, u64)>,
-    receiver: std::path::PathBuf,
     /// These clones write at every deletion.
     running: Vec<u64>,
 }
 
 impl SnapshotSource for Farm {
     async fn fetch(&self, request: Bytes) -> Result<Bytes, StateMachineError> {
-        let descriptors = std::fs::read_dir("/proc/self/fd").expect("descriptors").flatten();
-        let files = descriptors.filter_map(|entry| entry.path().read_link().ok());
-        assert!(files.filter(|path| path.starts_with(&self.receiver)).count() <= 16, "open files");
         let mut state = self.state.lock().await;
         let (disk, requests) = &mut *state;
         *requests += 1;
@@ -255,7 +256,7 @@ impl SnapshotSource for Farm {
 }
 
 #[test]
-fn a_rebuild_ends_while_clones_keep_being_deleted_and_holds_few_files_open() {
+fn a_rebuild_ends_while_clones_keep_being_deleted() {
     run(async {
         let mut disk = Disk::new().await;
         for layer in 1..=100 {
@@ -263,16 +264,12 @@ fn a_rebuild_ends_while_clones_keep_being_deleted_and_holds_few_files_open() {
         }
         let snapshot = disk.machine.snapshot().await.expect("snapshot");
         let mut new = Disk::new().await;
-        let farm = Farm {
-            state: (disk, 0).into(),
-            receiver: new.temp.path().join("chunks"),
-            running: vec![],
-        };
+        let farm = Farm { state: (disk, 0).into(), running: vec![] };
         new.machine.install(snapshot, &farm).await.expect("install");
         assert_eq!(farm.state.into_inner().1 / 20, 5, "each version is fetched once");
         new.apply(&[1, 2, 3, 4, 5].map(delete)).await;
         new.machine.checkpoint().await.expect("checkpoint");
-        assert_eq!(new.files(), 95);
+        assert_eq!(new.blocks(), 95);
         for layer in 6..=100 {
             assert_eq!(new.read(layer).await, Ok(page(layer)));
         }
@@ -288,8 +285,7 @@ fn a_rebuild_ends_while_some_clones_are_deleted_and_others_keep_writing() {
         }
         let snapshot = disk.machine.snapshot().await.expect("snapshot");
         let mut new = Disk::new().await;
-        let receiver = new.temp.path().join("chunks");
-        let farm = Farm { state: (disk, 0).into(), receiver, running: (26..=50).collect() };
+        let farm = Farm { state: (disk, 0).into(), running: (26..=50).collect() };
         new.machine.install(snapshot, &farm).await.expect("install");
         let (disk, requests) = farm.state.into_inner();
         assert_eq!(requests, 50 + 3, "each version once, and the listings");
@@ -543,6 +539,7 @@ async fn installs_from_an_older_sender(overstates: u64) -> Vec<bool> {
             let first = receiver.install(snapshot, &Link { sender, breaks, overstates: 0 }).await;
             // The deletion leaves no second column to break at.
             assert_eq!(first.is_err(), breaks && replayed == 0);
+            receiver.checkpoint().await;
             receiver.kill().await;
             let next = receiver.next_index();
             apply_all(&mut receiver, &log[next..next.max(replayed)]).await;

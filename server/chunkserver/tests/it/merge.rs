@@ -3,8 +3,9 @@
 use crate::support;
 use ogee_chunkserver::store::{ChunkKey, ReadChain, ReadRange};
 use ogee_common::id::{ChunkIndex, LayerId, VolumeSeq};
+use ogee_disk::DiskOp;
 use ogee_proto::data::{Ancestor, Command, DropVersionHeader, FlattenHeader};
-use support::ops::{LAYER, merge_chunk, open, write, zero};
+use support::ops::{LAYER, block_of, merge_chunk, open, write, zero};
 use support::replica::{Replica, tiny};
 use support::run;
 
@@ -132,42 +133,26 @@ fn a_flattened_layer_does_not_show_what_a_merge_lays_bare_in_its_parent() {
     });
 }
 
-/// A merge in steps copies each row once, changes no read, and has the same result as a merge in
-/// one entry.
 #[test]
-fn a_merge_in_steps_changes_no_read() {
+fn a_merge_reads_and_writes_no_data() {
     run(async {
         let mut replica = four_versions().await;
-        let mut whole = four_versions().await;
-        let order = DropVersionHeader {
-            layer: LAYER,
-            after: VolumeSeq(0),
-            seq: VolumeSeq(3),
-            next: VolumeSeq(4),
-        };
-        whole.apply(&merge_chunk(order)).await;
-        let steps = replica.store().merges(&order);
-        assert_eq!(steps.iter().map(|s| s.row).collect::<Vec<_>>(), [Some(0), None]);
-        assert_eq!(
-            replica.store().merge_pages(&steps[0]).await.expect("rows"),
-            Some(3),
-            "page 3 is there"
-        );
-        for (done, step) in steps.iter().enumerate() {
-            replica.apply(&Command::Merge(*step)).await;
-            for p in 0..4 {
-                assert_eq!(
-                    page(&replica, 4, p).await,
-                    page(&whole, 4, p).await,
-                    "page {p} after step {done}"
-                );
-            }
-            assert_eq!(
-                replica.store().merge_pages(&steps[0]).await.expect("rows"),
-                [Some(0), None][done]
-            );
-        }
-        assert_eq!(seqs(&replica), seqs(&whole));
-        assert_eq!(replica.store().merges(&order), [], "nothing is left");
+        replica.checkpoint().await;
+        let store = replica.store();
+        let blocks = [block_of(&store, 1, 0).await, block_of(&store, 2, 1).await];
+        replica.fail(DiskOp::Read, libc::EIO, u64::MAX);
+        replica.fail(DiskOp::Write, libc::EIO, u64::MAX);
+        let [after, seq, next] = [0, 3, 4].map(VolumeSeq);
+        let order = DropVersionHeader { layer: LAYER, after, seq, next };
+        let [step] = store.merges(&order)[..] else { panic!("one entry for the chunk") };
+        replica.apply(&Command::Merge(step)).await;
+        assert_eq!(store.merges(&order), [], "nothing is left");
+        assert_eq!(replica.allocated(), 6 * 4096, "the checkpoint still has the hidden pages");
+        replica.checkpoint().await;
+        assert_eq!(replica.allocated(), 3 * 4096);
+        assert_eq!(replica.faults.fired(), 0);
+        assert_eq!([block_of(&store, 4, 0).await, block_of(&store, 4, 1).await], blocks);
+        replica.faults.clear();
+        assert_eq!(replica.checked_blocks(), 3);
     });
 }

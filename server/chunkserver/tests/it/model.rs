@@ -1,18 +1,19 @@
 //! The whole store against an oracle: random writes, zeros, snapshots, clones, merges and
 //! deletions, with crashes at any point and replay from the last checkpoint. Some checkpoints are
-//! finished only after further entries were applied, or never.
+//! finished only after further entries were applied, or never. Other tasks defragment and
+//! checkpoint beside the entries.
 
 use crate::support;
 use ogee_proto::data::Command;
 use proptest::prelude::*;
-use support::replica::{Replica, tiny};
+use support::replica::{Replica, spawn_upkeep, varied};
 use support::world::World;
 use support::{Rng, run};
 
 /// One history: events, checkpoints, kills, power cuts, sometimes in the middle of a replay.
 async fn history(seed: u64, events: u32, mut world: World) {
     let mut rng = Rng::new(seed);
-    let mut replica = Replica::new(tiny()).await;
+    let mut replica = Replica::new(varied(&mut rng)).await;
     let mut found = vec![];
     for _ in 0..events {
         world.event(&mut rng);
@@ -28,7 +29,12 @@ async fn history(seed: u64, events: u32, mut world: World) {
         if replica.has_begun() && rng.chance(4) {
             replica.finish_checkpoint(&world.log).await;
         }
+        let has_upkeep = !replica.has_begun() && rng.chance(5);
+        let upkeep = has_upkeep.then(|| spawn_upkeep(replica.store(), &mut rng));
         replica.catch_up(&world.log, world.log.len()).await;
+        if let Some(upkeep) = upkeep {
+            upkeep.await.expect("upkeep");
+        }
         match rng.below(18) {
             0 | 1 if !replica.has_begun() => replica.checkpoint().await,
             2 => replica.check(&world).await,
@@ -64,8 +70,8 @@ async fn history(seed: u64, events: u32, mut world: World) {
     replica.check_space(&world).await;
     replica.check(&world).await;
     replica.finish_checkpoint(&world.log).await;
-    replica.checkpoint().await;
-    replica.kill().await;
+    replica.check_no_leaks().await;
+    replica.crash(&mut rng).await;
     assert_eq!(replica.next_index(), world.log.len(), "a checkpoint holds everything");
     replica.check(&world).await;
 }
@@ -82,10 +88,11 @@ async fn hidden(replica: &Replica) -> Vec<Command> {
 
 async fn crash(replica: &mut Replica, rng: &mut Rng) {
     let before = replica.store().applied();
-    if rng.chance(2) {
-        replica.kill().await;
+    // The blocks of an abandoned checkpoint stay allocated until the process ends.
+    if !replica.has_begun() && rng.chance(4) {
+        replica.reopen().await;
     } else {
-        replica.power_cut(rng).await;
+        replica.crash(rng).await;
     }
     assert!(replica.store().applied().pos <= before.pos, "a crash does not move forward");
 }

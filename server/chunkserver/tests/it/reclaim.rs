@@ -1,23 +1,16 @@
-//! Reclaiming unreachable pages, on a real file system. The random histories of `model.rs` check
-//! that no other page is lost.
+//! Reclaiming unreachable pages. The random histories of `model.rs` check that no other page is
+//! lost.
 
 use crate::support;
 use ogee_chunkserver::store::{BASE_SEQ, ChunkView, VersionKey};
 use ogee_common::id::{ChunkIndex, VolumeSeq};
 use ogee_proto::data::{Command, CopyUpHeader, CopyUpPages, DropVersionHeader, NOBODY_READS};
-use std::os::unix::fs::MetadataExt;
 use support::ops::{LAYER, merge_chunk, open, write};
 use support::replica::{Replica, tiny};
 use support::run;
 use support::world::COPYSET;
 
 const MIB: usize = 1 << 20;
-
-/// Bytes that the data files take on the disk.
-fn disk_bytes(replica: &Replica) -> u64 {
-    let files = std::fs::read_dir(replica.root().join("chunks/00000007")).expect("chunk directory");
-    files.map(|file| file.expect("entry").metadata().expect("stat").blocks() * 512).sum()
-}
 
 /// The MDS deletes the snapshot at `seq`.
 async fn delete(replica: &mut Replica, (after, seq, next): (u64, u64, u64)) {
@@ -34,7 +27,6 @@ async fn sweep(replica: &mut Replica) {
         }
     }
     replica.checkpoint().await;
-    store.free_spare_slots(usize::MAX).await.expect("free");
 }
 
 /// A backup every night, and the guest writes the same again before the next one.
@@ -50,13 +42,9 @@ fn nights_of_backups_leave_nothing_behind() {
             delete(&mut replica, (0, seq, seq + 1)).await;
             replica.apply(&write(seq + 1, 0, vec![night; MIB])).await;
         }
-        assert!(disk_bytes(&replica) > 7 * MIB as u64, "every version is still there");
+        assert!(replica.allocated() > 7 * MIB as u64, "every version is still there");
         sweep(&mut replica).await;
-        assert!(
-            disk_bytes(&replica) < (MIB + MIB / 4) as u64,
-            "{} bytes are left",
-            disk_bytes(&replica)
-        );
+        assert_eq!(replica.allocated(), MIB as u64);
         assert_eq!(replica.read_at(8, 0, 4096).await.expect("read"), vec![7; 4096]);
         replica.kill().await;
         assert_eq!(replica.read_at(8, 0, 4096).await.expect("read"), vec![7; 4096]);
@@ -73,13 +61,9 @@ fn a_part_of_a_version_is_given_back() {
         delete(&mut replica, (0, 1, 2)).await;
         replica.apply(&write(2, 0, vec![2; MIB / 2])).await;
         replica.checkpoint().await;
-        let before = disk_bytes(&replica);
+        let before = replica.allocated();
         sweep(&mut replica).await;
-        assert!(
-            disk_bytes(&replica) + MIB as u64 / 2 <= before,
-            "{before} bytes, then {}",
-            disk_bytes(&replica)
-        );
+        assert_eq!(replica.allocated(), before - MIB as u64 / 2);
         let half = u32::try_from(MIB / 2).expect("small");
         for (offset, byte) in [(0, 2), (half - 4096, 2), (half, 1)] {
             assert_eq!(
@@ -166,11 +150,7 @@ fn what_lies_behind_the_last_snapshot_of_an_old_head_is_given_back() {
             replica.apply(&Command::Reclaim(header)).await;
         }
         replica.checkpoint().await;
-        assert!(
-            disk_bytes(&replica) < (MIB + MIB / 4) as u64,
-            "{} bytes are left",
-            disk_bytes(&replica)
-        );
+        assert_eq!(replica.allocated(), MIB as u64);
         assert_eq!(replica.read_at(1, 0, 4096).await.expect("read"), vec![1; 4096]);
     });
 }

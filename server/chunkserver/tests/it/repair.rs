@@ -3,30 +3,23 @@
 
 use crate::support;
 use bytes::Bytes;
-use ogee_chunkserver::store::{CopysetBypass, ReadError, VersionKey};
-use ogee_common::id::{ChunkIndex, Term, VolumeSeq};
-use ogee_disk::{DiskOp, Fault, FaultRule};
-use ogee_proto::data::{Command, ReadHeader};
-use ogee_raft::api::{LogPos, SnapshotSource, StateMachine, StateMachineError, WalBypass as _};
+use ogee_chunkserver::store::ReadError;
+use ogee_common::id::VolumeSeq;
+use ogee_disk::DiskOp;
+use ogee_proto::data::{Command, DropVersionHeader, ReadHeader};
+use ogee_raft::api::{SnapshotSource, StateMachineError};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
-use std::time::Duration;
 use support::ops::{
-    LAYER, Other, at, is_corrupt, merge_chunk, must_wait, open, read_with_repair, write, zero,
+    LAYER, Other, at, block_of, is_corrupt, merge_chunk, must_wait, read_with_repair, with_pages,
+    write, zero,
 };
-use support::replica::{Replica, tiny};
+use support::replica::Replica;
 use support::run;
-use support::world::COPYSET;
 
 /// Two replicas with the same four pages.
 async fn pair() -> (Replica, Replica) {
-    let mut own = Replica::new(tiny()).await;
-    let mut other = Replica::new(tiny()).await;
-    for replica in [&mut own, &mut other] {
-        replica.apply(&open()).await;
-        replica.apply(&write(1, 0, vec![7; 4 * 4096])).await;
-    }
-    (own, other)
+    (with_pages().await, with_pages().await)
 }
 
 async fn both(own: &mut Replica, other: &mut Replica, command: &Command) {
@@ -42,8 +35,8 @@ fn repaired(replica: &mut Replica) -> u64 {
 fn a_flipped_bit_is_answered_and_repaired_from_another_replica() {
     run(async {
         let (mut own, other) = pair().await;
-        own.rot(1, 4096 + 100);
-        own.rot(1, 3 * 4096);
+        own.rot(1, 4096 + 100).await;
+        own.rot(1, 3 * 4096).await;
         assert!(is_corrupt(&read_with_repair(&own, &[], 1, 0, 4 * 4096).await, 1), "nobody to ask");
         let others = [Other(None), Other(Some(other.store()))];
         assert_eq!(
@@ -51,7 +44,7 @@ fn a_flipped_bit_is_answered_and_repaired_from_another_replica() {
             [7; 512]
         );
         assert_eq!(repaired(&mut own), 2, "the whole row at once");
-        assert_eq!(own.read_at(1, 0, 4 * 4096).await.expect("repaired in place"), [7; 4 * 4096]);
+        assert_eq!(own.read_at(1, 0, 4 * 4096).await.expect("an ordinary read"), [7; 4 * 4096]);
         own.checkpoint().await;
         own.kill().await;
         assert_eq!(own.read_at(1, 0, 4 * 4096).await.expect("and durably"), [7; 4 * 4096]);
@@ -62,7 +55,7 @@ fn a_flipped_bit_is_answered_and_repaired_from_another_replica() {
 fn a_page_that_a_partial_write_found_rotten_is_repaired() {
     run(async {
         let (mut own, mut other) = pair().await;
-        own.rot(1, 100);
+        own.rot(1, 100).await;
         both(&mut own, &mut other, &write(1, 512, vec![9; 512])).await;
         let others = [Other(Some(other.store()))];
         let mut expected = vec![7; 4096];
@@ -84,13 +77,7 @@ fn what_entries_found_unreadable_is_repaired_in_the_background() {
     run(async {
         let (mut own, mut other) = pair().await;
         assert_eq!(own.store().rows_awaiting_repair(), 0);
-        own.faults.add(FaultRule {
-            op: DiskOp::Read,
-            path_contains: String::new(),
-            skip: 0,
-            times: u64::MAX,
-            fault: Fault::Errno(libc::EIO),
-        });
+        own.fail(DiskOp::Read, libc::EIO, u64::MAX);
         both(&mut own, &mut other, &write(1, 512, vec![9; 512])).await;
         both(&mut own, &mut other, &write(2, 4096 + 512, vec![8; 512])).await;
         own.faults.clear();
@@ -115,7 +102,7 @@ fn what_entries_found_unreadable_is_repaired_in_the_background() {
 fn a_replica_that_lags_or_is_ahead_proves_nothing() {
     run(async {
         let (mut own, mut other) = pair().await;
-        own.rot(1, 100);
+        own.rot(1, 100).await;
         let others = [Other(Some(other.store()))];
         let first = write(1, 512, vec![9; 512]);
         own.apply(&first).await;
@@ -155,7 +142,7 @@ impl SnapshotSource for Ahead {
 fn a_damaged_page_is_repaired_while_its_row_is_written() {
     run(async {
         let (mut own, mut other) = pair().await;
-        own.rot(1, 100);
+        own.rot(1, 100).await;
         both(&mut own, &mut other, &write(1, 512, vec![9; 512])).await;
         let (written, mut log) = tokio::sync::mpsc::channel(1);
         let store = own.store();
@@ -183,7 +170,7 @@ fn a_page_with_another_checksum_is_not_taken() {
         let (mut own, mut other) = pair().await;
         let newer = write(1, 4096, vec![8; 4096]);
         own.apply(&newer).await;
-        own.rot(1, 4096 + 7);
+        own.rot(1, 4096 + 7).await;
         let others = [Other(Some(other.store()))];
         assert!(
             must_wait(&read_with_repair(&own, &others, 1, 4096, 4096).await),
@@ -203,16 +190,11 @@ fn a_restarted_replica_helps_with_the_good_pages_of_a_row_that_has_a_bad_one() {
         let (own, mut other) = pair().await;
         other.checkpoint().await;
         other.kill().await;
-        own.rot(1, 100);
-        own.rot(1, 4096 + 100);
-        other.rot(1, 4096 + 200);
+        own.rot(1, 100).await;
+        own.rot(1, 4096 + 100).await;
+        other.rot(1, 4096 + 200).await;
         let others = [Other(Some(other.store()))];
         assert_eq!(read_with_repair(&own, &others, 1, 0, 4096).await.expect("repaired"), [7; 4096]);
-        assert!(
-            must_wait(&read_with_repair(&own, &others, 1, 4096, 4096).await),
-            "it may yet replay"
-        );
-        other.store().caught_up();
         assert!(
             is_corrupt(&read_with_repair(&own, &others, 1, 4096, 4096).await, 1),
             "bad on both"
@@ -225,8 +207,8 @@ fn two_bad_copies_need_a_third() {
     run(async {
         let (own, other) = pair().await;
         let (third, _) = pair().await;
-        own.rot(1, 0);
-        other.rot(1, 1);
+        own.rot(1, 0).await;
+        other.rot(1, 1).await;
         let others = [Other(Some(other.store()))];
         assert!(is_corrupt(&read_with_repair(&own, &others, 1, 0, 4096).await, 0));
         let others = [Other(Some(other.store())), Other(Some(third.store()))];
@@ -241,15 +223,15 @@ fn two_bad_copies_need_a_third() {
 fn a_parent_version_and_a_merged_one_are_repaired() {
     run(async {
         let (mut own, mut other) = pair().await;
-        own.rot(1, 4096);
+        own.rot(1, 4096).await;
         both(&mut own, &mut other, &write(2, 0, vec![6; 4096])).await;
         let others = [Other(Some(other.store()))];
         assert_eq!(
             read_with_repair(&own, &others, 2, 0, 8192).await.expect("older version"),
             [[6; 4096], [7; 4096]].concat()
         );
-        own.rot(1, 8192);
-        let order = ogee_proto::data::DropVersionHeader {
+        own.rot(1, 8192).await;
+        let order = DropVersionHeader {
             layer: LAYER,
             after: VolumeSeq(0),
             seq: VolumeSeq(1),
@@ -265,125 +247,44 @@ fn a_parent_version_and_a_merged_one_are_repaired() {
 }
 
 #[test]
-fn a_lost_data_file_is_made_again() {
+fn a_page_stays_damaged_through_writes_snapshots_merges_and_restarts() {
     run(async {
         let (mut own, mut other) = pair().await;
-        both(&mut own, &mut other, &zero(1, 4096, 4096)).await;
-        own.checkpoint().await;
-        lose_file(&own);
-        own.kill().await;
-        let others = [Other(Some(other.store()))];
-        let expected = [vec![7; 4096], vec![0; 4096], vec![7; 2 * 4096]].concat();
-        assert_eq!(
-            read_with_repair(&own, &others, 1, 0, 4 * 4096).await.expect("made again"),
-            expected
-        );
-        assert!(own.store().lacks_files());
-        own.store().repair_queued(&others).await.expect("no fault");
-        assert!(!own.store().lacks_files());
-        own.checkpoint().await;
-        own.kill().await;
-        assert!(!own.store().lacks_files());
-        assert_eq!(own.read_at(1, 0, 4 * 4096).await.expect("durably"), expected);
-    });
-}
-
-fn lose_file(replica: &Replica) {
-    let file = VersionKey::new(LAYER, ChunkIndex(0), VolumeSeq(1)).file_name(COPYSET);
-    std::fs::remove_file(replica.root().join(file)).expect("remove");
-}
-
-#[test]
-fn a_file_that_is_made_again_in_part_stays_lost() {
-    for is_lost_while_running in [false, true] {
-        run(async {
-            let (mut own, mut other) = pair().await;
+        own.rot(1, 100).await;
+        let [after, seq, next] = [0, 2, 3].map(VolumeSeq);
+        for command in [
+            zero(1, 2048, 512),
+            write(2, 3072, vec![5; 512]),
+            write(3, 8192, vec![6; 4096]),
+            merge_chunk(DropVersionHeader { layer: LAYER, after, seq, next }),
+        ] {
+            both(&mut own, &mut other, &command).await;
             own.checkpoint().await;
-            // The new process has not opened the file.
             own.kill().await;
-            lose_file(&own);
-            if !is_lost_while_running {
-                own.kill().await;
-            }
-            both(&mut own, &mut other, &write(1, 4096, vec![7; 4096])).await;
-            if is_lost_while_running {
-                own.checkpoint().await;
-            }
-            own.kill().await;
-            assert!(own.store().lacks_files());
-            own.confirm_alone().await;
-            assert!(own.store().lacks_files());
-            own.store().repair_queued(&[Other(Some(other.store()))]).await.expect("no fault");
-            assert!(!own.store().lacks_files());
-            assert_eq!(own.read_at(1, 0, 4 * 4096).await.expect("repaired"), [7; 4 * 4096]);
-        });
-    }
-}
-
-#[test]
-fn a_merge_passes_the_loss_of_a_file_on() {
-    run(async {
-        let (mut own, _) = pair().await;
-        own.apply(&write(2, 0, vec![6; 4096])).await;
-        own.checkpoint().await;
-        lose_file(&own);
-        own.kill().await;
-        let [after, seq, next] = [0, 1, 2].map(VolumeSeq);
-        let order = ogee_proto::data::DropVersionHeader { layer: LAYER, after, seq, next };
-        own.apply(&merge_chunk(order)).await;
-        own.checkpoint().await;
-        own.kill().await;
-        assert_eq!(own.store().versions().len(), 1);
-        assert!(own.store().lacks_files());
-    });
-}
-
-/// A replica that has nobody to ask believes its unverified pages.
-#[test]
-fn the_holes_of_a_file_that_is_made_again_are_never_data() {
-    run(async {
-        let (mut own, _) = pair().await;
-        own.checkpoint().await;
-        // Page 0 is unverified before the loss.
-        own.apply(&write(1, 512, vec![9; 512])).await;
-        own.kill().await;
-        own.apply(&write(1, 512, vec![9; 512])).await;
-        own.checkpoint().await;
-        lose_file(&own);
-        for _ in 0..2 {
-            own.kill().await;
-            // Replay makes the file again, and then writes into the hole at page 1.
-            own.apply(&write(1, 8192, vec![9; 4096])).await;
-            own.apply(&write(1, 4096 + 512, vec![9; 512])).await;
-            own.confirm_alone().await;
-            for page in [0, 1, 3] {
-                let read = read_with_repair(&own, &[], 1, page * 4096, 512).await;
-                assert!(is_corrupt(&read, page), "page {page}: {read:?}");
-            }
-            assert_eq!(own.read_at(1, 8192, 4096).await.expect("written whole"), [9; 4096]);
+            assert!(own.store().rows_awaiting_repair() > 0, "forgotten after {command:?}");
+            assert!(is_corrupt(&own.read_at(3, 0, 4096).await, 0), "read after {command:?}");
         }
+        own.store().repair_queued(&[Other(Some(other.store()))]).await.expect("no fault");
+        let expected = other.read_at(3, 0, 4096).await.expect("undamaged");
+        assert_eq!(own.read_at(3, 0, 4096).await.expect("repaired"), expected);
+        own.check_no_leaks().await;
+        own.kill().await;
+        assert_eq!(own.store().rows_awaiting_repair(), 0);
     });
 }
 
-/// A write that the repair makes fails: the read fails, the page stays bad, and nothing else
-/// happens.
 #[test]
 fn a_disk_that_cannot_be_written_keeps_the_page_bad() {
     run(async {
         let (mut own, other) = pair().await;
         own.checkpoint().await;
-        own.rot(1, 0);
-        let rule = FaultRule {
-            op: DiskOp::Write,
-            path_contains: "chunks".into(),
-            skip: 0,
-            times: 1,
-            fault: Fault::Errno(libc::EIO),
-        };
-        own.faults.add(rule);
+        own.rot(1, 0).await;
+        own.fail(DiskOp::Write, libc::EIO, 1);
         let others = [Other(Some(other.store()))];
         let error = read_with_repair(&own, &others, 1, 0, 4096).await.expect_err("the write fails");
         assert!(matches!(error, ReadError::Store(_)), "{error:?}");
+        assert!(own.parts().process.failure().borrow().is_some(), "the process must stop");
+        own.kill().await;
         assert!(is_corrupt(&own.read_at(1, 0, 4096).await, 0));
         assert_eq!(
             read_with_repair(&own, &others, 1, 0, 4096).await.expect("the disk works again"),
@@ -396,28 +297,17 @@ fn a_disk_that_cannot_be_written_keeps_the_page_bad() {
 #[test]
 fn a_full_disk_does_not_hold_up_the_copyset() {
     run(async {
-        let (mut own, other) = pair().await;
-        own.checkpoint().await;
-        own.rot(1, 0);
-        let path_contains = "chunks".into();
-        let fault = Fault::Errno(libc::ENOSPC);
-        own.faults.add(FaultRule {
-            op: DiskOp::Write,
-            path_contains,
-            skip: 0,
-            times: u64::MAX,
-            fault,
-        });
+        let (mut own, mut other) = pair().await;
+        own.rot(1, 0).await;
+        both(&mut own, &mut other, &write(1, 512, vec![7; 512])).await;
+        own.fill_pool().await;
         let others = [Other(Some(other.store()))];
         let read = read_with_repair(&own, &others, 1, 0, 4096);
-        let result = ogee_testkit::wait::watched("the read to give up", read).await;
-        assert!(must_wait(&result));
-        own.apply(&zero(1, 4096, 4096)).await;
-        own.faults.clear();
-        assert_eq!(
-            read_with_repair(&own, &others, 1, 0, 4096).await.expect("there is space again"),
-            [7; 4096]
-        );
+        assert!(must_wait(&ogee_testkit::wait::watched("the read to give up", read).await));
+        own.apply(&zero(1, 1 << 20, 4096)).await;
+        own.checkpoint().await;
+        let read = read_with_repair(&own, &others, 1, 0, 4096).await;
+        assert_eq!(read.expect("there is space again"), [7; 4096]);
     });
 }
 
@@ -453,7 +343,7 @@ fn repairs_race_with_entries_and_checkpoints() {
                 tokio::task::yield_now().await;
             }
         });
-        for i in 0..1500u32 {
+        for i in 0..600u32 {
             let byte = u8::try_from(i % 250).expect("small");
             let page = i % 4;
             let command = match i % 7 {
@@ -461,8 +351,10 @@ fn repairs_race_with_entries_and_checkpoints() {
                 1 | 2 => write(1, page * 4096, vec![byte; 4096]),
                 _ => write(1, page * 4096 + 512 * (i % 8), vec![byte; 512]),
             };
-            if i % 3 == 0 {
-                own.rot(1, u64::from(page * 4096 + i % 4096));
+            if i % 3 == 0
+                && let Some(block) = block_of(&own.store(), 1, page).await
+            {
+                own.rot_block(block, i % 4096);
             }
             both(&mut own, &mut other, &command).await;
             if i % 50 == 49 {
@@ -477,44 +369,8 @@ fn repairs_race_with_entries_and_checkpoints() {
         assert!(
             read_with_repair(&own, &others, 1, 0, 4 * 4096).await.expect("repaired") == expected
         );
-        own.parts().machine.checkpoint().await.expect("checkpoint");
+        own.check_no_leaks().await;
         own.kill().await;
-        // What was repaired while a checkpoint was running may be found damaged once more
-        // (`store/checkpoint.rs`), never wrong.
-        match own.read_at(1, 0, 4 * 4096).await {
-            Ok(read) => assert!(read == expected),
-            Err(error) => assert!(matches!(error, ReadError::Corrupt { .. }), "{error:?}"),
-        }
-        assert!(repaired(&mut own) == 0, "a fresh process");
-        assert!(
-            read_with_repair(&own, &others, 1, 0, 4 * 4096).await.expect("repaired once more")
-                == expected
-        );
-    });
-}
-
-/// The kernel would block the repair's write, and with it the thread of all copysets.
-#[test]
-fn a_repair_waits_for_a_direct_write_to_its_file() {
-    run(async {
-        let (own, other) = pair().await;
-        own.rot(1, 100);
-        let store = own.store();
-        let placer = CopysetBypass::new(own.store());
-        placer.leads(false);
-        let at = LogPos { term: Term(1), index: own.next_index() as u64 };
-        let large = write(1, 1 << 20, vec![1; 1 << 20]).encode();
-        assert!(placer.expect(at, &large));
-        let op = DiskOp::Sync;
-        let fault = Fault::Delay(Duration::from_millis(200));
-        own.faults.add(FaultRule { op, path_contains: "chunks/".into(), skip: 0, times: 1, fault });
-        let repair = async {
-            let read = read_with_repair(&own, &[Other(Some(other.store()))], 1, 0, 4096).await;
-            assert_eq!(read.expect("repaired"), [7; 4096]);
-            store.process().counters.wal_bypass_pages.load(Ordering::Relaxed)
-        };
-        let (bypassed, pages) = tokio::join!(biased; placer.write_data(vec![(at, large)]), repair);
-        assert!(bypassed[0].is_some());
-        assert_eq!(pages, 256, "the shadow write ended before the repair was done");
+        assert!(own.read_at(1, 0, 4 * 4096).await.expect("durably") == expected);
     });
 }

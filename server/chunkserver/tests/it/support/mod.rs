@@ -2,6 +2,7 @@
 //! ways, and a world that makes log entries together with an oracle of what every view must read.
 #![allow(dead_code, missing_docs, unreachable_pub)] // each test binary uses a part
 
+pub mod neighbour;
 pub mod ops;
 pub mod page_maps;
 pub mod replica;

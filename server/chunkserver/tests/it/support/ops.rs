@@ -1,13 +1,17 @@
 //! Single commands on one layer, for tests that look at one thing.
 
-use super::replica::{Replica, status_of};
+use super::replica::{Replica, status_of, tiny};
 use super::world::COPYSET;
 use bytes::Bytes;
+use ogee_chunkserver::store::key::TABLE_ROW;
+use ogee_chunkserver::store::row::Row;
 use ogee_chunkserver::store::{
-    ChunkKey, CopysetStore, ReadChain, ReadError, ReadOutcome, ReadRange,
+    ChunkKey, ChunkView, CopysetStore, ReadChain, ReadError, ReadOutcome, ReadRange, VersionKey,
+    block_location,
 };
 use ogee_common::checksum::fragment_crcs;
 use ogee_common::id::{AttachEpoch, ChunkIndex, LayerId, Term, VolumeSeq};
+use ogee_disk::{Batch, DiskOp, Durability, Fault, FaultRule, MetaStore, Table};
 use ogee_proto::data::{
     Command, DropVersionHeader, LayerHeader, MergeHeader, OpenLayerHeader, ReadHeader, Status,
     WriteHeader, ZeroHeader,
@@ -15,6 +19,7 @@ use ogee_proto::data::{
 use ogee_raft::api::{
     ApplyEntry, EntryKind, LogPos, SnapshotSource, StateMachine, StateMachineError,
 };
+use std::fs::File;
 use std::os::unix::fs::FileExt;
 use std::sync::Arc;
 
@@ -68,7 +73,7 @@ impl Replica {
     /// Applies whatever lies in a log as the next entry.
     pub async fn try_apply_bytes(&mut self, command: Bytes) -> Result<Bytes, StateMachineError> {
         let pos = LogPos { term: Term(1), index: self.next_index() as u64 };
-        let entry = ApplyEntry { pos, kind: EntryKind::Command(command) };
+        let entry = self.logged(ApplyEntry { pos, kind: EntryKind::Command(command) });
         self.parts().machine.apply(vec![entry]).await.map(|mut replies| replies.remove(0))
     }
 
@@ -84,23 +89,92 @@ impl Replica {
             .await
     }
 
-    /// Ends a replay as the only replica of its copyset, which takes unverified pages as they are.
-    pub async fn confirm_alone(&self) {
-        let store = self.store();
-        store.caught_up();
-        while store.repair_queued(&[] as &[Other]).await.expect("no fault") > 0 {}
+    /// Appends a command to the log as the next entry to apply. Returns its reference if its data
+    /// bypasses the log.
+    pub async fn append_next(&mut self, command: &Command) -> Option<Bytes> {
+        let pos = LogPos { term: Term(1), index: self.next_index() as u64 };
+        self.shadow_write(pos, &command.encode()).await
     }
 
-    /// Flips a bit of the data file of a version of the chunk.
-    pub fn rot(&self, seq: u64, offset: u64) {
-        let path =
-            self.root().join(format!("chunks/00000007/00000000.0000000000000001.{seq:016x}"));
-        let file =
-            std::fs::OpenOptions::new().read(true).write(true).open(path).expect("data file");
+    pub async fn append_and_apply(&mut self, command: &Command) -> Option<Bytes> {
+        let reference = self.append_next(command).await;
+        self.apply(command).await;
+        reference
+    }
+
+    /// Flips a stored bit of a version of the chunk.
+    pub async fn rot(&self, seq: u64, offset: u32) {
+        let block = block_of(&self.store(), seq, offset / 4096).await.expect("the page has data");
+        self.rot_block(block, offset % 4096);
+    }
+
+    pub fn rot_block(&self, block: u64, offset: u32) {
+        let offset = block_location(block).1 + u64::from(offset);
+        let file = self.block_file();
         let mut byte = [0];
         file.read_exact_at(&mut byte, offset).expect("read");
         file.write_all_at(&[byte[0] ^ 4], offset).expect("write");
     }
+
+    /// The first block file. No test fills it.
+    pub fn block_file(&self) -> File {
+        let path = self.root().join(block_location(0).0);
+        File::options().read(true).write(true).open(path).expect("block file")
+    }
+
+    /// Makes the next `times` operations of a kind fail on the block files and their folder.
+    pub fn fail(&self, op: DiskOp, errno: i32, times: u64) {
+        let fault = Fault::Errno(errno);
+        self.faults.add(FaultRule { op, path_contains: "blocks".into(), skip: 0, times, fault });
+    }
+
+    /// Keeps the pool from growing, until the faults are cleared. Then writes new data from the
+    /// second MiB on, until only the blocks for overwrites are free.
+    pub async fn fill_pool(&mut self) {
+        self.fail(DiskOp::Create, libc::ENOSPC, u64::MAX);
+        let room = self.store().process().block_usage().free_bytes - tiny().headroom_bytes / 4;
+        let data = vec![0xF1; usize::try_from(room).expect("small")];
+        for (mib, part) in (1..).zip(data.chunks(1 << 20)) {
+            self.apply(&write(1, mib << 20, part.to_vec())).await;
+        }
+    }
+
+    /// Changes a stored record behind the store's back.
+    pub fn edit_record(&self, table: Table, key: &[u8], edit: impl FnOnce(&mut Vec<u8>)) {
+        let mut record = self.meta().get(table, key).expect("get").expect("a record");
+        edit(&mut record);
+        let mut batch = Batch::new();
+        batch.put(table, key, &record);
+        self.meta().write(batch, Durability::Synced).expect("write");
+    }
+
+    /// Changes the first stored row of the first version. The record's checksum stays valid.
+    pub fn edit_first_row(&self, edit: impl FnOnce(&mut Row)) {
+        let key = version(1).row(0).encode(COPYSET);
+        self.edit_record(TABLE_ROW, &key, |record| {
+            let mut row = Row::decode(&key, record).expect("sound");
+            edit(&mut row);
+            *record = row.encode(&key);
+        });
+    }
+}
+
+pub fn version(seq: u64) -> VersionKey {
+    VersionKey::new(LAYER, ChunkIndex(0), VolumeSeq(seq))
+}
+
+/// The data block of a page in a version of the chunk.
+pub async fn block_of(store: &Arc<CopysetStore>, seq: u64, page: u32) -> Option<u64> {
+    let view = ChunkView::Version(version(seq));
+    store.sources_of(&view, page..page + 1).await.expect("rows")[0].block()
+}
+
+/// A replica with four pages of sevens, and no checkpoint.
+pub async fn with_pages() -> Replica {
+    let mut replica = Replica::new(tiny()).await;
+    replica.apply(&open()).await;
+    replica.apply(&write(1, 0, vec![7; 4 * 4096])).await;
+    replica
 }
 
 pub fn is_corrupt(result: &Result<Vec<u8>, ReadError>, page: u32) -> bool {
@@ -141,7 +215,7 @@ pub fn must_wait(result: &Result<Vec<u8>, ReadError>) -> bool {
     matches!(result, Err(ReadError::NotReady))
 }
 
-/// Merges the whole of chunk 0 in one entry.
+/// Merges chunk 0.
 pub fn merge_chunk(order: DropVersionHeader) -> Command {
-    Command::Merge(MergeHeader { order, chunk: ChunkIndex(0), row: None })
+    Command::Merge(MergeHeader { order, chunk: ChunkIndex(0) })
 }

@@ -1,25 +1,27 @@
 //! A replica: store, state machine and the disk below it, which can be killed or lose power.
 
 use super::Rng;
+use super::neighbour::Neighbour;
 use super::world::{CHUNKS, COPYSET, Image, REGIONS, Step, World, backup_page, sector_bytes};
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use ogee_chunkserver::copyset::CopysetMachine;
+use ogee_chunkserver::store::check::{CheckReport, check};
 use ogee_chunkserver::store::{
-    ChunkKey, ChunkStore, ChunkView, CopysetBypass, CopysetStore, LayerSpace, ReadChain, ReadError,
-    ReadOutcome, ReadRange, SpaceCache, StoreTuning, Throttle,
+    ChunkKey, ChunkStore, ChunkStoreError, ChunkView, CopysetBypass, CopysetStore, LayerSpace,
+    ReadChain, ReadError, ReadOutcome, ReadRange, SpaceCache, StoreTuning, Throttle,
 };
 use ogee_common::checksum::fragment_crcs;
 use ogee_common::id::{AttachEpoch, ChunkIndex, LayerId, Term, VolumeSeq};
 use ogee_common::limits::CHUNK_BYTES;
-use ogee_disk::{DataDir, FaultPlan, MemStore, MetaStore};
+use ogee_disk::{DataDir, FaultPlan, MemStore};
 use ogee_proto::data::{Ancestor, Command, LIVE_READ_SEQ, LayerHeader, Status, WriteHeader};
 use ogee_raft::api::{
     Applied, ApplyEntry, EntryKind, LogPos, RaftSnapshot, SnapshotSource, StateMachine,
     StateMachineError, WalBypass,
 };
+use ogee_testkit::wait;
 use std::collections::{BTreeMap, BTreeSet};
-use std::os::unix::fs::{FileExt, MetadataExt};
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
@@ -27,15 +29,11 @@ use std::time::Duration;
 /// By layer, chunk and page: the seqs of the versions that hold it, and whether with data.
 type HeldPages = BTreeMap<(LayerId, ChunkIndex, u32), Vec<(u64, bool)>>;
 
-/// What a power cut may leave of the regions of a data file, per file name.
-type Synced = BTreeMap<PathBuf, Vec<u8>>;
-
 pub struct Replica {
     temp: tempfile::TempDir,
     meta: Arc<MemStore>,
     pub faults: Arc<FaultPlan>,
     tuning: StoreTuning,
-    synced: Synced,
     log: Log,
     begun: Option<Begun>,
     pub parts: Option<Parts>,
@@ -47,14 +45,9 @@ struct Log {
     /// Entries that were appended.
     len: usize,
     /// The references of entries that bypassed the log.
-    references: BTreeMap<usize, Bytes>,
+    references: BTreeMap<u64, Bytes>,
     /// Of these, those that an earlier process appended: their data is only on the disk.
-    recovered: BTreeSet<usize>,
-    /// Files that were flushed since the last checkpoint began, because a shadow write went to
-    /// them.
-    flushed: BTreeSet<PathBuf>,
-    /// Checkpoints that were made in one go.
-    checkpoints: usize,
+    recovered: BTreeSet<u64>,
 }
 
 pub struct Parts {
@@ -62,7 +55,7 @@ pub struct Parts {
     pub machine: CopysetMachine,
     pub store: Arc<CopysetStore>,
     pub process: Arc<ChunkStore>,
-    pub loaded: Applied,
+    pub dir: DataDir,
     cache: tokio::sync::Mutex<SpaceCache>,
 }
 
@@ -70,22 +63,61 @@ pub struct Parts {
 struct Begun {
     done: BoxFuture<'static, Result<Applied, StateMachineError>>,
     applied: Applied,
-    /// What it will make durable at least.
-    synced: Synced,
 }
 
-/// Tiny caches, so that rows and files are evicted and loaded all the time.
+/// A cache of about three rows, so that rows are evicted and loaded all the time. The pool starts
+/// with one slab, and an entry's data is in the block file when the entry has been applied.
 pub fn tiny() -> StoreTuning {
     StoreTuning {
-        row_cache_rows: 3,
-        open_files: 2,
+        row_cache_bytes: 1500,
+        writeback_bytes: 1,
+        space_reserve_bytes: 0,
+        headroom_bytes: 1 << 20,
         bypass_bytes_min: Some(0),
-        spare_slot_retention: Duration::ZERO,
+        defrag_seeks_min: 1,
         fold_pages: 2,
-        writeback_bytes: 64 << 10,
-        horizon_entries: 3,
         no_space_pause: Duration::from_millis(1),
         ..StoreTuning::default()
+    }
+}
+
+/// Like [`tiny`], but pages may stay in the write buffer, and listings may come in parts.
+pub fn varied(rng: &mut Rng) -> StoreTuning {
+    StoreTuning {
+        writeback_bytes: rng.pick(&[1, 16 << 10, 1 << 20]),
+        bypass_bytes_min: rng.pick(&[Some(0), Some(0), Some(12 << 10)]),
+        listed_versions: rng.pick(&[2, 5, 1000]),
+        ..tiny()
+    }
+}
+
+/// Starts what the daemon does beside the log: defragmentation, a checkpoint, or both at once.
+pub fn spawn_upkeep(store: Arc<CopysetStore>, rng: &mut Rng) -> tokio::task::JoinHandle<()> {
+    let (defragments, checkpoints) = rng.pick(&[(true, false), (false, true), (true, true)]);
+    let versions = store.versions();
+    let chunk = (defragments && !versions.is_empty()).then(|| rng.pick(&versions).at);
+    tokio::spawn(async move {
+        let defragment = async {
+            let Some(at) = chunk else { return };
+            for row in [0, 1, 15] {
+                store.defragment(at, row).await.expect("defragment");
+            }
+        };
+        let checkpoint = async {
+            if checkpoints {
+                store.checkpoint().await.expect("checkpoint");
+            }
+        };
+        tokio::join!(defragment, checkpoint);
+    })
+}
+
+/// Waits until no background task uses the store, so that dropping it unlocks its directory.
+pub async fn end_process(process: Arc<ChunkStore>) {
+    let watchdog = wait::Watchdog::new("the last user of the store");
+    while Arc::strong_count(&process) > 1 {
+        watchdog.check().expect("the test hangs");
+        tokio::time::sleep(Duration::from_millis(1)).await;
     }
 }
 
@@ -97,7 +129,6 @@ impl Replica {
             meta: Arc::default(),
             faults: FaultPlan::new(),
             tuning,
-            synced: Synced::new(),
             log: Log::default(),
             begun: None,
             parts: None,
@@ -115,18 +146,48 @@ impl Replica {
     }
 
     pub async fn start(&mut self) {
+        self.try_start().await.expect("open the store");
+    }
+
+    pub async fn try_start(&mut self) -> Result<(), ChunkStoreError> {
+        self.faults.watch_power();
         let dir = DataDir::open_with_faults(self.temp.path(), Some(Arc::clone(&self.faults)))
             .expect("data dir");
-        let meta: Arc<dyn MetaStore> = Arc::clone(&self.meta) as Arc<dyn MetaStore>;
-        let process = ChunkStore::new(dir, meta, self.tuning.clone());
+        let references = [(COPYSET, self.log.references.values().cloned().collect())].into();
+        let process = ChunkStore::open(dir.clone(), self.meta(), self.tuning.clone(), &references)?;
+        self.load(process, dir).await;
+        Ok(())
+    }
+
+    async fn load(&mut self, process: Arc<ChunkStore>, dir: DataDir) {
         let store = process.copyset(COPYSET);
         let mut machine = CopysetMachine::new(Arc::clone(&store));
         let placer = CopysetBypass::new(Arc::clone(&store));
-        placer.opened(self.log.len.saturating_sub(1) as u64);
         self.log.recovered = self.log.references.keys().copied().collect();
-        let loaded = machine.load().await.expect("load");
+        machine.load().await.expect("load");
         let cache = SpaceCache::default().into();
-        self.parts = Some(Parts { placer, machine, store, process, loaded, cache });
+        self.parts = Some(Parts { placer, machine, store, process, dir, cache });
+    }
+
+    /// Closes the copyset without a checkpoint. The process goes on.
+    fn close(&mut self) -> (Arc<ChunkStore>, DataDir) {
+        self.begun = None;
+        let Parts { process, dir, .. } = self.parts.take().expect("running");
+        (process, dir)
+    }
+
+    /// Goes back to the last checkpoint in the same process.
+    pub async fn reopen(&mut self) {
+        let (process, dir) = self.close();
+        self.load(process, dir).await;
+    }
+
+    /// Removes the replica with its log, and opens an empty one in the same process.
+    pub async fn remove(&mut self) {
+        let (process, dir) = self.close();
+        self.log = Log::default();
+        process.remove_copyset(COPYSET).await.expect("remove");
+        self.load(process, dir).await;
     }
 
     pub fn parts(&mut self) -> &mut Parts {
@@ -155,19 +216,18 @@ impl Replica {
             self.shadow_write(LogPos { term: Term(entry.pos.term.0 + 1000), ..entry.pos }, &lost)
                 .await;
         }
-        if let Some(reference) = self.shadow_write(entry.pos, command).await {
-            let name = format!(
-                "{:08x}.{:016x}.{:016x}",
-                header.at.chunk.0, header.at.layer.0, header.at.seq.0
-            );
-            let path = self.temp.path().join("chunks/00000007").join(name);
-            self.synced.insert(path.clone(), regions_of(&path));
-            self.log.flushed.insert(path);
-            self.log.references.insert(index, reference);
-        }
+        self.shadow_write(entry.pos, command).await;
     }
 
-    async fn shadow_write(&mut self, pos: LogPos, command: &Bytes) -> Option<Bytes> {
+    /// Forgets the references of the log from an index on.
+    pub fn truncate_log(&mut self, index: u64) {
+        self.log.references.retain(|at, _| *at < index);
+        self.log.recovered.retain(|at| *at < index);
+    }
+
+    /// Makes an entry the last of the log. Returns its reference if its data bypasses the log.
+    pub async fn shadow_write(&mut self, pos: LogPos, command: &Bytes) -> Option<Bytes> {
+        self.truncate_log(pos.index);
         let placer = &self.parts().placer;
         if !placer.expect(pos, command) {
             return None;
@@ -178,27 +238,18 @@ impl Replica {
         let start = buffer.capacity() - command.len();
         buffer.set_len(start);
         buffer.extend(command);
-        placer
-            .write_data(vec![(pos, Bytes::from_owner(buffer).slice(start..))])
-            .await
-            .pop()
-            .expect("one answer for each")
-    }
-
-    /// Entries that bypassed the log so far.
-    pub fn bypassed(&self) -> usize {
-        self.log.references.len()
+        let aligned = Bytes::from_owner(buffer).slice(start..);
+        let reference = placer.write_data(vec![(pos, aligned)]).await.remove(0)?;
+        self.log.references.insert(pos.index, reference.clone());
+        Some(reference)
     }
 
     /// The entry as the log passes it to the state machine.
-    fn logged(&self, index: usize, entry: &ApplyEntry) -> ApplyEntry {
-        let reference =
-            self.log.references.get(&index).filter(|_| self.log.recovered.contains(&index));
-        let kind = reference.map_or_else(
-            || entry.kind.clone(),
-            |reference| EntryKind::Reference(reference.clone()),
-        );
-        ApplyEntry { pos: entry.pos, kind }
+    pub fn logged(&self, mut entry: ApplyEntry) -> ApplyEntry {
+        if self.log.recovered.contains(&entry.pos.index) {
+            entry.kind = EntryKind::Reference(self.log.references[&entry.pos.index].clone());
+        }
+        entry
     }
 
     /// Applies what the replica has not, up to `end`, one entry per call. Its log is some entries
@@ -210,35 +261,15 @@ impl Replica {
                 self.append(self.log.len, &log[self.log.len].entry).await;
                 self.log.len += 1;
             }
-            if index.is_multiple_of(6) {
-                self.store().free_spare_slots(usize::MAX).await.expect("free");
-            }
-            let entry = self.logged(index, &step.entry);
-            if matches!(entry.kind, EntryKind::Command(_)) && self.needs_checkpoint_before(&entry) {
-                // The store will make a checkpoint, which another one that has begun must not keep
-                // waiting.
-                Box::pin(self.finish_checkpoint(&[])).await;
-                self.checkpoint().await;
-            }
+            let entry = self.logged(step.entry.clone());
             let reply = self.parts().machine.apply(vec![entry]).await.expect("apply");
             assert_eq!(status_of(&reply[0]), step.status, "reply of {:?}", step.entry.pos);
         }
     }
 
     pub async fn checkpoint(&mut self) {
-        self.log.checkpoints += 1;
         let applied = self.parts().machine.checkpoint().await.expect("checkpoint");
         assert_eq!(applied, self.store().applied());
-        self.remember_synced();
-    }
-
-    fn needs_checkpoint_before(&self, entry: &ApplyEntry) -> bool {
-        let EntryKind::Command(command) = &entry.kind else { return false };
-        match Command::decode(command) {
-            Ok(Command::Write(header, _)) => self.store().needs_checkpoint_before(&header.at),
-            Ok(Command::Zero(header)) => self.store().needs_checkpoint_before(&header.at),
-            _ => false,
-        }
     }
 
     pub fn has_begun(&self) -> bool {
@@ -248,81 +279,78 @@ impl Replica {
     /// Begins a checkpoint beside which entries can be applied.
     pub fn begin_checkpoint(&mut self) {
         let done = self.parts().machine.background_checkpoint().expect("nothing is in its way");
-        self.log.flushed.clear();
-        self.begun = Some(Begun { done, applied: self.store().applied(), synced: self.content() });
+        self.begun = Some(Begun { done, applied: self.store().applied() });
     }
 
     /// Finishes the checkpoint that has begun, if one has, while the replica applies what it has
     /// not.
     pub async fn finish_checkpoint(&mut self, log: &[Step]) {
         let Some(begun) = self.begun.take() else { return };
-        let checkpoints = self.log.checkpoints;
         let (applied, ()) = tokio::join!(begun.done, self.catch_up(log, log.len()));
         assert_eq!(applied.expect("checkpoint"), begun.applied);
-        if self.log.checkpoints > checkpoints {
-            return;
-        }
-        // What was flushed since is newer.
-        let Self { synced, log, .. } = self;
-        synced.retain(|path, _| log.flushed.contains(path));
-        for (path, content) in begun.synced {
-            synced.entry(path).or_insert(content);
-        }
     }
 
-    fn files(&self) -> Vec<PathBuf> {
-        let dir = self.temp.path().join("chunks/00000007");
-        let entries = std::fs::read_dir(dir).expect("chunk directory");
-        let mut files: Vec<PathBuf> = entries.map(|e| e.expect("entry").path()).collect();
-        files.sort();
-        files
-    }
-
-    /// Everything in the files is durable now.
-    pub fn remember_synced(&mut self) {
-        self.synced = self.content();
-    }
-
-    fn content(&self) -> Synced {
-        self.files().into_iter().map(|path| (path.clone(), regions_of(&path))).collect()
-    }
-
-    fn stop(&mut self) {
-        self.begun = None;
-        self.parts = None;
+    /// Ends the process without a checkpoint.
+    pub async fn stop(&mut self) {
+        let (process, _) = self.close();
+        end_process(process).await;
     }
 
     /// The process is killed; the operating system keeps what was written.
     pub async fn kill(&mut self) {
-        self.stop();
+        self.stop().await;
         self.meta.power_cut(0);
         self.start().await;
     }
 
-    /// The power fails: of what was not flushed, each sector is old or new; names may be lost;
-    /// unlinked files may be back.
-    pub async fn power_cut(&mut self, rng: &mut Rng) {
-        self.stop();
-        self.meta.power_cut(usize::try_from(rng.below(3)).expect("small"));
-        for path in self.files() {
-            let old = self.synced.get(&path).cloned();
-            if old.is_none() && rng.chance(2) {
-                std::fs::remove_file(&path).expect("lose a file");
-                continue;
-            }
-            tear(&path, &old.unwrap_or_else(|| vec![0; HALF_BYTES]), rng);
+    /// A kill or a power cut. The offline check must find the last checkpoint intact. Then another
+    /// copyset may take free blocks before the replay.
+    pub async fn crash(&mut self, rng: &mut Rng) {
+        self.stop().await;
+        self.meta.power_cut(rng.pick(&[0, 1, 2]));
+        if rng.chance(2) {
+            let faults = std::mem::replace(&mut self.faults, FaultPlan::new());
+            faults.power_cut(&mut |writes| rng.pick(&[0, 1, writes])).expect("power cut");
         }
-        for (path, content) in &self.synced {
-            if !path.exists() && rng.chance(2) {
-                put_regions(path, content);
-            }
-        }
+        self.checked_blocks();
         self.start().await;
+        if rng.chance(4) {
+            Neighbour::of(self).await.write_durably(vec![0xEE; 2 * 4096]).await;
+        }
+    }
+
+    /// Runs the offline check, with data. The store must be stopped or idle.
+    pub fn check_offline(&self) -> CheckReport {
+        let dir = self.parts.as_ref().map(|parts| parts.dir.clone());
+        let dir = dir.unwrap_or_else(|| DataDir::open(self.temp.path()).expect("data dir"));
+        check(&*self.meta, Some(&dir), |_, _| {}).expect("check")
+    }
+
+    /// The blocks of the index, in which the offline check must find no fault.
+    pub fn checked_blocks(&self) -> u64 {
+        let report = self.check_offline();
+        let used_blocks = report.used_blocks;
+        assert_eq!(report, CheckReport { used_blocks, ..CheckReport::default() });
+        used_blocks
+    }
+
+    /// Checks that a checkpoint leaves only the index's blocks in use. The log must be applied.
+    pub async fn check_no_leaks(&mut self) {
+        self.checkpoint().await;
+        // Abandoned blocks are free only after a write-back.
+        Neighbour::of(self).await.write_durably(vec![0xEE; 4096]).await;
+        let usage = self.parts().process.block_usage();
+        assert_eq!((usage.used_bytes, usage.released_bytes), (self.checked_blocks() * 4096, 0));
+    }
+
+    /// Bytes of the data blocks that are not free.
+    pub fn allocated(&self) -> u64 {
+        let usage = self.store().process().block_usage();
+        usage.used_bytes + usage.released_bytes
     }
 
     /// Reads every view of the world and compares it with the oracle; its page maps, too.
     pub async fn check(&self, world: &World) {
-        self.confirm_alone().await;
         self.check_page_maps(world).await;
         self.check_refusals(world);
         self.count_space().await;
@@ -390,10 +418,6 @@ impl Replica {
     /// Counts with a cache that knows all earlier counts. That must give the same as a fresh count.
     pub async fn count_space(&self) -> BTreeMap<LayerId, LayerSpace> {
         let store = self.store();
-        // Otherwise a file may grow between the counts: ext4 extends its extent tree at write-back.
-        for path in self.files() {
-            std::fs::File::open(path).and_then(|file| file.sync_data()).expect("flush");
-        }
         let throttle = Throttle::new(0);
         let mut cache = self.parts.as_ref().expect("running").cache.lock().await;
         let fresh = store.space(&mut SpaceCache::default(), &throttle).await.expect("count");
@@ -404,15 +428,7 @@ impl Replica {
 
     /// Checks that every block is counted, and that data only snapshots read counts as older.
     async fn check_counted(&self, held: &HeldPages) {
-        let store = self.store();
-        let counted = self.count_space().await;
-        let files = |layer: &LayerId| -> u64 {
-            let versions =
-                store.versions().into_iter().filter(|version| version.at.layer == *layer);
-            let paths = versions.map(|version| self.root().join(version.file_name(COPYSET)));
-            paths.filter_map(|path| path.metadata().ok()).map(|file| file.blocks() * 512).sum()
-        };
-        for (layer, space) in counted {
+        for (layer, space) in self.count_space().await {
             let pages = held.iter().filter(|((of, ..), _)| *of == layer).map(|(_, seqs)| seqs);
             let mut newest = 0;
             let mut older = 0;
@@ -422,16 +438,8 @@ impl Replica {
                 newest += 4096 * is_newest;
                 older += 4096 * (data - is_newest);
             }
-            assert_eq!(
-                space.newest_bytes + space.older_bytes + space.unread_bytes,
-                files(&layer),
-                "every block of {layer:?}"
-            );
-            assert_eq!(space.older_bytes, older, "of {layer:?}");
-            assert!(
-                space.newest_bytes >= newest,
-                "{space:?} of {layer:?} has {newest} bytes that are read"
-            );
+            let expected = LayerSpace { newest_bytes: newest, older_bytes: older, unread_bytes: 0 };
+            assert_eq!(space, expected, "of {layer:?}");
         }
     }
 
@@ -494,9 +502,7 @@ impl Replica {
     }
 
     pub async fn snapshot(&mut self) -> RaftSnapshot {
-        let snapshot = self.parts().machine.snapshot().await.expect("snapshot");
-        self.remember_synced();
-        snapshot
+        self.parts().machine.snapshot().await.expect("snapshot")
     }
 
     pub async fn install(
@@ -532,58 +538,4 @@ pub fn status_of(reply: &Bytes) -> Status {
 fn region_bytes(image: &Image, region: usize) -> Vec<u8> {
     let tokens = image[region * 48..(region + 1) * 48].iter();
     tokens.map(|token| sector_bytes(*token)).collect::<Vec<_>>().into_flattened()
-}
-
-/// Bytes of all regions in one half of a data file.
-const HALF_BYTES: usize = 3 * 6 * 4096;
-
-/// Where the regions lie in a file, including the B slots if it has them.
-fn region_offsets(halves: usize) -> impl Iterator<Item = u64> {
-    (0..halves as u64)
-        .flat_map(|half| REGIONS.iter().map(move |(from, _)| half * (16 << 20) + u64::from(*from)))
-}
-
-fn halves(file: &std::fs::File) -> usize {
-    usize::try_from(file.metadata().expect("stat").len() / (16 << 20)).expect("small")
-}
-
-fn regions_of(path: &PathBuf) -> Vec<u8> {
-    let file = std::fs::File::open(path).expect("data file");
-    let mut out = vec![];
-    for from in region_offsets(halves(&file)) {
-        let mut part = vec![0; 6 * 4096];
-        file.read_exact_at(&mut part, from).expect("data file has its size");
-        out.extend(part);
-    }
-    out
-}
-
-fn put_regions(path: &PathBuf, content: &[u8]) {
-    let file = std::fs::File::create(path).expect("data file");
-    let halves = content.len() / HALF_BYTES;
-    file.set_len((halves as u64) << 24).expect("size");
-    for (from, part) in region_offsets(halves).zip(content.chunks_exact(6 * 4096)) {
-        file.write_all_at(part, from).expect("write");
-    }
-}
-
-/// Takes each sector from the old or the new content.
-fn tear(path: &PathBuf, old: &[u8], rng: &mut Rng) {
-    let file = std::fs::OpenOptions::new().write(true).read(true).open(path).expect("data file");
-    let mode = rng.below(3);
-    // B slots that did not exist before read as zeros.
-    let fresh = vec![0; 6 * 4096];
-    let old = old.chunks_exact(6 * 4096).chain(std::iter::repeat(&fresh[..]));
-    for (from, part) in region_offsets(halves(&file)).zip(old) {
-        for (i, sector) in part.chunks_exact(512).enumerate() {
-            let keep_new = match mode {
-                0 => rng.chance(2),
-                1 => i % 8 < 4,
-                _ => false,
-            };
-            if !keep_new {
-                file.write_all_at(sector, from + (i as u64) * 512).expect("write");
-            }
-        }
-    }
 }

@@ -402,27 +402,10 @@ impl World {
         self.command(entry, if is_refused { Status::LayerGone } else { Status::Ok });
     }
 
-    /// In one entry per chunk; or in steps, as leaders make them: some are lost, some there twice,
-    /// and another leader may begin anew.
+    /// One entry per chunk. Sometimes a leader gets only a part done, and the next begins anew.
     fn merge(&mut self, order: DropVersionHeader, rng: &mut Rng) {
-        let in_steps = rng.chance(2);
-        for _ in 0..if in_steps { 1 + rng.below(2) } else { 0 } {
-            for chunk in (0..CHUNKS).map(ChunkIndex) {
-                for row in [0, 1, 15, 1, 0].map(Some) {
-                    if !rng.chance(3) {
-                        self.command(
-                            &Command::Merge(MergeHeader { order, chunk, row }),
-                            Status::Ok,
-                        );
-                    }
-                }
-                self.command(&Command::Merge(MergeHeader { order, chunk, row: None }), Status::Ok);
-            }
-        }
-        if !in_steps {
-            for chunk in (0..CHUNKS).map(ChunkIndex) {
-                self.command(&Command::Merge(MergeHeader { order, chunk, row: None }), Status::Ok);
-            }
+        for chunk in (0..rng.below32(CHUNKS + 1)).chain(0..CHUNKS).map(ChunkIndex) {
+            self.command(&Command::Merge(MergeHeader { order, chunk }), Status::Ok);
         }
     }
 

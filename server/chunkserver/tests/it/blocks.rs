@@ -1,0 +1,204 @@
+//! The data blocks: reuse by another copyset, defragmentation, and block files that get lost.
+
+use crate::support::neighbour::Neighbour;
+use crate::support::ops::{block_of, is_corrupt, version, with_pages, write};
+use crate::support::replica::Replica;
+use crate::support::run;
+use futures_util::FutureExt as _;
+use ogee_chunkserver::store::{
+    BLOCKS_FOLDER, ChunkStoreError, CopysetBypass, ReadChain, ReadOutcome, ReadRange,
+    block_location,
+};
+use ogee_common::checksum::crc32c;
+use ogee_common::id::VolumeSeq;
+use ogee_disk::DiskOp;
+use ogee_raft::api::WalBypass as _;
+
+/// Overwrites page 0, which is full of sevens, with eights. Another copyset then fills its old
+/// block with other bytes that have the same checksum.
+async fn reuse_first_block(replica: &mut Replica) {
+    const CRC32C_POLYNOMIAL: [u8; 5] = [0xF1, 0x76, 0xEC, 0x05, 0x01];
+    let mut twin = vec![7; 4096];
+    twin[..5].copy_from_slice(&CRC32C_POLYNOMIAL.map(|byte| byte ^ 7));
+    assert_eq!(crc32c(&twin), crc32c(&[7; 4096]));
+    let old = block_of(&replica.store(), 1, 0).await;
+    replica.apply(&write(1, 0, vec![8; 4096])).await;
+    replica.checkpoint().await;
+    let mut neighbour = Neighbour::of(replica).await;
+    let mut taken = vec![];
+    for page in 0..2 {
+        neighbour.apply(write(1, page * 4096, twin.clone())).await;
+        taken.push(block_of(&neighbour.store, 1, page).await);
+    }
+    assert!(taken.contains(&old), "{old:?} is not among {taken:?}");
+}
+
+/// Lets `read` look up page 0, and holds back its disk IO until the block has been reused.
+async fn overtaken<T>(replica: &mut Replica, read: impl Future<Output = T>) -> T {
+    let slow = tokio::runtime::Builder::new_current_thread().max_blocking_threads(1).build();
+    let slow = slow.expect("runtime");
+    let (release, released) = tokio::sync::oneshot::channel::<()>();
+    slow.spawn_blocking(move || released.blocking_recv());
+    // Only an empty file is sure to miss the page cache.
+    let path = replica.root().join(block_location(0).0);
+    let content = std::fs::read(&path).expect("read");
+    replica.block_file().set_len(0).expect("truncate");
+    let mut read = Box::pin(read);
+    {
+        let _context = slow.enter();
+        assert!(read.as_mut().now_or_never().is_none(), "it waits for the only thread");
+    }
+    std::fs::write(path, content).expect("restore");
+    reuse_first_block(replica).await;
+    drop(release);
+    let result = read.await;
+    slow.shutdown_background();
+    result
+}
+
+#[test]
+fn a_read_that_is_overtaken_by_the_reuse_of_its_block_reads_again() {
+    run(async {
+        let mut replica = with_pages().await;
+        let store = replica.store();
+        let range = ReadRange {
+            at: version(1).at,
+            seq: VolumeSeq(1),
+            chain: ReadChain::Known,
+            offset: 0,
+            len: 4096,
+        };
+        let read = overtaken(&mut replica, store.read_range(&range)).await.expect("read");
+        assert!(matches!(read, ReadOutcome::Data { bytes, .. } if bytes[..] == [8; 4096]));
+    });
+}
+
+#[test]
+fn a_reference_never_gives_the_bytes_of_its_blocks_next_owner() {
+    run(async {
+        let mut replica = with_pages().await;
+        let reference = replica.append_and_apply(&write(1, 0, vec![7; 4096])).await;
+        let reference = reference.expect("bypasses the log");
+        let bypass = CopysetBypass::new(replica.store());
+        assert_eq!(overtaken(&mut replica, bypass.read_back(reference.clone())).await, None);
+        assert_eq!(bypass.read_back(reference).await, None, "nor in a later read");
+    });
+}
+
+#[test]
+fn defragmentation_puts_the_newest_content_in_one_run_and_changes_no_read() {
+    run(async {
+        let mut replica = with_pages().await;
+        replica.apply(&write(2, 4096, vec![8; 4096])).await;
+        let before = replica.read_at(2, 0, 4 * 4096).await.expect("read");
+        let store = replica.store();
+        let at = version(1).at;
+        assert_eq!(store.take_scattered(), [], "it was written lately");
+        assert_eq!(store.take_scattered(), [at]);
+        assert_eq!(store.defragment(at, 0).await.expect("defragment"), 4);
+        let first = block_of(&store, 1, 0).await.expect("a block");
+        for (seq, page) in [(2, 1), (1, 2), (1, 3)] {
+            assert_eq!(block_of(&store, seq, page).await, Some(first + u64::from(page)));
+        }
+        assert_eq!(store.defragment(at, 0).await.expect("defragment"), 0);
+        assert_eq!(replica.read_at(2, 0, 4 * 4096).await.expect("read"), before);
+        assert_eq!(replica.read_at(1, 0, 4 * 4096).await.expect("read"), [7; 4 * 4096]);
+        replica.check_no_leaks().await;
+    });
+}
+
+#[test]
+fn defragmentation_leaves_a_rotten_row_to_the_repair() {
+    run(async {
+        let mut replica = with_pages().await;
+        replica.apply(&write(1, 4096, vec![8; 4096])).await;
+        replica.rot(1, 0).await;
+        assert_eq!(replica.store().defragment(version(1).at, 0).await.expect("defragment"), 0);
+        assert_eq!(replica.store().rows_awaiting_repair(), 1);
+        assert!(is_corrupt(&replica.read_at(1, 0, 4096).await, 0));
+    });
+}
+
+/// Ways to lose data blocks.
+const LOSSES: [fn(&Replica); 3] = [
+    |replica| replica.block_file().set_len(4096).expect("truncate"),
+    |replica| std::fs::remove_file(replica.root().join(block_location(0).0)).expect("remove"),
+    |replica| std::fs::remove_dir_all(replica.root().join(BLOCKS_FOLDER)).expect("remove"),
+];
+
+#[test]
+fn a_store_with_a_lost_or_short_block_file_does_not_open() {
+    for (lose, is_checkpointed) in LOSSES.iter().flat_map(|lose| [(lose, true), (lose, false)]) {
+        run(async {
+            let mut replica = with_pages().await;
+            if is_checkpointed {
+                replica.checkpoint().await;
+            } else {
+                replica.append_next(&write(1, 0, vec![8; 4096])).await.expect("bypasses the log");
+            }
+            replica.stop().await;
+            lose(&replica);
+            // The first attempt must not hide the loss from the second.
+            for _ in 0..2 {
+                let error = replica.try_start().await.expect_err("data is missing");
+                assert!(matches!(error, ChunkStoreError::BlockFileLost { number: 0 }), "{error:?}");
+            }
+            assert_eq!(replica.check_offline().bad_pages > 0, is_checkpointed);
+        });
+    }
+}
+
+/// A power cut may take a new file before its first checkpoint.
+#[test]
+fn a_block_file_without_needed_data_is_made_again() {
+    for lose in LOSSES {
+        run(async {
+            let mut replica = with_pages().await;
+            replica.stop().await;
+            lose(&replica);
+            replica.start().await;
+            replica.check_no_leaks().await;
+        });
+    }
+}
+
+#[test]
+fn a_pool_does_not_grow_over_the_loss_of_its_file() {
+    for lose in LOSSES {
+        run(async {
+            let mut replica = with_pages().await;
+            replica.fill_pool().await;
+            replica.faults.clear();
+            lose(&replica);
+            replica.try_apply(&write(2, 0, vec![8; 4096])).await.expect_err("it needs a new slab");
+            let failure = replica.parts().process.failure().borrow().clone();
+            assert!(failure.expect("the process must stop").contains("blocks/0000"));
+        });
+    }
+}
+
+#[test]
+fn a_folder_that_cannot_be_read_is_no_loss() {
+    run(async {
+        let mut replica = with_pages().await;
+        replica.checkpoint().await;
+        replica.stop().await;
+        let folder = replica.root().join(BLOCKS_FOLDER);
+        std::fs::rename(&folder, replica.root().join("away")).expect("rename");
+        // Unlike a lack of permission, a loop stops root too.
+        std::os::unix::fs::symlink(BLOCKS_FOLDER, &folder).expect("link");
+        let error = replica.try_start().await.expect_err("unreadable");
+        assert!(matches!(error, ChunkStoreError::Disk(_)), "{error:?}");
+    });
+}
+
+#[test]
+fn the_name_of_a_file_that_a_killed_process_made_is_flushed() {
+    run(async {
+        let mut replica = with_pages().await;
+        replica.stop().await;
+        replica.fail(DiskOp::Sync, libc::EIO, 1);
+        let error = replica.try_start().await.expect_err("the flush fails");
+        assert!(format!("{error:?}").contains("flush directory"), "{error:?}");
+    });
+}
