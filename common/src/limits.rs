@@ -5,8 +5,7 @@ use std::time::Duration;
 
 /// Bytes of a sector, the unit of guest addressing (virtio-blk 1.2, 5.2.4).
 pub const SECTOR_BYTES: u32 = 512;
-/// Bytes of a page, the unit of bitmaps and checksums. Equal to the file-system block, so that a
-/// hole can be punched.
+/// Bytes of a page, the unit of bitmaps and checksums. One data block holds one page.
 pub const PAGE_BYTES: u32 = 4096;
 /// Bytes of a chunk, the unit of routing (16 MiB).
 pub const CHUNK_BYTES: u32 = 16 << 20;

@@ -1,4 +1,4 @@
-//! Disk access: the data directory, chunk files, log files and the metadata store.
+//! Disk access: the data directory, block files, log files and the metadata store.
 //!
 //! The Raft log (`ogee-wal`), the chunk store and the MDS use this crate instead of `std::fs`,
 //! io_uring or RocksDB. They define the file formats. Every operation consults an optional
