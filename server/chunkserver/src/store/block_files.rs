@@ -57,7 +57,9 @@ pub(crate) struct BlockFiles {
 impl BlockFiles {
     /// Opens the files that exist.
     pub(crate) fn open(dir: DataDir) -> Result<Self> {
-        let names = if dir.holds(BLOCKS_FOLDER) { dir.list(BLOCKS_FOLDER)? } else { vec![] };
+        // A folder that cannot be reached must not pass for a lost one: that retires the disk.
+        let has_folder = dir.list("")?.iter().any(|name| name == BLOCKS_FOLDER);
+        let names = if has_folder { dir.list(BLOCKS_FOLDER)? } else { vec![] };
         let files = Self { dir, files: RwLock::default(), flush_failed: Mutex::new(false) };
         for number in names.iter().filter_map(|name| name.parse().ok()) {
             files.open_file(number)?;
