@@ -15,7 +15,7 @@ use std::ops::Bound;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use support::neighbour::Neighbour;
-use support::ops::{LAYER, at, entry, open, with_pages, write, zero};
+use support::ops::{at, entry, open, with_pages, write, zero};
 use support::replica::{Replica, tiny};
 use support::run;
 use support::world::COPYSET;
@@ -62,13 +62,13 @@ fn overwrites_go_on_when_the_pool_cannot_grow() {
 #[derive(Clone, Copy, PartialEq)]
 enum Relief {
     PoolGrows,
-    NeighbourDeletes,
+    NeighbourDiscards,
     ReplicaCloses,
 }
 
 #[test]
 fn a_stalled_entry_holds_up_neither_reads_nor_other_copysets_nor_its_own_closing() {
-    for relief in [Relief::PoolGrows, Relief::NeighbourDeletes, Relief::ReplicaCloses] {
+    for relief in [Relief::PoolGrows, Relief::NeighbourDiscards, Relief::ReplicaCloses] {
         run(async {
             let mut replica = with_pages().await;
             let mut neighbour = Neighbour::of(&replica).await;
@@ -90,9 +90,7 @@ fn a_stalled_entry_holds_up_neither_reads_nor_other_copysets_nor_its_own_closing
                 assert!(store.is_stalled());
                 match relief {
                     Relief::PoolGrows => faults.clear(),
-                    Relief::NeighbourDeletes => {
-                        neighbour.apply(Command::DropLayers(LAYER..=LAYER)).await;
-                    }
+                    Relief::NeighbourDiscards => neighbour.apply(zero(1, 0, 4096)).await,
                     Relief::ReplicaCloses => store.stop_waiting(),
                 }
                 neighbour

@@ -30,6 +30,7 @@ impl Neighbour {
         match &mut command {
             Command::OpenLayer(header) => header.copyset = NEIGHBOUR,
             Command::Write(header, _) => header.at.copyset = NEIGHBOUR,
+            Command::Zero(header) => header.at.copyset = NEIGHBOUR,
             _ => {}
         }
         let index = self.store.applied().pos.map_or(0, |pos| pos.index + 1);
