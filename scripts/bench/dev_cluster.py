@@ -135,10 +135,10 @@ class Cluster:
             if count := self.metric("mds", f"mds_{name}"):
                 raise BenchError(f"{count:.0f} {name.replace('_', ' ')}")
 
-    def settle(self):
+    def settle(self, quiet_seconds=0):
         """Waits until the disk stays quiet. Returns the usage at the start of the quiet time."""
         began = quiet_since = last = self.disk.usage()
-        while last.seconds - quiet_since.seconds < self.options.quiet_seconds:
+        while last.seconds - quiet_since.seconds < max(quiet_seconds, self.options.quiet_seconds):
             if last.seconds - began.seconds > GIVE_UP_SECONDS:
                 raise BenchError(f"the disk is still busy after {GIVE_UP_SECONDS} s")
             time.sleep(1)

@@ -25,8 +25,11 @@ from dev_cluster import BenchError, Cluster, Disk, process_status, run, wait_unt
 WRITE_4K = "--rw randwrite --bs 4k --iodepth 32"
 READ_LONE = "--rw randread --bs 4k --iodepth 1"
 SNAPSHOTS, COLD_PASSES = 24, 3
-# The allocator's bitmap grows with the data, and the row `memory` writes almost none.
-BITMAP_MIB_PER_TIB = 32
+# Defragmentation begins within this time after the last write.
+DEFRAG_SECONDS = 22
+# The allocator's bitmaps grow with the data, and the row `memory` writes almost none. Their size is
+# calculated: for each slab of 4 MiB, two bitmaps of 128 bytes and three entries of B-trees.
+BITMAP_MIB_PER_TIB = 86
 
 FIGURES = {
     "iops": "IOPS",
@@ -186,7 +189,7 @@ def read_aged(snapshots, cluster):
                 cluster.ask(f"snapshot create data@s{n}")
             cluster.transfer("data", "randwrite", 4 * KIB, size // 2 // rounds)
     written_at = time.monotonic()
-    figures = {"settle_seconds": round(cluster.settle().seconds - written_at, 1)}
+    figures = {"settle_seconds": round(cluster.settle(DEFRAG_SECONDS).seconds - written_at, 1)}
     figures["defragmented_mib"] = cluster.defragmented_mib()
     figures |= read_cold(cluster)
     return figures | {"fresh_iops": fresh["iops"], "of_fresh": figures["iops"] / fresh["iops"]}

@@ -216,9 +216,15 @@ impl StateMachine for CopysetMachine {
     ) -> Option<BoxFuture<'static, Result<Applied, StateMachineError>>> {
         let verb = "checkpoint a copyset";
         self.check(verb).ok()?;
-        let begun = self.store.begin_checkpoint()?;
+        let begun = self.store.begin_checkpoint();
+        let store = Arc::clone(&self.store);
         Some(Box::pin(async move {
-            begun.finish().await.map_err(|e| StateMachineError { verb, source: Box::new(e) })
+            let done = match begun {
+                Some(begun) => begun.finish().await,
+                // It then covers more entries. They must not wait for another task's checkpoint.
+                None => store.checkpoint().await,
+            };
+            done.map_err(|e| StateMachineError { verb, source: Box::new(e) })
         }))
     }
 

@@ -1,7 +1,8 @@
 //! Repairs pages that fail their checksum or have none, using other replicas.
 //!
 //! The replica asks all peers for the *row* (256 pages of one version) that holds the page. If it
-//! knows the page's checksum, any copy that matches it will do.
+//! knows the page's checksum, a copy that matches it will do, unless the peer lags. The checksum
+//! alone cannot tell an old copy: all pages that end in their own CRC32C have the same one.
 //!
 //! A damaged page has no checksum. For it only a peer counts that is *in step*: each side has
 //! applied the other's last change to the row. Rows are a function of the log, so the pages must
@@ -83,6 +84,8 @@ struct Peer {
 struct OwnRow {
     read: PagesRead,
     last_index: u64,
+    /// `last_index` when the repair began. A page that was written since then is not bad.
+    began_at: u64,
     applied: u64,
 }
 
@@ -95,7 +98,9 @@ impl OwnRow {
     fn proven<'a>(&self, page: u32, peers: &'a [Peer]) -> Option<&'a [u8]> {
         peers.iter().filter_map(|peer| peer.answer.as_ref()).find_map(|peer| {
             peer.row.page(page).filter(|bytes| match self.read.sources[page as usize] {
-                PageSource::Data { crc, .. } => crc32c(bytes) == crc,
+                PageSource::Data { crc, .. } => {
+                    peer.applied >= self.began_at && crc32c(bytes) == crc
+                }
                 _ => self.is_in_step(peer),
             })
         })
@@ -187,6 +192,7 @@ impl CopysetStore {
         page: u32,
         others: &[impl SnapshotSource],
     ) -> Result<RepairOutcome> {
+        let began_at = self.last_index(version, row_of(page).0).await?.unwrap_or(0);
         let ask = |nth: usize, is_repeat: bool| async move {
             if is_repeat {
                 tokio::time::sleep(READ_REPAIR_PAUSE).await;
@@ -196,7 +202,7 @@ impl CopysetStore {
         let mut requests: FuturesUnordered<_> =
             (0..others.len()).map(|nth| ask(nth, false)).collect();
         let mut peers: Vec<Peer> = others.iter().map(|_| Peer::default()).collect();
-        let mut outcome = self.repair_from_peers(version, page, &peers).await?;
+        let mut outcome = self.repair_from_peers(version, page, began_at, &peers).await?;
         while outcome != RepairOutcome::Good
             && let Some((nth, answer)) = requests.next().await
         {
@@ -204,7 +210,7 @@ impl CopysetStore {
                 self.wait_for_index(theirs.row.meta.last_index).await;
             }
             peers[nth] = Peer { requests: peers[nth].requests + 1, answer };
-            outcome = self.repair_from_peers(version, page, &peers).await?;
+            outcome = self.repair_from_peers(version, page, began_at, &peers).await?;
             let is_exhausted = |peer: &Peer| peer.requests >= READ_REPAIR_ROUNDS;
             let is_missing = |peer: &Peer| peer.requests > 0 && peer.answer.is_none();
             if peers.iter().any(is_exhausted)
@@ -264,6 +270,7 @@ impl CopysetStore {
         self: &Arc<Self>,
         version: VersionKey,
         page: u32,
+        began_at: u64,
         peers: &[Peer],
     ) -> Result<RepairOutcome> {
         let guard = self.write_lock.lock().await;
@@ -281,7 +288,7 @@ impl CopysetStore {
             if !state.may_rewrite() {
                 return Ok(RepairOutcome::Postponed);
             }
-            OwnRow { read, last_index, applied: state.applied_index() }
+            OwnRow { read, last_index, began_at, applied: state.applied_index() }
         };
         let mut outcome = RepairOutcome::Good;
         let mut pages = vec![];

@@ -90,9 +90,11 @@ impl Allocator {
     }
 
     pub(crate) fn free(&mut self, blocks: &BlockSet) {
-        for (slab, bits) in blocks.slabs() {
-            self.change(slab, |used| *used = used.minus(bits));
-        }
+        blocks.slabs().for_each(|(slab, bits)| self.free_in(slab, bits));
+    }
+
+    pub(crate) fn free_in(&mut self, slab: u64, bits: &SlabBits) {
+        self.change(slab, |used| *used = used.minus(bits));
     }
 
     /// Takes `blocks` blocks in few extents; `None` if there are not so many.

@@ -166,7 +166,11 @@ impl BlockFiles {
     pub(crate) fn write_direct(&self, first: u64, bytes: &[u8]) -> Result<()> {
         let file = self.file_of(first)?;
         // Direct IO is a mode of the handle, and readers use the shared one.
-        self.dir.open_data(&file_name(file.number))?.write_direct(bytes, offset_of(first))?;
+        let Ok(mut own) = self.dir.open_data(&file_name(file.number)) else {
+            // Connections may have used up the limit of open files.
+            return self.verify().and_then(|()| self.write(first, bytes));
+        };
+        own.write_direct(bytes, offset_of(first))?;
         file.writes.fetch_add(1, Ordering::SeqCst);
         Ok(())
     }
@@ -181,10 +185,12 @@ impl BlockFiles {
     /// Like [`BlockFiles::drop_cached`], but with the pages around them. The kernel keeps a folio
     /// that lies only partly in the range.
     pub(crate) fn evict(&self, first: u64, bytes: usize) {
-        const FOLIO_BYTES_MAX: u64 = HUGE_PAGE_BYTES as u64;
+        // Only read-ahead makes larger folios than a write does, and only of long runs.
+        const WRITTEN_FOLIO_BYTES: usize = 64 << 10;
+        let folio = if bytes < WRITTEN_FOLIO_BYTES { WRITTEN_FOLIO_BYTES } else { HUGE_PAGE_BYTES };
         if let Ok((file, offset)) = self.locate(first) {
-            let start = offset - offset % FOLIO_BYTES_MAX;
-            let end = (offset + bytes as u64).next_multiple_of(FOLIO_BYTES_MAX);
+            let start = offset - offset % folio as u64;
+            let end = (offset + bytes as u64).next_multiple_of(folio as u64);
             file.drop_cached(start, end - start);
         }
     }

@@ -202,7 +202,7 @@ impl BlockPool {
     /// Takes consecutive blocks outside the headroom, from a new slab if need be. Blocks.
     pub(crate) fn allocate_run(self: &Arc<Self>, blocks: u64) -> Result<Option<Allocation>> {
         let needed = self.needed_for(BlockRequest { blocks, priority: Priority::Optional });
-        self.grow_while(FileSystemFloor::Reserve, |now| {
+        self.grow_while(FileSystemFloor::Plenty, |now| {
             now.empty_slabs() == 0 || now.free_blocks() < needed
         })?;
         let mut allocator = self.allocator();
@@ -289,24 +289,35 @@ impl BlockPool {
 
     /// Gives up to `slabs_max` empty slabs back to the file system, but not the headroom. Blocks.
     pub(crate) fn shrink(&self, slabs_max: u64) -> Result<()> {
-        for _ in 0..slabs_max {
-            let _exclusive = self.resizing.lock();
-            let mut allocator = self.allocator();
-            let can_spare = allocator.free_blocks() >= self.headroom_blocks + SLAB_BLOCKS;
-            let Some(slab) = can_spare.then(|| allocator.remove_empty_slab()).flatten() else {
-                break;
-            };
-            drop(allocator);
-            if !unless_full(self.files.punch(&(slab..slab + 1)))? {
+        let _exclusive = self.resizing.lock();
+        let mut allocator = self.allocator();
+        let spare = allocator.free_blocks().saturating_sub(self.headroom_blocks) / SLAB_BLOCKS;
+        let slabs: Vec<u64> =
+            (0..spare.min(slabs_max)).map_while(|_| allocator.remove_empty_slab()).collect();
+        drop(allocator);
+        if slabs.is_empty() {
+            return Ok(());
+        }
+        // The records go first, so that no later start takes a hole for reserved space.
+        let mut batch = Batch::new();
+        slabs.iter().for_each(|slab| batch.delete(TABLE_SLAB, &slab.to_be_bytes()));
+        unless_full(self.meta.write(batch, Durability::Synced).map_err(Into::into))?;
+        for slab in slabs {
+            if unless_full(self.files.punch(&(slab..slab + 1)))? {
+                self.is_refused.store(false, Ordering::Relaxed);
+            } else {
                 self.allocator().add_slab(slab);
-                break;
             }
-            self.is_refused.store(false, Ordering::Relaxed);
-            let mut batch = Batch::new();
-            batch.delete(TABLE_SLAB, &slab.to_be_bytes());
-            unless_full(self.meta.write(batch, Durability::Deferred).map_err(Into::into))?;
         }
         Ok(())
+    }
+
+    /// Frees blocks whose write-back has ended. They may lie in millions of slabs, so this yields.
+    pub(crate) async fn free(&self, blocks: &BlockSet) {
+        for (slab, bits) in blocks.slabs() {
+            self.allocator().free_in(slab, bits);
+            tokio::task::consume_budget().await;
+        }
     }
 
     /// How many slabs the file system lacks of its reserve.

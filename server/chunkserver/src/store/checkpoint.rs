@@ -125,16 +125,17 @@ impl CopysetStore {
             Ok((batch, taken, released))
         })
         .await?;
-        process.commit(batch, &taken, &released).await?;
+        let released = process.commit(batch, taken, released).await?;
         count(&process.counters.checkpoints);
         // The holder of the write lock relies on dirty rows staying dirty, and blocks allocated.
         let guard = self.write_lock.lock().await;
         self.clean(&guard, work);
         let unused = self.reservations.lock().end(work.applied.pos.map_or(0, |pos| pos.index));
+        drop(guard);
         if !sim::injected(InjectedBug::EarlyBlockReuse) {
-            process.pool.allocator().free(&released);
+            process.pool.free(&released).await;
         }
-        process.pool.allocator().free(&unused);
+        process.pool.free(&unused).await;
         Ok(())
     }
 

@@ -2,8 +2,8 @@
 //! connections read it.
 //!
 //! `state` is a short, uncontended lock that is never held across an await or disk IO. `write_lock`
-//! is an async lock around each entry and every other change to the rows. Blocks are freed under it
-//! too. A reader takes it only for a second attempt, so a normal read never waits for a write.
+//! is an async lock around each entry and every other change to the rows. No block is freed that its
+//! holder can see. A reader takes it only for a second attempt, so a normal read never waits.
 
 use super::error::{ChunkStoreError, ChunkStoreErrorKind, Result, blocking};
 use super::index;
@@ -433,7 +433,10 @@ impl CopysetStore {
     /// Whether the process has too many dirty rows and this copyset holds more than its share.
     /// When the process is over the limit, at least the dirtiest copyset qualifies.
     pub fn checkpoint_due(&self) -> bool {
-        let limit = self.process.tuning.dirty_row_bytes;
+        self.is_dirtier_than(self.process.tuning.dirty_row_bytes)
+    }
+
+    fn is_dirtier_than(&self, limit: u64) -> bool {
         if self.process.dirty_bytes.load(Ordering::Relaxed) <= limit {
             return false;
         }
@@ -441,9 +444,11 @@ impl CopysetStore {
         self.state().dirty_bytes > limit / copysets.max(COPYSETS_PER_CHUNKSERVER_MAX.into())
     }
 
-    /// Whether deleted data or a rewrite has waited long enough for a checkpoint.
+    /// Whether a background checkpoint is due: deleted data or a rewrite has waited for one, or
+    /// entries would soon have to.
     pub fn wants_checkpoint(&self) -> bool {
         let since = self.state().checkpoint_wanted_since;
         since.is_some_and(|since| since.elapsed() >= WANTED_CHECKPOINT_DELAY)
+            || self.is_dirtier_than(self.process.tuning.dirty_row_bytes / 4 * 3)
     }
 }

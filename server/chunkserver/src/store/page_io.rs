@@ -71,18 +71,20 @@ impl CopysetStore {
         if read.bad.is_empty() && self.state().checkpoints == checkpoints {
             return Ok(read);
         }
-        // A checkpoint may have freed our blocks meanwhile. A bad page gets a second read too.
+        // A checkpoint may have freed our blocks meanwhile. A bad page is read again too.
         self.read_pages_locked(&self.write_lock.lock().await, view, pages).await
     }
 
-    /// Like [`CopysetStore::read_pages`], but no block can be freed, so one read is enough.
+    /// Like [`CopysetStore::read_pages`], but no block can be freed, so a good read is final.
     pub(crate) async fn read_pages_locked(
         self: &Arc<Self>,
         _guard: &WriteGuard<'_>,
         view: &ChunkView,
         pages: Range<u32>,
     ) -> Result<PagesRead> {
-        self.fill(self.sources_of(view, pages).await?).await
+        let read = self.fill(self.sources_of(view, pages).await?).await?;
+        // An entry gives up a bad page for good, and a read may fail only once.
+        if read.bad.is_empty() { Ok(read) } else { self.fill(read.sources).await }
     }
 
     /// Where each page is read from now.

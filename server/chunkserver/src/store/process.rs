@@ -209,7 +209,7 @@ impl ChunkStore {
             let add = |_, _, row: &Row| blocks.extend(row.extents());
             Ok((index::visit_rows(&*meta, Some(copyset), add)?, blocks))
         });
-        let (damaged, mut blocks) = found.await.inspect_err(|error| self.note(error))?;
+        let (damaged, blocks) = found.await.inspect_err(|error| self.note(error))?;
         let mut batch = Batch::new();
         for table in [TABLE_COPYSET, TABLE_LAYER, TABLE_VERSION, TABLE_ROW] {
             batch.delete_prefix(table, &copyset.0.to_be_bytes());
@@ -217,15 +217,16 @@ impl ChunkStore {
         if damaged > 0 {
             index::request_bitmap_rebuild(&mut batch);
         }
-        let none = BlockSet::default();
-        if index::unless_damaged(self.commit(batch.clone(), &none, &blocks).await)?.is_none() {
+        let none = BlockSet::default;
+        match index::unless_damaged(self.commit(batch.clone(), none(), blocks).await)? {
+            Some(blocks) => self.pool.free(&blocks).await,
             // Its addresses are wrong, so some may be those of other replicas.
-            blocks = BlockSet::default();
-            index::request_bitmap_rebuild(&mut batch);
-            self.commit(batch, &none, &none).await?;
+            None => {
+                index::request_bitmap_rebuild(&mut batch);
+                self.commit(batch, none(), none()).await?;
+            }
         }
         self.copysets.lock().remove(&copyset);
-        self.pool.allocator().free(&blocks);
         let reservations = self.reservations.lock().remove(&copyset).unwrap_or_default();
         reservations.lock().forget_applied();
         let unused = reservations.lock().end(u64::MAX);
@@ -234,20 +235,27 @@ impl ChunkStore {
     }
 
     /// Durably writes a batch of rows that have gained the blocks `taken` and then lost `released`,
-    /// together with the allocation bitmap. Waits if the disk is full.
+    /// together with the allocation bitmap. Waits if the disk is full. Returns `released`, to free.
     pub(crate) async fn commit(
         &self,
         mut batch: Batch,
-        taken: &BlockSet,
-        released: &BlockSet,
-    ) -> Result<()> {
+        taken: BlockSet,
+        released: BlockSet,
+    ) -> Result<BlockSet> {
         let mut slot = self.stored.lock().await;
         let mut stored = slot.take().ok_or(ChunkStoreError::CheckpointFailed)?;
-        if let Err(error) = index::change_bitmap(&mut stored, &mut batch, taken, released) {
-            *slot = Some(stored);
-            return Err(error);
-        }
-        let batch = Arc::new(batch);
+        let (stored, changed) = blocking(move || {
+            let changed = index::change_bitmap(&mut stored, &mut batch, &taken, &released);
+            Ok((stored, changed.map(|()| (Arc::new(batch), released))))
+        })
+        .await?;
+        let (batch, released) = match changed {
+            Ok(changed) => changed,
+            Err(error) => {
+                *slot = Some(stored);
+                return Err(error);
+            }
+        };
         loop {
             let meta = Arc::clone(&self.meta);
             let batch = Arc::clone(&batch);
@@ -261,7 +269,7 @@ impl ChunkStore {
             self.pause_for_space(&error).await;
         }
         *slot = Some(stored);
-        Ok(())
+        Ok(released)
     }
 
     /// Runs blocking work on the block pool, and reports a failed disk.
