@@ -25,6 +25,8 @@ tests=(
     # NBD clients, and file systems on them.
     libnbd-bin:nbdinfo python3-libnbd:nbdsh nbd-client:nbd-client fio:fio xfsprogs:mkfs.xfs
     acl:setfacl attr:setfattr user-mode-linux:linux.uml kmod:modprobe
+    # Full disks under chunkservers.
+    btrfs-progs:mkfs.btrfs
     # Network namespaces, and clocks that jump.
     iproute2:ip nftables:nft mount:mount libfaketime:
     # The packaging tests verify the units.

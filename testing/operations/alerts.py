@@ -194,7 +194,7 @@ def space_faults(alerts, hosts):
 
     wait_for("a full disk", is_full)
     alerts.expect("DiskNearlyFull DiskFull", may="SpaceEndsSoon")
-    sh("rm */ballast*")
+    sh("rm */foreign*")
 
 
 def mds_faults(alerts, hosts):

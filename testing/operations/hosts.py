@@ -215,8 +215,8 @@ class Host:
         disk = shutil.disk_usage(self.disk.data)
         size = disk.total * percent // 100 - disk.used
         if size > 0:
-            with open(self.disk.data / f"ballast{percent}", "ab") as ballast:
-                os.posix_fallocate(ballast.fileno(), ballast.tell(), size)
+            with open(self.disk.data / f"foreign{percent}", "ab") as file:
+                os.posix_fallocate(file.fileno(), file.tell(), size)
 
     def listed(self):
         """Its line of `ogee cluster chunkservers`, as soon as it is up."""

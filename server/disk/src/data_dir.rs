@@ -10,11 +10,13 @@ use crate::data_file::{DataCounters, DataFile};
 use crate::error::{DiskError, DiskErrorKind, Result};
 use crate::fault::{self, DiskOp, FaultPlan, Faults};
 use ogee_common::file_lock;
+use rustix::fs::{IFlags, StatVfs, fstatfs, ioctl_getflags, ioctl_setflags};
 use std::fs::{self, File, OpenOptions, TryLockError};
 use std::io::{self, Read as _, Write as _};
 use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 const LOCK_NAME: &str = "LOCK";
@@ -32,6 +34,18 @@ pub(crate) fn take(lock: &File, limit: Duration, op: &'static str, path: &Path) 
     })
 }
 
+/// Turns off copy-on-write for an empty file on btrfs. An overwrite then needs no free space.
+pub(crate) fn overwrite_in_place(file: &File) -> io::Result<()> {
+    if fstatfs(file)?.f_type == libc::BTRFS_SUPER_MAGIC {
+        // btrfs refuses the new flag beside an inherited choice about compression.
+        const NO_COMPRESSION: IFlags = IFlags::from_bits_retain(0x400);
+        let flags = ioctl_getflags(file)? - IFlags::COMPRESSED - NO_COMPRESSION;
+        ioctl_setflags(file, flags)?;
+        ioctl_setflags(file, flags | IFlags::NOCOW)?;
+    }
+    Ok(())
+}
+
 /// Size and free space of a file system, in bytes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct DiskUsage {
@@ -46,6 +60,8 @@ struct LockedDir {
     root: PathBuf,
     _lock: File,
     counters: Arc<DataCounters>,
+    /// Free bytes that belong to the ballast.
+    withheld_bytes: AtomicU64,
 }
 
 /// A locked directory. Clones share the lock; the last one dropped releases it.
@@ -80,7 +96,12 @@ impl DataDir {
         let options = OpenOptions::new().create(true).truncate(false).write(true).open(&path);
         let lock = options.map_err(|e| DiskError::new(op, &path, e))?;
         take(&lock, LOCK_LIMIT, op, &path)?;
-        let locked = LockedDir { root: root.to_owned(), _lock: lock, counters: Arc::default() };
+        let locked = LockedDir {
+            root: root.to_owned(),
+            _lock: lock,
+            counters: Arc::default(),
+            withheld_bytes: 0.into(),
+        };
         Ok(Self { inner: Arc::new(locked), faults: plan })
     }
 
@@ -201,7 +222,10 @@ impl DataDir {
     /// `AlreadyExists`, `NoSpace` or `Io`.
     pub fn create_data(&self, name: &str) -> Result<DataFile> {
         let path = self.path(name);
-        let create = || OpenOptions::new().read(true).write(true).create_new(true).open(&path);
+        let create = || {
+            let file = File::create_new(&path)?;
+            overwrite_in_place(&file).map(|()| file)
+        };
         let file = self.attempt(DiskOp::Create, "create data file", &path, create)?;
         Ok(DataFile::new(file, path, self.faults.clone(), self.inner.counters.clone()))
     }
@@ -227,21 +251,32 @@ impl DataDir {
         taken_bytes(&path).map_err(|e| DiskError::new("stat", &path, e))
     }
 
-    /// Size and free space of the file system.
+    /// Size and free space of the file system. Released [`crate::Ballast`] does not count as free.
     pub fn usage(&self) -> Result<DiskUsage> {
         if ogee_common::sim::running() {
-            let is_full = crate::simulated::faults()
-                .is_some_and(|plan| plan.is_full.load(std::sync::atomic::Ordering::Relaxed));
+            let is_full =
+                crate::simulated::faults().is_some_and(|plan| plan.is_full.load(Ordering::Relaxed));
             return Ok(DiskUsage {
                 total_bytes: 1 << 40,
                 free_bytes: if is_full { 0 } else { 1 << 39 },
             });
         }
-        let root = &self.inner.root;
-        let stat = rustix::fs::statvfs(root)
-            .map_err(|e| DiskError::new("stat file system", root, e.into()))?;
+        let stat = self.stat()?;
+        let withheld = self.inner.withheld_bytes.load(Ordering::Relaxed);
         let bytes = |blocks: u64| blocks.saturating_mul(stat.f_frsize);
-        Ok(DiskUsage { total_bytes: bytes(stat.f_blocks), free_bytes: bytes(stat.f_bavail) })
+        Ok(DiskUsage {
+            total_bytes: bytes(stat.f_blocks),
+            free_bytes: bytes(stat.f_bavail).saturating_sub(withheld),
+        })
+    }
+
+    pub(crate) fn stat(&self) -> Result<StatVfs> {
+        let root = &self.inner.root;
+        rustix::fs::statvfs(root).map_err(|e| DiskError::new("stat file system", root, e.into()))
+    }
+
+    pub(crate) fn withhold(&self, bytes: u64) {
+        self.inner.withheld_bytes.store(bytes, Ordering::Relaxed);
     }
 }
 

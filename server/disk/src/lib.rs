@@ -8,6 +8,7 @@
 //! owner ([`DataDir`] holds a lock). Only `io.rs` and `cold_reads.rs` contain unsafe code.
 
 pub mod aligned;
+mod ballast;
 pub mod cold_reads;
 pub mod data_dir;
 pub mod data_file;
@@ -22,6 +23,7 @@ mod simulated;
 mod watermark;
 
 pub use aligned::{ALIGN, AlignedBuf, huge_pages};
+pub use ballast::Ballast;
 pub use cold_reads::{ColdReads, Part};
 pub use data_dir::{DataDir, DiskUsage};
 pub use data_file::{DataCounters, DataFile};

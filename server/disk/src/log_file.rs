@@ -136,6 +136,7 @@ fn open_direct(path: &Path) -> io::Result<(File, bool)> {
 }
 
 fn write_zeros(file: &File, bytes: u64) -> io::Result<()> {
+    data_dir::overwrite_in_place(file)?;
     let mut zeros = AlignedBuf::in_huge_pages(ZERO_STEP);
     zeros.set_len(ZERO_STEP);
     zeros.fill(0);

@@ -65,6 +65,9 @@ impl Watermark {
         let create = || {
             let temp = folder.join(TEMP_NAME);
             let file = File::create(&temp)?;
+            crate::data_dir::overwrite_in_place(&file)?;
+            // btrfs keeps a shorter file among its metadata, where each change needs free space.
+            file.write_all_at(&[0; crate::ALIGN], 0)?;
             file.write_all_at(&encode(value), 0)?;
             file.write_all_at(&encode(value), SECOND_SLOT as u64)?;
             file.sync_all()?;

@@ -5,11 +5,12 @@
 //! consecutive, and recovery detects a missing file. The new name is durable before the file is
 //! reused, so a crash cannot leave new batches under the old name.
 
+use super::WalOptions;
 use super::error::{Result, WalError, WalErrorKind};
 use super::format::{u32_at, u64_at};
 use ogee_common::checksum::crc32c;
 use ogee_common::rng;
-use ogee_disk::{DataDir, DiskError, LogFile};
+use ogee_disk::{DataDir, DiskError, DiskErrorKind, LogFile};
 use std::sync::Arc;
 
 pub(super) const IDENTITY_NAME: &str = "identity";
@@ -81,6 +82,18 @@ pub(super) struct SegmentDir {
 impl SegmentDir {
     pub(super) fn path(&self, name: &str) -> String {
         format!("{}/{name}", self.sub)
+    }
+
+    /// Whether a new segment would leave [`WalOptions::free_bytes_min`] in the file system.
+    pub(super) fn has_room(&self, options: &WalOptions) -> bool {
+        options.free_bytes_min.is_none_or(|min| {
+            self.dir.usage().map_or(true, |disk| disk.free_bytes >= min + options.segment_bytes)
+        })
+    }
+
+    /// Whether `error` came from a full disk that left segment `number` under its name.
+    pub(super) fn is_untouched(&self, number: u64, error: &DiskError) -> bool {
+        error.kind() == DiskErrorKind::NoSpace && self.dir.holds(&self.path(&segment_name(number)))
     }
 
     /// Prepares the file of segment `number`, reusing `freed` if it has the right size. Otherwise

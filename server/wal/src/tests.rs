@@ -18,6 +18,7 @@ pub(super) fn small() -> WalOptions {
     WalOptions {
         segment_bytes: SEGMENT,
         cache_bytes: 16 << 10,
+        free_bytes_min: None,
         spare_segments: 1,
         engine: LogEngine::Auto,
     }
@@ -548,6 +549,26 @@ async fn a_full_disk_refuses_before_the_log_is_full_and_resumes() {
     }
     until_async("the log sees the space", || wal.admit(DATA).is_ok()).await;
     assert_eq!(all(&wal, 1).await.len() as u64, index);
+}
+
+#[tokio::test]
+async fn a_segment_that_a_full_disk_cannot_rename_is_reused_later() {
+    let temp = temp();
+    let plan = FaultPlan::new();
+    let options = WalOptions { free_bytes_min: Some(1 << 60), ..small() };
+    let wal = open_with(temp.path(), options, Some(plan.clone())).await.expect("open");
+    plan.add(FaultRule { times: 2, ..rule(DiskOp::Rename, "segment-", Fault::Errno(28)) });
+    for index in 0..40 {
+        put_durably(&wal, 1, vec![entry(index, 1, 5000)]).await;
+        if index > 0 {
+            wal.purge(1, LogPoint { term: 1, index: index - 1 }).expect("purge");
+        }
+    }
+    wal.close().await.expect("close");
+    drop(wal);
+    assert_eq!(plan.fired(), 2);
+    assert_eq!(segment_files(temp.path()).len(), 2, "it takes only the space that it needs");
+    assert_eq!(all(&open(temp.path()).await, 1).await, [entry(39, 1, 5000)]);
 }
 
 #[tokio::test]

@@ -15,6 +15,8 @@ pub struct WalOptions {
     pub cache_bytes: usize,
     /// Freed segments kept for reuse; twice as many with plenty of space.
     pub spare_segments: usize,
+    /// Free bytes that the log leaves in the file system, unless it cannot go on without them.
+    pub free_bytes_min: Option<u64>,
     /// How writes reach the disk.
     pub engine: LogEngine,
 }
@@ -25,6 +27,7 @@ impl Default for WalOptions {
             segment_bytes: WAL_SEGMENT_BYTES,
             cache_bytes: WAL_CACHE_BYTES,
             spare_segments: WAL_SPARE_SEGMENTS,
+            free_bytes_min: None,
             engine: LogEngine::Auto,
         }
     }

@@ -50,6 +50,8 @@ pub(super) struct WalWriter {
     job: Option<JoinHandle<JobResult>>,
     /// When to retry after the disk was full.
     retry_at: Option<Instant>,
+    /// Freed segments wait for `retry_at` too.
+    is_reuse_paused: bool,
     /// When the last batch gets its end marker, if nothing follows it.
     end_marker_at: Option<Instant>,
 }
@@ -119,6 +121,7 @@ impl WalWriter {
             ready: empty,
             job: None,
             retry_at: None,
+            is_reuse_paused: false,
             end_marker_at,
         };
         Ok((core, writer))
@@ -217,7 +220,7 @@ impl WalWriter {
                 self.housekeeping(shared)
             }
             () = until(self.retry_at) => {
-                self.retry_at = None;
+                self.retry_at = None; self.is_reuse_paused = false;
                 self.housekeeping(shared)
             }
             () = until(self.end_marker_at) => Ok(()),
@@ -260,7 +263,7 @@ impl WalWriter {
             self.job = None;
             self.job_done(shared, result)?;
         }
-        if self.job.is_some() {
+        if self.job.is_some() || self.is_reuse_paused {
             return Ok(());
         }
         let (freed, late, kept) = {
@@ -275,9 +278,9 @@ impl WalWriter {
             let oldest = shared.lock().freed.pop_front();
             if let Some((number, file)) = oldest {
                 let segments = self.segments.clone();
-                self.job = Some(sim::spawn_blocking(move || {
-                    drop(file);
-                    JobResult::Removed(segments.remove(number))
+                self.job = Some(sim::spawn_blocking(move || match segments.remove(number) {
+                    Err(e) if segments.is_untouched(number, &e) => JobResult::Refused(number, file),
+                    removed => JobResult::Removed(removed),
                 }));
             }
         }
@@ -288,10 +291,23 @@ impl WalWriter {
         let freed = shared.lock().freed.pop_front();
         let segments = self.segments.clone();
         let number = self.next_number;
-        let bytes = self.options.segment_bytes;
+        let options = self.options.clone();
+        let bytes = options.segment_bytes;
+        // Trimming never frees the tail.
+        let can_be_trimmed = shared.lock().segments.len() > 1;
         self.job = Some(sim::spawn_blocking(move || {
+            if freed.is_none() && can_be_trimmed && !segments.has_room(&options) {
+                return JobResult::NoRoom;
+            }
             let reused = freed.as_ref().is_some_and(|(_, f)| f.bytes() == bytes);
-            JobResult::Prepared { file: segments.prepare(number, bytes, freed), reused }
+            match (segments.prepare(number, bytes, freed.clone()), freed) {
+                (Err(e), Some((old, file))) if segments.is_untouched(old, &e) => {
+                    JobResult::Refused(old, file)
+                }
+                // After any other error in a reuse, it is unknown which name the file has.
+                (Err(e), _) if !reused && e.kind() == DiskErrorKind::NoSpace => JobResult::NoRoom,
+                (file, _) => JobResult::Prepared { file, reused },
+            }
         }));
     }
 
@@ -307,19 +323,25 @@ impl WalWriter {
                 self.ready = Some(file);
                 Ok(())
             }
-            // Retry only when creating a file. Reuse needs no space, and any error there may have
-            // lost the file's name.
-            JobResult::Prepared { file: Err(e), reused: false }
-                if e.kind() == DiskErrorKind::NoSpace =>
-            {
-                if !std::mem::replace(&mut shared.lock().no_space, true) {
-                    tracing::warn!(target: "controlpath", error = &e as &dyn std::error::Error, "disk full: the log cannot grow");
-                }
-                self.retry_at = Some(clock::now() + WAL_NO_SPACE_RETRY);
+            JobResult::NoRoom => {
+                self.wait_for_space(shared);
+                Ok(())
+            }
+            JobResult::Refused(number, file) => {
+                shared.lock().freed.push_front((number, file));
+                self.is_reuse_paused = true;
+                self.wait_for_space(shared);
                 Ok(())
             }
             JobResult::Prepared { file: Err(e), .. } => Err(WalError::disk("prepare segment", e)),
         }
+    }
+
+    fn wait_for_space(&mut self, shared: &WalShared) {
+        if self.ready.is_none() && !std::mem::replace(&mut shared.lock().no_space, true) {
+            tracing::warn!(target: "controlpath", "disk full: the log cannot grow");
+        }
+        self.retry_at = Some(clock::now() + WAL_NO_SPACE_RETRY);
     }
 
     /// After a segment's first batch, flushes the watermark.
@@ -350,7 +372,9 @@ fn prepare_blocking(segments: &SegmentDir, options: &WalOptions) -> Result<Recov
         segments.remove(recovered.next_number).map_err(|e| WalError::disk("remove segment", e))?;
     }
     if recovered.empty.is_none() {
-        let made = segments.prepare(recovered.next_number, options.segment_bytes, None);
+        let freed =
+            if segments.has_room(options) { None } else { recovered.core.freed.pop_front() };
+        let made = segments.prepare(recovered.next_number, options.segment_bytes, freed);
         recovered.empty = Some(made.map_err(|e| WalError::disk("create segment", e))?);
     }
     Ok(recovered)
@@ -358,8 +382,15 @@ fn prepare_blocking(segments: &SegmentDir, options: &WalOptions) -> Result<Recov
 
 /// The result of a job on the blocking pool.
 enum JobResult {
-    Prepared { file: Result<Arc<LogFile>, DiskError>, reused: bool },
+    Prepared {
+        file: Result<Arc<LogFile>, DiskError>,
+        reused: bool,
+    },
     Removed(Result<(), DiskError>),
+    /// The disk has no room for a new segment.
+    NoRoom,
+    /// The disk is too full to rename or remove this freed segment.
+    Refused(u64, Arc<LogFile>),
 }
 
 fn alone(e: WalError) -> Failure {

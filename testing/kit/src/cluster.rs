@@ -90,6 +90,25 @@ impl Cluster {
         Self::start_in(environment, binary()?, name, [chunkservers, mds], &[])
     }
 
+    /// Like [`Cluster::start_with`] and one MDS node. First calls `prepare` with the empty data
+    /// directory of each chunkserver.
+    pub fn start_on_disks(
+        name: &str,
+        chunkservers: u32,
+        options: &[&str],
+        mut prepare: impl FnMut(&Path) -> Result<()>,
+    ) -> Result<Self> {
+        let mut cluster = Self::unstarted(name, chunkservers, 1)?;
+        cluster.reserve_ports(options.contains(&"--tls"))?;
+        for number in 1..=chunkservers {
+            let data = cluster.path(&format!("cluster/cs-{number}/data"));
+            std::fs::create_dir_all(&data)?;
+            prepare(&data)?;
+        }
+        cluster.up(options, &[])?;
+        Ok(cluster)
+    }
+
     /// The program of this cluster.
     #[must_use]
     pub fn program(&self) -> &Path {

@@ -8,10 +8,11 @@ use super::control::Control;
 use super::copysets::HostedReplica;
 use super::schedule::{CheckpointCandidate, DueCheckpoint, LogBudget, Schedule};
 use crate::store::SpaceState;
-use ogee_common::clock;
+use ogee_common::limits::{METADATA_ROOM_BYTES, WAL_SEGMENT_BYTES};
+use ogee_common::{clock, sim};
 use ogee_disk::{Batch, Durability, MetaStore, Table};
 use ogee_proto::data::release_idle_frames;
-use ogee_raft::{RaftProcess, Wal};
+use ogee_raft::{RaftProcess, Wal, WalPressure};
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
@@ -61,7 +62,7 @@ impl Maintenance {
             }
             self.end_failed_replicas().await;
             self.wal.set_plenty_of_space(budget.is_large() && space == SpaceState::Available);
-            let log_bytes = budget.keep_bytes(&self.wal.pressure(), space);
+            let log_bytes = budget.keep_bytes(&self.log_pressure(), space);
             for due in self.due(&mut schedule, log_bytes).await {
                 let Some(hosted) = self.control.copysets.get(due.copyset) else { continue };
                 let applied = hosted.group.applied_index();
@@ -95,13 +96,22 @@ impl Maintenance {
         self.control.refresh_space().max(SpaceState::Available.next(free, reserve))
     }
 
+    /// A log that cannot grow counts as out of space a segment early, because a start needs one.
+    fn log_pressure(&self) -> WalPressure {
+        let mut log = self.wal.pressure();
+        let free = self.control.dir.usage().map_or(u64::MAX, |usage| usage.free_bytes);
+        let cannot_grow = log_free_bytes_min().is_some_and(|min| free < min + WAL_SEGMENT_BYTES);
+        log.no_space |= cannot_grow && log.room_bytes < WAL_SEGMENT_BYTES * 3 / 2;
+        log
+    }
+
     /// Makes a checkpoint. That may take seconds, so meanwhile this goes on watching the free space,
     /// the log and the replicas. It does not wait for a replica that waits for a full disk.
     async fn watched_checkpoint(&self, hosted: &HostedReplica, budget: &mut LogBudget) {
         let watch = async {
             while !hosted.store.is_stalled() {
                 tokio::time::sleep(TICK).await;
-                self.raft.trim_log(budget.keep_bytes(&self.wal.pressure(), self.log_space())).await;
+                self.raft.trim_log(budget.keep_bytes(&self.log_pressure(), self.log_space())).await;
                 self.end_failed_replicas().await;
             }
         };
@@ -131,6 +141,11 @@ impl Maintenance {
         let copysets: Vec<_> = self.control.copysets.all().iter().map(now).collect();
         schedule.tick(clock::now(), self.logged_bytes(), &copysets)
     }
+}
+
+/// What the log leaves free in the file system. A simulated metadata store needs no room there.
+pub(super) fn log_free_bytes_min() -> Option<u64> {
+    (!sim::running()).then_some(METADATA_ROOM_BYTES)
 }
 
 /// Checkpoints a replica. A failure stops only that replica and shows in its state.

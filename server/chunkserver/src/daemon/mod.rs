@@ -6,6 +6,7 @@
 //! existed (`copysets`). Once a session opens a newer connection, requests on its older ones are
 //! refused (`sessions`).
 
+mod ballast_keeping;
 mod block_keeping;
 mod catalog;
 pub mod config;

@@ -13,20 +13,20 @@ use super::data_server::DataServer;
 use super::error::{Cause, DaemonError, DaemonErrorKind as Kind, DaemonErrorReason};
 use super::identity::{Identity as DiskIdentity, Registration, StartOptions};
 use super::load::LoadMeter;
-use super::maintenance::{Maintenance, checkpoint, load_peers};
+use super::maintenance::{Maintenance, checkpoint, load_peers, log_free_bytes_min};
 use super::mds_channel::MdsChannel;
 use super::metadata_witness::MetadataWitness;
 use super::metrics::{self, Metrics};
 use super::older_copy::HighWaterMark;
 use super::scrub::{Depth, Scrub};
 use super::superblock::Superblock;
-use super::{block_keeping, damage, reclaiming, repair_worker};
+use super::{ballast_keeping, block_keeping, damage, reclaiming, repair_worker};
 use crate::store::error::{blocking, with_causes};
 use crate::store::{ChunkStore, ChunkStoreError, ChunkStoreErrorKind, StoreTuning, index};
 use futures_util::future::BoxFuture;
 use ogee_common::id::CopysetId;
-use ogee_common::limits;
-use ogee_disk::{DataDir, MetaStore, StoreError};
+use ogee_common::{limits, sim};
+use ogee_disk::{Ballast, DataDir, MetaStore, StoreError};
 use ogee_metrics::MetricsServer;
 use ogee_proto::data::{Role, use_frame_arena};
 use ogee_proto::link::serve;
@@ -92,6 +92,7 @@ struct Process {
     maintenance: Maintenance,
     compare: Arc<Scrub>,
     wal: Wal,
+    ballast: Option<Ballast>,
     _metrics: Option<MetricsServer>,
 }
 
@@ -109,7 +110,7 @@ impl Process {
         // The MDS must hear the IP address, not the name.
         let config = &ChunkserverConfig { listen: addr.into(), ..config.clone() };
         let mds = Arc::new(MdsChannel::new(config.mds.clone(), network.clone()));
-        let OpenDisk { dir, superblock, listener, registration, witness, meta, wal } =
+        let OpenDisk { dir, superblock, listener, registration, witness, meta, wal, ballast } =
             open_and_listen(config, addr, options, mds.clone()).await?;
         let own = superblock.id.0;
         let cluster = superblock.cluster;
@@ -185,6 +186,7 @@ impl Process {
             maintenance,
             compare,
             wal,
+            ballast,
             _metrics,
         })
     }
@@ -209,6 +211,9 @@ impl Process {
         tasks.spawn(control.load.clone().run());
         tasks.spawn(control.clone().run());
         tasks.spawn(block_keeping::run(store.clone()));
+        if let Some(ballast) = self.ballast {
+            tasks.spawn(ballast_keeping::run(ballast, store.clone(), self.wal.clone()));
+        }
         tasks.spawn(self.maintenance.run());
         tasks.spawn(control.scrub.clone().run());
         tasks.spawn(self.compare.run());
@@ -312,6 +317,8 @@ struct OpenDisk {
     witness: Arc<MetadataWitness>,
     meta: Arc<dyn MetaStore>,
     wal: Wal,
+    /// `None` in a simulation: the real file system does not follow from the seed.
+    ballast: Option<Ballast>,
 }
 
 /// Opens the data directory and its stores, binds the address and prepares the identity
@@ -340,6 +347,8 @@ async fn open_and_listen(
     mds.keep_in(dir.clone());
     damage::refuse_damaged(&dir, &path)?;
     let mut superblock = Superblock::load_or_create(&dir, &path, fresh)?;
+    let ballast = (!sim::running()).then(|| Ballast::open(dir.clone())).transpose();
+    let ballast = ballast.map_err(|e| fail("make room in", e))?;
     let listener = match listener {
         Some(listener) => listener,
         None => listen().await?,
@@ -365,7 +374,7 @@ async fn open_and_listen(
     if is_new {
         superblock.store(&dir, &path)?;
     }
-    Ok(OpenDisk { dir, superblock, listener, registration, witness, meta, wal })
+    Ok(OpenDisk { dir, superblock, listener, registration, witness, meta, wal, ballast })
 }
 
 /// Fails if the metadata store or the log is missing.
@@ -424,6 +433,7 @@ async fn open_stores(dir: &DataDir, path: &Path) -> Result<(Arc<dyn MetaStore>, 
     let meta_error = |e: StoreError| Kind::DataDir.error("open metadata of", path, e);
     let log_error = |e: WalError| Kind::DataDir.error("open write-ahead log of", path, e);
     let meta = ogee_disk::open_meta(&dir.path("meta")).map_err(meta_error)?;
-    let wal = Wal::open(dir, "wal", WalOptions::default()).await.map_err(log_error)?;
+    let options = WalOptions { free_bytes_min: log_free_bytes_min(), ..WalOptions::default() };
+    let wal = Wal::open(dir, "wal", options).await.map_err(log_error)?;
     Ok((meta, wal))
 }

@@ -19,6 +19,11 @@
 //! checksum of the manifest. Recovery stops at the first bad record, and fails if that is before the
 //! watermark. A new store gets its watermark before any other file, so a store without one is
 //! damaged.
+//!
+//! # A full disk
+//!
+//! RocksDB resumes by itself only after some of the places where it can run out of space. So the
+//! next write opens it again. While that fails, it stays open for reading.
 
 use super::{
     Batch, Change, Durability, KeyValue, MetaStore, Result, RowSink, StoreError, StoreErrorKind,
@@ -28,7 +33,7 @@ use crate::error::{DiskError, DiskErrorKind};
 use crate::fault::{self, DiskOp, Faults};
 use crate::watermark::{self, Watermark, WatermarkValue};
 use ogee_common::checksum::crc32c;
-use parking_lot::Mutex;
+use parking_lot::{MappedRwLockReadGuard, Mutex, RwLock, RwLockReadGuard};
 use rocksdb::{
     BlockBasedOptions, Cache, DB, DBCompressionType, DBRecoveryMode, Direction, ErrorKind,
     IteratorMode, Options, ReadOptions, WriteBatch,
@@ -58,12 +63,18 @@ pub struct MetaCounters {
     pub batch_bytes: AtomicU64,
     /// Synced batches and calls to `sync`.
     pub syncs: AtomicU64,
+    /// Writes that found the disk full.
+    pub no_space_errors: AtomicU64,
 }
 
 /// The metadata store on RocksDB.
 #[derive(Debug)]
 pub struct RocksStore {
-    db: DB,
+    path: PathBuf,
+    /// `None` if opening it again has failed.
+    db: RwLock<Option<DB>>,
+    /// [`MetaCounters::no_space_errors`] when `db` was last opened for writing.
+    mended_errors: AtomicU64,
     watermark: Watermark,
     /// What the watermark holds.
     synced: Mutex<SyncPoint>,
@@ -88,7 +99,9 @@ impl RocksStore {
         Ok(Self {
             watermark: Watermark::create(path, synced.into()).map_err(|e| disk_error("open", e))?,
             synced: Mutex::new(synced),
-            db,
+            path: path.to_owned(),
+            db: RwLock::new(Some(db)),
+            mended_errors: 0.into(),
             counters: MetaCounters::default(),
             faults: crate::simulated::faults(),
         })
@@ -96,20 +109,77 @@ impl RocksStore {
 
     /// Consults the fault plan.
     fn check(&self, op: DiskOp, what: &'static str) -> Result<()> {
-        fault::check(&self.faults, op, what, self.db.path()).map_err(|e| disk_error(what, e))
+        fault::check(&self.faults, op, what, &self.path).map_err(|e| disk_error(what, e))
+    }
+
+    fn db(&self) -> Result<MappedRwLockReadGuard<'_, DB>> {
+        RwLockReadGuard::try_map(self.db.read_recursive(), Option::as_ref).map_err(|_| lost())
+    }
+
+    fn no_space_errors(&self) -> u64 {
+        self.counters.no_space_errors.load(Ordering::SeqCst)
+    }
+
+    fn count_if_full(&self, error: &StoreError) {
+        let is_full = error.kind() == StoreErrorKind::NoSpace;
+        self.counters.no_space_errors.fetch_add(is_full.into(), Ordering::SeqCst);
+    }
+
+    /// Runs `work`, which writes to the disk.
+    fn change(&self, work: impl FnOnce(&DB) -> Result<()>) -> Result<()> {
+        if self.no_space_errors() > self.mended_errors.load(Ordering::SeqCst) {
+            self.reopen()?;
+        }
+        let db = self.db()?;
+        let mended = self.mended_errors.load(Ordering::SeqCst);
+        let Err(mut error) = work(&db) else { return Ok(()) };
+        self.count_if_full(&error);
+        drop(db);
+        // Beside a write that finds the disk full, others fail without naming the cause. That
+        // write has been counted when we get the lock.
+        let _exclusive = self.db.write();
+        if error.kind == StoreErrorKind::Io && self.no_space_errors() > mended {
+            error.kind = StoreErrorKind::NoSpace;
+        }
+        Err(error)
+    }
+
+    /// Replaces a database that has found the disk full. No applied batch may get lost.
+    fn reopen(&self) -> Result<()> {
+        let mut slot = self.db.write();
+        if self.no_space_errors() == self.mended_errors.load(Ordering::SeqCst) {
+            return Ok(());
+        }
+        let applied = slot.take().ok_or_else(lost)?.latest_sequence_number();
+        let mut options = options();
+        options.create_if_missing(false);
+        let (db, outcome) = match DB::open(&options, &self.path).map_err(|e| error("open", e)) {
+            Ok(db) => (db, Ok(())),
+            Err(full) if full.kind() == StoreErrorKind::NoSpace => {
+                self.count_if_full(&full);
+                let db = DB::open_for_read_only(&options, &self.path, false);
+                (db.map_err(|e| error("open", e))?, Err(full))
+            }
+            Err(other) => return Err(other),
+        };
+        if db.latest_sequence_number() < applied {
+            return Err(lost());
+        }
+        *slot = Some(db);
+        outcome.map(|()| self.mended_errors.store(self.no_space_errors(), Ordering::SeqCst))
     }
 
     /// Makes all batches durable, and then the watermark. Callers that wait here share one flush.
-    fn flush(&self) -> Result<()> {
+    fn flush(&self, db: &DB) -> Result<()> {
         self.counters.syncs.fetch_add(1, Ordering::Relaxed);
-        let needed = self.db.latest_sequence_number();
+        let needed = db.latest_sequence_number();
         let mut synced = self.synced.lock();
         if synced.sequence >= needed {
             return Ok(());
         }
-        let sequence = self.db.latest_sequence_number();
-        self.db.flush_wal(true).map_err(|e| error("sync", e))?;
-        let manifest = Manifest::current(self.db.path())?;
+        let sequence = db.latest_sequence_number();
+        db.flush_wal(true).map_err(|e| error("sync", e))?;
+        let manifest = Manifest::current(&self.path)?;
         let is_same = manifest.number == synced.manifest && manifest.bytes == synced.manifest_bytes;
         let now = if is_same {
             SyncPoint { sequence, ..*synced }
@@ -235,6 +305,10 @@ fn check_recovery(options: &Options, path: &Path, synced: SyncPoint) -> Result<(
     Ok(())
 }
 
+fn lost() -> StoreError {
+    StoreError::new(StoreErrorKind::Io, "open", "it did not recover from a full disk".into())
+}
+
 fn manifest_error(folder: &Path, e: io::Error) -> StoreError {
     let op = "use manifest";
     match e.kind() {
@@ -259,7 +333,10 @@ fn options() -> Options {
     table.set_block_cache(&Cache::new_lru_cache(BLOCK_CACHE_BYTES));
     table.set_cache_index_and_filter_blocks(true);
     table.set_bloom_filter(10.0, false);
-    let mut options = Options::default();
+    // On a nearly full ext4, preallocation for one file takes all that the others need.
+    let mut options = Options::default()
+        .get_options_from_string("allow_fallocate=false")
+        .expect("RocksDB has this option");
     options.create_if_missing(true);
     options.set_block_based_table_factory(&table);
     options.set_write_buffer_size(WRITE_BUFFER_BYTES);
@@ -281,7 +358,9 @@ fn error(op: &'static str, e: rocksdb::Error) -> StoreError {
     let text = e.to_string();
     let kind = match e.kind() {
         ErrorKind::Corruption => StoreErrorKind::Corrupt,
-        _ if text.contains("No space left") => StoreErrorKind::NoSpace,
+        _ if text.contains("No space left") || text.contains("quota exceeded") => {
+            StoreErrorKind::NoSpace
+        }
         ErrorKind::IOError if text.contains("lock") => StoreErrorKind::Locked,
         _ => StoreErrorKind::Io,
     };
@@ -302,7 +381,7 @@ impl MetaStore for RocksStore {
     }
 
     fn get(&self, table: Table, key: &[u8]) -> Result<Option<Vec<u8>>> {
-        self.db.get(table.key(key)).map_err(|e| error("get", e))
+        self.db()?.get(table.key(key)).map_err(|e| error("get", e))
     }
 
     fn scan(
@@ -326,7 +405,7 @@ impl MetaStore for RocksStore {
         }
         let mode = IteratorMode::From(&start, Direction::Forward);
         let mut rows = vec![];
-        for row in self.db.iterator_opt(mode, read_options(to)).take(limit) {
+        for row in self.db()?.iterator_opt(mode, read_options(to)).take(limit) {
             let (key, value) = row.map_err(|e| error("scan", e))?;
             rows.push((key[1..].to_vec(), value.into_vec()));
         }
@@ -351,19 +430,22 @@ impl MetaStore for RocksStore {
         let bytes = out.size_in_bytes() as u64;
         let is_synced = durability == Durability::Synced;
         self.check(if is_synced { DiskOp::Sync } else { DiskOp::Write }, "write")?;
-        self.db.write(out).map_err(|e| error("write", e))?;
-        self.counters.batches.fetch_add(1, Ordering::Relaxed);
-        self.counters.batch_bytes.fetch_add(bytes, Ordering::Relaxed);
-        if is_synced { self.flush() } else { Ok(()) }
+        self.change(|db| {
+            db.write(out).map_err(|e| error("write", e))?;
+            self.counters.batches.fetch_add(1, Ordering::Relaxed);
+            self.counters.batch_bytes.fetch_add(bytes, Ordering::Relaxed);
+            if is_synced { self.flush(db) } else { Ok(()) }
+        })
     }
 
     fn sync(&self) -> Result<()> {
         self.check(DiskOp::Sync, "sync")?;
-        self.flush()
+        self.change(|db| self.flush(db))
     }
 
     fn dump(&self, tables: &[Table], row: &mut RowSink<'_>) -> Result<()> {
-        let moment = self.db.snapshot();
+        let db = self.db()?;
+        let moment = db.snapshot();
         let mut tables = tables.to_vec();
         tables.sort_unstable();
         for table in tables {

@@ -257,8 +257,13 @@ fn runtime() -> tokio::runtime::Runtime {
 
 /// Runs lives until the operations are used up; checks every recovery.
 fn run(path: &Path, engine: LogEngine, mut ops: &[Op]) {
-    let options =
-        || WalOptions { segment_bytes: SEGMENT, cache_bytes: 8 << 10, spare_segments: 1, engine };
+    let options = || WalOptions {
+        segment_bytes: SEGMENT,
+        cache_bytes: 8 << 10,
+        spare_segments: 1,
+        free_bytes_min: None,
+        engine,
+    };
     let mut history = History::new(State::new(), 1);
     let mut last_life = false;
     while !last_life {

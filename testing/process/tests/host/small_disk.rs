@@ -2,15 +2,14 @@
 //! have room. Old data can still be read and overwritten. Deleting a snapshot or a volume is enough
 //! to accept new data again.
 
+use crate::loop_disk::{EXT4, LoopDisk};
 use anyhow::{Context, Result, ensure};
 use bytes::Bytes;
 use ogee_client::{BlockDevice as _, Cluster as Sdk, IoError, OpenMode, Volume};
 use ogee_common::name::VolumeRef;
 use ogee_testkit::cluster::Cluster;
-use ogee_testkit::nbd::client;
 use ogee_testkit::wait;
 use ogee_torture::replicas;
-use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 const DISK: &str = "1536M";
@@ -21,39 +20,10 @@ const PIECE: usize = 1 << 20;
 const SNAPPED: u64 = 256;
 const KEPT: u64 = 32 << 20;
 /// Of one overwrite: it goes through the log, as most writes of guests do.
-const PART: usize = 64 << 10;
+const PART: usize = 32 << 10;
 const WORKERS: usize = 8;
 /// Together more than what the small disk's log has left.
 const ROUNDS: u8 = 16;
-
-/// A file system of its own under the data of a chunkserver.
-struct SmallDisk(PathBuf);
-
-impl SmallDisk {
-    /// Moves `data` onto one. The chunkserver is down.
-    fn under(data: &Path) -> Result<Self> {
-        let [image, old] = ["image", "old"].map(|end| data.with_extension(end));
-        let text = |path: &Path| path.display().to_string();
-        client("truncate", &["--size", DISK, &text(&image)])?;
-        client("mkfs.ext4", &["-q", "-F", &text(&image)])?;
-        std::fs::rename(data, &old)?;
-        std::fs::create_dir(data)?;
-        client("mount", &["-o", "loop", &text(&image), &text(data)])?;
-        let disk = Self(data.to_owned());
-        client("cp", &["--archive", "--sparse=always", &format!("{}/.", text(&old)), &text(data)])?;
-        std::fs::remove_dir_all(old)?;
-        Ok(disk)
-    }
-}
-
-impl Drop for SmallDisk {
-    fn drop(&mut self) {
-        // Also under a chunkserver that is still there.
-        if let Err(error) = client("umount", &[Path::new("--lazy"), &self.0]) {
-            eprintln!("{error:#}");
-        }
-    }
-}
 
 /// Writes from `offset` on until a write waits on a full disk; says how far it came.
 async fn fill(cluster: &Cluster, volume: &Volume, mut offset: u64, piece: &Bytes) -> Result<u64> {
@@ -109,22 +79,25 @@ async fn overwrite(volume: &Volume, round: u8) -> Result<()> {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "needs root"]
 async fn a_disk_that_is_full_before_the_others_holds_up_new_data_only() -> Result<()> {
-    ensure!(rustix::process::geteuid().is_root(), "mounting needs root");
-    let mut cluster = Cluster::start("small-disk", 3, 1)?;
+    let mut disk = None;
+    let mut cluster = Cluster::start_on_disks("small-disk", 3, &[], |data| {
+        if data.ends_with("cs-2/data") {
+            disk = Some(LoopDisk::mount(EXT4, DISK, data)?);
+        }
+        Ok(())
+    })?;
+    // Unmounts before the cluster removes its folder.
+    let _disk = disk;
     cluster.logs().begin_faults()?;
     cluster.ok(&["volume", "create", "kept", "--size", "32M"])?;
     cluster.ok(&["volume", "create", "large", "--size", "8G"])?;
-    cluster.kill("cs-2")?;
-    let _disk = SmallDisk::under(&cluster.folder().join("cluster/cs-2/data"))?;
-    cluster.revive()?;
     let sdk = cluster.connect().await?;
     let kept = open(&sdk, "kept").await?;
     let large = open(&sdk, "large").await?;
     overwrite(&kept, 1).await?;
 
     let piece = Bytes::from(vec![7; PIECE]);
-    // Half of what a snapshot holds is written over: to delete it, the other half has to be copied,
-    // on a full disk.
+    // Half of what a snapshot holds is written over: deleting it frees scattered blocks.
     for at in 0..SNAPPED {
         large.write(at * PIECE as u64, piece.clone()).await?;
     }
@@ -165,5 +138,5 @@ async fn a_disk_that_is_full_before_the_others_holds_up_new_data_only() -> Resul
     ensure!(data.iter().all(|byte| *byte == ROUNDS), "an acknowledged overwrite is lost");
     eprintln!("equal at the end: {:?}", replicas::compare(&sdk).await?);
     kept.detach().await?;
-    cluster.shut_down()
+    cluster.down().map(drop)
 }

@@ -1,0 +1,155 @@
+//! [`Ballast`]: files without content that hold bytes and inodes for the day when other files fill
+//! the file system (`docs/internals/full-disks.md`).
+//!
+//! Invariant: [`DataDir::usage`] does not count released ballast as free, so new data never takes
+//! it. Nothing here needs to be durable.
+
+use crate::data_dir::DataDir;
+use crate::error::{DiskError, Result};
+use ogee_common::limits::{METADATA_ROOM_BYTES, WAL_SEGMENT_BYTES};
+use rustix::fs::{FallocateFlags, fallocate};
+use std::fs::{self, File};
+use std::io;
+use std::os::unix::fs::MetadataExt as _;
+use std::path::PathBuf;
+
+/// The least size of a part.
+const PART_BYTES: u64 = WAL_SEGMENT_BYTES + METADATA_ROOM_BYTES;
+/// The files of a part. The first one has all its bytes.
+const PART_FILES: u64 = 32;
+/// The most that is added for the compaction of a large metadata store.
+const COMPACTION_BYTES_MAX: u64 = 256 << 20;
+
+/// The ballast of a data directory. All methods block.
+#[derive(Debug)]
+pub struct Ballast {
+    dir: DataDir,
+    /// Only a start releases it, so a program that takes every free byte cannot get it earlier.
+    start: BallastPart,
+    run: BallastPart,
+    compaction_bytes: u64,
+}
+
+impl Ballast {
+    /// Finds the ballast, and releases it if the file system has no room for a start.
+    pub fn open(dir: DataDir) -> Result<Self> {
+        let [start, run] = ["ballast-start", "ballast-run"].map(|n| BallastPart::find(dir.path(n)));
+        let mut ballast = Self { dir, start, run, compaction_bytes: 0 };
+        if !ballast.has_room(PART_BYTES, PART_FILES)? {
+            ballast.start.release()?;
+            ballast.run.release()?;
+        }
+        ballast.account();
+        Ok(ballast)
+    }
+
+    /// Sizes the ballast for a metadata store of this many bytes.
+    pub fn fit_metadata(&mut self, bytes: u64) {
+        self.compaction_bytes = (bytes - bytes % METADATA_ROOM_BYTES).min(COMPACTION_BYTES_MAX);
+        self.account();
+    }
+
+    /// Whether the file system says that it is about to run out of bytes or inodes.
+    pub fn is_needed(&self) -> Result<bool> {
+        Ok(!self.has_room(METADATA_ROOM_BYTES / 2 + self.compaction_bytes, PART_FILES / 2)?)
+    }
+
+    /// Releases the part for a running process, if it is held.
+    pub fn release(&mut self) -> Result<()> {
+        if self.run.bytes == 0 {
+            return Ok(());
+        }
+        self.dir.withhold(self.missing_bytes() + self.run.bytes);
+        let released = self.run.release();
+        self.account();
+        released
+    }
+
+    /// Takes each missing part that leaves the file system well clear of [`Ballast::is_needed`].
+    pub fn take(&mut self) -> Result<()> {
+        if self.can_take(&self.start, PART_BYTES)? {
+            self.start.take(PART_BYTES)?;
+            self.account();
+        }
+        if self.can_take(&self.run, self.run_bytes())? {
+            self.run.take(self.run_bytes())?;
+            self.account();
+        }
+        Ok(())
+    }
+
+    fn can_take(&self, part: &BallastPart, bytes: u64) -> Result<bool> {
+        let margin = METADATA_ROOM_BYTES + self.compaction_bytes;
+        Ok(part.bytes < bytes && self.has_room(bytes - part.bytes + margin, 2 * PART_FILES)?)
+    }
+
+    const fn run_bytes(&self) -> u64 {
+        PART_BYTES + self.compaction_bytes
+    }
+
+    const fn missing_bytes(&self) -> u64 {
+        PART_BYTES.saturating_sub(self.start.bytes)
+            + self.run_bytes().saturating_sub(self.run.bytes)
+    }
+
+    fn account(&self) {
+        self.dir.withhold(self.missing_bytes());
+    }
+
+    fn has_room(&self, bytes: u64, inodes: u64) -> Result<bool> {
+        let stat = self.dir.stat()?;
+        // btrfs has no fixed number of inodes, and reports none.
+        let has_inodes = stat.f_files == 0 || stat.f_favail >= inodes;
+        Ok(has_inodes && stat.f_bavail.saturating_mul(stat.f_frsize) >= bytes)
+    }
+}
+
+/// A folder that is taken and released as a whole.
+#[derive(Debug)]
+struct BallastPart {
+    folder: PathBuf,
+    bytes: u64,
+}
+
+impl BallastPart {
+    fn find(folder: PathBuf) -> Self {
+        let bytes = folder.join("0").metadata().map_or(0, |file| file.blocks() * 512);
+        Self { folder, bytes }
+    }
+
+    fn take(&mut self, bytes: u64) -> Result<()> {
+        if let Err(error) = self.create_files(bytes) {
+            // The file system may have granted all that it had.
+            self.release()?;
+            return Err(DiskError::new("take ballast", &self.folder, error));
+        }
+        self.bytes = bytes;
+        Ok(())
+    }
+
+    fn create_files(&self, bytes: u64) -> io::Result<()> {
+        if !self.folder.exists() {
+            fs::create_dir(&self.folder)?;
+        }
+        for number in 1..PART_FILES {
+            File::create(self.folder.join(number.to_string()))?;
+        }
+        let file = File::create(self.folder.join("0"))?;
+        match rustix::io::retry_on_intr(|| fallocate(&file, FallocateFlags::empty(), 0, bytes)) {
+            Ok(()) | Err(rustix::io::Errno::OPNOTSUPP) => Ok(()),
+            Err(error) => Err(error.into()),
+        }
+    }
+
+    fn release(&mut self) -> Result<()> {
+        if self.folder.exists() {
+            tracing::warn!(path = %self.folder.display(), "the disk is full: releasing ballast");
+            // This frees the bytes at once. XFS frees those of a removed file a little later.
+            let _ = File::create(self.folder.join("0"));
+            fs::remove_dir_all(&self.folder)
+                .map_err(|e| DiskError::new("release ballast", &self.folder, e))?;
+        }
+        self.bytes = 0;
+        Ok(())
+    }
+}
