@@ -35,7 +35,7 @@ def story():
     ogee(write)
 
     before = hosts[3].listed()["copysets"]
-    hosts[3].fill(86)
+    hosts[3].fill(88)
     wait_for("a replica to move away", lambda: hosts[3].listed()["copysets"] < before)
     say(text("cluster rebalance --watch"))
     assert ogee("checksum data")["sha256"] == content

@@ -210,7 +210,8 @@ class Host:
             daemon.stop()
 
     def fill(self, percent):
-        """Fills its tmpfs with a foreign file, up to this percentage."""
+        """Fills its tmpfs with a foreign file, up to this percentage. The chunkserver reports up
+        to 20 MiB more as free: the spare blocks in its block files."""
         begin_faults()
         disk = shutil.disk_usage(self.disk.data)
         size = disk.total * percent // 100 - disk.used
