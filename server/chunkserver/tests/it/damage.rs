@@ -121,13 +121,25 @@ fn a_page_that_replay_cannot_read_is_damaged() {
         replica.checkpoint().await;
         replica.apply(&write(1, 1024, vec![9; 512])).await;
         replica.kill().await;
-        replica.fail(DiskOp::Read, libc::EIO, 1);
+        replica.fail(DiskOp::Read, libc::EIO, 2);
         for offset in [1024, 2048] {
             replica.apply(&write(1, offset, vec![9; 512])).await;
             assert!(is_corrupt(&replica.read_at(1, 0, 4096).await, 0), "it has no checksum");
         }
         replica.apply(&write(1, 0, vec![8; 4096])).await;
         assert_eq!(replica.read_at(1, 0, 4096).await.expect("written whole"), [8; 4096]);
+    });
+}
+
+#[test]
+fn one_failed_read_under_a_partial_write_does_not_lose_the_page() {
+    run(async {
+        let mut replica = with_pages().await;
+        replica.checkpoint().await;
+        replica.fail(DiskOp::Read, libc::EIO, 1);
+        replica.apply(&write(1, 0, vec![9; 512])).await;
+        assert_eq!(replica.faults.fired(), 1);
+        assert_eq!(replica.read_at(1, 0, 1024).await.expect("read"), [[9; 512], [7; 512]].concat());
     });
 }
 

@@ -4,6 +4,7 @@
 use crate::support;
 use bytes::Bytes;
 use ogee_chunkserver::store::ReadError;
+use ogee_common::checksum::crc32c;
 use ogee_common::id::VolumeSeq;
 use ogee_disk::DiskOp;
 use ogee_proto::data::{Command, DropVersionHeader, ReadHeader};
@@ -181,6 +182,24 @@ fn a_page_with_another_checksum_is_not_taken() {
             read_with_repair(&own, &others, 1, 4096, 4096).await.expect("repaired"),
             [8; 4096]
         );
+    });
+}
+
+#[test]
+fn an_old_page_with_the_same_checksum_is_not_taken() {
+    let ending_in_its_crc =
+        |byte| [&[byte; 4092][..], &crc32c(&[byte; 4092]).to_le_bytes()].concat();
+    let [old, new] = [1, 2].map(ending_in_its_crc);
+    assert_eq!(crc32c(&old), crc32c(&new));
+    run(async {
+        let (mut own, mut other) = pair().await;
+        both(&mut own, &mut other, &write(1, 0, old)).await;
+        own.apply(&write(1, 0, new.clone())).await;
+        own.rot(1, 7).await;
+        let others = [Other(Some(other.store()))];
+        assert!(must_wait(&read_with_repair(&own, &others, 1, 0, 4096).await), "it lags");
+        other.apply(&write(1, 0, new.clone())).await;
+        assert_eq!(read_with_repair(&own, &others, 1, 0, 4096).await.expect("repaired"), new);
     });
 }
 
