@@ -301,9 +301,6 @@ impl CopysetStore {
             };
             pages.push((bad, NewPage::of(bytes)));
         }
-        if pages.is_empty() {
-            return Ok(outcome);
-        }
         // Index 0: the row keeps the index of its last change.
         match self.store_pages(&guard, 0, version, &mut pages).await {
             Ok(()) => {}
@@ -311,6 +308,12 @@ impl CopysetStore {
                 return Ok(RepairOutcome::Postponed);
             }
             Err(e) => return Err(e),
+        }
+        if pages.len() == own.read.bad.len() {
+            self.state().note_repaired(version.row(row));
+        }
+        if pages.is_empty() {
+            return Ok(outcome);
         }
         drop(guard);
         self.state().want_checkpoint();

@@ -109,7 +109,7 @@ impl Replicas {
 
 pub(super) struct Copysets {
     process: Arc<RaftProcess>,
-    store: Arc<ChunkStore>,
+    pub(super) store: Arc<ChunkStore>,
     meta: Arc<dyn MetaStore>,
     path: PathBuf,
     table: Mutex<Replicas>,

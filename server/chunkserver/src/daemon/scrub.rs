@@ -220,6 +220,8 @@ impl Scrub {
                 error = &error as &dyn std::error::Error,
                 "save the progress of the scrub"
             );
+            // A compaction may have found damage that no read has met.
+            self.copysets.store.note(&error.into());
         }
     }
 

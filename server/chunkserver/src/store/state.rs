@@ -275,7 +275,12 @@ impl CopysetState {
 
     /// Takes a row off the repair queue. Returns whether it was there.
     pub(crate) fn note_repaired(&mut self, key: RowKey) -> bool {
-        self.repair_queue.remove(&key)
+        let was_queued = self.repair_queue.remove(&key);
+        // Its stored record may say that it needs repair. Each start would read it all again.
+        if was_queued && self.version(key.version).is_some() {
+            self.dirty_versions.insert(key.version);
+        }
+        was_queued
     }
 
     fn awaits_repair(&self, key: VersionKey) -> bool {

@@ -49,6 +49,7 @@ fn a_flipped_bit_is_answered_and_repaired_from_another_replica() {
         own.checkpoint().await;
         own.kill().await;
         assert_eq!(own.read_at(1, 0, 4 * 4096).await.expect("and durably"), [7; 4 * 4096]);
+        assert_eq!(own.store().rows_awaiting_repair(), 0, "a start does not queue it again");
     });
 }
 

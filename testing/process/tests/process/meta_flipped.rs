@@ -6,7 +6,7 @@
 
 use anyhow::{Context, Result, ensure};
 use ogee_testkit::cluster::Cluster;
-use ogee_testkit::corrupt::{data, files, flip, id_of, log_of, scrub, wait_rebuilt};
+use ogee_testkit::corrupt::{data, files, flip, id_of, log_of, wait_rebuilt};
 use ogee_testkit::load::Load;
 use ogee_testkit::process::is_alive;
 use ogee_testkit::wait;
@@ -48,6 +48,21 @@ enum FlipOutcome {
     Harmless,
 }
 
+/// Scrubs a chunkserver and returns its bad pages. Fails as soon as the process ends.
+fn scrub_while_alive(cluster: &Cluster, id: u64, pid: u32) -> Result<u64> {
+    let began = ogee_common::clock::unix_ms();
+    cluster.ok(&["scrub", "start", &id.to_string()])?;
+    wait::for_value("the end of the scrub", || {
+        ensure!(is_alive(pid), "the chunkserver has ended");
+        let views = cluster.json(&["scrub", "status"])?;
+        let own = views.as_array().context("a list")?.iter().find(|view| view["chunkserver"] == id);
+        let done = own.filter(|view| view["finished_unix_ms"].as_u64() >= Some(began));
+        let Some(view) = done else { return Ok(None) };
+        ensure!(view["skipped_copysets"] == 0, "the scrub has skipped replicas: {view}");
+        Ok(view["bad_pages"].as_u64())
+    })
+}
+
 /// Starts the victim with a flipped byte.
 fn start_flipped(cluster: &mut Cluster) -> Result<FlipOutcome> {
     let name = format!("cs-{VICTIM}");
@@ -68,16 +83,30 @@ fn start_flipped(cluster: &mut Cluster) -> Result<FlipOutcome> {
     // It reads everything; what it cannot trust ends it.
     let pid = cluster.daemon(&name)?.pid;
     let id = id_of(cluster, VICTIM);
-    let scrubbed = id.and_then(|id| scrub(cluster, id));
+    let scrubbed = id.and_then(|id| scrub_while_alive(cluster, id, pid));
     if is_alive(pid)
-        && let Ok(scrubbed) = scrubbed
+        && let Ok(bad) = scrubbed
     {
-        ensure!(scrubbed[1] == 0, "pages are bad though only metadata was flipped: {scrubbed:?}");
+        ensure!(bad == 0, "{bad} pages are bad though only metadata was flipped");
         return Ok(FlipOutcome::Harmless);
     }
     wait::for_value("the end of the damaged chunkserver", || Ok((!is_alive(pid)).then_some(())))?;
     says(cluster)?;
     Ok(FlipOutcome::DetectedLater)
+}
+
+/// A table also holds records that nobody reads. A compaction finds damage there at a time of its
+/// own, which would end the victim in a later round.
+fn take_back_flip(cluster: &mut Cluster, table: &Path, at: u64, bit: u8) -> Result<FlipOutcome> {
+    let killed = cluster.kill(&format!("cs-{VICTIM}"));
+    if data(cluster, VICTIM).join("damaged").exists() {
+        return Ok(FlipOutcome::DetectedLater);
+    }
+    killed?;
+    if table.exists() {
+        flip(table, at, bit)?;
+    }
+    cluster.revive().map(|()| FlipOutcome::Harmless)
 }
 
 /// The disk comes back empty, as a new one, and the others rebuild what it had.
@@ -126,8 +155,11 @@ async fn flipped_metadata_is_refused_and_rebuilt_and_never_changes_what_is_read(
         let at = rng.random_range(0..path.metadata()?.len());
         let bit = 1 << rng.random_range(0..8);
         flip(path, at, bit)?;
-        let end = start_flipped(&mut cluster)
+        let mut end = start_flipped(&mut cluster)
             .with_context(|| format!("byte {at} of {} flipped", path.display()))?;
+        if end == FlipOutcome::Harmless && path.extension().is_some_and(|kind| kind == "sst") {
+            end = take_back_flip(&mut cluster, path, at, bit)?;
+        }
         eprintln!("byte {at} of {}: {end:?}", path.display());
         load.verify(&volume).await?;
         ends.push(end);
