@@ -16,6 +16,7 @@
 //! Invariants: a slot has at most one request in flight. A slot index from the device is validated
 //! before use.
 
+use rustix::fs::{MemfdFlags, SealFlags};
 use std::fs::File;
 use std::os::fd::AsRawFd;
 use std::sync::Arc;
@@ -90,9 +91,14 @@ pub(super) struct SharedMemory {
 impl SharedMemory {
     /// Creates zeroed memory. Untouched pages cost nothing.
     pub(super) fn new(bytes: u64) -> std::io::Result<Self> {
-        let fd = rustix::fs::memfd_create("ogee-bench", rustix::fs::MemfdFlags::CLOEXEC)?;
+        let fd = rustix::fs::memfd_create(
+            "ogee-bench",
+            MemfdFlags::CLOEXEC | MemfdFlags::ALLOW_SEALING,
+        )?;
         let file = File::from(fd);
         file.set_len(bytes)?;
+        // As QEMU does. Some back ends refuse memory that could shrink.
+        rustix::fs::fcntl_add_seals(&file, SealFlags::SHRINK)?;
         let offset = FileOffset::new(file.try_clone()?, 0);
         let len = usize::try_from(bytes).map_err(std::io::Error::other)?;
         let map = GuestMemoryMmap::from_ranges_with_files([(GuestAddress(0), len, Some(offset))]);
