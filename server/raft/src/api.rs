@@ -159,9 +159,9 @@ pub trait StateMachine: Send + Sync + 'static {
     /// purged. An error stops the replica.
     fn checkpoint(&mut self) -> impl Future<Output = Result<Applied>> + Send;
 
-    /// Like [`StateMachine::checkpoint`], but in the background: this call captures the applied
-    /// state, and the future runs while further entries are applied. Returns `None` (the default)
-    /// if that is not possible now; apply then waits for the checkpoint.
+    /// Like [`StateMachine::checkpoint`], but the future runs while further entries are applied. It
+    /// covers at least the entries that are applied now. Returns `None` (the default) if that is
+    /// not possible; apply then waits for the checkpoint.
     fn background_checkpoint(&self) -> Option<BoxFuture<'static, Result<Applied>>> {
         None
     }

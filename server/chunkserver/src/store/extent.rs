@@ -1,4 +1,4 @@
-//! Addresses of data blocks: [`Extent`] for a run and [`BlockSet`] for many. Pure.
+//! Addresses of data blocks: [`Extent`] for a run and `BlockSet` for many. Pure.
 //!
 //! A data block holds one page. The blocks of a chunkserver are numbered from 0 through all its
 //! block files. A *slab* is the unit in which they are taken from the file system and given back.

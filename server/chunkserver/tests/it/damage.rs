@@ -198,13 +198,15 @@ fn a_checkpoint_that_fails_or_is_given_up_is_the_last() {
             }
             let begun =
                 replica.parts().machine.background_checkpoint().expect("nothing is in its way");
-            assert!(replica.parts().machine.background_checkpoint().is_none(), "one at a time");
+            let next = replica.parts().machine.background_checkpoint().expect("it waits its turn");
+            let next = tokio::spawn(next);
             replica.apply(&write(1, 0, vec![9; 4096])).await;
             if gives_up {
                 drop(begun);
             } else {
                 begun.await.expect_err("the flush fails");
             }
+            next.await.expect("no panic").expect_err("it does not overtake the first");
             replica
                 .parts()
                 .machine
