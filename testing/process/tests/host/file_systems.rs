@@ -13,6 +13,7 @@ use ogee_testkit::process::is_alive;
 use ogee_testkit::{metrics, paths, wait};
 use ogee_torture::replicas;
 use rustix::process::{Pid, Resource, Rlimit, prlimit};
+use std::os::unix::fs::MetadataExt as _;
 use std::time::Duration;
 use tokio::task::JoinSet;
 
@@ -133,6 +134,20 @@ impl ThreeDisks {
     }
 }
 
+/// The free bytes of a disk, with those of the log and the ballast: both grow when there is room.
+fn room_beside_blocks(disk: &LoopDisk) -> Result<u64> {
+    let taken = || -> u64 {
+        let folders = ["wal", "ballast-start", "ballast-run"].map(|name| disk.root.join(name));
+        let files = folders.iter().flat_map(std::fs::read_dir).flatten().flatten();
+        files.flat_map(|file| file.metadata()).map(|file| file.blocks() * 512).sum()
+    };
+    wait::for_value("a moment in which they keep their size", || {
+        let before = taken();
+        let free = disk.free_bytes()?;
+        Ok((taken() == before).then_some(before + free))
+    })
+}
+
 /// Writes `data` at every multiple of `step` below `end`.
 fn start_writes(
     volume: &Volume,
@@ -220,6 +235,7 @@ async fn a_pool_that_guests_have_filled_overwrites_starts_and_deletes() -> Resul
     three.cluster.logs().begin_faults()?;
     // The three formats leave different room, and the pool is full when its first disk is.
     three.disks.iter().try_for_each(|disk| disk.leave(ROOM))?;
+    let free: Vec<_> = three.disks.iter().map(room_beside_blocks).collect::<Result<_>>()?;
     three.cluster.ok(&["volume", "create", "large", "--size", "1G"])?;
     let large = three.cluster.attach("large").await?;
     let data = Bytes::from(vec![7; MIB as usize]);
@@ -246,11 +262,10 @@ async fn a_pool_that_guests_have_filled_overwrites_starts_and_deletes() -> Resul
     three.restart(|_| Ok(())).await?;
     three.overwrite(1).await?;
 
-    let free: Vec<_> = three.disks.iter().map(LoopDisk::free_bytes).collect::<Result<_>>()?;
     three.cluster.ok(&["volume", "rm", "large", "--now"])?;
     for (disk, before) in three.disks.iter().zip(free) {
         let what = format!("free space in {}", disk.root.display());
-        wait::for_count(&what, before + written / 4, || disk.free_bytes())?;
+        wait::for_count(&what, before - written / 2, || room_beside_blocks(disk))?;
     }
     three.end_with_new_data().await
 }
