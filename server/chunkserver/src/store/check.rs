@@ -57,6 +57,7 @@ pub fn check(
     let mut report = CheckReport { bitmap_is_stale: bitmap.is_none(), ..CheckReport::default() };
     let mut used = BlockSet::default();
     report.damaged_records = index::visit_rows(meta, None, |_, _, row| {
+        let mut pages = vec![];
         for page in row.data().iter() {
             let PageState::Data { crc, block } = row.page(page) else {
                 report.marked_pages += 1;
@@ -68,9 +69,12 @@ pub fn check(
                 report.used_blocks += 1;
                 used.insert(block..block + 1);
             }
-            if files.as_ref().is_some_and(|files| crc_of(files, block) != Some(crc)) {
-                report.bad_pages += 1;
-            }
+            pages.push((block, crc));
+        }
+        if let Some(files) = &files {
+            pages.sort_unstable();
+            let runs = pages.chunk_by(|a, b| a.0 + 1 == b.0);
+            report.bad_pages += runs.map(|run| count_bad(files, run)).sum::<u64>();
         }
         progress(report.used_blocks, total);
     })?;
@@ -94,9 +98,13 @@ pub fn rebuild_bitmap(meta: &dyn MetaStore) -> Result<()> {
     index::rebuild_bitmap(meta).map(drop)
 }
 
-fn crc_of(files: &BlockFiles, block: u64) -> Option<u32> {
-    let (file, offset) = files.locate(block).ok()?;
-    let mut page = [0; PAGE];
-    file.read_at(&mut page, offset).ok()?;
-    Some(crc32c(&page))
+/// Reads consecutive blocks, each given with its checksum, and counts those that fail.
+fn count_bad(files: &BlockFiles, run: &[(u64, u32)]) -> u64 {
+    let mut bytes = vec![0; run.len() * PAGE];
+    if files.locate(run[0].0).is_ok_and(|(file, at)| file.read_at(&mut bytes, at).is_ok()) {
+        let pages = bytes.chunks(PAGE).zip(run);
+        return pages.filter(|(page, (_, crc))| crc32c(page) != *crc).count() as u64;
+    }
+    // One unreadable sector fails the whole read. So does a run that goes on in the next file.
+    if run.len() == 1 { 1 } else { run.chunks(1).map(|page| count_bad(files, page)).sum() }
 }

@@ -17,6 +17,7 @@ use super::row::Row;
 use super::throttle::{GuestActivity, Throttle};
 use super::tuning::StoreTuning;
 use super::unread::UnreadBytes;
+use super::wal_bypass::ShadowQueue;
 use bytes::Bytes;
 use ogee_common::id::CopysetId;
 use ogee_common::limits;
@@ -124,6 +125,7 @@ pub struct ChunkStore {
     /// The guest activity that both throttles yield to.
     pub(crate) guests: GuestActivity,
     pub(crate) unread: UnreadBytes,
+    pub(crate) shadows: ShadowQueue,
     /// A write-back runs in the background.
     pub(crate) is_writing_back: AtomicBool,
     is_closing: AtomicBool,
@@ -170,6 +172,7 @@ impl ChunkStore {
             meta,
             cold_reads: ColdReads::default(),
             unread: UnreadBytes::default(),
+            shadows: ShadowQueue::default(),
             is_writing_back: false.into(),
             is_closing: false.into(),
             rows: Mutex::new(ClockCache::new(tuning.row_cache_bytes)),

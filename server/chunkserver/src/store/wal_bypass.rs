@@ -12,7 +12,7 @@ use super::error::{ChunkStoreError, Result};
 use super::extent::{Extent, byte_count};
 use super::lookup::{ChunkView, PageSource};
 use super::page_io::PagesRead;
-use super::process::SpaceState;
+use super::process::{ChunkStore, SpaceState};
 use super::reservations::{ShadowWrite, is_aligned};
 use super::row::PageState;
 use super::write::pages_of;
@@ -22,11 +22,16 @@ use ogee_common::checksum::{crc32c_append, crc32c_append_page, fragment_crcs};
 use ogee_common::limits::PAGES_PER_ROW;
 use ogee_proto::data::{Command, Opcode, WriteHeader};
 use ogee_raft::api::{LogPos, WalBypass};
+use parking_lot::Mutex;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
+use tokio::sync::oneshot::{self, error::TryRecvError};
 
 /// A write in more pieces goes through the page cache. Direct IO would wait for each of them.
 const DIRECT_EXTENTS_MAX: usize = 2;
+/// A smaller write goes through the page cache, which joins it with its neighbours. Copying it costs
+/// less than a request of its own to the device.
+const DIRECT_BYTES_MIN: usize = 256 << 10;
 
 /// A shadow write that is about to start.
 struct ShadowJob {
@@ -38,11 +43,15 @@ struct ShadowJob {
 }
 
 impl ShadowJob {
+    fn is_small(&self) -> bool {
+        self.data.len() < DIRECT_BYTES_MIN
+    }
+
     fn write(&self, pool: &BlockPool, extents: &[Extent]) -> Result<()> {
         let mut rest = &self.data[..];
         for extent in extents {
             let bytes = rest.split_off(..byte_count(extent)).expect("a block for each page");
-            if self.is_cached || extents.len() > DIRECT_EXTENTS_MAX {
+            if self.is_cached || self.is_small() || extents.len() > DIRECT_EXTENTS_MAX {
                 pool.files.write(extent.start, bytes)?;
             } else {
                 pool.files.write_direct(extent.start, bytes)?;
@@ -52,28 +61,85 @@ impl ShadowJob {
     }
 }
 
-/// Performs those shadow writes that get blocks, and flushes them. Blocks.
-fn write_shadow_data(pool: &Arc<BlockPool>, jobs: Vec<ShadowJob>) -> Result<Vec<ShadowWrite>> {
+/// The shadow writes that have become durable. The others must go into the log.
+type ShadowOutcome = std::result::Result<Vec<ShadowWrite>, Arc<ChunkStoreError>>;
+
+/// The shadow writes of one copyset.
+struct ShadowBatch {
+    jobs: Vec<ShadowJob>,
+    done: oneshot::Sender<ShadowOutcome>,
+}
+
+/// Performs those shadow writes that get blocks, and flushes them together. Blocks.
+fn write_shadow_data(
+    pool: &Arc<BlockPool>,
+    batches: Vec<Vec<ShadowJob>>,
+) -> Result<Vec<Vec<ShadowWrite>>> {
+    let mut shadows = vec![vec![]; batches.len()];
     let mut written = vec![];
-    for job in jobs {
-        pool.top_up()?;
-        let blocks = job.header.crcs.len() as u64;
-        if let Ok(fresh) = pool.allocate(BlockRequest { blocks, priority: Priority::Optional }) {
-            job.write(pool, fresh.extents())?;
-            written.push((job, fresh));
+    for (batch, jobs) in batches.into_iter().enumerate() {
+        for job in jobs {
+            pool.top_up()?;
+            let blocks = job.header.crcs.len() as u64;
+            if let Ok(fresh) = pool.allocate(BlockRequest { blocks, priority: Priority::Optional })
+            {
+                job.write(pool, fresh.extents())?;
+                written.push((batch, job, fresh));
+            }
         }
     }
     if !written.is_empty() {
         pool.files.flush()?;
     }
-    let shadows = written.into_iter().map(|(job, fresh)| {
-        // Direct IO is not always possible.
+    for (batch, job, fresh) in written {
         for extent in fresh.extents().iter().filter(|_| !job.is_cached) {
             pool.files.drop_cached(extent.start, byte_count(extent));
         }
-        ShadowWrite { pos: job.pos, header: job.header, extents: fresh.into_extents() }
-    });
-    Ok(shadows.collect())
+        let extents = fresh.into_extents();
+        shadows[batch].push(ShadowWrite { pos: job.pos, header: job.header, extents });
+    }
+    Ok(shadows)
+}
+
+/// Group commit for the small shadow writes of all copysets: whoever has the turn writes for all
+/// that wait.
+#[derive(Default)]
+pub(crate) struct ShadowQueue {
+    waiting: Mutex<Vec<ShadowBatch>>,
+    turn: tokio::sync::Mutex<()>,
+}
+
+impl ChunkStore {
+    async fn write_shadows(&self, jobs: Vec<ShadowJob>) -> ShadowOutcome {
+        let (done, mut written) = oneshot::channel();
+        let batch = ShadowBatch { jobs, done };
+        if batch.jobs.iter().all(ShadowJob::is_small) {
+            self.shadows.waiting.lock().push(batch);
+            let _turn = self.shadows.turn.lock().await;
+            match written.try_recv() {
+                Err(TryRecvError::Empty) => {}
+                ended => return ended.unwrap_or(Ok(vec![])),
+            }
+            let waiting = std::mem::take(&mut *self.shadows.waiting.lock());
+            self.write_batches(waiting).await;
+        } else {
+            self.write_batches(vec![batch]).await;
+        }
+        written.await.unwrap_or(Ok(vec![]))
+    }
+
+    async fn write_batches(&self, batches: Vec<ShadowBatch>) {
+        let (jobs, senders): (Vec<_>, Vec<_>) =
+            batches.into_iter().map(|batch| (batch.jobs, batch.done)).unzip();
+        let outcomes = match self.on_pool(|pool| write_shadow_data(pool, jobs)).await {
+            Ok(written) => written.into_iter().map(Ok).collect(),
+            Err(error) => vec![Err(Arc::new(error)); senders.len()],
+        };
+        for (done, outcome) in senders.into_iter().zip(outcomes) {
+            // Only the end of the process cancels a shadow write.
+            let _ = done.send(outcome);
+        }
+    }
 }
 
 /// Lets large writes bypass the log of a copyset's replica.
@@ -161,7 +227,7 @@ impl CopysetStore {
                 jobs.push(ShadowJob { pos: *pos, header, data, is_cached });
             }
         }
-        let written = self.process.on_pool(|pool| write_shadow_data(pool, jobs)).await;
+        let written = self.process.write_shadows(jobs).await;
         let mut reservations = self.reservations.lock();
         for shadow in written.inspect_err(|error| self.note(error)).unwrap_or_default() {
             let pages = shadow.header.crcs.len() as u64;

@@ -255,14 +255,28 @@ impl PartialScript<'_> {
         self.until("a guest attaches again", |_| tasks.is_done(number))
     }
 
+    /// The machine that is linked with both others, if those have lost their own link.
+    fn bridge(&self) -> Option<usize> {
+        let works = |a: usize, b: usize| self.world.hosts.net.works(DISKS[a % 3], DISKS[b % 3]);
+        let linked = |a, b| works(a, b) && works(b, a);
+        (0..3).find(|&n| linked(n, n + 1) && linked(n, n + 2) && !linked(n + 1, n + 2))
+    }
+
+    /// Asks first about the machine whose stop would hurt most, and then about any.
     fn stop_a_machine_if_allowed(&mut self) -> Result<()> {
-        let machine = self.rng.random_range(0..3);
-        self.seen.lock().question = Some(machine);
-        self.until("ok-to-stop answers", |seen| seen.may_stop.is_some())?;
-        if self.seen.lock().may_stop == Some(false) {
+        let any = self.rng.random_range(0..3);
+        for machine in self.bridge().filter(|bridge| *bridge != any).into_iter().chain([any]) {
+            self.seen.lock().question = Some(machine);
+            self.until("ok-to-stop answers", |seen| seen.may_stop.is_some())?;
+            if self.seen.lock().may_stop.take() == Some(true) {
+                return self.stop_machine(machine);
+            }
             self.faults.note(self.now(), "not ok to stop", &DISKS[machine]);
-            return Ok(());
         }
+        Ok(())
+    }
+
+    fn stop_machine(&mut self, machine: usize) -> Result<()> {
         self.faults.note(self.now(), "ok to stop", &DISKS[machine]);
         for host in [NODES[machine], DISKS[machine]] {
             self.world.hosts.power_off(host, &mut |n| self.rng.random_range(0..=n))?;
