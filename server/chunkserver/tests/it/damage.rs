@@ -286,8 +286,8 @@ fn reads_race_with_writes() {
             }
             reads
         });
-        for i in 0..900u64 {
-            let seq = 1 + i / 300;
+        for i in 0..3000u64 {
+            let seq = 1 + i / 1000;
             let byte = u8::try_from(i % 250).expect("small") + 1;
             match i % 10 {
                 9 => replica.apply(&zero(seq, 0, 4 * 4096)).await,

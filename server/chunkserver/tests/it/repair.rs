@@ -363,7 +363,7 @@ fn repairs_race_with_entries_and_checkpoints() {
                 tokio::task::yield_now().await;
             }
         });
-        for i in 0..600u32 {
+        for i in 0..1500u32 {
             let byte = u8::try_from(i % 250).expect("small");
             let page = i % 4;
             let command = match i % 7 {

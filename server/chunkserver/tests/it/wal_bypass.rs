@@ -2,9 +2,10 @@
 
 use crate::support;
 use bytes::Bytes;
-use ogee_chunkserver::store::ReplicaFault;
+use futures_util::future::join_all;
+use ogee_chunkserver::store::{CopysetBypass, ReplicaFault};
 use ogee_common::checksum::crc32c_append;
-use ogee_common::id::{Term, VolumeSeq};
+use ogee_common::id::{CopysetId, Term, VolumeSeq};
 use ogee_disk::DiskOp;
 use ogee_proto::data::{DropVersionHeader, Status};
 use ogee_raft::api::{ApplyEntry, EntryKind, LogPos, StateMachine as _, WalBypass};
@@ -145,6 +146,35 @@ fn the_blocks_of_references_stay_reserved_across_a_restart_and_a_reopening() {
             assert_eq!(replica.allocated(), 6 * 4096, "old references reserve nothing");
         });
     }
+}
+
+#[test]
+fn a_group_commit_gives_each_copyset_its_own_reference_and_none_after_a_failed_flush() {
+    run(async {
+        let mut replica = Replica::new(tiny()).await;
+        let process = replica.store().process().clone();
+        let stores: Vec<_> = (100..108).map(|id| process.copyset(CopysetId(id))).collect();
+        let bypasses: Vec<_> = stores.iter().cloned().map(CopysetBypass::new).collect();
+        let commands: Vec<_> = (0..8).map(|byte| write(1, 0, vec![byte; 8192]).encode()).collect();
+        let write_all = |index| {
+            let pos = LogPos { term: Term(1), index };
+            join_all(bypasses.iter().zip(&commands).map(move |(bypass, command)| {
+                assert!(bypass.expect(pos, command));
+                bypass.write_data(vec![(pos, command.clone())])
+            }))
+        };
+        let references = write_all(1).await.concat();
+        for ((bypass, command), reference) in bypasses.iter().zip(&commands).zip(references) {
+            let read = bypass.read_back(reference.expect("bypasses the log")).await;
+            assert_eq!(read.as_ref(), Some(command), "each gets its own blocks");
+        }
+        let written = &replica.parts().dir.data_counters().written_bytes;
+        assert_eq!(written.load(Ordering::Relaxed), 8 * 8192);
+
+        replica.fail(DiskOp::Sync, libc::EIO, 1);
+        assert_eq!(write_all(2).await.concat(), vec![None; 8]);
+        assert!(process.failure().borrow().is_some());
+    });
 }
 
 /// A third leader may append it again.
