@@ -255,11 +255,16 @@ impl PartialScript<'_> {
         self.until("a guest attaches again", |_| tasks.is_done(number))
     }
 
-    /// The machine that is linked with both others, if those have lost their own link.
+    /// A machine that is the only way between the two others, or from a guest to any disk.
     fn bridge(&self) -> Option<usize> {
-        let works = |a: usize, b: usize| self.world.hosts.net.works(DISKS[a % 3], DISKS[b % 3]);
-        let linked = |a, b| works(a, b) && works(b, a);
-        (0..3).find(|&n| linked(n, n + 1) && linked(n, n + 2) && !linked(n + 1, n + 2))
+        let net = &self.world.hosts.net;
+        let linked = |a, b| net.works(a, b) && net.works(b, a);
+        (0..3).find(|machine| {
+            let [own, a, b] = [0, 1, 2].map(|n| DISKS[(machine + n) % 3]);
+            let needs_it =
+                |guest| [own, a, b].map(|to| net.works(guest, to)) == [true, false, false];
+            GUESTS.into_iter().any(needs_it) || (linked(own, a) && linked(own, b) && !linked(a, b))
+        })
     }
 
     /// Asks first about the machine whose stop would hurt most, and then about any.
