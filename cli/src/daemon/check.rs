@@ -58,8 +58,8 @@ pub(super) fn run(context: &Context, args: &CheckArgs) -> Result<()> {
 }
 
 fn inspect(context: &Context, args: &CheckArgs, folder: &Path) -> Result<CheckView, DaemonError> {
-    let store = OfflineStore::open(folder)?;
-    let check = |reads_data| {
+    let mut store = OfflineStore::open(folder)?;
+    let check = |store: &OfflineStore, reads_data| {
         let mut bar = None;
         store.check(reads_data, |done, total| {
             let new = || match total {
@@ -70,11 +70,11 @@ fn inspect(context: &Context, args: &CheckArgs, folder: &Path) -> Result<CheckVi
         })
     };
     // A rebuild would free the blocks of unreadable rows, which may be the last copy of their data.
-    let bitmap_rebuilt = args.rebuild_bitmap && !check(false)?.index_is_damaged();
+    let bitmap_rebuilt = args.rebuild_bitmap && !check(&store, false)?.index_is_damaged();
     if bitmap_rebuilt {
         store.rebuild_bitmap()?;
     }
-    Ok(CheckView { report: check(args.data)?, data_read: args.data, bitmap_rebuilt })
+    Ok(CheckView { report: check(&store, args.data)?, data_read: args.data, bitmap_rebuilt })
 }
 
 /// The finding to act on first, with advice.

@@ -53,7 +53,7 @@ impl HeldDevice {
     }
 
     /// Waits for `work` while the server's clock runs fast.
-    async fn hurry<T>(&self, work: impl Future<Output = T>) -> T {
+    async fn fast_forward<T>(&self, work: impl Future<Output = T>) -> T {
         let mut work = Box::pin(wait::watched("the server", work));
         loop {
             tokio::select! {
@@ -499,7 +499,7 @@ async fn a_dead_tcp_clients_unread_write_runs_before_its_successors() {
             }
             taken(count - 1).await;
         };
-        device.hurry(fill).await;
+        device.fast_forward(fill).await;
         // One packet holds the last request that fits, and the write.
         let (near, mut far) = tokio::io::duplex(4096);
         let mut encoder = Client { stream: Box::new(near), form: dead.form };
@@ -520,7 +520,7 @@ async fn a_dead_tcp_clients_unread_write_runs_before_its_successors() {
             }
             successor.reply(0).await
         };
-        assert_eq!(device.hurry(replies).await, (3, 0, vec![]));
+        assert_eq!(device.fast_forward(replies).await, (3, 0, vec![]));
         assert_eq!(device.inner.read(8192, 512).await.unwrap().to_vec(), [3; 512]);
     }
 }
@@ -554,7 +554,7 @@ async fn a_client_that_takes_no_replies_does_not_keep_new_ones_out() {
     }
     frozen.reply(SIZE).await;
     let mut next = Client::connect(&running, "disk", Form::Simple).await;
-    assert_eq!(device.hurry(next.ask(READ, 0, 0, 512, &[])).await, (0, vec![7; 512]));
+    assert_eq!(device.fast_forward(next.ask(READ, 0, 0, 512, &[])).await, (0, vec![7; 512]));
 }
 
 #[tokio::test]
@@ -569,11 +569,11 @@ async fn no_reply_follows_one_that_was_cut_short() {
     }
     frozen.reply(len).await;
     let mut next = Client::connect(&running, "disk", Form::Simple).await;
-    device.hurry(next.ask(READ, 0, 0, 512, &[])).await;
+    device.fast_forward(next.ask(READ, 0, 0, 512, &[])).await;
     device.permits.add_permits(1);
     let mut rest = vec![];
     // The connection may end with a reset.
-    let _ = device.hurry(frozen.stream.read_to_end(&mut rest)).await;
+    let _ = device.fast_forward(frozen.stream.read_to_end(&mut rest)).await;
     assert!(!rest.windows(8).any(|bytes| bytes == cookie.to_be_bytes()));
 }
 
@@ -586,7 +586,7 @@ async fn a_write_that_waits_after_disc_does_not_keep_new_clients_out() {
     left.send(2, DISC, 0, (0, 0), &[]).await;
     drop(left);
     let mut next = Client::connect(&running, "disk", Form::Simple).await;
-    assert_eq!(device.hurry(next.ask(TRIM, 0, 0, 512, &[])).await.0, 0);
+    assert_eq!(device.fast_forward(next.ask(TRIM, 0, 0, 512, &[])).await.0, 0);
     device.permits.add_permits(1);
     assert_eq!(next.ask(READ, 0, 4096, 512, &[]).await, (0, vec![1; 512]));
 }
@@ -604,7 +604,7 @@ async fn reads_and_discards_pass_more_waiting_writes_than_a_connections_own_limi
             assert_eq!(client.ask(READ, 0, 0, 512, &[]).await, (0, vec![0; 512]));
             assert_eq!(client.ask(TRIM, 0, 0, 512, &[]).await.0, 0);
         };
-        device.hurry(io).await;
+        device.fast_forward(io).await;
     }
 }
 

@@ -1,6 +1,6 @@
 //! The chunkserver: chunk store and copyset replicas.
 //!
-//! [`store`] keeps chunk versions in sparse files with checksums and checkpoints; [`copyset`] is
+//! [`store`] keeps chunk versions in block files with checksums and checkpoints; [`copyset`] is
 //! the Raft state machine over it, with reads and Raft snapshots. Invariants are stated in those
 //! modules.
 

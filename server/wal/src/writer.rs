@@ -220,7 +220,8 @@ impl WalWriter {
                 self.housekeeping(shared)
             }
             () = until(self.retry_at) => {
-                self.retry_at = None; self.is_reuse_paused = false;
+                self.retry_at = None;
+                self.is_reuse_paused = false;
                 self.housekeeping(shared)
             }
             () = until(self.end_marker_at) => Ok(()),

@@ -1,6 +1,7 @@
 //! Why a chunkserver does not start or stops.
 
 use crate::store::error::{ChunkStoreError, with_causes};
+use ogee_disk::{DiskError, DiskErrorKind, StoreError, StoreErrorKind};
 use ogee_raft::WalError;
 use std::error::Error;
 use std::path::{Path, PathBuf};
@@ -59,20 +60,36 @@ impl DaemonErrorKind {
 }
 
 impl DaemonError {
-    /// Adds the next step if the cause is a damaged or missing file.
+    /// Adds the next step if the cause is a damaged or missing file, or a full disk.
     pub(super) fn with_advice(self) -> Self {
         use DaemonErrorReason::{Condemned, DamagedSuperblock, NoSuperblock};
-        let is_damage = std::iter::successors(Error::source(&self), |&e| e.source()).any(|e| {
+        let causes = || std::iter::successors(Error::source(&self), |&e| e.source());
+        let is_damage = causes().any(|e| {
             WalError::is_corruption(e)
                 || matches!(e.downcast_ref(), Some(ChunkStoreError::BlockFileLost { .. }))
                 || matches!(e.downcast_ref(), Some(&(Condemned | DamagedSuperblock | NoSuperblock)))
         });
-        if !is_damage {
-            return self;
+        let is_full = causes().any(|e| {
+            e.downcast_ref().map(StoreError::kind) == Some(StoreErrorKind::NoSpace)
+                || e.downcast_ref().map(DiskError::kind) == Some(DiskErrorKind::NoSpace)
+        });
+        let cause = with_causes(&*self.source);
+        if is_damage {
+            Self { source: Box::new(DamagedDisk(cause)), ..self }
+        } else if is_full {
+            Self { source: Box::new(FullDisk(cause)), ..self }
+        } else {
+            self
         }
-        Self { source: Box::new(DamagedDisk(with_causes(&*self.source))), ..self }
     }
 }
+
+#[derive(Debug, thiserror::Error)]
+#[error(
+    "the file system is full ({0}); grow it or remove files outside the data directory, and try \
+     again"
+)]
+struct FullDisk(String);
 
 /// What to do with a damaged disk. Its files may hold the last copy of some data, so this deletes
 /// nothing.
@@ -118,4 +135,20 @@ pub(super) enum DaemonErrorReason {
     DirectoryGone,
     #[error("the write-ahead log failed; see the log above for the cause")]
     LogPoisoned,
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_full_disk_is_not_taken_for_a_damaged_one() {
+        let advice = |kind| {
+            let cause = StoreError::new(kind, "open", "cause".into());
+            let error = DaemonErrorKind::DataDir.error("open metadata of", Path::new("d"), cause);
+            error.with_advice().source.to_string()
+        };
+        assert!(advice(StoreErrorKind::NoSpace).contains("remove files outside"));
+        assert!(advice(StoreErrorKind::Corrupt).contains("--new-disk"));
+    }
 }

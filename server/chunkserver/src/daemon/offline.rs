@@ -18,7 +18,7 @@ pub struct OfflineStore {
 }
 
 impl OfflineStore {
-    /// Opens a complete data directory of this format. The metadata store recovers as at a start.
+    /// Opens a complete data directory of this format for reading, which needs no free space.
     pub fn open(path: &Path) -> Result<Self> {
         let verb = "use data directory";
         let superblock = Superblock::peek(path).map_err(DaemonError::with_advice)?;
@@ -31,7 +31,8 @@ impl OfflineStore {
         })?;
         refuse_damaged(&dir, path).map_err(DaemonError::with_advice)?;
         require_stores(&dir).map_err(|e| failed(verb, &dir, e))?;
-        let meta = RocksStore::open(&dir.path("meta")).map_err(|e| failed(verb, &dir, e))?;
+        let meta =
+            RocksStore::open_read_only(&dir.path("meta")).map_err(|e| failed(verb, &dir, e))?;
         check::require_files(&meta, &dir).map_err(|e| failed(verb, &dir, e))?;
         Ok(Self { meta, dir })
     }
@@ -42,9 +43,12 @@ impl OfflineStore {
             .map_err(|e| failed("read the index of", &self.dir, e))
     }
 
-    /// See [`check::rebuild_bitmap`].
-    pub fn rebuild_bitmap(&self) -> Result<()> {
-        check::rebuild_bitmap(&self.meta).map_err(|e| failed("rebuild the bitmap of", &self.dir, e))
+    /// See [`check::rebuild_bitmap`]. The metadata store first recovers as at a start.
+    pub fn rebuild_bitmap(&mut self) -> Result<()> {
+        let verb = "rebuild the bitmap of";
+        let dir = &self.dir;
+        self.meta = RocksStore::open(&dir.path("meta")).map_err(|e| failed(verb, dir, e))?;
+        check::rebuild_bitmap(&self.meta).map_err(|e| failed(verb, dir, e))
     }
 }
 

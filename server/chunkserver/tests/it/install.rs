@@ -12,7 +12,7 @@ use ogee_common::id::ChunkIndex;
 use ogee_raft::api::{RaftSnapshot, SnapshotSource, StateMachineError};
 use proptest::prelude::*;
 use std::sync::Arc;
-use support::replica::{Replica, spawn_upkeep, tiny, varied};
+use support::replica::{Replica, spawn_maintenance, tiny, varied};
 use support::world::{Step, World};
 use support::{Rng, run};
 use tokio::sync::Mutex;
@@ -26,10 +26,10 @@ struct Sender {
     /// Entries applied between two answers, at most.
     entries_per_fetch: u64,
     /// The receiver, and the tasks that run beside its install.
-    upkeep: Mutex<Option<ReceiverUpkeep>>,
+    maintenance: Mutex<Option<ReceiverMaintenance>>,
 }
 
-struct ReceiverUpkeep {
+struct ReceiverMaintenance {
     store: Arc<CopysetStore>,
     tasks: Vec<JoinHandle<()>>,
 }
@@ -40,19 +40,20 @@ impl Sender {
             state: Mutex::new((replica, Rng::new(seed), u64::MAX)),
             log: Arc::clone(log),
             entries_per_fetch,
-            upkeep: Mutex::default(),
+            maintenance: Mutex::default(),
         }
     }
 
-    async fn install_beside_upkeep(
+    async fn install_beside_maintenance(
         &self,
         receiver: &mut Replica,
         snapshot: RaftSnapshot,
     ) -> Result<(), StateMachineError> {
-        *self.upkeep.lock().await = Some(ReceiverUpkeep { store: receiver.store(), tasks: vec![] });
+        *self.maintenance.lock().await =
+            Some(ReceiverMaintenance { store: receiver.store(), tasks: vec![] });
         let result = receiver.install(snapshot, self).await;
-        for task in self.upkeep.lock().await.take().expect("set above").tasks {
-            task.await.expect("upkeep");
+        for task in self.maintenance.lock().await.take().expect("set above").tasks {
+            task.await.expect("maintenance");
         }
         result
     }
@@ -80,13 +81,13 @@ impl SnapshotSource for Sender {
         let at = replica.next_index();
         let more = usize::try_from(rng.below(self.entries_per_fetch + 1)).expect("small");
         replica.catch_up(&self.log, (at + more).min(self.log.len())).await;
-        if let Some(receiver) = self.upkeep.lock().await.as_mut().filter(|_| rng.chance(4)) {
-            receiver.tasks.push(spawn_upkeep(Arc::clone(&receiver.store), rng));
+        if let Some(receiver) = self.maintenance.lock().await.as_mut().filter(|_| rng.chance(4)) {
+            receiver.tasks.push(spawn_maintenance(Arc::clone(&receiver.store), rng));
         }
-        let upkeep = rng.chance(8).then(|| spawn_upkeep(replica.store(), rng));
+        let maintenance = rng.chance(8).then(|| spawn_maintenance(replica.store(), rng));
         let answer = replica.store().serve_fetch(&request).await;
-        if let Some(upkeep) = upkeep {
-            upkeep.await.expect("upkeep");
+        if let Some(maintenance) = maintenance {
+            maintenance.await.expect("maintenance");
         }
         answer.map_err(|e| StateMachineError { verb: "serve", source: Box::new(e) })
     }
@@ -122,7 +123,7 @@ async fn bring_up(receiver: &mut Replica, sender: &Sender, world: &World, rng: &
         if position <= before {
             break;
         }
-        match sender.install_beside_upkeep(receiver, snapshot.clone()).await {
+        match sender.install_beside_maintenance(receiver, snapshot.clone()).await {
             Ok(()) => {
                 assert_eq!(receiver.next_index(), position);
                 assert_eq!(receiver.store().applied(), snapshot.applied);

@@ -6,7 +6,7 @@
 use crate::support;
 use ogee_proto::data::Command;
 use proptest::prelude::*;
-use support::replica::{Replica, spawn_upkeep, varied};
+use support::replica::{Replica, spawn_maintenance, varied};
 use support::world::World;
 use support::{Rng, run};
 
@@ -29,11 +29,11 @@ async fn history(seed: u64, events: u32, mut world: World) {
         if replica.has_begun() && rng.chance(4) {
             replica.finish_checkpoint(&world.log).await;
         }
-        let has_upkeep = !replica.has_begun() && rng.chance(5);
-        let upkeep = has_upkeep.then(|| spawn_upkeep(replica.store(), &mut rng));
+        let has_maintenance = !replica.has_begun() && rng.chance(5);
+        let maintenance = has_maintenance.then(|| spawn_maintenance(replica.store(), &mut rng));
         replica.catch_up(&world.log, world.log.len()).await;
-        if let Some(upkeep) = upkeep {
-            upkeep.await.expect("upkeep");
+        if let Some(maintenance) = maintenance {
+            maintenance.await.expect("maintenance");
         }
         match rng.below(18) {
             0 | 1 if !replica.has_begun() => replica.checkpoint().await,

@@ -10,6 +10,7 @@ use ogee_chunkserver::store::check::{CheckReport, check, rebuild_bitmap};
 use ogee_chunkserver::store::key::{TABLE_BITMAP, TABLE_ROW};
 use ogee_chunkserver::store::row::PageState;
 use ogee_common::checksum::{ZERO_PAGE_CRC, crc32c};
+use ogee_disk::DiskOp;
 use ogee_proto::data::Command;
 
 const FREE_BLOCK: PageState = PageState::Data { crc: ZERO_PAGE_CRC, block: 99 };
@@ -58,6 +59,19 @@ fn the_check_finds_leaked_doubly_used_and_unallocated_blocks() {
             assert_eq!(replica.check_offline(), left);
         });
     }
+}
+
+#[test]
+fn a_read_error_counts_only_the_pages_that_fail_by_themselves() {
+    run(async {
+        let mut replica = with_pages().await;
+        replica.checkpoint().await;
+        // The run of four pages fails, and then the first of them.
+        replica.fail(DiskOp::Read, libc::EIO, 2);
+        let meta = replica.meta();
+        let found = check(&*meta, Some(&replica.parts().dir), |_, _| {}).expect("check");
+        assert_eq!(found, CheckReport { bad_pages: 1, ..clean(4) });
+    });
 }
 
 #[test]

@@ -75,7 +75,8 @@ pub struct RocksStore {
     db: RwLock<Option<DB>>,
     /// [`MetaCounters::no_space_errors`] when `db` was last opened for writing.
     mended_errors: AtomicU64,
-    watermark: Watermark,
+    /// `None` if the store was opened for reading only.
+    watermark: Option<Watermark>,
     /// What the watermark holds.
     synced: Mutex<SyncPoint>,
     counters: MetaCounters,
@@ -91,20 +92,38 @@ impl RocksStore {
             None => begin_creation(path)?,
             // A crash interrupted the creation. The files may be torn, and hold nothing of ours.
             Some(CREATING) => DB::destroy(&options, path).map_err(|e| error("create", e))?,
-            Some(synced) => check_recovery(&options, path, synced.into())?,
+            Some(synced) => drop(check_recovery(&options, path, synced.into())?),
         }
         let db = DB::open(&options, path).map_err(|e| error("open", e))?;
         // Opening has flushed all recovered batches to a table file.
         let synced = Manifest::current(path)?.sync_point(db.latest_sequence_number())?;
-        Ok(Self {
-            watermark: Watermark::create(path, synced.into()).map_err(|e| disk_error("open", e))?,
+        let watermark =
+            Watermark::create(path, synced.into()).map_err(|e| disk_error("open", e))?;
+        Ok(Self::new(path, db, synced, Some(watermark)))
+    }
+
+    /// Opens a store that nobody writes to, with the content that [`RocksStore::open`] would
+    /// recover. It creates no file and needs no free space; at most it cuts off the torn end of a
+    /// manifest. All writes fail. Fails with `Corrupt`, also if there is no store, or with `Io`.
+    pub fn open_read_only(path: &Path) -> Result<Self> {
+        let synced = Watermark::read(path).map_err(|e| disk_error("open", e))?;
+        let Some(synced) = synced.filter(|synced| *synced != CREATING).map(SyncPoint::from) else {
+            let why = "the watermark is missing".into();
+            return Err(StoreError::new(StoreErrorKind::Corrupt, "open", why));
+        };
+        Ok(Self::new(path, check_recovery(&options(), path, synced)?, synced, None))
+    }
+
+    fn new(path: &Path, db: DB, synced: SyncPoint, watermark: Option<Watermark>) -> Self {
+        Self {
+            watermark,
             synced: Mutex::new(synced),
             path: path.to_owned(),
             db: RwLock::new(Some(db)),
             mended_errors: 0.into(),
             counters: MetaCounters::default(),
             faults: crate::simulated::faults(),
-        })
+        }
     }
 
     /// Consults the fault plan.
@@ -171,6 +190,9 @@ impl RocksStore {
 
     /// Makes all batches durable, and then the watermark. Callers that wait here share one flush.
     fn flush(&self, db: &DB) -> Result<()> {
+        let Some(watermark) = &self.watermark else {
+            return Err(StoreError::new(StoreErrorKind::Io, "sync", "it is read-only".into()));
+        };
         self.counters.syncs.fetch_add(1, Ordering::Relaxed);
         let needed = db.latest_sequence_number();
         let mut synced = self.synced.lock();
@@ -186,7 +208,7 @@ impl RocksStore {
         } else {
             manifest.sync_point(sequence)?
         };
-        let raised = self.watermark.raise(now.into()).and_then(|()| self.watermark.flush());
+        let raised = watermark.raise(now.into()).and_then(|()| watermark.flush());
         raised.map_err(|e| disk_error("sync", e))?;
         *synced = now;
         Ok(())
@@ -274,8 +296,8 @@ fn begin_creation(path: &Path) -> Result<()> {
 }
 
 /// Fails unless recovery reaches the watermark. It tries read-only, because a real recovery would
-/// delete what follows the damage.
-fn check_recovery(options: &Options, path: &Path, synced: SyncPoint) -> Result<()> {
+/// delete what follows the damage. Returns that trial.
+fn check_recovery(options: &Options, path: &Path, synced: SyncPoint) -> Result<DB> {
     let sequence = synced.sequence;
     let lost = |what: String| StoreError::new(StoreErrorKind::Corrupt, "open", what.into());
     let manifest = Manifest::current(path)?;
@@ -296,13 +318,14 @@ fn check_recovery(options: &Options, path: &Path, synced: SyncPoint) -> Result<(
         }
         other => other,
     };
-    let recovered = trial.map_err(|e| error("open", e))?.latest_sequence_number();
+    let trial = trial.map_err(|e| error("open", e))?;
+    let recovered = trial.latest_sequence_number();
     if recovered < sequence {
         return Err(lost(format!(
             "the log ends at change {recovered}, but {sequence} were synced"
         )));
     }
-    Ok(())
+    Ok(trial)
 }
 
 fn lost() -> StoreError {

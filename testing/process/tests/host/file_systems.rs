@@ -104,10 +104,14 @@ impl ThreeDisks {
         Ok(())
     }
 
-    /// Kills all chunkservers, and starts them again after `fault`.
+    /// Kills all chunkservers, and checks and starts them again after `fault`.
     async fn restart(&mut self, fault: fn(&LoopDisk) -> Result<()>) -> Result<()> {
         CHUNKSERVERS.into_iter().try_for_each(|daemon| self.cluster.kill(daemon))?;
         self.disks.iter().try_for_each(fault)?;
+        for disk in &self.disks {
+            let config = disk.root.with_file_name("chunkserver.toml");
+            replicas::check_offline(self.cluster.command(&[]), &config)?;
+        }
         self.cluster.revive()?;
         self.check().await
     }

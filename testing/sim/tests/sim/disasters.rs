@@ -238,9 +238,9 @@ impl DisasterScript<'_> {
     fn changed_pool(&mut self) -> Result<()> {
         for _ in 0..2 {
             let count = self.rng.random_range(1..=5);
-            let patience_ms = self.rng.random_range(2_000..15_000);
+            let timeout_ms = self.rng.random_range(2_000..15_000);
             self.say("replicas", &count);
-            self.ask(Task::SetReplicas { count }, patience_ms, true)?;
+            self.ask(Task::SetReplicas { count }, timeout_ms, true)?;
         }
         let plan = self.world.plan();
         self.faults.heal(&mut self.world.hosts, &plan)?;

@@ -92,7 +92,7 @@ pub fn varied(rng: &mut Rng) -> StoreTuning {
 }
 
 /// Starts what the daemon does beside the log: defragmentation, a checkpoint, or both at once.
-pub fn spawn_upkeep(store: Arc<CopysetStore>, rng: &mut Rng) -> tokio::task::JoinHandle<()> {
+pub fn spawn_maintenance(store: Arc<CopysetStore>, rng: &mut Rng) -> tokio::task::JoinHandle<()> {
     let (defragments, checkpoints) = rng.pick(&[(true, false), (false, true), (true, true)]);
     let versions = store.versions();
     let chunk = (defragments && !versions.is_empty()).then(|| rng.pick(&versions).at);
