@@ -86,8 +86,8 @@ impl DaemonError {
 
 #[derive(Debug, thiserror::Error)]
 #[error(
-    "the file system is full ({0}); grow it or remove files outside the data directory, and try \
-     again"
+    "the file system is full ({0}); grow it or move away files that do not belong to Ogee, and \
+     try again"
 )]
 struct FullDisk(String);
 
@@ -148,7 +148,7 @@ mod tests {
             let error = DaemonErrorKind::DataDir.error("open metadata of", Path::new("d"), cause);
             error.with_advice().source.to_string()
         };
-        assert!(advice(StoreErrorKind::NoSpace).contains("remove files outside"));
+        assert!(advice(StoreErrorKind::NoSpace).contains("do not belong to Ogee"));
         assert!(advice(StoreErrorKind::Corrupt).contains("--new-disk"));
     }
 }
