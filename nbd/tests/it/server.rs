@@ -35,6 +35,8 @@ struct HeldDevice {
     waiting: Arc<AtomicUsize>,
     /// The runtime of the server's thread that got the first client.
     runtime: Arc<OnceLock<tokio::runtime::Handle>>,
+    /// A step of the clock outlives a caller that is cancelled, and must not meet the next one.
+    clock: Arc<tokio::sync::Mutex<()>>,
 }
 
 impl HeldDevice {
@@ -44,6 +46,7 @@ impl HeldDevice {
             permits: Arc::new(Semaphore::new(0)),
             waiting: Arc::default(),
             runtime: Arc::default(),
+            clock: Arc::default(),
         }
     }
 
@@ -65,7 +68,9 @@ impl HeldDevice {
 
     /// Moves the clock of a server with one thread forward.
     async fn advance_server_clock(&self, time: Duration) {
+        let clock = Arc::clone(&self.clock);
         let advance = async move {
+            let _turn = clock.lock().await;
             tokio::time::pause();
             tokio::time::advance(time).await;
             tokio::time::resume();
