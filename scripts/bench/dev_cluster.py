@@ -21,6 +21,8 @@ REPLICAS = 3
 QUIET_BYTES, QUIET_BUSY_SECONDS = 512 * KIB, 0.1
 # How long a step may take beyond the time of the load.
 GIVE_UP_SECONDS = 900
+# Stopped replicas may be rebuilt without end. Their costs count for this long.
+UNHEALTHY_SECONDS = 40
 
 
 class BenchError(Exception):
@@ -141,6 +143,8 @@ class Cluster:
         while last.seconds - quiet_since.seconds < max(quiet_seconds, self.options.quiet_seconds):
             if last.seconds - began.seconds > GIVE_UP_SECONDS:
                 raise BenchError(f"the disk is still busy after {GIVE_UP_SECONDS} s")
+            if last.seconds - began.seconds > UNHEALTHY_SECONDS and not self.is_healthy():
+                return last
             time.sleep(1)
             run("sync", "--file-system", *self.data_dirs)
             now = self.disk.usage()
@@ -149,6 +153,12 @@ class Cluster:
             if moved >= QUIET_BYTES or step.busy_seconds >= QUIET_BUSY_SECONDS:
                 quiet_since = now
         return quiet_since
+
+    def is_healthy(self):
+        with contextlib.suppress(BenchError):
+            self.check_health()
+            return True
+        return False
 
     def restart(self):
         self.settle()
