@@ -56,6 +56,16 @@ PREFIX ?= /usr/local
 install: dist ## put it into $(PREFIX)/bin
 	install -D -m 755 "$(CARGO_TARGET_DIR)/dist/ogee" "$(DESTDIR)$(PREFIX)/bin/ogee"
 
+LIBOGEE := $(CARGO_TARGET_DIR)/release/libogee.so
+libogee: ## build the C library
+	cargo build --locked --release -p ogee-c
+
+install-libogee: libogee ## put it, ogee.h and ogee.pc below $(PREFIX)
+	client-sdk/c/install.sh "$(LIBOGEE)" "$(PREFIX)"
+
+wheel: ## build the Python package: $(CARGO_TARGET_DIR)/wheels/ogee-*.whl
+	python3 -m pip wheel --no-deps --wheel-dir "$(CARGO_TARGET_DIR)/wheels" ./client-sdk/python
+
 # DISTRO says which group QEMU runs in: docs/guide/libvirt.md.
 DISTRO ?= debian
 SYSTEM := $(DESTDIR)/usr/lib
@@ -72,8 +82,9 @@ install-units: ## put the systemd units, their user, the folder of sockets and t
 	$(OF_PREFIX) packaging/libvirt/ogee >"$(DESTDIR)/etc/libvirt/hooks/qemu.d/ogee"
 	chmod 755 "$(DESTDIR)/etc/libvirt/hooks/qemu.d/ogee"
 
-# OGEE_BINARY=path packages that binary, and nothing is compiled.
-deb: $(if $(OGEE_BINARY),,dist) ## make the Debian package: $(CARGO_TARGET_DIR)/deb/ogee_*.deb
+# OGEE_BINARY=path packages that binary and the libogee.so beside it, and nothing is compiled.
+deb: $(if $(OGEE_BINARY),,dist libogee) ## make the Debian package: $(CARGO_TARGET_DIR)/deb/ogee_*.deb
+	$(if $(OGEE_BINARY),,ln -f "$(LIBOGEE)" "$(CARGO_TARGET_DIR)/dist/")
 	scripts/deb.sh "$(or $(OGEE_BINARY),$(CARGO_TARGET_DIR)/dist/ogee)" "$(CARGO_TARGET_DIR)/deb"
 
 test-deb: deb ## install the package in three Debian containers and in a guest (root)
@@ -108,6 +119,7 @@ test-doc: rocksdb ## doctests, and rustdoc without warnings
 	RUSTDOCFLAGS="-D warnings" cargo doc $(ALL) --no-deps --lib --examples
 
 test-system: deps rocksdb ## the simulation, real processes, mounts, guests and scenarios (root)
+	cargo build $(QUICK) --lib --examples $(addprefix --test ,$(SYSTEM_TESTS))
 	$(AS_ROOT) cargo nextest run $(ALL) --cargo-profile quick $(addprefix --test ,$(SYSTEM_TESTS)) \
 		--profile system --run-ignored all --test-threads $$((3 * $$(nproc))) $(ONLY)
 
@@ -127,6 +139,9 @@ test-radosgw: deps rocksdb ## the tests of S3 against Ceph's radosgw
 test-s3-servers: deps rocksdb ## the same against MinIO, SeaweedFS, Garage and rclone
 	scripts/s3-servers.sh test "$(HOME)/.cache/ogee-s3-servers" \
 		cargo test $(ALL) --test it -- --include-ignored
+
+test-rest: quick ## generated requests against the REST API and its OpenAPI file
+	scripts/schemathesis.sh "$(QUICK_DIR)/ogee"
 
 test-postgres: deps quick ## PostgreSQL on a mounted volume through kills (root; install postgresql)
 	$(AS_ROOT) cargo test $(QUICK) --test postgres -- --include-ignored --nocapture

@@ -13,8 +13,8 @@ die() { echo "install-deps: $*" >&2; exit 1; }
 
 # Each entry is PACKAGE:COMMAND. The command shows, on any system, that the package is installed.
 # Libraries have none.
-# bindgen (for RocksDB) needs libclang, and tonic needs protoc.
-build=(gcc:gcc g++:g++ clang:clang libclang-dev: pkg-config:pkg-config protobuf-compiler:protoc
+# bindgen (for RocksDB) needs libclang.
+build=(gcc:gcc g++:g++ clang:clang libclang-dev: pkg-config:pkg-config
     binutils:ar util-linux:flock python3:python3)
 demo=(qemu-system-x86:qemu-system-x86_64 qemu-utils:qemu-img fdisk:sfdisk
     dosfstools:mkfs.vfat mtools:mcopy syslinux:syslinux syslinux-common: e2fsprogs:mke2fs
@@ -25,6 +25,8 @@ tests=(
     # NBD clients, and file systems on them.
     libnbd-bin:nbdinfo python3-libnbd:nbdsh nbd-client:nbd-client fio:fio xfsprogs:mkfs.xfs
     acl:setfacl attr:setfattr user-mode-linux:linux.uml kmod:modprobe
+    # Callers of libogee.
+    nbdkit:nbdkit nbdkit-plugin-dev: valgrind:valgrind
     # Full disks under chunkservers.
     btrfs-progs:mkfs.btrfs
     # Network namespaces, and clocks that jump.

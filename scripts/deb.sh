@@ -17,6 +17,8 @@ done
 [ -x "$binary" ] || die "$binary is not executable"
 [[ $("$binary" --version) != *test-hooks* ]] ||
 	die "$binary was built for tests; package a release build: make deb"
+library=$(dirname "$binary")/libogee.so
+[ -f "$library" ] || die "$library is missing; cargo build --release makes it beside ogee"
 
 version=$(sed -n 's/^version = "\(.*\)"/\1/p' Cargo.toml | head -n 1)
 architecture=$(dpkg --print-architecture)
@@ -31,7 +33,8 @@ share=$root/usr/share
 doc=$share/doc/ogee
 
 install -D -m 755 "$binary" "$root/usr/bin/ogee"
-strip --strip-unneeded "$root/usr/bin/ogee"
+DESTDIR=$root client-sdk/c/install.sh "$library" /usr
+strip --strip-unneeded "$root/usr/bin/ogee" "$root/usr/lib/libogee.so.0"
 env -u MAKEFLAGS -u MAKELEVEL make -s install-units DESTDIR="$root" PREFIX=/usr DISTRO=debian
 install -D -m 644 -t "$root/etc/ogee" packaging/etc/*
 install -D -m 644 -t "$doc/examples" packaging/examples/* packaging/apparmor/libvirt-qemu
@@ -53,6 +56,8 @@ install -D -m 644 "$work/manual/_ogee" "$share/zsh/vendor-completions/_ogee"
 install -D -m 644 "$work/manual/ogee.fish" "$share/fish/vendor_completions.d/ogee.fish"
 
 install -D -m 755 -t "$root/DEBIAN" packaging/debian/{postinst,prerm,postrm}
+echo "activate-noawait ldconfig" >"$root/DEBIAN/triggers"
+echo "libogee 0 ogee (>= $version)" >"$root/DEBIAN/shlibs"
 (cd "$root" && find etc -type f | sort | sed 's#^#/#') >"$root/DEBIAN/conffiles"
 # dpkg-shlibdeps wants the folder of a source package around it.
 mkdir "$work/debian"

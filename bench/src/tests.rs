@@ -204,7 +204,7 @@ async fn a_failed_write_that_took_effect_is_one_error_and_no_mismatch() {
         run(FaultyDevice::new(Fault::FailOne(3)), &["--rw", "randwrite", "--prefill", "--verify"])
             .await;
     assert_eq!(report.errors, 1, "{:?}", report.first_error);
-    assert!(report.first_error.is_some_and(|e| e.contains("TimedOut")));
+    assert!(report.first_error.is_some_and(|e| e.contains("timed out")));
 }
 
 #[test]

@@ -7,7 +7,7 @@ use crate::{
     manual, mds, nbd, scrub, setup, snapshot, task, tls, trash, verify, vhost, volume, why,
 };
 use clap::error::ErrorKind as ClapKind;
-use clap::{Parser, Subcommand};
+use clap::{CommandFactory, FromArgMatches, Parser, Subcommand};
 use ogee_bench::BenchArgs;
 use ogee_cli_support::fail;
 use std::ffi::OsString;
@@ -20,6 +20,7 @@ const VERSION: &str = if ogee_common::TEST_HOOKS {
 
 const AFTER_HELP: &str = "\
 Names: a volume is name or folder/name; a snapshot is volume@snapshot. Sizes: 4096, 512MiB, 64G (powers of two).
+Ids work in place of names: id:12, id:12@id:7.
 Durations: 90s, 1h30m, 1w; a timeout without a unit is in seconds.
 
 Exit codes:
@@ -75,7 +76,7 @@ pub(crate) enum Command {
     /// Why is this disk slow? Watch a volume's IO for a moment, and say where the time goes
     #[command(after_help = "Example:\n  ogee why vm1")]
     Why(why::WhyArgs),
-    /// Serve the web console, in the foreground
+    /// Serve the web console and the REST API, in the foreground
     #[command(after_help = console::EXAMPLES)]
     Console(console::ConsoleArgs),
     /// Chunkservers, copysets and pools of the cluster
@@ -116,7 +117,9 @@ pub(crate) enum Command {
     )]
     Clone(snapshot::CloneArgs),
     /// Roll a volume back to one of its snapshots; instant at any size
-    #[command(after_help = "Example:\n  ogee rollback vm1@before-upgrade")]
+    #[command(
+        after_help = "Examples:\n  ogee rollback vm1@before-upgrade\n  ogee rollback db/data@nightly --group"
+    )]
     Rollback(snapshot::RollbackArgs),
     /// Restore deleted volumes and snapshots, or a volume's content from before a rollback
     #[command(subcommand, after_help = trash::EXAMPLES)]
@@ -174,7 +177,8 @@ pub(crate) enum Parsed {
 /// Parses the arguments, starting with the program name. An error is an `ErrorKind::Usage` with
 /// one sentence that names the bad argument.
 pub(crate) fn parse(arguments: impl IntoIterator<Item: Into<OsString> + Clone>) -> Result<Parsed> {
-    let error = match Cli::try_parse_from(arguments) {
+    let matches = with_aliases(Cli::command()).try_get_matches_from(arguments);
+    let error = match matches.and_then(|matches| Cli::from_arg_matches(&matches)) {
         Ok(cli) => return Ok(Parsed::Run(Box::new(cli))),
         Err(error) => error,
     };
@@ -187,6 +191,16 @@ pub(crate) fn parse(arguments: impl IntoIterator<Item: Into<OsString> + Clone>) 
         }
         _ => Err(fail::usage(sentence(&error.render().to_string()))),
     }
+}
+
+/// Accepts the words of other tools wherever there is an `ls` or an `rm`.
+fn with_aliases(command: clap::Command) -> clap::Command {
+    let aliases: &[&str] = match command.get_name() {
+        "ls" => &["list"],
+        "rm" => &["delete", "remove"],
+        _ => &[],
+    };
+    command.aliases(aliases.iter().copied()).mut_subcommands(with_aliases)
 }
 
 /// Reduces clap's message to one line, without the `error:` prefix and the usage text.

@@ -8,23 +8,16 @@ mod outage;
 mod rebalance;
 mod upgrade;
 
-use crate::mds::{MdsNodeView, margin};
+use crate::mds::{brief, margin};
 use crate::output::{fields, joined, or_dash, table};
-use crate::space::SpaceView;
 use crate::{Context, Result};
 use clap::{Args, Subcommand};
 use ogee_cli_support::fail::ErrorContext;
-use ogee_client::{MdsCallError, MdsClient};
-use ogee_common::clock::now;
-use ogee_common::limits::HEARTBEAT_DOWN_AFTER;
 use ogee_common::size::{ByteLen, parse_bytes};
 use ogee_proto::mds as m;
+use ogee_reports::status::{ChunkserverView, StatusView};
 use serde::Serialize;
 use serde_json::json;
-use std::time::Duration;
-
-/// Poll interval while a new MDS leader waits for chunkserver heartbeats.
-const UNHEARD_PAUSE: Duration = Duration::from_millis(200);
 
 #[derive(Debug, Clone, Subcommand)]
 pub(crate) enum ClusterCommand {
@@ -157,188 +150,65 @@ pub(crate) struct UpgradeArgs {
     without_silent: bool,
 }
 
-#[derive(Debug, Clone, Serialize)]
-pub(crate) struct StatusView {
-    cluster: String,
-    mds: Vec<MdsNodeView>,
-    #[serde(flatten, with = "StatusCounts")]
-    counts: m::ClusterStatusReply,
-    /// `served`, `at-risk` or `stalled`.
-    health: String,
-    /// The reasons for `health`, worst first.
-    problems: Vec<ProblemView>,
-    /// Disk usage; `None` until it has been counted.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    space: Option<SpaceView>,
+/// The verdict with the worst problem, and then a line for each other one.
+fn headline(view: &StatusView) -> String {
+    let verdict = match &view.health[..] {
+        "served" if view.problems.is_empty() => "OK: all guests are served",
+        "served" => "OK: all guests are served; ",
+        "at-risk" => "AT RISK: ",
+        _ => "STALLED: ",
+    };
+    format!("{verdict}{}", joined(view.problems.iter().map(|p| &p.text), "\n  - "))
 }
 
-#[derive(Debug, Clone, Serialize)]
-struct ProblemView {
-    kind: String,
-    severity: String,
-    text: String,
-}
-
-/// The fields of the reply that JSON shows unchanged.
-#[derive(Serialize)]
-#[serde(remote = "m::ClusterStatusReply")]
-struct StatusCounts {
-    mds_may_fail: u32,
-    term: u64,
-    applied: u64,
-    volumes: u32,
-    copysets: u32,
-    copysets_with_leader: u32,
-    chunkservers: u32,
-    chunkservers_up: u32,
-    tasks: u32,
-    copysets_degraded: u32,
-    moves: u32,
-    moves_waiting: u32,
-    chunkservers_full: u32,
-    /// A chunkserver that has seen newer metadata than the MDS has; 0 if none.
-    outdated_by: u32,
-    /// Replicas on disks that the metadata does not know.
-    orphans: u32,
-    /// Copysets without a working majority. Their IO is stalled.
-    copysets_stopped: u32,
-    /// Copysets that stop if they lose one more replica.
-    copysets_at_risk: u32,
-    /// Replicas that do not catch up with their group.
-    replicas_stuck: u32,
-    /// Schedules whose last backup failed or never started.
-    schedules_failing: u32,
-    /// An upgrade is not finalised.
-    upgrading: bool,
-    /// Daemons that run an older version than the MDS leader.
-    daemons_older: u32,
-    capacity_bytes: u64,
-    free_bytes: u64,
-    /// What all volumes would take if they were full, replicas included.
-    provisioned_bytes: u64,
-}
-
-impl StatusView {
-    /// Queries the MDS. If its leader is new, waits until all have reported or are overdue.
-    pub(crate) async fn ask(mds: &MdsClient) -> Result<Self, MdsCallError> {
-        let mut status = mds.cluster_status().await?;
-        let asked = now();
-        while status.reports_awaited > 0 && asked.elapsed() < 2 * HEARTBEAT_DOWN_AFTER {
-            tokio::time::sleep(UNHEARD_PAUSE).await;
-            status = mds.cluster_status().await?;
-        }
-        let space = SpaceView::ask(mds, "").await;
-        let health = status.health.clone();
-        let view = |m::Problem { kind, severity, text, .. }| ProblemView { kind, severity, text };
-        let problems = status.problems.iter().cloned().map(view).collect();
-        let mds = status.mds.iter().cloned().map(MdsNodeView::from).collect();
-        Ok(Self {
-            cluster: hex::encode(&status.cluster),
-            mds,
-            counts: status,
-            health,
-            problems,
-            space,
-        })
-    }
-
-    /// The verdict with the worst problem, and then a line for each other one.
-    fn headline(&self) -> String {
-        let verdict = match &self.health[..] {
-            "served" if self.problems.is_empty() => "OK: all guests are served",
-            "served" => "OK: all guests are served; ",
-            "at-risk" => "AT RISK: ",
-            _ => "STALLED: ",
-        };
-        format!("{verdict}{}", joined(self.problems.iter().map(|p| &p.text), "\n  - "))
-    }
-
-    fn up(&self) -> String {
-        let up = format!("{} of {} up", self.counts.chunkservers_up, self.counts.chunkservers);
-        let problem = "FULL: no new data on their copysets (ogee cluster chunkservers)";
-        match self.counts.chunkservers_full {
-            0 => up,
-            n => format!("{up}, {n} {problem}"),
-        }
-    }
-
-    fn mds(&self) -> String {
-        let nodes = joined(self.mds.iter().map(MdsNodeView::brief), ", ");
-        let tells = self.mds.len() > 1 && self.mds.iter().all(|n| !n.role.is_empty());
-        if tells { format!("{nodes}; {}", margin(self.counts.mds_may_fail)) } else { nodes }
-    }
-
-    fn capacity(&self) -> String {
-        let m::ClusterStatusReply { capacity_bytes, free_bytes, provisioned_bytes, .. } =
-            self.counts;
-        let used = ByteLen(capacity_bytes.saturating_sub(free_bytes));
-        let [all, free, provisioned] = [capacity_bytes, free_bytes, provisioned_bytes].map(ByteLen);
-        format!("{used} of {all} used, {free} free; {provisioned} provisioned to volumes")
-    }
-
-    fn degraded(&self) -> String {
-        let s = &self.counts;
-        if s.copysets_degraded == 0 && s.moves + s.moves_waiting == 0 {
-            return "none".to_owned();
-        }
-        format!(
-            "{} of {} copysets; {} moves running, {} waiting (ogee cluster moves)",
-            s.copysets_degraded, s.copysets, s.moves, s.moves_waiting
-        )
-    }
-
-    pub(crate) fn text(&self) -> String {
-        let led = self.counts.copysets_with_leader;
-        let copysets = self.counts.copysets;
-        let lines = [
-            ("cluster", self.cluster.clone()),
-            ("mds", self.mds()),
-            ("chunkservers", self.up()),
-            ("copysets", format!("{led} of {copysets} with a leader")),
-            ("degraded", self.degraded()),
-            ("volumes", self.counts.volumes.to_string()),
-            ("capacity", self.capacity()),
-            ("space", SpaceView::describe(self.space.as_ref())),
-            ("tasks", self.counts.tasks.to_string()),
-        ];
-        format!("{}\n{}", self.headline(), fields(&lines))
+fn up(view: &StatusView) -> String {
+    let up = format!("{} of {} up", view.counts.chunkservers_up, view.counts.chunkservers);
+    let problem = "FULL: no new data on their copysets (ogee cluster chunkservers)";
+    match view.counts.chunkservers_full {
+        0 => up,
+        n => format!("{up}, {n} {problem}"),
     }
 }
 
-#[derive(Debug, Serialize)]
-struct ChunkserverView {
-    #[serde(flatten, with = "ChunkserverFields")]
-    server: m::Chunkserver,
-    /// What clients sent it in the last few seconds.
-    read_iops: u64,
-    write_iops: u64,
-    read_bytes_per_second: u64,
-    write_bytes_per_second: u64,
-    flush_micros: u64,
+fn mds(view: &StatusView) -> String {
+    let nodes = joined(view.mds.iter().map(brief), ", ");
+    let tells = view.mds.len() > 1 && view.mds.iter().all(|n| !n.role.is_empty());
+    if tells { format!("{nodes}; {}", margin(view.counts.mds_may_fail)) } else { nodes }
 }
 
-/// The fields of a chunkserver that JSON shows unchanged.
-#[derive(Serialize)]
-#[serde(remote = "m::Chunkserver")]
-struct ChunkserverFields {
-    id: u32,
-    addr: String,
-    state: String,
-    pool: String,
-    zone: String,
-    host: String,
-    capacity_bytes: u64,
-    free_bytes: u64,
-    copysets: u32,
-    leaders: u32,
-    silent_ms: u64,
-    disk_error: String,
-    /// `silent` or `asked` if the chunkserver is out, otherwise empty.
-    out: String,
-    /// The disk accepts no new data.
-    full: bool,
-    /// How it is slower than its peers; empty if it is not.
-    slow: String,
+fn capacity(view: &StatusView) -> String {
+    let m::ClusterStatusReply { capacity_bytes, free_bytes, provisioned_bytes, .. } = view.counts;
+    let used = ByteLen(capacity_bytes.saturating_sub(free_bytes));
+    let [all, free, provisioned] = [capacity_bytes, free_bytes, provisioned_bytes].map(ByteLen);
+    format!("{used} of {all} used, {free} free; {provisioned} provisioned to volumes")
+}
+
+fn degraded(view: &StatusView) -> String {
+    let s = &view.counts;
+    if s.copysets_degraded == 0 && s.moves + s.moves_waiting == 0 {
+        return "none".to_owned();
+    }
+    format!(
+        "{} of {} copysets; {} moves running, {} waiting (ogee cluster moves)",
+        s.copysets_degraded, s.copysets, s.moves, s.moves_waiting
+    )
+}
+
+pub(crate) fn text(view: &StatusView) -> String {
+    let led = view.counts.copysets_with_leader;
+    let copysets = view.counts.copysets;
+    let lines = [
+        ("cluster", view.cluster.clone()),
+        ("mds", mds(view)),
+        ("chunkservers", up(view)),
+        ("copysets", format!("{led} of {copysets} with a leader")),
+        ("degraded", degraded(view)),
+        ("volumes", view.counts.volumes.to_string()),
+        ("capacity", capacity(view)),
+        ("space", crate::space::describe(view.space.as_ref())),
+        ("tasks", view.counts.tasks.to_string()),
+    ];
+    format!("{}\n{}", headline(view), fields(&lines))
 }
 
 /// The state, followed by `full` and `out` where they apply.
@@ -347,20 +217,6 @@ fn standing(c: &m::Chunkserver) -> String {
     let out = if c.out.is_empty() { String::new() } else { format!(", out ({})", c.out) };
     let slow = if c.slow.is_empty() { "" } else { ", slow" };
     format!("{}{full}{slow}{out}", c.state)
-}
-
-impl From<m::Chunkserver> for ChunkserverView {
-    fn from(server: m::Chunkserver) -> Self {
-        let load = server.load.unwrap_or_default();
-        Self {
-            server,
-            read_iops: load.per_second(load.reads),
-            write_iops: load.per_second(load.writes),
-            read_bytes_per_second: load.per_second(load.read_bytes),
-            write_bytes_per_second: load.per_second(load.write_bytes),
-            flush_micros: load.flush_micros / load.flushes.max(1),
-        }
-    }
 }
 
 #[derive(Debug, Serialize)]
@@ -426,7 +282,7 @@ pub(crate) async fn run(context: &Context, command: ClusterCommand) -> Result<()
 
 pub(crate) async fn status(context: &Context, args: StatusArgs) -> Result<()> {
     let view = StatusView::ask(&*context.mds()?).await.context("cluster status")?;
-    context.out.result(&view, StatusView::text)?;
+    context.out.result(&view, text)?;
     if args.exit_code && view.health != "served" {
         std::process::exit(if view.health == "at-risk" { 8 } else { 9 });
     }

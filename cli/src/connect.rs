@@ -1,21 +1,18 @@
 //! Selects the cluster for a command and connects to it.
 //!
-//! The addresses come, in this order, from `--mds`, `--dir` (a dev cluster), `OGEE_MDS`,
-//! `OGEE_DIR`, `./ogee-dev` if that is a dev cluster, and the host's configuration ([`HostConf`]).
-//! The host's configuration is used entirely or not at all, so that one cluster's certificates are
-//! never presented to another. The MDS is not contacted before the command's first call.
+//! [`Discovery`] finds it. The MDS is not contacted before the command's first call.
 
 use crate::Result;
 use crate::open::{close_volume, open_volume};
 use crate::output::{Output, Progress};
 use clap::Args;
-use ogee_cli_support::fail::{self, ErrorContext, OrError};
+use ogee_cli_support::fail::{ErrorContext, OrError};
+use ogee_client::discovery::{Discovery, DiscoveryError, host_name};
 use ogee_client::{
     BackupOpener, Cluster, ClusterConfig, LimitsPolicy, MdsClient, OpenMode, Volume, Workload,
 };
 use ogee_common::name::VolumeRef;
-use ogee_proto::net::{Network, TlsConfig};
-use ogee_setup::host_conf::{self, HostConf};
+use ogee_sdk::Client;
 use ogee_snapclone::Repositories;
 use ogee_snapclone::service::SnapcloneConfig;
 use std::ffi::OsString;
@@ -23,8 +20,6 @@ use std::num::NonZeroU64;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
-
-const DEFAULT_DIR: &str = "./ogee-dev";
 
 /// Options that every command takes.
 #[derive(Debug, Clone, Default, Args)]
@@ -79,8 +74,30 @@ const COMMAND_IO_TIMEOUT: Duration = Duration::from_secs(60);
 impl Context {
     /// The folder of the dev cluster: `--dir`, `OGEE_DIR` or the default.
     pub(crate) fn dev_dir(&self) -> PathBuf {
-        let named = self.global.dir.clone().or_else(|| path_variable("OGEE_DIR"));
-        named.unwrap_or_else(|| PathBuf::from(DEFAULT_DIR))
+        self.discovery().dev_dir()
+    }
+
+    fn discovery(&self) -> Discovery {
+        let GlobalArgs { mds, dir, tls_dir, tls_loopback, .. } = self.global.clone();
+        Discovery { mds, dev_dir: dir, tls_dir, tls_loopback }
+    }
+
+    /// The SDK, for commands that manage volumes and snapshots.
+    pub(crate) fn client(&self) -> Result<Client> {
+        self.cluster().map(Client::from_engine)
+    }
+
+    /// Replaces ids by the present names, for commands that write a name into a file or a backup.
+    pub(crate) async fn by_name(&self, what: VolumeRef) -> Result<VolumeRef> {
+        let text = what.to_string();
+        let name = if !text.contains(':') {
+            text
+        } else if what.snapshot.is_some() {
+            self.client()?.snapshot(text).await.map(|s| format!("{}@{}", s.volume, s.name))?
+        } else {
+            self.client()?.volume(text).await?.path
+        };
+        VolumeRef::parse(&name).or_failure(name)
     }
 
     /// Connects to the cluster. Fails with a usage error if no address is known.
@@ -116,8 +133,8 @@ impl Context {
 
     fn config(&self) -> Result<ClusterConfig> {
         let description = format!("{} ogee {}", host_name(), std::process::id());
-        let mds = self.mds_addrs()?;
-        let network = self.network()?;
+        let mds = self.discovery().mds_addrs()?;
+        let network = self.discovery().network()?;
         let backups = self.repositories()?.map(|all| -> Arc<dyn BackupOpener> { Arc::new(all) });
         let io_timeout = Some(COMMAND_IO_TIMEOUT);
         Ok(ClusterConfig {
@@ -136,7 +153,7 @@ impl Context {
         let named = path_variable("OGEE_REPO_CONFIG").filter(|path| !path.as_os_str().is_empty());
         let mut path = self.global.repo_config.clone().or(named);
         if path.is_none() {
-            path = self.host_conf()?.get("OGEE_REPO_CONFIG").map(PathBuf::from);
+            path = self.discovery().host_setting("OGEE_REPO_CONFIG")?.map(PathBuf::from);
         }
         let Some(path) = path else { return Ok(None) };
         let all = SnapcloneConfig::load_repositories(&path);
@@ -149,80 +166,21 @@ impl Context {
         self.cluster().map(Mds)
     }
 
-    /// Like [`Context::mds`], but connects now, so that later timings exclude connection setup.
-    pub(crate) async fn connected_mds(&self) -> Result<Mds> {
-        let mds = self.mds()?;
-        mds.cluster_status().await.context("connect")?;
-        Ok(mds)
+    /// Like [`Context::client`], but connects now, so that later timings exclude connection setup.
+    pub(crate) async fn connected_client(&self) -> Result<Client> {
+        let cluster = self.cluster()?;
+        cluster.mds().cluster_status().await.context("connect")?;
+        Ok(Client::from_engine(cluster))
     }
 
     /// The folder of the dev cluster that the command talks to; `None` if it is another cluster.
     pub(crate) fn dev_cluster(&self) -> Option<PathBuf> {
-        if self.global.dir.is_some() {
-            return self.global.dir.clone();
-        }
-        let elsewhere = !self.global.mds.is_empty() || mds_variable().is_some();
-        Some(self.dev_dir()).filter(|dir| !elsewhere && ogee_dev::is_dev_dir(dir))
+        self.discovery().dev_cluster()
     }
 
     /// Whether a cluster is configured for [`Context::cluster`].
     pub(crate) fn names_cluster(&self) -> bool {
-        self.names_other_cluster()
-            || self.host_conf().is_ok_and(|conf| conf.get("OGEE_MDS").is_some())
-    }
-
-    /// The host's configuration, or an empty one if another source selects the cluster.
-    fn host_conf(&self) -> Result<HostConf> {
-        if self.names_other_cluster() { Ok(HostConf::default()) } else { HostConf::load() }
-    }
-
-    fn names_other_cluster(&self) -> bool {
-        !self.global.mds.is_empty() || mds_variable().is_some() || self.names_dev_cluster()
-    }
-
-    fn names_dev_cluster(&self) -> bool {
-        let is_named = self.global.dir.is_some() || path_variable("OGEE_DIR").is_some();
-        is_named || ogee_dev::is_dev_dir(&self.dev_dir())
-    }
-
-    /// Takes the TLS settings from the options, the dev cluster or the host's configuration.
-    fn network(&self) -> Result<Network> {
-        let dir = self.global.tls_dir.clone().or_else(|| path_variable("OGEE_TLS_DIR"));
-        let config = match (dir, self.dev_cluster()) {
-            (Some(dir), _) => {
-                let loopback = self.global.tls_loopback
-                    || std::env::var_os("OGEE_TLS_LOOPBACK").is_some_and(|v| v == "1");
-                Some(TlsConfig { dir, loopback })
-            }
-            (None, Some(dev)) => ogee_dev::client_tls(&dev)?,
-            (None, None) => {
-                let conf = self.host_conf()?;
-                let loopback = conf.get("OGEE_TLS_LOOPBACK") == Some("1");
-                conf.get("OGEE_TLS_DIR").map(|dir| TlsConfig { dir: dir.into(), loopback })
-            }
-        };
-        Network::new(config.as_ref()).or_usage("set up TLS")
-    }
-
-    fn mds_addrs(&self) -> Result<Vec<String>> {
-        if !self.global.mds.is_empty() {
-            return checked(&self.global.mds, "--mds");
-        }
-        if let Some(dir) = &self.global.dir {
-            return ogee_dev::mds_addrs(dir);
-        }
-        let split = |list: &str| list.split(',').map(str::to_owned).collect::<Vec<_>>();
-        if let Some(list) = mds_variable() {
-            return checked(&split(&list), "OGEE_MDS");
-        }
-        if self.names_dev_cluster() {
-            return ogee_dev::mds_addrs(&self.dev_dir());
-        }
-        if let Some(list) = self.host_conf()?.get("OGEE_MDS") {
-            return checked(&split(list), host_conf::PATH);
-        }
-        let text = "no cluster specified: use --mds HOST:PORT or set OGEE_MDS; for a local one: ogee dev up";
-        Err(fail::usage(text))
+        !matches!(self.discovery().mds_addrs(), Err(DiscoveryError::Unspecified))
     }
 }
 
@@ -247,10 +205,6 @@ fn path_variable(name: &str) -> Option<PathBuf> {
     std::env::var_os(name).map(PathBuf::from)
 }
 
-fn mds_variable() -> Option<String> {
-    std::env::var("OGEE_MDS").ok().filter(|list| !list.trim().is_empty())
-}
-
 fn connect(config: ClusterConfig) -> Result<Cluster> {
     Cluster::connect_lazy(config).context("connect")
 }
@@ -267,44 +221,9 @@ impl std::ops::Deref for Mds {
     }
 }
 
-/// Checks that every address has the form `host:port`. A typo would otherwise look like a dead
-/// cluster.
-fn checked(list: &[String], origin: &str) -> Result<Vec<String>> {
-    let list: Vec<String> = list.iter().map(|a| a.trim().to_owned()).collect();
-    let is_addr = |a: &str| {
-        a.rsplit_once(':').is_some_and(|(h, p)| !h.is_empty() && p.parse::<u16>().is_ok())
-    };
-    match list.iter().find(|a| !is_addr(a)) {
-        None => Ok(list),
-        Some(bad) => {
-            let text = format!("{origin}: invalid address {bad:?}; expected host:port[,host:port]");
-            Err(fail::usage(text))
-        }
-    }
-}
-
-/// The host name, for display only.
-pub(crate) fn host_name() -> String {
-    let name = std::fs::read_to_string("/proc/sys/kernel/hostname").unwrap_or_default();
-    let name = name.trim();
-    if name.is_empty() { "unknown-host".to_owned() } else { name.to_owned() }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::error::ErrorKind;
-
-    #[test]
-    fn addresses_are_checked() {
-        let list = |texts: &[&str]| {
-            checked(&texts.iter().map(|t| (*t).to_owned()).collect::<Vec<_>>(), "--mds")
-        };
-        assert_eq!(list(&["a:1", " [::1]:70 "]).expect("good"), vec!["a:1", "[::1]:70"]);
-        for bad in ["", "a", "a:", ":1", "a:99999"] {
-            assert_eq!(list(&["a:1", bad]).expect_err(bad).kind(), ErrorKind::Usage);
-        }
-    }
 
     #[test]
     fn the_cluster_is_handed_on() {

@@ -1,13 +1,13 @@
 //! `ogee console`: serves [`ogee_console`] until it is told to stop.
 
 use crate::Result;
-use crate::connect::{Context, GlobalArgs, cluster_arguments};
+use crate::connect::Context;
 use crate::signals::StopSignals;
 use clap::Args;
 use ogee_cli_support::fail::{self, OrError};
 use ogee_common::rng;
 use ogee_proto::net::Address;
-use ogee_snapclone::service::{HttpListener, ListenAddr, Tokens};
+use ogee_snapclone::service::{HttpListener, ListenAddr, Tokens, rest_api};
 use std::path::PathBuf;
 use tokio::sync::watch;
 
@@ -31,7 +31,8 @@ pub(crate) struct ConsoleArgs {
 
 pub(crate) async fn run(context: &Context, args: ConsoleArgs) -> Result<()> {
     // A cluster must be named, but it need not answer: that is when people want to look.
-    drop(context.mds()?);
+    let cluster = context.cluster()?;
+    let repositories = context.repositories()?;
     let listen = ListenAddr::Tcp(args.listen);
     let scheme = if args.https_dir.is_some() { "https" } else { "http" };
     let mut url = format!("{scheme}://{listen}/");
@@ -57,8 +58,7 @@ pub(crate) async fn run(context: &Context, args: ConsoleArgs) -> Result<()> {
     }
     context.out.result(&serde_json::json!({"url": url}), |_| format!("open {url}"))?;
     let (stop, stopped) = watch::channel(false);
-    let global = GlobalArgs { repo_config: None, ..context.global.clone() };
-    let router = ogee_console::router(tokens, cluster_arguments(&global));
+    let router = ogee_console::router(rest_api(cluster, repositories.as_ref(), tokens));
     tokio::join!(listener.serve(router, stopped), async {
         signals.wait().await;
         stop.send_replace(true);

@@ -1,6 +1,5 @@
 //! `ogee dev`: runs a whole cluster on this machine with one command, for experiments and tests.
 
-use crate::cluster::StatusView;
 use crate::output::{counted, elapsed_ms, joined, or_dash, table};
 use crate::{Context, Result};
 use clap::{Args, Subcommand};
@@ -8,6 +7,7 @@ use ogee_cli_support::duration;
 use ogee_cli_support::fail::{ErrorContext, OrError};
 use ogee_common::clock;
 use ogee_dev::{DaemonSpec, DevCluster, Member, StopOutcome, StoppedDaemon, UpRequest};
+use ogee_reports::status::StatusView;
 use serde::Serialize;
 use std::path::Path;
 use std::time::Duration;
@@ -206,7 +206,7 @@ async fn status(context: &Context) -> Result<()> {
     let silent =
         format!("the MDS does not answer; restart the stopped daemons: ogee dev up --dir {dir}");
     context.out.result(&DevStatusView { mds, daemons, dir, cluster }, |s| {
-        let cluster = s.cluster.as_ref().map_or(silent, StatusView::text);
+        let cluster = s.cluster.as_ref().map_or(silent, crate::cluster::text);
         format!("{}\n{cluster}", listing(&s.daemons))
     })
 }

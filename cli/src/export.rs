@@ -5,7 +5,7 @@ use crate::output::{Progress, bytes_per_second, elapsed_seconds};
 use crate::signals::StopSignals;
 use crate::{Result, names};
 use clap::Args;
-use ogee_cli_support::fail::ErrorContext;
+use ogee_cli_support::fail::{self, ErrorContext};
 use ogee_client::BlockDevice;
 use ogee_common::clock;
 use ogee_common::name::VolumeRef;
@@ -34,18 +34,38 @@ pub(crate) struct ExportArgs {
     /// A new file, which appears when it is complete; a block device; or - for standard output
     #[arg(value_name = "TARGET")]
     target: PathBuf,
-    /// Format of the image; by default raw, with --since rbd-diff
+    /// Format of the image; by default as the file's name says, else raw; with --since rbd-diff
     #[arg(long, value_enum)]
     format: Option<ExportFormat>,
     /// Compress the image: qcow2 and vmdk
     #[arg(long)]
     compress: bool,
     /// Write only what changed since this snapshot, for `ogee import-diff` and `rbd import-diff`
-    #[arg(long, value_name = "SNAPSHOT", value_parser = names::plain)]
+    #[arg(long, value_name = "SNAPSHOT", value_parser = names::name_or_id)]
     since: Option<String>,
     /// Replace the file if it exists; overwrite the block device
     #[arg(long)]
     force: bool,
+}
+
+impl ExportArgs {
+    fn format(&self) -> Result<ExportFormat> {
+        if let Some(format) = self.format.or(self.since.as_ref().map(|_| ExportFormat::RbdDiff)) {
+            return Ok(format);
+        }
+        let ending = self.target.extension().unwrap_or_default().to_string_lossy().to_lowercase();
+        match &ending[..] {
+            "qcow2" => Ok(ExportFormat::Qcow2),
+            "vmdk" => Ok(ExportFormat::Vmdk),
+            "vhdx" => Ok(ExportFormat::Vhdx),
+            "vhd" | "vdi" | "qcow" | "qed" | "ova" | "gz" | "xz" | "bz2" | "zst" => {
+                Err(fail::usage(format!(
+                    "ogee does not write .{ending}; name it .raw, .qcow2, .vmdk or .vhdx"
+                )))
+            }
+            _ => Ok(ExportFormat::Raw),
+        }
+    }
 }
 
 #[derive(Debug, Serialize)]
@@ -66,13 +86,18 @@ pub(crate) async fn run(context: &Context, args: ExportArgs) -> Result<()> {
 }
 
 async fn export(context: &Context, args: ExportArgs) -> Result<()> {
-    let usual = if args.since.is_some() { ExportFormat::RbdDiff } else { ExportFormat::Raw };
+    let format = args.format()?;
+    let base = VolumeRef { path: args.source.path.clone(), snapshot: args.since };
+    let since = match base.snapshot {
+        Some(_) => context.by_name(base).await?.snapshot,
+        None => None,
+    };
     let args = ExportRequest {
-        source: args.source,
+        source: context.by_name(args.source).await?,
         target: args.target,
-        format: args.format.unwrap_or(usual),
+        format,
         compress: args.compress,
-        since: args.since,
+        since,
         replace: if args.force { Replace::Yes } else { Replace::No },
     };
     args.check().await?;

@@ -104,8 +104,8 @@ pub(crate) async fn run(context: &Context, command: ImageCommand) -> Result<()> 
 
 async fn import(context: &Context, args: ImportArgs) -> Result<()> {
     let (image, progress) = open_image(context, &args).await?;
-    let size_bytes = target_size(image.size_bytes(), args.size)?;
     let sector_bytes = sector_bytes(&image, args.sector_size)?;
+    let size_bytes = target_size(image.size_bytes(), args.size, sector_bytes)?;
     let mut signals = StopSignals::listen()?;
     let cluster = context.copying_cluster()?;
     refuse_taken(&cluster, &args.volume).await?;
@@ -126,8 +126,9 @@ async fn import(context: &Context, args: ImportArgs) -> Result<()> {
     let start = clock::now();
     let format = image.format_name();
     let copy = async |volume: &Volume| {
-        let grow =
-            async |bytes| grow_volume(&cluster, volume, target_size(bytes, args.size)?).await;
+        let grow = async |bytes| {
+            grow_volume(&cluster, volume, target_size(bytes, args.size, sector_bytes)?).await
+        };
         image.upload(volume, &progress, grow).await
     };
     let filled = unless_stopped(&mut signals, fill_with(&cluster, &temporary, copy)).await;
@@ -138,7 +139,7 @@ async fn import(context: &Context, args: ImportArgs) -> Result<()> {
     let report = ImportView {
         volume: args.volume.to_string(),
         format,
-        size_bytes: size_bytes.max(target_size(copied.image_bytes, args.size)?),
+        size_bytes: size_bytes.max(target_size(copied.image_bytes, args.size, sector_bytes)?),
         image_bytes: copied.image_bytes,
         read_bytes: copied.read_bytes,
         written_bytes: copied.written_bytes,

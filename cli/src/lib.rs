@@ -45,6 +45,7 @@ mod events;
 mod export;
 mod image;
 mod import_diff;
+mod labels;
 mod libvirt;
 mod manual;
 mod mds;

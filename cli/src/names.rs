@@ -27,6 +27,11 @@ pub(crate) fn plain(text: &str) -> Result<String, NameError> {
     Ok(text.to_owned())
 }
 
+/// Parses the part after the `@` of an existing snapshot.
+pub(crate) fn name_or_id(text: &str) -> Result<String, NameError> {
+    if ogee_common::name::parse_id(text).is_some() { Ok(text.to_owned()) } else { plain(text) }
+}
+
 /// Parses a folder path. An empty string or `/` means the root.
 pub(crate) fn folder(text: &str) -> Result<String, NameError> {
     let trimmed = text.trim_matches('/');
@@ -35,4 +40,10 @@ pub(crate) fn folder(text: &str) -> Result<String, NameError> {
     } else {
         VolumePath::parse(trimmed).map(|p| p.to_string())
     }
+}
+
+/// Parses `key=value`. The MDS checks both parts.
+pub(crate) fn label(text: &str) -> Result<(String, String), &'static str> {
+    let (key, value) = text.split_once('=').ok_or("write a label as key=value")?;
+    Ok((key.to_owned(), value.to_owned()))
 }

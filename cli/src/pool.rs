@@ -3,12 +3,13 @@
 use crate::output::{Output, counted, table};
 use crate::{Context, Result, names};
 use clap::Subcommand;
-use ogee_cli_support::fail::ErrorContext;
+use ogee_cli_support::fail::{self, ErrorContext};
 use ogee_client::MdsClient;
 use ogee_common::clock::now;
 use ogee_common::limits::REPLICAS_DEFAULT;
+use ogee_common::size::ByteLen;
 use ogee_proto::mds as m;
-use serde::Serialize;
+use ogee_sdk::PoolInfo;
 use serde_json::json;
 use std::time::Duration;
 
@@ -57,52 +58,18 @@ pub(crate) enum PoolCommand {
     },
 }
 
-#[derive(Debug, Serialize)]
-struct PoolView {
-    id: u32,
-    name: String,
-    replicas: u32,
-    /// Zones that may fail without stopping guests, once no copyset is changing.
-    failures_survived: u32,
-    copysets: u32,
-    /// 0: the number grows with the disks.
-    copysets_wanted: u32,
-    /// Copysets that still have fewer or more than `replicas`.
-    copysets_changing: u32,
-    chunkservers: u32,
-    zones: u32,
-}
-
-impl From<m::Pool> for PoolView {
-    fn from(p: m::Pool) -> Self {
-        Self {
-            id: p.id,
-            name: p.name,
-            replicas: p.replicas,
-            failures_survived: p.replicas.saturating_sub(1) / 2,
-            copysets: p.copysets,
-            copysets_wanted: p.copysets_wanted,
-            copysets_changing: p.copysets_changing,
-            chunkservers: p.chunkservers,
-            zones: p.zones,
-        }
-    }
-}
-
-impl PoolView {
-    /// What is still to do, or else whether the pool is fragile.
-    fn note(&self) -> String {
-        if self.copysets_changing > 0 {
-            let changing = counted(self.copysets_changing, "copyset");
-            format!("{changing} still to change: ogee cluster moves --watch")
-        } else if self.copysets_wanted > self.copysets {
-            let wanted = self.copysets_wanted;
-            format!("grows to {wanted} copysets when balanced: ogee cluster rebalance")
-        } else if self.failures_survived == 0 {
-            "survives no failure".to_owned()
-        } else {
-            format!("survives {}", counted(self.failures_survived, "failure"))
-        }
+/// What is still to do, or else whether the pool is fragile.
+fn note(view: &PoolInfo) -> String {
+    if view.copysets_changing > 0 {
+        let changing = counted(view.copysets_changing, "copyset");
+        format!("{changing} still to change: ogee cluster moves --watch")
+    } else if view.copysets_wanted > view.copysets {
+        let wanted = view.copysets_wanted;
+        format!("grows to {wanted} copysets when balanced: ogee cluster rebalance")
+    } else if view.failures_survived == 0 {
+        "survives no failure".to_owned()
+    } else {
+        format!("survives {}", counted(view.failures_survived, "failure"))
     }
 }
 
@@ -114,8 +81,8 @@ pub(crate) async fn run(context: &Context, command: PoolCommand) -> Result<()> {
             let pool = mds.create_pool(request).await.context(format!("create pool {name}"))?;
             warn_if_fragile(context.out, &pool);
             wait_led(&mds, context.out, &pool).await;
-            let text = |p: &PoolView| format!("created pool {name} with {} copysets", p.copysets);
-            context.out.result(&PoolView::from(pool), text)
+            let text = |p: &PoolInfo| format!("created pool {name} with {} copysets", p.copysets);
+            context.out.result(&look_up(context, &name).await?, text)
         }
         PoolCommand::Ls => list(context).await,
         PoolCommand::Set { name, replicas, copysets } => {
@@ -123,8 +90,8 @@ pub(crate) async fn run(context: &Context, command: PoolCommand) -> Result<()> {
             let pool = context.mds()?.set_pool(request).await;
             let pool = pool.context(format!("change pool {name}"))?;
             warn_if_fragile(context.out, &pool);
-            context.out.result(&PoolView::from(pool), |p| {
-                format!("pool {name}: {}; {}", counted(p.replicas, "replica"), p.note())
+            context.out.result(&look_up(context, &name).await?, |p| {
+                format!("pool {name}: {}; {}", counted(p.replicas, "replica"), note(p))
             })
         }
         PoolCommand::Rm { name } => {
@@ -136,8 +103,7 @@ pub(crate) async fn run(context: &Context, command: PoolCommand) -> Result<()> {
 }
 
 pub(crate) async fn list(context: &Context) -> Result<()> {
-    let reply = context.mds()?.list_pools().await.context("list pools")?;
-    let pools: Vec<PoolView> = reply.pools.into_iter().map(PoolView::from).collect();
+    let pools = context.client()?.pools().await?;
     context.out.result(&pools, |pools| {
         table(pools)
             .column("NAME", |p| &p.name)
@@ -145,9 +111,17 @@ pub(crate) async fn list(context: &Context) -> Result<()> {
             .column("COPYSETS", |p| p.copysets)
             .column("CHUNKSERVERS", |p| p.chunkservers)
             .column("ZONES", |p| p.zones)
-            .column("NOTE", PoolView::note)
+            .column("CAPACITY", |p| ByteLen(p.capacity_bytes))
+            .column("FREE", |p| ByteLen(p.free_bytes))
+            .column("AVAILABLE", |p| ByteLen(p.available_bytes))
+            .column("NOTE", note)
             .counted("pool")
     })
+}
+
+async fn look_up(context: &Context, name: &str) -> Result<PoolInfo> {
+    let found = context.client()?.pools().await?.into_iter().find(|pool| pool.name == name);
+    found.ok_or_else(|| fail::not_found(format!("pool {name} was removed meanwhile")))
 }
 
 fn warn_if_fragile(out: Output, pool: &m::Pool) {

@@ -1,19 +1,15 @@
 //! Volume IO limits on the command line: `--iops 500`, `--write-mib 100:400:30`, `--read-iops
 //! none`.
 //!
-//! Used by `ogee volume create`, `set`, `info` and `ls`. Invariant: only valid limits parse, so a
+//! Used by `ogee volume create` and `set`. Invariant: only valid limits parse, so a
 //! mistake is a usage error and never reaches the MDS.
 
 use crate::Result;
 use clap::Args;
-use ogee_cli_support::fail::{self, ErrorContext};
-use ogee_client::MdsClient;
+use ogee_cli_support::fail;
 use ogee_common::name::VolumePath;
-use ogee_common::qos::{LimitChanges, LimitKind, RateLimit, VolumeLimits};
-use ogee_common::size::ByteLen;
-use ogee_proto::mds as m;
-use serde::Serialize;
-use std::collections::BTreeMap;
+use ogee_common::qos::{LimitKind, RateLimit};
+use ogee_sdk::{Client, Limits, VolumeInfo};
 
 const MIB: u64 = 1 << 20;
 
@@ -42,18 +38,20 @@ pub(crate) struct LimitArgs {
 }
 
 impl LimitArgs {
-    pub(crate) fn changes(&self) -> LimitChanges {
-        let given = [
-            (LimitKind::Iops, self.iops),
-            (LimitKind::ReadIops, self.read_iops),
-            (LimitKind::WriteIops, self.write_iops),
-            (LimitKind::Bytes, self.mib),
-            (LimitKind::ReadBytes, self.read_mib),
-            (LimitKind::WriteBytes, self.write_mib),
-        ];
-        given.into_iter().fold(LimitChanges::default(), |changes, (kind, limit)| {
-            limit.map_or(changes, |limit| changes.with(kind, limit))
-        })
+    pub(crate) fn changes(&self) -> Limits {
+        let of = |RateLimit { rate, burst, burst_seconds }| ogee_sdk::RateLimit {
+            rate,
+            burst,
+            burst_seconds,
+        };
+        Limits {
+            iops: self.iops.map(of),
+            read_iops: self.read_iops.map(of),
+            write_iops: self.write_iops.map(of),
+            bytes: self.mib.map(of),
+            read_bytes: self.read_mib.map(of),
+            write_bytes: self.write_mib.map(of),
+        }
     }
 }
 
@@ -67,16 +65,15 @@ pub(crate) struct SetArgs {
 }
 
 /// Sets the given limits; at least one is required.
-pub(crate) async fn set(mds: &MdsClient, args: &SetArgs) -> Result<m::Volume> {
+pub(crate) async fn set(client: &Client, args: &SetArgs) -> Result<VolumeInfo> {
     let path = args.volume.to_string();
     let changes = args.limits.changes();
-    if changes.is_empty() {
+    if changes == Limits::default() {
         return Err(fail::usage(format!(
             "set volume {path}: specify at least one limit, for example --iops 500 or --iops none"
         )));
     }
-    let request = m::SetVolumeLimitsRequest { path: path.clone(), limits: Some(changes.into()) };
-    mds.set_volume_limits(request).await.context(format!("set volume {path}"))
+    Ok(client.set_limits(path, changes).await?)
 }
 
 fn parse(kind: LimitKind, text: &str) -> Result<RateLimit, String> {
@@ -101,48 +98,6 @@ fn parse(kind: LimitKind, text: &str) -> Result<RateLimit, String> {
     }
     limit.check(kind).map_err(|problem| problem.wanted().to_owned())?;
     Ok(limit)
-}
-
-/// JSON output for a limit, in IOs or bytes per second.
-#[derive(Debug, Clone, Serialize)]
-pub(crate) struct LimitView {
-    rate: u64,
-    #[serde(skip_serializing_if = "is_zero")]
-    burst: u64,
-    #[serde(skip_serializing_if = "is_zero")]
-    burst_seconds: u64,
-}
-
-const fn is_zero(number: &u64) -> bool {
-    *number == 0
-}
-
-/// JSON output for a volume's limits, by kind. Unset limits are omitted.
-pub(crate) type LimitsView = BTreeMap<&'static str, LimitView>;
-
-pub(crate) fn view(limits: VolumeLimits) -> LimitsView {
-    let of = |limit: RateLimit| LimitView {
-        rate: limit.rate,
-        burst: limit.burst,
-        burst_seconds: limit.burst_seconds.into(),
-    };
-    limits.set().map(|(kind, limit)| (kind.as_str(), of(limit))).collect()
-}
-
-/// Formats limits like `iops 500 (2000 for 30 s), write_bytes 100 MiB/s`.
-pub(crate) fn describe(limits: &LimitsView) -> String {
-    let rate = |name: &str, rate: u64| {
-        if name.ends_with("bytes") { format!("{}/s", ByteLen(rate)) } else { rate.to_string() }
-    };
-    let one = |(name, limit): (&&'static str, &LimitView)| {
-        let burst = match limit.burst {
-            0 => String::new(),
-            burst => format!(" ({} for {} s)", rate(name, burst), limit.burst_seconds),
-        };
-        format!("{name} {}{burst}", rate(name, limit.rate))
-    };
-    let all: Vec<String> = limits.iter().map(one).collect();
-    if all.is_empty() { "-".to_owned() } else { all.join(", ") }
 }
 
 #[cfg(test)]
@@ -177,19 +132,5 @@ mod tests {
             assert!(parse(LimitKind::Bytes, bad).is_err(), "{bad}");
         }
         assert!(parse(LimitKind::Bytes, "18446744073709551615").is_err());
-    }
-
-    #[test]
-    fn limits_are_shown() {
-        let limits = VolumeLimits::NONE
-            .with(LimitKind::Iops, RateLimit { rate: 500, burst: 2000, burst_seconds: 30 })
-            .with(LimitKind::WriteBytes, RateLimit { rate: 100 << 20, ..RateLimit::NONE });
-        assert_eq!(describe(&view(limits)), "iops 500 (2000 for 30 s), write_bytes 100 MiB/s");
-        assert_eq!(describe(&view(VolumeLimits::NONE)), "-");
-        let json = serde_json::to_string(&view(limits)).expect("plain data");
-        assert_eq!(
-            json,
-            r#"{"iops":{"rate":500,"burst":2000,"burst_seconds":30},"write_bytes":{"rate":104857600}}"#
-        );
     }
 }

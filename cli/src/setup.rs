@@ -1,8 +1,9 @@
 //! `ogee setup`: writes a cluster host's configuration to `/etc/ogee`.
 
 use crate::Result;
-use crate::connect::{Context, host_name};
+use crate::connect::Context;
 use clap::Args;
+use ogee_client::discovery::host_name;
 use ogee_proto::net::Address;
 use ogee_setup::{HostOptions, SetupReport, mds_on, set_up, start_command};
 use std::path::PathBuf;

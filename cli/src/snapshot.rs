@@ -1,17 +1,20 @@
 //! `ogee snapshot`, `ogee clone` and `ogee rollback`: one metadata transaction each, whatever the
 //! size.
 
+use crate::labels::{self, LabelArgs};
 use crate::names::{self, SnapshotRef};
 use crate::output::{counted, date, elapsed_ms, joined, or_dash, table};
 use crate::trash::how_to_restore;
-use crate::volume::VolumeDetails;
+use crate::volume::volume_size;
 use crate::{Context, Result};
 use clap::{Args, Subcommand};
-use ogee_cli_support::fail::ErrorContext;
+use ogee_cli_support::fail;
 use ogee_common::clock;
 use ogee_common::name::{VolumePath, VolumeRef};
 use ogee_common::size::ByteLen;
-use ogee_proto::mds as m;
+use ogee_sdk::{
+    CloneOptions, DeleteOptions, Labels, RollbackOptions, Selector, SnapshotInfo, VolumeInfo,
+};
 use serde::Serialize;
 
 #[derive(Debug, Clone, Subcommand)]
@@ -27,15 +30,24 @@ pub(crate) enum SnapshotCommand {
         /// The snapshot; snapshots of several volumes are taken at the same instant
         #[arg(value_name = "VOLUME@SNAPSHOT", value_parser = names::snapshot, required = true)]
         snapshots: Vec<SnapshotRef>,
+        /// Succeed if the snapshot exists already
+        #[arg(long)]
+        exist_ok: bool,
     },
-    /// List the snapshots of a volume
+    /// List the snapshots of a volume, or of all volumes
     #[command(after_help = "Example:\n  ogee snapshot ls tenant-a/web/disk0")]
     Ls {
         /// The volume
         #[arg(value_parser = VolumePath::parse)]
-        volume: VolumePath,
+        volume: Option<VolumePath>,
+        /// Only snapshots with this label
+        #[arg(long, value_name = "KEY=VALUE", value_parser = names::label)]
+        label: Vec<(String, String)>,
     },
-    /// Delete a snapshot that has no clones
+    /// Set, remove or show labels
+    #[command(after_help = "Example:\n  ogee snapshot label golden@v1 os=debian")]
+    Label(LabelArgs),
+    /// Delete a snapshot; its clones keep their data
     #[command(after_help = "Example:\n  ogee snapshot rm tenant-a/web/disk0@before-upgrade")]
     Rm {
         /// The snapshot
@@ -58,68 +70,43 @@ pub(crate) struct CloneArgs {
     /// The owner, who may delete the new volume
     #[arg(long, value_parser = names::plain)]
     owner: Option<String>,
+    /// Its size, if it is to be larger than the source
+    #[arg(long, value_parser = volume_size)]
+    size: Option<u64>,
+    /// A label; may be repeated
+    #[arg(long, value_name = "KEY=VALUE", value_parser = names::label)]
+    label: Vec<(String, String)>,
+    /// Succeed if exactly this clone exists already
+    #[arg(long)]
+    exist_ok: bool,
 }
 
 #[derive(Debug, Clone, Args)]
 pub(crate) struct RollbackArgs {
-    /// The snapshot to go back to
-    #[arg(value_name = "VOLUME@SNAPSHOT", value_parser = names::snapshot)]
-    snapshot: SnapshotRef,
+    /// The snapshot to go back to; several volumes go back together or not at all
+    #[arg(value_name = "VOLUME@SNAPSHOT", value_parser = names::snapshot, required = true)]
+    snapshots: Vec<SnapshotRef>,
+    /// Also roll back all volumes whose snapshots were taken together with this one
+    #[arg(long)]
+    group: bool,
     /// Take the volume from the client that has it attached
     #[arg(long)]
     detach: bool,
-}
-
-#[derive(Debug, Clone, Serialize)]
-struct SnapshotView {
-    id: u64,
-    name: String,
-    volume: String,
-    size_bytes: u64,
-    created_unix_ms: u64,
-    layer: u64,
-    seq: u64,
-    ready: bool,
-    clones: u32,
-    /// How consistency was ensured: `quiesced`, `detached` or `bypassed`.
-    consistency: String,
-    /// Snapshots with the same number were taken at one consistency point.
-    group: Option<u64>,
 }
 
 /// JSON output for the snapshots of one group.
 #[derive(Debug, Serialize)]
 struct GroupView {
     group: u64,
-    snapshots: Vec<SnapshotView>,
+    snapshots: Vec<SnapshotInfo>,
 }
 
-impl SnapshotView {
-    fn how(&self) -> &str {
-        match &self.consistency[..] {
-            "quiesced" => "its client paused writes",
-            "detached" => "not attached",
-            "bypassed" => "its client did not answer; crash-consistent",
-            other => other,
-        }
-    }
-}
-
-impl From<m::Snapshot> for SnapshotView {
-    fn from(s: m::Snapshot) -> Self {
-        Self {
-            id: s.id,
-            name: s.name,
-            volume: s.volume_path,
-            size_bytes: s.size_bytes,
-            created_unix_ms: s.created_unix_ms,
-            layer: s.layer,
-            seq: s.seq,
-            ready: s.ready,
-            clones: s.children,
-            consistency: s.consistency,
-            group: Some(s.group).filter(|g| *g != 0),
-        }
+fn how(view: &SnapshotInfo) -> &str {
+    match &view.consistency[..] {
+        "quiesced" => "its client paused writes",
+        "detached" => "not attached",
+        "bypassed" => "its client did not answer; crash-consistent",
+        other => other,
     }
 }
 
@@ -134,127 +121,145 @@ struct Timed<T> {
 #[derive(Debug, Serialize)]
 struct RollbackView {
     #[serde(flatten)]
-    result: VolumeDetails,
+    result: VolumeInfo,
+    /// The snapshot in the trash that holds the former content.
+    undo: Option<String>,
     /// The previous size, if the rollback changed it.
     #[serde(skip_serializing_if = "Option::is_none")]
     size_bytes_before: Option<u64>,
 }
 
 pub(crate) async fn run(context: &Context, command: SnapshotCommand) -> Result<()> {
-    let mds = context.connected_mds().await?;
+    let client = context.connected_client().await?;
     let out = context.out;
+    let start = clock::now();
     match command {
-        SnapshotCommand::Create { snapshots } => match &snapshots[..] {
-            [snapshot] => {
-                let start = clock::now();
-                let reply = mds.create_snapshot(request_of(snapshot)).await;
-                let reply = reply.context(format!("create snapshot {snapshot}"))?;
-                let timed =
-                    Timed { result: SnapshotView::from(reply), elapsed_ms: elapsed_ms(start) };
-                out.result(&timed, |t| {
-                    format!("created {snapshot} in {:.1} ms ({})", t.elapsed_ms, t.result.how())
+        SnapshotCommand::Create { snapshots, exist_ok } => match &snapshots[..] {
+            [snapshot @ SnapshotRef { volume, name }] => {
+                let result = if exist_ok {
+                    client.ensure_snapshot(volume.as_str(), name).await?
+                } else {
+                    client.create_snapshot(volume.as_str(), name).await?
+                };
+                out.result(&Timed { result, elapsed_ms: elapsed_ms(start) }, |t| {
+                    format!("created {snapshot} in {:.1} ms ({})", t.elapsed_ms, how(&t.result))
                 })
             }
+            _ if exist_ok => Err(fail::usage("--exist-ok takes one snapshot; omit it")),
             several => {
-                let members = several.iter().map(request_of).collect();
-                let start = clock::now();
-                let reply =
-                    mds.create_snapshot_group(m::CreateSnapshotGroupRequest { members }).await;
-                let reply = reply.context(format!("create snapshots {}", first_names(several)))?;
-                let snapshots = reply.snapshots.into_iter().map(SnapshotView::from).collect();
-                let result = GroupView { group: reply.group, snapshots };
-                let timed = Timed { result, elapsed_ms: elapsed_ms(start) };
+                let snapshots = client.create_snapshot_group(&selectors(several)).await?;
+                let group = snapshots.first().and_then(|s| s.group).unwrap_or(0);
+                let timed =
+                    Timed { result: GroupView { group, snapshots }, elapsed_ms: elapsed_ms(start) };
                 out.result(&timed, |t| created(several, t))
             }
         },
-        SnapshotCommand::Ls { volume } => {
-            let found = ogee_cli_support::lookup::snapshots(&mds, &volume).await?;
-            let snapshots: Vec<SnapshotView> = found.into_iter().map(SnapshotView::from).collect();
-            out.result(&snapshots, |s| listing(s))
-        }
-        SnapshotCommand::Rm { snapshot, now } => {
-            let path = snapshot.volume.to_string();
-            let name = snapshot.name.clone();
-            let request = m::DeleteSnapshotRequest { path, name };
-            let start = clock::now();
-            let done = if now {
-                mds.delete_snapshot(request).await.map(|()| m::Trashed::default())
-            } else {
-                mds.trash_snapshot(request).await
+        SnapshotCommand::Ls { volume, label } => {
+            let mut all = match &volume {
+                Some(volume) => client.snapshots(volume.as_str()).await?,
+                None => client.list_snapshots(&Labels::new(), 0, usize::MAX).await?,
             };
-            let until = done.context(format!("delete snapshot {snapshot}"))?.until_unix_ms;
-            let result =
-                serde_json::json!({"deleted": snapshot.to_string(), "until_unix_ms": until});
-            let timed = Timed { result, elapsed_ms: elapsed_ms(start) };
-            out.result(&timed, |_| how_to_restore(&snapshot.to_string(), until))
+            all.retain(|s| label.iter().all(|(key, value)| s.labels.get(key) == Some(value)));
+            out.result(&all, |all| listing(all, volume.is_none()))
+        }
+        SnapshotCommand::Label(args) => labels::run(context, args).await,
+        SnapshotCommand::Rm { snapshot, now } => {
+            let found = client.snapshot(snapshot.to_string()).await?;
+            let name = format!("{}@{}", found.volume, found.name);
+            let until = client
+                .delete_snapshot(&found, &DeleteOptions::new().permanently(now))
+                .await?
+                .until_unix_ms;
+            let mut text = how_to_restore(&name, until);
+            if found.clones > 0 {
+                text += &format!("\nits data stays for {}", counted(found.clones, "clone"));
+            }
+            let result = serde_json::json!({"deleted": name, "until_unix_ms": until});
+            out.result(&Timed { result, elapsed_ms: elapsed_ms(start) }, |_| text)
         }
     }
 }
 
-fn request_of(snapshot: &SnapshotRef) -> m::CreateSnapshotRequest {
-    m::CreateSnapshotRequest { path: snapshot.volume.to_string(), name: snapshot.name.clone() }
-}
-
-fn first_names(snapshots: &[SnapshotRef]) -> String {
-    const SHOWN: usize = 4;
-    joined(snapshots.iter().take(SHOWN), ", ") + if snapshots.len() > SHOWN { ", ..." } else { "" }
+fn selectors(snapshots: &[SnapshotRef]) -> Vec<Selector> {
+    snapshots.iter().map(|snapshot| snapshot.to_string().into()).collect()
 }
 
 /// One line per snapshot, and one about the group.
 fn created(snapshots: &[SnapshotRef], timed: &Timed<GroupView>) -> String {
     let GroupView { group, snapshots: made } = &timed.result;
     let line =
-        |(name, made): (&SnapshotRef, &SnapshotView)| format!("created {name} ({})\n", made.how());
+        |(name, made): (&SnapshotRef, &SnapshotInfo)| format!("created {name} ({})\n", how(made));
     let lines: String = snapshots.iter().zip(made).map(line).collect();
     let all = counted(made.len(), "snapshot");
     format!("{lines}{all} at one consistency point, group {group}, in {:.1} ms", timed.elapsed_ms)
 }
 
 pub(crate) async fn clone_volume(context: &Context, args: CloneArgs) -> Result<()> {
-    let mds = context.connected_mds().await?;
-    let source = args.source;
-    let target = args.target;
-    let request = m::CloneVolumeRequest {
-        path: source.path.to_string(),
-        source_snapshot: source.snapshot.clone().unwrap_or_default(),
-        new_path: target.to_string(),
-        owner: args.owner.unwrap_or_default(),
-        create_parents: true,
-    };
+    let client = context.connected_client().await?;
+    let CloneArgs { source, target, owner, size, label, exist_ok } = args;
+    let options = CloneOptions::new()
+        .owner(owner.unwrap_or_default())
+        .size_bytes(size)
+        .labels(label)
+        .exist_ok(exist_ok);
     let start = clock::now();
-    let reply = mds.clone_volume(request).await.context(format!("clone {source} to {target}"))?;
-    let timed = Timed { result: VolumeDetails::from(reply), elapsed_ms: elapsed_ms(start) };
+    let result = client.clone_volume(source.to_string(), target.as_str(), &options).await?;
+    let timed = Timed { result, elapsed_ms: elapsed_ms(start) };
     context.out.result(&timed, |t| format!("cloned {source} to {target} in {:.1} ms", t.elapsed_ms))
 }
 
+/// For several volumes, the JSON is an array.
 pub(crate) async fn rollback(context: &Context, args: RollbackArgs) -> Result<()> {
-    let mds = context.connected_mds().await?;
-    let snapshot = args.snapshot;
-    let before = ogee_cli_support::lookup::stat(&mds, &snapshot.volume).await?.size_bytes;
-    let request = m::RollbackVolumeRequest {
-        path: snapshot.volume.to_string(),
-        snapshot: snapshot.name.clone(),
-        detach: args.detach,
-    };
+    let client = context.connected_client().await?;
+    let mut named = vec![];
+    for snapshot in &args.snapshots {
+        named.push((client.volume(snapshot.volume.as_str()).await?, snapshot.name.as_str()));
+    }
+    let options = RollbackOptions::new().force(args.detach).whole_group(args.group);
     let start = clock::now();
-    let reply = mds.rollback_volume(request).await;
-    let reply = reply.context(format!("roll back to {snapshot}"))?;
-    let resized = Some(before).filter(|before| *before != reply.size_bytes);
-    let done = RollbackView { size_bytes_before: resized, result: VolumeDetails::from(reply) };
-    let timed = Timed { result: done, elapsed_ms: elapsed_ms(start) };
-    let volume = &snapshot.volume;
-    let name = &snapshot.name;
-    context.out.result(&timed, |t| {
-        let done = format!("rolled {volume} back to {name} in {:.1} ms", t.elapsed_ms);
-        let Some(before) = resized.map(ByteLen) else { return done };
-        let now = ByteLen(t.result.result.view.size_bytes);
-        format!("{done}\nits size was rolled back too: {now}, was {before}")
-    })
+    let all = client.rollback(&selectors(&args.snapshots), &options).await?;
+    let elapsed_ms = elapsed_ms(start);
+    let mut lines = vec![];
+    let mut kept = vec![];
+    let mut views = vec![];
+    for done in all {
+        let VolumeInfo { id, ref path, size_bytes, .. } = done.volume;
+        let asked = named.iter().find(|(before, _)| before.id == id);
+        let to = asked.map_or("its snapshot of the group", |(_, name)| name);
+        lines.push(format!("rolled {path} back to {to} in {elapsed_ms:.1} ms"));
+        let size_bytes_before =
+            asked.map(|(before, _)| before.size_bytes).filter(|size| *size != size_bytes);
+        if let Some(before) = size_bytes_before.map(ByteLen) {
+            lines.push(format!(
+                "its size was rolled back too: {}, was {before}",
+                ByteLen(size_bytes)
+            ));
+        }
+        kept.extend(done.undo.iter().map(|undo| format!("{path}@{undo}")));
+        views.push(Timed {
+            result: RollbackView { result: done.volume, undo: done.undo, size_bytes_before },
+            elapsed_ms,
+        });
+    }
+    if kept.len() == views.len() {
+        let restores = joined(kept.iter().map(|name| format!("ogee trash restore {name}")), " && ");
+        lines.push(format!("to undo this: {restores} && ogee rollback {}", kept.join(" ")));
+    }
+    match &views[..] {
+        [one] if !args.group => context.out.result(one, |_| lines.join("\n")),
+        _ => context.out.result(&views, |_| lines.join("\n")),
+    }
 }
 
-fn listing(snapshots: &[SnapshotView]) -> String {
+fn listing(snapshots: &[SnapshotInfo], with_volumes: bool) -> String {
+    let name = |s: &SnapshotInfo| match &s.deleted_volume {
+        Some(path) => format!("{}@{} (of the deleted {path})", s.volume, s.name),
+        None if with_volumes => format!("{}@{}", s.volume, s.name),
+        None => s.name.clone(),
+    };
     table(snapshots)
-        .column("NAME", |s| &s.name)
+        .column("NAME", name)
+        .column("ID", |s| s.id)
         .column("SIZE", |s| ByteLen(s.size_bytes))
         .column("CLONES", |s| s.clones)
         .column("STATE", |s| if s.ready { "ready" } else { "sealing" })

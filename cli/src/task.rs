@@ -75,12 +75,21 @@ fn why(task: &TaskView) -> &str {
     task.result.as_str().unwrap_or_default()
 }
 
+/// The state, and why nobody takes a queued task.
+fn state(task: &TaskView) -> String {
+    match &task.waits_for[..] {
+        "" => task.state.clone(),
+        what => format!("{} and waits for {what}", task.state),
+    }
+}
+
 fn text(task: &TaskView) -> String {
     let result = match &task.result {
         Value::String(text) => text.clone(),
         other => other.to_string(),
     };
-    let TaskView { task: id, kind, repository, arguments, state, .. } = task;
+    let TaskView { task: id, kind, repository, arguments, .. } = task;
+    let state = state(task);
     let owner = if task.owner.is_empty() { "-" } else { &task.owner };
     let taken = counted(task.takes, "time");
     let [done, total] = [task.done_bytes, task.total_bytes].map(ByteLen);
@@ -114,7 +123,9 @@ pub(crate) async fn run(context: &Context, command: TaskCommand) -> Result<()> {
 pub(crate) async fn leave(context: &Context, work: &Work, repository: String) -> Result<()> {
     let mds = context.mds()?;
     let view = make(&mds, work, repository).await?;
-    context.out.result(&view, |v| format!("task {} is queued: ogee task watch {}", v.task, v.task))
+    context
+        .out
+        .result(&view, |v| format!("task {0} is {1}; see: ogee task watch {0}", v.task, state(v)))
 }
 
 /// Submits a task to hydrate a lazily restored volume, and returns its id.
@@ -164,7 +175,7 @@ async fn ls(context: &Context, mds: &Mds, open: bool) -> Result<()> {
             .column("KIND", |t| &t.kind)
             .column("REPOSITORY", |t| &t.repository)
             .column("ABOUT", about)
-            .column("STATE", |t| &t.state)
+            .column("STATE", state)
             .column("PROGRESS", percent_done)
             .column("CREATED", |t| date(t.created_unix_ms))
             .column("ERROR", why)
@@ -174,6 +185,9 @@ async fn ls(context: &Context, mds: &Mds, open: bool) -> Result<()> {
 
 async fn watch(context: &Context, mds: &Mds, id: u64) -> Result<()> {
     let mut view = stat(mds, id).await?;
+    if !view.waits_for.is_empty() {
+        context.out.warn(&format!("task {id} is {}", state(&view)));
+    }
     let mut bar = None;
     while matches!(view.state.as_str(), "queued" | "running" | "cancelling") {
         if view.total_bytes > 0 {

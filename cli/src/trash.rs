@@ -1,7 +1,7 @@
 //! `ogee trash`: deleted volumes and snapshots, and volume contents from before a rollback.
 
+use crate::error::CliError;
 use crate::output::{counted, date, or_dash, table};
-use crate::sdk_error::call_failed;
 use crate::{Context, Result};
 use clap::{Args, Subcommand};
 use ogee_cli_support::duration;
@@ -9,8 +9,8 @@ use ogee_cli_support::fail::{self, ErrorContext};
 use ogee_client::MdsClient;
 use ogee_common::name::{VolumePath, VolumeRef};
 use ogee_common::size::ByteLen;
-use ogee_proto::{MdsErrorKind, mds as m};
-use serde::Serialize;
+use ogee_proto::mds as m;
+use ogee_sdk::{Client, ErrorKind, Selector, TrashItem, TrashKind};
 
 pub(crate) const EXAMPLES: &str = "\
 Examples:
@@ -78,113 +78,62 @@ pub(crate) struct WhichArgs {
     id: Option<u64>,
 }
 
-#[derive(Debug, Clone, Serialize)]
-struct TrashView {
-    id: u64,
-    /// `volume`, `snapshot`, or `before-rollback` (a volume's earlier content).
-    kind: &'static str,
-    volume: String,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    snapshot: Option<String>,
-    /// For `before-rollback`: the snapshot that the volume was rolled back to.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    rolled_back_to: Option<String>,
-    size_bytes: u64,
-    /// Space on all disks that only the trash needs for this item; null until it is counted.
-    held_bytes: Option<u64>,
-    deleted_unix_ms: u64,
-    until_unix_ms: u64,
-}
-
-impl From<m::TrashItem> for TrashView {
-    fn from(item: m::TrashItem) -> Self {
-        let kind = match (item.volume, item.rolled_back_to.is_empty()) {
-            (0, true) => "snapshot",
-            (0, false) => "before-rollback",
-            _ => "volume",
-        };
-        Self {
-            id: item.volume.max(item.snapshot),
-            kind,
-            volume: item.path,
-            snapshot: Some(item.name).filter(|name| !name.is_empty()),
-            rolled_back_to: Some(item.rolled_back_to).filter(|to| !to.is_empty()),
-            size_bytes: item.size_bytes,
-            held_bytes: item.held_bytes,
-            deleted_unix_ms: item.deleted_unix_ms,
-            until_unix_ms: item.until_unix_ms,
-        }
-    }
-}
-
-impl TrashView {
-    fn name(&self) -> String {
-        let Self { volume, snapshot, .. } = self;
-        snapshot.as_ref().map_or_else(|| volume.clone(), |name| format!("{volume}@{name}"))
-    }
-
-    /// The `(volume, snapshot)` ids for MDS requests; the unused one is 0.
-    fn numbers(&self) -> (u64, u64) {
-        if self.snapshot.is_none() { (self.id, 0) } else { (0, self.id) }
-    }
-}
-
-async fn list(mds: &MdsClient) -> Result<Vec<TrashView>> {
-    let reply = mds.list_trash().await.context("list the trash")?;
-    Ok(reply.items.into_iter().map(TrashView::from).collect())
-}
-
 /// Finds the most recently deleted item that matches the name and the optional id.
-async fn find(mds: &MdsClient, which: &WhichArgs) -> Result<TrashView> {
+async fn find(client: &Client, which: &WhichArgs) -> Result<TrashItem> {
     let name = which.what.to_string();
-    let fits = |item: &TrashView| item.name() == name && which.id.is_none_or(|id| id == item.id);
-    let found = list(mds).await?.into_iter().rfind(fits);
+    let has_id = |item: &TrashItem| {
+        item.kind == TrashKind::Volume && Selector::volume_id(item.id).as_ref() == name
+    };
+    let fits = |item: &TrashItem| {
+        (item.name() == name || has_id(item)) && which.id.is_none_or(|id| id == item.id)
+    };
+    let found = client.trash().await?.into_iter().rfind(fits);
     found.ok_or_else(|| fail::not_found(format!("{name} is not in the trash; see: ogee trash ls")))
 }
 
 pub(crate) async fn run(context: &Context, command: TrashCommand) -> Result<()> {
-    let mds = context.connected_mds().await?;
+    let client = context.client()?;
     let out = context.out;
     match command {
-        TrashCommand::Ls => out.result(&list(&mds).await?, |all| listing(all)),
+        TrashCommand::Ls => out.result(&client.trash().await?, |all| listing(all)),
         TrashCommand::Restore { which, new_name } => {
-            let item = find(&mds, &which).await?;
-            let (volume, snapshot) = item.numbers();
-            let name = new_name.map(|name| name.to_string()).unwrap_or_default();
-            let back = mds.recover_trash(m::RecoverTrashRequest { volume, snapshot, name }).await;
-            let back = back.map_err(|e| {
-                let error = call_failed(&format!("bring {} back", item.name()), &e);
-                if e.kind == MdsErrorKind::AlreadyExists {
-                    error.with_advice("give it another name: --as NAME")
-                } else {
-                    error
+            let item = find(&client, &which).await?;
+            let back = client
+                .restore_from_trash(item.kind, item.id, new_name.as_ref().map(VolumePath::as_str))
+                .await;
+            let name = back.map_err(|e| match e.kind() {
+                ErrorKind::AlreadyExists => {
+                    CliError::from(e).with_advice("give it another name: --as NAME")
                 }
+                _ => e.into(),
             })?;
-            let path = back.path;
-            let name = back.name;
-            let name = if name.is_empty() { path } else { format!("{path}@{name}") };
-            out.result(&serde_json::json!({"restored": name}), |_| format!("{name} is back"))
+            let mut text = format!("{name} is back");
+            // Only for the message, so an error must not hide that the item is back.
+            for other in client.trash().await.unwrap_or_default() {
+                let went_with_it = other.deleted_unix_ms >= item.deleted_unix_ms;
+                if other.kind == TrashKind::Snapshot && other.volume == name && went_with_it {
+                    text += &format!("\nstill deleted: ogee trash restore {}", other.name());
+                }
+            }
+            out.result(&serde_json::json!({"restored": name}), |_| text)
         }
         TrashCommand::Rm(which) => {
-            let item = find(&mds, &which).await?;
-            let (volume, snapshot) = item.numbers();
-            let done = mds.purge_trash(m::PurgeTrashRequest { volume, snapshot }).await;
-            done.context(format!("permanently delete {}", item.name()))?;
+            let item = find(&client, &which).await?;
+            client.purge_from_trash(item.kind, item.id).await?;
             out.result(&serde_json::json!({"deleted": item.name()}), |_| {
                 format!("permanently deleted {}", item.name())
             })
         }
         TrashCommand::Keep { volume, hours, .. } => {
-            keep(&mds, &volume, hours).await?;
+            keep(&*context.mds()?, &volume, hours).await?;
             let kept = serde_json::json!({"volume": volume.to_string(), "trash_hours": hours});
             out.result(&kept, |_| format!("trash time of {volume}: {}", describe_time(hours)))
         }
         TrashCommand::Empty => {
-            let done = mds.purge_trash(m::PurgeTrashRequest::default()).await;
-            let m::PurgeTrashReply { purged, kept } = done.context("empty the trash")?;
-            out.result(&serde_json::json!({"deleted": purged, "kept": kept}), |_| match kept {
-                0 => format!("the trash is empty; {purged} permanently deleted"),
-                _ => format!("{purged} permanently deleted; {kept} stay, because clones depend on them (ogee trash ls)"),
+            let done = context.mds()?.purge_trash(m::PurgeTrashRequest::default()).await;
+            let purged = done.context("empty the trash")?.purged;
+            out.result(&serde_json::json!({"deleted": purged}), |_| {
+                format!("the trash is empty; {purged} permanently deleted")
             })
         }
     }
@@ -211,10 +160,11 @@ pub(crate) fn how_to_restore(what: &str, until_unix_ms: u64) -> String {
     }
 }
 
-fn listing(all: &[TrashView]) -> String {
-    let kind = |it: &TrashView| match &it.rolled_back_to {
+fn listing(all: &[TrashItem]) -> String {
+    let kind = |it: &TrashItem| match &it.rolled_back_to {
         Some(to) => format!("before rollback to {to}"),
-        None => it.kind.to_owned(),
+        None if it.kind == TrashKind::Volume => "volume".to_owned(),
+        None => "snapshot".to_owned(),
     };
     table(all)
         .column("NAME", |it| it.name())
@@ -225,29 +175,4 @@ fn listing(all: &[TrashView]) -> String {
         .column("DELETED", |it| date(it.deleted_unix_ms))
         .column("GOES", |it| date(it.until_unix_ms))
         .counted("item")
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn each_kind_is_distinguished() {
-        let item = |volume, name: &str, to: &str| {
-            let item = m::TrashItem {
-                volume,
-                snapshot: 9,
-                path: "vm1".into(),
-                name: name.into(),
-                rolled_back_to: to.into(),
-                ..Default::default()
-            };
-            TrashView::from(m::TrashItem { snapshot: if volume == 0 { 9 } else { 0 }, ..item })
-        };
-        let all = [item(7, "", ""), item(0, "s", ""), item(0, "before-s", "s")];
-        assert_eq!(all.each_ref().map(|i| i.kind), ["volume", "snapshot", "before-rollback"]);
-        assert_eq!(all.each_ref().map(TrashView::numbers), [(7, 0), (0, 9), (0, 9)]);
-        assert_eq!(all.each_ref().map(TrashView::name), ["vm1", "vm1@s", "vm1@before-s"]);
-        assert!(listing(&all).contains("before rollback to s"));
-    }
 }

@@ -1,20 +1,21 @@
 //! `ogee volume`: the namespace of volumes.
 
+use crate::error::CliError;
+use crate::labels::{self, LabelArgs};
 use crate::output::{Output, Progress, Table, counted, date, fields, or_dash};
-use crate::qos::{self, LimitArgs, LimitsView, SetArgs};
-use crate::sdk_error::call_failed;
+use crate::qos::{self, LimitArgs, SetArgs};
 use crate::trash::how_to_restore;
 use crate::volume_space::{InfoArgs, info};
 use crate::{Context, Result, names, task};
 use clap::{Args, Subcommand};
-use ogee_cli_support::fail::{self, ErrorContext};
-use ogee_cli_support::lookup::{list, stat};
-use ogee_client::MdsClient;
+use ogee_cli_support::fail;
+use ogee_cli_support::lookup::stat;
 use ogee_common::limits::{PAGE_BYTES, SECTOR_BYTES, VOLUME_BYTES_MAX, VOLUME_BYTES_MIN};
 use ogee_common::name::VolumePath;
 use ogee_common::size::{ByteLen, parse_bytes};
-use ogee_proto::{MdsErrorKind, mds as m, volume_limits};
-use ogee_snapclone::service::VolumeView;
+use ogee_sdk::{
+    Client, CreateOptions, DeleteOptions, ErrorKind, ListOptions, Selector, VolumeInfo,
+};
 use serde::Serialize;
 use std::time::Duration;
 
@@ -40,7 +41,13 @@ pub(crate) enum VolumeCommand {
         /// Include subfolders
         #[arg(short, long)]
         recursive: bool,
+        /// Only volumes with this label, also in subfolders
+        #[arg(long, value_name = "KEY=VALUE", value_parser = names::label)]
+        label: Vec<(String, String)>,
     },
+    /// Set, remove or show labels
+    #[command(after_help = "Example:\n  ogee volume label vm1 team=web --remove test")]
+    Label(LabelArgs),
     /// Show a volume and its space usage
     #[command(
         after_help = "Examples:\n  ogee volume info tenant-a/web/disk0\n  ogee volume info tenant-a/web/disk0 --json --space-timeout 300\n\n\
@@ -48,7 +55,7 @@ pub(crate) enum VolumeCommand {
         its own is what was written since. What only snapshots keep is not in it."
     )]
     Info(InfoArgs),
-    /// Delete a volume that is detached and has no snapshots and no clones
+    /// Delete a volume that is detached; its snapshots and clones stay
     #[command(
         after_help = "Examples:\n  ogee volume rm tenant-a/web/disk0\n  ogee volume rm golden.importing --force"
     )]
@@ -71,9 +78,12 @@ pub(crate) enum VolumeCommand {
         /// The volume
         #[arg(value_parser = VolumePath::parse)]
         volume: VolumePath,
-        /// The new size; not smaller than the old one
-        #[arg(long, value_parser = volume_size)]
-        size: u64,
+        /// The new size, or what to add: 128G, +10G
+        #[arg(long, value_parser = new_size, required_unless_present = "bare_size")]
+        size: Option<NewSize>,
+        /// The same as --size
+        #[arg(value_name = "SIZE", value_parser = new_size, conflicts_with = "size")]
+        bare_size: Option<NewSize>,
     },
     /// Set a volume's IO limits; the attached client applies them immediately
     #[command(
@@ -96,7 +106,7 @@ pub(crate) enum VolumeCommand {
     /// Make a clone independent by copying its parents' data into it, in the background
     #[command(
         after_help = "Examples:\n  ogee volume flatten tenant-a/web/disk0 --wait\n  ogee volume flatten tenant-a/web/disk0 --cancel\n\n\
-        Guests keep running meanwhile. When it is done the parent's snapshot can be deleted.\n\
+        Guests keep running meanwhile. A deleted parent is freed with its last clone.\n\
         Rate: flatten_mib_per_second of the chunkservers."
     )]
     Flatten(FlattenArgs),
@@ -120,7 +130,7 @@ pub(crate) struct CreateArgs {
     /// The new volume; missing folders are created
     #[arg(value_parser = VolumePath::parse)]
     volume: VolumePath,
-    /// Size, for example 64G; rounded up to 4 KiB
+    /// Size, for example 64G; rounded up to a sector
     #[arg(long, value_parser = volume_size)]
     size: u64,
     /// The owner, who may delete the volume
@@ -132,6 +142,12 @@ pub(crate) struct CreateArgs {
     /// Logical sector size, 512 or 4096; cannot be changed later, and clones inherit it
     #[arg(long, value_name = "BYTES", value_parser = sector_size, default_value_t = SECTOR_BYTES)]
     sector_size: u32,
+    /// A label; may be repeated
+    #[arg(long, value_name = "KEY=VALUE", value_parser = names::label)]
+    label: Vec<(String, String)>,
+    /// Succeed if exactly this volume exists already
+    #[arg(long)]
+    exist_ok: bool,
     #[command(flatten)]
     limits: LimitArgs,
 }
@@ -150,6 +166,9 @@ pub(crate) struct RmArgs {
     /// Delete it permanently, bypassing the trash
     #[arg(long)]
     now: bool,
+    /// Delete its snapshots too
+    #[arg(long)]
+    with_snapshots: bool,
 }
 
 #[derive(Debug, Clone, Args)]
@@ -165,11 +184,10 @@ pub(crate) struct FlattenArgs {
     cancel: bool,
 }
 
-/// Parses a volume size, rounds it up to whole pages and checks its range.
+/// Parses a volume size, rounds it up to 512 bytes and checks its range.
 pub(crate) fn volume_size(text: &str) -> Result<u64, Box<dyn std::error::Error + Send + Sync>> {
     let bytes = parse_bytes(text)?;
-    let page = u64::from(PAGE_BYTES);
-    let rounded = bytes.checked_next_multiple_of(page).unwrap_or(u64::MAX);
+    let rounded = bytes.checked_next_multiple_of(SECTOR_BYTES.into()).unwrap_or(u64::MAX);
     if (VOLUME_BYTES_MIN..=VOLUME_BYTES_MAX).contains(&rounded) {
         return Ok(rounded);
     }
@@ -186,78 +204,99 @@ pub(crate) fn sector_size(text: &str) -> Result<u32, String> {
     }
 }
 
-/// JSON output for a volume: what the REST API tells, and what only an administrator needs.
-#[derive(Debug, Clone, Serialize)]
-pub(crate) struct VolumeDetails {
-    #[serde(flatten)]
-    pub(crate) view: VolumeView,
-    pool: u32,
-    layer: u64,
-    seq: u64,
-    allocated_segments: u64,
-    attached_by: String,
-    attach_epoch: u64,
-    /// If set, the entry is a folder and only `path` is meaningful.
-    folder: bool,
-    /// Bytes of a logical sector.
-    sector_bytes: u32,
-    limits: LimitsView,
-    /// Id (16 hex digits) and repository of the backup that the volume depends on. Empty if there
-    /// is none or the reply omits it.
-    backup: String,
-    backup_repository: String,
+/// The argument of `resize`.
+#[derive(Debug, Clone, Copy)]
+pub(crate) enum NewSize {
+    Total(u64),
+    More(u64),
 }
 
-impl From<m::Volume> for VolumeDetails {
-    fn from(mut volume: m::Volume) -> Self {
-        let backup = volume.backup.take();
-        Self {
-            pool: volume.pool,
-            layer: volume.layer,
-            seq: volume.seq,
-            allocated_segments: volume.allocated_segments,
-            attached_by: std::mem::take(&mut volume.attached_by),
-            attach_epoch: volume.attach_epoch,
-            folder: volume.directory,
-            sector_bytes: volume.sector_bytes,
-            limits: qos::view(volume_limits(volume.limits.as_ref())),
-            backup: backup.as_ref().map_or_else(String::new, |b| format!("{:016x}", b.backup)),
-            backup_repository: backup.map_or_else(String::new, |b| b.repository),
-            view: volume.into(),
+fn new_size(text: &str) -> Result<NewSize, Box<dyn std::error::Error + Send + Sync>> {
+    match text.strip_prefix('+') {
+        Some(more) => volume_size(more).map(NewSize::More),
+        None => volume_size(text).map(NewSize::Total),
+    }
+}
+
+/// A line of `volume ls`.
+#[derive(Debug, Serialize)]
+struct Entry {
+    folder: bool,
+    #[serde(flatten)]
+    content: EntryContent,
+}
+
+#[derive(Debug, Serialize)]
+#[serde(untagged)]
+enum EntryContent {
+    Folder { path: String },
+    Volume(Box<VolumeInfo>),
+}
+
+impl Entry {
+    fn parts(&self) -> impl Iterator<Item = &str> {
+        match &self.content {
+            EntryContent::Folder { path } => path.split('/'),
+            EntryContent::Volume(volume) => volume.path.split('/'),
         }
     }
 }
 
 pub(crate) async fn run(context: &Context, command: VolumeCommand) -> Result<()> {
-    let mds = context.mds()?;
+    let client = context.client()?;
     let out = context.out;
     match command {
-        VolumeCommand::Create(args) => create(&mds, out, args).await,
-        VolumeCommand::Ls { folder, recursive } => {
-            let volumes = list(&mds, &folder, recursive).await?;
-            let volumes: Vec<_> = volumes.into_iter().map(VolumeDetails::from).collect();
-            out.result(&volumes, |volumes| listing(volumes))
+        VolumeCommand::Create(args) => create(&client, out, args).await,
+        VolumeCommand::Ls { folder, recursive, label } => {
+            let is_filtered = !label.is_empty();
+            let options = ListOptions::new()
+                .folder(&folder)
+                .shallow(!recursive && !is_filtered)
+                .labels(label);
+            let page = client.list_volumes(&options).await?;
+            // To a program a missing folder is an empty one. A person has probably made a typo.
+            if page.volumes.is_empty()
+                && client.volume(&folder).await.is_err_and(|e| e.kind() == ErrorKind::NotFound)
+            {
+                return Err(fail::not_found(format!(
+                    "there is no folder {folder:?}; see: ogee volume ls -r"
+                )));
+            }
+            let folders = page
+                .folders
+                .into_iter()
+                .filter(|_| !is_filtered)
+                .map(|path| Entry { folder: true, content: EntryContent::Folder { path } });
+            let volumes = page
+                .volumes
+                .into_iter()
+                .map(|v| Entry { folder: false, content: EntryContent::Volume(Box::new(v)) });
+            let mut entries: Vec<_> = folders.chain(volumes).collect();
+            entries.sort_by(|a, b| a.parts().cmp(b.parts()));
+            out.result(&entries, |entries| listing(entries))
         }
-        VolumeCommand::Info(args) => info(context, &mds, &args).await,
-        VolumeCommand::Rm(args) => remove(&mds, out, args).await,
-        VolumeCommand::Detach { volume, force } => detach(&mds, out, &volume, force).await,
-        VolumeCommand::Resize { volume, size } => {
-            let path = volume.to_string();
-            let request = m::ExtendVolumeRequest { path: path.clone(), size_bytes: size };
-            let volume =
-                mds.extend_volume(request).await.context(format!("resize volume {path}"))?;
-            out.result(&VolumeDetails::from(volume), |v| {
-                format!("{path} has {}", ByteLen(v.view.size_bytes))
-            })
+        VolumeCommand::Label(args) => labels::run(context, args).await,
+        VolumeCommand::Info(args) => info(context, &client, &args).await,
+        VolumeCommand::Rm(args) => remove(&client, out, args).await,
+        VolumeCommand::Detach { volume, force } => {
+            detach(&client, out, volume.as_str(), force).await
         }
-        VolumeCommand::Set(args) => {
-            let volume = qos::set(&mds, &args).await?;
-            out.result(&VolumeDetails::from(volume), |v| {
-                format!("limits of {}: {}", v.view.path, qos::describe(&v.limits))
-            })
+        VolumeCommand::Resize { volume, size, bare_size } => {
+            let old = client.volume(volume.as_str()).await?;
+            let size = match size.or(bare_size).unwrap_or(NewSize::More(0)) {
+                NewSize::Total(size) => size,
+                NewSize::More(more) => old.size_bytes + more,
+            };
+            let size = size.next_multiple_of(old.sector_bytes.into());
+            let new = client.resize_volume(volume.as_str(), size).await?;
+            out.result(&new, |v| format!("{} has {}", v.path, ByteLen(v.size_bytes)))
         }
-        VolumeCommand::Flatten(args) => flatten(&mds, out, &args).await,
+        VolumeCommand::Set(args) => out.result(&qos::set(&client, &args).await?, |v| {
+            format!("limits of {}: {}", v.path, v.limits)
+        }),
+        VolumeCommand::Flatten(args) => flatten(&client, out, &args).await,
         VolumeCommand::Hydrate { volume, throttle } => {
+            let mds = context.mds()?;
             let path = volume.to_string();
             let (task, text) = match stat(&mds, &volume).await?.backup {
                 None => (0, format!("{path} has no backing backup")),
@@ -269,77 +308,68 @@ pub(crate) async fn run(context: &Context, command: VolumeCommand) -> Result<()>
             };
             out.result(&serde_json::json!({"volume": path, "task": task}), |_| text)
         }
-        VolumeCommand::Rename { volume, new_name } => {
-            let path = volume.to_string();
-            let new_path = new_name.to_string();
-            let request = m::RenameVolumeRequest {
-                path: path.clone(),
-                new_path,
-                create_parents: true,
-                with_schedules: true,
-            };
-            let volume =
-                mds.rename_volume(request).await.context(format!("rename volume {path}"))?;
-            out.result(&VolumeDetails::from(volume), |v| {
-                format!("{path} is now {}, also in its backup schedule if it has one", v.view.path)
-            })
-        }
+        VolumeCommand::Rename { volume, new_name } => out
+            .result(&client.rename_volume(volume.as_str(), new_name.as_str()).await?, |v| {
+                format!("{volume} is now {}, also in its backup schedule if it has one", v.path)
+            }),
     }
 }
 
-async fn create(mds: &MdsClient, out: Output, args: CreateArgs) -> Result<()> {
-    let path = args.volume.to_string();
-    let request = m::CreateVolumeRequest {
-        path: path.clone(),
-        size_bytes: args.size,
-        owner: args.owner.unwrap_or_default(),
-        create_parents: true,
-        pool: args.pool,
-        sector_bytes: args.sector_size,
-        limits: Some(args.limits.changes().into()),
-    };
-    let volume = mds.create_volume(request).await.context(format!("create volume {path}"))?;
-    out.result(&VolumeDetails::from(volume), |v| {
-        format!("created {} with {}", v.view.path, ByteLen(v.view.size_bytes))
+async fn create(client: &Client, out: Output, args: CreateArgs) -> Result<()> {
+    let options = CreateOptions::new()
+        .owner(args.owner.unwrap_or_default())
+        .pool(args.pool)
+        .sector_bytes(args.sector_size)
+        .limits(args.limits.changes())
+        .labels(args.label)
+        .exist_ok(args.exist_ok);
+    let size = args.size.next_multiple_of(args.sector_size.into());
+    let volume = client.create_volume(args.volume.as_str(), size, &options).await?;
+    let size = ByteLen(volume.size_bytes);
+    out.result(&volume, |v| {
+        if args.exist_ok {
+            format!("{} exists, with {size}", v.path)
+        } else {
+            format!("created {} with {size}", v.path)
+        }
     })
 }
 
-async fn remove(mds: &MdsClient, out: Output, args: RmArgs) -> Result<()> {
-    let path = args.volume.to_string();
-    let owner = args.owner.unwrap_or_default();
-    let take = args.force;
-    // Use a single request, so that a refused delete does not detach the client.
-    let request = m::DeleteVolumeRequest { path: path.clone(), owner: owner.clone() };
-    let for_good = |()| m::Trashed::default();
-    let done = match (args.now, take) {
-        (false, _) => {
-            mds.trash_volume(m::TrashVolumeRequest { path: path.clone(), owner, take }).await
-        }
-        (true, false) => mds.delete_volume(request).await.map(for_good),
-        (true, true) => mds.take_and_delete_volume(request).await,
+async fn remove(client: &Client, out: Output, args: RmArgs) -> Result<()> {
+    let options = DeleteOptions::new()
+        .permanently(args.now)
+        .force(args.force)
+        .owner(args.owner.unwrap_or_default())
+        .with_snapshots(args.with_snapshots);
+    // Only for the message. It may be a folder, or a deleted volume that still has snapshots.
+    let before = match client.volume(args.volume.as_str()).await {
+        Err(error) if error.kind() == ErrorKind::Unavailable => return Err(error.into()),
+        found => found.ok(),
     };
-    let m::Trashed { until_unix_ms, unfenced } = done.context(format!("delete volume {path}"))?;
-    if unfenced {
+    let done = client.delete_volume(args.volume.as_str(), &options).await?;
+    if done.unfenced {
         out.warn(UNFENCED);
     }
-    let result =
-        serde_json::json!({"deleted": path, "until_unix_ms": until_unix_ms, "unfenced": unfenced});
-    out.result(&result, |_| how_to_restore(&path, until_unix_ms))
+    let path = before.as_ref().map_or(args.volume.as_str(), |v| &v.path);
+    let mut text = how_to_restore(path, done.until_unix_ms);
+    if let Some(volume) = before.as_ref().filter(|v| v.snapshots > 0 && !args.with_snapshots) {
+        let id = Selector::from(volume);
+        text += &format!("\nkept {}: ogee snapshot ls {id}", counted(volume.snapshots, "snapshot"));
+    }
+    if args.with_snapshots && !args.now {
+        text += "\nits snapshots are separate items in the trash: ogee trash ls";
+    }
+    let result = serde_json::json!({"deleted": path, "until_unix_ms": done.until_unix_ms, "unfenced": done.unfenced});
+    out.result(&result, |_| text)
 }
 
-async fn detach(mds: &MdsClient, out: Output, volume: &VolumePath, force: bool) -> Result<()> {
+async fn detach(client: &Client, out: Output, path: &str, force: bool) -> Result<()> {
     const CONNECTED: &str = "it is connected: stop that client first; with --force, a guest that \
                              runs there loses its disk";
-    let path = volume.to_string();
-    let taken = mds.take_volume(m::TakeVolumeRequest { path: path.clone(), force }).await;
-    let m::TakeVolumeReply { client, unfenced } = taken.map_err(|e| {
-        let error = call_failed(&format!("detach volume {path}"), &e);
-        if e.kind == MdsErrorKind::Attached { error.with_advice(CONNECTED) } else { error }
+    let client = client.detach_volume(path, force).await.map_err(|e| match e.kind() {
+        ErrorKind::Attached => CliError::from(e).with_advice(CONNECTED),
+        _ => e.into(),
     })?;
-    if unfenced {
-        let again = format!("to check again: ogee volume detach {path}");
-        return Err(fail::unavailable(format!("{path} is detached, but {UNFENCED}; {again}")));
-    }
     out.result(&serde_json::json!({"detached": path, "client": client}), |_| match &client {
         Some(client) => format!("detached {path} from {client}, which cannot write to it any more"),
         None => format!("{path} is not attached"),
@@ -347,19 +377,22 @@ async fn detach(mds: &MdsClient, out: Output, volume: &VolumePath, force: bool) 
 }
 
 /// Starts, stops or waits for a flatten.
-async fn flatten(mds: &MdsClient, out: Output, args: &FlattenArgs) -> Result<()> {
+async fn flatten(client: &Client, out: Output, args: &FlattenArgs) -> Result<()> {
     let path = args.volume.to_string();
-    let request = m::FlattenVolumeRequest { path: path.clone(), cancel: args.cancel };
-    let mut volume = mds.flatten_volume(request).await.context(format!("flatten volume {path}"))?;
+    let mut volume = if args.cancel {
+        client.cancel_flatten(&path).await?
+    } else {
+        client.flatten(&path).await?
+    };
     if args.wait && volume.flatten_total > 0 {
         let bar = Progress::items("flatten", u64::from(volume.flatten_total), out.json);
         while volume.flatten_total > 0 {
-            bar.reach(volume.flatten_done.into());
+            bar.set_left((volume.flatten_total - volume.flatten_done).into());
             tokio::time::sleep(FLATTEN_POLL_INTERVAL).await;
-            volume = stat(mds, &args.volume).await?;
+            volume = client.volume(&volume).await?;
         }
         bar.finish();
-        if volume.depth > 0 {
+        if volume.depth > 0 || volume.parent_volume_id.is_some() {
             return Err(fail::failure(format!(
                 "flatten of {path} was stopped: by --cancel or a rollback"
             )));
@@ -371,30 +404,33 @@ async fn flatten(mds: &MdsClient, out: Output, args: &FlattenArgs) -> Result<()>
         (0, false, 0) => format!("{path} has no parent"),
         (0, false, _) => format!("{path} is no longer being flattened"),
     };
-    out.result(&VolumeDetails::from(volume), |_| text)
+    out.result(&volume, |_| text)
 }
 
-fn listing(volumes: &[VolumeDetails]) -> String {
+fn listing(volumes: &[Entry]) -> String {
     let mut table =
         Table::new(&["NAME", "SIZE", "OWNER", "SNAPSHOTS", "ATTACHED", "PARENT", "CREATED"]);
-    for v in volumes {
-        if v.folder {
-            table.row([format!("{}/", v.view.path)]);
-            continue;
-        }
-        let attached = match (v.view.attached, v.view.client_gone) {
+    for entry in volumes {
+        let v = match &entry.content {
+            EntryContent::Volume(volume) => volume,
+            EntryContent::Folder { path } => {
+                table.row([format!("{path}/")]);
+                continue;
+            }
+        };
+        let attached = match (v.attached, v.client_gone) {
             (false, _) => "no",
             (true, false) => "yes",
             (true, true) => "gone",
         };
         table.row([
-            v.view.path.clone(),
-            ByteLen(v.view.size_bytes).to_string(),
-            v.view.owner.clone(),
-            v.view.snapshots.to_string(),
+            v.path.clone(),
+            ByteLen(v.size_bytes).to_string(),
+            v.owner.clone(),
+            v.snapshots.to_string(),
             attached.to_owned(),
-            v.view.parent.clone(),
-            date(v.view.created_unix_ms),
+            v.parent.clone(),
+            date(v.created_unix_ms),
         ]);
     }
     let count = volumes.iter().filter(|v| !v.folder).count();
@@ -402,33 +438,35 @@ fn listing(volumes: &[VolumeDetails]) -> String {
 }
 
 /// The lines of `volume info`.
-pub(crate) fn describe(v: &VolumeDetails) -> String {
+pub(crate) fn describe(v: &VolumeInfo) -> String {
     let dashed = |text: &str| or_dash((!text.is_empty()).then_some(text));
     let by = dashed(&v.attached_by);
-    let attached = match (v.view.attached, v.view.client_gone) {
+    let attached = match (v.attached, v.client_gone) {
         (false, _) => "no".to_owned(),
         (true, false) => format!("yes, by {by}"),
         (true, true) => format!("by {by}, which is gone; see: ogee volume detach --help"),
     };
-    let flatten = match v.view.flatten_total {
+    let flatten = match v.flatten_total {
         0 => "-".to_owned(),
-        total => format!("in progress, {} of {total} copysets done", v.view.flatten_done),
+        total => format!("in progress, {} of {total} copysets done", v.flatten_done),
     };
     let backup = match v.backup.as_str() {
         "" => "-".to_owned(),
         id => format!("depends on {id} of {}, until its hydrate task is done", v.backup_repository),
     };
     fields(&[
-        ("name", v.view.path.clone()),
-        ("id", v.view.id.to_string()),
-        ("size", format!("{} ({} bytes)", ByteLen(v.view.size_bytes), v.view.size_bytes)),
+        ("name", v.path.clone()),
+        ("id", v.id.to_string()),
+        ("size", format!("{} ({} bytes)", ByteLen(v.size_bytes), v.size_bytes)),
         ("sector size", format!("{} bytes", v.sector_bytes)),
-        ("limits", qos::describe(&v.limits)),
-        ("owner", dashed(&v.view.owner)),
-        ("created", date(v.view.created_unix_ms)),
-        ("snapshots", v.view.snapshots.to_string()),
-        ("parent", dashed(&v.view.parent)),
-        ("layers below", v.view.depth.to_string()),
+        ("pool", v.pool.clone()),
+        ("labels", labels::describe(&v.labels)),
+        ("limits", v.limits.to_string()),
+        ("owner", dashed(&v.owner)),
+        ("created", date(v.created_unix_ms)),
+        ("snapshots", v.snapshots.to_string()),
+        ("parent", dashed(&v.parent)),
+        ("layers below", v.depth.to_string()),
         ("flatten", flatten),
         ("backup", backup),
         ("segments", format!("{} placed (1 GiB each)", v.allocated_segments)),
@@ -442,16 +480,16 @@ mod tests {
     use super::*;
 
     #[test]
-    fn sizes_are_rounded_to_pages_and_bounded() {
+    fn sizes_are_rounded_to_sectors_and_bounded() {
         assert_eq!(volume_size("64G").expect("good"), 64 << 30);
-        assert_eq!(volume_size("1048577").expect("good"), (1 << 20) + 4096);
+        assert_eq!(volume_size("1048577").expect("good"), (1 << 20) + 512);
         assert_eq!(volume_size("64T").expect("good"), 64 << 40);
         assert_eq!(
             (sector_size("512"), sector_size("4096"), sector_size("4K")),
             (Ok(512), Ok(4096), Ok(4096))
         );
         assert!(["0", "1024", "8K", "x", ""].iter().all(|bad| sector_size(bad).is_err()));
-        for bad in ["0", "1000K", "65T", "18446744073709551615", "x"] {
+        for bad in ["0", "65T", "18446744073709551615", "x"] {
             assert!(volume_size(bad).is_err(), "{bad}");
         }
     }

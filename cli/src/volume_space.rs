@@ -8,16 +8,17 @@ use crate::connect::{Context, open_for_reading};
 use crate::open::close_volume;
 use crate::output::{Progress, fields};
 use crate::sdk_error::io_failed;
-use crate::space::SpaceView;
 use crate::trash::describe_time;
-use crate::volume::{VolumeDetails, describe};
+use crate::volume::describe;
 use clap::Args;
 use ogee_cli_support::duration;
-use ogee_cli_support::lookup::{stat, whole};
-use ogee_client::{BlockDevice, MdsClient, VolumeSpace};
+use ogee_cli_support::lookup::whole;
+use ogee_client::{BlockDevice, VolumeSpace};
 use ogee_common::limits::SEGMENT_BYTES;
 use ogee_common::name::VolumePath;
 use ogee_common::size::ByteLen;
+use ogee_reports::space::SpaceView;
+use ogee_sdk::{Client, VolumeInfo};
 use serde::Serialize;
 use std::time::Duration;
 use tokio::time::timeout;
@@ -36,10 +37,7 @@ pub(crate) struct InfoArgs {
 #[derive(Debug, Serialize)]
 struct InfoView {
     #[serde(flatten)]
-    volume: VolumeDetails,
-    /// Trash retention time; `None` means the cluster default.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    trash_hours: Option<u32>,
+    volume: VolumeInfo,
     /// Visible data, counted for one replica; `None` if it was not counted.
     #[serde(skip_serializing_if = "Option::is_none")]
     data_bytes: Option<u64>,
@@ -54,8 +52,8 @@ struct InfoView {
     space_error: Option<String>,
 }
 
-pub(crate) async fn info(context: &Context, mds: &MdsClient, args: &InfoArgs) -> Result<()> {
-    let found = stat(mds, &args.volume).await?;
+pub(crate) async fn info(context: &Context, client: &Client, args: &InfoArgs) -> Result<()> {
+    let found = client.volume(args.volume.as_str()).await?;
     let space = match args.space_timeout {
         0 => Err("not requested".to_owned()),
         seconds => match timeout(Duration::from_secs(seconds.into()), count(context, args)).await {
@@ -64,16 +62,15 @@ pub(crate) async fn info(context: &Context, mds: &MdsClient, args: &InfoArgs) ->
         },
     };
     let view = InfoView {
-        trash_hours: found.trash_hours,
-        volume: found.into(),
+        volume: found,
         data_bytes: space.as_ref().ok().map(|space| space.data_bytes),
         own_bytes: space.as_ref().ok().map(|space| space.own_bytes),
         space_error: space.err(),
-        space: SpaceView::ask(mds, &args.volume.to_string()).await,
+        space: SpaceView::ask(&*context.mds()?, &args.volume.to_string()).await,
     };
     context.out.result(&view, |view| {
-        let trash = describe_time(view.trash_hours);
-        let space = SpaceView::describe(view.space.as_ref());
+        let trash = describe_time(view.volume.trash_hours);
+        let space = crate::space::describe(view.space.as_ref());
         let more = fields(&[("trash time", trash), ("data", data_text(view)), ("space", space)]);
         format!("{}\n{more}", describe(&view.volume))
     })
@@ -93,7 +90,7 @@ async fn count(context: &Context, args: &InfoArgs) -> Result<VolumeSpace> {
 
 fn data_text(view: &InfoView) -> String {
     match (view.data_bytes, view.own_bytes) {
-        (Some(data), Some(own)) if view.volume.view.depth > 0 => {
+        (Some(data), Some(own)) if view.volume.depth > 0 => {
             format!("{} in one replica, {} of it exclusive", ByteLen(data), ByteLen(own))
         }
         (Some(data), _) => format!("{} in one replica", ByteLen(data)),

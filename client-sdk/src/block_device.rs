@@ -11,7 +11,7 @@ use smallvec::SmallVec;
 /// The properties of a device that a front end needs.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct DeviceInfo {
-    /// Size in bytes; a multiple of 4,096.
+    /// Size in bytes; whole sectors.
     pub size_bytes: u64,
     /// Whether writes are refused.
     pub read_only: bool,
@@ -133,9 +133,25 @@ pub enum IoErrorKind {
     Gone,
 }
 
+impl std::fmt::Display for IoErrorKind {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.write_str(match self {
+            Self::InvalidInput => "misaligned, too long or beyond the end",
+            Self::ReadOnly => "the volume is open for reading only",
+            Self::Fenced => "another client took the volume",
+            Self::NoSpace => "the pool is full",
+            Self::TimedOut => "timed out",
+            Self::Corrupt => "data failed its checksum on every replica",
+            Self::Lost => "all replicas of this range are lost",
+            Self::Closed => "the volume is closed",
+            Self::Gone => "the volume or snapshot was deleted or rolled back",
+        })
+    }
+}
+
 /// A failed IO.
 #[derive(Debug, thiserror::Error)]
-#[error("{verb} of {len} bytes at {offset}: {kind:?}")]
+#[error("{verb} of {len} bytes at {offset}: {kind}")]
 pub struct IoError {
     /// The category of the failure.
     pub kind: IoErrorKind,

@@ -6,7 +6,7 @@
 
 use crate::backed::block_cache::BlockCache;
 use crate::backed::source::BackupOpener;
-use crate::control::ControlThread;
+use crate::control::RuntimeThread;
 use crate::health::{self, OpenVolumes, RefusedVolumes};
 use crate::mds_client::{MdsCallError, MdsClient};
 use crate::path::resolve;
@@ -78,7 +78,7 @@ pub(crate) struct ClusterInner {
     pub(crate) refused: RefusedVolumes,
     /// Backup blocks cached for lazily restored volumes.
     pub(crate) blocks: Arc<BlockCache>,
-    control: ControlThread,
+    control: RuntimeThread,
 }
 
 impl ClusterInner {
@@ -124,8 +124,8 @@ impl Cluster {
             let message = format!("1 to {} MDS addresses are needed", l::MDS_NODES_MAX);
             return Err(fail(MdsErrorKind::InvalidArgument, message));
         }
-        let control =
-            ControlThread::start().map_err(|e| fail(MdsErrorKind::Unavailable, e.to_string()))?;
+        let control = RuntimeThread::start("ogee-control")
+            .map_err(|e| fail(MdsErrorKind::Unavailable, e.to_string()))?;
         config.network = config.network.with_probes(control.handle.clone());
         let mds = MdsClient::new(control.handle.clone(), &config.mds, config.network.clone());
         let routes = RouteTable::default();
@@ -144,6 +144,11 @@ impl Cluster {
         inner.control().spawn(health::report(Arc::downgrade(&inner)));
         inner.control().spawn(health::log_stalls(Arc::downgrade(&inner)));
         Ok(Self(inner))
+    }
+
+    /// As configured.
+    pub fn io_timeout(&self) -> Option<Duration> {
+        self.0.config.io_timeout
     }
 
     /// The MDS client.

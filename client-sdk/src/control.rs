@@ -9,24 +9,26 @@ use std::thread::{self, JoinHandle};
 use tokio::runtime::{Builder, Handle};
 use tokio::sync::oneshot;
 
+/// A thread that runs a current-thread runtime.
 #[derive(Debug)]
-pub(crate) struct ControlThread {
-    pub(crate) handle: Handle,
+pub struct RuntimeThread {
+    /// Where its work is spawned.
+    pub handle: Handle,
     /// Dropping it tells the thread to end.
     stop: Option<oneshot::Sender<()>>,
     thread: Option<JoinHandle<()>>,
 }
 
-impl ControlThread {
+impl RuntimeThread {
     /// Starts the thread. In a simulation there is none: control work shares the caller's runtime.
-    pub(crate) fn start() -> io::Result<Self> {
+    pub fn start(name: &str) -> io::Result<Self> {
         if ogee_common::sim::running() {
             return Ok(Self { handle: Handle::current(), stop: None, thread: None });
         }
         let runtime = Builder::new_current_thread().enable_all().build()?;
         let handle = runtime.handle().clone();
         let (stop, stopped) = oneshot::channel::<()>();
-        let thread = thread::Builder::new().name("ogee-control".to_owned()).spawn(move || {
+        let thread = thread::Builder::new().name(name.to_owned()).spawn(move || {
             // An error means that the sender was dropped, which is the signal.
             let _ = runtime.block_on(stopped);
         })?;
@@ -34,7 +36,7 @@ impl ControlThread {
     }
 }
 
-impl Drop for ControlThread {
+impl Drop for RuntimeThread {
     fn drop(&mut self) {
         drop(self.stop.take());
         if let Some(thread) = self.thread.take()
@@ -47,7 +49,8 @@ impl Drop for ControlThread {
 }
 
 /// A task that is aborted when its owner drops it.
-pub(crate) struct AbortOnDrop<T>(pub(crate) tokio::task::JoinHandle<T>);
+#[derive(Debug)]
+pub struct AbortOnDrop<T>(pub tokio::task::JoinHandle<T>);
 
 impl<T> Drop for AbortOnDrop<T> {
     fn drop(&mut self) {

@@ -122,7 +122,7 @@ impl IncomingVolume {
         let found =
             found.map_err(|source| OpenError::Attach { volume: name.to_string(), source })?;
         let makes_sense = found.size_bytes <= VOLUME_BYTES_MAX
-            && found.size_bytes.is_multiple_of(u64::from(PAGE_BYTES));
+            && found.size_bytes.is_multiple_of(u64::from(SECTOR_BYTES));
         if !makes_sense {
             return Err(OpenError::BadGrant { volume: name.to_string(), field: "size" });
         }

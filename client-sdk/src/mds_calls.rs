@@ -64,6 +64,8 @@ rpcs! {
     pub flatten_volume(m::FlattenVolumeRequest) -> m::Volume;
     /// The snapshots of a volume, oldest first.
     pub list_snapshots(m::ListSnapshotsRequest) -> m::ListSnapshotsReply;
+    /// One page of the snapshots of all volumes, oldest first.
+    pub list_all_snapshots(m::ListAllSnapshotsRequest) -> m::SnapshotPage;
     /// Attaches a volume or snapshot. [`crate::Volume::open`] calls this and sets up the IO path.
     pub attach_volume(m::AttachVolumeRequest) -> m::AttachGrant;
     /// Releases an attach. [`crate::Volume::detach`] calls this when all IO is done.
@@ -190,6 +192,11 @@ slow_rpcs! {
     /// Rolls a volume back to one of its snapshots.
     /// Errors: `not-found`, `attached` (without `detach`), `limit`, `unavailable`.
     pub rollback_volume(m::RollbackVolumeRequest) -> m::Volume;
+    /// Rolls several volumes back: all of them or none. Fails like [`MdsClient::rollback_volume`].
+    pub rollback_volumes(m::RollbackVolumesRequest) -> m::RollbackVolumesReply;
+    /// Sets and removes labels of a volume or snapshot.
+    /// Errors: `not-found`, `invalid-argument`, `limit`, `unavailable`.
+    pub set_labels(m::SetLabelsRequest) -> m::Empty;
     /// Deletes a volume, which can be brought back for a time if the cluster has a trash.
     /// Errors: `not-found`, `attached`, `in-use`, `wrong-owner`, `unavailable`.
     pub trash_volume(m::TrashVolumeRequest) -> m::Trashed;
@@ -201,7 +208,7 @@ slow_rpcs! {
     /// Errors: `not-found`, `attached` (the client is not gone, and no `force`), `unavailable`.
     pub take_volume(m::TakeVolumeRequest) -> m::TakeVolumeReply;
     /// Deletes a snapshot, which can be brought back for a time if the cluster has a trash.
-    /// Errors: `not-found`, `in-use`, `unavailable`.
+    /// Errors: `not-found`, `unavailable`.
     pub trash_snapshot(m::DeleteSnapshotRequest) -> m::Trashed;
     /// Recovers a volume or snapshot from the trash.
     /// Errors: `not-found`, `already-exists`, `limit`, `unavailable`.
@@ -245,15 +252,15 @@ impl MdsClient {
         self.call(rpc, MDS_SLOW_ATTEMPT_TIMEOUT, attempt).await
     }
 
-    /// Deletes a volume that is detached and has neither snapshots nor clones.
+    /// Deletes a volume that is detached. Its snapshots and clones stay.
     /// Errors: `not-found`, `attached`, `in-use`, `wrong-owner`, `unavailable`.
     pub async fn delete_volume(&self, request: m::DeleteVolumeRequest) -> MdsResult<()> {
         let ask = |mut client: Client, request| async move { client.delete_volume(request).await };
         self.call_once("delete_volume", request, ask).await.map(drop)
     }
 
-    /// Deletes a snapshot that has no children.
-    /// Errors: `not-found`, `in-use`, `unavailable`.
+    /// Deletes a snapshot. Its clones keep their data.
+    /// Errors: `not-found`, `unavailable`.
     pub async fn delete_snapshot(&self, request: m::DeleteSnapshotRequest) -> MdsResult<()> {
         let ask =
             |mut client: Client, request| async move { client.delete_snapshot(request).await };

@@ -39,6 +39,12 @@ pub struct MdsCallError {
 }
 
 impl MdsCallError {
+    /// Whether the call may have changed something although it failed.
+    pub fn may_have_acted(&self) -> bool {
+        let only_asks = ["stat_", "list_", "get_", "cluster_status", "connect"];
+        self.outcome_unknown && !only_asks.iter().any(|start| self.rpc.starts_with(start))
+    }
+
     /// The error of a call that was not carried out.
     pub(crate) fn new(kind: MdsErrorKind, rpc: &'static str, message: String) -> Self {
         Self { kind, rpc, message, outcome_unknown: false }

@@ -23,8 +23,10 @@ pub const ROWS_PER_CHUNK: u32 = PAGES_PER_CHUNK / PAGES_PER_ROW;
 /// Largest volume: 64 TiB keeps a [`crate::id::ChunkIndex`] below 2^22 and a full layout below 4 M
 /// entries.
 pub const VOLUME_BYTES_MAX: u64 = 64 << 40;
-/// Smallest volume: 1 MiB, so that test images fit.
-pub const VOLUME_BYTES_MIN: u64 = 1 << 20;
+/// Smallest volume: one sector.
+pub const VOLUME_BYTES_MIN: u64 = SECTOR_BYTES as u64;
+/// Labels of one volume or snapshot. They are part of its row, which every listing reads.
+pub const LABELS_MAX: usize = 32;
 
 /// Payload bytes of one data request: 1 MiB. The SDK splits larger IO; a bigger frame would hold up
 /// small ones.

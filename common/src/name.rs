@@ -1,7 +1,24 @@
 //! User-supplied names: volume paths, `volume@snapshot` and owners. Parsed once, at the edge.
+//!
+//! `id:12` stands for the volume or snapshot with that id, whatever it is called. No name has a
+//! colon, so the two forms never collide.
 
 use crate::limits::{NAME_BYTES_MAX, PATH_BYTES_MAX, PATH_DEPTH_MAX};
+use std::collections::BTreeMap;
 use std::fmt;
+
+/// Keys and values that users attach to a volume or a snapshot.
+pub type Labels = BTreeMap<String, String>;
+
+/// The number in `id:12`, or `None` if the text has another form.
+pub fn parse_id(text: &str) -> Option<u64> {
+    text.strip_prefix("id:")?.parse().ok().filter(|id| id_text(*id) == text)
+}
+
+/// The inverse of [`parse_id`].
+pub fn id_text(id: u64) -> String {
+    format!("id:{id}")
+}
 
 /// Why a name was refused. The message says what to change.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -29,13 +46,16 @@ pub enum NameError {
     MissingSnapshot,
 }
 
-/// A volume path, without leading slash: `golden` or `tenant-a/web/disk0`.
+/// A volume path, without leading slash: `golden` or `tenant-a/web/disk0`. Or `id:12`.
 #[derive(Debug, Clone, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub struct VolumePath(String);
 
 impl VolumePath {
     /// Parses a path; one leading slash is dropped.
     pub fn parse(text: &str) -> Result<Self, NameError> {
+        if parse_id(text).is_some() {
+            return Ok(Self(text.to_owned()));
+        }
         let text = text.strip_prefix('/').unwrap_or(text);
         if text.len() > PATH_BYTES_MAX {
             return Err(NameError::TooLong);
@@ -84,7 +104,9 @@ impl VolumeRef {
         match text.split_once('@') {
             None => Ok(Self { path: VolumePath::parse(text)?, snapshot: None }),
             Some((path, snapshot)) => {
-                check_name(snapshot)?;
+                if parse_id(snapshot).is_none() {
+                    check_name(snapshot)?;
+                }
                 Ok(Self { path: VolumePath::parse(path)?, snapshot: Some(snapshot.to_owned()) })
             }
         }

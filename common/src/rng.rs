@@ -1,12 +1,24 @@
 //! The random seam: the only place that draws random numbers outside tests.
 
 use rand::Rng;
+use std::cell::Cell;
 use std::time::Duration;
 
-/// 64 random bits, never 0.
+/// 64 random bits, never 0. Fit for identities, also in the child of a `fork`.
+///
+/// rand 0.9 does not reseed after a fork (see the documentation of its `ThreadRng`). Children would
+/// draw the same client id and request numbers, and the MDS would take them for one client.
 #[must_use]
 pub fn nonzero_u64() -> u64 {
-    rand::rng().random_range(1..=u64::MAX)
+    thread_local! {
+        static SEEDED_IN: Cell<u32> = Cell::new(std::process::id());
+    }
+    let mut rng = rand::rng();
+    let process = std::process::id();
+    if SEEDED_IN.replace(process) != process {
+        rng.reseed().expect("the kernel has seeded this generator before");
+    }
+    rng.random_range(1..=u64::MAX)
 }
 
 /// A pause between half of `base` and `base`, so that many clients do not retry in step.

@@ -97,6 +97,8 @@ fn unsafe_code_is_contained() {
     // A test that drives a foreign library, whose interface takes raw memory; a test that stands in
     // for two functions of the C library.
     let homes = [
+        // The border to C.
+        "client-sdk/c/src/lib.rs",
         "server/disk/src/io.rs",
         "server/disk/src/cold_reads.rs",
         "vhost-blk/src/handover/exchange.rs",
@@ -191,4 +193,15 @@ fn paths_named_in_documents_exist() {
         }
     }
     report("documents name paths that do not exist", &bad);
+}
+
+/// The system tests run the examples, so the guide's programs work.
+#[test]
+fn the_guide_shows_the_examples_of_the_sdk() {
+    let read = |path: &str| fs::read_to_string(root().join(path)).expect(path);
+    for example in ["rust/examples/first.rs", "c/examples/first.c", "python/examples/first.py"] {
+        let text = read(&format!("client-sdk/{example}"));
+        let (_title, code) = text.split_once('\n').expect("a title");
+        assert!(read("docs/guide/sdk.md").contains(code.trim()), "{example}");
+    }
 }

@@ -1,10 +1,10 @@
 // Buttons that change the cluster, and their dialog. The server checks roles and values; the
 // dialog shows its refusals word for word.
 
-import { change } from "./api.js";
+import { change, RARELY, usePoll } from "./api.js";
 import { html, Problem } from "./ui.js";
 
-const { useContext, useLayoutEffect, useRef, useState } = preactHooks;
+const { useContext, useLayoutEffect, useMemo, useRef, useState } = preactHooks;
 const ROLES = ["viewer", "operator", "admin"];
 
 /** The user's `role`, and `begin(action)`, which opens the dialog. */
@@ -12,7 +12,7 @@ export const Session = preact.createContext();
 
 /**
  * A button, if the user has the role that it `needs`. The children fill the dialog.
- * `send(fields)` returns the parameters for `route`, and `then(answer)` runs after a success.
+ * `send(fields)` returns the method, path and body, and `then(answer)` runs after a success.
  * `goesOn` says that the work is not done yet when the answer comes.
  */
 export function Action({ needs = "operator", primary, ...action }) {
@@ -26,8 +26,24 @@ export const Field = ({ label, ...input }) => html`
     <input required autocomplete="off" autocapitalize="off" spellcheck=${false} ...${input} />
   </label>`;
 
+export const Check = ({ label, name }) => html`
+  <label><input type="checkbox" name=${name} /> ${label}</label>`;
+
+/** A choice among what the API lists at `path`. `none` says what to do if that is nothing. */
+export function Choice({ label, name, path, none }) {
+  const { data, error } = usePoll(path, RARELY);
+  const options = useMemo(() => data?.map((item) => item.name ?? item).map((name) => html`
+    <option key=${name} defaultSelected=${name === "default"}>${name}</option>`), [data]);
+  return html`
+    <label class="field">${label}<select name=${name} required>${options}</select></label>
+    <${Problem} text=${data?.length === 0 ? none : error} />`;
+}
+
+export const PoolChoice = () => html`
+  <${Choice} label="Pool" name="pool" path="pools" none="There is no pool: ogee pool create" />`;
+
 export function ActionDialog({ action, onClose, tell }) {
-  const { route, label, title, danger, send = (fields) => fields, then, children } = action;
+  const { label, title, danger, send, then, children } = action;
   const dialog = useRef();
   const [{ busy, error }, setState] = useState({});
   useLayoutEffect(() => {
@@ -39,9 +55,11 @@ export function ActionDialog({ action, onClose, tell }) {
     if (busy) return;
     setState({ busy: true });
     try {
-      const answer = await change(route, send(Object.fromEntries(new FormData(event.target))));
+      const answer = await change(...send(Object.fromEntries(new FormData(event.target))));
       dialog.current?.close();
-      tell({ done: `${title}: ${action.goesOn ? "started" : "done"}` });
+      const trouble = answer.warning ?? (answer.waits_for && `it waits for ${answer.waits_for}`);
+      tell(trouble ? { error: `${title}: ${trouble}` }
+        : { done: `${title}: ${action.goesOn ? "started" : "done"}` });
       then?.(answer);
     } catch ({ message }) {
       // The user may have closed the dialog meanwhile.

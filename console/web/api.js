@@ -1,4 +1,4 @@
-// Calls the API and polls it. Each call starts a process on the server. So a poll never overlaps
+// Calls the REST API and polls it. A poll never overlaps
 // itself, rests while the tab is hidden, and ends with its component.
 
 const { useEffect, useState } = preactHooks;
@@ -9,30 +9,47 @@ export const OFTEN = 2000, RARELY = 15000;
 const STALE_AFTER_MS = 5000;
 const GIVE_UP = 120000;
 
+/** The path of a volume. By id, so that a click never hits another volume of the same name. */
+export const volumePath = (id) => `volumes/id:${id}`;
+
 /** Returns the answer, or throws an error with the server's own words. */
-export async function call(route, parameters = {}, options = {}) {
-  const headers = { Authorization: `Bearer ${sessionStorage.token}` };
-  const url = `api/${route}?${new URLSearchParams(parameters)}`;
+async function request(path, options) {
+  const headers = {
+    Authorization: `Bearer ${sessionStorage.token}`, "Content-Type": "application/json",
+  };
   let response, answer;
   try {
-    response = await fetch(url, { headers, ...options });
-    answer = await response.json();
+    response = await fetch(`v1/${path}`, { headers, cache: "no-store", ...options });
+    answer = response.status === 204 ? {} : await response.json();
   } catch {
-    const doubt = options.method === "POST" ? "; it may have made the change" : "";
+    const doubt = options.method ? "; it may have made the change" : "";
     throw new Error(`the console does not answer${doubt}`);
   }
   if (response.ok) return answer;
-  const message = answer.error?.message ?? `HTTP ${response.status}`;
-  if (response.status === 401) dispatchEvent(new CustomEvent("signout", { detail: message }));
-  throw new Error(message);
+  if (response.status !== 401) throw new Error(answer.detail ?? `HTTP ${response.status}`);
+  const detail = "this token is not known";
+  dispatchEvent(new CustomEvent("signout", { detail }));
+  throw new Error(detail);
+}
+
+/** Reads. For a list, returns the items of all its pages. */
+export async function call(path, options = {}) {
+  let page = await request(path, options), { items } = page;
+  while (page.next_cursor) {
+    const mark = path.includes("?") ? "&" : "?";
+    page = await request(`${path}${mark}cursor=${page.next_cursor}`, options);
+    items.push(...page.items);
+  }
+  return items ?? page;
 }
 
 /** Makes a change, and refreshes all polls. */
-export const change = (route, parameters) =>
-  call(route, parameters, { method: "POST" }).finally(() => dispatchEvent(new Event("refresh")));
+export const change = (method, path, body) =>
+  request(path, { method, body: JSON.stringify(body) })
+    .finally(() => dispatchEvent(new Event("refresh")));
 
 /** Returns the last good `data`, its time `at`, the current `error`, and whether it is `stale`. */
-export function usePoll(route, pause = OFTEN, parameters = {}) {
+export function usePoll(path, pause = OFTEN) {
   const [state, setState] = useState({});
   useEffect(() => {
     const stop = new AbortController(), { signal } = stop;
@@ -48,7 +65,7 @@ export function usePoll(route, pause = OFTEN, parameters = {}) {
       busy = true;
       try {
         const limited = AbortSignal.any([signal, AbortSignal.timeout(GIVE_UP)]);
-        setState({ data: await call(route, parameters, { signal: limited }), at: Date.now() });
+        setState({ data: await call(path, { signal: limited }), at: Date.now() });
         due = Date.now() + pause;
       } catch (error) {
         if (!signal.aborted) setState((old) => ({ ...old, error: error.message, stale: true }));
@@ -63,6 +80,6 @@ export function usePoll(route, pause = OFTEN, parameters = {}) {
       stop.abort();
       clearInterval(watch);
     };
-  }, [route, JSON.stringify(parameters)]);
+  }, [path, pause]);
   return state;
 }

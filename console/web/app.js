@@ -3,14 +3,17 @@
 
 import { ActionDialog, Field, Session } from "./action.js";
 import { call } from "./api.js";
+import { Backups } from "./backups.js";
+import { Events } from "./events.js";
 import { Hosts } from "./hosts.js";
 import { Overview } from "./overview.js";
 import { Tasks } from "./tasks.js";
+import { Trash } from "./trash.js";
 import { html, Problem, Tag } from "./ui.js";
 import { Volumes } from "./volumes.js";
 
 const { useEffect, useMemo, useState } = preactHooks;
-const PAGES = { Overview, Volumes, Hosts, Tasks };
+const PAGES = { Overview, Volumes, Backups, Trash, Hosts, Tasks, Events };
 const link = (page) => `#${page.toLowerCase()}`;
 const Brand = () => html`<b class="brand"><img src="logo.svg" alt="" />Ogee</b>`;
 

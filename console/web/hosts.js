@@ -2,20 +2,25 @@
 
 import { Action, Field } from "./action.js";
 import { RARELY, usePoll } from "./api.js";
-import { Bar, bytes, Card, counted, html, Live, outlook, Table, Tag } from "./ui.js";
+import { Bar, bytes, Card, counted, html, Live, outlook, parseBytes, Table, Tag } from "./ui.js";
+
+const steer = (changes) => ["PATCH", "cluster/rebalance", changes];
 
 function Balance({ data: b, disks }) {
+  const stranded = usePoll("cluster/moves").data?.stranded;
   const moving = b.moves + b.running > 0, limit = b.limit_bytes_per_second;
   const left = disks.reduce((n, d) => n + (d.out ? d.copysets : 0), 0);
   const verb = b.paused ? "Resume" : "Pause";
   const buttons = html`
     <div class="buttons">
       ${b.paused && html`<${Tag} tone="warn">paused<//>`}
-      <${Action} needs="admin" route=${verb.toLowerCase()} label=${verb} title="${verb} balancing">
+      <${Action} needs="admin" label=${verb} title="${verb} balancing"
+        send=${() => steer({ paused: !b.paused })}>
         <p>${b.paused ? `The plan has ${counted(b.moves, "move")} with ${bytes(b.bytes)}.`
           : "Running moves finish, and lost replicas are still rebuilt."}</p>
       <//>
-      <${Action} needs="admin" route="limit" label="Set limit" title="Limit the moves">
+      <${Action} needs="admin" label="Set limit" title="Limit the moves"
+        send=${({ limit }) => steer({ limit_bytes_per_second: parseBytes(limit) })}>
         <p>The limit holds for balancing and draining, not for rebuilds. 0 removes it.</p>
         <${Field} label="Bytes per second" name="limit" placeholder="e.g. 50M" />
       <//>
@@ -27,7 +32,9 @@ function Balance({ data: b, disks }) {
       ${b.waits && "Waiting until every disk has been up for a while. "}
       ${!moving && !left && !b.waits && "Balanced. "}
       ${limit ? `Limit: ${bytes(limit)}/s.` : "No limit."}
-    </p><//>`;
+    </p>${stranded > 0 && html`<p class="note warn">
+      ${`This cannot finish: no disk can take ${counted(stranded, "replica")}.`}
+      ${" "}Add a disk, or undrain one.</p>`}<//>`;
 }
 
 function diskRow(d, version, planned = d.copysets) {
@@ -46,8 +53,9 @@ function diskRow(d, version, planned = d.copysets) {
     d.leaders,
     version,
     html`
-      <${Action} needs="admin" route=${verb.toLowerCase()} label=${verb} danger=${!d.out}
-        title="${verb} disk ${d.id} of ${d.host}" send=${() => ({ chunkserver: d.id })} goesOn>
+      <${Action} needs="admin" label=${verb} danger=${!d.out}
+        title="${verb} disk ${d.id} of ${d.host}" goesOn
+        send=${() => ["PATCH", `cluster/chunkservers/${d.id}`, { out: !d.out }]}>
         <p>${d.out ? "The disk returns to service and gets its share of replicas."
           : `Other disks take over its ${counted(d.copysets, "replica")}, where there is room.
             Leave it running until it has none.`}</p>
@@ -56,8 +64,8 @@ function diskRow(d, version, planned = d.copysets) {
 }
 
 export function Hosts() {
-  const disks = usePoll("chunkservers"), balance = usePoll("rebalance");
-  const status = usePoll("status"), versions = usePoll("versions", RARELY);
+  const disks = usePoll("cluster/chunkservers"), balance = usePoll("cluster/rebalance");
+  const status = usePoll("cluster/status"), versions = usePoll("cluster/versions", RARELY);
   const { daemons = [], clients = [], finalised = true } = versions.data ?? {};
   const version = (kind, id) => daemons.find((d) => d.kind === kind && d.id === id)?.version || "–";
   const planned = (id) => balance.data?.disks.find((d) => d.chunkserver === id)?.replicas_then;

@@ -1,18 +1,18 @@
 // Arranges volumes, snapshots and clones as the rows of a tree. Pure.
 //
-// A volume's `parent` is a name from the past. It may be gone, or belong to another volume by now,
-// even to the volume itself. Invariant: each volume has exactly one place.
-// Only an older volume (a lower id) counts as a parent, so there are no cycles.
+// A source is older than its clones, so there are no cycles. The clones of a deleted volume are on
+// the top level.
 
 const byName = new Intl.Collator("en", { numeric: true }).compare;
 
 /** Maps each path to `{key, volume, above, clones}`. `above` is the parent's entry, if any. */
 export function lineage(listing) {
-  const volumes = listing.filter((v) => !v.folder).sort((a, b) => byName(a.path, b.path));
+  const volumes = listing.toSorted((a, b) => byName(a.path, b.path));
   const nodes = new Map(volumes.map((v) => [v.path, { key: v.path, volume: v, clones: [] }]));
+  const byId = new Map([...nodes.values()].map((node) => [node.volume.id, node]));
   for (const node of nodes.values()) {
-    const above = nodes.get(node.volume.parent.split("@")[0]);
-    if (above?.volume.id < node.volume.id) {
+    const above = byId.get(node.volume.parent_volume_id);
+    if (above) {
       node.above = above;
       above.clones.push(node);
     }

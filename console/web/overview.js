@@ -2,18 +2,17 @@
 
 import { RARELY, usePoll } from "./api.js";
 import {
-  Bar, bytes, Card, counted, Facts, html, Live, number, outlook, Table, Tag, time,
+  Bar, bytes, Card, counted, Facts, html, Live, number, outageTone, outlook, Table, Tag, time,
 } from "./ui.js";
 
-const { useEffect, useState } = preactHooks;
 const HEADLINES = {
   served: ["good", "OK: all guests are served"],
   "at-risk": ["warn", "At risk"],
   "stalled": ["bad", "Stalled: some guests wait"],
 };
 const AFFECTED_MAX = 20;
-/** The charts' longest span, and the time without a sample that breaks a line, in ms. */
-const SPAN = 300000, GAP = 10000;
+/** The time without a sample that breaks a line, in ms. */
+const GAP = 10000;
 
 function Health({ data: s, stale }) {
   const [tone, headline] = stale ? ["", "Health unknown"] : HEADLINES[s.health];
@@ -32,10 +31,10 @@ function Health({ data: s, stale }) {
 }
 
 function Outage() {
-  const outage = usePoll("outage", RARELY), hit = outage.data ?? [];
+  const outage = usePoll("cluster/outage", RARELY), hit = outage.data ?? [];
   const rows = hit.slice(0, AFFECTED_MAX).map((v) => [
     v.volume, v.volume,
-    html`<${Tag} tone=${["at-risk", "link-broken"].includes(v.state) ? "warn" : "bad"}>${v.effect}<//>`,
+    html`<${Tag} tone=${outageTone(v)}>${v.effect}<//>`,
     v.percent === null ? "–" : `${v.percent} %`,
     v.client_gone ? `${v.attached_by} (gone)` : v.attached_by || "–",
   ]);
@@ -58,13 +57,12 @@ function Capacity({ capacity_bytes: all, free_bytes: free, provisioned_bytes: pr
     <//>`;
 }
 
-/** Draws the sums of the disks' `read_<field>` and `write_<field>` since the page opened. */
-function Chart({ title, disks: { data, at }, field, format, base }) {
-  const [samples, setSamples] = useState([]);
-  const sum = (kind) =>
-    data.reduce((n, disk) => n + (disk.state === "up" ? disk[`${kind}_${field}`] : 0), 0);
-  const now = { at, read: sum("read"), write: sum("write") };
-  useEffect(() => setSamples((old) => [...old.filter((s) => at - s.at <= SPAN), now]), [at]);
+/** Draws `read_<field>` and `write_<field>` of the load that the server has recorded. */
+function Chart({ title, load, field, format, base }) {
+  const samples = load.map((s) => ({
+    at: s.unix_ms, read: s[`read_${field}`], write: s[`write_${field}`],
+  }));
+  const now = samples.at(-1), { at } = now;
   const peak = 1.1 * Math.max(9, ...samples.flatMap((s) => [s.read, s.write]));
   const step = base ** Math.floor(Math.log(peak) / Math.log(base));
   const top = Math.ceil(peak / step) * step, span = Math.max(GAP, at - (samples[0]?.at ?? at));
@@ -91,6 +89,8 @@ function Moves({ data }) {
     <${Card} title="Moves" aside=${waiting > 0 && `${counted(waiting, "replica")} waiting`}>
       ${moves.length + waiting > 0 ? html`<b>${outlook(data)}</b>`
         : html`<p class="empty">No replica is being moved or rebuilt.</p>`}
+      ${data.stranded > 0 && html`<p class="note warn">No disk can take${" "}
+        ${counted(data.stranded, "replica")}. Add a disk, or undrain one.</p>`}
       ${moves.map((m) => html`<${Bar} value=${m.copied_bytes} max=${m.bytes} label=${html`
         <span>Copyset ${m.copyset}, disk ${[m.from, m.to].filter(Boolean).join(" → ")}, ${m.state}</span>
         <span>${bytes(m.copied_bytes)} of ${bytes(m.bytes)}</span>`} />`)}
@@ -98,16 +98,17 @@ function Moves({ data }) {
 }
 
 export function Overview() {
-  const status = usePoll("status"), disks = usePoll("chunkservers"), moves = usePoll("moves");
-  const polls = [status, disks, moves], health = status.data?.health;
+  const status = usePoll("cluster/status"), load = usePoll("cluster/load");
+  const moves = usePoll("cluster/moves");
+  const polls = [status, load, moves], health = status.data?.health;
   return html`
     <${Live} polls=${polls}>
       <${Health} data=${status.data} stale=${status.stale} />
       ${health !== "served" && html`<${Outage} key=${health} />`}
       <div class="columns">
-        ${disks.data && html`
-          <${Chart} title="IOPS" disks=${disks} field="iops" base=${10} format=${number} />
-          <${Chart} title="Throughput" disks=${disks} field="bytes_per_second" base=${2}
+        ${load.data?.length > 0 && html`
+          <${Chart} title="IOPS" load=${load.data} field="iops" base=${10} format=${number} />
+          <${Chart} title="Throughput" load=${load.data} field="bytes_per_second" base=${2}
             format=${(n) => `${bytes(n)}/s`} />`}
         <${Capacity} ...${status.data} />
         ${moves.data && html`<${Moves} data=${moves.data} />`}

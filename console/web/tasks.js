@@ -17,16 +17,20 @@ function taskRow(t) {
     !t.ended_unix_ms && t.total_bytes > 0
       ? html`<${Bar} value=${t.done_bytes} max=${t.total_bytes}
           label="${bytes(t.done_bytes)} of ${bytes(t.total_bytes)}" />`
+      : t.waits_for ? `waits for ${t.waits_for}`
       : (typeof t.result === "string" && t.result) || "–",
     date(t.created_unix_ms),
     ["queued", "running"].includes(t.state) && html`
-      <${Action} route="cancel" label="Cancel task" title="Cancel task ${t.task}" danger goesOn
-        send=${() => ({ task: t.task })}><p>This stops “${what}” and undoes its work.</p><//>`,
+      <${Action} label="Cancel task" title="Cancel task ${t.task}" danger goesOn
+        send=${() => ["POST", `tasks/${t.task}/cancel`]}>
+        <p>This stops “${what}” and undoes its work.</p>
+      <//>`,
   ];
 }
 
 export function Tasks() {
-  const tasks = usePoll("tasks"), all = tasks.data?.toSorted((a, b) => b.task - a.task) ?? [];
+  const tasks = usePoll("tasks?limit=256");
+  const all = tasks.data?.toSorted((a, b) => b.task - a.task) ?? [];
   const open = all.filter((t) => !t.ended_unix_ms), ended = all.filter((t) => t.ended_unix_ms);
   const rows = [...open, ...ended.slice(0, ENDED_MAX)].map(taskRow);
   return html`

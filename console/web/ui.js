@@ -14,6 +14,18 @@ export function bytes(n) {
   return `${+value.toFixed(value < 100 ? 1 : 0)} ${power ? `${" KMGTPE"[power]}iB` : "B"}`;
 }
 
+/** Reads "20G" or "512 MiB". Units are powers of two, as on the command line. */
+export function parseBytes(text) {
+  const [, value, unit = " "] =
+    text.trim().match(/^(\d+(?:\.\d+)?) *(?:([kmgt])(?:ib)?|b)?$/i) ?? [];
+  if (!value) throw new Error(`invalid size "${text}"; write for example 10G or 512MiB`);
+  return Math.round(value * 1024 ** " kmgt".indexOf(unit.toLowerCase()));
+}
+
+/** The tone for a volume that an outage hits. */
+export const outageTone = ({ state }) =>
+  (["at-risk", "link-broken"].includes(state) ? "warn" : "bad");
+
 /** What is left to copy, and how long that takes at the current rate. */
 export function outlook({ bytes_left: left, bytes_per_second: rate }) {
   if (!rate) return `${bytes(left)} left`;

@@ -2,83 +2,116 @@
 // Snapshots cost a call for each volume, so only the selected volume's are polled. Other open
 // volumes load theirs when their number changes.
 
-import { Action, Field } from "./action.js";
-import { call, RARELY, usePoll } from "./api.js";
+import { Action, Check, Field, PoolChoice } from "./action.js";
+import { OFTEN, RARELY, usePoll, volumePath } from "./api.js";
+import { BackupActions } from "./backups.js";
 import { lineage, visibleRows } from "./lineage.js";
 import { Tree } from "./tree.js";
 import {
-  Bar, bytes, Card, counted, date, Facts, html, Live, micros, number, Problem, Tag, time,
+  Bar, bytes, Card, counted, date, Facts, html, Live, micros, number, outageTone, parseBytes,
+  Problem, Tag, time,
 } from "./ui.js";
 
 const { useEffect, useMemo, useState } = preactHooks;
 
 function Why({ volume }) {
-  const [{ busy, why, at, error }, setState] = useState({});
-  function ask() {
-    if (busy) return;
-    setState({ busy: true });
-    call("why", { volume }).then(
-      (why) => setState({ why, at: time(Date.now()) }),
-      ({ message }) => setState({ error: message }));
-  }
-  const button = html`<button aria-disabled=${busy} onClick=${ask}>Why slow?</button>`;
-  const hint = busy ? "Watching its IO…" : "Watches the volume's IO for three seconds.";
+  // The server watches for three seconds before it answers.
+  const { data: why, at, error } = usePoll(`${volumePath(volume)}/io`, 3 * OFTEN);
   return html`
-    <${Card} title="Where the time goes" aside=${button}>
-      <p aria-live="polite" class=${why ? "note busy" : "quiet"}>${why?.answer ?? hint}</p>
+    <${Card} title="Where the time goes">
+      <p class=${why ? "note busy" : "quiet"}>${why?.answer ?? "Watching its IO…"}</p>
       <${Problem} text=${error} />
       ${why?.causes.map((c) => html`<${Bar} value=${c.percent} max="100"
         label=${html`<span>${c.text}</span><span>${c.percent} % · ${micros(c.micros)}</span>`} />`)}
       ${why?.mean_micros > 0 && html`<${Facts} of=${{
         IOPS: number(why.iops), Throughput: `${bytes(why.bytes_per_second)}/s`,
-        "Per IO": micros(why.mean_micros), Measured: at,
+        "Per IO": micros(why.mean_micros), Measured: time(at),
       }} />`}
       ${why?.notes.map((note) => html`<p class="note warn">${note}</p>`)}
     <//>`;
 }
 
-function PoolField() {
-  const { data, error } = usePoll("pools", RARELY);
-  const options = useMemo(() => data?.map(({ name }) => html`
-    <option key=${name} defaultSelected=${name === "default"}>${name}</option>`), [data]);
-  return html`
-    <label class="field">Pool<select name="pool" required>${options}</select></label>
-    <${Problem} text=${data?.length === 0 ? "There is no pool yet: ogee pool create" : error} />`;
-}
-
-const Clone = ({ source, reveal }) => html`
-  <${Action} route="clone" label="Clone" title="Clone ${source}"
-    send=${({ volume }) => ({ source, volume })} then=${(made) => reveal(made.path, source)}>
+/** `volume` and `snapshot` are ids. */
+export const Clone = ({ name, volume, snapshot, reveal }) => html`
+  <${Action} label="Clone" title="Clone ${name}" then=${(made) => reveal?.(made.path, name)}
+    send=${(fields) => ["POST", "clones", {
+      volume: `id:${volume}`, snapshot: snapshot && `id:${snapshot}`, clone: fields.volume,
+    }]}>
     <${Field} label="Name of the clone" name="volume" />
   <//>`;
 
-function VolumeDetail({ volume: v, reveal }) {
+const TRASH = "It goes to the trash, if the cluster keeps one. Its clones keep their data.";
+
+export const DeleteSnapshot = ({ name, snapshot: s }) => html`
+  <${Action} label="Delete" title="Delete ${name}" danger
+    send=${() => ["DELETE", `${volumePath(s.volume_id)}/snapshots/id:${s.id}`]}><p>${TRASH}</p><//>`;
+
+/** Sends only what was changed, because a new rate also ends its burst. */
+function SetLimits({ volume: { id, path, limits } }) {
+  const now = (kind) => limits[kind]?.rate ?? 0;
+  const send = (fields) => ["PATCH", `${volumePath(id)}/limits`, Object.fromEntries(
+    [["iops", +fields.iops], ["bytes", parseBytes(fields.bytes)]]
+      .filter(([kind, rate]) => rate !== now(kind)).map(([kind, rate]) => [kind, { rate }]))];
+  return html`
+    <${Action} label="Set limits" title="Limit ${path}" send=${send}>
+      <p>0 means no limit.</p>
+      <${Field} label="IOs per second" name="iops" type="number" min="0"
+        defaultValue=${now("iops")} />
+      <${Field} label="Bytes per second, e.g. 100M" name="bytes" defaultValue=${now("bytes")} />
+    <//>`;
+}
+
+/** Green only if the list of volumes that are `hit` is current, and does not have this one. */
+function health(volume, hit) {
+  const trouble = hit?.get(volume.path);
+  if (trouble) return html`<${Tag} tone=${outageTone(trouble)}>${trouble.effect}<//>`;
+  if (volume.client_gone) return html`<${Tag} tone="warn">client gone<//>`;
+  return volume.attached && html`<${Tag} tone=${hit && "good"}>attached<//>`;
+}
+
+function VolumeDetail({ volume: v, hit, reveal }) {
+  const path = volumePath(v.id), { data: space } = usePoll(`${path}/space`, RARELY);
+  const remove = ({ all }) => ["DELETE", `${path}?with_snapshots=${!!all}&owner=${v.owner}`];
   const limit = ([kind, { rate }]) =>
     `${kind.replaceAll("_", " ")} ${kind.includes("iops") ? number(rate) : `${bytes(rate)}/s`}`;
   return html`
-    <${Card} title=${v.path} aside="volume">
+    <${Card} title=${v.path} aside=${health(v, hit) || "volume"}>
       <${Facts} of=${{
-        Size: bytes(v.size_bytes), "Based on": v.parent, Owner: v.owner,
+        Size: bytes(v.size_bytes), "Based on": v.parent, Owner: v.owner, Pool: v.pool,
+        "On the disks": space?.disks_counted > 0
+          && `${bytes(space.volume_bytes)}, snapshots ${bytes(space.snapshot_bytes)}`,
+        Labels: Object.entries(v.labels).map((pair) => pair.join("=")).join(", "),
         Limits: Object.entries(v.limits).map(limit).join(", "),
         Created: date(v.created_unix_ms), "Attached by": v.attached ? v.attached_by : "no client",
       }} />
       ${v.client_gone && html`<p class="note warn">Its client is gone: dead, or cut off from the
         MDS. If no guest runs there: <code>ogee volume detach ${v.path}</code></p>`}
       <div class="buttons">
-        <${Action} route="snapshot" label="Snapshot" title="Snapshot ${v.path}"
-          send=${({ name }) => ({ snapshot: `${v.path}@${name}` })}
+        <${Action} label="Snapshot" title="Snapshot ${v.path}"
+          send=${(fields) => ["POST", `${path}/snapshots`, fields]}
           then=${() => reveal(v.path, v.path)}>
           <${Field} label="Name of the snapshot" name="name" />
         <//>
-        <${Clone} source=${v.path} reveal=${reveal} />
-        <${Action} route="resize" label="Resize" title="Resize ${v.path}"
-          send=${({ size }) => ({ volume: v.path, size })}>
+        <${Clone} name=${v.path} volume=${v.id} reveal=${reveal} />
+        <${Action} label="Resize" title="Resize ${v.path}"
+          send=${({ size }) => ["POST", `${path}/resize`, { size_bytes: parseBytes(size) }]}>
           <p>It has ${bytes(v.size_bytes)} now. A volume can grow, but not shrink.</p>
           <${Field} label="New size" name="size" placeholder="e.g. 40G" />
         <//>
+        <${SetLimits} volume=${v} /><${BackupActions} volume=${v} />
+        ${v.parent && html`
+          <${Action} label="Flatten" title="Flatten ${v.path}" goesOn
+            send=${() => ["POST", `${path}/flatten`]}>
+            <p>It copies what it shares with ${v.parent}. Its guest keeps running.</p>
+          <//>`}
+        <${Action} label="Delete" title="Delete ${v.path}" danger send=${remove}>
+          <p>${TRASH} ${v.owner && html`<b>It belongs to ${v.owner}.</b>`}</p>
+          ${v.snapshots > 0 && html`
+            <${Check} name="all" label="Delete its ${counted(v.snapshots, "snapshot")} too" />`}
+        <//>
       </div>
     <//>
-    <${Why} key=${v.id} volume=${v.path} />`;
+    ${v.attached && html`<${Why} volume=${v.id} />`}`;
 }
 
 const SnapshotDetail = ({ node: { key, volume, name, snapshot: s, gone }, reveal }) => html`
@@ -89,36 +122,45 @@ const SnapshotDetail = ({ node: { key, volume, name, snapshot: s, gone }, reveal
         Created: date(s.created_unix_ms),
       }} />
       <div class="buttons">
-        <${Clone} source=${key} reveal=${reveal} />
-        <${Action} route="rollback" label="Roll back" title="Roll ${volume.path} back to ${name}"
-          danger send=${() => ({ snapshot: key })} then=${() => reveal(key)}>
+        <${Clone} name=${key} volume=${volume.id} snapshot=${s.id} reveal=${reveal} />
+        <${Action} label="Roll back" title="Roll ${volume.path} back to ${name}"
+          danger then=${() => reveal(key)} send=${({ all }) => [
+            "POST", `${volumePath(volume.id)}/rollback`,
+            { snapshot: `id:${s.id}`, whole_group: !!all },
+          ]}>
           <p><b>${volume.path} loses all that was written after ${date(s.created_unix_ms)}.</b></p>
           <p>Its size will be ${bytes(s.size_bytes)}. Stop its VM first.</p>
+          ${s.group && html`
+            <${Check} name="all" label="Roll back all ${s.group_size} of its group" />`}
         <//>
+        <${DeleteSnapshot} name=${key} snapshot=${s} />
       </div>`}
   <//>`;
 
 function SnapshotLoader({ volume, keep }) {
-  const { data, error } = usePoll("snapshots", RARELY, { volume: volume.path });
+  const { data, error } = usePoll(`${volumePath(volume.id)}/snapshots?limit=256`, RARELY);
   const loaded = { list: data, count: volume.snapshots };
   useEffect(() => data && keep((all) => ({ ...all, [volume.id]: loaded })), [data]);
   return html`<${Problem} text=${error} />`;
 }
 
-function drawRow({ volume, name, snapshot, gone, clones }) {
+function drawRow({ volume, name, snapshot, gone, clones }, hit) {
   const counts = [[name ? 0 : volume.snapshots, "snapshot"], [clones.length, "clone"]];
   const size = (name ? snapshot : volume)?.size_bytes;
   return html`
     <span class="name ${name ? "snapshot" : ""}">${name ? `@${name}` : volume.path}</span>
-    ${!name && volume.attached && (volume.client_gone
-      ? html`<${Tag} tone="warn">client gone<//>` : html`<${Tag} tone="good">attached<//>`)}
+    ${!name && health(volume, hit)}
     ${gone && html`<${Tag}>gone<//>`}
     <small class="counts">${counts.filter(([n]) => n).map((c) => counted(...c)).join(", ")}</small>
     <small class="size">${size && bytes(size)}</small>`;
 }
 
 export function Volumes() {
-  const volumes = usePoll("volumes", RARELY);
+  const volumes = usePoll("volumes?limit=256", RARELY);
+  // During an outage this asks for the layout of every volume, so many volumes get a longer pause.
+  const outage = usePoll("cluster/outage", volumes.data?.length > 200 ? 2 * RARELY : 2 * OFTEN);
+  const hit = outage.data && !outage.stale
+    ? new Map(outage.data.map((v) => [v.volume, v])) : undefined;
   const [snapshots, keep] = useState({}), [opened, setOpened] = useState(new Set());
   const [search, setSearch] = useState(""), [selected, select] = useState();
   const nodes = useMemo(() => lineage(volumes.data ?? []), [volumes.data]);
@@ -145,24 +187,27 @@ export function Volumes() {
   }
   const found = search.trim() && `${number(rows[0]?.siblings ?? 0)} of `;
   return html`
-    <${Live} polls=${[volumes]}><div class="columns volumes">
+    <${Live} polls=${[volumes, outage]}><div class="columns volumes">
       <${Card} title="Volumes" aside="${found}${counted(nodes.size, "volume")}">
         <div class="buttons">
           <input type="search" aria-label="Search volumes" placeholder="Search" value=${search}
             onInput=${(event) => setSearch(event.target.value)} />
-          <${Action} route="create" label="Create" title="Create a volume" primary
-            then=${(made) => reveal(made.path)}>
+          <${Action} label="Create" title="Create a volume" primary
+            then=${(made) => reveal(made.path)} send=${({ volume, size, pool }) =>
+              ["POST", "volumes", { path: volume, size_bytes: parseBytes(size), pool }]}>
             <${Field} label="Name" name="volume" placeholder="e.g. team/vm1" />
             <${Field} label="Size" name="size" placeholder="e.g. 20G" />
-            <${PoolField} />
+            <${PoolChoice} />
           <//>
         </div>
-        <${Tree} label="Volumes" draw=${drawRow} ...${{ rows, index, search, select, toggle }} />
+        <${Tree} label="Volumes" draw=${(node) => drawRow(node, hit)}
+          ...${{ rows, index, search, select, toggle }} />
       <//>
       <div class="stack">
         ${!node ? html`<p class="card empty">Select a volume or a snapshot.</p>`
           : node.name ? html`<${SnapshotDetail} node=${node} reveal=${reveal} />`
-          : html`<${VolumeDetail} volume=${node.volume} reveal=${reveal} />`}
+          : html`<${VolumeDetail} key=${node.volume.id} volume=${node.volume}
+              ...${{ hit, reveal }} />`}
         ${toLoad.map((v) => html`<${SnapshotLoader} key=${v.id} volume=${v} keep=${keep} />`)}
       </div>
     </div><//>`;

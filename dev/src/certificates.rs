@@ -5,6 +5,7 @@
 use super::record::DevClusterRecord;
 use crate::Result;
 use ogee_cli_support::fail::OnFile;
+use ogee_client::discovery::dev_client_tls;
 use ogee_proto::net::{KEY_FILE, TlsConfig};
 use ogee_setup::tls::{self, Holder};
 use std::path::{Path, PathBuf};
@@ -25,15 +26,9 @@ pub(crate) fn daemon_tls(root: &Path, record: &DevClusterRecord) -> Option<TlsCo
     record.tls.then(|| TlsConfig { dir: folder_for(root, "daemon"), loopback: true })
 }
 
-/// The clients' TLS configuration; `None` for a cluster without TLS.
-pub fn client_tls(dir: &Path) -> Result<Option<TlsConfig>> {
-    let uses_tls = DevClusterRecord::load(dir)?.is_some_and(|record| record.tls);
-    Ok(uses_tls.then(|| TlsConfig { dir: folder_for(dir, "client"), loopback: true }))
-}
-
 /// Creates the certificates if needed. The client key is written last, so it marks a complete set.
 pub(crate) fn prepare(root: &Path, record: &DevClusterRecord) -> Result<()> {
-    if !record.tls || folder_for(root, "client").join(KEY_FILE).exists() {
+    if !record.tls || dev_client_tls(root).dir.join(KEY_FILE).exists() {
         return Ok(());
     }
     let all = folder(root);
@@ -46,5 +41,5 @@ pub(crate) fn prepare(root: &Path, record: &DevClusterRecord) -> Result<()> {
     let authority = folder_for(root, "authority");
     tls::authority(&authority)?;
     tls::issue(&authority, &folder_for(root, "daemon"), Holder::Daemon(&addresses), DAYS)?;
-    tls::issue(&authority, &folder_for(root, "client"), Holder::Client("dev"), DAYS)
+    tls::issue(&authority, &dev_client_tls(root).dir, Holder::Client("dev"), DAYS)
 }

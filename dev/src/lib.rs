@@ -24,12 +24,10 @@ mod ready;
 mod record;
 mod up;
 
-pub use certificates::client_tls;
 pub use down::{StopOutcome, StoppedDaemon, destroy, down};
 pub use layout::{DaemonSpec, Role};
 pub use process::{NEW_DISK_VARIABLE, find, recorded_pid};
 pub use ready::Member;
-pub use record::{is_dev_dir, mds_addrs};
 pub use up::{UpRequest, up};
 
 use error::CliError;
@@ -72,7 +70,8 @@ impl DevCluster {
     pub fn connect(&self, description: &str) -> Result<Cluster> {
         let mds = self.mds_addrs();
         let description = description.to_owned();
-        let network = Network::new(client_tls(&self.root)?.as_ref()).or_failure("set up TLS")?;
+        let tls = self.record.tls.then(|| ogee_client::discovery::dev_client_tls(&self.root));
+        let network = Network::new(tls.as_ref()).or_failure("set up TLS")?;
         let config = ClusterConfig { mds, network, description, ..ClusterConfig::default() };
         Cluster::connect_lazy(config).context("connect")
     }

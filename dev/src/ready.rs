@@ -71,13 +71,22 @@ impl Member {
     }
 }
 
-/// Waits until the cluster serves. Fails if a daemon exits, or with `Unavailable` at the deadline;
+/// How far a cluster has come.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Goal {
+    /// The MDS knows the chunkservers that were started so far.
+    Registered,
+    Serving,
+}
+
+/// Waits for the goal. Fails if a daemon exits, or with `Unavailable` at the deadline;
 /// that message names the unmet condition.
 pub(crate) async fn wait(
     mds: &MdsClient,
     members: &mut [Member],
     warn: &dyn Fn(&str),
     request: &UpRequest,
+    goal: Goal,
 ) -> Result<()> {
     // With 0 copysets the MDS chooses.
     let copysets = request.copysets.unwrap_or(0);
@@ -85,7 +94,7 @@ pub(crate) async fn wait(
     let deadline = now() + limit;
     let mut missing = "an answer from the MDS".to_owned();
     loop {
-        let look = look_while_alive(mds, members, warn, copysets);
+        let look = look_while_alive(mds, members, warn, copysets, goal);
         let Ok(found) = tokio::time::timeout_at(deadline, look).await else { break };
         let Some(still) = found? else { return Ok(()) };
         missing = still;
@@ -104,6 +113,7 @@ async fn look_while_alive(
     members: &mut [Member],
     warn: &dyn Fn(&str),
     copysets: u32,
+    goal: Goal,
 ) -> Result<Option<String>> {
     // Check the daemons at least once, because `look` may always finish before the first poll.
     if let Some(again) = revive(members).await? {
@@ -112,7 +122,7 @@ async fn look_while_alive(
     // Copy what `look` needs, because `revive` borrows the members at the same time.
     let chunkservers: Vec<ExpectedChunkserver> =
         members.iter().filter_map(ExpectedChunkserver::of).collect();
-    let look = look(mds, &chunkservers, warn, copysets);
+    let look = look(mds, &chunkservers, warn, copysets, goal);
     tokio::pin!(look);
     loop {
         tokio::select! {
@@ -184,6 +194,7 @@ async fn look(
     chunkservers: &[ExpectedChunkserver],
     warn: &dyn Fn(&str),
     copysets: u32,
+    goal: Goal,
 ) -> Result<Option<String>> {
     if mds.cluster_status().await.is_ok_and(|status| status.outdated_by != 0) {
         let text = "the metadata is older than the cluster; running guests continue, and everything else waits for: ogee mds recover";
@@ -192,6 +203,11 @@ async fn look(
     let Some(known) = answer(mds.list_chunkservers().await, "list chunkservers")? else {
         return Ok(Some(LEADER.to_owned()));
     };
+    if goal == Goal::Registered {
+        let absent =
+            chunkservers.iter().find(|c| known.chunkservers.iter().all(|k| k.addr != c.addr));
+        return Ok(absent.map(|absent| format!("a report from {}", absent.name)));
+    }
     if let Some(silent) = chunkservers.iter().find(|c| !c.is_up(&known.chunkservers)) {
         return Ok(Some(format!("a report from {}", silent.name)));
     }

@@ -14,11 +14,11 @@ use crate::Result;
 use ogee_cli_support::fail::{self, OrError};
 use ogee_cli_support::replace_file;
 use ogee_cli_support::text::read_if_exists;
+use ogee_client::discovery::DEV_RECORD as FILE;
 use serde::{Deserialize, Serialize};
 use std::net::SocketAddr;
 use std::path::Path;
 
-const FILE: &str = "dev.toml";
 const HEADER: &str =
     "# Made by `ogee dev up`: where the daemons of this cluster listen. Kept between runs.\n";
 
@@ -61,17 +61,6 @@ impl DevClusterRecord {
     }
 }
 
-/// Whether the folder holds a dev cluster.
-#[must_use]
-pub fn is_dev_dir(dir: &Path) -> bool {
-    dir.join(FILE).is_file()
-}
-
-/// The MDS addresses of the dev cluster in `dir`, or `ErrorKind::NotFound`.
-pub fn mds_addrs(dir: &Path) -> Result<Vec<String>> {
-    Ok(load_existing(dir)?.mds.iter().map(ToString::to_string).collect())
-}
-
 /// Reads the record in `dir`. Fails with `ErrorKind::NotFound` if there is none.
 pub(crate) fn load_existing(dir: &Path) -> Result<DevClusterRecord> {
     let text = format!("{} holds no dev cluster; create one: ogee dev up --dir {0}", dir.display());
@@ -87,7 +76,7 @@ mod tests {
     fn a_record_is_read_as_it_was_written() {
         let dir = tempfile::tempdir().expect("a folder");
         assert_eq!(DevClusterRecord::load(dir.path()).expect("none"), None);
-        assert_eq!(mds_addrs(dir.path()).expect_err("none").kind(), ErrorKind::NotFound);
+        assert_eq!(load_existing(dir.path()).expect_err("none").kind(), ErrorKind::NotFound);
         let addr = |port| SocketAddr::from(([127, 0, 0, 1], port));
         let metrics = (vec![addr(4)], vec![addr(5), addr(6)]);
         let record = DevClusterRecord {
@@ -99,7 +88,11 @@ mod tests {
         };
         record.save(dir.path()).expect("saved");
         assert_eq!(DevClusterRecord::load(dir.path()).expect("loaded"), Some(record));
-        assert_eq!(mds_addrs(dir.path()).expect("known"), vec!["127.0.0.1:1"]);
+        let client = ogee_client::discovery::Discovery {
+            dev_dir: Some(dir.path().into()),
+            ..Default::default()
+        };
+        assert_eq!(client.mds_addrs().expect("known"), vec!["127.0.0.1:1"]);
         assert_eq!(
             std::fs::read_dir(dir.path()).expect("list").count(),
             1,

@@ -1,6 +1,6 @@
 //! Creates or extends a dev cluster, and starts its daemons.
 
-use super::ready::{self, Member};
+use super::ready::{self, Goal, Member};
 use super::record::DevClusterRecord;
 use super::{certificates, layout, ports};
 use crate::{DevCluster, Result};
@@ -39,14 +39,18 @@ pub async fn up(
     let record = record_for(&root, args)?;
     certificates::prepare(&root, &record)?;
     let tls = certificates::daemon_tls(&root, &record);
-    let mut members = Vec::new();
-    for spec in layout::daemons(&root, &record) {
-        spec.prepare(&record.mds, tls.as_ref())?;
-        members.push(Member::ensure(spec, args.new_disks).await?);
-    }
     let dev = DevCluster { root, record };
     let cluster = dev.connect("ogee dev up")?;
-    ready::wait(cluster.mds(), &mut members, warn, args).await?;
+    let mut members = Vec::new();
+    for spec in dev.daemons() {
+        // The MDS numbers chunkservers as they arrive, and `cs-2` should be chunkserver 2.
+        if spec.role == layout::Role::Chunkserver && !spec.log().exists() {
+            ready::wait(cluster.mds(), &mut members, warn, args, Goal::Registered).await?;
+        }
+        spec.prepare(&dev.record.mds, tls.as_ref())?;
+        members.push(Member::ensure(spec, args.new_disks).await?);
+    }
+    ready::wait(cluster.mds(), &mut members, warn, args, Goal::Serving).await?;
     for member in &members {
         member.spec.settle()?;
     }

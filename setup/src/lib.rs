@@ -5,7 +5,6 @@
 //! MDS nodes grow; the command is idempotent. A chunkserver's data folder is below its disk's mount
 //! point and only this command creates it, so the daemon cannot start without its disk.
 
-pub mod host_conf;
 mod plan;
 pub mod tls;
 

@@ -63,7 +63,9 @@ pub async fn restore<D: BlockDevice>(
                     let len = index.block_len(i);
                     let turn = reads.acquire().await;
                     throttle.pass(u64::from(len)).await;
-                    let content = repo.block(block, len as usize).await?;
+                    let mut content = repo.block(block, len as usize).await?;
+                    // The device's sectors may be larger than those of the backup.
+                    content.resize(len.next_multiple_of(device.info().sector_bytes) as usize, 0);
                     drop(turn);
                     write_data(device, i * u64::from(index.block_bytes), content.into()).await?;
                 }

@@ -48,7 +48,7 @@ class User:
 
     def logged(self, message):
         # Chromium also logs each refusal of the API.
-        if message.type == "error" and "/api/" not in message.location["url"]:
+        if message.type == "error" and "/v1/" not in message.location["url"]:
             self.errors.append(message.text)
 
     def sign_in(self, role):
@@ -79,6 +79,8 @@ class User:
         self.button(action).click()
         for name, value in fields.items():
             self.dialog.locator(f"[name={name}]").fill(value)
+        expect(self.dialog.get_by_role("heading")).to_be_visible()
+        expect(self.dialog.locator("select:invalid")).to_have_count(0)
         self.dialog.get_by_role("button", name=action).click()
 
     def act(self, action, **fields):
@@ -110,15 +112,19 @@ class User:
 def the_api_checks_roles(user):
     def status(method, route, role):
         headers = {"Authorization": f"Bearer {TOKENS[role]}"} if role else {}
-        return user.page.request.fetch(f"{URL}api/{route}", method=method, headers=headers).status
+        return user.page.request.fetch(f"{URL}v1/{route}", method=method, headers=headers).status
 
-    # Without its parameters, a change that is allowed gets 400.
+    # Without its parameters, a change that is allowed gets 400 or 404.
     for method, routes, expected in [
-        ("GET", "status", [401, 200, 200, 200]),
-        ("POST", "create resize snapshot clone rollback cancel", [401, 403, 400, 400]),
-        ("POST", "drain undrain limit", [401, 403, 403, 400]),
-        ("POST", "pause resume", [401, 403, 403, 200]),
-        ("GET", "pause", [401, 403, 403, 405]),
+        ("GET", "cluster/status volumes trash", [401, 200, 200, 200]),
+        ("POST", "volumes volumes/x/resize clones volumes/x/rollback", [401, 403, 400, 400]),
+        ("DELETE", "volumes/x volumes/x/snapshots/s", [401, 403, 404, 404]),
+        ("DELETE", "volumes/x?force=true volumes/x?permanently=true", [401, 403, 403, 404]),
+        ("DELETE", "volumes/x/snapshots/s?permanently=true", [401, 403, 403, 404]),
+        ("DELETE", "trash/volume/0", [401, 403, 403, 400]),
+        ("POST", "volumes/x/detach", [401, 403, 403, 404]),
+        ("PATCH", "cluster/chunkservers/1", [401, 403, 403, 400]),
+        ("PATCH", "cluster/rebalance", [401, 403, 403, 200]),
     ]:
         for route in routes.split():
             found = [status(method, route, role) for role in [None, *TOKENS]]
@@ -137,7 +143,8 @@ def a_viewer_signs_in_and_only_looks(user):
     user.page.reload()
     user.visit("Volumes", "db/data")
     user.row("db/data").click()
-    expect(user.main.get_by_role("button")).to_have_text(["Why slow?"])
+    user.sees("On the disks")
+    expect(user.main.get_by_role("button")).to_have_count(0)
     user.visit("Tasks", "running")
     expect(user.main.get_by_role("button")).to_have_count(0)
     user.button("Sign out").click()
@@ -203,7 +210,9 @@ def a_refusal_is_that_of_the_command_line(user):
     user.unfold("debian", "debian@v1", "web1")
     user.row("web1@monday").click()
     user.submit("Roll back")
-    refusal = attempt("rollback web1@monday").stderr.strip().removeprefix("ogee: ")
+    s = ogee("snapshot ls web1")[0]
+    refusal = attempt(f"rollback id:{s['volume_id']}@id:{s['id']}").stderr
+    refusal = refusal.strip().removeprefix("ogee: ")
     assert "stop that client first" in refusal, refusal
     expect(user.dialog.get_by_role("alert")).to_have_text(refusal)
     user.check_layout("refusal")
@@ -218,11 +227,12 @@ def why_shows_its_answer_in_dark_mode(user):
     assert brightness() > 200
     user.page.emulate_media(color_scheme="dark")
     assert brightness() < 50
+    # The main cause depends on the machine's load, so why.py judges it. The page must show it, and
+    # every poll gets this one answer.
+    headers = {"Authorization": f"Bearer {TOKENS['viewer']}"}
+    why = user.page.request.get(f"{URL}v1/volumes/web1/io", headers=headers, timeout=0).json()
+    user.page.route(f"**/id:{ogee('volume info web1')['id']}/io", lambda r: r.fulfill(json=why))
     user.row("web1").click()
-    # The main cause depends on the machine's load, so why.py judges it. The page must show it.
-    with user.page.expect_response(re.compile("/api/why")) as call:
-        user.button("Why slow?").click()
-    why = call.value.json()
     assert why["volume"] == "web1", why
     user.sees(why["answer"])
     card = user.page.get_by_role("region", name="Where the time goes")
@@ -234,8 +244,32 @@ def why_shows_its_answer_in_dark_mode(user):
     user.page.emulate_media(color_scheme="light")
 
 
-def an_admin_balances_and_drains(user):
+def an_admin_limits_backs_up_deletes_and_restores(user):
     user.sign_in("admin")
+    user.visit("Volumes", "mail")
+    user.row("mail").click()
+    user.act("Set limits", iops="500", bytes="10M")
+    assert ogee("volume info mail")["limits"] == {"iops": {"rate": 500}, "bytes": {"rate": 10 << 20}}
+    user.act("Back up")
+    wait_for("the backup", lambda: ogee("task show 2")["state"] == "done")
+    user.act("Schedule", hours="8000")
+    user.visit("Backups", "8000 h")
+    user.act("Restore", volume="mail-back")
+    user.check_layout("backups")
+    wait_for("the restore", lambda: attempt("volume info mail-back").returncode == 0)
+    user.act("End")
+    user.sees("No schedules")
+    user.visit("Volumes", "mail-back")
+    user.row("mail").click()
+    user.act("Delete")
+    expect(user.row("mail-test")).to_have_attribute("aria-level", "1")
+    user.visit("Trash", "mail@new")
+    user.check_layout("trash")
+    user.act("Restore", name="post")
+    assert ogee("volume info mail-test")["parent"] == "post@new"
+
+
+def an_admin_balances_and_drains(user):
     user.visit("Hosts", ogee("cluster upgrade")["daemons"][0]["version"])
     for action, paused in [("Pause", True), ("Resume", False)]:
         user.act(action)
@@ -250,17 +284,25 @@ def an_admin_balances_and_drains(user):
     user.visit("Overview", re.compile(r"write [1-9]"))
     user.check_layout("overview")
     user.visit("Hosts", "node1")
-    user.act("Undrain")
+    # Two hosts cannot hold three replicas.
+    user.act("Drain")
+    user.sees("no disk can take")
+    for left in 1, 0:
+        user.act("Undrain")
+        expect(user.main.get_by_role("button", name="Undrain")).to_have_count(left)
     assert not any(c["out"] for c in ogee("cluster chunkservers"))
 
 
 def ten_thousand_volumes_show_once_each_in_a_small_dom(user):
-    # A cycle, a volume on itself, a missing parent, and clones of a snapshot that is gone.
-    parents = ["vm1@s", "vm0", "vm2@s", "missing@s"] + ["vm3@s"] * 9996
+    # A clone of a volume, one of a deleted volume, and clones of a snapshot that has just gone.
+    parents = [(None, ""), (0, "vm0"), (10**6, "id:1000000"), (None, "")] + [(3, "vm3@s")] * 9996
     model = ogee("volume ls db")[0]
-    listing = [model | {"id": n, "path": f"vm{n}", "parent": p} for n, p in enumerate(parents)]
-    user.page.route("**/api/volumes?*", lambda route: route.fulfill(json=listing))
-    user.page.route("**/api/snapshots?*", lambda route: route.fulfill(body="[]"))
+    listing = [model | {"id": n, "path": f"vm{n}", "parent_volume_id": above, "parent": name}
+               for n, (above, name) in enumerate(parents)]
+    pages = {"items": listing[:5000], "next_cursor": "x"}, {"items": listing[5000:]}
+    user.page.route(re.compile(r"/v1/volumes\?"),
+                    lambda route: route.fulfill(json=pages["cursor=x" in route.request.url]))
+    user.page.route(re.compile(r"/snapshots\?"), lambda route: route.fulfill(json={"items": []}))
     user.visit("Volumes", "10,000 volumes")
     user.unfold("vm0", "vm3", "vm3@s")
     expect(user.row("vm4")).to_have_attribute("aria-setsize", "9996")
@@ -294,6 +336,11 @@ def trouble_never_looks_healthy(user, hosts, console):
     expect(headline).to_contain_text("Stalled")
     expect(user.page.get_by_role("row", name="web1")).to_contain_text("IO waits")
     user.check_layout("outage")
+    user.visit("Events", "began")
+    user.check_layout("events")
+    user.visit("Volumes", "debian")
+    expect(user.row("debian").locator(".tag.bad")).to_have_text("IO waits")
+    user.visit("Overview", "Stalled")
     console.kill()
     user.sees("the console does not answer")
     expect(headline).to_have_text("Health unknown")
@@ -307,7 +354,8 @@ def start_console():
     users = zip(["vera", "otto", "ada"], TOKENS, TOKENS.values())
     Path("tokens").touch(0o600)
     Path("tokens").write_text("".join(" ".join(line) + "\n" for line in users))
-    console = spawn("console", [OGEE, "console", "--tokens", "tokens"])
+    options = ["--tokens", "tokens", "--repo-config", "snapclone.toml"]
+    console = spawn("console", [OGEE, "console", *options])
     wait_for("the console", listens)
     return console
 
@@ -345,6 +393,7 @@ def story():
                 an_operator_changes_volumes,
                 a_refusal_is_that_of_the_command_line,
                 why_shows_its_answer_in_dark_mode,
+                an_admin_limits_backs_up_deletes_and_restores,
                 an_admin_balances_and_drains,
                 ten_thousand_volumes_show_once_each_in_a_small_dom,
             ]:

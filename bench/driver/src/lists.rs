@@ -95,6 +95,7 @@ async fn clone_of(mds: &MdsClient, path: &str, snapshot: &str, new_path: &str) -
         new_path: new_path.to_owned(),
         owner: String::new(),
         create_parents: true,
+        ..Default::default()
     };
     let made = mds.clone_volume(request).await?;
     ensure!(made.size_bytes == SIZE_BYTES, "the clone has another size");

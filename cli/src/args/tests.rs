@@ -132,7 +132,7 @@ fn wrong_arguments_are_named() {
         ("ogee volume create a@b --size 1G", "not volume@snapshot"),
         ("ogee volume create a b --size 1G", "'b'"),
         ("ogee volume create a --size 1Q", "1Q"),
-        ("ogee volume create a --size 100", "1 MiB and 64 TiB"),
+        ("ogee volume create a --size 0", "512 B and 64 TiB"),
         ("ogee snapshot create a", "volume@snapshot"),
         ("ogee snapshot create a@s b", "volume@snapshot"),
         ("ogee snapshot create", "VOLUME@SNAPSHOT"),

@@ -60,7 +60,10 @@ struct CreatedBackup {
 }
 
 /// A failed copy leaves no backup of that volume.
-pub(crate) async fn run(context: &Context, args: CreateArgs) -> Result<()> {
+pub(crate) async fn run(context: &Context, mut args: CreateArgs) -> Result<()> {
+    for source in &mut args.sources {
+        *source = context.by_name(source.clone()).await?;
+    }
     let action = format!("back up {}", joined(&args.sources, ", "));
     create(context, args).await.context(action)
 }
@@ -71,7 +74,7 @@ async fn create(context: &Context, args: CreateArgs) -> Result<()> {
     if args.detach {
         return leave(context, &cluster, args).await;
     }
-    let repo = args.repo.open().await?;
+    let repo = args.repo.open(context).await?;
     let (names, taken) = snapshots_of(&cluster, &args.sources).await?;
     let throttle = Throttle::new(args.throttle.unwrap_or(0));
     let copy_all = async {
@@ -86,9 +89,10 @@ async fn create(context: &Context, args: CreateArgs) -> Result<()> {
         done = copy_all => done,
         () = signals.wait() => Err(fail::failure("interrupted; the next backup of the volume resumes from here")),
     };
-    for name in taken {
-        let path = name.path.to_string();
-        let snapshot = name.snapshot.clone().unwrap_or_default();
+    // By id, because a volume may have been renamed or deleted meanwhile.
+    for m::Snapshot { volume, name: snapshot, .. } in taken {
+        let path = ogee_common::name::id_text(volume);
+        let name = format!("{path}@{snapshot}");
         let gone =
             cluster.mds().delete_snapshot(m::DeleteSnapshotRequest { path, name: snapshot }).await;
         if let Err(e) = gone {
@@ -116,7 +120,7 @@ impl CreatedBackup {
 
 /// Checks that the sources exist, then submits the backup as a snapclone task.
 async fn leave(context: &Context, cluster: &Cluster, args: CreateArgs) -> Result<()> {
-    let repository = args.repo.name()?;
+    let repository = args.repo.name(context)?;
     for source in &args.sources {
         let volume = source.path.to_string();
         let request = m::ListSnapshotsRequest { path: volume.clone() };
@@ -154,7 +158,7 @@ async fn leave(context: &Context, cluster: &Cluster, args: CreateArgs) -> Result
 async fn snapshots_of(
     cluster: &Cluster,
     sources: &[VolumeRef],
-) -> Result<(Vec<VolumeRef>, Vec<VolumeRef>)> {
+) -> Result<(Vec<VolumeRef>, Vec<m::Snapshot>)> {
     let name = format!("backup-{:016x}", rng::nonzero_u64());
     let named =
         |source: &VolumeRef| VolumeRef { path: source.path.clone(), snapshot: Some(name.clone()) };
@@ -163,19 +167,19 @@ async fn snapshots_of(
     let request =
         |of: &VolumeRef| m::CreateSnapshotRequest { path: of.path.to_string(), name: name.clone() };
     let made = match &taken[..] {
-        [] => Ok(()),
-        [one] => cluster.mds().create_snapshot(request(one)).await.map(drop),
+        [] => Ok(vec![]),
+        [one] => cluster.mds().create_snapshot(request(one)).await.map(|made| vec![made]),
         several => {
             let group =
                 m::CreateSnapshotGroupRequest { members: several.iter().map(request).collect() };
-            cluster.mds().create_snapshot_group(group).await.map(drop)
+            cluster.mds().create_snapshot_group(group).await.map(|made| made.snapshots)
         }
     };
-    made.context(format!("create snapshot {}", joined(&taken, ", ")))?;
+    let made = made.context(format!("create snapshot {}", joined(&taken, ", ")))?;
     let all = sources
         .iter()
         .map(|source| if source.snapshot.is_some() { source.clone() } else { named(source) });
-    Ok((all.collect(), taken))
+    Ok((all.collect(), made))
 }
 
 async fn copy(

@@ -170,15 +170,12 @@ async fn repository(
     context: &Context,
     args: &RepoArgs,
 ) -> Result<(String, Repositories, Repository)> {
-    if args.repo.contains("://") {
-        let all = Repositories::new([(UNNAMED.to_owned(), args.location())]);
-        return Ok((UNNAMED.to_owned(), all, args.open().await?));
+    if super::repo_args::is_url(&args.repo) {
+        let all = Repositories::new([(UNNAMED.to_owned(), args.location(context)?)]);
+        return Ok((UNNAMED.to_owned(), all, args.open(context).await?));
     }
-    let name = args.name()?;
-    let no_config =
-        format!("--repo {name} is not a URL; to use a repository by name, add --repo-config FILE");
-    let unknown = format!("unknown repository {name:?}");
-    let (all, repo) = open_configured(context, &name, &no_config, &unknown).await?;
+    let name = args.name(context)?;
+    let (all, repo) = open_configured(context, &name).await?;
     Ok((name, all, repo))
 }
 
@@ -194,7 +191,10 @@ async fn try_out(
     let spec = VolumeSpec {
         path,
         suffix: "",
-        size_bytes: volume_bytes_for(index.size_bytes),
+        size_bytes: volume_bytes_for(
+            index.size_bytes,
+            args.sector_size.unwrap_or(index.sector_bytes),
+        ),
         owner: None,
         pool: &args.pool,
         sector_bytes: args.sector_size.unwrap_or(index.sector_bytes),

@@ -27,9 +27,9 @@ pub(crate) struct InitArgs {
 pub(crate) async fn run(context: &Context, args: &InitArgs) -> Result<()> {
     if args.detach {
         let work = Work::Init(InitTask { block_bytes: args.block_size });
-        return task::leave(context, &work, args.repo.name()?).await;
+        return task::leave(context, &work, args.repo.name(context)?).await;
     }
-    let repo = args.repo.location().create(args.block_size).await.map_err(repo_failed)?;
+    let repo = args.repo.location(context)?.create(args.block_size).await.map_err(repo_failed)?;
     let view = serde_json::json!({"repository": args.repo.repo, "id": repo.id()});
     context.out.result(&view, |_| format!("made repository {}", args.repo.repo))
 }

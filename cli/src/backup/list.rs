@@ -66,7 +66,7 @@ pub(crate) struct GcArgs {
 
 /// Warns about damaged indexes and lists the rest.
 pub(crate) async fn ls(context: &Context, repo: &RepoArgs) -> Result<()> {
-    let repo = repo.open().await?;
+    let repo = repo.open(context).await?;
     let mut backups = Vec::new();
     for found in repo.backups().await.map_err(repo_failed)? {
         match found {
@@ -88,7 +88,7 @@ pub(crate) async fn ls(context: &Context, repo: &RepoArgs) -> Result<()> {
 }
 
 pub(crate) async fn show(context: &Context, args: &OneArgs) -> Result<()> {
-    let view = BackupView::from(args.repo.find(&args.backup).await?.1);
+    let view = BackupView::from(args.repo.find(context, &args.backup).await?.1);
     context.out.result(&view, |v| {
         format!(
             "backup      {}\nvolume      {} ({} of cluster {})\nsnapshot    {}, {}\nmade        {}, generation {}\n\
@@ -104,9 +104,9 @@ pub(crate) async fn verify(context: &Context, args: &VerifyArgs) -> Result<()> {
     if args.detach {
         let work =
             Work::Verify(VerifyTask { backup: args.one.backup.clone(), sample: args.sample });
-        return task::leave(context, &work, args.one.repo.name()?).await;
+        return task::leave(context, &work, args.one.repo.name(context)?).await;
     }
-    let (repo, index) = args.one.repo.find(&args.one.backup).await?;
+    let (repo, index) = args.one.repo.find(context, &args.one.backup).await?;
     let progress = Progress::new("verify", index.size_bytes, context.out.json);
     let start = clock::now();
     let report =
@@ -137,9 +137,9 @@ pub(crate) async fn rm(context: &Context, args: &RmArgs) -> Result<()> {
     let RmArgs { one: args, detach, force } = args;
     if *detach {
         let work = Work::Remove(OneTask { backup: args.backup.clone() });
-        return task::leave(context, &work, args.repo.name()?).await;
+        return task::leave(context, &work, args.repo.name(context)?).await;
     }
-    let repo = args.repo.open().await?;
+    let repo = args.repo.open(context).await?;
     let is_whole_id = args.backup.len() == 16 && args.backup.bytes().all(|b| b.is_ascii_hexdigit());
     let id = match u64::from_str_radix(&args.backup, 16) {
         Ok(id) if is_whole_id => BackupId(id),
@@ -180,9 +180,9 @@ async fn refuse_needed(repo: &Repository, mds: Option<&MdsClient>, id: BackupId)
 pub(crate) async fn gc(context: &Context, args: &GcArgs) -> Result<()> {
     if args.detach {
         let work = Work::Gc(GcTask { abandon_after_seconds: args.abandon_after });
-        return task::leave(context, &work, args.repo.name()?).await;
+        return task::leave(context, &work, args.repo.name(context)?).await;
     }
-    let repo = args.repo.open().await?;
+    let repo = args.repo.open(context).await?;
     let done = collect(&repo, Duration::from_secs(args.abandon_after)).await;
     let report = done.map_err(|e| repo_failed(e).within("collect garbage"))?;
     let result = serde_json::json!({

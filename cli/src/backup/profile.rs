@@ -37,12 +37,12 @@ pub(crate) async fn run(context: &Context, command: ProfileCommand) -> Result<()
             let name = from.display().to_string();
             let read = std::fs::read(&from).or_usage(format!("read {name}"))?;
             let profile = BootProfile::parse(&name, &read).map_err(repo_failed)?;
-            let (repo, index) = repo.find(&backup).await?;
+            let (repo, index) = repo.find(context, &backup).await?;
             repo.set_profile(index.backup_id(), &profile).await.map_err(repo_failed)?;
             print_profile(context, &index.id, Some(&profile))
         }
         ProfileCommand::Show(args) => {
-            let (repo, index) = args.repo.find(&args.backup).await?;
+            let (repo, index) = args.repo.find(context, &args.backup).await?;
             let profile = repo.profile(index.backup_id()).await.map_err(repo_failed)?;
             print_profile(context, &index.id, profile.as_ref())
         }

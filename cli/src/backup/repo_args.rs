@@ -18,8 +18,8 @@ use std::sync::Arc;
 /// Options that name a repository.
 #[derive(Debug, Clone, Args)]
 pub(crate) struct RepoArgs {
-    /// file:///folder or s3://bucket/prefix
-    #[arg(long, env = "OGEE_REPO", value_name = "URL", help_heading = "Repository")]
+    /// file:///folder, s3://bucket/prefix, or a name from --repo-config
+    #[arg(long, env = "OGEE_REPO", value_name = "URL|NAME", help_heading = "Repository")]
     pub repo: String,
     /// Key file of an encrypted repository: 64 hexadecimal digits, as from openssl rand -hex 32
     #[arg(long, env = "OGEE_REPO_KEY_FILE", value_name = "FILE", help_heading = "Repository")]
@@ -46,8 +46,8 @@ pub(crate) struct RepoArgs {
 }
 
 impl RepoArgs {
-    pub(crate) async fn open(&self) -> Result<Repository> {
-        self.location().open().await.map_err(|e| {
+    pub(crate) async fn open(&self, context: &Context) -> Result<Repository> {
+        self.location(context)?.open().await.map_err(|e| {
             let is_missing = e.kind == RepoErrorKind::NoRepository;
             let error = repo_failed(e);
             if is_missing {
@@ -59,8 +59,12 @@ impl RepoArgs {
     }
 
     /// Opens the repository and finds a backup by its id or its volume.
-    pub(crate) async fn find(&self, backup: &str) -> Result<(Repository, Index)> {
-        let repo = self.open().await?;
+    pub(crate) async fn find(
+        &self,
+        context: &Context,
+        backup: &str,
+    ) -> Result<(Repository, Index)> {
+        let repo = self.open(context).await?;
         let index = repo.find(backup).await.map_err(repo_failed)?;
         Ok((repo, index))
     }
@@ -84,7 +88,15 @@ impl RepoArgs {
         format!("{}{hosts}", given.collect::<String>())
     }
 
-    pub(crate) fn location(&self) -> RepoLocation {
+    /// Where the repository is. The configuration knows that for a name.
+    pub(crate) fn location(&self, context: &Context) -> Result<RepoLocation> {
+        if is_url(&self.repo) {
+            return Ok(self.given());
+        }
+        Ok(configured(context, &self.name(context)?)?.1)
+    }
+
+    fn given(&self) -> RepoLocation {
         RepoLocation {
             url: self.repo.clone(),
             key_file: self.key_file.clone(),
@@ -97,30 +109,67 @@ impl RepoArgs {
         }
     }
 
-    /// The repository's name in snapclone's configuration. Fails if the user gave a URL or
-    /// connection options.
-    pub(crate) fn name(&self) -> Result<String> {
+    /// The name by which daemons know the repository.
+    pub(crate) fn name(&self, context: &Context) -> Result<String> {
         let plain = RepoLocation { url: self.repo.clone(), ..RepoLocation::default() };
-        if self.location() != plain || check_name(&self.repo).is_err() {
-            let text = "with --detach or --lazy, --repo must name a repository in snapclone's configuration; omit the other repository options";
+        if !is_url(&self.repo) && self.given() != plain {
+            let text = format!(
+                "--repo {} is a name in snapclone's configuration; omit the other repository options",
+                self.repo
+            );
             return Err(fail::usage(text));
         }
-        Ok(self.repo.clone())
+        name_of(context, &self.given())
     }
 }
 
-/// Opens the repository `name` of `--repo-config`. `no_config` and `unknown` begin the messages for
-/// a missing file and for a name that is not in it.
+/// Whatever cannot be a name counts as a URL, and fails later if it is none.
+pub(crate) fn is_url(repo: &str) -> bool {
+    check_name(repo).is_err()
+}
+
+/// The name in `given.url`, or the name that the configuration has for that URL.
+pub(crate) fn name_of(context: &Context, given: &RepoLocation) -> Result<String> {
+    let url = &given.url;
+    if !is_url(url) {
+        return Ok(url.clone());
+    }
+    let is_same = |known: &RepoLocation| {
+        known.url.trim_end_matches('/') == url.trim_end_matches('/')
+            && (given.endpoint.is_none() || known.endpoint == given.endpoint)
+    };
+    let all = context.repositories()?;
+    let names: Vec<&str> = all
+        .iter()
+        .flat_map(|all| all.names().filter(|name| all.location(name).is_some_and(is_same)))
+        .collect();
+    match names[..] {
+        [name] => Ok(name.to_owned()),
+        _ => Err(fail::usage(format!(
+            "daemons know repositories by name; give the name that {url} has in snapclone's \
+             configuration, or that file: --repo-config FILE"
+        ))),
+    }
+}
+
+fn configured(context: &Context, name: &str) -> Result<(Repositories, RepoLocation)> {
+    let no_config = format!(
+        "--repo {name} is not a URL (file:///folder or s3://bucket/prefix); to use a name, add --repo-config FILE"
+    );
+    let all = context.repositories()?.ok_or_else(|| fail::usage(no_config))?;
+    let names = joined(all.names(), ", ");
+    let unknown = format!("unknown repository {name:?} in the configuration, which has: {names}");
+    let location = all.location(name).ok_or_else(|| fail::usage(unknown))?.clone();
+    Ok((all, location))
+}
+
+/// Opens the repository `name` of `--repo-config`.
 pub(crate) async fn open_configured(
     context: &Context,
     name: &str,
-    no_config: &str,
-    unknown: &str,
 ) -> Result<(Repositories, Repository)> {
-    let all = context.repositories()?.ok_or_else(|| fail::usage(no_config))?;
-    let names = joined(all.names(), ", ");
-    let unknown = || fail::usage(format!("{unknown} in the configuration, which has: {names}"));
-    let repo = all.location(name).ok_or_else(unknown)?.open().await.map_err(repo_failed);
+    let (all, location) = configured(context, name)?;
+    let repo = location.open().await.map_err(repo_failed);
     Ok((all, repo.context(format!("open repository {name}"))?))
 }
 

@@ -94,7 +94,7 @@ impl VolumeSettings {
         VolumeSpec {
             path,
             suffix: SUFFIX,
-            size_bytes: volume_bytes_for(index.size_bytes),
+            size_bytes: volume_bytes_for(index.size_bytes, self.sector_bytes),
             owner: self.owner.as_deref(),
             pool: &self.pool,
             sector_bytes: self.sector_bytes,
@@ -151,6 +151,10 @@ async fn name_it(
         if old.trash_hours.is_some() {
             crate::trash::keep(cluster.mds(), temporary, old.trash_hours).await?;
         }
+        if !old.labels.is_empty() {
+            let client = ogee_sdk::Client::from_engine(cluster.clone());
+            client.set_labels(temporary.as_str(), &old.labels, &[]).await?;
+        }
         return replace_volume(cluster, temporary, &args.volume).await.map(Some);
     }
     rename(cluster, temporary, &args.volume).await.map(|()| None)
@@ -166,7 +170,8 @@ pub(crate) async fn run(context: &Context, args: RestoreArgs) -> Result<()> {
     act(context, args).await.context(action)
 }
 
-async fn act(context: &Context, args: RestoreArgs) -> Result<()> {
+async fn act(context: &Context, mut args: RestoreArgs) -> Result<()> {
+    args.volume = context.by_name(whole(&args.volume)).await?.path;
     if args.detach {
         return leave(context, args).await;
     }
@@ -174,7 +179,7 @@ async fn act(context: &Context, args: RestoreArgs) -> Result<()> {
         return lazily(context, args).await;
     }
     let mut signals = StopSignals::listen()?;
-    let (repo, index) = args.repo.find(&args.backup).await?;
+    let (repo, index) = args.repo.find(context, &args.backup).await?;
     let cluster = context.copying_cluster()?;
     let traits = look_first(&cluster, &args, &index).await?;
     let start = clock::now();
@@ -221,10 +226,8 @@ struct LazyRestoreView {
 
 /// Creates a volume on top of the backup and submits a task to hydrate it.
 async fn lazily(context: &Context, args: RestoreArgs) -> Result<()> {
-    let name = args.repo.name()?;
-    let no_config = "--lazy requires --repo-config FILE";
-    let unknown = "with --lazy, --repo must be the name of a repository";
-    let (_, repo) = open_configured(context, &name, no_config, unknown).await?;
+    let name = args.repo.name(context)?;
+    let (_, repo) = open_configured(context, &name).await?;
     let index = repo.find(&args.backup).await.map_err(repo_failed)?;
     let cluster = context.cluster()?;
     let traits = look_first(&cluster, &args, &index).await?;
@@ -278,7 +281,7 @@ async fn keep_backup(
 
 /// Submits the restore as a snapclone task.
 async fn leave(context: &Context, args: RestoreArgs) -> Result<()> {
-    let repository = args.repo.name()?;
+    let repository = args.repo.name(context)?;
     refuse_taken(&context.cluster()?, &args.volume).await?;
     let work = Work::Restore(RestoreTask {
         backup: args.backup,

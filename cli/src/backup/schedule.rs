@@ -6,6 +6,7 @@ use crate::{Result, names};
 use clap::{ArgGroup, Args, Subcommand};
 use ogee_cli_support::duration;
 use ogee_cli_support::fail::{self, ErrorContext};
+use ogee_cli_support::lookup::whole;
 use ogee_common::name::VolumePath;
 use ogee_common::size::parse_bytes;
 use ogee_proto::mds as m;
@@ -62,8 +63,8 @@ pub(crate) struct SetArgs {
     /// Maximum bytes per second sent to the repository, e.g. 50MiB
     #[arg(long, value_parser = parse_bytes, value_name = "BYTES")]
     throttle: Option<u64>,
-    /// The repository's name in snapclone's configuration
-    #[arg(long, value_parser = names::plain, value_name = "NAME")]
+    /// The repository's name in snapclone's configuration, or its URL there
+    #[arg(long, value_name = "URL|NAME")]
     repo: String,
 }
 
@@ -101,6 +102,7 @@ pub(crate) async fn run(context: &Context, command: ScheduleCommand) -> Result<(
         ScheduleCommand::Set(args) => set(context, &mds, args).await,
         ScheduleCommand::Ls => ls(context, &mds).await,
         ScheduleCommand::Rm { name } => {
+            let name = context.by_name(whole(&name)).await?;
             let gone =
                 mds.delete_schedule(m::DeleteScheduleRequest { name: name.to_string() }).await;
             gone.context(format!("remove the schedule of {name}"))?;
@@ -112,7 +114,10 @@ pub(crate) async fn run(context: &Context, command: ScheduleCommand) -> Result<(
 }
 
 async fn set(context: &Context, mds: &Mds, args: SetArgs) -> Result<()> {
-    let volumes: Vec<String> = args.volumes.iter().map(ToString::to_string).collect();
+    let mut volumes = vec![];
+    for path in &args.volumes {
+        volumes.push(context.by_name(whole(path)).await?.to_string());
+    }
     let action = format!("schedule backups of {}", volumes.join(", "));
     for (i, path) in volumes.iter().enumerate() {
         if volumes[..i].contains(path) {
@@ -150,16 +155,27 @@ async fn set(context: &Context, mds: &Mds, args: SetArgs) -> Result<()> {
     let request = m::SetScheduleRequest {
         name,
         kind: work.kind().to_owned(),
-        repository: args.repo,
+        repository: super::repo_args::name_of(
+            context,
+            &ogee_snapclone::RepoLocation { url: args.repo, ..Default::default() },
+        )?,
         arguments: work.arguments(),
         every_ms: args.every * 1000,
     };
-    let view = ScheduleView::from(mds.set_schedule(request).await.context(&action)?);
+    let schedule = mds.set_schedule(request).await.context(&action)?;
+    let waits = match schedule.waits_for.as_str() {
+        "" => String::new(),
+        what => format!("\nits backups will wait for {what}"),
+    };
+    let view = ScheduleView::from(schedule);
     context.out.result(&view, |v| {
         let what = v.volumes.join(", ");
         let every = interval(v.every_seconds);
         let next = date(v.next_due_unix_ms);
-        format!("{}: {what} backed up every {every} to {}, next {next}", v.volume, v.repository)
+        format!(
+            "{}: {what} backed up every {every} to {}, next {next}{waits}",
+            v.volume, v.repository
+        )
     })
 }
 

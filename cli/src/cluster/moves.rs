@@ -5,49 +5,12 @@ use crate::connect::{Context, Mds};
 use crate::output::{Progress, counted, or_dash, table};
 use indicatif::HumanDuration;
 use ogee_cli_support::fail::ErrorContext;
-use ogee_common::clock;
 use ogee_common::size::ByteLen;
-use ogee_proto::mds as m;
-use serde::Serialize;
+use ogee_reports::moves::{MoveView, MovesView, stranded_warning};
 use std::time::Duration;
 
 /// Poll interval. The MDS plans moves once per second.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
-
-#[derive(Debug, Serialize)]
-pub(super) struct MoveView {
-    copyset: u32,
-    from: u32,
-    to: u32,
-    state: String,
-    seconds: u64,
-    applied: u64,
-    leader_applied: u64,
-    bytes: u64,
-    copied_bytes: u64,
-}
-
-#[derive(Debug, Serialize)]
-struct MovesView {
-    moves: Vec<MoveView>,
-    /// Replicas to replace, add or remove, which have no move yet.
-    waiting: u32,
-    /// Those of them that no disk can take.
-    stranded: u32,
-    bytes_left: u64,
-    bytes_per_second: u64,
-}
-
-impl From<m::Move> for MoveView {
-    fn from(v: m::Move) -> Self {
-        let m::Move {
-            copyset, from, to, state, applied, leader_applied, bytes, copied_bytes, ..
-        } = v;
-        let started = Some(v.started_unix_ms).filter(|ms| *ms > 0);
-        let seconds = started.map_or(0, |ms| clock::unix_ms().saturating_sub(ms) / 1000);
-        Self { copyset, from, to, state, seconds, applied, leader_applied, bytes, copied_bytes }
-    }
-}
 
 pub(super) fn listing(moves: &[MoveView]) -> String {
     table(moves)
@@ -71,30 +34,20 @@ pub(super) fn outlook(bytes: u64, bytes_per_second: u64) -> String {
     }
 }
 
-impl MovesView {
-    fn text(&self) -> String {
-        let table = listing(&self.moves);
-        let moves = counted(self.moves.len(), "move");
-        let outlook = outlook(self.bytes_left, self.bytes_per_second);
-        format!("{table}{moves}, {} waiting; {outlook}", self.waiting)
-    }
+fn text(view: &MovesView) -> String {
+    let table = listing(&view.moves);
+    let moves = counted(view.moves.len(), "move");
+    let outlook = outlook(view.bytes_left, view.bytes_per_second);
+    format!("{table}{moves}, {} waiting; {outlook}", view.waiting)
 }
 
 async fn list(mds: &Mds) -> Result<MovesView> {
-    let m::MoveList { moves, waiting, stranded, bytes_left, bytes_per_second } =
-        mds.list_moves().await.context("list moves")?;
-    let moves = moves.into_iter().map(MoveView::from).collect();
-    Ok(MovesView { moves, waiting, stranded, bytes_left, bytes_per_second })
+    MovesView::ask(mds).await.context("list moves")
 }
 
-/// Says so if replicas wait in vain.
 pub(super) fn warn_of_stranded(context: &Context, replicas: u32) {
-    if replicas > 0 {
-        context.out.warn(&format!(
-            "no disk can take {}: each needs room in a zone that its copyset does not use; add a \
-             disk, or return one to service with ogee cluster in",
-            counted(replicas, "replica")
-        ));
+    if let Some(warning) = stranded_warning(replicas) {
+        context.out.warn(&warning);
     }
 }
 
@@ -111,5 +64,5 @@ pub(super) async fn run(context: &Context, watch: bool) -> Result<()> {
         }
         progress.finish();
     }
-    context.out.result(&view, MovesView::text)
+    context.out.result(&view, text)
 }

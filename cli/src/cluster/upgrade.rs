@@ -5,86 +5,31 @@ use crate::output::{Table, counted};
 use crate::{Context, Result};
 use ogee_cli_support::fail::ErrorContext;
 use ogee_proto::mds as m;
-use serde::Serialize;
+use ogee_reports::versions::UpgradeView;
 
-#[derive(Debug, Serialize)]
-struct DaemonView {
-    /// `mds` or `chunkserver`.
-    kind: &'static str,
-    id: u32,
-    addr: String,
-    /// Empty if the daemon has been silent since the MDS leader changed.
-    version: String,
-    level: u32,
-    up: bool,
-    protocol: String,
-}
-
-#[derive(Debug, Serialize)]
-struct ClientView {
-    client: String,
-    version: String,
-    protocol: String,
-    volumes: u32,
-}
-
-/// The versions of the data protocol that a program speaks.
-fn protocol(min: u32, max: u32) -> String {
-    if max == 0 { "-".to_owned() } else { format!("{min}-{max}") }
-}
-
-#[derive(Debug, Serialize)]
-struct UpgradeView {
-    finalised: bool,
-    level: u32,
-    newest: u32,
-    daemons: Vec<DaemonView>,
-    clients: Vec<ClientView>,
-}
-
-impl From<m::ClusterVersions> for UpgradeView {
-    fn from(v: m::ClusterVersions) -> Self {
-        let view = |d: m::DaemonVersion| {
-            let kind = if d.mds { "mds" } else { "chunkserver" };
-            let protocol = protocol(d.protocol_min, d.protocol_max);
-            let m::DaemonVersion { id, addr, version, level, up, .. } = d;
-            DaemonView { kind, id, addr, version, level, up, protocol }
+fn text(view: &UpgradeView) -> String {
+    let mut table = Table::new(&["DAEMON", "ID", "ADDRESS", "STATE", "VERSION", "PROTOCOL"]);
+    for d in &view.daemons {
+        let version = match (&d.version[..], d.up) {
+            ("", true) => "older",
+            ("", false) => "not known",
+            (version, _) => version,
         };
-        let daemons = v.daemons.into_iter().map(view).collect();
-        let client = |c: m::ClientVersion| {
-            let m::Build { version, protocol_min, protocol_max } = c.build.unwrap_or_default();
-            let protocol = protocol(protocol_min, protocol_max);
-            ClientView { client: c.client, version, protocol, volumes: c.volumes }
-        };
-        let clients = v.clients.into_iter().map(client).collect();
-        Self { finalised: v.level >= v.newest, level: v.level, newest: v.newest, daemons, clients }
+        let state = if d.up { "up" } else { "silent" };
+        let row = [d.kind, &d.id.to_string(), &d.addr, state, version, &d.protocol];
+        table.row(row.map(str::to_owned));
     }
+    for c in &view.clients {
+        let version = if c.version.is_empty() { "older" } else { &c.version };
+        table.row(["client", "-", &c.client, "up", version, &c.protocol].map(str::to_owned));
+    }
+    format!("{table}{}", summary(view))
 }
 
-impl UpgradeView {
-    fn text(&self) -> String {
-        let mut table = Table::new(&["DAEMON", "ID", "ADDRESS", "STATE", "VERSION", "PROTOCOL"]);
-        for d in &self.daemons {
-            let version = match (&d.version[..], d.up) {
-                ("", true) => "older",
-                ("", false) => "not known",
-                (version, _) => version,
-            };
-            let state = if d.up { "up" } else { "silent" };
-            let row = [d.kind, &d.id.to_string(), &d.addr, state, version, &d.protocol];
-            table.row(row.map(str::to_owned));
-        }
-        for c in &self.clients {
-            let version = if c.version.is_empty() { "older" } else { &c.version };
-            table.row(["client", "-", &c.client, "up", version, &c.protocol].map(str::to_owned));
-        }
-        format!("{table}{}", self.summary())
-    }
-
-    fn summary(&self) -> String {
-        let older = self.daemons.iter().filter(|d| d.up && d.level < self.newest).count();
-        let silent = self.daemons.iter().filter(|d| !d.up).count();
-        match (self.finalised, older, silent) {
+fn summary(view: &UpgradeView) -> String {
+    let older = view.daemons.iter().filter(|d| d.up && d.level < view.newest).count();
+    let silent = view.daemons.iter().filter(|d| !d.up).count();
+    match (view.finalised, older, silent) {
             (true, ..) => "finalised: all features are in use".to_owned(),
             (false, 0, 0) => "every daemon runs the new version, and each can still go back; when you are sure that you want to \
                  keep it: ogee cluster upgrade --finalize"
@@ -92,7 +37,6 @@ impl UpgradeView {
             (false, 0, n) => format!("{} not responding: start the missing daemons with the new version", counted(n, "daemon")),
             (false, n, _) => format!("{} to upgrade: restart one after the other with the new version", counted(n, "daemon")),
         }
-    }
 }
 
 /// Finalizing fails with `Conflict` if a daemon is older or silent.
@@ -102,7 +46,7 @@ pub(super) async fn run(context: &Context, args: UpgradeArgs) -> Result<()> {
         m::UpgradeClusterRequest { finalize: args.finalize, without_silent: args.without_silent };
     let action = if args.finalize { "finalise the upgrade" } else { "show the versions" };
     let versions = mds.upgrade_cluster(request).await.context(action)?;
-    context.out.result(&UpgradeView::from(versions), UpgradeView::text)
+    context.out.result(&UpgradeView::from(versions), text)
 }
 
 #[cfg(test)]
@@ -113,8 +57,12 @@ mod tests {
     fn the_last_line_says_what_to_do_next() {
         let daemon = |level, up| m::DaemonVersion { level, up, ..m::DaemonVersion::default() };
         let line = |level, daemons| {
-            UpgradeView::from(m::ClusterVersions { level, newest: 1, daemons, clients: vec![] })
-                .summary()
+            summary(&UpgradeView::from(m::ClusterVersions {
+                level,
+                newest: 1,
+                daemons,
+                clients: vec![],
+            }))
         };
         let old = daemon(0, true);
         let new = daemon(1, true);

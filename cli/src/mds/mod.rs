@@ -9,7 +9,7 @@ use crate::{Context, Result};
 use clap::{Args, Subcommand};
 use ogee_cli_support::fail::{self, ErrorContext};
 use ogee_proto::mds as m;
-use serde::Serialize;
+use ogee_reports::status::MdsNodeView;
 use std::path::PathBuf;
 
 pub(crate) const EXAMPLES: &str = "\
@@ -70,50 +70,28 @@ pub(crate) fn run_daemon(args: &MdsArgs) -> Result<()> {
     daemon::run_mds(args.daemon.as_ref().ok_or_else(|| fail::usage(missing))?)
 }
 
-#[derive(Debug, Clone, Serialize)]
-pub(crate) struct MdsNodeView {
-    id: u32,
-    addr: String,
-    leader: bool,
-    /// `leader`, `voter`, `standby`, `joining`, `older-copy` or `removed`.
-    pub(crate) role: String,
-    up: bool,
-    silent_ms: u64,
-    /// Replication lag in log entries.
-    behind: u64,
-}
-
-impl From<m::MdsPeer> for MdsNodeView {
-    fn from(p: m::MdsPeer) -> Self {
-        let m::MdsPeer { id, addr, leader, role, up, silent_ms, behind } = p;
-        Self { id, addr, leader, role, up, silent_ms, behind }
+/// The STATE column of `mds ls`.
+fn state(view: &MdsNodeView) -> String {
+    match (view.role.as_str(), view.up) {
+        ("removed", _) => "-".to_owned(),
+        ("older-copy", _) => format!(
+            "its disk is an older copy: ogee mds rm {}, then start it with an empty data_dir",
+            view.id
+        ),
+        (_, true) => "up".to_owned(),
+        (_, false) => format!("down for {}", span(view.silent_ms)),
     }
 }
 
-impl MdsNodeView {
-    /// The STATE column of `mds ls`.
-    fn state(&self) -> String {
-        match (self.role.as_str(), self.up) {
-            ("removed", _) => "-".to_owned(),
-            ("older-copy", _) => format!(
-                "its disk is an older copy: ogee mds rm {}, then start it with an empty data_dir",
-                self.id
-            ),
-            (_, true) => "up".to_owned(),
-            (_, false) => format!("down for {}", span(self.silent_ms)),
-        }
-    }
-
-    /// The short form for `ogee status`.
-    pub(crate) fn brief(&self) -> String {
-        let notes = match (self.role.as_str(), self.leader, self.up) {
-            (_, true, _) => " (leader)".to_owned(),
-            (role @ ("standby" | "joining"), _, true) => format!(" ({role})"),
-            (_, _, true) => String::new(),
-            (_, _, false) => format!(" (DOWN for {})", span(self.silent_ms)),
-        };
-        format!("{}{notes}", self.addr)
-    }
+/// The short form for `ogee status`.
+pub(crate) fn brief(view: &MdsNodeView) -> String {
+    let notes = match (view.role.as_str(), view.leader, view.up) {
+        (_, true, _) => " (leader)".to_owned(),
+        (role @ ("standby" | "joining"), _, true) => format!(" ({role})"),
+        (_, _, true) => String::new(),
+        (_, _, false) => format!(" (DOWN for {})", span(view.silent_ms)),
+    };
+    format!("{}{notes}", view.addr)
 }
 
 /// `45s`, `2h 7m 5s`.
@@ -153,7 +131,7 @@ async fn list(context: &Context) -> Result<()> {
             .column("NODE", |n| n.id)
             .column("ADDRESS", |n| &n.addr)
             .column("ROLE", |n| &n.role)
-            .column("STATE", |n| n.state())
+            .column("STATE", state)
             .column("BEHIND", |n| or_dash((n.role != "removed").then_some(n.behind)));
         let present = nodes.iter().filter(|n| n.role != "removed").count();
         format!("{table}{}; {margin}", counted(present, "node"))
@@ -175,7 +153,7 @@ mod tests {
             silent_ms,
             behind: 0,
         };
-        let brief = |peer| MdsNodeView::from(peer).brief();
+        let brief = |peer| brief(&MdsNodeView::from(peer));
         assert_eq!(brief(peer("leader", true, 0)), "a:1 (leader)");
         assert_eq!(brief(peer("voter", true, 10)), "a:1");
         assert_eq!(brief(peer("standby", true, 10)), "a:1 (standby)");

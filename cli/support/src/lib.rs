@@ -4,7 +4,6 @@
 pub mod duration;
 pub mod error;
 pub mod fail;
-pub mod latency_breakdown;
 pub mod logging;
 pub mod lookup;
 pub mod open;

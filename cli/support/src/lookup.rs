@@ -14,34 +14,6 @@ pub async fn stat(mds: &MdsClient, path: &VolumePath) -> Result<m::Volume, CliEr
     reply.context(format!("volume {path}"))
 }
 
-/// All pages of a folder's listing.
-pub async fn list(
-    mds: &MdsClient,
-    folder: &str,
-    recursive: bool,
-) -> Result<Vec<m::Volume>, CliError> {
-    let mut volumes: Vec<m::Volume> = Vec::new();
-    loop {
-        let request = m::ListVolumesRequest {
-            directory: folder.to_owned(),
-            recursive,
-            start_after: volumes.last().map(|v| v.path.clone()).unwrap_or_default(),
-            limit: PAGE_VOLUMES,
-        };
-        let reply = mds.list_volumes(request).await;
-        let name = if folder.is_empty() { "/" } else { folder };
-        let reply = reply.context(format!("list folder {name}"))?;
-        let more = reply.more && !reply.volumes.is_empty();
-        volumes.extend(reply.volumes);
-        if !more {
-            return Ok(volumes);
-        }
-    }
-}
-
-/// Page size of a listing.
-const PAGE_VOLUMES: u32 = 1000;
-
 /// Looks up a snapshot by name. A missing snapshot is `None`; a missing volume is an error.
 pub async fn find_snapshot(
     cluster: &Cluster,

@@ -7,7 +7,7 @@ use ogee_client::{
     BlockDevice, Cluster, DetachError, IncomingEnd, IncomingVolume, OpenError, OpenMode, Volume,
 };
 use ogee_common::id::VolumeId;
-use ogee_common::name::VolumeRef;
+use ogee_common::name::{VolumeRef, parse_id};
 use ogee_proto::{MdsErrorKind, mds};
 use std::time::Duration;
 
@@ -21,18 +21,27 @@ const STOP_IT_FIRST: &str = "stop that client first; a guest that migrates here 
 
 /// Looks up a volume by name. For a snapshot, returns its volume.
 pub async fn look_up(cluster: &Cluster, name: &VolumeRef) -> Result<mds::Volume> {
+    if let Some(id) = parse_id(name.path.as_str()) {
+        return look_up_known(cluster, name, VolumeId(id)).await;
+    }
     let request = mds::StatVolumeRequest { path: name.path.to_string() };
     cluster.mds().stat_volume(request).await.context(format!("open {name}"))
 }
 
 /// Looks up a volume by id, even if it is no longer called `last_name`. Fails with
-/// [`ErrorKind::NotFound`] if it was deleted.
+/// [`ErrorKind::NotFound`] if it was deleted, unless the name is that of a snapshot.
 pub async fn look_up_known(
     cluster: &Cluster,
     last_name: &VolumeRef,
     volume_id: VolumeId,
 ) -> Result<mds::Volume> {
-    let found = cluster.mds().find_volume(mds::FindVolumeRequest { volume: volume_id.0 }).await;
+    let found = cluster
+        .mds()
+        .find_volume(mds::FindVolumeRequest {
+            volume: volume_id.0,
+            even_if_deleted: last_name.snapshot.is_some(),
+        })
+        .await;
     found.context(format!("open volume {} ({last_name})", volume_id.0))
 }
 

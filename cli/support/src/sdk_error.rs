@@ -2,6 +2,7 @@
 //! names the object and gives advice. One table covers MDS errors, another IO errors.
 
 use crate::error::{CliError, ErrorKind};
+use ogee_client::discovery::DiscoveryError;
 use ogee_client::{IoError, IoErrorKind, MdsCallError};
 use ogee_proto::MdsErrorKind;
 
@@ -9,16 +10,29 @@ use ogee_proto::MdsErrorKind;
 #[must_use]
 pub fn call_failed(action: &str, error: &MdsCallError) -> CliError {
     let (kind, hint) = advice(error.kind);
-    let unknown = error.outcome_unknown && !only_asks(error.rpc);
-    let unknown = if unknown { "; the operation may still have succeeded" } else { "" };
+    let unknown =
+        if error.may_have_acted() { "; the operation may still have succeeded" } else { "" };
     let text = format!("{action}: {}{unknown}{hint}", error.message);
     CliError::new(kind, text).with_reason(error.kind.as_str())
 }
 
-/// Whether an RPC is read-only, so that an unknown outcome does not matter.
-fn only_asks(rpc: &str) -> bool {
-    let starts = ["stat_", "list_", "get_", "cluster_status", "connect"];
-    starts.iter().any(|start| rpc.starts_with(start))
+impl From<ogee_sdk::Error> for CliError {
+    fn from(error: ogee_sdk::Error) -> Self {
+        let reason = error.kind().as_str();
+        let (kind, hint) = MdsErrorKind::parse(reason).map_or((ErrorKind::Failure, ""), advice);
+        Self::new(kind, format!("{error}{hint}")).with_reason(reason)
+    }
+}
+
+impl From<DiscoveryError> for CliError {
+    fn from(error: DiscoveryError) -> Self {
+        match error {
+            DiscoveryError::File(path, source) => Self::file("read", &path, source),
+            DiscoveryError::Tls(source) => Self::caused(ErrorKind::Usage, "set up TLS", source),
+            DiscoveryError::NoDevCluster(_) => Self::new(ErrorKind::NotFound, error.to_string()),
+            _ => Self::new(ErrorKind::Usage, error.to_string()),
+        }
+    }
 }
 
 /// Returns the error kind, and advice that the MDS cannot give itself.
@@ -49,8 +63,7 @@ pub fn io_failed(error: IoError) -> CliError {
             ErrorKind::NoSpace,
             "the pool is low on space; free some or add a disk (see: ogee status, ogee trash ls)",
         ),
-        IoErrorKind::Fenced => (ErrorKind::Conflict, "another client took the volume"),
-        IoErrorKind::ReadOnly => (ErrorKind::Conflict, "the volume is attached read-only"),
+        IoErrorKind::Fenced | IoErrorKind::ReadOnly => (ErrorKind::Conflict, "IO failed"),
         IoErrorKind::TimedOut => {
             (ErrorKind::Unavailable, "too few replicas answer (see: ogee cluster copysets)")
         }
@@ -58,13 +71,10 @@ pub fn io_failed(error: IoError) -> CliError {
             ErrorKind::Failure,
             "all replicas of this range are lost; restore the volume from a backup",
         ),
-        IoErrorKind::Corrupt => (ErrorKind::Failure, "data failed its checksum on every replica"),
-        IoErrorKind::Closed => (ErrorKind::Failure, "the volume was detached meanwhile"),
-        IoErrorKind::Gone => (
-            ErrorKind::NotFound,
-            "the volume or snapshot was deleted or rolled back during the read",
-        ),
-        IoErrorKind::InvalidInput => (ErrorKind::Failure, "invalid request for this volume"),
+        IoErrorKind::Gone => (ErrorKind::NotFound, "IO failed"),
+        IoErrorKind::Corrupt | IoErrorKind::Closed | IoErrorKind::InvalidInput => {
+            (ErrorKind::Failure, "IO failed")
+        }
     };
     CliError::caused(kind, hint, error)
 }

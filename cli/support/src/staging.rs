@@ -12,7 +12,6 @@ use crate::sdk_error::call_failed;
 use ogee_client::{Cluster, MdsCallError, Volume};
 use ogee_common::clock;
 use ogee_common::id::VolumeId;
-use ogee_common::limits::{PAGE_BYTES, VOLUME_BYTES_MIN};
 use ogee_common::name::VolumePath;
 use ogee_proto::{MdsErrorKind, mds as m};
 use serde::Serialize;
@@ -96,6 +95,7 @@ impl VolumeSpec<'_> {
             pool: self.pool.to_owned(),
             sector_bytes: self.sector_bytes,
             limits: self.limits,
+            ..Default::default()
         };
         Ok((path, request))
     }
@@ -194,6 +194,6 @@ pub async fn fill_with<T>(
 }
 
 /// The size of the smallest volume that holds so many bytes.
-pub fn volume_bytes_for(bytes: u64) -> u64 {
-    bytes.next_multiple_of(u64::from(PAGE_BYTES)).max(VOLUME_BYTES_MIN)
+pub fn volume_bytes_for(bytes: u64, sector_bytes: u32) -> u64 {
+    bytes.max(1).next_multiple_of(sector_bytes.into())
 }

@@ -146,7 +146,6 @@ fn as_cinder_does(cluster: &Cluster, curve: Curve) {
         (&2.into(), &"/cinder/new".into()),
         "{refs}"
     );
-    curve.refused("DeleteSnapshot", &format!("User=alice&UUID={snapshot}&File=/cinder/vm"), "-16");
     curve.refused("CleanCloneTask", &format!("User=alice&UUID={task}"), "-17");
     curve.done("Flatten", &format!("User=alice&UUID={task}"));
     let shown = curve.until("alice", &task, 0);

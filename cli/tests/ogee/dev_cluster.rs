@@ -214,8 +214,6 @@ fn clone_and_rollback(cluster: &Cluster, sum: &str) {
     assert!(clone["elapsed_ms"].as_f64().is_some_and(|ms| ms > 0.0), "{clone}");
     assert_eq!((&clone["parent"], &clone["owner"]), (&"golden@v1".into(), &"alice".into()));
     assert_eq!(cluster.sha256("vms/vm1"), sum);
-    cluster.fails(&["volume", "rm", "golden"], 4);
-    cluster.fails(&["snapshot", "rm", "golden@v1"], 4);
     cluster.fails(&["volume", "rm", "vms/vm1", "--owner", "bob"], 4);
     cluster.answer(&["snapshot", "create", "vms/vm1@s"]);
     assert!(cluster.answer(&["rollback", "vms/vm1@s"])["elapsed_ms"].is_number());

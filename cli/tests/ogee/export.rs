@@ -232,8 +232,8 @@ fn a_mounted_device_is_refused(cluster: &Cluster, device: &str) {
 }
 
 fn pipes_are_imported_under_any_name(cluster: &Cluster, raw: &[u8]) {
-    // The image lacks its last sector, so the volume has zeros there.
-    let mut expected = raw[..raw.len() - 512].to_vec();
+    // The image lacks a part of its last sector, so the volume has zeros there.
+    let mut expected = raw[..raw.len() - 100].to_vec();
     expected.resize(raw.len(), 0);
     std::fs::write(cluster.path("-"), [9; 4096]).expect("written");
     for (i, source) in ["-", "/dev/stdin", "/dev/fd/0"].into_iter().enumerate() {
@@ -241,7 +241,7 @@ fn pipes_are_imported_under_any_name(cluster: &Cluster, raw: &[u8]) {
         let mut command = cluster.command(&["image", "import", source, &volume, "--format", "raw"]);
         command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped());
         let mut import = command.spawn().expect("ogee runs");
-        let sent = import.stdin.take().expect("a pipe").write_all(&raw[..raw.len() - 512]);
+        let sent = import.stdin.take().expect("a pipe").write_all(&raw[..raw.len() - 100]);
         let done = import.wait_with_output().expect("ended");
         let said = String::from_utf8_lossy(&done.stderr);
         assert!(sent.is_ok() && done.status.success(), "{source}: {said}");

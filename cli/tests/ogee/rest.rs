@@ -267,7 +267,7 @@ fn every_documented_route(api: Api) {
         serde_json::from_str::<Value>(&ogee_snapclone::service::openapi_json()).expect("JSON")
     );
     let paths = document["paths"].as_object().expect("paths");
-    assert!(paths.len() == 18, "{}", paths.len());
+    assert_eq!(paths.len(), 43);
     for (path, methods) in paths {
         let target = path
             .replace("{task}", "999")
@@ -330,7 +330,6 @@ fn snapshots_and_clones(cluster: &Cluster, api: Api) {
         (Some("team/golden@a"), Some(1), Some("alice"))
     );
     api.post("/v1/clones", 201, &json!({"volume": "team/golden", "clone": "team/vm2"}));
-    is_problem(&api.send("DELETE", &format!("{snapshots}/a"), &[], b""), 409, "in-use");
     api.post("/v1/volumes/team%2Fvm1/flatten", 202, &json!({}));
     wait::until("the flatten", || api.get("/v1/volumes/team%2Fvm1")["depth"] == 0);
     api.put("DELETE", "/v1/volumes/team%2Fvm1/flatten", 202, &json!({}));

@@ -36,7 +36,12 @@ pub(crate) async fn check_before_attach(
         return Ok(());
     }
     let found = match number {
-        Some(number) => cluster.mds().find_volume(FindVolumeRequest { volume: number.0 }).await,
+        Some(number) => {
+            cluster
+                .mds()
+                .find_volume(FindVolumeRequest { volume: number.0, even_if_deleted: false })
+                .await
+        }
         None => cluster.mds().stat_volume(StatVolumeRequest { path: name.path.to_string() }).await,
     };
     let found = found.map_err(|source| OpenError::Attach { volume: name.to_string(), source })?;

@@ -71,6 +71,13 @@ impl WriteOrder {
         self.wait_below(next, |write| write.blocks_reads && write.overlaps(&range)).await;
     }
 
+    /// Waits for all writes that are queued now. It holds up no later one.
+    pub fn drained(self: &Arc<Self>) -> impl Future<Output = ()> + use<> {
+        let order = Arc::clone(self);
+        let next = order.0.lock().next;
+        async move { order.wait_below(next, |_| true).await }
+    }
+
     async fn wait_below(&self, number: u64, blocks: impl Fn(&OrderedWrite) -> bool + Copy) {
         while let Some(gone) = self.earlier(number, blocks) {
             // An error is the expected signal: the sender was dropped with the entry.

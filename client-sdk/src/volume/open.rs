@@ -171,7 +171,6 @@ impl Volume {
     ) -> Result<Self, &'static str> {
         let volume = grant.volume.as_ref().filter(|v| v.id != 0).ok_or("volume")?;
         let writes = mode != OpenMode::ReadOnly;
-        let page = u64::from(PAGE_BYTES);
         let sector_bytes =
             if volume.sector_bytes == 0 { SECTOR_BYTES } else { volume.sector_bytes };
         let identity: [u8; 16] = grant.cluster.as_ref().try_into().map_err(|_| "cluster")?;
@@ -179,7 +178,11 @@ impl Volume {
             (grant.layer == 0, "layer"),
             (grant.seq == 0, "seq"),
             ((grant.epoch != 0) != writes, "epoch"),
-            (grant.size_bytes > VOLUME_BYTES_MAX || !grant.size_bytes.is_multiple_of(page), "size"),
+            (
+                grant.size_bytes > VOLUME_BYTES_MAX
+                    || !grant.size_bytes.is_multiple_of(SECTOR_BYTES.into()),
+                "size",
+            ),
             (![SECTOR_BYTES, PAGE_BYTES].contains(&sector_bytes), "sector size"),
             (grant.ancestry.len() > ANCESTRY_DEPTH_MAX, "ancestry"),
             (grant.ancestry.iter().any(|a| a.layer == 0), "ancestry"),

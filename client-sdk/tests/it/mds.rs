@@ -492,6 +492,24 @@ impl Mds for Node {
     async fn flatten_volume(&self, _: Request<FlattenVolumeRequest>) -> Answer<Volume> {
         absent()
     }
+    async fn rollback_volumes(
+        &self,
+        _: Request<ogee_proto::mds::RollbackVolumesRequest>,
+    ) -> Answer<ogee_proto::mds::RollbackVolumesReply> {
+        absent()
+    }
+    async fn set_labels(
+        &self,
+        _: Request<ogee_proto::mds::SetLabelsRequest>,
+    ) -> Answer<ogee_proto::mds::Empty> {
+        absent()
+    }
+    async fn list_all_snapshots(
+        &self,
+        _: Request<ogee_proto::mds::ListAllSnapshotsRequest>,
+    ) -> Answer<ogee_proto::mds::SnapshotPage> {
+        absent()
+    }
     async fn rollback_volume(&self, _: Request<RollbackVolumeRequest>) -> Answer<Volume> {
         absent()
     }

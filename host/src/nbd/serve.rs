@@ -368,7 +368,9 @@ async fn look<'a>(
     let list = cluster.mds().list_snapshots(ListSnapshotsRequest { path: path.clone() }).await;
     let snapshots = list.context(format!("list snapshots of {path}"))?.snapshots;
     if let Some(wanted) = &name.snapshot
-        && !snapshots.iter().any(|snapshot| snapshot.name == *wanted)
+        && !snapshots.iter().any(|snapshot| {
+            snapshot.name == *wanted || ogee_common::name::id_text(snapshot.id) == *wanted
+        })
     {
         return Err(fail::not_found(format!("open {name}: no such snapshot")));
     }

@@ -9,14 +9,14 @@ use ogee_common::limits::{SECTOR_BYTES, VOLUME_BYTES_MAX};
 use ogee_common::size::ByteLen;
 
 /// The size of the volume for an image of `image_bytes`.
-pub fn target_size(image_bytes: u64, wanted: Option<u64>) -> Result<u64> {
-    let least = volume_bytes_for(image_bytes);
+pub fn target_size(image_bytes: u64, wanted: Option<u64>, sector_bytes: u32) -> Result<u64> {
+    let least = volume_bytes_for(image_bytes, sector_bytes);
     if least > VOLUME_BYTES_MAX {
         let has = ByteLen(image_bytes);
         let most = ByteLen(VOLUME_BYTES_MAX);
         return Err(fail::usage(format!("the image is too large: {has}, the maximum is {most}")));
     }
-    match wanted {
+    match wanted.map(|size| volume_bytes_for(size, sector_bytes)) {
         Some(size) if size < least => {
             let text = format!("--size {size} is too small: the image has {image_bytes} bytes");
             Err(fail::usage(text))
@@ -79,16 +79,16 @@ mod tests {
 
     #[test]
     fn the_volume_holds_the_image_whole() {
-        assert_eq!(target_size(5 << 30, None).expect("fits"), 5 << 30);
-        assert_eq!(target_size((5 << 30) + 1, None).expect("fits"), (5 << 30) + 4096);
-        assert_eq!(target_size(0, None).expect("fits"), VOLUME_BYTES_MIN);
-        assert_eq!(target_size(5 << 30, Some(6 << 30)).expect("fits"), 6 << 30);
+        assert_eq!(target_size(5 << 30, None, 512).expect("fits"), 5 << 30);
+        assert_eq!(target_size((5 << 30) + 1, None, 4096).expect("fits"), (5 << 30) + 4096);
+        assert_eq!(target_size(0, None, 512).expect("fits"), VOLUME_BYTES_MIN);
+        assert_eq!(target_size(5 << 30, Some(6 << 30), 512).expect("fits"), 6 << 30);
         assert_eq!(
-            target_size(5 << 30, Some(4 << 30)).expect_err("too small").kind(),
+            target_size(5 << 30, Some(4 << 30), 512).expect_err("too small").kind(),
             ErrorKind::Usage
         );
         assert_eq!(
-            target_size(VOLUME_BYTES_MAX + 1, None).expect_err("too large").kind(),
+            target_size(VOLUME_BYTES_MAX + 1, None, 512).expect_err("too large").kind(),
             ErrorKind::Usage
         );
     }

@@ -15,7 +15,6 @@ use bytes::Bytes;
 use futures_util::{TryStreamExt, stream};
 use ogee_cli_support::fail::{self, OrError};
 use ogee_client::BlockDevice;
-use ogee_common::limits::PAGE_BYTES;
 use std::io::Read;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -56,9 +55,9 @@ impl StreamedDisk {
         if let Some(bytes) = input_bytes {
             refuse_cut(whole_bytes, bytes, path, "raw")?;
         }
-        // Round down to exclude a possible 512-byte VHD footer.
-        let known = input_bytes.map_or(0, |b| b / u64::from(PAGE_BYTES) * u64::from(PAGE_BYTES));
-        let size_bytes = known.max(whole_bytes.unwrap_or(0)).max(head.len() as u64);
+        // The input may end with a VHD footer, which is no part of the disk.
+        let known = input_bytes.unwrap_or(head.len() as u64).saturating_sub(TAIL_BYTES as u64);
+        let size_bytes = known.max(whole_bytes.unwrap_or(0));
         let path = path.to_owned();
         Ok(Self { path, disk, input, head, size_bytes, whole_bytes, may_be_vhd: !is_plain })
     }
@@ -74,7 +73,8 @@ impl StreamedDisk {
         let arrived = Arc::new(AtomicU64::new(0));
         let reading = {
             let arrived = Arc::clone(&arrived);
-            tokio::task::spawn_blocking(move || self.read_all(&sender, &arrived))
+            let sector_bytes = device.info().sector_bytes;
+            tokio::task::spawn_blocking(move || self.read_all(&sender, &arrived, sector_bytes))
         };
         let make_room = async |end: u64| {
             if end > device.info().size_bytes { grow(end).await } else { Ok(()) }
@@ -104,7 +104,12 @@ impl StreamedDisk {
     }
 
     /// Sends the nonzero ranges and returns the disk's size. Blocks.
-    fn read_all(mut self, sender: &mpsc::Sender<PendingWrite>, arrived: &AtomicU64) -> Result<u64> {
+    fn read_all(
+        mut self,
+        sender: &mpsc::Sender<PendingWrite>,
+        arrived: &AtomicU64,
+        sector_bytes: u32,
+    ) -> Result<u64> {
         let mut at = 0;
         let mut block = self.block()?;
         loop {
@@ -114,7 +119,7 @@ impl StreamedDisk {
                 block.truncate(block.len() - self.footer_bytes(&block));
             }
             let end = at + block.len() as u64;
-            block.resize(block.len().next_multiple_of(PAGE_BYTES as usize), 0);
+            block.resize(block.len().next_multiple_of(sector_bytes as usize), 0);
             arrived.store(at + block.len() as u64, Ordering::Release);
             let data = Bytes::from(block);
             for run in nonzero_runs(&data, CELL_BYTES) {

@@ -76,7 +76,9 @@ async fn copy_block<D: BlockDevice>(
     block: Range<u64>,
 ) -> Result<u64> {
     let from = Arc::clone(source);
-    let len = usize::try_from(block.end - block.start).unwrap_or(usize::MAX);
+    // The device may end within the last page.
+    let end = block.end.min(source.size_bytes.next_multiple_of(device.info().sector_bytes.into()));
+    let len = usize::try_from(end - block.start).unwrap_or(usize::MAX);
     let data = Bytes::from(blocking(READING, move || from.read(block.start, len)).await?);
     let runs: Vec<Range<usize>> = nonzero_runs(&data, CELL_BYTES).collect();
     let mut written = 0;

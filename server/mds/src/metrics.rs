@@ -4,7 +4,7 @@
 
 use crate::health::{ProblemKind, Severity};
 use crate::machine::row::{
-    ChunkserverRow, CopysetRow, DeletedVolumeRow, SnapshotRow, TaskRow, VolumeRow,
+    ChunkserverRow, CopysetRow, DeletedVolumeRow, PurgedVolumeRow, SnapshotRow, TaskRow, VolumeRow,
 };
 use crate::rebuild::{CandidateDisk, ClusterScene};
 use crate::service::Core;
@@ -50,7 +50,9 @@ impl MetricSource for Metrics {
         page.counter("wal_entries", "Raft entries in durable batches", log.entries)?;
         let shared = &self.core.shared;
         let volumes = shared.count::<VolumeRow>().and_then(|all| {
-            shared.count::<DeletedVolumeRow>().map(|in_trash| all.saturating_sub(in_trash))
+            let deleted =
+                shared.count::<DeletedVolumeRow>()? + shared.count::<PurgedVolumeRow>()?;
+            Ok(all.saturating_sub(deleted))
         });
         let rows = [
             ("mds_volumes", "Volumes", volumes),

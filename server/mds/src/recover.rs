@@ -360,7 +360,7 @@ fn unknown_layer(tx: &Tx<'_>, id: LayerId, known: &LayerSummary) -> Step<String>
 
 fn path(tx: &Tx<'_>, volume: VolumeId) -> Step<String> {
     match tx.get::<VolumeRow>(&volume)? {
-        Some(row) => namespace::path_of(tx, &row),
+        Some(row) => namespace::selector_of(tx, volume, &row),
         None => Ok(volume.to_string()),
     }
 }
@@ -375,7 +375,10 @@ fn layer(
     found: &mut RecoveryFindings,
 ) -> Step<bool> {
     let name = path(tx, row.volume)?;
-    if known.gone && trash::has_volume(tx, row.volume)? {
+    if known.gone {
+        hide_snapshots(tx, id, &name, found)?;
+    }
+    if known.gone && tx.get::<VolumeRow>(&row.volume)?.is_none_or(|volume| volume.is_deleted()) {
         return Ok(false);
     }
     if known.gone {
@@ -407,6 +410,28 @@ fn layer(
     let placed = segments(tx, (id, &mut row), known, silent, &name, found)?;
     tx.put(&id, &row);
     Ok(placed)
+}
+
+/// Hides the snapshots of a layer that is gone, because a clone of one would read zeros.
+fn hide_snapshots(
+    tx: &mut Tx<'_>,
+    layer: LayerId,
+    volume: &str,
+    found: &mut RecoveryFindings,
+) -> Step<()> {
+    for (_, LayerSnapshotRow(id)) in tx.under::<LayerSnapshotRow>(&layer)? {
+        let row: SnapshotRow = tx.expect(&id)?;
+        tx.clear::<DeletedSnapshotRow>(&id)?;
+        if row.hidden {
+            snapshots::put(tx, id, &row)?;
+        } else {
+            found
+                .changes
+                .push(format!("{volume}@{}: it was deleted after the copy was made", row.name));
+            snapshots::hide(tx, id, row)?;
+        }
+    }
+    Ok(())
 }
 
 /// Removes snapshots that were deleted after the copy was made. Their data is gone, so a clone
@@ -454,7 +479,7 @@ fn heads_left_behind(tx: &mut Tx<'_>, known: &Layers, found: &mut RecoveryFindin
         let old = clones::rebase_head(tx, (row.volume, volume), &snapshot)?;
         tx.put(&old, &LayerRow { head: false, ..tx.expect(&old)? });
         found.unknown.push(format!(
-            "{name}: it was rolled back after the copy was made; it holds what its newest snapshot holds now ({}): \
+            "{name}: it was rolled back after the copy was made, or deleted; it holds what its newest snapshot holds now ({}): \
              roll it back to the right one: ogee snapshot ls {name}",
             snapshot.name
         ));
@@ -465,7 +490,7 @@ fn heads_left_behind(tx: &mut Tx<'_>, known: &Layers, found: &mut RecoveryFindin
 /// Keeps items in the copy's trash from expiring, because they may have been recovered and be in
 /// use. A volume with a newer client leaves the trash. For all others the retention starts again.
 fn trash(tx: &mut Tx<'_>, known: &Layers, found: &mut RecoveryFindings) -> Step<()> {
-    let now_ms = crate::machine::trash::clock_ms(tx)?;
+    let now_ms = trash::clock_ms(tx)?;
     for (id, mut deleted) in tx.all::<DeletedVolumeRow>()? {
         let volume: VolumeRow = tx.expect(&id)?;
         match known.get(&volume.layer) {
@@ -538,6 +563,7 @@ fn lost_snapshots(
             hidden: false,
             clones: 0,
             rollbacks: 0,
+            labels: Default::default(),
         };
         tx.put(&snapshot, &found);
         row.snapshots += 1;

@@ -11,7 +11,7 @@ use ogee_common::id::{
     VolumeSeq,
 };
 use ogee_common::limits::{
-    ANCESTRY_DEPTH_MAX, MDS_NODES_MAX, SCHEDULES_MAX, SERVICE_TASKS_OPEN_MAX,
+    ANCESTRY_DEPTH_MAX, LABELS_MAX, MDS_NODES_MAX, SCHEDULES_MAX, SERVICE_TASKS_OPEN_MAX,
 };
 use ogee_common::size::ByteLen;
 use ogee_proto::MdsErrorKind;
@@ -50,7 +50,7 @@ pub(crate) enum CommandRefusal {
     SnapshotTaken { path: String, name: String },
     #[error("pool {name:?} exists already")]
     PoolTaken { name: String },
-    #[error("it has volumes: {}; see: ogee volume ls, ogee trash ls", list(volumes, *more))]
+    #[error("it has volumes: {}; see: ogee volume ls, ogee snapshot ls, ogee trash ls", list(volumes, *more))]
     PoolInUse { volumes: Vec<String>, more: bool },
     #[error("it has {present} copysets, and a pool cannot lose any; ask for {present} or more")]
     FewerCopysets { present: u32 },
@@ -60,8 +60,10 @@ pub(crate) enum CommandRefusal {
     NotAFolder { path: String },
     #[error("{path:?} is a folder, not a volume")]
     NotAVolume { path: String },
-    #[error("{}: a volume has a multiple of 4 KiB from 1 MiB to 64 TiB", ByteLen(*size_bytes))]
-    BadSize { size_bytes: u64 },
+    #[error(
+        "invalid size {size_bytes}: this volume needs a multiple of {sector_bytes} bytes, up to 64 TiB"
+    )]
+    BadSize { size_bytes: u64, sector_bytes: u32 },
     #[error("a volume cannot shrink from {} to {}", ByteLen(*from_bytes), ByteLen(*to_bytes))]
     Shrink { from_bytes: u64, to_bytes: u64 },
     #[error("{0} lies behind the end of the volume")]
@@ -74,10 +76,10 @@ pub(crate) enum CommandRefusal {
     MaybeAttached { by: String },
     #[error("{given} is not the current attach (last: {current})")]
     Fenced { given: AttachEpoch, current: AttachEpoch },
-    #[error("it has snapshots: {}", list(names, *more))]
-    HasSnapshots { names: Vec<String>, more: bool },
-    #[error("it has clones: {}", list(volumes, *more))]
-    HasClones { volumes: Vec<String>, more: bool },
+    #[error("the cluster chooses ids; give the volume a name")]
+    IdAsName,
+    #[error("at most {LABELS_MAX} labels are allowed")]
+    TooManyLabels,
     #[error("folder {path:?} is not empty")]
     FolderNotEmpty { path: String },
     #[error("it belongs to another owner")]
@@ -194,6 +196,7 @@ impl CommandRefusal {
             | Self::PoolTaken { .. }
             | Self::ServiceTaskKeyTaken(_) => Kind::AlreadyExists,
             Self::PoolNotNamed
+            | Self::IdAsName
             | Self::FewerCopysets { .. }
             | Self::NotAFolder { .. }
             | Self::NotAVolume { .. }
@@ -209,9 +212,7 @@ impl CommandRefusal {
             | Self::ForeignCopyset(_) => Kind::InvalidArgument,
             Self::Attached { .. } => Kind::Attached,
             Self::Fenced { .. } | Self::ServiceTaskFenced { .. } => Kind::Fenced,
-            Self::HasSnapshots { .. }
-            | Self::HasClones { .. }
-            | Self::PoolInUse { .. }
+            Self::PoolInUse { .. }
             | Self::FolderNotEmpty { .. }
             | Self::Hydrating { .. }
             | Self::ReplicaNeeded { .. }
@@ -220,6 +221,7 @@ impl CommandRefusal {
             Self::WrongOwner => Kind::WrongOwner,
             Self::TooDeep { .. }
             | Self::TooManySnapshots
+            | Self::TooManyLabels
             | Self::TooManyFlattens
             | Self::TooManyServiceTasks
             | Self::TooManySchedules

@@ -24,7 +24,7 @@ use crate::succession::{RunGuard, RunName, bury, forget, published};
 use crate::throttle::Throttle;
 use ogee_client::{BlockDevice, OpenMode, Volume};
 use ogee_common::failpoint;
-use ogee_common::name::{VolumePath, VolumeRef};
+use ogee_common::name::{VolumePath, VolumeRef, id_text};
 use ogee_proto::MdsErrorKind::{AlreadyExists, NotFound};
 use ogee_proto::mds as m;
 use parking_lot::Mutex;
@@ -139,8 +139,9 @@ async fn snapshot(job: &Job<'_>, task: &BackupTask) -> Result<VolumeRef> {
         return Ok(VolumeRef { path, snapshot: Some(snapshot.clone()) });
     }
     let name = own_snapshot(job, task);
+    let source = sources(job, std::slice::from_ref(&task.volume)).await?.concat();
     job.lease.check().await?;
-    let request = m::CreateSnapshotRequest { path: task.volume.clone(), name: name.clone() };
+    let request = m::CreateSnapshotRequest { path: source, name: name.clone() };
     let made = job.cluster.mds().create_snapshot(request).await;
     // If it exists, an earlier owner took it.
     tolerate(made, AlreadyExists, &format!("create snapshot {}@{name}", task.volume))?;
@@ -198,16 +199,34 @@ pub(super) async fn remove_old(job: &Job<'_>, repo: &Repository, index: &Index) 
 async fn delete_snapshot(job: &Job<'_>, task: &BackupTask) -> Result<()> {
     match task.snapshot {
         Some(_) => Ok(()),
-        None => delete_taken(job, &task.volume, &own_snapshot(job, task)).await,
+        None => delete_taken(job, &own_snapshot(job, task)).await,
     }
 }
 
-/// Deletes a snapshot that the task took. A missing snapshot or volume is not an error.
-pub(super) async fn delete_taken(job: &Job<'_>, volume: &str, name: &str) -> Result<()> {
-    job.lease.check().await?;
-    let request = m::DeleteSnapshotRequest { path: volume.to_owned(), name: name.to_owned() };
-    let deleted = job.cluster.mds().delete_snapshot(request).await;
-    tolerate(deleted, NotFound, &format!("delete snapshot {volume}@{name}")).map(drop)
+/// The volumes at these paths as `id:N`, noted before any snapshot is taken. So the task finds its
+/// snapshots again even if a volume is renamed or deleted.
+pub(super) async fn sources(job: &Job<'_>, paths: &[String]) -> Result<Vec<String>> {
+    let mut ids = job.lease.noted().sources;
+    if ids.is_empty() {
+        for path in paths {
+            let found =
+                job.cluster.mds().stat_volume(m::StatVolumeRequest { path: path.clone() }).await;
+            ids.push(found.map_err(|e| TaskFailure::call(&format!("look up {path}"), &e))?.id);
+        }
+        job.lease.write_down(|note| note.sources.clone_from(&ids)).await?;
+    }
+    Ok(ids.into_iter().map(id_text).collect())
+}
+
+/// Deletes the snapshots that the task took. A missing snapshot or volume is not an error.
+pub(super) async fn delete_taken(job: &Job<'_>, name: &str) -> Result<()> {
+    for path in job.lease.noted().sources.into_iter().map(id_text) {
+        job.lease.check().await?;
+        let action = format!("delete snapshot {path}@{name}");
+        let request = m::DeleteSnapshotRequest { path, name: name.to_owned() };
+        tolerate(job.cluster.mds().delete_snapshot(request).await, NotFound, &action)?;
+    }
+    Ok(())
 }
 
 /// Notes the run in the MDS, and checks the lease before the run publishes.

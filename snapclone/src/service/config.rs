@@ -101,7 +101,7 @@ pub enum ConfigProblem {
     /// `tasks` is 0 or above the limit that bounds memory use.
     #[error("tasks = {0}: expected 1 to {SNAPCLONE_TASKS_MAX}")]
     Tasks(usize),
-    /// There are no repositories, or too many.
+    /// There are too many repositories, or neither a repository nor an API.
     #[error("[[repository]]: found {0}, expected 1 to {SERVICE_TASK_CHOICES_MAX}")]
     Repositories(usize),
     /// A malformed name.
@@ -170,7 +170,8 @@ impl SnapcloneConfig {
 
     fn repository_problems(&self) -> Vec<ConfigProblem> {
         let mut problems = vec![];
-        if self.repositories.is_empty() || self.repositories.len() > SERVICE_TASK_CHOICES_MAX {
+        let is_idle = self.repositories.is_empty() && self.api.is_none() && self.curve.is_none();
+        if is_idle || self.repositories.len() > SERVICE_TASK_CHOICES_MAX {
             problems.push(ConfigProblem::Repositories(self.repositories.len()));
         }
         let mut names = BTreeSet::new();

@@ -80,7 +80,7 @@ pub async fn run(
     let stop = watch::Sender::new(false);
     let mut serving = JoinSet::new();
     if let Some((listener, tokens)) = api_listener {
-        let api = Api::new(mds.clone(), locations.clone(), tokens, metrics.clone());
+        let api = Api::new(daemon.cluster.clone(), locations.clone(), tokens, metrics.clone());
         serving.spawn(listener.serve(api::router(Arc::new(api)), stop.subscribe()));
     }
     if let Some(listener) = curve_listener {

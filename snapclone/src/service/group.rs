@@ -83,7 +83,7 @@ pub(super) async fn make(job: &Job<'_>, task: &GroupTask) -> Result<Value> {
     let done = result(task, &all, &point)?;
     retain(job, task, &repo, &all).await?;
     failpoint::hit("group-retained");
-    delete_snapshots(job, task, &point).await?;
+    delete_taken(job, &point).await?;
     failpoint::hit("group-tidied");
     Ok(done)
 }
@@ -109,28 +109,21 @@ pub(super) async fn undo(
             }
         }
     }
-    delete_snapshots(job, task, &point).await?;
+    delete_taken(job, &point).await?;
     Ok(done)
 }
 
 /// Takes the consistency point, if no earlier owner has.
 async fn take(job: &Job<'_>, task: &GroupTask, point: &str) -> Result<()> {
+    let sources = backup::sources(job, &task.volumes).await?;
     job.lease.check().await?;
     let member =
         |path: &String| m::CreateSnapshotRequest { path: path.clone(), name: point.to_owned() };
-    let request =
-        m::CreateSnapshotGroupRequest { members: task.volumes.iter().map(member).collect() };
+    let request = m::CreateSnapshotGroupRequest { members: sources.iter().map(member).collect() };
     let made = job.cluster.mds().create_snapshot_group(request).await;
     let action = format!("take snapshots {point} of {}", task.volumes.join(", "));
     // The consistency point is atomic: if one snapshot exists, all do.
     tolerate(made, AlreadyExists, &action).map(drop)
-}
-
-async fn delete_snapshots(job: &Job<'_>, task: &GroupTask, point: &str) -> Result<()> {
-    for volume in &task.volumes {
-        delete_taken(job, volume, point).await?;
-    }
-    Ok(())
 }
 
 /// Lists this cluster's backups. Skips damaged ones, whose source cannot be read.

@@ -38,7 +38,7 @@ mod retention;
 mod task;
 mod views;
 
-pub use api::{TokenRole, Tokens, TokensError, openapi_json};
+pub use api::{TokenRole, Tokens, TokensError, openapi_json, rest_api};
 pub use config::{
     ApiConfig, ConfigError, ConfigProblem, CurveConfig, RepositoryConfig, SnapcloneConfig,
 };
@@ -49,4 +49,4 @@ pub use task::{
     BackupTask, GcTask, GroupTask, HydrateTask, InitTask, KINDS, OneTask, RestoreTask, TaskError,
     VerifyTask, Work,
 };
-pub use views::{BackupView, ScheduleView, TaskView, VolumeView};
+pub use views::{BackupView, ScheduleView, TaskView};

@@ -22,7 +22,6 @@ use crate::restore::restore;
 use crate::throttle::Throttle;
 use ogee_client::{OpenMode, Volume};
 use ogee_common::failpoint;
-use ogee_common::limits::{PAGE_BYTES, VOLUME_BYTES_MIN};
 use ogee_common::name::{VolumePath, VolumeRef};
 use ogee_proto::MdsErrorKind::{AlreadyExists, NotFound};
 use ogee_proto::mds as m;
@@ -112,11 +111,11 @@ async fn create(
     temporary: &VolumePath,
     index: &Index,
 ) -> Result<()> {
-    let size_bytes = index.size_bytes.next_multiple_of(u64::from(PAGE_BYTES)).max(VOLUME_BYTES_MIN);
     let sector_bytes = match task.sector_bytes {
         0 => index.sector_bytes,
         wanted => wanted,
     };
+    let size_bytes = index.size_bytes.next_multiple_of(sector_bytes.max(1).into());
     let id = match stat(job, temporary).await? {
         Some(volume) => volume.id,
         None => {
@@ -129,6 +128,7 @@ async fn create(
                 pool: task.pool.clone(),
                 sector_bytes,
                 limits: None,
+                ..Default::default()
             };
             match job.cluster.mds().create_volume(request).await {
                 Ok(volume) => volume.id,

@@ -225,6 +225,9 @@ pub(super) struct TaskNote {
     /// The id of the volume that the task created.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(super) volume: Option<u64>,
+    /// The ids of the volumes that the task takes a snapshot of.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub(super) sources: Vec<u64>,
     /// For a group: how many volumes are backed up. `runs` belongs to the next volume.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(super) made: Option<usize>,
@@ -307,6 +310,7 @@ mod tests {
             runs,
             volume: Some(u64::MAX),
             made: Some(SNAPSHOT_GROUP_VOLUMES_MAX),
+            ..TaskNote::default()
         };
         assert!(note.text().len() <= SERVICE_TASK_TEXT_BYTES_MAX, "{}", note.text().len());
         assert_eq!(TaskNote::parse(&note.text()).expect("a note"), note);

@@ -1,4 +1,4 @@
-//! Volumes, backups, tasks and schedules as JSON, for both the REST API and `ogee --json`. Sizes
+//! Backups, tasks and schedules as JSON, for both the REST API and `ogee --json`. Sizes
 //! are in bytes, times in milliseconds since 1970 (0 means not yet). No IO.
 
 use crate::index::Index;
@@ -7,55 +7,6 @@ use ogee_proto::mds as m;
 use serde::Serialize;
 use serde_json::Value;
 use utoipa::ToSchema;
-
-/// A volume.
-#[derive(Debug, Clone, Serialize, ToSchema)]
-#[schema(as = Volume)]
-pub struct VolumeView {
-    /// The volume's id.
-    pub id: u64,
-    /// The volume's path.
-    pub path: String,
-    /// The owner, who may delete the volume. If empty, anyone may.
-    pub owner: String,
-    /// The volume's size.
-    pub size_bytes: u64,
-    /// When it was created.
-    pub created_unix_ms: u64,
-    /// The `volume@snapshot` it was cloned from, as named at the time, or empty.
-    pub parent: String,
-    /// Number of ancestor layers; 0 if it has no parent.
-    pub depth: u32,
-    /// Number of snapshots.
-    pub snapshots: u32,
-    /// Whether a client has it attached for writing.
-    pub attached: bool,
-    /// Whether that client is gone: dead, or cut off from the MDS.
-    pub client_gone: bool,
-    /// Completed parts of the current flatten.
-    pub flatten_done: u32,
-    /// Total parts of the current flatten; 0 if none is running.
-    pub flatten_total: u32,
-}
-
-impl From<m::Volume> for VolumeView {
-    fn from(v: m::Volume) -> Self {
-        Self {
-            id: v.id,
-            path: v.path,
-            owner: v.owner,
-            size_bytes: v.size_bytes,
-            created_unix_ms: v.created_unix_ms,
-            parent: v.parent,
-            depth: v.depth,
-            snapshots: v.snapshots,
-            attached: v.attached,
-            client_gone: v.client_gone,
-            flatten_done: v.flatten_done,
-            flatten_total: v.flatten_total,
-        }
-    }
-}
 
 /// A backup in a repository.
 #[derive(Debug, Serialize, ToSchema)]
@@ -123,10 +74,11 @@ pub struct TaskView {
     /// The repository's name.
     pub repository: String,
     /// The arguments, which depend on the kind.
-    #[schema(value_type = Object)]
     pub arguments: Value,
     /// `queued`, `running`, `cancelling`, `done`, `failed` or `cancelled`.
     pub state: String,
+    /// Why no instance takes a queued task; empty if one will.
+    pub waits_for: String,
     /// The instance that took it last, 16 hexadecimal digits; empty if none has.
     pub owner: String,
     /// How many times an instance has taken the task.
@@ -136,7 +88,6 @@ pub struct TaskView {
     /// Total bytes to process; 0 if unknown.
     pub total_bytes: u64,
     /// The result object, or an error message.
-    #[schema(value_type = Object)]
     pub result: Value,
     /// When it was created.
     pub created_unix_ms: u64,
@@ -159,6 +110,7 @@ impl From<m::ServiceTask> for TaskView {
             repository: t.repository,
             arguments: json_or_text(t.arguments),
             state: t.state,
+            waits_for: t.waits_for,
             owner: if t.owner == 0 { String::new() } else { format!("{:016x}", t.owner) },
             takes: t.fence,
             done_bytes: t.done,
@@ -202,7 +154,6 @@ pub struct ScheduleView {
     /// The state of that task; empty if its record is gone.
     pub last_state: String,
     /// The result object of that task, or an error message.
-    #[schema(value_type = Object)]
     pub last_result: Value,
     /// No task has succeeded since one failed, or no instance works on an overdue one.
     pub failing: bool,

@@ -506,7 +506,12 @@ impl Cluster {
     /// An `ogee` command for this cluster. It runs in the cluster's folder and dies with the test.
     #[must_use]
     pub fn command(&self, arguments: &[&str]) -> Command {
-        let mut command = tied(&self.binary);
+        self.command_of(&self.binary, arguments)
+    }
+
+    /// Like [`Cluster::command`], for another program that looks for a cluster as `ogee` does.
+    pub fn command_of(&self, program: impl AsRef<Path>, arguments: &[&str]) -> Command {
+        let mut command = tied(program.as_ref());
         command.args(arguments).stdin(Stdio::null()).current_dir(&self.folder);
         command.env("OGEE_DIR", self.data());
         for variable in ["OGEE_MDS", "OGEE_REPO", "OGEE_REPO_CONFIG"] {

@@ -12,11 +12,12 @@ use super::row::{Counter, RebalanceLimitRow, RequestOrderRow, RequestRow};
 use super::snapshots::NewSnapshot;
 use super::tx::{RowError, Tx};
 use super::{
-    Halt, Step, attach, backups, clones, events, flatten, groups, identity, level, moves,
+    Halt, Step, attach, backups, clones, deletion, events, flatten, groups, identity, level, moves,
     namespace, nodes, options, pools, recovery, salvage, schedules, service_tasks, snapshots,
     taking, tasks, topology, trash, version,
 };
 use ogee_common::id::PoolId;
+use ogee_common::name::Labels;
 
 /// Number of answers cached for retries.
 pub(crate) const REQUESTS_KEPT_MAX: u64 = 4096;
@@ -62,20 +63,29 @@ fn keep(tx: &mut Tx<'_>, request: [u8; 16], answer: &Answer) -> Result<(), RowEr
 fn run(tx: &mut Tx<'_>, command: &Command, now_unix_ms: u64) -> Step {
     level::check(level::needed(command))?;
     version::admit(tx, command)?;
-    let empty_volume = |path, &size_bytes, owner: &String, &create_parents, options| NewVolume {
-        path,
-        create_parents,
-        owner: owner.clone(),
-        size_bytes,
-        pool: PoolId(0),
-        parent: String::new(),
-        now_unix_ms,
-        options,
-    };
+    let empty_volume =
+        |path, &size_bytes, owner: &String, &create_parents, options, labels: &Labels| NewVolume {
+            path,
+            create_parents,
+            owner: owner.clone(),
+            size_bytes,
+            pool: PoolId(0),
+            labels: labels.clone(),
+            now_unix_ms,
+            options,
+        };
     match command {
         Command::FormCluster { cluster } => topology::form(tx, *cluster, now_unix_ms),
-        Command::CreateVolume { path, size_bytes, owner, create_parents, pool, options } => {
-            let new = empty_volume(path, size_bytes, owner, create_parents, *options);
+        Command::CreateVolume {
+            path,
+            size_bytes,
+            owner,
+            create_parents,
+            pool,
+            options,
+            labels,
+        } => {
+            let new = empty_volume(path, size_bytes, owner, create_parents, *options, labels);
             namespace::create(tx, new, pool)
         }
         Command::CreateLazyVolume {
@@ -85,20 +95,26 @@ fn run(tx: &mut Tx<'_>, command: &Command, now_unix_ms: u64) -> Step {
             create_parents,
             pool,
             options,
+            labels,
             backup,
             placements,
         } => {
-            let new = empty_volume(path, size_bytes, owner, create_parents, *options);
+            let new = empty_volume(path, size_bytes, owner, create_parents, *options, labels);
             backups::create(tx, new, pool, backup, placements)
         }
         Command::CompleteBackup { layer } => backups::complete(tx, *layer),
         Command::SetLimits { path, changes } => options::set_limits(tx, path, changes),
-        Command::DeleteVolume { takes: false, path, owner } => namespace::delete(tx, path, owner),
-        Command::DeleteVolume { takes: true, path, owner } => taking::delete(tx, path, owner),
+        Command::SetLabels { path, snapshot, set, remove } => {
+            options::set_labels(tx, path, snapshot.as_deref(), set, remove)
+        }
+        Command::DeleteVolume { takes, path, owner } => {
+            deletion::delete(tx, path, owner, *takes, None)
+        }
         Command::RenameVolume { path, new_path, create_parents, with_schedules } => {
+            let old_path = namespace::path_of(tx, &namespace::volume(tx, path)?.1)?;
             let done = namespace::rename(tx, path, new_path, *create_parents)?;
             if *with_schedules {
-                schedules::follow(tx, path, new_path)?;
+                schedules::follow(tx, &old_path, new_path)?;
             }
             Ok(done)
         }
@@ -114,12 +130,11 @@ fn run(tx: &mut Tx<'_>, command: &Command, now_unix_ms: u64) -> Step {
         Command::SealSnapshot { snapshot } => snapshots::seal(tx, *snapshot),
         Command::DeleteSnapshot { path, name } => snapshots::delete(tx, path, name),
         Command::ReapSnapshot { snapshot } => snapshots::reap(tx, *snapshot),
-        &Command::CloneVolume { snapshot, ref new_path, ref owner, create_parents } => {
-            clones::clone_volume(tx, snapshot, new_path, owner, create_parents, now_unix_ms)
+        Command::CloneVolume { snapshot, new_path, owner, create_parents, size_bytes, labels } => {
+            let new = empty_volume(new_path, &0, owner, create_parents, Default::default(), labels);
+            clones::clone_volume(tx, *snapshot, new, *size_bytes)
         }
-        Command::RollbackVolume { path, snapshot, ends } => {
-            clones::rollback(tx, path, snapshot, *ends)
-        }
+        Command::RollbackVolumes { parts } => clones::rollback_all(tx, parts, now_unix_ms),
         Command::AttachVolume { volume, client, description, takes_over, after_epoch } => {
             attach::attach(tx, volume.find(tx)?, *client, description, *takes_over, *after_epoch)
         }

@@ -61,7 +61,13 @@ pub(crate) fn attach(
     volume.attached =
         Some(AttachRow { epoch: volume.epoch, client, description: description.to_owned() });
     tx.put(&id, &volume);
-    let grant = read_found(tx, (id, volume.clone()), None)?;
+    let grant = grant(
+        tx,
+        id,
+        &volume,
+        (volume.layer, namespace::head_seq(tx, &volume)?),
+        volume.size_bytes,
+    )?;
     Ok(CommandOutcome::Attached(Box::new(Grant { epoch: volume.epoch, ..grant })))
 }
 
@@ -91,15 +97,9 @@ pub(crate) fn mark_unclean(tx: &mut Tx<'_>, id: LayerId) -> Step<()> {
 /// The grant for a read-only attach of a volume or one of its snapshots. Records nothing. Fails
 /// with `NotFound`, or with `Unavailable` while the snapshot is not ready.
 pub(crate) fn read_only(tx: &Tx<'_>, path: &str, snapshot: Option<&str>) -> Step<Grant> {
-    read_found(tx, namespace::volume(tx, path)?, snapshot)
-}
-
-/// Like [`read_only`], for a volume that the caller has looked up.
-pub(crate) fn read_found(
-    tx: &Tx<'_>,
-    (id, volume): (VolumeId, VolumeRow),
-    snapshot: Option<&str>,
-) -> Step<Grant> {
+    let find =
+        if snapshot.is_some() { namespace::volume_even_if_deleted } else { namespace::volume };
+    let (id, volume) = find(tx, path)?;
     let Some(name) = snapshot else {
         let seq = namespace::head_seq(tx, &volume)?;
         return grant(tx, id, &volume, (volume.layer, seq), volume.size_bytes);

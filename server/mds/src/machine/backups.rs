@@ -36,11 +36,15 @@ pub(crate) fn create(
     backup: &BackupRow,
     placements: &[Vec<CopysetId>],
 ) -> Step {
-    namespace::check_size(new.size_bytes)?;
+    namespace::check_size(0, new.size_bytes, new.options.sector_bytes)?;
     new.pool = namespace::pool(tx, pool_name)?;
     let pool = new.pool;
     if backup.size_bytes > new.size_bytes {
-        return Err(CommandRefusal::BadSize { size_bytes: new.size_bytes }.into());
+        return Err(CommandRefusal::BadSize {
+            sector_bytes: new.options.sector_bytes,
+            size_bytes: new.size_bytes,
+        }
+        .into());
     }
     attach::check_pool(tx, &placements.iter().flatten().copied().collect(), pool)?;
     if placements.is_empty() || placements.iter().any(|p| p.len() != CHUNKS_PER_SEGMENT as usize) {

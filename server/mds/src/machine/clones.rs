@@ -5,9 +5,10 @@
 //! keeps every visible snapshot and only moves the volume's head; no layer has more than
 //! [`ANCESTRY_DEPTH_MAX`] ancestors.
 
+use super::command::{CommandOutcome, RollbackPart};
 use super::namespace::{self, NewVolume};
-use super::row::{Counter, LayerRow, SnapshotRow, SnapshotState, VolumeOptionsRow, VolumeRow};
-use super::{CommandRefusal, Step, Tx, info, layers, options, snapshots, taking};
+use super::row::{Counter, LayerRow, SnapshotRow, SnapshotState, VolumeRow};
+use super::{CommandRefusal, Step, Tx, info, layers, options, snapshots, taking, trash};
 use ogee_common::id::{AttachEpoch, LayerId, VolumeId, VolumeSnapshotId};
 use ogee_common::limits::ANCESTRY_DEPTH_MAX;
 
@@ -27,51 +28,60 @@ fn layer_on(tx: &Tx<'_>, volume: VolumeId, snapshot: &SnapshotRow) -> Step<Layer
     Ok(LayerRow { parent, depth, inherited, ..layers::first(volume, below.pool) })
 }
 
-/// Creates a volume from a snapshot. With an empty `owner` it inherits the source's. Fails with
-/// `NotFound`, `AlreadyExists` or `Limit`, or with `Unavailable` while the snapshot is not ready.
+/// Creates a volume from a snapshot. It inherits the pool and the sector size, and the owner and the
+/// size unless they are given. Fails with `NotFound`, `AlreadyExists`, `InvalidArgument` or
+/// `Limit`, or with `Unavailable` while the snapshot is not ready.
 pub(crate) fn clone_volume(
     tx: &mut Tx<'_>,
     id: VolumeSnapshotId,
-    path: &str,
-    owner: &str,
-    create_parents: bool,
-    now_unix_ms: u64,
+    mut new: NewVolume<'_>,
+    size_bytes: Option<u64>,
 ) -> Step {
     let snapshot: SnapshotRow = tx.get(&id)?.ok_or(CommandRefusal::SnapshotGone)?;
     let source: VolumeRow = tx.expect(&snapshot.volume)?;
-    let source_path = namespace::path_of(tx, &source)?;
-    let parent =
-        if snapshot.hidden { source_path } else { format!("{source_path}@{}", snapshot.name) };
-    let owner = if owner.is_empty() { source.owner } else { owner.to_owned() };
+    if new.owner.is_empty() {
+        new.owner = source.owner;
+    }
+    new.pool = source.pool;
+    new.options.sector_bytes = options::of(tx, snapshot.volume)?.sector_bytes;
+    new.size_bytes = size_bytes.unwrap_or(snapshot.size_bytes);
+    namespace::check_size(snapshot.size_bytes, new.size_bytes, new.options.sector_bytes)?;
     let layer = layer_on(tx, VolumeId(0), &snapshot)?;
-    let sector_bytes = options::of(tx, snapshot.volume)?.sector_bytes;
-    let volume = NewVolume {
-        path,
-        create_parents,
-        owner,
-        size_bytes: snapshot.size_bytes,
-        pool: source.pool,
-        parent,
-        now_unix_ms,
-        options: VolumeOptionsRow { sector_bytes, ..VolumeOptionsRow::default() },
-    };
-    let (volume, child) = namespace::insert(tx, volume, |volume| LayerRow { volume, ..layer })?;
+    let (volume, child) = namespace::insert(tx, new, |volume| LayerRow { volume, ..layer })?;
     layers::join_parent(tx, child, volume, snapshot.as_parent())?;
     info::volume_now(tx, volume)
+}
+
+/// Rolls all these volumes back. Fails with the first refusal of [`rollback`].
+pub(crate) fn rollback_all(tx: &mut Tx<'_>, parts: &[RollbackPart], now_unix_ms: u64) -> Step {
+    let mut done = vec![];
+    for RollbackPart { path, snapshot, ends, keep_ms } in parts {
+        let keep = |keep_ms| trash::keep_head(tx, path, snapshot, now_unix_ms, keep_ms);
+        let undo = keep_ms.map(keep).transpose()?.flatten();
+        rollback(tx, path, snapshot, *ends)?;
+        let (id, row) = namespace::volume(tx, path)?;
+        done.push((info::volume(tx, id, &row)?, undo));
+    }
+    Ok(CommandOutcome::RolledBack(done))
 }
 
 /// Rolls a volume back to one of its snapshots. Refuses readers of the old head and frees its
 /// unreachable data. `ends` names the attach that the caller agreed to end. Fails with `NotFound`,
 /// `Attached` or `Limit`, or with `Unavailable` while the snapshot is not ready.
-pub(crate) fn rollback(tx: &mut Tx<'_>, path: &str, name: &str, ends: Option<AttachEpoch>) -> Step {
+pub(crate) fn rollback(
+    tx: &mut Tx<'_>,
+    path: &str,
+    name: &str,
+    ends: Option<AttachEpoch>,
+) -> Step<()> {
     let (volume_id, mut volume) = namespace::volume(tx, path)?;
     let (_, snapshot) = snapshots::named(tx, volume_id, path, name)?;
-    if let Some(attached) = volume.attached.take() {
-        if ends != Some(attached.epoch) {
-            return Err(attached.refusal().into());
-        }
-        volume.epoch = AttachEpoch(volume.epoch.0 + 1);
+    if let Some(other) = volume.attached.take().filter(|attached| ends != Some(attached.epoch)) {
+        return Err(other.refusal().into());
     }
+    // Even if the volume is detached, a guest with a stale page cache may be waiting for its
+    // daemon. The daemon detects the rollback by the new epoch.
+    volume.epoch = AttachEpoch(volume.epoch.0 + 1);
     let old = rebase_head(tx, (volume_id, volume), &snapshot)?;
     let has_writer = ends.is_some() || taking::is_unfenced(tx, volume_id)?;
     if has_writer {
@@ -82,8 +92,7 @@ pub(crate) fn rollback(tx: &mut Tx<'_>, path: &str, name: &str, ends: Option<Att
     if !has_writer {
         layers::refuse_readers(tx, old)?;
     }
-    layers::free_unread(tx, old)?;
-    info::volume_now(tx, volume_id)
+    layers::free_unread(tx, old)
 }
 
 /// Gives a detached volume a new head on one of its snapshots. Returns the old head, which the

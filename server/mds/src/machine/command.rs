@@ -21,6 +21,7 @@ use ogee_common::id::{
     AttachEpoch, ChunkserverId, CopysetId, LayerId, PoolId, ReplicaId, SegmentIndex, ServiceTaskId,
     SnapshotGroupId, VolumeId, VolumeSeq, VolumeSnapshotId,
 };
+use ogee_common::name::Labels;
 use ogee_common::qos::LimitChanges;
 use serde::{Deserialize, Serialize};
 
@@ -54,6 +55,16 @@ pub(crate) struct GroupPart {
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct RollbackPart {
+    pub(crate) path: String,
+    pub(crate) snapshot: String,
+    /// The attach that the caller agreed to end.
+    pub(crate) ends: Option<AttachEpoch>,
+    /// For how long the trash keeps the volume's former content, if at all.
+    pub(crate) keep_ms: Option<u64>,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Registration {
     /// From its superblock.
     pub(crate) uuid: [u8; 16],
@@ -83,6 +94,7 @@ pub(crate) enum Command {
         create_parents: bool,
         pool: String,
         options: VolumeOptionsRow,
+        labels: Labels,
     },
     /// Deletes a volume or an empty folder. With `takes`, even an attached volume.
     DeleteVolume { takes: bool, path: String, owner: String },
@@ -111,9 +123,12 @@ pub(crate) enum Command {
         new_path: String,
         owner: String,
         create_parents: bool,
+        /// `None`: that of the snapshot.
+        size_bytes: Option<u64>,
+        labels: Labels,
     },
-    /// Rolls a volume back to one of its snapshots and ends the attach `ends`.
-    RollbackVolume { path: String, snapshot: String, ends: Option<AttachEpoch> },
+    /// Rolls each volume back to one of its snapshots: all of them or none.
+    RollbackVolumes { parts: Vec<RollbackPart> },
     /// Attaches for writing and replaces the attach `takes_over`.
     AttachVolume {
         volume: VolumeSelector,
@@ -176,6 +191,7 @@ pub(crate) enum Command {
         create_parents: bool,
         pool: String,
         options: VolumeOptionsRow,
+        labels: Labels,
         backup: BackupRow,
         /// The volume's segments cycle through these placements.
         placements: Vec<Vec<CopysetId>>,
@@ -214,6 +230,8 @@ pub(crate) enum Command {
     TakeVolume { volume: VolumeId, ends: Option<AttachEpoch> },
     /// See [`super::salvage`].
     Salvage(SalvageCommand),
+    /// Changes the labels of a volume, or of one of its snapshots.
+    SetLabels { path: String, snapshot: Option<String>, set: Labels, remove: Vec<String> },
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -239,6 +257,8 @@ pub(crate) enum CommandOutcome {
     Claimed { id: ChunkserverId, cluster: [u8; 16], older_than: u64 },
     /// The number of the MDS node.
     MdsNode(u32),
+    /// Each volume as it is now, and the name that its former content has in the trash.
+    RolledBack(Vec<(VolumeInfo, Option<String>)>),
 }
 
 /// A volume as callers see it.
@@ -252,6 +272,9 @@ pub(crate) struct VolumeInfo {
     pub(crate) seq: VolumeSeq,
     pub(crate) created_unix_ms: u64,
     pub(crate) parent: String,
+    pub(crate) parent_ids: Option<(VolumeId, VolumeSnapshotId)>,
+    pub(crate) labels: Labels,
+    pub(crate) pool_name: String,
     pub(crate) allocated_segments: u64,
     pub(crate) snapshots: u32,
     pub(crate) epoch: AttachEpoch,
@@ -273,10 +296,14 @@ pub(crate) struct SnapshotInfo {
     pub(crate) created_unix_ms: u64,
     pub(crate) ready: bool,
     pub(crate) confirming: bool,
-    pub(crate) children: u32,
+    pub(crate) clones: u32,
     pub(crate) consistency: Consistency,
     /// The group snapshot that it belongs to.
     pub(crate) group: Option<SnapshotGroupId>,
+    pub(crate) group_size: u32,
+    pub(crate) labels: Labels,
+    /// The last path of its volume, if that is deleted.
+    pub(crate) deleted_volume: Option<String>,
 }
 
 /// What a client needs to use an attached volume.

@@ -1,6 +1,6 @@
 //! Flattening copies everything that a layer reads from its ancestors into the layer, and then
-//! drops its parent. Users request it for a volume's head. The MDS also flattens long chains on its
-//! own ([`is_due`]), including layers that only snapshots keep alive.
+//! drops its parent. Users request it for a volume: see [`layers_of`]. The MDS also flattens long
+//! chains ([`is_due`]), including layers that only snapshots keep alive.
 //!
 //! ```text
 //!              FlattenVolume                      last copyset is done
@@ -24,19 +24,28 @@ use super::row::{
 use super::{CommandOutcome, CommandRefusal, Step, Tx, backups, info, layers, namespace, tasks};
 use ogee_common::id::{LayerId, SegmentIndex, VolumeId};
 use ogee_common::limits::{ANCESTRY_DEPTH_MAX, FLATTEN_DEPTH};
+use std::collections::BTreeSet;
 
 /// Maximum concurrent flattens. A heartbeat scans a bounded number of tasks per copyset, and other
 /// tasks must not starve.
 pub(crate) const FLATTENS_MAX: usize = 16;
 
-/// Starts or cancels flattening a volume's head. Fails with `NotFound`, with `Limit` if too many
+/// The layers that a volume's flatten covers: its head, and its first layer. After a rollback these
+/// differ, and the older snapshots would still read through the volume's source.
+fn layers_of(volume: &VolumeRow) -> BTreeSet<LayerId> {
+    BTreeSet::from([volume.first_layer, volume.layer])
+}
+
+/// Starts or cancels flattening a volume. Fails with `NotFound`, with `Limit` if too many
 /// are running, or with `InUse` while the volume depends on a backup.
 pub(crate) fn volume(tx: &mut Tx<'_>, path: &str, cancels: bool, now_unix_ms: u64) -> Step {
     let (id, row) = namespace::volume(tx, path)?;
-    if cancels {
-        cancel(tx, row.layer)?;
-    } else {
-        start(tx, row.layer, now_unix_ms)?;
+    for layer in layers_of(&row) {
+        if cancels {
+            cancel(tx, layer)?;
+        } else {
+            start(tx, layer, now_unix_ms)?;
+        }
     }
     info::volume_now(tx, id)
 }
@@ -63,7 +72,7 @@ pub(crate) fn layer(tx: &mut Tx<'_>, id: LayerId, now_unix_ms: u64) -> Step {
 }
 
 fn start(tx: &mut Tx<'_>, id: LayerId, now_unix_ms: u64) -> Step<()> {
-    let layer: LayerRow = tx.expect(&id)?;
+    let Some(layer) = tx.get::<LayerRow>(&id)? else { return Ok(()) };
     if layer.parent.is_none() || tx.has::<FlattenRow>(&id)? {
         return Ok(());
     }
@@ -115,12 +124,6 @@ pub(crate) fn finish(tx: &mut Tx<'_>, id: LayerId) -> Step<()> {
     layer.depth = 0;
     layer.inherited = 0;
     tx.put(&id, &layer);
-    if let Some(mut volume) = tx.get::<VolumeRow>(&layer.volume)?
-        && volume.layer == id
-    {
-        volume.parent.clear();
-        tx.put(&layer.volume, &volume);
-    }
     layers::leave_parent(tx, id, layer.volume, parent)
 }
 
@@ -132,12 +135,15 @@ pub(crate) struct FlattenProgress {
     pub(crate) total: u32,
 }
 
-/// The progress of flattening a volume's head. Fails with `NotFound`.
+/// The progress of flattening a volume. Fails with `NotFound`.
 pub(crate) fn progress(tx: &Tx<'_>, id: VolumeId) -> Step<FlattenProgress> {
     let volume: VolumeRow = tx.get(&id)?.ok_or(CommandRefusal::VolumeGone)?;
-    let Some(row) = tx.get::<FlattenRow>(&volume.layer)? else {
-        return Ok(FlattenProgress::default());
-    };
-    let remaining = tx.get::<TaskRow>(&row.task)?.map_or(0, |t| t.remaining);
-    Ok(FlattenProgress { done: row.total.saturating_sub(remaining), total: row.total })
+    let mut progress = FlattenProgress::default();
+    for layer in layers_of(&volume) {
+        let Some(row) = tx.get::<FlattenRow>(&layer)? else { continue };
+        let remaining = tx.get::<TaskRow>(&row.task)?.map_or(0, |t| t.remaining);
+        progress.done += row.total.saturating_sub(remaining);
+        progress.total += row.total;
+    }
+    Ok(progress)
 }

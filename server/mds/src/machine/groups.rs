@@ -37,10 +37,11 @@ use ogee_common::id::{SnapshotGroupId, VolumeSnapshotId};
 /// Atomically commits the snapshots of a group. Fails with the first refusal of any volume.
 pub(crate) fn create(tx: &mut Tx<'_>, parts: &[GroupPart], now_unix_ms: u64) -> Step {
     let group = SnapshotGroupId(tx.next_id(Counter::SnapshotGroup)?);
+    let size = u32::try_from(parts.len()).expect("a group is bounded");
     let mut members = vec![];
     for part in parts {
         let member = commit(tx, part, now_unix_ms)?;
-        tx.put(&member.snapshot, &GroupedRow(group));
+        tx.put(&member.snapshot, &GroupedRow { group, size });
         members.push(member);
     }
     let snapshots = infos(tx, &members)?;
@@ -73,7 +74,7 @@ pub(crate) fn in_progress(
     tx: &Tx<'_>,
     snapshot: VolumeSnapshotId,
 ) -> Step<Option<SnapshotGroupId>> {
-    let Some(GroupedRow(group)) = tx.get(&snapshot)? else { return Ok(None) };
+    let Some(GroupedRow { group, .. }) = tx.get(&snapshot)? else { return Ok(None) };
     Ok(tx.get::<SnapshotGroupRow>(&group)?.map(|_| group))
 }
 

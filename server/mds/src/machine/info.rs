@@ -5,11 +5,10 @@
 
 use super::command::{CommandOutcome, SnapshotInfo, VolumeInfo};
 use super::row::{
-    ChildRow, EntryRow, GroupedRow, LayerRow, SnapshotNameRow, SnapshotRow, SnapshotState,
-    VolumeOptionsRow, VolumeRow,
+    EntryRow, GroupedRow, LayerRow, LayerSnapshotRow, PoolRow, SnapshotNameRow, SnapshotRow,
+    SnapshotState, VolumeOptionsRow, VolumeRow,
 };
 use super::{Step, Tx, namespace, options};
-use crate::refusal::USERS_SHOWN_MAX;
 use ogee_common::id::{DirectoryId, LayerId, VolumeId, VolumeSnapshotId};
 use std::collections::HashMap;
 
@@ -51,6 +50,7 @@ fn volume_at(
     depths: &mut Depths,
 ) -> Step<VolumeInfo> {
     let layer: LayerRow = tx.expect(&row.layer)?;
+    let (parent, parent_ids) = parent(tx, row)?.unzip();
     Ok(VolumeInfo {
         id,
         path,
@@ -59,7 +59,10 @@ fn volume_at(
         layer: row.layer,
         seq: layer.seq,
         created_unix_ms: row.created_unix_ms,
-        parent: row.parent.clone(),
+        parent: parent.unwrap_or_default(),
+        parent_ids,
+        labels: row.labels.clone(),
+        pool_name: tx.get::<PoolRow>(&row.pool)?.map(|pool| pool.name).unwrap_or_default(),
         allocated_segments: u64::from(layer.segments) + u64::from(layer.inherited),
         snapshots: row.snapshots,
         epoch: row.epoch,
@@ -69,15 +72,26 @@ fn volume_at(
     })
 }
 
-pub(crate) fn snapshot(tx: &Tx<'_>, id: VolumeSnapshotId, row: &SnapshotRow) -> Step<SnapshotInfo> {
-    snapshot_of(tx, (id, row), namespace::path_of(tx, &tx.expect(&row.volume)?)?)
+/// The snapshot of another volume that this one reads through: its present name, and its ids.
+fn parent(tx: &Tx<'_>, row: &VolumeRow) -> Step<Option<(String, (VolumeId, VolumeSnapshotId))>> {
+    let Some(parent) = tx.get::<LayerRow>(&row.first_layer)?.and_then(|layer| layer.parent) else {
+        return Ok(None);
+    };
+    let LayerSnapshotRow(id) = tx.expect(&(parent.layer, parent.seq))?;
+    let SnapshotRow { volume, name, hidden, .. } = tx.expect(&id)?;
+    let path = namespace::selector_of(tx, volume, &tx.expect(&volume)?)?;
+    let name = match hidden {
+        false => format!("{path}@{name}"),
+        true if name.starts_with(super::snapshots::FOR_CLONE) => path,
+        true => format!("{path}@{}", ogee_common::name::id_text(id.0)),
+    };
+    Ok(Some((name, (volume, id))))
 }
 
-fn snapshot_of(
-    tx: &Tx<'_>,
-    (id, row): (VolumeSnapshotId, &SnapshotRow),
-    volume_path: String,
-) -> Step<SnapshotInfo> {
+pub(crate) fn snapshot(tx: &Tx<'_>, id: VolumeSnapshotId, row: &SnapshotRow) -> Step<SnapshotInfo> {
+    let volume: VolumeRow = tx.expect(&row.volume)?;
+    let volume_path = namespace::selector_of(tx, row.volume, &volume)?;
+    let grouped = tx.get::<GroupedRow>(&id)?;
     Ok(SnapshotInfo {
         id,
         name: row.name.clone(),
@@ -89,43 +103,35 @@ fn snapshot_of(
         created_unix_ms: row.created_unix_ms,
         ready: row.state == SnapshotState::Ready,
         confirming: row.state == SnapshotState::Confirming,
-        children: row.clones + row.rollbacks,
+        clones: row.clones,
         consistency: row.consistency,
-        group: tx.get::<GroupedRow>(&id)?.map(|GroupedRow(group)| group),
+        group: grouped.map(|row| row.group),
+        group_size: grouped.map_or(0, |row| row.size),
+        labels: row.labels.clone(),
+        deleted_volume: volume.is_deleted().then_some(volume.name),
     })
 }
 
-/// A volume's visible snapshots, oldest first. Omits unconfirmed groups, which may yet be dropped.
+/// A volume's visible snapshots, oldest first.
 pub(crate) fn snapshots(tx: &Tx<'_>, path: &str) -> Step<Vec<SnapshotInfo>> {
-    let (volume, of) = namespace::volume(tx, path)?;
-    let path = namespace::path_of(tx, &of)?;
-    let mut list = vec![];
+    let (volume, _) = namespace::volume_even_if_deleted(tx, path)?;
+    let mut rows = vec![];
     for (_, SnapshotNameRow(id)) in tx.under::<SnapshotNameRow>(&volume)? {
-        let row: SnapshotRow = tx.expect(&id)?;
-        if !row.hidden {
-            list.push(snapshot_of(tx, (id, &row), path.clone())?);
-        }
+        rows.push((id, tx.expect(&id)?));
     }
-    list.retain(|s| !(s.confirming && s.group.is_some()));
-    list.sort_by_key(|s| s.id);
-    Ok(list)
+    rows.sort_by_key(|(id, _)| *id);
+    visible(tx, &rows)
 }
 
-/// The paths of a snapshot's first few clones, and whether there are more.
-pub(crate) fn users(tx: &Tx<'_>, row: &SnapshotRow) -> Step<(Vec<String>, bool)> {
-    let mut names = vec![];
-    let children = tx.scan::<ChildRow>(&(row.layer, row.seq), None, 4 * USERS_SHOWN_MAX)?;
-    for ((_, _, child), ChildRow) in children {
-        let layer: LayerRow = tx.expect(&child)?;
-        if layer.volume != row.volume
-            && let Some(volume) = tx.get::<VolumeRow>(&layer.volume)?
-        {
-            names.push(namespace::path_of(tx, &volume)?);
-        }
-    }
-    let more = row.clones as usize > names.len().min(USERS_SHOWN_MAX);
-    names.truncate(USERS_SHOWN_MAX);
-    Ok((names, more))
+/// Omits hidden snapshots, and unconfirmed groups, which may yet be dropped.
+pub(crate) fn visible(
+    tx: &Tx<'_>,
+    rows: &[(VolumeSnapshotId, SnapshotRow)],
+) -> Step<Vec<SnapshotInfo>> {
+    let shown = rows.iter().filter(|(_, row)| !row.hidden);
+    let mut list = shown.map(|(id, row)| snapshot(tx, *id, row)).collect::<Step<Vec<_>>>()?;
+    list.retain(|s| !(s.confirming && s.group.is_some()));
+    Ok(list)
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]

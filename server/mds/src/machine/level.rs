@@ -55,7 +55,8 @@ pub(crate) const fn needed(command: &Command) -> u32 {
         | C::DeleteSnapshot { .. }
         | C::ReapSnapshot { .. }
         | C::CloneVolume { .. }
-        | C::RollbackVolume { .. }
+        | C::RollbackVolumes { .. }
+        | C::SetLabels { .. }
         | C::AttachVolume { .. }
         | C::DetachVolume { .. }
         | C::TakeVolume { .. }

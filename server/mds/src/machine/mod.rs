@@ -32,6 +32,7 @@ pub(crate) mod attach;
 pub(crate) mod backups;
 pub(crate) mod clones;
 pub(crate) mod command;
+pub(crate) mod deletion;
 pub(crate) mod dump;
 pub(crate) mod events;
 pub(crate) mod flatten;

@@ -1,19 +1,17 @@
-//! Folders and names: looking up, creating, deleting, renaming and growing volumes.
+//! Folders and names: looking up, creating, renaming and growing volumes.
 //!
 //! Invariants: a name in a folder refers to one folder or one volume; a volume's row stores its
 //! folder and name, so its id leads to its path; only empty folders are removed. The service has
 //! validated all paths.
 
 use super::row::{
-    Counter, DeletedSnapshotRow, DirectoryRow, EntryRow, LayerRow, PoolNameRow, PoolRow,
-    SnapshotNameRow, SnapshotRow, TrashTimeRow, VolumeOptionsRow, VolumeRow,
+    Counter, DirectoryRow, EntryRow, LayerRow, PoolNameRow, PoolRow, VolumeOptionsRow, VolumeRow,
 };
-use super::{CommandOutcome, Halt, Step, Tx, info, layers, snapshots, trash, unless_refused};
-use crate::refusal::{CommandRefusal, USERS_SHOWN_MAX};
-use ogee_common::id::{
-    AttachEpoch, DirectoryId, LayerId, PoolId, VolumeId, VolumeSeq, VolumeSnapshotId,
-};
-use ogee_common::limits::{PAGE_BYTES, VOLUME_BYTES_MAX, VOLUME_BYTES_MIN};
+use super::{Halt, Step, Tx, info, layers, options, unless_refused};
+use crate::refusal::CommandRefusal;
+use ogee_common::id::{AttachEpoch, DirectoryId, LayerId, PoolId, VolumeId, VolumeSeq};
+use ogee_common::limits::{VOLUME_BYTES_MAX, VOLUME_BYTES_MIN};
+use ogee_common::name::{Labels, id_text, parse_id};
 use serde::{Deserialize, Serialize};
 
 /// The root folder. It has no row.
@@ -25,7 +23,7 @@ pub(crate) struct NewVolume<'a> {
     pub(crate) owner: String,
     pub(crate) size_bytes: u64,
     pub(crate) pool: PoolId,
-    pub(crate) parent: String,
+    pub(crate) labels: Labels,
     pub(crate) now_unix_ms: u64,
     pub(crate) options: VolumeOptionsRow,
 }
@@ -59,6 +57,9 @@ fn subfolder(tx: &Tx<'_>, at: DirectoryId, parts: &[&str], depth: usize) -> Step
 /// The folder and name for a volume at `path`. With `create_parents`, creates missing folders.
 /// Refuses a path that is taken.
 fn free_name(tx: &mut Tx<'_>, path: &str, create_parents: bool) -> Step<(DirectoryId, String)> {
+    if parse_id(path).is_some() {
+        return Err(CommandRefusal::IdAsName.into());
+    }
     let (parents, name) = split(path);
     let mut at = ROOT;
     for (depth, name) in parents.iter().enumerate() {
@@ -76,10 +77,20 @@ fn free_name(tx: &mut Tx<'_>, path: &str, create_parents: bool) -> Step<(Directo
     Ok((at, name.to_owned()))
 }
 
-/// The volume at a path. Fails with `NotFound`, or with `InvalidArgument` for a folder.
+/// The volume at a path, or with an `id:N`. Fails with `NotFound`, or with `InvalidArgument` for a
+/// folder.
 pub(crate) fn volume(tx: &Tx<'_>, path: &str) -> Step<(VolumeId, VolumeRow)> {
-    let (parents, name) = split(path);
+    let (id, row) = volume_even_if_deleted(tx, path)?;
+    if row.is_deleted() { Err(CommandRefusal::VolumeGone.into()) } else { Ok((id, row)) }
+}
+
+/// Like [`volume`], for calls about existing snapshots, which may have outlived it.
+pub(crate) fn volume_even_if_deleted(tx: &Tx<'_>, path: &str) -> Step<(VolumeId, VolumeRow)> {
     let missing = || CommandRefusal::NoSuchVolume { path: path.to_owned() };
+    if let Some(id) = parse_id(path).map(VolumeId) {
+        return Ok((id, tx.get(&id)?.ok_or_else(missing)?));
+    }
+    let (parents, name) = split(path);
     let directory = match folder(tx, &parents) {
         Err(Halt::Refused(_)) => return Err(missing().into()),
         other => other?,
@@ -106,14 +117,16 @@ impl VolumeSelector {
         match self {
             Self::Path(path) => volume(tx, path),
             Self::Number(id) => {
-                let row = tx.get(id)?.ok_or(CommandRefusal::VolumeGone)?;
-                if trash::has_volume(tx, *id)? {
-                    return Err(CommandRefusal::VolumeGone.into());
-                }
-                Ok((*id, row))
+                let row = tx.get::<VolumeRow>(id)?.filter(|row| !row.is_deleted());
+                Ok((*id, row.ok_or(CommandRefusal::VolumeGone)?))
             }
         }
     }
+}
+
+/// What a user types to mean this volume: its path, or its id if it is deleted.
+pub(crate) fn selector_of(tx: &Tx<'_>, id: VolumeId, row: &VolumeRow) -> Step<String> {
+    if row.is_deleted() { Ok(id_text(id.0)) } else { path_of(tx, row) }
 }
 
 pub(crate) fn path_of(tx: &Tx<'_>, volume: &VolumeRow) -> Step<String> {
@@ -142,14 +155,16 @@ pub(crate) fn pool(tx: &Tx<'_>, name: &str) -> Step<PoolId> {
     }
 }
 
-/// Fails with `InvalidArgument` unless this is a valid volume size.
-pub(crate) fn check_size(size_bytes: u64) -> Step<()> {
+/// Fails with `InvalidArgument` unless a volume that holds `from_bytes` may get this size.
+pub(crate) fn check_size(from_bytes: u64, size_bytes: u64, sector_bytes: u32) -> Step<()> {
     let allowed = (VOLUME_BYTES_MIN..=VOLUME_BYTES_MAX).contains(&size_bytes);
-    if allowed && size_bytes.is_multiple_of(u64::from(PAGE_BYTES)) {
-        Ok(())
-    } else {
-        Err(CommandRefusal::BadSize { size_bytes }.into())
+    if !allowed || !size_bytes.is_multiple_of(sector_bytes.into()) {
+        return Err(CommandRefusal::BadSize { size_bytes, sector_bytes }.into());
     }
+    if size_bytes < from_bytes {
+        return Err(CommandRefusal::Shrink { from_bytes, to_bytes: size_bytes }.into());
+    }
+    Ok(())
 }
 
 /// Inserts a name, a volume and its first layer, whose row `layer` builds.
@@ -171,7 +186,8 @@ pub(crate) fn insert(
         pool: new.pool,
         layer: layer_id,
         created_unix_ms: new.now_unix_ms,
-        parent: new.parent,
+        first_layer: layer_id,
+        labels: new.labels,
         snapshots: 0,
         epoch: AttachEpoch(0),
         attached: None,
@@ -186,16 +202,15 @@ pub(crate) fn insert(
 /// Creates an empty volume. `pool_name` may be empty if there is only one pool. Fails with
 /// `AlreadyExists`, `NotFound` or `InvalidArgument`.
 pub(crate) fn create(tx: &mut Tx<'_>, mut new: NewVolume<'_>, pool_name: &str) -> Step {
-    check_size(new.size_bytes)?;
+    check_size(0, new.size_bytes, new.options.sector_bytes)?;
     new.pool = pool(tx, pool_name)?;
     let pool = new.pool;
     let (id, _) = insert(tx, new, |volume| layers::first(volume, pool))?;
     info::volume_now(tx, id)
 }
 
-/// Deletes an unused volume or an empty folder. Layers are deleted in the background. Fails with
-/// `NotFound`, `WrongOwner`, `Attached` or `InUse`.
-pub(crate) fn delete(tx: &mut Tx<'_>, path: &str, owner: &str) -> Step {
+/// Deletes the folder at `path`, and returns whether there was one. Fails with `InUse`.
+pub(crate) fn delete_folder(tx: &mut Tx<'_>, path: &str) -> Step<bool> {
     let (parents, name) = split(path);
     if let Some(directory) = unless_refused(folder(tx, &parents))?
         && let Some(EntryRow::Directory(id)) = entry(tx, directory, name)?
@@ -205,47 +220,9 @@ pub(crate) fn delete(tx: &mut Tx<'_>, path: &str, owner: &str) -> Step {
         }
         tx.delete::<EntryRow>(&(directory, name.to_owned()));
         tx.delete::<DirectoryRow>(&id);
-        return Ok(CommandOutcome::Done);
+        return Ok(true);
     }
-    let (id, row) = volume(tx, path)?;
-    refuse_deletion(tx, id, &row, owner, false)?;
-    remove(tx, id, row.layer)?;
-    forget_name(tx, &row);
-    Ok(CommandOutcome::Done)
-}
-
-/// Checks that a volume can be deleted. Ignores clones in the trash and, if `takes` is set, an
-/// attached client. Fails with `WrongOwner`, `Attached` or `InUse`.
-pub(crate) fn refuse_deletion(
-    tx: &Tx<'_>,
-    id: VolumeId,
-    row: &VolumeRow,
-    owner: &str,
-    takes: bool,
-) -> Step<()> {
-    if !row.owner.is_empty() && row.owner != owner {
-        return Err(CommandRefusal::WrongOwner.into());
-    }
-    if let Some(attached) = row.attached.clone().filter(|_| !takes) {
-        return Err(attached.refusal().into());
-    }
-    unused_snapshots(tx, id, false).map(drop)
-}
-
-/// Deletes a volume, but not its name. Layers are deleted in the background. Fails with `InUse`.
-pub(crate) fn remove(tx: &mut Tx<'_>, id: VolumeId, head: LayerId) -> Step<()> {
-    let unused = unused_snapshots(tx, id, true)?;
-    // The volume's snapshots leave the trash. From now on only child layers keep them alive.
-    for (_, SnapshotNameRow(snapshot)) in tx.under::<SnapshotNameRow>(&id)? {
-        tx.clear::<DeletedSnapshotRow>(&snapshot)?;
-    }
-    for (snapshot, hidden) in unused {
-        snapshots::remove(tx, snapshot, &hidden)?;
-    }
-    tx.delete::<VolumeRow>(&id);
-    tx.delete::<VolumeOptionsRow>(&id);
-    tx.clear::<TrashTimeRow>(&id)?;
-    layers::retire_head(tx, head)
+    Ok(false)
 }
 
 pub(crate) fn forget_name(tx: &mut Tx<'_>, row: &VolumeRow) {
@@ -267,47 +244,15 @@ pub(crate) fn name_again(
     Ok(())
 }
 
-/// A volume's hidden snapshots that have no children. Those with children in the same volume are
-/// deleted together with these children. Fails with `InUse` when a visible snapshot exists, or a
-/// hidden one with a clone.
-fn unused_snapshots(
-    tx: &Tx<'_>,
-    id: VolumeId,
-    with_trash: bool,
-) -> Step<Vec<(VolumeSnapshotId, SnapshotRow)>> {
-    let mut names = vec![];
-    let mut clones = vec![];
-    let mut unused = vec![];
-    let mut cloned = false;
-    for ((_, name), SnapshotNameRow(snapshot)) in tx.under::<SnapshotNameRow>(&id)? {
-        let row: SnapshotRow = tx.expect(&snapshot)?;
-        cloned |=
-            row.hidden && if with_trash { row.clones > 0 } else { trash::has_clones(tx, &row)? };
-        if !row.hidden {
-            names.push(name);
-        } else if row.clones > 0 && clones.len() <= USERS_SHOWN_MAX {
-            clones.extend(info::users(tx, &row)?.0);
-        } else if row.rollbacks == 0 {
-            unused.push((snapshot, row));
-        }
-    }
-    if !names.is_empty() {
-        let (names, more) = info::page(names, USERS_SHOWN_MAX);
-        return Err(CommandRefusal::HasSnapshots { names, more }.into());
-    }
-    if cloned {
-        let (volumes, more) = info::page(clones, USERS_SHOWN_MAX);
-        return Err(CommandRefusal::HasClones { volumes, more }.into());
-    }
-    Ok(unused)
-}
-
 /// Renames a volume. This is safe while it is attached, because everything else uses its id. Fails
 /// with `NotFound`, `AlreadyExists` or `InvalidArgument`.
 pub(crate) fn rename(tx: &mut Tx<'_>, path: &str, new_path: &str, create_parents: bool) -> Step {
     let (id, row) = volume(tx, path)?;
-    name_again(tx, id, new_path, create_parents)?;
-    forget_name(tx, &row);
+    // A rename by id that is repeated finds its work done.
+    if parse_id(path).is_none() || path_of(tx, &row)? != new_path {
+        name_again(tx, id, new_path, create_parents)?;
+        forget_name(tx, &row);
+    }
     info::volume_now(tx, id)
 }
 
@@ -315,12 +260,7 @@ pub(crate) fn rename(tx: &mut Tx<'_>, path: &str, new_path: &str, create_parents
 /// `InvalidArgument`.
 pub(crate) fn extend(tx: &mut Tx<'_>, path: &str, size_bytes: u64) -> Step {
     let (id, mut row) = volume(tx, path)?;
-    check_size(size_bytes)?;
-    if size_bytes < row.size_bytes {
-        let from_bytes = row.size_bytes;
-        let to_bytes = size_bytes;
-        return Err(CommandRefusal::Shrink { from_bytes, to_bytes }.into());
-    }
+    check_size(row.size_bytes, size_bytes, options::of(tx, id)?.sector_bytes)?;
     row.size_bytes = size_bytes;
     tx.put(&id, &row);
     info::volume_now(tx, id)

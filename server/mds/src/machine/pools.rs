@@ -113,7 +113,7 @@ fn refuse_if_used(tx: &Tx<'_>, pool: PoolId) -> Step<()> {
     for (id, row) in rows.by_ref().take(USERS_SHOWN_MAX) {
         volumes.push(match tx.get::<DeletedVolumeRow>(&id)? {
             Some(deleted) => format!("{} (in the trash)", deleted.path),
-            None => namespace::path_of(tx, &row)?,
+            None => namespace::selector_of(tx, id, &row)?,
         });
     }
     Err(CommandRefusal::PoolInUse { volumes, more: rows.next().is_some() }.into())

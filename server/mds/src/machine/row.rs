@@ -21,6 +21,7 @@ use ogee_common::id::{
     ServiceTaskId, SnapshotGroupId, VolumeId, VolumeSeq, VolumeSnapshotId,
 };
 use ogee_common::limits::SECTOR_BYTES;
+use ogee_common::name::Labels;
 use ogee_common::qos::VolumeLimits;
 use ogee_disk::meta::Table;
 use serde::de::DeserializeOwned;
@@ -93,6 +94,7 @@ tables! {
     DeletedVolumeRow = 45 "deleted volumes" key VolumeId,
     DeletedSnapshotRow = 46 "deleted snapshots" key VolumeSnapshotId,
     RebalancePausedRow = 49 "rebalance paused" key (),
+    PurgedVolumeRow = 52 "purged volumes" key VolumeId,
     TrashTimeRow = 50 "trash times" key VolumeId,
     TrashClockRow = 80 "trash clock" key (),
     RebalanceLimitRow = 51 "rebalance limit" key (),
@@ -178,14 +180,15 @@ pub(crate) struct VolumeRow {
     pub(crate) name: String,
     /// Only the owner may delete the volume. If empty, anyone may.
     pub(crate) owner: String,
-    /// Bytes, a multiple of 4,096.
+    /// Whole sectors.
     pub(crate) size_bytes: u64,
     pub(crate) pool: PoolId,
     /// The head layer.
     pub(crate) layer: LayerId,
     pub(crate) created_unix_ms: u64,
-    /// The `path@snapshot` of its source at the time of the clone; empty if none.
-    pub(crate) parent: String,
+    /// Its first layer, which may be gone. No other one can have a parent in another volume.
+    pub(crate) first_layer: LayerId,
+    pub(crate) labels: Labels,
     /// Snapshots with a visible name.
     pub(crate) snapshots: u32,
     /// The last attach epoch given out; raised, never lowered.
@@ -327,6 +330,7 @@ pub(crate) struct SnapshotRow {
     pub(crate) clones: u32,
     /// Number of child layers in the same volume.
     pub(crate) rollbacks: u32,
+    pub(crate) labels: Labels,
 }
 
 impl SnapshotRow {
@@ -620,7 +624,11 @@ pub(crate) struct GroupMember {
 
 /// The group that a snapshot belongs to. Lives as long as the snapshot.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct GroupedRow(pub(crate) SnapshotGroupId);
+pub(crate) struct GroupedRow {
+    pub(crate) group: SnapshotGroupId,
+    /// The number of snapshots that the group began with.
+    pub(crate) size: u32,
+}
 
 // Volume options. See `machine::options`.
 
@@ -779,3 +787,7 @@ pub(crate) struct TrashTimeRow {
     /// At least 1.
     pub(crate) hours: u32,
 }
+
+/// A volume that is deleted for good. Its row stays until its last snapshot is gone.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct PurgedVolumeRow;

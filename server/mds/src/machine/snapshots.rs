@@ -12,8 +12,8 @@
 //! `m`**: new segments are sealed before a writer sees them (`attach::allocate`). No segment is
 //! placed while a snapshot awaits confirmation, because its data could belong to either side.
 //!
-//! **Deletion.** A snapshot with clones cannot be deleted. If its only children come from
-//! rollbacks, it is hidden and deleted with the last of them. Otherwise its versions merge into the
+//! **Deletion.** A snapshot that has children, from clones or from
+//! rollbacks, is hidden and deleted with the last of them. Otherwise its versions merge into the
 //! next needed seq: the next snapshot's or the layer's own. In a former head, data after the last
 //! snapshot is freed.
 
@@ -22,9 +22,13 @@ use super::row::{
     Consistency, Counter, DeletedSnapshotRow, GroupedRow, LayerRow, LayerSnapshotRow,
     SnapshotNameRow, SnapshotRow, SnapshotState, TaskEffect, TaskKind, UnsettledRow, VolumeRow,
 };
-use super::{Step, Tx, groups, info, layers, namespace, tasks, trash};
+use super::{Step, Tx, deletion, groups, info, layers, namespace, tasks, trash};
 use crate::refusal::{CommandRefusal, SNAPSHOTS_PER_VOLUME_MAX};
 use ogee_common::id::{LayerId, VolumeId, VolumeSeq, VolumeSnapshotId};
+use ogee_common::name::{Labels, parse_id};
+
+/// Begins the name of a snapshot that was taken only to clone a live volume.
+pub(crate) const FOR_CLONE: &str = ".clone-";
 
 pub(crate) struct NewSnapshot<'a> {
     pub(crate) volume: VolumeId,
@@ -62,7 +66,7 @@ pub(crate) fn create(tx: &mut Tx<'_>, new: &NewSnapshot<'_>) -> Step {
 /// # Errors
 /// As [`create`].
 pub(crate) fn begin(tx: &mut Tx<'_>, new: &NewSnapshot<'_>) -> Step<PendingSnapshot> {
-    let mut volume: VolumeRow = tx.get(&new.volume)?.ok_or(CommandRefusal::VolumeGone)?;
+    let (_, mut volume) = namespace::VolumeSelector::Number(new.volume).find(tx)?;
     let mut layer: LayerRow = tx.expect(&volume.layer)?;
     let attached = volume.attached.as_ref().map(|a| a.epoch);
     let consistency_fits = (new.consistency == Consistency::Detached) == attached.is_none();
@@ -74,7 +78,7 @@ pub(crate) fn begin(tx: &mut Tx<'_>, new: &NewSnapshot<'_>) -> Step<PendingSnaps
         return Err(CommandRefusal::TooManySnapshots.into());
     }
     let id = VolumeSnapshotId(tx.next_id(Counter::Snapshot)?);
-    let name = new.name.map_or_else(|| format!(".clone-{}", id.0), str::to_owned);
+    let name = new.name.map_or_else(|| format!("{FOR_CLONE}{}", id.0), str::to_owned);
     if tx.has::<SnapshotNameRow>(&(new.volume, name.clone()))? {
         let path = namespace::path_of(tx, &volume)?;
         return Err(CommandRefusal::SnapshotTaken { path, name }.into());
@@ -100,6 +104,7 @@ pub(crate) fn begin(tx: &mut Tx<'_>, new: &NewSnapshot<'_>) -> Step<PendingSnaps
         hidden: new.name.is_none(),
         clones: 0,
         rollbacks: 0,
+        labels: Labels::new(),
     };
     tx.put(&(new.volume, name), &SnapshotNameRow(id));
     tx.put(&(volume.layer, seq), &LayerSnapshotRow(id));
@@ -184,7 +189,7 @@ pub(crate) fn seal(tx: &mut Tx<'_>, id: VolumeSnapshotId) -> Step {
     finish(tx, id, &row)
 }
 
-/// The visible snapshot with a name. Fails with `NotFound`.
+/// The visible snapshot with a name or an `id:N`. Fails with `NotFound`.
 pub(crate) fn named(
     tx: &Tx<'_>,
     volume: VolumeId,
@@ -193,20 +198,23 @@ pub(crate) fn named(
 ) -> Step<(VolumeSnapshotId, SnapshotRow)> {
     let missing =
         || CommandRefusal::NoSuchSnapshot { path: path.to_owned(), name: name.to_owned() };
-    let SnapshotNameRow(id) = tx.get(&(volume, name.to_owned()))?.ok_or_else(missing)?;
-    let row: SnapshotRow = tx.expect(&id)?;
-    if row.hidden { Err(missing().into()) } else { Ok((id, row)) }
+    let id = match parse_id(name) {
+        Some(id) => VolumeSnapshotId(id),
+        None => tx.get::<SnapshotNameRow>(&(volume, name.to_owned()))?.ok_or_else(missing)?.0,
+    };
+    let row = tx.get::<SnapshotRow>(&id)?.filter(|row| row.volume == volume && !row.hidden);
+    Ok((id, row.ok_or_else(missing)?))
 }
 
-/// Deletes a snapshot. Fails with `NotFound`, or with `InUse` if it has clones.
+/// Like [`named`], and looks up the volume too, which may be deleted.
+pub(crate) fn find(tx: &Tx<'_>, path: &str, name: &str) -> Step<(VolumeSnapshotId, SnapshotRow)> {
+    named(tx, namespace::volume_even_if_deleted(tx, path)?.0, path, name)
+}
+
+/// Deletes a snapshot. Fails with `NotFound`.
 pub(crate) fn delete(tx: &mut Tx<'_>, path: &str, name: &str) -> Step {
-    let (volume_id, _) = namespace::volume(tx, path)?;
-    let (id, row) = named(tx, volume_id, path, name)?;
-    if row.clones > 0 {
-        let (volumes, more) = info::users(tx, &row)?;
-        return Err(CommandRefusal::HasClones { volumes, more }.into());
-    }
-    if row.rollbacks == 0 {
+    let (id, row) = find(tx, path, name)?;
+    if row.clones + row.rollbacks == 0 {
         remove(tx, id, &row)?;
     } else {
         hide(tx, id, row)?;
@@ -220,7 +228,7 @@ pub(crate) fn hide(tx: &mut Tx<'_>, id: VolumeSnapshotId, mut row: SnapshotRow) 
     volume.snapshots -= 1;
     tx.put(&row.volume, &volume);
     tx.delete::<SnapshotNameRow>(&(row.volume, row.name));
-    row.name = format!(".rollback-{}", id.0);
+    row.name = format!(".deleted-{}", id.0);
     row.hidden = true;
     tx.put(&(row.volume, row.name.clone()), &SnapshotNameRow(id));
     put(tx, id, &row)
@@ -250,6 +258,7 @@ pub(crate) fn forget(tx: &mut Tx<'_>, id: VolumeSnapshotId, row: &SnapshotRow) -
         volume.snapshots -= 1;
         tx.put(&row.volume, &volume);
     }
+    deletion::forget_if_unused(tx, row.volume)?;
     let mut layer: LayerRow = tx.expect(&row.layer)?;
     layer.snapshots -= 1;
     if row.state == SnapshotState::Confirming {

@@ -6,7 +6,7 @@
 //! nothing. See also [`super::clones::rollback`].
 
 use super::row::{TaskEffect, TaskKind, VolumeRow};
-use super::{CommandOutcome, Step, Tx, attach, info, layers, namespace, unless_refused};
+use super::{CommandOutcome, Step, Tx, attach, info, layers, namespace};
 use ogee_common::id::{AttachEpoch, VolumeId};
 
 /// Has every copyset refuse clients below the volume's last attach epoch.
@@ -40,19 +40,5 @@ pub(crate) fn take(tx: &mut Tx<'_>, id: VolumeId, ends: Option<AttachEpoch>) -> 
     let before = info::volume(tx, id, &row)?;
     end_attach(tx, &mut row)?;
     tx.put(&id, &row);
-    Ok(CommandOutcome::Volume(Box::new(before)))
-}
-
-/// Deletes an empty folder, or a volume even if it is attached. If the volume was attached, returns
-/// its state before the deletion.
-pub(crate) fn delete(tx: &mut Tx<'_>, path: &str, owner: &str) -> Step {
-    let attached =
-        unless_refused(namespace::volume(tx, path))?.filter(|(_, row)| row.attached.is_some());
-    let Some((id, mut row)) = attached else { return namespace::delete(tx, path, owner) };
-    let before = info::volume(tx, id, &row)?;
-    end_attach(tx, &mut row)?;
-    tx.put(&id, &row);
-    // A refusal also discards the detach above.
-    namespace::delete(tx, path, owner)?;
     Ok(CommandOutcome::Volume(Box::new(before)))
 }

@@ -9,8 +9,8 @@
 //! ```
 //!
 //! A volume in the trash has no name, so it cannot be looked up, read or attached. A snapshot in
-//! the trash is hidden. Invariants: trashing fails with the same errors as deleting. A clone in
-//! the trash does not block trashing its parent, which is then purged after the clone. Everything
+//! the trash is hidden. Invariants: trashing fails with the same errors as deleting. A purge
+//! never fails: what clones still read stays hidden until the last of them is gone. Everything
 //! that keeps data for the trash has a row here, so it is eventually purged.
 //!
 //! **No wall clock decides when an item expires.** The *trash clock* does. A leader that has seen
@@ -19,21 +19,17 @@
 //! from before it, and [`Retention::has_expired`] allows for that.
 
 use super::row::{
-    ChildRow, Consistency, Counter, DeletedSnapshotRow, DeletedVolumeRow, DeletedWhy, DirectoryRow,
-    LayerRow, Retention, SnapshotNameRow, SnapshotRow, TrashClockRow, TrashTimeRow, VolumeRow,
+    ChildRow, Consistency, Counter, DeletedSnapshotRow, DeletedVolumeRow, DeletedWhy, LayerRow,
+    Retention, SnapshotNameRow, SnapshotRow, TrashClockRow, TrashTimeRow, VolumeRow,
 };
 use super::snapshots::NewSnapshot;
 use super::{
-    CommandOutcome, Step, Tx, attach, clones, info, namespace, snapshots, taking, unless_refused,
+    CommandOutcome, Step, Tx, attach, deletion, info, namespace, snapshots, unless_refused,
 };
 use crate::refusal::{CommandRefusal, SNAPSHOTS_PER_VOLUME_MAX};
-use ogee_common::id::{AttachEpoch, DirectoryId, VolumeId, VolumeSnapshotId};
+use ogee_common::id::{VolumeId, VolumeSnapshotId};
 use serde::{Deserialize, Serialize};
 
-/// The folder of volumes in the trash. No path resolves to it.
-const TRASH: DirectoryId = DirectoryId(0);
-/// That folder's name in messages.
-const TRASH_NAME: &str = "(in the trash)";
 /// The most that one tick adds to the trash clock.
 pub(crate) const TICK_MS_MAX: u64 = 120_000;
 
@@ -44,8 +40,6 @@ pub(crate) enum TrashCommand {
     TrashVolume { path: String, owner: String, takes: bool, keep_ms: u64 },
     /// Moves a snapshot to the trash.
     TrashSnapshot { path: String, name: String, keep_ms: u64 },
-    /// Like `RollbackVolume`, but keeps the volume's previous contents in the trash.
-    Rollback { path: String, snapshot: String, ends: Option<AttachEpoch>, keep_ms: u64 },
     /// Recovers a volume to `path`, or to its old path if that is empty.
     RecoverVolume { volume: VolumeId, path: String },
     /// Recovers a snapshot as `name`, or under its old name if that is empty.
@@ -63,28 +57,17 @@ pub(crate) enum TrashCommand {
 /// Carries out a command.
 ///
 /// # Errors
-/// Those of the commands that delete at once, and of [`clones::rollback`]; `NotFound`,
+/// Those of the commands that delete at once; `NotFound`,
 /// `AlreadyExists`.
 pub(crate) fn run(tx: &mut Tx<'_>, command: &TrashCommand, now_unix_ms: u64) -> Step {
     match command {
         TrashCommand::TrashVolume { path, owner, takes, keep_ms } => {
             let time = time_in_trash(tx, path, now_unix_ms, *keep_ms)?;
-            trash_volume(tx, (path, owner, *takes), time)
+            deletion::delete(tx, path, owner, *takes, Some(time))
         }
         TrashCommand::TrashSnapshot { path, name, keep_ms } => {
             let time = time_in_trash(tx, path, now_unix_ms, *keep_ms)?;
             trash_snapshot(tx, (path, name), time)
-        }
-        TrashCommand::Rollback { path, snapshot, ends, keep_ms } => {
-            let time = time_in_trash(tx, path, now_unix_ms, *keep_ms)?;
-            keep_head(tx, (path, snapshot), time)?;
-            clones::rollback(tx, path, snapshot, *ends)?;
-            // Even if the volume is detached, a guest with a stale page cache may be waiting for
-            // its daemon. The daemon detects the rollback by the new epoch.
-            let (id, mut row) = namespace::volume(tx, path)?;
-            row.epoch = AttachEpoch(row.epoch.0 + 1);
-            tx.put(&id, &row);
-            info::volume_now(tx, id)
         }
         TrashCommand::RecoverVolume { volume, path } => recover_volume(tx, *volume, path),
         TrashCommand::RecoverSnapshot { snapshot, name } => recover_snapshot(tx, *snapshot, name),
@@ -128,7 +111,7 @@ impl Retention {
 /// because the path may have named another volume when the command was proposed.
 fn time_in_trash(tx: &mut Tx<'_>, path: &str, now_unix_ms: u64, keep_ms: u64) -> Step<Retention> {
     // The command itself reports a bad path.
-    let hours = match unless_refused(namespace::volume(tx, path))? {
+    let hours = match unless_refused(namespace::volume_even_if_deleted(tx, path))? {
         Some((id, _)) => hours_of(tx, id)?,
         None => None,
     };
@@ -167,49 +150,31 @@ pub(crate) fn has_clones(tx: &Tx<'_>, row: &SnapshotRow) -> Step<bool> {
     Ok(false)
 }
 
-/// Returns the volume's previous state, or `Done` after deleting a folder.
-fn trash_volume(
-    tx: &mut Tx<'_>,
-    (path, owner, takes): (&str, &str, bool),
-    retention: Retention,
-) -> Step {
-    let Some((id, mut row)) = unless_refused(namespace::volume(tx, path))? else {
-        return namespace::delete(tx, path, owner);
-    };
-    namespace::refuse_deletion(tx, id, &row, owner, takes)?;
-    let before = info::volume(tx, id, &row)?;
-    taking::end_attach(tx, &mut row)?;
-    namespace::forget_name(tx, &row);
-    tx.put(&TRASH, &DirectoryRow { parent: namespace::ROOT, name: TRASH_NAME.to_owned() });
-    row.directory = TRASH;
-    row.name = path.to_owned();
-    tx.put(&id, &row);
-    tx.put(&id, &DeletedVolumeRow { path: path.to_owned(), retention });
-    Ok(CommandOutcome::Volume(Box::new(before)))
-}
-
 fn trash_snapshot(tx: &mut Tx<'_>, (path, name): (&str, &str), retention: Retention) -> Step {
-    let (volume, _) = namespace::volume(tx, path)?;
-    let (id, row) = snapshots::named(tx, volume, path, name)?;
-    if has_clones(tx, &row)? {
-        let (volumes, more) = info::users(tx, &row)?;
-        return Err(CommandRefusal::HasClones { volumes, more }.into());
-    }
-    let name = name.to_owned();
+    let (id, row) = snapshots::find(tx, path, name)?;
+    let name = row.name.clone();
     let why = DeletedWhy::Deleted;
     tx.put(&id, &DeletedSnapshotRow { name, why, retention });
     snapshots::hide(tx, id, row)?;
     Ok(CommandOutcome::Done)
 }
 
-/// Snapshots the head into the trash. Skipped at the snapshot limit, so the rollback still works.
-fn keep_head(tx: &mut Tx<'_>, (path, to): (&str, &str), retention: Retention) -> Step<()> {
+/// Snapshots the head into the trash before a rollback, and returns the name that it has there.
+/// Skipped at the snapshot limit, so the rollback still works.
+pub(crate) fn keep_head(
+    tx: &mut Tx<'_>,
+    path: &str,
+    to: &str,
+    now_unix_ms: u64,
+    keep_ms: u64,
+) -> Step<Option<String>> {
     let (volume, row) = namespace::volume(tx, path)?;
+    let to = snapshots::named(tx, volume, path, to)?.1.name;
     let layer: LayerRow = tx.expect(&row.layer)?;
     if layer.snapshots.max(row.snapshots) >= SNAPSHOTS_PER_VOLUME_MAX {
-        return Ok(());
+        return Ok(None);
     }
-    let now_unix_ms = retention.deleted_unix_ms;
+    let retention = time_in_trash(tx, path, now_unix_ms, keep_ms)?;
     let expected = attach::expected(tx, &row)?;
     // An attached client may keep writing until every copyset refuses it.
     let consistency =
@@ -218,12 +183,13 @@ fn keep_head(tx: &mut Tx<'_>, (path, to): (&str, &str), retention: Retention) ->
         tx,
         &NewSnapshot { volume, name: None, expected, consistency, now_unix_ms },
     )?;
-    let CommandOutcome::Snapshot(kept) = made else { return Ok(()) };
-    let name = format!("before-{to}-{}", now_unix_ms / 1000);
-    let why = DeletedWhy::RolledBack { to: to.to_owned() };
-    let deleted = DeletedSnapshotRow { name, why, retention };
-    tx.put(&kept.id, &deleted);
-    snapshots::put(tx, kept.id, &tx.expect(&kept.id)?)
+    let CommandOutcome::Snapshot(kept) = made else { return Ok(None) };
+    // The id makes the name unique, and the cut keeps it a valid one.
+    let name = format!("before-{to:.200}-{}", kept.id.0);
+    let why = DeletedWhy::RolledBack { to };
+    tx.put(&kept.id, &DeletedSnapshotRow { name: name.clone(), why, retention });
+    snapshots::put(tx, kept.id, &tx.expect(&kept.id)?)?;
+    Ok(Some(name))
 }
 
 fn recover_volume(tx: &mut Tx<'_>, id: VolumeId, path: &str) -> Step {
@@ -239,9 +205,6 @@ fn recover_snapshot(tx: &mut Tx<'_>, id: VolumeSnapshotId, name: &str) -> Step {
     let mut row: SnapshotRow = tx.expect(&id)?;
     let mut volume: VolumeRow = tx.expect(&row.volume)?;
     let path = namespace::path_of(tx, &volume)?;
-    if has_volume(tx, row.volume)? {
-        return Err(CommandRefusal::NoSuchVolume { path }.into());
-    }
     let name = if name.is_empty() { deleted.name } else { name.to_owned() };
     if tx.has::<SnapshotNameRow>(&(row.volume, name.clone()))? {
         return Err(CommandRefusal::SnapshotTaken { path, name }.into());
@@ -261,9 +224,8 @@ fn recover_snapshot(tx: &mut Tx<'_>, id: VolumeSnapshotId, name: &str) -> Step {
 
 /// Idempotent.
 fn purge_volume(tx: &mut Tx<'_>, id: VolumeId) -> Step {
-    if tx.has::<DeletedVolumeRow>(&id)? {
-        let row: VolumeRow = tx.expect(&id)?;
-        namespace::remove(tx, id, row.layer)?;
+    if let Some(deleted) = tx.get::<DeletedVolumeRow>(&id)? {
+        deletion::purge(tx, id, deleted.retention.order)?;
         tx.delete::<DeletedVolumeRow>(&id);
     }
     Ok(CommandOutcome::Done)

@@ -14,6 +14,7 @@ use crate::refusal::CommandRefusal;
 use crate::segments::{self, CandidateCopyset};
 use ogee_common::id::{AttachEpoch, CopysetId, LayerId, PoolId, SegmentIndex, VolumeId};
 use ogee_common::limits::{SEGMENT_BYTES, VOLUME_BYTES_MAX, space_reserve_bytes};
+use ogee_common::name::id_text;
 use ogee_common::rng;
 use ogee_proto::mds;
 use std::collections::HashMap;
@@ -58,8 +59,11 @@ impl Core {
         self.lead().await?;
         if r.read_only || snapshot.is_some() {
             names::require(r.read_only, "read_only", "a snapshot is attached read-only")?;
-            let grant =
-                self.read(|tx| attach::read_found(tx, which.find(tx)?, snapshot.as_deref()))?;
+            let path = match which {
+                VolumeSelector::Path(path) => path,
+                VolumeSelector::Number(id) => id_text(id.0),
+            };
+            let grant = self.read(|tx| attach::read_only(tx, &path, snapshot.as_deref()))?;
             return match unreadable(&grant, r.reads_backups) {
                 Some(refusal) => Err(refusal.into()),
                 None => self.granted(grant),

@@ -105,6 +105,7 @@ impl Core {
             create_parents,
             pool,
             options,
+            labels: names::labels(wish.labels)?,
             backup,
             placements,
         };

@@ -19,7 +19,7 @@
 
 use super::ops::VolumeOpGuard;
 use super::quiesce::{ATTEMPTS, Quiesced};
-use super::snapshots::detached;
+use super::snapshots::{detached, refuse_twice};
 use super::{CallError, Core, RequestId, Result, names};
 use crate::machine::command::{Command, CommandOutcome, GroupPart, SnapshotInfo};
 use crate::machine::row::{Consistency, LayerRow, SnapshotRow, UnsettledRow, VolumeRow};
@@ -78,6 +78,7 @@ impl Core {
             Ok(GroupVolume { volume, path, name })
         });
         let wanted = wanted.collect::<Result<Vec<_>>>()?;
+        refuse_twice(wanted.iter().map(|w| (w.volume, &w.path)))?;
         let core = self.clone();
         let taken = detached(async move {
             let mut volumes: Vec<VolumeId> = wanted.iter().map(|w| w.volume).collect();

@@ -10,8 +10,8 @@ use crate::health::{
 use crate::machine::command::Command;
 use crate::machine::events::{EventRow, OpenProblemsRow, RecordedProblem};
 use crate::machine::row::{
-    ChunkserverRow, ClusterRow, DeletedVolumeRow, LostChunkserverRow, LostCopysetRow, OutdatedRow,
-    PoolRow, SalvageRow, TaskRow, VolumeRow,
+    ChunkserverRow, ClusterRow, LostChunkserverRow, LostCopysetRow, OutdatedRow, PoolRow,
+    SalvageRow, TaskRow, VolumeRow,
 };
 use crate::machine::tx::Tx;
 use crate::machine::{Step, info, namespace, salvage};
@@ -49,12 +49,11 @@ struct VolumeCensus {
 
 impl VolumeCensus {
     fn renewed(&self, tx: &Tx<'_>, applied: u64) -> Step<Self> {
-        let deleted: HashMap<_, _> = tx.all::<DeletedVolumeRow>()?.into_iter().collect();
         let pools: HashMap<_, _> = tx.all::<PoolRow>()?.into_iter().collect();
         let lost = tx.all::<LostCopysetRow>()?.into_iter().map(|(id, _)| id).collect();
         let mut census = Self { applied, lost, ..Self::default() };
         for (id, volume) in tx.all::<VolumeRow>()? {
-            if deleted.contains_key(&id) {
+            if volume.is_deleted() {
                 continue;
             }
             let replicas = u64::from(pools.get(&volume.pool).map_or(1, |pool| pool.replicas));
@@ -348,7 +347,7 @@ fn troubled_paths(
         .map(|id| VolumeId(*id))
     {
         if let Some(row) = tx.get::<VolumeRow>(&id)?
-            && !tx.has::<DeletedVolumeRow>(&id)?
+            && !row.is_deleted()
         {
             paths.insert(id.0, namespace::path_of(tx, &row)?);
         }

@@ -9,7 +9,7 @@ use ogee_common::clock::{self, Instant};
 use ogee_common::id::{ServiceTaskId, Term};
 use ogee_common::limits::SERVICE_TASK_LEASE;
 use parking_lot::Mutex;
-use std::collections::{HashMap, HashSet};
+use std::collections::{BTreeMap, HashMap, HashSet};
 
 /// The progress that an owner reports.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
@@ -32,12 +32,34 @@ struct LeasesState {
     term: Term,
     since: Option<Instant>,
     leases: HashMap<ServiceTaskId, Lease>,
+    /// When a worker last asked for a task of each repository.
+    offers: BTreeMap<String, Instant>,
 }
 
 #[derive(Debug, Default)]
 pub(crate) struct Leases(Mutex<LeasesState>);
 
 impl Leases {
+    /// Notes that a worker with these repositories has room for a task.
+    pub(crate) fn offered(&self, repositories: &HashSet<String>) {
+        let offers = &mut self.0.lock().offers;
+        offers.retain(|_, at| at.elapsed() < SERVICE_TASK_LEASE);
+        offers.extend(repositories.iter().map(|name| (name.clone(), clock::now())));
+    }
+
+    /// What a queued task of this repository waits for, unless a worker is about to take it.
+    pub(crate) fn waits_for(&self, repository: &str) -> Option<String> {
+        let state = self.0.lock();
+        let recent = state.offers.iter().filter(|(_, at)| at.elapsed() < SERVICE_TASK_LEASE);
+        let known: Vec<&str> = recent.map(|(name, _)| name.as_str()).collect();
+        let others = match &known[..] {
+            [] => "none runs, or all are busy".to_owned(),
+            known => format!("those that are free have: {}", known.join(", ")),
+        };
+        let text = format!("a snapclone with repository {repository:?}; {others}");
+        (!known.contains(&repository)).then_some(text)
+    }
+
     /// Notes that this node leads in `term`. Discards state from earlier terms.
     pub(crate) fn enter(&self, term: Term) {
         let mut state = self.0.lock();

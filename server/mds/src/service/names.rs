@@ -4,9 +4,10 @@
 use super::status::{CallError, Result};
 use crate::machine::row::VolumeOptionsRow;
 use ogee_common::limits::{
-    NAME_BYTES_MAX, OWNER_BYTES_MAX, PAGE_BYTES, SECTOR_BYTES, SNAPSHOT_GROUP_VOLUMES_MAX,
+    LABELS_MAX, NAME_BYTES_MAX, OWNER_BYTES_MAX, PAGE_BYTES, SECTOR_BYTES,
+    SNAPSHOT_GROUP_VOLUMES_MAX,
 };
-use ogee_common::name::{NameError, VolumePath, check_name};
+use ogee_common::name::{Labels, NameError, VolumePath, check_name, parse_id};
 use ogee_common::qos::{LimitChanges, VolumeLimits};
 use ogee_proto::{REQUEST_METADATA, mds};
 use std::collections::BTreeSet;
@@ -43,8 +44,26 @@ pub(crate) fn snapshot(text: &str) -> Result<String> {
     name("snapshot name", text)
 }
 
+/// A snapshot's name, or its `id:N`.
+pub(crate) fn existing_snapshot(text: &str) -> Result<String> {
+    if parse_id(text).is_some() { Ok(text.to_owned()) } else { snapshot(text) }
+}
+
 pub(crate) fn optional_snapshot(text: &str) -> Result<Option<String>> {
-    if text.is_empty() { Ok(None) } else { snapshot(text).map(Some) }
+    if text.is_empty() { Ok(None) } else { existing_snapshot(text).map(Some) }
+}
+
+/// Keys have no `=` and no comma, so that filters need no quoting. Values may be any text.
+pub(crate) fn labels(labels: Labels) -> Result<Labels> {
+    at_most(LABELS_MAX, "labels", labels.len())?;
+    for (key, value) in &labels {
+        let is_plain = key.chars().all(|c| c.is_ascii_alphanumeric() || "._-/".contains(c));
+        let wanted = "1 to 255 letters, digits, '.', '_', '-' and '/'";
+        require(is_plain && (1..=NAME_BYTES_MAX).contains(&key.len()), "label key", wanted)?;
+        let is_text = value.len() <= NAME_BYTES_MAX && !value.chars().any(char::is_control);
+        require(is_text, "label value", "at most 255 bytes without control characters")?;
+    }
+    Ok(labels)
 }
 
 /// The `(path, snapshot name)` pairs of a group, in request order. Fails with `InvalidArgument`,

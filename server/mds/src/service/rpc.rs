@@ -89,6 +89,8 @@ calls! {
         create_snapshot(CreateSnapshotRequest) -> Snapshot;
         create_snapshot_group(CreateSnapshotGroupRequest) -> SnapshotGroup;
         rollback_volume(RollbackVolumeRequest) -> Volume;
+        rollback_volumes(RollbackVolumesRequest) -> RollbackVolumesReply;
+        set_labels(SetLabelsRequest) -> Empty;
         delete_snapshot(DeleteSnapshotRequest) -> Empty;
         clone_volume(CloneVolumeRequest) -> Volume;
         create_pool(CreatePoolRequest) -> Pool;
@@ -106,6 +108,7 @@ calls! {
         find_volume(FindVolumeRequest) -> Volume;
         list_volumes(ListVolumesRequest) -> ListVolumesReply;
         list_snapshots(ListSnapshotsRequest) -> ListSnapshotsReply;
+        list_all_snapshots(ListAllSnapshotsRequest) -> SnapshotPage;
         flatten_volume(FlattenVolumeRequest) -> Volume;
         attach_volume(AttachVolumeRequest) -> AttachGrant;
         detach_volume(DetachVolumeRequest) -> Empty;

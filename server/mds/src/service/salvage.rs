@@ -278,7 +278,7 @@ pub(crate) fn report(
             reply.volumes.push(mds::VolumeLoss {
                 in_trash: deleted.is_some(),
                 path: deleted
-                    .map_or_else(|| namespace::path_of(tx, &volume), |row| Ok(row.path))?,
+                    .map_or_else(|| namespace::selector_of(tx, id, &volume), |row| Ok(row.path))?,
                 attached_by: volume.attached.map(|a| a.description).unwrap_or_default(),
                 salvaged_bytes,
                 lost_bytes,

@@ -42,6 +42,7 @@ fn shown(
         .map(|(_, task)| (task.state.as_str().to_owned(), task.result.clone()))
         .unwrap_or_default();
     mds::Schedule {
+        waits_for: leases.waits_for(&row.repository).unwrap_or_default(),
         name,
         kind: row.kind,
         repository: row.repository,

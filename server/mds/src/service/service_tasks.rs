@@ -9,7 +9,7 @@ use super::leases::TaskProgress;
 use super::{CallError, Core, Result, names};
 use crate::machine::command::{Command, CommandOutcome};
 use crate::machine::info::page;
-use crate::machine::row::{OpenServiceTaskRow, ServiceTaskRow};
+use crate::machine::row::{OpenServiceTaskRow, ServiceTaskRow, ServiceTaskState};
 use crate::machine::service_tasks::{self, ServiceTaskCommand, ServiceTaskHolder, TaskEnd};
 use crate::refusal::CommandRefusal;
 use ogee_common::id::ServiceTaskId;
@@ -53,7 +53,10 @@ impl Core {
         let noted = TaskProgress { done: row.done, total: row.total };
         let far = if row.state.is_open() { self.leases.far(id, row.fence) } else { None };
         let far = far.unwrap_or(noted);
+        let is_queued = row.state == ServiceTaskState::Queued;
+        let waits_for = is_queued.then(|| self.leases.waits_for(&row.repository)).flatten();
         mds::ServiceTask {
+            waits_for: waits_for.unwrap_or_default(),
             id: id.0,
             kind: row.kind,
             repository: row.repository,
@@ -137,6 +140,7 @@ impl Core {
         let kinds = choices("kinds", r.kinds)?;
         let repositories = choices("repositories", r.repositories)?;
         self.lead().await?;
+        self.leases.offered(&repositories);
         // Retry whenever another daemon wins the race for a task.
         for _ in 0..SERVICE_TASKS_OPEN_MAX {
             let open = self.read(service_tasks::open)?;

@@ -3,14 +3,16 @@
 
 use super::quiesce::snapshot;
 use super::{CallError, Core, RequestId, Result, names, volumes};
-use crate::machine::command::{Command, VolumeInfo};
+use crate::machine::command::{Command, CommandOutcome, RollbackPart, VolumeInfo};
 use crate::machine::row::{SnapshotRow, SnapshotState, UnsettledRow, VolumeRow};
-use crate::machine::trash::TrashCommand;
 use crate::machine::tx::Tx;
 use crate::machine::{groups, info, layers, namespace, snapshots};
 use crate::refusal::CommandRefusal;
 use ogee_common::id::{VolumeId, VolumeSnapshotId};
+use ogee_common::limits::SNAPSHOT_GROUP_VOLUMES_MAX;
+use ogee_common::name::id_text;
 use ogee_proto::mds;
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -26,7 +28,20 @@ pub(super) async fn detached<T: Send + 'static>(
     tokio::spawn(work).await.unwrap_or(Err(CallError::Ending))
 }
 
+/// Refuses a request that names a volume twice, by path or by id: it would wait for its own lock.
+pub(super) fn refuse_twice<'a>(
+    mut volumes: impl Iterator<Item = (VolumeId, &'a String)>,
+) -> Result<()> {
+    let mut seen = BTreeSet::new();
+    let twice = volumes.find(|(id, _)| !seen.insert(*id));
+    twice.map_or(Ok(()), |(_, path)| Err(CallError::Twice { path: path.clone() }))
+}
+
 impl Core {
+    pub(super) fn volume_even_if_deleted(&self, path: &str) -> Result<VolumeId> {
+        self.read(|tx| Ok(namespace::volume_even_if_deleted(tx, path)?.0))
+    }
+
     pub(super) fn volume_at(&self, path: &str) -> Result<VolumeId> {
         self.read(|tx| Ok(namespace::volume(tx, path)?.0))
     }
@@ -58,15 +73,33 @@ impl Core {
         Ok(mds::ListSnapshotsReply { snapshots: list.into_iter().map(Into::into).collect() })
     }
 
+    pub(crate) async fn list_all_snapshots(
+        &self,
+        r: mds::ListAllSnapshotsRequest,
+    ) -> Result<mds::SnapshotPage> {
+        self.lead().await?;
+        self.read(|tx| {
+            let after = VolumeSnapshotId(r.after);
+            let rows = tx.scan::<SnapshotRow>(&(), Some(&after), volumes::LIST_MAX)?;
+            let next_after = rows.get(volumes::LIST_MAX - 1).map(|(id, _)| id.0);
+            let snapshots = info::visible(tx, &rows)?.into_iter().map(Into::into).collect();
+            Ok(mds::SnapshotPage { snapshots, next_after })
+        })
+    }
+
     pub(crate) async fn delete_snapshot(
         &self,
         id: RequestId,
         r: mds::DeleteSnapshotRequest,
     ) -> Result<mds::Empty> {
         let path = names::path("path", &r.path)?;
-        let name = names::snapshot(&r.name)?;
+        let name = names::existing_snapshot(&r.name)?;
         self.lead().await?;
-        let _op_guard = self.ops.wait(self.volume_at(&path)?).await;
+        // The first attempt may have removed the last trace of a deleted volume.
+        if self.answered(id)?.is_some() {
+            return Ok(mds::Empty {});
+        }
+        let _op_guard = self.ops.wait(self.volume_even_if_deleted(&path)?).await;
         self.propose_once(id, Command::DeleteSnapshot { path, name }).await?;
         Ok(mds::Empty {})
     }
@@ -85,23 +118,32 @@ impl Core {
         if let Some(done) = self.answered(id)? {
             return self.described(volumes::volume(done)?);
         }
-        let volume = self.volume_at(&path)?;
-        if let Some(name) = named {
-            let snapshot = self.read(|tx| Ok(snapshots::named(tx, volume, &path, &name)?.0))?;
-            self.wait_ready(snapshot).await?;
-            let command = Command::CloneVolume { snapshot, new_path, owner, create_parents };
-            return self.described(self.change_volume(id, command).await?);
+        if named.is_none() {
+            // Check the name first, to avoid taking a useless snapshot.
+            self.refuse_taken(&new_path)?;
         }
-        // Check the name first, to avoid taking a useless snapshot.
-        self.refuse_taken(&new_path)?;
+        let size_bytes = r.size_bytes;
+        let labels = names::labels(r.labels)?;
+        let clone_of = move |snapshot| Command::CloneVolume {
+            snapshot,
+            new_path,
+            owner,
+            create_parents,
+            size_bytes,
+            labels,
+        };
+        if let Some(name) = named {
+            let snapshot = self.read(|tx| Ok(snapshots::find(tx, &path, &name)?.0))?;
+            self.wait_ready(snapshot).await?;
+            return self.described(self.change_volume(id, clone_of(snapshot)).await?);
+        }
+        let volume = self.volume_at(&path)?;
         let core = self.clone();
         let info = detached(async move {
             let op_guard = core.ops.wait(volume).await;
             let hidden = core.snapshot_head(None, &op_guard, None).await?;
             core.wait_ready(hidden.id).await?;
-            let command =
-                Command::CloneVolume { snapshot: hidden.id, new_path, owner, create_parents };
-            core.change_volume(id, command).await
+            core.change_volume(id, clone_of(hidden.id)).await
         });
         self.described(info.await?)
     }
@@ -127,48 +169,87 @@ impl Core {
         id: RequestId,
         r: mds::RollbackVolumeRequest,
     ) -> Result<mds::Volume> {
-        let path = names::path("path", &r.path)?;
-        let name = names::snapshot(&r.snapshot)?;
+        let request = mds::RollbackVolumesRequest { members: vec![r] };
+        let done = self.rollback_volumes(id, request).await?.members.pop();
+        done.and_then(|done| done.volume).ok_or(CallError::OTHER_OUTCOME)
+    }
+
+    pub(crate) async fn rollback_volumes(
+        self: &Arc<Self>,
+        id: RequestId,
+        mut r: mds::RollbackVolumesRequest,
+    ) -> Result<mds::RollbackVolumesReply> {
+        names::require(!r.members.is_empty(), "snapshots", "at least one")?;
+        names::at_most(SNAPSHOT_GROUP_VOLUMES_MAX, "volumes", r.members.len())?;
+        for member in &mut r.members {
+            member.path = names::path("path", &member.path)?;
+            member.snapshot = names::existing_snapshot(&member.snapshot)?;
+        }
         self.lead().await?;
         let core = self.clone();
-        let info = detached(async move {
-            if let Some(done) = core.answered(id)? {
-                return core.finish_rollback(volumes::volume(done)?, r.detach).await;
-            }
-            let volume = core.volume_at(&path)?;
-            let _op_guard = core.ops.wait(volume).await;
-            let snapshot = core.read(|tx| Ok(snapshots::named(tx, volume, &path, &name)?.0))?;
-            core.wait_ready(snapshot).await?;
-            let row: VolumeRow = core.row(&volume)?.ok_or(CommandRefusal::VolumeGone)?;
-            let ends = row.attached.filter(|_| r.detach).map(|a| a.epoch);
-            let command = match core.trash_keeps_ms(&path)? {
-                Some(keep_ms) => {
-                    let rollback = TrashCommand::Rollback {
-                        path: path.clone(),
-                        snapshot: name,
-                        ends,
-                        keep_ms,
-                    };
-                    Command::Trash(rollback)
-                }
-                None => Command::RollbackVolume { path: path.clone(), snapshot: name, ends },
+        detached(async move {
+            let outcome = match core.answered(id)? {
+                Some(outcome) => outcome,
+                None => core.commit_rollback(id, &r.members).await?,
             };
-            let done = core.change_volume(id, command).await;
-            core.finish_rollback(done.map_err(|e| core.blame_client(&path, e))?, r.detach).await
-        });
-        self.described(info.await?)
+            let CommandOutcome::RolledBack(done) = outcome else {
+                return Err(CallError::OTHER_OUTCOME);
+            };
+            for (info, _) in &done {
+                core.clients.ended(info.id, info.epoch);
+            }
+            let mut members = vec![];
+            for (info, undo) in done {
+                core.wait_fenced(&info).await?;
+                members.push(mds::RolledBack { volume: Some(core.described(info)?), undo });
+            }
+            Ok(mds::RollbackVolumesReply { members })
+        })
+        .await
+    }
+
+    async fn commit_rollback(
+        &self,
+        id: RequestId,
+        members: &[mds::RollbackVolumeRequest],
+    ) -> Result<CommandOutcome> {
+        let volumes = members.iter().map(|member| self.volume_at(&member.path));
+        let volumes = volumes.collect::<Result<Vec<_>>>()?;
+        refuse_twice(volumes.iter().copied().zip(members.iter().map(|member| &member.path)))?;
+        // Locks are taken in the order of ids, so two groups cannot deadlock.
+        let mut op_guards = vec![];
+        for volume in BTreeSet::from_iter(&volumes) {
+            op_guards.push(self.ops.wait(*volume).await);
+        }
+        let mut parts = vec![];
+        let mut attached = None;
+        for (volume, member) in volumes.into_iter().zip(members) {
+            let mds::RollbackVolumeRequest { path, snapshot, detach } = member;
+            self.wait_ready(self.read(|tx| snapshots::named(tx, volume, path, snapshot))?.0)
+                .await?;
+            let row: VolumeRow = self.row(&volume)?.ok_or(CommandRefusal::VolumeGone)?;
+            if row.attached.is_some() && !detach {
+                attached = attached.or(Some(path));
+            }
+            // By id, because another volume may take the name while this call waits.
+            let path = id_text(volume.0);
+            let ends = row.attached.filter(|_| *detach).map(|a| a.epoch);
+            let keep_ms = self.trash_keeps_ms(&path)?;
+            parts.push(RollbackPart { path, snapshot: snapshot.clone(), ends, keep_ms });
+        }
+        let done = self.propose_once(id, Command::RollbackVolumes { parts }).await;
+        done.map_err(|error| match attached {
+            Some(path) => self.blame_client(path, error),
+            None => error,
+        })
     }
 
     /// Waits until no client that was detached, now or earlier, can write. Nobody can attach the
     /// volume before that.
-    async fn finish_rollback(&self, info: VolumeInfo, detaches: bool) -> Result<VolumeInfo> {
-        if detaches {
-            self.clients.ended(info.id, info.epoch);
-        }
+    async fn wait_fenced(&self, info: &VolumeInfo) -> Result<()> {
         let fenced = |tx: &Tx<'_>| Ok(layers::is_fenced(tx, info.id)?.then_some(()));
         let what = "fencing the detached client (the rollback is done)";
-        self.wait_for_tasks(what, READY_TIMEOUT, fenced).await?;
-        Ok(info)
+        self.wait_for_tasks(what, READY_TIMEOUT, fenced).await
     }
 
     /// Settles snapshots that a previous leader or a failed operation left unfinished. After an

@@ -139,7 +139,7 @@ impl SpaceAccounts {
         let depends_on_it = chain.is_some_and(|chain| chain.contains(&row.as_parent()));
         Ok(match () {
             () if depends_on_it => SpaceOwner::Volume,
-            () if has_clones(tx, &row)? => SpaceOwner::Snapshots,
+            () if !row.hidden || has_clones(tx, &row)? => SpaceOwner::Snapshots,
             () if has_snapshot(tx, id)? => SpaceOwner::Trash(TrashEntry::Snapshot(id)),
             () if gone => SpaceOwner::Trash(TrashEntry::Volume(row.volume)),
             () => SpaceOwner::Snapshots,

@@ -7,6 +7,7 @@ use super::status::CallError;
 use crate::leader_tasks;
 use crate::liveness::Vitals;
 use crate::log::{Lead, ReplicatedLog};
+use crate::machine::command::RollbackPart;
 use crate::machine::command::{Command, CommandOutcome, Envelope};
 use crate::machine::namespace::VolumeSelector;
 use crate::machine::row::{ClusterRow, Consistency, SnapshotRow, SnapshotState};
@@ -331,7 +332,7 @@ async fn a_full_disk_empties_the_trash_step_by_step() {
         || core.read(|tx| Ok(tx.scan::<DeletedVolumeRow>(&(), None, 9)?.len())).expect("rows");
     core.empty_trash().await.expect("looked");
     assert_eq!(left(), 3, "there is room");
-    for (seconds, expected) in [(11, 2), (11, 2), (61, 1), (61, 1)] {
+    for (seconds, expected) in [(11, 2), (11, 2), (61, 1), (61, 0)] {
         tokio::time::advance(std::time::Duration::from_secs(seconds)).await;
         core.live
             .heard(ogee_common::id::ChunkserverId(1), Vitals { full: true, ..Vitals::default() });
@@ -491,7 +492,14 @@ async fn a_resume_that_races_with_a_rollback_is_never_granted() {
     let row = || core.read(|tx| namespace::volume(tx, "a")).expect("volume");
     let (volume, before) = row();
     let detach = Command::DetachVolume { volume, epoch: before.epoch, unclean: false };
-    let rollback = Command::RollbackVolume { path: "a".into(), snapshot: "s".into(), ends: None };
+    let rollback = Command::RollbackVolumes {
+        parts: vec![RollbackPart {
+            path: "a".into(),
+            snapshot: "s".into(),
+            ends: None,
+            keep_ms: None,
+        }],
+    };
     let resume = ogee_proto::mds::AttachVolumeRequest {
         path: "a".into(),
         client: 1,
@@ -508,7 +516,8 @@ async fn a_resume_that_races_with_a_rollback_is_never_granted() {
     );
     assert!(detached.is_ok() && rolled_back.is_ok());
     assert_eq!(resumed.expect_err("refused").kind(), MdsErrorKind::Fenced);
-    assert_eq!(row().1.epoch, before.epoch, "a retry could resume even a brief attach");
+    // Only the rollback has raised the epoch.
+    assert_eq!(row().1.epoch.0, before.epoch.0 + 1, "a retry could resume even a brief attach");
 }
 
 #[tokio::test(start_paused = true)]

@@ -85,7 +85,7 @@ fn everything(tx: &Tx<'_>) -> Step<Vec<(Retention, TrashCommand)>> {
 impl Core {
     /// How long the trash would keep this volume or one of its snapshots; `None` if not at all.
     pub(super) fn trash_keeps_ms(&self, path: &str) -> Result<Option<u64>> {
-        let hours = match self.volume_at(path) {
+        let hours = match self.volume_even_if_deleted(path) {
             Ok(volume) => self.read(|tx| hours_of(tx, volume))?,
             // The path is a folder, or this is a retry. The command handles both.
             Err(CallError::Refused(_)) => None,
@@ -142,12 +142,12 @@ impl Core {
         r: mds::DeleteSnapshotRequest,
     ) -> Result<mds::Trashed> {
         let path = names::path("path", &r.path)?;
-        let name = names::snapshot(&r.name)?;
+        let name = names::existing_snapshot(&r.name)?;
         self.lead().await?;
         let Some(keep_ms) = self.trash_keeps_ms(&path)? else {
             return self.delete_snapshot(id, r).await.map(|_| mds::Trashed::default());
         };
-        let _op_guard = self.ops.wait(self.volume_at(&path)?).await;
+        let _op_guard = self.ops.wait(self.volume_even_if_deleted(&path)?).await;
         let command = TrashCommand::TrashSnapshot { path, name, keep_ms };
         self.propose_once(id, Command::Trash(command)).await?;
         Ok(mds::Trashed {
@@ -182,7 +182,7 @@ impl Core {
                 let item = mds::TrashItem {
                     snapshot: snapshot.0,
                     held_bytes: held_by(TrashEntry::Snapshot(snapshot)),
-                    path: namespace::path_of(tx, &of)?,
+                    path: namespace::selector_of(tx, row.volume, &of)?,
                     name: deleted.name,
                     size_bytes: row.size_bytes,
                     deleted_unix_ms: deleted.retention.deleted_unix_ms,
@@ -231,31 +231,18 @@ impl Core {
         r: mds::PurgeTrashRequest,
     ) -> Result<mds::PurgeTrashReply> {
         self.lead().await?;
-        let everything_goes = (r.volume, r.snapshot) == (0, 0);
-        let mut left: Vec<TrashCommand> = match (r.volume, r.snapshot) {
+        let commands: Vec<TrashCommand> = match (r.volume, r.snapshot) {
             (0, 0) => self.read(everything)?.into_iter().map(|(.., purge)| purge).collect(),
             (0, snapshot) => {
                 vec![TrashCommand::PurgeSnapshot { snapshot: VolumeSnapshotId(snapshot) }]
             }
             (volume, _) => vec![TrashCommand::PurgeVolume { volume: VolumeId(volume) }],
         };
-        let mut purged = 0;
-        // A parent can only be purged after its clones, so repeat until there is no progress.
-        loop {
-            let mut stays = vec![];
-            let before = purged;
-            for command in left {
-                match self.propose(Command::Trash(command.clone())).await {
-                    Ok(_) => purged += 1,
-                    Err(CallError::Refused(_)) if everything_goes => stays.push(command),
-                    Err(error) => return Err(error),
-                }
-            }
-            left = stays;
-            if left.is_empty() || purged == before {
-                return Ok(mds::PurgeTrashReply { purged, kept: count_of(left.len()) });
-            }
+        let purged = count_of(commands.len());
+        for command in commands {
+            self.propose(Command::Trash(command)).await?;
         }
+        Ok(mds::PurgeTrashReply { purged })
     }
 
     /// Advances the trash clock if that is due, and returns what it showed before.
@@ -285,20 +272,10 @@ impl Core {
             all.into_iter().partition(|(retention, _)| retention.has_expired(now_ms));
         let is_early = due.is_empty() && !self.live.full().is_empty();
         let (wanted, most) = if is_early { (early, 1) } else { (due, PURGED_MAX) };
-        let mut purged = 0;
-        // An item that a clone still needs must not block the others.
-        for (.., purge) in wanted {
-            if purged == most {
-                break;
-            }
-            match self.propose(Command::Trash(purge.clone())).await {
-                Ok(_) => purged += 1,
-                Err(error) => {
-                    tracing::debug!(target: "controlpath", ?purge, %error, "it stays in the trash for now")
-                }
-            }
+        for (.., purge) in wanted.into_iter().take(most) {
+            self.propose(Command::Trash(purge)).await?;
         }
-        if is_early && purged > 0 {
+        if is_early {
             self.trash.rest(EARLY);
         }
         Ok(())

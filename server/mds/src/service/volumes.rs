@@ -4,10 +4,13 @@ use super::{CallError, Core, RequestId, Result, convert, names};
 use crate::machine::command::{Command, CommandOutcome, VolumeInfo};
 use crate::machine::info::Listing;
 use crate::machine::namespace::VolumeSelector;
+use crate::machine::row::VolumeRow;
 use crate::machine::trash::hours_of;
 use crate::machine::tx::Tx;
 use crate::machine::{Step, flatten, info, options};
 use ogee_common::id::VolumeId;
+use ogee_common::limits::LABELS_MAX;
+use ogee_common::name::id_text;
 use ogee_proto::mds;
 
 /// Maximum entries per page of a listing.
@@ -56,8 +59,16 @@ impl Core {
         let owner = names::owner(&r.owner)?;
         let create_parents = r.create_parents;
         let (pool, options) = names::pool_and_options(&r)?;
-        let command =
-            Command::CreateVolume { path, size_bytes, owner, create_parents, pool, options };
+        let labels = names::labels(r.labels)?;
+        let command = Command::CreateVolume {
+            path,
+            size_bytes,
+            owner,
+            create_parents,
+            pool,
+            options,
+            labels,
+        };
         self.described(self.change_volume(id, command).await?)
     }
 
@@ -69,6 +80,21 @@ impl Core {
         let path = names::path("path", &r.path)?;
         let changes = names::limit_changes(r.limits.as_ref())?;
         self.change_and_tell(id, Command::SetLimits { path, changes }).await
+    }
+
+    pub(crate) async fn set_labels(
+        &self,
+        id: RequestId,
+        r: mds::SetLabelsRequest,
+    ) -> Result<mds::Empty> {
+        let path = names::path("path", &r.path)?;
+        let snapshot = names::optional_snapshot(&r.snapshot)?;
+        let set = names::labels(r.set)?;
+        names::at_most(LABELS_MAX, "labels", r.remove.len())?;
+        let remove = names::labels(r.remove.into_iter().map(|key| (key, String::new())).collect())?;
+        let remove = remove.into_keys().collect();
+        self.propose_once(id, Command::SetLabels { path, snapshot, set, remove }).await?;
+        Ok(mds::Empty {})
     }
 
     pub(crate) async fn delete_volume(
@@ -117,7 +143,20 @@ impl Core {
     }
 
     pub(crate) async fn find_volume(&self, r: mds::FindVolumeRequest) -> Result<mds::Volume> {
-        self.describe(&VolumeSelector::Number(VolumeId(names::id("volume", r.volume)?))).await
+        let id = VolumeId(names::id("volume", r.volume)?);
+        if r.even_if_deleted {
+            self.lead().await?;
+            let deleted = self.read(|tx| {
+                tx.get(&id)?
+                    .filter(VolumeRow::is_deleted)
+                    .map(|row| info::volume(tx, id, &row))
+                    .transpose()
+            })?;
+            if let Some(info) = deleted {
+                return self.described(VolumeInfo { path: id_text(id.0), ..info });
+            }
+        }
+        self.describe(&VolumeSelector::Number(id)).await
     }
 
     async fn describe(&self, which: &VolumeSelector) -> Result<mds::Volume> {

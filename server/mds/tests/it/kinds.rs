@@ -75,7 +75,14 @@ fn users_fences_and_limits() {
             .await
             .expect("detach");
         c.create_snapshot(snapshot_of("a", "s")).await.expect("snapshot");
-        let delete = m::DeleteVolumeRequest { path: "a".into(), owner: String::new() };
+        let inside = m::CreateVolumeRequest {
+            path: "full/a".into(),
+            size_bytes: 512,
+            create_parents: true,
+            ..Default::default()
+        };
+        c.create_volume(inside).await.expect("create");
+        let delete = m::DeleteVolumeRequest { path: "full".into(), owner: String::new() };
         check(c.delete_volume(delete).await, K::InUse, Code::FailedPrecondition);
         let layout =
             m::GetLayoutRequest { layer: first.layer, first: 0, count: 5000, ..Default::default() };

@@ -303,6 +303,7 @@ fn a_clone_of_an_attached_volume_quiesces_its_client() {
             new_path: "b".into(),
             owner: String::new(),
             create_parents: false,
+            ..Default::default()
         };
         let mut caller = c.clone();
         let sent = request.clone();

@@ -32,6 +32,7 @@ fn clone_of(path: &str, source_snapshot: &str, new_path: &str) -> m::CloneVolume
         new_path: new_path.into(),
         owner: String::new(),
         create_parents: true,
+        ..Default::default()
     }
 }
 
@@ -112,14 +113,6 @@ fn a_golden_image_is_cloned_rolled_back_and_removed() {
             .expect("clone of a live volume")
             .into_inner();
         assert_eq!((&live.parent[..], live.depth), ("vms/web", 3));
-        let (why, text) = refused(
-            c.delete_volume(m::DeleteVolumeRequest {
-                path: "vms/web".into(),
-                owner: String::new(),
-            })
-            .await,
-        );
-        assert_eq!((why, text.contains("clean")), (MdsErrorKind::InUse, true), "{text}");
 
         for path in ["vms/copy", "vms/web", "images/golden"] {
             for name in ["clean", "v1"] {

@@ -31,10 +31,12 @@ fn a_client_hears_of_a_deletion_that_takes_its_volume_and_of_no_refused_one() {
         quiesce.await.expect("a task").expect("snapshot");
         assert!(matches!(next(&mut stream).await, Some(Event::State(_))));
 
-        assert_eq!(refused(c.take_and_delete_volume(delete("")).await).0, MdsErrorKind::InUse);
         assert_eq!(refused(c.delete_volume(delete("")).await).0, MdsErrorKind::Attached);
-        let found =
-            c.find_volume(m::FindVolumeRequest { volume }).await.expect("it is there").into_inner();
+        let found = c
+            .find_volume(m::FindVolumeRequest { volume, even_if_deleted: false })
+            .await
+            .expect("it is there")
+            .into_inner();
         assert_eq!((found.attached, found.attach_epoch), (true, grant.epoch));
 
         c.delete_snapshot(m::DeleteSnapshotRequest { path: "a".into(), name: "s".into() })
@@ -47,7 +49,7 @@ fn a_client_hears_of_a_deletion_that_takes_its_volume_and_of_no_refused_one() {
             "and nothing came before it"
         );
         assert_eq!(
-            refused(c.find_volume(m::FindVolumeRequest { volume }).await).0,
+            refused(c.find_volume(m::FindVolumeRequest { volume, even_if_deleted: false }).await).0,
             MdsErrorKind::NotFound
         );
     });

@@ -4,7 +4,7 @@
 //! ones.
 
 use super::input::{Body, Filter, Parted, after, name, page_limit, volume_path};
-use super::problem::{MdsResult, Problem, ProblemKind, ProblemView};
+use super::problem::{Problem, ProblemKind, ProblemView};
 use super::tasks::{Caller, make};
 use super::views::{Answer, Json, PageView, RepositoriesView};
 use super::{Api, Shared};
@@ -15,7 +15,6 @@ use crate::service::task::{
     ABANDON_AFTER_SECONDS, BackupTask, GcTask, OneTask, RestoreTask, VerifyTask, Work,
 };
 use crate::service::{BackupView, TaskView};
-use ogee_proto::mds as m;
 use serde::Deserialize;
 use utoipa::{IntoParams, ToSchema};
 
@@ -109,7 +108,7 @@ fn backup_name(text: &str) -> Result<String, Problem> {
 
 /// Lists the repositories that this instance knows.
 #[utoipa::path(get, operation_id = "list_repositories", path = "/v1/repositories", tag = "backups",
-    responses((status = 200, description = "their names", body = RepositoriesView), (status = "default", description = "a problem", body = ProblemView, content_type = "application/problem+json")))]
+    responses((status = 200, description = "their names", body = RepositoriesView)))]
 pub(super) async fn repositories(api: Shared) -> Answer<RepositoriesView> {
     Ok(Json::ok(RepositoriesView { items: api.locations.keys().cloned().collect() }))
 }
@@ -117,7 +116,7 @@ pub(super) async fn repositories(api: Shared) -> Answer<RepositoriesView> {
 /// Lists backups, sorted by id.
 #[utoipa::path(get, operation_id = "list_backups", path = "/v1/repositories/{repository}/backups", tag = "backups",
     params(("repository" = String, Path, description = "its name"), BackupQuery),
-    responses((status = 200, description = "a page", body = PageView<BackupView>), (status = "default", description = "a problem", body = ProblemView, content_type = "application/problem+json")))]
+    responses((status = 200, description = "a page", body = PageView<BackupView>)))]
 pub(super) async fn list(
     api: Shared,
     Parted(repository): Parted<String>,
@@ -143,7 +142,7 @@ pub(super) async fn list(
 /// Shows a backup.
 #[utoipa::path(get, operation_id = "get_backup", path = "/v1/repositories/{repository}/backups/{backup}", tag = "backups",
     params(("repository" = String, Path, description = "its name"), ("backup" = String, Path, description = "first digits of its identity, or a name for the newest")),
-    responses((status = 200, description = "the backup", body = BackupView), (status = "default", description = "a problem", body = ProblemView, content_type = "application/problem+json")))]
+    responses((status = 200, description = "the backup", body = BackupView)))]
 pub(super) async fn get(
     api: Shared,
     Parted((repository, backup)): Parted<(String, String)>,
@@ -161,7 +160,7 @@ pub(super) async fn get(
 /// Starts a backup task.
 #[utoipa::path(post, operation_id = "create_backup", path = "/v1/repositories/{repository}/backups", tag = "backups", request_body = NewBackup,
     params(("repository" = String, Path, description = "its name"), ("Idempotency-Key" = Option<String>, Header, description = "the same key makes one task")),
-    responses((status = 202, description = "the task", body = TaskView), (status = "default", description = "a problem", body = ProblemView, content_type = "application/problem+json")))]
+    responses((status = 202, description = "the task", body = TaskView)))]
 pub(super) async fn create(
     api: Shared,
     Parted(repository): Parted<String>,
@@ -169,16 +168,15 @@ pub(super) async fn create(
     Body(new): Body<NewBackup>,
 ) -> Answer<TaskView> {
     api.location(&repository)?;
-    let volume = volume_path("volume", &new.volume)?;
-    let list = api.mds.list_snapshots(m::ListSnapshotsRequest { path: volume.clone() }).await;
-    let list = list.context("look up the volume")?;
-    let NewBackup { snapshot, throttle, full, .. } = new;
-    if let Some(name) = &snapshot
-        && list.snapshots.iter().all(|s| s.name != *name)
-    {
-        let why = format!("snapshot {name:?} of volume {volume:?} not found");
-        return Err(Problem::new(ProblemKind::NotFound, why));
-    }
+    let NewBackup { volume, snapshot, throttle, full } = new;
+    let (volume, snapshot) = match snapshot {
+        Some(name) => api
+            .client
+            .snapshot(format!("{volume}@{name}"))
+            .await
+            .map(|s| (s.volume, Some(s.name)))?,
+        None => (api.client.volume(volume).await?.path, None),
+    };
     let work = Work::Backup(BackupTask { volume, snapshot, throttle, full, keep: None });
     make(&api, &work, repository, &caller).await
 }
@@ -186,7 +184,7 @@ pub(super) async fn create(
 /// Starts a task that removes a backup. Garbage collection frees the space.
 #[utoipa::path(delete, operation_id = "remove_backup", path = "/v1/repositories/{repository}/backups/{backup}", tag = "backups",
     params(("repository" = String, Path, description = "its name"), ("backup" = String, Path, description = "first digits of its identity, or a name for the newest"), ("Idempotency-Key" = Option<String>, Header, description = "the same key makes one task")),
-    responses((status = 202, description = "the task", body = TaskView), (status = "default", description = "a problem", body = ProblemView, content_type = "application/problem+json")))]
+    responses((status = 202, description = "the task", body = TaskView)))]
 pub(super) async fn remove(
     api: Shared,
     Parted((repository, backup)): Parted<(String, String)>,
@@ -200,7 +198,7 @@ pub(super) async fn remove(
 /// Starts a task that verifies a backup. The task fails if it finds damage.
 #[utoipa::path(post, operation_id = "verify_backup", path = "/v1/repositories/{repository}/backups/{backup}/verify", tag = "backups", request_body = NewCheck,
     params(("repository" = String, Path, description = "its name"), ("backup" = String, Path, description = "first digits of its identity, or a name for the newest"), ("Idempotency-Key" = Option<String>, Header, description = "the same key makes one task")),
-    responses((status = 202, description = "the task", body = TaskView), (status = "default", description = "a problem", body = ProblemView, content_type = "application/problem+json")))]
+    responses((status = 202, description = "the task", body = TaskView)))]
 pub(super) async fn verify(
     api: Shared,
     Parted((repository, backup)): Parted<(String, String)>,
@@ -219,7 +217,7 @@ pub(super) async fn verify(
 /// Starts a garbage collection task.
 #[utoipa::path(post, operation_id = "collect_garbage", path = "/v1/repositories/{repository}/gc", tag = "backups", request_body = NewCollection,
     params(("repository" = String, Path, description = "its name"), ("Idempotency-Key" = Option<String>, Header, description = "the same key makes one task")),
-    responses((status = 202, description = "the task", body = TaskView), (status = "default", description = "a problem", body = ProblemView, content_type = "application/problem+json")))]
+    responses((status = 202, description = "the task", body = TaskView)))]
 pub(super) async fn gc(
     api: Shared,
     Parted(repository): Parted<String>,
@@ -235,7 +233,7 @@ pub(super) async fn gc(
 /// Starts a restore task. The new volume appears once all its data is copied.
 #[utoipa::path(post, operation_id = "create_restore", path = "/v1/repositories/{repository}/restores", tag = "restores", request_body = NewRestore,
     params(("repository" = String, Path, description = "its name"), ("Idempotency-Key" = Option<String>, Header, description = "the same key makes one task")),
-    responses((status = 202, description = "the task", body = TaskView), (status = 501, description = "lazy restores are not supported by this API", body = ProblemView, content_type = "application/problem+json"), (status = "default", description = "a problem", body = ProblemView, content_type = "application/problem+json")))]
+    responses((status = 202, description = "the task", body = TaskView), (status = 501, description = "lazy restores are not supported by this API", body = ProblemView, content_type = "application/problem+json")))]
 pub(super) async fn restore(
     api: Shared,
     Parted(repository): Parted<String>,

@@ -71,6 +71,10 @@ impl<T: DeserializeOwned, S: Send + Sync> FromRequest<S> for Body<T> {
 }
 
 fn parse<T: DeserializeOwned>(bytes: &[u8]) -> Result<Body<T>, Problem> {
+    // Serde would also fill a struct from an array.
+    if !bytes.trim_ascii_start().starts_with(b"{") {
+        return Err(malformed("the body", "expected a JSON object"));
+    }
     serde_json::from_slice(bytes).map(Body).map_err(|e| malformed("the body", e))
 }
 
@@ -105,6 +109,19 @@ pub(super) fn task_key(headers: &HeaderMap, who: &str) -> Result<Vec<u8>, Proble
     }
     let whole = format!("ogee-idempotency-key\n{who}\n{text}");
     Ok(digest(&SHA256, whole.as_bytes()).as_ref()[..16].to_vec())
+}
+
+/// Parses a filter, `key=value,key=value`. A comma that no `key=` follows belongs to a value.
+pub(super) fn labels(filter: Option<&str>) -> Result<ogee_sdk::Labels, Problem> {
+    let mut pairs: Vec<(String, String)> = vec![];
+    for part in filter.into_iter().flat_map(|filter| filter.split(',')) {
+        match (part.split_once('='), pairs.last_mut()) {
+            (Some((key, value)), _) => pairs.push((key.to_owned(), value.to_owned())),
+            (None, Some((_, value))) => *value += &format!(",{part}"),
+            (None, None) => return Err(Problem::invalid("labels: expected key=value,key=value")),
+        }
+    }
+    Ok(pairs.into_iter().collect())
 }
 
 /// Validates the page size, or returns the default.

@@ -1,4 +1,4 @@
-//! The REST API under `/v1`. Its handlers only call the MDS and read repositories.
+//! The REST API under `/v1`. Its handlers only call the SDK and the MDS, and read repositories.
 //!
 //! | file | contents |
 //! | --- | --- |
@@ -7,20 +7,23 @@
 //! | `problem.rs` | problems (RFC 9457) |
 //! | `input.rs` | paths, queries, bodies, idempotency keys, cursors |
 //! | `views.rs` | responses, and objects as JSON |
-//! | `volumes.rs`, `backups.rs`, `tasks.rs`, `schedules.rs` | the handlers |
+//! | `volumes.rs`, `snapshots.rs`, `cluster.rs`, `backups.rs`, `tasks.rs`, `schedules.rs` | the handlers |
 //! | `openapi.rs` | generates `docs/openapi.json` from the handlers |
 //!
-//! Invariants: instances are stateless apart from metrics, so any of them can serve any request.
+//! Invariants: instances are stateless apart from metrics and charts, so any of them can serve
+//! any request.
 //! The API either requires a token or is reachable only from this host. Long-running changes are
 //! tasks and accept an idempotency key. Curve's API is in `super::curve`, sockets in
 //! `super::listen`.
 
 mod backups;
+mod cluster;
 mod input;
 mod openapi;
 mod problem;
 mod router;
 mod schedules;
+mod snapshots;
 mod tasks;
 mod tokens;
 mod views;
@@ -33,16 +36,22 @@ pub use tokens::{TokenRole, Tokens, TokensError};
 use self::problem::{Problem, ProblemKind};
 use super::metrics::ServiceMetrics;
 use crate::backend::RepoLocation;
+use crate::lazy::Repositories;
 use axum::extract::State;
-use ogee_client::MdsClient;
+use ogee_client::{Cluster, MdsClient};
 use ogee_common::clock::Instant;
+use ogee_sdk::Client;
 use parking_lot::Mutex;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 
 /// State shared by all handlers.
 #[derive(Debug)]
 pub(super) struct Api {
+    cluster: Cluster,
+    client: Client,
+    /// The cluster's IO of the last minutes, oldest first.
+    load: Mutex<VecDeque<cluster::LoadSample>>,
     mds: MdsClient,
     locations: BTreeMap<String, RepoLocation>,
     /// `None` disables authentication.
@@ -54,12 +63,21 @@ pub(super) struct Api {
 
 impl Api {
     pub(super) fn new(
-        mds: MdsClient,
+        cluster: Cluster,
         locations: BTreeMap<String, RepoLocation>,
         tokens: Option<Tokens>,
         metrics: Arc<ServiceMetrics>,
     ) -> Self {
-        Self { mds, locations, tokens, metrics, health: Mutex::new(None) }
+        Self {
+            mds: cluster.mds().clone(),
+            client: Client::from_engine(cluster.clone()),
+            cluster,
+            load: Mutex::default(),
+            locations,
+            tokens,
+            metrics,
+            health: Mutex::new(None),
+        }
     }
 
     /// The location of a repository that the configuration names.
@@ -69,6 +87,18 @@ impl Api {
             Problem::new(ProblemKind::UnknownRepository, why)
         })
     }
+}
+
+/// The REST API without a worker for tasks, as the console serves it. Call it within a runtime.
+pub fn rest_api(
+    cluster: Cluster,
+    repositories: Option<&Repositories>,
+    tokens: Tokens,
+) -> axum::Router {
+    let located = |name: &str| Some((name.to_owned(), repositories?.location(name)?.clone()));
+    let locations =
+        repositories.into_iter().flat_map(Repositories::names).filter_map(located).collect();
+    router(Arc::new(Api::new(cluster, locations, Some(tokens), Arc::default())))
 }
 
 /// How a handler gets the [`Api`].
@@ -83,6 +113,11 @@ struct Principal {
 }
 
 impl Principal {
+    /// Only an admin may do what cannot be undone, or take a volume from its guest.
+    fn must_be_admin_if(&self, is_drastic: bool) -> Result<(), Problem> {
+        if is_drastic { self.must_be(TokenRole::Admin) } else { Ok(()) }
+    }
+
     fn must_be(&self, role: TokenRole) -> Result<(), Problem> {
         if self.role >= role {
             return Ok(());

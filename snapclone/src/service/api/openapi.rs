@@ -3,38 +3,72 @@
 //! `docs/openapi.json` is the same document, checked in; the test below fails when they differ, and
 //! writes it with `OGEE_UPDATE_OPENAPI=1`.
 
-use super::{backups, router, schedules, tasks, volumes};
+use super::problem::PROBLEM_JSON;
+use super::{backups, cluster, router, schedules, snapshots, tasks, volumes};
 use utoipa::openapi::security::{Http, HttpAuthScheme, SecurityScheme};
+use utoipa::openapi::{Content, Ref, ResponseBuilder};
+use utoipa::openapi::{RefOr, Required, Schema};
 use utoipa::{Modify, OpenApi};
 
 #[derive(OpenApi)]
 #[openapi(
     info(
-        title = "Ogee snapclone", version = "1", license(name = "Apache-2.0", identifier = "Apache-2.0"),
-        description = "Snapshots, clones, backups, restores, tasks and schedules. docs/guide/rest-api.md says what is promised.",
+        title = "Ogee", version = "1", license(name = "Apache-2.0", identifier = "Apache-2.0"),
+        description = "Volumes, snapshots, clones, backups and the cluster. docs/guide/rest-api.md says what is promised.",
     ),
     paths(
         router::health,
-        volumes::volume, volumes::list_snapshots, volumes::create_snapshot, volumes::delete_snapshot,
-        volumes::rollback, volumes::flatten, volumes::stop_flatten, volumes::create_clone,
+        volumes::list_volumes, volumes::create_volume, volumes::create_clone, volumes::get_volume,
+        volumes::delete_volume, volumes::resize_volume, volumes::rename_volume, volumes::set_limits,
+        volumes::label_volume, volumes::detach_volume, volumes::flatten_volume,
+        volumes::stop_flatten, volumes::list_trash, volumes::restore_from_trash,
+        volumes::purge_from_trash, volumes::list_pools, snapshots::create_snapshot,
+        snapshots::create_snapshot_group, snapshots::list_snapshots, snapshots::list_all_snapshots,
+        snapshots::get_snapshot, snapshots::label_snapshot, snapshots::delete_snapshot,
+        snapshots::rollback_volume, cluster::get_load, cluster::get_me, cluster::get_status,
+        cluster::get_outage, cluster::list_events, cluster::list_chunkservers, cluster::set_out,
+        cluster::get_moves, cluster::get_rebalance, cluster::set_rebalance, cluster::get_versions,
+        cluster::get_space, cluster::watch_io,
         backups::repositories, backups::list, backups::create, backups::get, backups::remove, backups::verify, backups::gc, backups::restore,
         tasks::list, tasks::get, tasks::cancel,
         schedules::list, schedules::put, schedules::delete,
     ),
-    modifiers(&Bearer),
+    modifiers(&Common),
     security(("token" = [])),
 )]
 struct Document;
 
-/// Adds the bearer token security scheme.
-struct Bearer;
+/// Adds what all operations share: the bearer token, and problems.
+struct Common;
 
-impl Modify for Bearer {
+impl Modify for Common {
     fn modify(&self, openapi: &mut utoipa::openapi::OpenApi) {
+        let content = Content::new(Some(Ref::from_schema_name("Problem")));
+        let problem =
+            ResponseBuilder::new().description("a problem").content(PROBLEM_JSON, content).build();
         let components = openapi.components.get_or_insert_default();
+        for path in openapi.paths.paths.values_mut() {
+            let all =
+                [&mut path.get, &mut path.post, &mut path.put, &mut path.patch, &mut path.delete];
+            for operation in all.into_iter().flatten() {
+                operation.responses.responses.insert("default".to_owned(), problem.clone().into());
+                if let Some(RefOr::T(body)) = &mut operation.request_body
+                    && body.content.values().all(|content| may_be_empty(content, components))
+                {
+                    body.required = Some(Required::False);
+                }
+            }
+        }
         components
             .add_security_scheme("token", SecurityScheme::Http(Http::new(HttpAuthScheme::Bearer)));
     }
+}
+
+/// Whether a body has no required field. It can then be left out, which counts as `{}`.
+fn may_be_empty(content: &RefOr<Content>, components: &utoipa::openapi::Components) -> bool {
+    let RefOr::T(Content { schema: Some(RefOr::Ref(to)), .. }) = content else { return false };
+    let schema = to.ref_location.rsplit('/').next().and_then(|name| components.schemas.get(name));
+    matches!(schema, Some(RefOr::T(Schema::Object(object))) if object.required.is_empty())
 }
 
 /// Renders the OpenAPI document, with a trailing newline.

@@ -10,7 +10,7 @@ use axum::body::Body;
 use axum::http::{StatusCode, header};
 use axum::response::{IntoResponse, Response};
 use ogee_client::MdsCallError;
-use ogee_proto::MdsErrorKind;
+use ogee_sdk::ErrorKind;
 use serde::Serialize;
 use utoipa::ToSchema;
 
@@ -108,22 +108,7 @@ impl Problem {
 
     /// A failed call to the MDS.
     pub(super) fn call(action: &str, error: &MdsCallError) -> Self {
-        let kind = match error.kind {
-            MdsErrorKind::NotFound => ProblemKind::NotFound,
-            MdsErrorKind::AlreadyExists => ProblemKind::AlreadyExists,
-            MdsErrorKind::InvalidArgument => ProblemKind::InvalidArgument,
-            MdsErrorKind::Attached => ProblemKind::Attached,
-            MdsErrorKind::InUse => ProblemKind::InUse,
-            MdsErrorKind::WrongOwner | MdsErrorKind::Fenced => ProblemKind::WrongOwner,
-            MdsErrorKind::NoSpace => ProblemKind::NoSpace,
-            MdsErrorKind::Limit => ProblemKind::Limit,
-            MdsErrorKind::WrongCluster => ProblemKind::Internal,
-            MdsErrorKind::NotLeader | MdsErrorKind::Unavailable | MdsErrorKind::Outdated => {
-                ProblemKind::Unavailable
-            }
-        };
-        let unknown = if error.outcome_unknown { " (it may still have succeeded)" } else { "" };
-        Self::new(kind, format!("{action}: {}{unknown}", error.message))
+        ogee_sdk::Error::of_call(action, error).into()
     }
 
     /// A failed repository operation.
@@ -136,6 +121,24 @@ impl Problem {
             _ => ProblemKind::Internal,
         };
         Self::new(kind, chain(error))
+    }
+}
+
+impl From<ogee_sdk::Error> for Problem {
+    fn from(error: ogee_sdk::Error) -> Self {
+        let kind = match error.kind() {
+            ErrorKind::NotFound => ProblemKind::NotFound,
+            ErrorKind::AlreadyExists => ProblemKind::AlreadyExists,
+            ErrorKind::InvalidArgument => ProblemKind::InvalidArgument,
+            ErrorKind::Attached => ProblemKind::Attached,
+            ErrorKind::InUse => ProblemKind::InUse,
+            ErrorKind::NoSpace => ProblemKind::NoSpace,
+            ErrorKind::Limit => ProblemKind::Limit,
+            ErrorKind::WrongOwner | ErrorKind::Fenced => ProblemKind::WrongOwner,
+            ErrorKind::Unavailable | ErrorKind::Outdated => ProblemKind::Unavailable,
+            _ => ProblemKind::Internal,
+        };
+        Self::new(kind, error.to_string())
     }
 }
 
@@ -168,6 +171,7 @@ impl IntoResponse for Problem {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use ogee_proto::MdsErrorKind;
 
     #[test]
     fn each_kind_has_its_own_word_and_a_status_of_errors() {
@@ -193,7 +197,7 @@ mod tests {
         let problem = Problem::call("clone", &error(MdsErrorKind::InUse));
         assert_eq!(
             (problem.kind, problem.detail.as_str()),
-            (ProblemKind::InUse, "clone: m (it may still have succeeded)")
+            (ProblemKind::InUse, "clone: m; the operation may still have succeeded")
         );
         let response = Problem::new(ProblemKind::Unauthorized, "x").into_response();
         assert_eq!(response.status(), StatusCode::UNAUTHORIZED);

@@ -6,13 +6,13 @@
 use super::problem::{Problem, ProblemKind, ProblemView};
 use super::tokens::TokenRole;
 use super::views::{Answer, HealthView, Json};
-use super::{Api, Principal, backups, openapi, schedules, tasks, volumes};
+use super::{Api, Principal, backups, cluster, openapi, schedules, snapshots, tasks, volumes};
 use axum::Router;
 use axum::extract::{MatchedPath, Request, State};
 use axum::http::{HeaderMap, Method, header};
 use axum::middleware::{Next, from_fn_with_state};
 use axum::response::{IntoResponse, Response};
-use axum::routing::{delete, get, post, put};
+use axum::routing::{delete, get, patch, post, put};
 use ogee_common::clock;
 use ogee_common::limits::API_REQUEST_TIMEOUT;
 use std::sync::Arc;
@@ -20,8 +20,13 @@ use std::time::Duration;
 
 /// Paths that need no token.
 const PUBLIC: [&str; 2] = ["/healthz", "/openapi.json"];
-/// These delete backups, or decide which ones are made and kept.
-const ADMIN_ROUTES: [&str; 4] = [
+/// These change the cluster, cannot be undone, or decide which backups are made and kept. Handlers
+/// check the options that need an admin.
+const ADMIN_ROUTES: [&str; 8] = [
+    "POST /v1/volumes/{volume}/detach",
+    "DELETE /v1/trash/{kind}/{id}",
+    "PATCH /v1/cluster/chunkservers/{chunkserver}",
+    "PATCH /v1/cluster/rebalance",
     "DELETE /v1/repositories/{repository}/backups/{backup}",
     "POST /v1/repositories/{repository}/gc",
     "PUT /v1/schedules/{volume}",
@@ -33,18 +38,50 @@ const HEALTH_EVERY: Duration = Duration::from_secs(1);
 const HEALTH_TIMEOUT: Duration = Duration::from_secs(3);
 
 pub(in crate::service) fn router(api: Arc<Api>) -> Router {
+    tokio::spawn(cluster::record_load(Arc::downgrade(&api)));
     Router::new()
         .route("/healthz", get(health))
         .route("/openapi.json", get(document))
-        .route("/v1/volumes/{volume}", get(volumes::volume))
+        .route("/v1/volumes", get(volumes::list_volumes).post(volumes::create_volume))
+        .route("/v1/clones", post(volumes::create_clone))
+        .route("/v1/volumes/{volume}", get(volumes::get_volume).delete(volumes::delete_volume))
+        .route("/v1/volumes/{volume}/resize", post(volumes::resize_volume))
+        .route("/v1/volumes/{volume}/rename", post(volumes::rename_volume))
+        .route("/v1/volumes/{volume}/limits", patch(volumes::set_limits))
+        .route("/v1/volumes/{volume}/labels", patch(volumes::label_volume))
+        .route("/v1/volumes/{volume}/detach", post(volumes::detach_volume))
+        .route(
+            "/v1/volumes/{volume}/flatten",
+            post(volumes::flatten_volume).delete(volumes::stop_flatten),
+        )
+        .route("/v1/trash", get(volumes::list_trash))
+        .route("/v1/trash/{kind}/{id}/restore", post(volumes::restore_from_trash))
+        .route("/v1/trash/{kind}/{id}", delete(volumes::purge_from_trash))
+        .route("/v1/pools", get(volumes::list_pools))
         .route(
             "/v1/volumes/{volume}/snapshots",
-            get(volumes::list_snapshots).post(volumes::create_snapshot),
+            post(snapshots::create_snapshot).get(snapshots::list_snapshots),
         )
-        .route("/v1/volumes/{volume}/snapshots/{snapshot}", delete(volumes::delete_snapshot))
-        .route("/v1/volumes/{volume}/rollback", post(volumes::rollback))
-        .route("/v1/volumes/{volume}/flatten", post(volumes::flatten).delete(volumes::stop_flatten))
-        .route("/v1/clones", post(volumes::create_clone))
+        .route("/v1/snapshot-groups", post(snapshots::create_snapshot_group))
+        .route("/v1/snapshots", get(snapshots::list_all_snapshots))
+        .route(
+            "/v1/volumes/{volume}/snapshots/{snapshot}",
+            get(snapshots::get_snapshot).delete(snapshots::delete_snapshot),
+        )
+        .route("/v1/volumes/{volume}/snapshots/{snapshot}/labels", patch(snapshots::label_snapshot))
+        .route("/v1/volumes/{volume}/rollback", post(snapshots::rollback_volume))
+        .route("/v1/cluster/load", get(cluster::get_load))
+        .route("/v1/me", get(cluster::get_me))
+        .route("/v1/cluster/status", get(cluster::get_status))
+        .route("/v1/cluster/outage", get(cluster::get_outage))
+        .route("/v1/cluster/events", get(cluster::list_events))
+        .route("/v1/cluster/chunkservers", get(cluster::list_chunkservers))
+        .route("/v1/cluster/chunkservers/{chunkserver}", patch(cluster::set_out))
+        .route("/v1/cluster/moves", get(cluster::get_moves))
+        .route("/v1/cluster/rebalance", get(cluster::get_rebalance).patch(cluster::set_rebalance))
+        .route("/v1/cluster/versions", get(cluster::get_versions))
+        .route("/v1/volumes/{volume}/space", get(cluster::get_space))
+        .route("/v1/volumes/{volume}/io", get(cluster::watch_io))
         .route("/v1/repositories", get(backups::repositories))
         .route("/v1/repositories/{repository}/backups", get(backups::list).post(backups::create))
         .route(
@@ -108,7 +145,8 @@ async fn attend(State(api): State<Arc<Api>>, mut request: Request, next: Next) -
 
 /// The request's metric label: method and route pattern, which keeps cardinality bounded.
 fn route(request: &Request) -> String {
-    let known = [Method::GET, Method::HEAD, Method::POST, Method::PUT, Method::DELETE];
+    let known =
+        [Method::GET, Method::HEAD, Method::POST, Method::PUT, Method::PATCH, Method::DELETE];
     let method = if known.contains(request.method()) { request.method().as_str() } else { "other" };
     let path = request.extensions().get::<MatchedPath>().map_or("other", |path| path.as_str());
     format!("{method} {path}")

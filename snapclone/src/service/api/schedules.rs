@@ -2,7 +2,7 @@
 
 use super::Shared;
 use super::input::{Body, Filter, Parted, after, cursor, page_limit, volume_path};
-use super::problem::{MdsResult, Problem, ProblemView};
+use super::problem::{MdsResult, Problem};
 use super::views::{Answer, Json, PageView};
 use super::volumes::PageQuery;
 use crate::service::ScheduleView;
@@ -43,7 +43,7 @@ pub(super) struct NewSchedule {
 /// Creates or replaces a volume's backup schedule.
 #[utoipa::path(put, operation_id = "put_schedule", path = "/v1/schedules/{volume}", tag = "schedules", request_body = NewSchedule,
     params(("volume" = String, Path, description = "the volume's path, its slashes as %2F")),
-    responses((status = 200, description = "as it is now", body = ScheduleView), (status = "default", description = "a problem", body = ProblemView, content_type = "application/problem+json")))]
+    responses((status = 200, description = "as it is now", body = ScheduleView)))]
 pub(super) async fn put(
     api: Shared,
     Parted(volume): Parted<String>,
@@ -63,8 +63,7 @@ pub(super) async fn put(
     let Some(every_ms) = new.every_seconds.checked_mul(1000) else {
         return Err(Problem::invalid("every_seconds must be between 10 seconds and 366 days"));
     };
-    let found = api.mds.stat_volume(m::StatVolumeRequest { path: volume.clone() }).await;
-    found.context("look up the volume")?;
+    let volume = api.client.volume(volume).await?.path;
     let work = Work::Backup(BackupTask {
         volume: volume.clone(),
         snapshot: None,
@@ -84,7 +83,7 @@ pub(super) async fn put(
 
 /// Lists schedules, sorted by volume path.
 #[utoipa::path(get, operation_id = "list_schedules", path = "/v1/schedules", tag = "schedules", params(PageQuery),
-    responses((status = 200, description = "a page", body = PageView<ScheduleView>), (status = "default", description = "a problem", body = ProblemView, content_type = "application/problem+json")))]
+    responses((status = 200, description = "a page", body = PageView<ScheduleView>)))]
 pub(super) async fn list(
     api: Shared,
     Filter(page): Filter<PageQuery>,
@@ -104,12 +103,15 @@ pub(super) async fn list(
 /// Deletes a schedule. Its backups and tasks remain.
 #[utoipa::path(delete, operation_id = "delete_schedule", path = "/v1/schedules/{volume}", tag = "schedules",
     params(("volume" = String, Path, description = "the volume's path, its slashes as %2F")),
-    responses((status = 204, description = "ended"), (status = "default", description = "a problem", body = ProblemView, content_type = "application/problem+json")))]
+    responses((status = 204, description = "ended")))]
 pub(super) async fn delete(
     api: Shared,
     Parted(volume): Parted<String>,
 ) -> Result<StatusCode, Problem> {
-    let name = volume_path("volume", &volume)?;
+    let name = match ogee_common::name::parse_id(&volume) {
+        Some(_) => api.client.volume(volume).await?.path,
+        None => volume_path("volume", &volume)?,
+    };
     api.mds
         .delete_schedule(m::DeleteScheduleRequest { name })
         .await

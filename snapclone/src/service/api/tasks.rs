@@ -2,7 +2,7 @@
 //! ([`super`]).
 
 use super::input::{Filter, Parted, after_id, page_limit, task_key};
-use super::problem::{MdsResult, Problem, ProblemKind, ProblemView};
+use super::problem::{MdsResult, Problem, ProblemKind};
 use super::views::{Answer, Json, PageView};
 use super::{Api, Principal, Shared};
 use crate::service::TaskView;
@@ -69,7 +69,7 @@ fn task_id(text: &str) -> Result<u64, Problem> {
 
 /// Lists tasks, oldest first. Finished tasks eventually expire.
 #[utoipa::path(get, operation_id = "list_tasks", path = "/v1/tasks", tag = "tasks", params(TaskQuery),
-    responses((status = 200, description = "a page", body = PageView<TaskView>), (status = "default", description = "a problem", body = ProblemView, content_type = "application/problem+json")))]
+    responses((status = 200, description = "a page", body = PageView<TaskView>)))]
 pub(super) async fn list(
     api: Shared,
     Filter(query): Filter<TaskQuery>,
@@ -95,7 +95,7 @@ pub(super) async fn list(
 
 /// Shows a task with its progress and result.
 #[utoipa::path(get, operation_id = "get_task", path = "/v1/tasks/{task}", tag = "tasks", params(("task" = u64, Path, description = "its number")),
-    responses((status = 200, description = "the task", body = TaskView), (status = "default", description = "a problem", body = ProblemView, content_type = "application/problem+json")))]
+    responses((status = 200, description = "the task", body = TaskView)))]
 pub(super) async fn get(api: Shared, Parted(task): Parted<String>) -> Answer<TaskView> {
     let found = api.mds.stat_service_task(m::ServiceTaskRequest { id: task_id(&task)? }).await;
     Ok(Json::ok(found.context("look up the task")?.into()))
@@ -103,7 +103,7 @@ pub(super) async fn get(api: Shared, Parted(task): Parted<String>) -> Answer<Tas
 
 /// Cancels a task and undoes its partial work. Has no effect on a finished task.
 #[utoipa::path(post, operation_id = "cancel_task", path = "/v1/tasks/{task}/cancel", tag = "tasks", params(("task" = u64, Path, description = "its number")),
-    responses((status = 202, description = "it is being cancelled, or has ended: its state tells", body = TaskView), (status = "default", description = "a problem", body = ProblemView, content_type = "application/problem+json")))]
+    responses((status = 202, description = "it is being cancelled, or has ended: its state tells", body = TaskView)))]
 pub(super) async fn cancel(api: Shared, Parted(task): Parted<String>) -> Answer<TaskView> {
     let done = api.mds.cancel_service_task(m::ServiceTaskRequest { id: task_id(&task)? }).await;
     Ok(Json::accepted(done.context("cancel the task")?.into()))

@@ -6,7 +6,6 @@ use super::problem::Problem;
 use axum::body::Body;
 use axum::http::{StatusCode, header};
 use axum::response::{IntoResponse, Response};
-use ogee_proto::mds as m;
 use serde::Serialize;
 use utoipa::ToSchema;
 
@@ -21,6 +20,11 @@ pub(super) struct PageView<T> {
 }
 
 impl<T> PageView<T> {
+    /// A list that always has one page.
+    pub(super) const fn whole(items: Vec<T>) -> Self {
+        Self { items, next_cursor: None }
+    }
+
     /// The first `limit` entries of `rest`. If more follow, the cursor holds the last one's `key`.
     pub(super) fn first(
         list: &str,
@@ -31,43 +35,6 @@ impl<T> PageView<T> {
         let items: Vec<T> = rest.by_ref().take(limit).map(Into::into).collect();
         let next_cursor = rest.next().and(items.last()).map(|last| cursor(list, &key(last)));
         Self { items, next_cursor }
-    }
-}
-
-/// A snapshot of a volume.
-#[derive(Debug, Serialize, ToSchema)]
-#[schema(as = Snapshot)]
-pub(super) struct SnapshotView {
-    /// The snapshot's id.
-    pub(super) id: u64,
-    /// The snapshot's name, unique within its volume.
-    pub(super) name: String,
-    /// The volume's path.
-    pub(super) volume: String,
-    /// The volume's id.
-    pub(super) volume_id: u64,
-    /// The volume's size at the time of the snapshot.
-    pub(super) size_bytes: u64,
-    /// When it was taken.
-    pub(super) created_unix_ms: u64,
-    /// False while the snapshot is being sealed against an unreachable client.
-    pub(super) ready: bool,
-    /// Number of clones and rollbacks that depend on it.
-    pub(super) children: u32,
-}
-
-impl From<m::Snapshot> for SnapshotView {
-    fn from(s: m::Snapshot) -> Self {
-        Self {
-            id: s.id,
-            name: s.name,
-            volume: s.volume_path,
-            volume_id: s.volume,
-            size_bytes: s.size_bytes,
-            created_unix_ms: s.created_unix_ms,
-            ready: s.ready,
-            children: s.children,
-        }
     }
 }
 

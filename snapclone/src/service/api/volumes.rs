@@ -1,16 +1,20 @@
-//! Routes for snapshots, clones, rollback and flatten. Each is a direct MDS call, not a task. A
-//! retry fails with `already-exists` or changes nothing.
+//! Routes for volumes, clones, the trash and pools. Each is one call of the SDK.
 
-use super::input::{Body, Filter, Parted, after_id, name, page_limit, volume_path};
-use super::problem::{MdsResult, Problem, ProblemView};
-use super::views::{Answer, Json, PageView, SnapshotView};
-use super::{Api, Principal, Shared, TokenRole};
-use crate::service::VolumeView;
+use super::input::{Body, Filter, Parted, after, cursor, labels, page_limit};
+use super::problem::Problem;
+use super::views::{Answer, Json, PageView};
+use super::{Principal, Shared};
 use axum::Extension;
 use axum::http::StatusCode;
-use ogee_proto::mds as m;
-use serde::Deserialize;
+use ogee_sdk::{
+    CloneOptions, CreateOptions, DeleteOptions, Deleted, Limits, ListOptions, PoolInfo, TrashItem,
+    TrashKind, VolumeInfo,
+};
+use serde::{Deserialize, Serialize};
+use std::collections::BTreeMap;
 use utoipa::{IntoParams, ToSchema};
+
+const LIST: &str = "volumes";
 
 #[derive(Debug, Deserialize, IntoParams)]
 #[serde(deny_unknown_fields)]
@@ -22,12 +26,81 @@ pub(super) struct PageQuery {
     pub(super) cursor: Option<String>,
 }
 
-/// A snapshot to take.
+#[derive(Debug, Deserialize, IntoParams)]
+#[serde(deny_unknown_fields)]
+#[into_params(parameter_in = Query)]
+pub(super) struct VolumeQuery {
+    /// Page size, 1 to 256. Default: 64.
+    limit: Option<u32>,
+    /// `next_cursor` of the previous page.
+    cursor: Option<String>,
+    /// Only what has all these labels: `key=value,key=value`.
+    labels: Option<String>,
+    /// Only what is anywhere below this folder.
+    #[serde(default)]
+    folder: String,
+}
+
+/// Lists volumes in the order of their paths.
+#[utoipa::path(get, path = "/v1/volumes", tag = "volumes",
+    params(VolumeQuery),
+    responses((status = 200, description = "done", body = PageView<VolumeInfo>)))]
+pub(super) async fn list_volumes(
+    api: Shared,
+    Filter(query): Filter<VolumeQuery>,
+) -> Answer<PageView<VolumeInfo>> {
+    let options = ListOptions::new()
+        .folder(query.folder)
+        .labels(labels(query.labels.as_deref())?)
+        .after(after(LIST, query.cursor.as_deref())?.unwrap_or_default())
+        .limit(page_limit(query.limit)?);
+    let page = api.client.list_volumes(&options).await?;
+    Ok(Json::ok(PageView {
+        items: page.volumes,
+        next_cursor: page.next.map(|last| cursor(LIST, &last)),
+    }))
+}
+
+/// A volume to create.
 #[derive(Debug, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
-pub(super) struct NewSnapshot {
-    /// Its name: letters, digits, `.`, `_` and `-`.
-    name: String,
+pub(super) struct NewVolume {
+    /// Its path. Missing folders are created.
+    path: String,
+    /// Whole sectors, up to 64 TiB.
+    size_bytes: u64,
+    /// Default: `default`.
+    #[serde(default)]
+    pool: String,
+    /// 512, the default, or 4096.
+    sector_bytes: Option<u32>,
+    /// Its rate limits.
+    #[serde(default)]
+    limits: Limits,
+    /// A name that a deletion must repeat.
+    #[serde(default)]
+    owner: String,
+    /// Its labels.
+    #[serde(default)]
+    labels: BTreeMap<String, String>,
+    /// Return the existing volume if it is exactly the one asked for, so that a repeat succeeds.
+    #[serde(default)]
+    exist_ok: bool,
+}
+
+/// Creates a volume that reads as zeros.
+#[utoipa::path(post, path = "/v1/volumes", tag = "volumes",
+    request_body = NewVolume,
+    responses((status = 201, description = "created", body = VolumeInfo)))]
+pub(super) async fn create_volume(api: Shared, Body(new): Body<NewVolume>) -> Answer<VolumeInfo> {
+    let options = CreateOptions::new()
+        .pool(new.pool)
+        .sector_bytes(new.sector_bytes)
+        .limits(new.limits)
+        .owner(new.owner)
+        .labels(new.labels)
+        .exist_ok(new.exist_ok);
+    Ok(Json::created(api.client.create_volume(&new.path, new.size_bytes, &options).await?))
 }
 
 /// A clone to make.
@@ -37,148 +110,262 @@ pub(super) struct NewClone {
     /// The volume to clone.
     volume: String,
     /// The snapshot to clone. If omitted, the volume's current state.
-    #[serde(default)]
     snapshot: Option<String>,
     /// The clone's path. Missing folders are created.
     clone: String,
-    /// The owner, who may delete the clone. If empty, anyone may.
+    /// Its size, at least that of the source.
+    size_bytes: Option<u64>,
+    /// A name that a deletion must repeat.
+    #[serde(default)]
+    owner: String,
+    /// Its labels.
+    #[serde(default)]
+    labels: BTreeMap<String, String>,
+    /// Return the existing volume if it is exactly the one asked for, so that a repeat succeeds.
+    #[serde(default)]
+    exist_ok: bool,
+}
+
+/// Clones a volume or snapshot of any size in one transaction.
+#[utoipa::path(post, path = "/v1/clones", tag = "volumes",
+    request_body = NewClone,
+    responses((status = 201, description = "created", body = VolumeInfo)))]
+pub(super) async fn create_clone(api: Shared, Body(new): Body<NewClone>) -> Answer<VolumeInfo> {
+    let source = new.snapshot.map(|name| format!("{}@{name}", new.volume)).unwrap_or(new.volume);
+    let options = CloneOptions::new()
+        .size_bytes(new.size_bytes)
+        .owner(new.owner)
+        .labels(new.labels)
+        .exist_ok(new.exist_ok);
+    Ok(Json::created(api.client.clone_volume(source, &new.clone, &options).await?))
+}
+
+/// Shows a volume, with the progress of its flatten.
+#[utoipa::path(get, path = "/v1/volumes/{volume}", tag = "volumes",
+    params(("volume" = String, Path, description = "its path with %2F for slashes, or id:N")),
+    responses((status = 200, description = "done", body = VolumeInfo)))]
+pub(super) async fn get_volume(api: Shared, Parted(volume): Parted<String>) -> Answer<VolumeInfo> {
+    Ok(Json::ok(api.client.volume(volume).await?))
+}
+
+#[derive(Debug, Deserialize, IntoParams)]
+#[serde(deny_unknown_fields)]
+#[into_params(parameter_in = Query)]
+pub(super) struct DeleteQuery {
+    /// Bypass the trash. For admins.
+    #[serde(default)]
+    permanently: bool,
+    /// Take it from its client. For admins.
+    #[serde(default)]
+    force: bool,
+    /// Delete its snapshots too.
+    #[serde(default)]
+    with_snapshots: bool,
+    /// Its owner, if it has one.
     #[serde(default)]
     owner: String,
 }
 
-/// A rollback request.
-#[derive(Debug, Deserialize, ToSchema)]
-#[serde(deny_unknown_fields)]
-pub(super) struct NewRollback {
-    /// The snapshot to go back to.
-    snapshot: String,
-    /// Take the volume from the client that has it attached.
-    #[serde(default)]
-    detach: bool,
-}
-
-const LIST: &str = "snapshots";
-
-/// Takes an exact snapshot of a volume.
-#[utoipa::path(post, path = "/v1/volumes/{volume}/snapshots", tag = "snapshots",
-    params(("volume" = String, Path, description = "the volume's path, its slashes as %2F")),
-    request_body = NewSnapshot,
-    responses((status = 201, description = "taken", body = SnapshotView), (status = "default", description = "a problem", body = ProblemView, content_type = "application/problem+json")))]
-pub(super) async fn create_snapshot(
-    api: Shared,
-    Parted(volume): Parted<String>,
-    Body(new): Body<NewSnapshot>,
-) -> Answer<SnapshotView> {
-    let path = volume_path("volume", &volume)?;
-    name("snapshot", &new.name)?;
-    let made = api.mds.create_snapshot(m::CreateSnapshotRequest { path, name: new.name }).await;
-    Ok(Json::created(made.context("take the snapshot")?.into()))
-}
-
-/// Lists the snapshots of a volume, oldest first.
-#[utoipa::path(get, path = "/v1/volumes/{volume}/snapshots", tag = "snapshots",
-    params(("volume" = String, Path, description = "the volume's path, its slashes as %2F"), PageQuery),
-    responses((status = 200, description = "a page", body = PageView<SnapshotView>), (status = "default", description = "a problem", body = ProblemView, content_type = "application/problem+json")))]
-pub(super) async fn list_snapshots(
-    api: Shared,
-    Parted(volume): Parted<String>,
-    Filter(page): Filter<PageQuery>,
-) -> Answer<PageView<SnapshotView>> {
-    let path = volume_path("volume", &volume)?;
-    let limit = page_limit(page.limit)?;
-    let last = after_id(LIST, page.cursor.as_deref())?;
-    let all = api.mds.list_snapshots(m::ListSnapshotsRequest { path }).await;
-    let rest = all.context("list snapshots")?.snapshots.into_iter().filter(|s| s.id > last);
-    Ok(Json::ok(PageView::first(LIST, rest, limit, |s: &SnapshotView| s.id.to_string())))
-}
-
-/// Deletes a snapshot.
-///
-/// It stays in the trash for a time: `ogee trash restore` brings it back.
-#[utoipa::path(delete, path = "/v1/volumes/{volume}/snapshots/{snapshot}", tag = "snapshots",
-    params(("volume" = String, Path, description = "the volume's path, its slashes as %2F"), ("snapshot" = String, Path, description = "its name")),
-    responses((status = 204, description = "deleted"), (status = "default", description = "a problem", body = ProblemView, content_type = "application/problem+json")))]
-pub(super) async fn delete_snapshot(
-    api: Shared,
-    Parted((volume, snapshot)): Parted<(String, String)>,
-) -> Result<StatusCode, Problem> {
-    let path = volume_path("volume", &volume)?;
-    name("snapshot", &snapshot)?;
-    let gone = api.mds.trash_snapshot(m::DeleteSnapshotRequest { path, name: snapshot }).await;
-    gone.context("delete the snapshot")?;
-    Ok(StatusCode::NO_CONTENT)
-}
-
-/// Shows a volume, with the progress of its flatten.
-#[utoipa::path(get, operation_id = "get_volume", path = "/v1/volumes/{volume}", tag = "clones",
-    params(("volume" = String, Path, description = "the volume's path, its slashes as %2F")),
-    responses((status = 200, description = "the volume", body = VolumeView), (status = "default", description = "a problem", body = ProblemView, content_type = "application/problem+json")))]
-pub(super) async fn volume(api: Shared, Parted(volume): Parted<String>) -> Answer<VolumeView> {
-    let path = volume_path("volume", &volume)?;
-    let found = api.mds.stat_volume(m::StatVolumeRequest { path }).await;
-    Ok(Json::ok(found.context("look up the volume")?.into()))
-}
-
-/// Clones a volume or snapshot of any size in one transaction. The clone is usable immediately.
-#[utoipa::path(post, path = "/v1/clones", tag = "clones", request_body = NewClone,
-    responses((status = 201, description = "made", body = VolumeView), (status = "default", description = "a problem", body = ProblemView, content_type = "application/problem+json")))]
-pub(super) async fn create_clone(api: Shared, Body(new): Body<NewClone>) -> Answer<VolumeView> {
-    let path = volume_path("volume", &new.volume)?;
-    let new_path = volume_path("clone", &new.clone)?;
-    if let Some(snapshot) = &new.snapshot {
-        name("snapshot", snapshot)?;
-    }
-    if !new.owner.is_empty() {
-        name("owner", &new.owner)?;
-    }
-    let source_snapshot = new.snapshot.unwrap_or_default();
-    let owner = new.owner;
-    let request =
-        m::CloneVolumeRequest { path, source_snapshot, new_path, owner, create_parents: true };
-    Ok(Json::created(api.mds.clone_volume(request).await.context("clone")?.into()))
-}
-
-/// Rolls a volume back to one of its snapshots.
-#[utoipa::path(post, operation_id = "rollback_volume", path = "/v1/volumes/{volume}/rollback", tag = "clones",
-    params(("volume" = String, Path, description = "the volume's path, its slashes as %2F")), request_body = NewRollback,
-    responses((status = 200, description = "rolled back", body = VolumeView), (status = "default", description = "a problem", body = ProblemView, content_type = "application/problem+json")))]
-pub(super) async fn rollback(
+/// Moves a volume to the trash. Its clones and, by default, its snapshots stay.
+#[utoipa::path(delete, path = "/v1/volumes/{volume}", tag = "volumes",
+    params(("volume" = String, Path, description = "its path with %2F for slashes, or id:N"),
+        DeleteQuery),
+    responses((status = 200, description = "done", body = Deleted)))]
+pub(super) async fn delete_volume(
     api: Shared,
     Parted(volume): Parted<String>,
     Extension(who): Extension<Principal>,
-    Body(new): Body<NewRollback>,
-) -> Answer<VolumeView> {
-    if new.detach {
-        who.must_be(TokenRole::Admin)?;
-    }
-    let path = volume_path("volume", &volume)?;
-    name("snapshot", &new.snapshot)?;
-    let request = m::RollbackVolumeRequest { path, snapshot: new.snapshot, detach: new.detach };
-    Ok(Json::ok(api.mds.rollback_volume(request).await.context("roll back")?.into()))
+    Filter(query): Filter<DeleteQuery>,
+) -> Answer<Deleted> {
+    who.must_be_admin_if(query.permanently || query.force)?;
+    let options = DeleteOptions::new()
+        .permanently(query.permanently)
+        .force(query.force)
+        .with_snapshots(query.with_snapshots)
+        .owner(query.owner);
+    Ok(Json::ok(api.client.delete_volume(volume, &options).await?))
 }
 
-/// Starts copying the parents' data into a volume. GET the volume to see the progress.
-#[utoipa::path(post, operation_id = "flatten_volume", path = "/v1/volumes/{volume}/flatten", tag = "clones",
-    params(("volume" = String, Path, description = "the volume's path, its slashes as %2F")),
-    responses((status = 202, description = "in progress or done", body = VolumeView), (status = "default", description = "a problem", body = ProblemView, content_type = "application/problem+json")))]
-pub(super) async fn flatten(api: Shared, Parted(volume): Parted<String>) -> Answer<VolumeView> {
-    flatten_or_stop(&api, &volume, false).await
+/// A new size.
+#[derive(Debug, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+pub(super) struct NewSize {
+    /// Whole sectors, and no less than now.
+    size_bytes: u64,
+}
+
+/// Grows a volume.
+#[utoipa::path(post, path = "/v1/volumes/{volume}/resize", tag = "volumes",
+    params(("volume" = String, Path, description = "its path with %2F for slashes, or id:N")),
+    request_body = NewSize,
+    responses((status = 200, description = "done", body = VolumeInfo)))]
+pub(super) async fn resize_volume(
+    api: Shared,
+    Parted(volume): Parted<String>,
+    Body(new): Body<NewSize>,
+) -> Answer<VolumeInfo> {
+    Ok(Json::ok(api.client.resize_volume(volume, new.size_bytes).await?))
+}
+
+/// A new name.
+#[derive(Debug, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+pub(super) struct NewPath {
+    /// Missing folders are created.
+    path: String,
+}
+
+/// Renames a volume.
+#[utoipa::path(post, path = "/v1/volumes/{volume}/rename", tag = "volumes",
+    params(("volume" = String, Path, description = "its path with %2F for slashes, or id:N")),
+    request_body = NewPath,
+    responses((status = 200, description = "done", body = VolumeInfo)))]
+pub(super) async fn rename_volume(
+    api: Shared,
+    Parted(volume): Parted<String>,
+    Body(new): Body<NewPath>,
+) -> Answer<VolumeInfo> {
+    Ok(Json::ok(api.client.rename_volume(volume, &new.path).await?))
+}
+
+/// Changes the limits that are named. A rate of 0 lifts one.
+#[utoipa::path(patch, path = "/v1/volumes/{volume}/limits", tag = "volumes",
+    params(("volume" = String, Path, description = "its path with %2F for slashes, or id:N")),
+    request_body = Limits,
+    responses((status = 200, description = "done", body = VolumeInfo)))]
+pub(super) async fn set_limits(
+    api: Shared,
+    Parted(volume): Parted<String>,
+    Body(new): Body<Limits>,
+) -> Answer<VolumeInfo> {
+    Ok(Json::ok(api.client.set_limits(volume, new).await?))
+}
+
+/// Changes to labels.
+#[derive(Debug, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+pub(super) struct LabelChanges {
+    /// The labels to set.
+    #[serde(default)]
+    pub(super) set: BTreeMap<String, String>,
+    /// The keys to remove.
+    #[serde(default)]
+    pub(super) remove: Vec<String>,
+}
+
+/// Changes a volume's labels.
+#[utoipa::path(patch, path = "/v1/volumes/{volume}/labels", tag = "volumes",
+    params(("volume" = String, Path, description = "its path with %2F for slashes, or id:N")),
+    request_body = LabelChanges,
+    responses((status = 204, description = "done")))]
+pub(super) async fn label_volume(
+    api: Shared,
+    Parted(volume): Parted<String>,
+    Body(new): Body<LabelChanges>,
+) -> Result<StatusCode, Problem> {
+    api.client.set_labels(volume, &new.set, &new.remove).await?;
+    Ok(StatusCode::NO_CONTENT)
+}
+
+/// How to detach.
+#[derive(Debug, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+pub(super) struct NewDetach {
+    /// Also take it from a client that is connected.
+    #[serde(default)]
+    force: bool,
+}
+
+/// Takes a volume from a client that is gone. For admins.
+#[utoipa::path(post, path = "/v1/volumes/{volume}/detach", tag = "volumes",
+    params(("volume" = String, Path, description = "its path with %2F for slashes, or id:N")),
+    request_body = NewDetach,
+    responses((status = 204, description = "done")))]
+pub(super) async fn detach_volume(
+    api: Shared,
+    Parted(volume): Parted<String>,
+    Body(new): Body<NewDetach>,
+) -> Result<StatusCode, Problem> {
+    api.client.detach_volume(volume, new.force).await?;
+    Ok(StatusCode::NO_CONTENT)
+}
+
+/// Starts to make a clone independent. GET the volume to see the progress.
+#[utoipa::path(post, path = "/v1/volumes/{volume}/flatten", tag = "volumes",
+    params(("volume" = String, Path, description = "its path with %2F for slashes, or id:N")),
+    responses((status = 202, description = "accepted", body = VolumeInfo)))]
+pub(super) async fn flatten_volume(
+    api: Shared,
+    Parted(volume): Parted<String>,
+) -> Answer<VolumeInfo> {
+    Ok(Json::accepted(api.client.flatten(volume).await?))
 }
 
 /// Stops a flatten and keeps the data copied so far.
-#[utoipa::path(delete, operation_id = "stop_flatten", path = "/v1/volumes/{volume}/flatten", tag = "clones",
-    params(("volume" = String, Path, description = "the volume's path, its slashes as %2F")),
-    responses((status = 202, description = "stopped, or none was in progress", body = VolumeView), (status = "default", description = "a problem", body = ProblemView, content_type = "application/problem+json")))]
+#[utoipa::path(delete, path = "/v1/volumes/{volume}/flatten", tag = "volumes",
+    params(("volume" = String, Path, description = "its path with %2F for slashes, or id:N")),
+    responses((status = 202, description = "accepted", body = VolumeInfo)))]
 pub(super) async fn stop_flatten(
     api: Shared,
     Parted(volume): Parted<String>,
-) -> Answer<VolumeView> {
-    flatten_or_stop(&api, &volume, true).await
+) -> Answer<VolumeInfo> {
+    Ok(Json::accepted(api.client.cancel_flatten(volume).await?))
 }
 
-async fn flatten_or_stop(api: &Api, volume: &str, cancel: bool) -> Answer<VolumeView> {
-    let path = volume_path("volume", volume)?;
-    let done = api.mds.flatten_volume(m::FlattenVolumeRequest { path, cancel }).await;
-    let action = if cancel { "stop the flatten" } else { "flatten" };
-    Ok(Json::accepted(done.context(action)?.into()))
+/// Lists the trash, oldest first.
+#[utoipa::path(get, path = "/v1/trash", tag = "volumes",
+    responses((status = 200, description = "done", body = PageView<TrashItem>)))]
+pub(super) async fn list_trash(api: Shared) -> Answer<PageView<TrashItem>> {
+    Ok(Json::ok(PageView::whole(api.client.trash().await?)))
+}
+
+/// How to restore from the trash.
+#[derive(Debug, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+pub(super) struct NewName {
+    /// Another path for a volume, or another name for a snapshot.
+    name: Option<String>,
+}
+
+/// What came back.
+#[derive(Debug, Clone, Serialize, ToSchema)]
+pub(super) struct Restored {
+    /// `volume` or `volume@snapshot`.
+    restored: String,
+}
+
+/// Brings an item back from the trash.
+#[utoipa::path(post, path = "/v1/trash/{kind}/{id}/restore", tag = "volumes",
+    params(("kind" = TrashKind, Path, description = "what it is"),
+        ("id" = u64, Path, description = "its id")),
+    request_body = NewName,
+    responses((status = 200, description = "done", body = Restored)))]
+pub(super) async fn restore_from_trash(
+    api: Shared,
+    Parted((kind, id)): Parted<(TrashKind, u64)>,
+    Body(new): Body<NewName>,
+) -> Answer<Restored> {
+    Ok(Json::ok(Restored {
+        restored: api.client.restore_from_trash(kind, id, new.name.as_deref()).await?,
+    }))
+}
+
+/// Deletes an item in the trash for good. For admins.
+#[utoipa::path(delete, path = "/v1/trash/{kind}/{id}", tag = "volumes",
+    params(("kind" = TrashKind, Path, description = "what it is"),
+        ("id" = u64, Path, description = "its id")),
+    responses((status = 204, description = "done")))]
+pub(super) async fn purge_from_trash(
+    api: Shared,
+    Parted((kind, id)): Parted<(TrashKind, u64)>,
+) -> Result<StatusCode, Problem> {
+    api.client.purge_from_trash(kind, id).await?;
+    Ok(StatusCode::NO_CONTENT)
+}
+
+/// Lists the pools with their capacity.
+#[utoipa::path(get, path = "/v1/pools", tag = "volumes",
+    responses((status = 200, description = "done", body = PageView<PoolInfo>)))]
+pub(super) async fn list_pools(api: Shared) -> Answer<PageView<PoolInfo>> {
+    Ok(Json::ok(PageView::whole(api.client.pools().await?)))
 }

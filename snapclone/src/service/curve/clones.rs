@@ -119,6 +119,7 @@ impl Curve {
             new_path: new_path.clone(),
             owner: user.to_owned(),
             create_parents: true,
+            ..Default::default()
         };
         let volume = match self.mds.clone_volume(request).await {
             Ok(volume) => volume,
@@ -314,8 +315,8 @@ impl Curve {
         };
         let children = self.volumes(|v| v.depth > 0 && is_child(v)).await?;
         let hidden = match &snapshot {
-            Some(snapshot) => snapshot.children > 0,
-            None => self.snapshots_of(&path).await?.iter().any(|s| s.children > 0),
+            Some(snapshot) => snapshot.clones > 0,
+            None => self.snapshots_of(&path).await?.iter().any(|s| s.clones > 0),
         };
         if children.is_empty() {
             // Children are hidden if the source was renamed or rolled back.

@@ -124,7 +124,15 @@ impl Curve {
 
     /// Looks up a snapshot and its volume by id.
     pub(super) async fn snapshot(&self, volume: u64, id: u64) -> Result<Option<Located>> {
-        let Some(volume) = self.volume(volume).await? else { return Ok(None) };
+        let volume = match self
+            .mds
+            .find_volume(m::FindVolumeRequest { volume, even_if_deleted: true })
+            .await
+        {
+            Ok(volume) => volume,
+            Err(e) if is_missing(&e) => return Ok(None),
+            Err(e) => return Err(Code::of("look up a volume", &e)),
+        };
         let found = self.snapshots_of(&volume.path).await?.into_iter().find(|s| s.id == id);
         Ok(found.map(|s| (volume, s)))
     }

@@ -49,7 +49,11 @@ fn listed(list: Vec<Located>, params: &Params) -> Reply {
 
 /// Whether `File` is omitted or names this volume.
 fn is_file(params: &Params, volume: &m::Volume) -> bool {
-    params.given("File").is_none_or(|file| path_of(file).as_deref() == Some(volume.path.as_str()))
+    // A deleted volume has no path to compare.
+    ogee_common::name::parse_id(&volume.path).is_some()
+        || params
+            .given("File")
+            .is_none_or(|file| path_of(file).as_deref() == Some(volume.path.as_str()))
 }
 
 fn check_user_and_file(params: &Params, volume: &m::Volume, user: &str) -> Result<()> {

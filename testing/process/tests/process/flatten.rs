@@ -103,11 +103,7 @@ async fn a_flattened_clone_outlives_its_parent() -> Result<()> {
     steps.step()?;
     cluster.ok(&["volume", "flatten", "clone", "--cancel"])?;
     ensure!(progress(&cluster)? == (0, 0), "it is cancelled");
-    let refused = cluster.refused(&["snapshot", "rm", "golden@s"])?;
-    ensure!(
-        refused.contains("clone"),
-        "the parent is in use as long as the flatten is not over: {refused}"
-    );
+    ensure!(cluster.json(&["volume", "info", "clone"])?["parent"] == "golden@s");
     cluster.ok(&["volume", "flatten", "clone"])?;
     for victim in ["cs-2", "cs-1"] {
         steps.step()?;

@@ -152,7 +152,6 @@ async fn a_refused_command_takes_no_volume_from_its_client() -> Result<()> {
                 &["restore", "guest@s", "guest", "--repo", &repository, "--replace"],
                 "attached by the guest",
             ),
-            (&["volume", "rm", "guest", "--force", "--owner", "ann"], "it has snapshots"),
             (&["volume", "rm", "guest", "--force", "--owner", "bob"], "another owner"),
             (&["volume", "rm", "guest", "--force"], "another owner"),
             (&["volume", "rm", "guest", "--owner", "ann"], "attached by"),

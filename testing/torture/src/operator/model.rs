@@ -33,6 +33,9 @@ pub(super) struct Content {
 #[derive(Debug, Clone, Default)]
 pub(super) struct Disk {
     pub(super) path: String,
+    /// The cluster's id, once the operator has looked it up.
+    pub(super) id: u64,
+    pub(super) labels: BTreeMap<String, String>,
     pub(super) now: Content,
     pub(super) snapshots: BTreeMap<String, Content>,
 }
@@ -48,6 +51,8 @@ pub(super) struct Model {
     pub(super) deleted: Vec<(u64, Disk)>,
     /// Snapshots in the trash with the number of their volume, the newest last.
     pub(super) deleted_snapshots: Vec<(u64, String, Content)>,
+    /// Volumes that are deleted for good. Their snapshots live on.
+    pub(super) purged: Vec<Disk>,
     pub(super) next: u64,
 }
 
@@ -68,7 +73,7 @@ impl Content {
                 .await
                 .with_context(|| format!("read {name}"))?;
             let first = u32::try_from(at / PAGE)?;
-            let end = u32::try_from((at + len) / PAGE)?;
+            let end = u32::try_from((at + len).div_ceil(PAGE))?;
             at += len;
             let is_zero = data.pieces.iter().all(|piece| matches!(piece, ReadPiece::Zeros(_)));
             if is_zero && self.pages.range(first..end).all(|(_, number)| *number == 0) {
@@ -77,7 +82,11 @@ impl Content {
             for (page, bytes) in (first..).zip(data.to_vec().chunks(4096)) {
                 let number = self.pages.get(&page).copied().unwrap_or(0);
                 let is_right = page == NOISE
-                    || if number == 0 { bytes == ZEROS } else { bytes == page_bytes(number) };
+                    || if number == 0 {
+                        bytes == &ZEROS[..bytes.len()]
+                    } else {
+                        bytes == page_bytes(number)
+                    };
                 ensure!(
                     is_right,
                     "{name}, page {page}: not {number:#x} but {:02x?}...",
@@ -93,8 +102,7 @@ impl Model {
     /// Adds a volume.
     pub(super) fn add(&mut self, path: &str, now: Content) {
         self.next += 1;
-        self.volumes
-            .insert(self.next, Disk { path: path.to_owned(), now, snapshots: BTreeMap::new() });
+        self.volumes.insert(self.next, Disk { path: path.to_owned(), now, ..Disk::default() });
     }
 
     /// For error messages: each volume, its snapshots, and whether it is attached.
@@ -130,7 +138,22 @@ impl Model {
                 pages += read_only(sdk, &format!("{}@{name}", disk.path), content).await?;
             }
         }
+        for (name, content) in self.outliving() {
+            pages += read_only(sdk, &name, &content).await?;
+        }
         Ok(pages)
+    }
+
+    /// The snapshots of deleted volumes, as `id:N@name`.
+    pub(super) fn outliving(&self) -> BTreeMap<String, Content> {
+        let disks = self.deleted.iter().map(|(_, disk)| disk).chain(&self.purged);
+        disks
+            .flat_map(|disk| {
+                disk.snapshots
+                    .iter()
+                    .map(|(name, content)| (format!("id:{}@{name}", disk.id), content.clone()))
+            })
+            .collect()
     }
 
     /// The path of a volume that the cluster has and the model lacks.
@@ -145,14 +168,30 @@ impl Model {
     pub(super) async fn compare_names(&self, sdk: &Sdk) -> Result<()> {
         let request = m::ListVolumesRequest { recursive: true, limit: 1000, ..Default::default() };
         let list = sdk.mds().list_volumes(request).await.context("list volumes")?;
-        let found =
-            list.volumes.into_iter().filter(|v| !v.directory).map(|v| (v.path, v.size_bytes));
+        let found = list
+            .volumes
+            .into_iter()
+            .filter(|v| !v.directory)
+            .map(|v| (v.path, v.size_bytes, v.labels));
         let mut found: Vec<_> = found.collect();
-        let mut wanted: Vec<_> =
-            self.volumes.values().map(|d| (d.path.clone(), d.now.size_bytes)).collect();
+        let mut wanted: Vec<_> = self
+            .volumes
+            .values()
+            .map(|d| (d.path.clone(), d.now.size_bytes, d.labels.clone()))
+            .collect();
         found.sort();
         wanted.sort();
         ensure!(found == wanted, "there are {found:?}, not {wanted:?}");
+        let client = ogee_sdk::Client::from_engine(sdk.clone());
+        let all = client.list_snapshots(&BTreeMap::new(), 0, usize::MAX).await?;
+        let mut found: Vec<_> = all
+            .iter()
+            .filter(|s| s.deleted_volume.is_some())
+            .map(|s| format!("{}@{}", s.volume, s.name))
+            .collect();
+        let wanted: Vec<_> = self.outliving().into_keys().collect();
+        found.sort();
+        ensure!(found == wanted, "{found:?} have outlived their volumes, not {wanted:?}");
         for disk in self.volumes.values() {
             let list = sdk
                 .mds()

@@ -1,7 +1,4 @@
 //! The operator's commands and their expected results.
-//!
-//! Sometimes the model cannot predict a refusal, for example because a snapshot has clones that are
-//! no longer visible. Then either result is accepted, but the resulting state is still compared.
 
 use super::client::Client;
 use super::model::{Content, Model, NOISE, PAGE, page_bytes};
@@ -27,7 +24,6 @@ const MIB: u64 = 1 << 20;
 enum ExpectedResult {
     Done,
     Refused,
-    Either,
 }
 
 fn expected(done: bool) -> ExpectedResult {
@@ -51,7 +47,12 @@ impl Operator {
         match self.rng.random_range(0..100) {
             _ if self.model.volumes.is_empty() => self.create().await,
             0..=5 => self.create().await,
-            6..=31 => self.change().await,
+            _ if self.model.outliving().len() > 2 * SNAPSHOTS_MAX => self.use_outliving().await,
+            6..=20 => self.change().await,
+            21..=24 => self.refused_takeover().await,
+            25..=27 => self.use_outliving().await,
+            28..=29 => self.label().await,
+            30..=31 => self.rollback_two().await,
             32..=44 => self.snapshot().await,
             45..=50 => self.remove_snapshot().await,
             51..=56 => self.clone_volume().await,
@@ -121,8 +122,7 @@ impl Operator {
                 } else {
                     count.1 += 1
                 }
-                let is_right = expected == ExpectedResult::Either
-                    || done == (expected == ExpectedResult::Done);
+                let is_right = done == (expected == ExpectedResult::Done);
                 ensure!(
                     is_right,
                     "{text}: should be {expected:?}; there were {:?}",
@@ -266,18 +266,18 @@ impl Operator {
     async fn remove_snapshot(&mut self) -> Result<()> {
         let path = self.volume();
         let name = self.snapshot_of(&path);
-        let wanted = if self.content(&path, &name).is_some() {
-            ExpectedResult::Either
-        } else {
-            ExpectedResult::Refused
-        };
+        let wanted = expected(self.content(&path, &name).is_some());
+        let for_good = self.rng.random_bool(0.4);
+        let option = if for_good { " --now" } else { "" };
         let effect = |model: &mut Model| {
             let number = model.named(&path).unwrap_or_default();
             let content =
                 model.volumes.get_mut(&number).and_then(|disk| disk.snapshots.remove(&name));
-            model.deleted_snapshots.extend(content.map(|content| (number, name.clone(), content)));
+            model.deleted_snapshots.extend(
+                content.filter(|_| !for_good).map(|content| (number, name.clone(), content)),
+            );
         };
-        self.command("snapshot rm", &format!("snapshot rm {path}@{name}"), wanted, effect)
+        self.command("snapshot rm", &format!("snapshot rm {path}@{name}{option}"), wanted, effect)
             .await
             .map(drop)
     }
@@ -332,6 +332,15 @@ impl Operator {
             is_done = found.layer != client.volume.attach_info().layer.0;
         }
         self.taken(is_done, number).await
+    }
+
+    /// A command that would take a volume from its client, but is refused. The client must keep it.
+    async fn refused_takeover(&mut self) -> Result<()> {
+        let Some(number) = self.clients.keys().next() else { return self.attach().await };
+        let path = self.model.volumes[number].path.clone();
+        self.take_first(&path).await?;
+        let text = format!("rollback {path}@typo --detach");
+        self.command("rollback", &text, ExpectedResult::Refused, |_| ()).await.map(drop)
     }
 
     /// If a command took the volume away, checks that its client notices.
@@ -396,22 +405,99 @@ impl Operator {
         let takes = self.rng.random_bool(0.4);
         let number = self.model.named(&path);
         let is_attached = number.is_some_and(|number| self.clients.contains_key(&number));
-        let has_snapshots =
-            number.is_some_and(|number| !self.model.volumes[&number].snapshots.is_empty());
-        let can = number.is_some() && !has_snapshots && (takes || !is_attached);
-        // A clone of the live volume may prevent its removal.
-        let wanted = if can { ExpectedResult::Either } else { ExpectedResult::Refused };
+        let wanted = expected(number.is_some() && (takes || !is_attached));
+        let for_good = self.rng.random_bool(0.4);
+        let selector = self.by_id_or_name(&path).await?;
         if takes {
             self.take_first(&path).await?;
         }
         let effect = |model: &mut Model| {
             let disk = number.and_then(|number| Some((number, model.volumes.remove(&number)?)));
-            model.deleted.extend(disk);
+            if for_good {
+                model.purged.extend(disk.map(|(_, disk)| disk));
+            } else {
+                model.deleted.extend(disk);
+            }
         };
         let option = if takes { " --force" } else { "" };
-        let done =
-            self.command("volume rm", &format!("volume rm {path}{option}"), wanted, effect).await?;
+        let now = if for_good { " --now" } else { "" };
+        let done = self
+            .command("volume rm", &format!("volume rm {selector}{option}{now}"), wanted, effect)
+            .await?;
         self.taken(done.is_some(), number).await
+    }
+
+    /// Looks up the volume's id for the model, and returns either that or the path.
+    async fn by_id_or_name(&mut self, path: &str) -> Result<String> {
+        let by_id = self.rng.random_bool(0.5);
+        let disk = self.model.named(path).and_then(|number| self.model.volumes.get_mut(&number));
+        let Some(disk) = disk else { return Ok(path.to_owned()) };
+        disk.id = self.sdk.mds().stat_volume(StatVolumeRequest { path: path.into() }).await?.id;
+        Ok(if by_id { format!("id:{}", disk.id) } else { path.to_owned() })
+    }
+
+    async fn label(&mut self) -> Result<()> {
+        let path = self.volume();
+        let value = self.name();
+        let number = self.model.named(&path);
+        let text = format!("volume label {} note={value}", self.by_id_or_name(&path).await?);
+        let effect = |model: &mut Model| {
+            if let Some(disk) = number.and_then(|number| model.volumes.get_mut(&number)) {
+                disk.labels.insert("note".into(), value.clone());
+            }
+        };
+        self.command("volume label", &text, expected(number.is_some()), effect).await.map(drop)
+    }
+
+    /// Makes a larger clone of a snapshot whose volume is deleted, or deletes it too.
+    async fn use_outliving(&mut self) -> Result<()> {
+        let all = Vec::from_iter(self.model.outliving());
+        let Some((snapshot, mut content)) = all.choose(&mut self.rng).cloned() else {
+            return Ok(());
+        };
+        if self.rng.random_bool(0.4) {
+            let path = self.name();
+            content.size_bytes += self.rng.random_range(0..20) * 512;
+            let text = format!("clone {snapshot} {path} --size {}", content.size_bytes);
+            let wanted = expected(self.model.named(&path).is_none());
+            return self
+                .command("clone", &text, wanted, |model| model.add(&path, content.clone()))
+                .await
+                .map(drop);
+        }
+        let effect = |model: &mut Model| {
+            for disk in model.deleted.iter_mut().map(|(_, disk)| disk).chain(&mut model.purged) {
+                disk.snapshots.retain(|name, _| snapshot != format!("id:{}@{name}", disk.id));
+            }
+        };
+        self.command(
+            "snapshot rm",
+            &format!("snapshot rm {snapshot} --now"),
+            ExpectedResult::Done,
+            effect,
+        )
+        .await
+        .map(drop)
+    }
+
+    /// If one of the two cannot go back, neither does.
+    async fn rollback_two(&mut self) -> Result<()> {
+        let mut text = "rollback".to_owned();
+        let mut possible = std::collections::BTreeMap::new();
+        for _ in 0..2 {
+            let path = self.volume();
+            let name = self.snapshot_of(&path);
+            text += &format!(" {}@{name}", self.by_id_or_name(&path).await?);
+            let detached =
+                self.model.named(&path).filter(|number| !self.clients.contains_key(number));
+            possible.extend(detached.zip(self.content(&path, &name)));
+        }
+        let effect = |model: &mut Model| {
+            for (number, content) in &possible {
+                model.volumes.entry(*number).or_default().now = content.clone();
+            }
+        };
+        self.command("rollback", &text, expected(possible.len() == 2), effect).await.map(drop)
     }
 
     async fn attach(&mut self) -> Result<()> {
@@ -445,7 +531,7 @@ impl Operator {
 
     async fn resize(&mut self) -> Result<()> {
         let path = self.volume();
-        let more = self.rng.random_range(0..4) * MIB;
+        let more = self.rng.random_range(0..4) * MIB + self.rng.random_range(0..3) * 512;
         let number = self.model.named(&path);
         let size_bytes =
             number.map_or(2 * MIB, |number| self.model.volumes[&number].now.size_bytes) + more;
@@ -580,7 +666,10 @@ impl Operator {
         {
             disk.path = renamed;
         }
+        let labels =
+            old.and_then(|number| self.model.volumes.get(&number)).map(|disk| disk.labels.clone());
         self.model.add(&path, content);
+        self.model.volumes.entry(self.model.next).or_default().labels = labels.unwrap_or_default();
         Ok(())
     }
 }

@@ -38,6 +38,7 @@ fn lazy_with(
         options: VolumeOptionsRow::default(),
         backup,
         placements,
+        labels: Default::default(),
     })
 }
 

@@ -19,6 +19,7 @@ use super::super::trash::TrashCommand;
 use super::super::tx::{decode_row, encode_row};
 use super::registration;
 use crate::health::Severity;
+use crate::machine::command::RollbackPart;
 use crate::machine::events::{EventRow, OpenProblemsRow, RecordedProblem};
 use crate::machine::namespace::VolumeSelector;
 use crate::refusal::CommandRefusal;
@@ -83,7 +84,8 @@ fn volume_row() -> VolumeRow {
         pool: PoolId(1),
         layer: LayerId(9),
         created_unix_ms: 1_700_000_000_000,
-        parent: "golden@v1".into(),
+        first_layer: LayerId(4),
+        labels: [("k".into(), "v".into())].into(),
         snapshots: 2,
         epoch: AttachEpoch(3),
         attached: Some(AttachRow {
@@ -134,6 +136,7 @@ fn snapshot_row() -> SnapshotRow {
         hidden: false,
         clones: 1,
         rollbacks: 2,
+        labels: Default::default(),
     }
 }
 
@@ -205,7 +208,8 @@ fn other_rows(l: &mut Lines) {
     let members =
         vec![member(8, Consistency::Quiesced, None), member(9, Consistency::Bypassed, Some(6))];
     l.row(&SnapshotGroupId(2), &SnapshotGroupRow { members });
-    l.row(&VolumeSnapshotId(8), &GroupedRow(SnapshotGroupId(2)));
+    l.row(&VolumeSnapshotId(8), &GroupedRow { group: SnapshotGroupId(2), size: 3 });
+    l.row(&VolumeId(300), &PurgedVolumeRow);
     let removed = Some(ReplicaId(2));
     let added = Some(replica(9));
     for (copyset, state) in [(1, MoveState::Adding), (2, MoveState::Cancelling)] {
@@ -332,6 +336,7 @@ fn commands() -> Vec<Command> {
             create_parents: true,
             pool: "p".into(),
             options: options_row(),
+            labels: Default::default(),
         },
         Command::DeleteVolume { path: path.clone(), owner: owner.clone(), takes: false },
         Command::RenameVolume {
@@ -351,8 +356,28 @@ fn commands() -> Vec<Command> {
         Command::SealSnapshot { snapshot },
         Command::DeleteSnapshot { path: path.clone(), name: name.clone() },
         Command::ReapSnapshot { snapshot },
-        Command::CloneVolume { snapshot, new_path: "c".into(), owner, create_parents: true },
-        Command::RollbackVolume { path: path.clone(), snapshot: name, ends: Some(epoch) },
+        Command::SetLabels {
+            path: path.clone(),
+            snapshot: Some(name.clone()),
+            set: [("k".into(), "v".into())].into(),
+            remove: vec!["old".into()],
+        },
+        Command::CloneVolume {
+            snapshot,
+            new_path: "c".into(),
+            owner,
+            create_parents: true,
+            size_bytes: None,
+            labels: Default::default(),
+        },
+        Command::RollbackVolumes {
+            parts: vec![RollbackPart {
+                path: path.clone(),
+                snapshot: name,
+                ends: Some(epoch),
+                keep_ms: None,
+            }],
+        },
         Command::AttachVolume {
             volume: VolumeSelector::Number(volume),
             client: 77,
@@ -441,19 +466,13 @@ fn problem() -> RecordedProblem {
     RecordedProblem { kind: "disk-full".into(), subject: "h".into(), severity, text: "t".into() }
 }
 
-fn trash_commands() -> [TrashCommand; 9] {
+fn trash_commands() -> [TrashCommand; 8] {
     let path = String::from("f/a");
     let name = String::from("s");
     let keep_ms = 2000;
     [
         TrashCommand::TrashVolume { path: path.clone(), owner: "ann".into(), takes: true, keep_ms },
         TrashCommand::TrashSnapshot { path: path.clone(), name: name.clone(), keep_ms },
-        TrashCommand::Rollback {
-            path: path.clone(),
-            snapshot: name.clone(),
-            ends: Some(AttachEpoch(3)),
-            keep_ms,
-        },
         TrashCommand::RecoverVolume { volume: VolumeId(300), path },
         TrashCommand::RecoverSnapshot { snapshot: VolumeSnapshotId(300), name },
         TrashCommand::PurgeVolume { volume: VolumeId(300) },
@@ -519,6 +538,7 @@ fn backup_commands() -> [Command; 2] {
         options: options_row(),
         backup: backup_row(),
         placements: vec![vec![CopysetId(1), CopysetId(300)], vec![CopysetId(2)]],
+        labels: Default::default(),
     };
     [create, Command::CompleteBackup { layer: LayerId(9) }]
 }
@@ -620,7 +640,7 @@ proptest! {
 
 #[test]
 fn answers_survive_the_log() {
-    let refusal = CommandRefusal::HasClones { volumes: vec!["a".into()], more: true };
+    let refusal = CommandRefusal::PoolInUse { volumes: vec!["a".into()], more: true };
     let answer = Err(refusal);
     assert_eq!(decode_answer(&encode_answer(&answer)).expect("an answer"), answer);
 }

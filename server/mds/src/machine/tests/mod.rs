@@ -7,6 +7,7 @@ mod clone_cycles;
 mod failed_reads;
 mod golden;
 mod groups;
+mod life_cycle;
 mod moves;
 mod nodes;
 mod options;
@@ -31,6 +32,7 @@ use super::pools::PoolCommand;
 use super::row::{Consistency, TABLES, VolumeRow};
 use super::tx::Tx;
 use super::{MdsMachine, SharedRows, Step, attach, namespace};
+use crate::machine::command::RollbackPart;
 use crate::machine::namespace::VolumeSelector;
 use crate::refusal::CommandRefusal;
 use ogee_common::id::{
@@ -111,6 +113,7 @@ impl Bench {
             create_parents: true,
             pool,
             options: Default::default(),
+            labels: Default::default(),
         }))
     }
 
@@ -160,7 +163,14 @@ impl Bench {
         let snapshot = info.id;
         let new_path = path.into();
         let owner = String::new();
-        volume(self.run(Command::CloneVolume { snapshot, new_path, owner, create_parents: true }))
+        volume(self.run(Command::CloneVolume {
+            snapshot,
+            new_path,
+            owner,
+            create_parents: true,
+            size_bytes: None,
+            labels: Default::default(),
+        }))
     }
 
     pub(crate) fn rollback(
@@ -169,7 +179,14 @@ impl Bench {
         name: &str,
     ) -> Result<VolumeInfo, CommandRefusal> {
         let ends = self.row(path).1.attached.map(|a| a.epoch);
-        volume(self.run(Command::RollbackVolume { path: path.into(), snapshot: name.into(), ends }))
+        volume(self.run(Command::RollbackVolumes {
+            parts: vec![RollbackPart {
+                path: path.into(),
+                snapshot: name.into(),
+                ends,
+                keep_ms: None,
+            }],
+        }))
     }
 
     /// Attaches, taking over whatever is there.
@@ -268,6 +285,7 @@ pub(crate) fn volume(
 ) -> Result<VolumeInfo, CommandRefusal> {
     match answer? {
         CommandOutcome::Volume(info) => Ok(*info),
+        CommandOutcome::RolledBack(mut all) => Ok(all.remove(0).0),
         other => panic!("{other:?}"),
     }
 }

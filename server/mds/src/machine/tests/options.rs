@@ -21,6 +21,7 @@ fn create_with(b: &mut Bench, path: &str, options: VolumeOptionsRow) {
         create_parents: true,
         pool: String::new(),
         options,
+        labels: Default::default(),
     };
     volume(b.run(command)).expect("create");
 }

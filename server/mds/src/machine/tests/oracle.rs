@@ -71,6 +71,11 @@ enum Op {
         volume: usize,
         name: usize,
     },
+    /// Clones or deletes a snapshot by its ids. Its volume may be deleted.
+    ById {
+        which: usize,
+        clone_to: Option<usize>,
+    },
     /// Or stops it.
     Flatten {
         volume: usize,
@@ -114,7 +119,7 @@ fn op() -> impl Strategy<Value = Op> {
     let s = 0..SEGMENTS;
     prop_oneof![
         3 => v.clone().prop_map(Op::Create),
-        1 => (v.clone(), any::<bool>()).prop_map(|(volume, takes)| Op::Delete { volume, takes }),
+        2 => (v.clone(), any::<bool>()).prop_map(|(volume, takes)| Op::Delete { volume, takes }),
         1 => (v.clone(), v.clone()).prop_map(|(a, b)| Op::Rename(a, b)),
         4 => (v.clone(), n.clone(), any::<bool>())
             .prop_map(|(volume, name, quiesces)| Op::Snapshot { volume, name, quiesces }),
@@ -132,6 +137,7 @@ fn op() -> impl Strategy<Value = Op> {
         4 => (0usize..8, s).prop_map(|(which, segment)| Op::Stray { which, segment }),
         1 => (0usize..8).prop_map(Op::StrayLooks),
         4 => (1..=COPYSETS, 1u32..20).prop_map(|(from, count)| Op::Tasks { from, count }),
+        3 => (0usize..4, prop::option::of(0..PATHS.len())).prop_map(|(which, clone_to)| Op::ById { which, clone_to }),
         1 => Just(Op::Reap),
     ]
 }
@@ -284,7 +290,8 @@ impl World {
                 assert_eq!(self.content(known.layer, known.seq), known.content, "snapshot {id}");
             }
         }
-        let volumes = self.bench.read(|tx| Ok(tx.scan::<VolumeRow>(&(), None, 1000)?));
+        let mut volumes = self.bench.read(|tx| Ok(tx.scan::<VolumeRow>(&(), None, 1000)?));
+        volumes.retain(|(_, row)| !row.is_deleted());
         assert_eq!(volumes.len(), self.live.len());
         for (id, row) in volumes {
             let layer: LayerRow = self.bench.read(|tx| tx.expect(&row.layer).map_err(Into::into));
@@ -488,8 +495,8 @@ impl World {
             assert!(matches!(self.bench.delete(path), Err(CommandRefusal::NoSuchVolume { .. })));
             return;
         };
-        let snapshots: Vec<_> =
-            self.rows().into_iter().map(|(_, r)| r).filter(|r| r.volume == id).collect();
+        let visible = |world: &Self| world.rows().iter().filter(|(_, r)| !r.hidden).count();
+        let snapshots = visible(self);
         let owner = String::new();
         let deleted = if takes {
             self.bench.run(Command::DeleteVolume { takes: true, path: path.into(), owner })
@@ -506,19 +513,11 @@ impl World {
         match deleted {
             Ok(_) => {
                 self.lose(id);
-                assert!(
-                    (takes || row.attached.is_none())
-                        && snapshots.iter().all(|r| r.hidden && r.clones == 0)
-                );
+                assert!(takes || row.attached.is_none());
+                assert_eq!(visible(self), snapshots, "snapshots outlive their volume");
                 self.live.remove(&id);
             }
             Err(CommandRefusal::Attached { .. }) => assert!(!takes && row.attached.is_some()),
-            Err(CommandRefusal::HasSnapshots { .. }) => {
-                assert!(snapshots.iter().any(|r| !r.hidden))
-            }
-            Err(CommandRefusal::HasClones { .. }) => {
-                assert!(snapshots.iter().any(|r| r.clones > 0))
-            }
             Err(other) => panic!("{other}"),
         }
     }
@@ -527,13 +526,21 @@ impl World {
         let Some((id, _)) = self.find(path) else { return };
         let known = self.named(id, name);
         match self.bench.run(Command::DeleteSnapshot { path: path.into(), name: name.into() }) {
-            Ok(_) => assert!(known.is_some_and(|(_, r)| r.clones == 0)),
-            Err(CommandRefusal::HasClones { .. }) => {
-                assert!(known.is_some_and(|(_, r)| r.clones > 0))
-            }
+            Ok(_) => assert!(known.is_some()),
             Err(CommandRefusal::NoSuchSnapshot { .. }) => assert!(known.is_none()),
             Err(other) => panic!("{other}"),
         }
+    }
+
+    fn by_id(&mut self, which: usize, clone_to: Option<usize>) -> Option<()> {
+        let (id, row) = self.rows().into_iter().filter(|(_, row)| !row.hidden).nth(which)?;
+        if let Some(to) = clone_to {
+            self.clone_of(id, PATHS[to]);
+        } else {
+            let [path, name] = [row.volume.0, id.0].map(ogee_common::name::id_text);
+            self.bench.run(Command::DeleteSnapshot { path, name }).expect("deleted");
+        }
+        Some(())
     }
 
     fn rollback(&mut self, path: &str, name: &str) {
@@ -596,7 +603,11 @@ impl World {
         let in_progress = self.bench.read(|tx| Ok(tx.get::<FlattenRow>(&row.layer)?));
         assert_eq!(in_progress.is_some(), !cancels && layer.parent.is_some());
         let progress = self.bench.read(|tx| flatten::progress(tx, id));
-        assert_eq!(progress.total > 0, in_progress.is_some());
+        let has_source = self
+            .bench
+            .read(|tx| Ok(tx.get::<LayerRow>(&row.first_layer)?))
+            .is_some_and(|first| first.parent.is_some());
+        assert_eq!(progress.total > 0, in_progress.is_some() || (!cancels && has_source));
         let tasks = self.bench.read(|tx| Ok(tx.scan::<TaskRow>(&(), None, 1000)?));
         assert_eq!(self.bench.run(command), Ok(answer), "asking again changes nothing");
         assert_eq!(self.bench.read(|tx| Ok(tx.scan::<TaskRow>(&(), None, 1000)?)), tasks);
@@ -697,6 +708,7 @@ impl World {
             }
             Op::StrayLooks(which) => self.stray_looks(which),
             Op::Tasks { from, count } => drop(self.do_tasks(from, count)),
+            Op::ById { which, clone_to } => drop(self.by_id(which, clone_to)),
             Op::Reap => self.reap(),
         }
     }
@@ -725,21 +737,20 @@ impl World {
 
     /// Deletes everything that can be deleted until nothing is left.
     fn empty(&mut self) {
-        for _ in 0..PATHS.len() * 4 {
-            for path in PATHS {
-                self.detach(path);
-                for name in NAMES {
-                    self.delete_snapshot(path, name);
-                }
-                self.delete(path, false);
-            }
-            self.reap();
+        for path in PATHS {
+            self.detach(path);
+            self.delete(path, false);
             self.check();
         }
+        while self.by_id(0, None).is_some() {
+            self.check();
+        }
+        self.reap();
         assert!(self.live.is_empty(), "volumes are left: {:?}", self.live);
         while self.do_tasks(1, u32::MAX) {}
         let left = self.bench.read(|tx| {
             Ok([
+                tx.scan::<VolumeRow>(&(), None, 9)?.len(),
                 tx.scan::<LayerRow>(&(), None, 9)?.len(),
                 tx.scan::<SegmentRow>(&(), None, 9)?.len(),
                 tx.scan::<SnapshotRow>(&(), None, 9)?.len(),
@@ -754,7 +765,7 @@ impl World {
                 tx.scan::<FlattenRow>(&(), None, 9)?.len(),
             ])
         });
-        assert_eq!(left, [0; 12], "rows are left");
+        assert_eq!(left, [0; 13], "rows are left");
         let spans = self.bench.read(|tx| layers::deleted(tx, LayerId(0), 9));
         assert!(spans.iter().all(|span| span.start().0 == 1), "ids are left out: {spans:?}");
         assert!(
@@ -776,7 +787,10 @@ fn info_of(row: &SnapshotRow) -> super::SnapshotInfo {
         created_unix_ms: 0,
         ready: true,
         confirming: false,
-        children: 0,
+        clones: 0,
+        group_size: 0,
+        labels: row.labels.clone(),
+        deleted_volume: None,
         consistency: row.consistency,
         group: None,
     }

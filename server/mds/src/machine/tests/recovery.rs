@@ -494,3 +494,15 @@ fn a_second_recovery_skips_further_and_takes_no_skipped_seq_for_a_snapshot() {
         assert_eq!(head(&bench).seq, VolumeSeq(1 + 2 * RECOVERY_IDS_SKIPPED));
     }
 }
+
+#[test]
+fn a_snapshot_that_outlived_its_volume_but_is_gone_by_now_cannot_be_cloned() {
+    let mut bench = Bench::with_pool(1);
+    let layer = bench.create("a", GIB).expect("a volume").layer;
+    bench.snapshot("a", Some("s"), Consistency::Detached).expect("snapshot");
+    bench.delete("a").expect("deleted");
+    let gone =
+        Layer { copyset: CopysetId(1), layer, deleted_through: Some(layer), ..Layer::default() };
+    corrected(&bench, &reports(&MEMBERS, &[gone]));
+    assert_eq!(bench.read(|tx| info::snapshots(tx, "id:1")), []);
+}

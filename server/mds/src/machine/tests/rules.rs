@@ -8,8 +8,9 @@ use super::super::row::{
 };
 use super::super::{Step, flatten, layers, snapshots, tasks, topology};
 use super::{Bench, CLUSTER, GIB, register, registration};
+use crate::machine::command::RollbackPart;
 use crate::machine::namespace::VolumeSelector;
-use crate::refusal::{CommandRefusal, USERS_SHOWN_MAX};
+use crate::refusal::CommandRefusal;
 use ogee_common::id::{
     AttachEpoch, ChunkserverId, CopysetId, LayerId, ReplicaId, SegmentIndex, VolumeSeq,
 };
@@ -63,10 +64,11 @@ fn names_are_checked_where_they_matter() {
         create_parents: false,
         pool: pool.into(),
         options: Default::default(),
+        labels: Default::default(),
     };
     assert!(matches!(b.run(create("no/x", GIB, "")), Err(CommandRefusal::NoSuchFolder { .. })));
     assert!(matches!(b.run(create("x", GIB + 1, "")), Err(CommandRefusal::BadSize { .. })));
-    assert!(matches!(b.run(create("x", 4096, "")), Err(CommandRefusal::BadSize { .. })));
+    assert!(matches!(b.run(create("x", 0, "")), Err(CommandRefusal::BadSize { .. })));
     assert!(matches!(b.run(create("x", GIB, "none")), Err(CommandRefusal::NoSuchPool { .. })));
     b.run(create("x", GIB, "p")).expect("create");
     assert!(matches!(b.delete("f"), Err(CommandRefusal::FolderNotEmpty { .. })));
@@ -87,7 +89,7 @@ fn volumes_only_grow() {
     b.run(extend(3 * GIB)).expect("grow");
     b.run(extend(3 * GIB)).expect("the same again");
     assert!(matches!(b.run(extend(GIB)), Err(CommandRefusal::Shrink { .. })));
-    assert!(matches!(b.run(extend(3 * GIB + 512)), Err(CommandRefusal::BadSize { .. })));
+    assert!(matches!(b.run(extend(3 * GIB + 511)), Err(CommandRefusal::BadSize { .. })));
     assert_eq!(b.row("a").1.size_bytes, 3 * GIB);
 }
 
@@ -299,7 +301,7 @@ fn a_clone_refers_to_placements_and_writes_few_rows_whatever_its_size() {
     // head, one frees it.
     let tasks = 2 * (1 + 8);
     assert!(b.rows().len() <= before + 8 + tasks, "a rollback writes a fixed number of rows");
-    assert_eq!((back.allocated_segments, back.depth, mine.children), (64, 2, 0));
+    assert_eq!((back.allocated_segments, back.depth, mine.clones), (64, 2, 0));
 }
 
 #[test]
@@ -497,32 +499,6 @@ fn seals_and_deletions_do_not_wait_for_merges() {
 }
 
 #[test]
-fn used_things_are_not_deleted_and_say_who_uses_them() {
-    let mut b = Bench::with_pool(1);
-    b.create("a", GIB).expect("create");
-    let info = b.snapshot("a", Some("s"), Consistency::Quiesced).expect("snapshot");
-    for n in 0..USERS_SHOWN_MAX + 2 {
-        b.clone_of(&info, &format!("c{n:02}")).expect("clone");
-    }
-    let delete = Command::DeleteSnapshot { path: "a".into(), name: "s".into() };
-    match b.run(delete.clone()) {
-        Err(CommandRefusal::HasClones { volumes, more }) => {
-            assert_eq!((volumes.len(), more), (USERS_SHOWN_MAX, true));
-            assert_eq!(volumes[0], "c00");
-        }
-        other => panic!("{other:?}"),
-    }
-    assert!(
-        matches!(b.delete("a"), Err(CommandRefusal::HasSnapshots { names, more: false }) if names == ["s"])
-    );
-    for n in 0..USERS_SHOWN_MAX + 2 {
-        b.delete(&format!("c{n:02}")).expect("delete");
-    }
-    b.run(delete).expect("delete");
-    b.delete("a").expect("delete");
-}
-
-#[test]
 fn a_clone_of_a_live_volume_keeps_its_hidden_snapshot_as_long_as_it_lives() {
     let mut b = Bench::with_pool(1);
     b.create("a", GIB).expect("create");
@@ -531,9 +507,6 @@ fn a_clone_of_a_live_volume_keeps_its_hidden_snapshot_as_long_as_it_lives() {
     b.clone_of(&hidden, "c").expect("clone");
     assert_eq!(b.row("a").1.snapshots, 0);
     assert!(b.read(|tx| info::snapshots(tx, "a")).is_empty());
-    assert!(
-        matches!(b.delete("a"), Err(CommandRefusal::HasClones { volumes, .. }) if volumes == ["c"])
-    );
     b.delete("c").expect("delete");
     assert_eq!(b.snapshot("a", None, Consistency::Quiesced).expect("a second").name, ".clone-2");
     b.delete("a").expect("hidden snapshots without clones go along");
@@ -569,8 +542,14 @@ fn rollback_with_a_client_needs_its_consent_and_fences_it() {
     b.create("a", GIB).expect("create");
     b.snapshot("a", Some("s"), Consistency::Quiesced).expect("snapshot");
     let epoch = b.attach("a", 1);
-    let refused =
-        b.run(Command::RollbackVolume { path: "a".into(), snapshot: "s".into(), ends: None });
+    let refused = b.run(Command::RollbackVolumes {
+        parts: vec![RollbackPart {
+            path: "a".into(),
+            snapshot: "s".into(),
+            ends: None,
+            keep_ms: None,
+        }],
+    });
     assert!(matches!(refused, Err(CommandRefusal::Attached { .. })));
     let back = b.rollback("a", "s").expect("rollback");
     assert!(back.epoch > epoch && back.attached_by.is_none());
@@ -708,6 +687,7 @@ fn a_repeated_request_gets_the_first_answer() {
             create_parents: false,
             pool: String::new(),
             options: Default::default(),
+            labels: Default::default(),
         },
     };
     let first = b.apply(&create(1)).expect("create");

@@ -1,6 +1,6 @@
 //! The trash: what is deleted comes back as it was, keeps nothing for ever, and is in nobody's way.
 
-use super::super::command::{Command, CommandOutcome};
+use super::super::command::{Command, CommandOutcome, RollbackPart};
 use super::super::row::{
     Consistency, DeletedSnapshotRow, DeletedVolumeRow, LayerRow, SnapshotRow, TaskRow, VolumeRow,
 };
@@ -137,17 +137,12 @@ fn what_a_deleted_clone_depends_on_can_be_deleted_and_goes_after_it() {
     let mut b = written_volume();
     let info = b.snapshot("f/a", Some("s"), Consistency::Detached).expect("snapshot");
     b.clone_of(&info, "c").expect("clone");
-    assert!(matches!(trash_snapshot(&mut b, "f/a", "s"), Err(CommandRefusal::HasClones { .. })));
-    assert!(matches!(trash_volume(&mut b, "f/a", false), Err(CommandRefusal::HasSnapshots { .. })));
     let (clone, _) = b.row("c");
     trash_volume(&mut b, "c", false).expect("deleted");
     trash_snapshot(&mut b, "f/a", "s").expect("its clone is in the trash");
     let (volume, _) = b.row("f/a");
     trash_volume(&mut b, "f/a", false).expect("deleted");
-    assert!(matches!(
-        run(&mut b, TrashCommand::PurgeVolume { volume }),
-        Err(CommandRefusal::HasClones { .. })
-    ));
+    run(&mut b, TrashCommand::PurgeVolume { volume }).expect("the clone keeps what it reads");
     run(&mut b, TrashCommand::RecoverVolume { volume: clone, path: String::new() }).expect("back");
     b.attach("c", 3);
     trash_volume(&mut b, "c", true).expect("deleted again");
@@ -180,13 +175,16 @@ fn a_rollback_can_be_taken_back() {
     let mut b = written_volume();
     b.snapshot("f/a", Some("good"), Consistency::Detached).expect("snapshot");
     let (_, before) = b.row("f/a");
-    let rollback = || TrashCommand::Rollback {
-        path: "f/a".into(),
-        snapshot: "good".into(),
-        ends: None,
-        keep_ms: KEEP_MS,
+    let rollback = |ends| {
+        let part = RollbackPart {
+            path: "f/a".into(),
+            snapshot: "good".into(),
+            ends,
+            keep_ms: Some(KEEP_MS),
+        };
+        Command::RollbackVolumes { parts: vec![part] }
     };
-    run(&mut b, rollback()).expect("rolled back");
+    b.run(rollback(None)).expect("rolled back");
     assert!(
         b.row("f/a").1.epoch > before.epoch,
         "a daemon that served it before sees that it changed"
@@ -201,19 +199,10 @@ fn a_rollback_can_be_taken_back() {
     b.rollback("f/a", "wanted").expect("as before");
     // A refused one keeps nothing.
     b.attach("f/a", 1);
-    assert!(matches!(run(&mut b, rollback()), Err(CommandRefusal::Attached { .. })));
+    assert!(matches!(b.run(rollback(None)), Err(CommandRefusal::Attached { .. })));
     assert_eq!(deleted_snapshots(&b), []);
     let ends = Some(b.row("f/a").1.epoch);
-    run(
-        &mut b,
-        TrashCommand::Rollback {
-            path: "f/a".into(),
-            snapshot: "good".into(),
-            ends,
-            keep_ms: KEEP_MS,
-        },
-    )
-    .expect("taken");
+    b.run(rollback(ends)).expect("taken");
     do_all_tasks(&mut b);
     for name in ["good", "wanted"] {
         trash_snapshot(&mut b, "f/a", name).expect("deleted");

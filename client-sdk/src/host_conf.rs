@@ -3,23 +3,22 @@
 //! It sets environment variables as `NAME=VALUE` lines, in the format of systemd's
 //! `EnvironmentFile=`. The host's daemon units read the same file.
 
-use crate::Result;
-use ogee_cli_support::text::read_if_exists;
+use crate::discovery::{DiscoveryError, read_if_exists};
 use std::collections::HashMap;
 use std::path::PathBuf;
 
 /// Where the file is.
-pub const PATH: &str = "/etc/ogee/client.conf";
+pub(crate) const PATH: &str = "/etc/ogee/client.conf";
 /// Overrides the path, for tests.
 const PATH_VARIABLE: &str = "OGEE_CLIENT_CONF";
 
 /// The variables that the file sets.
 #[derive(Debug, Default, PartialEq, Eq)]
-pub struct HostConf(HashMap<String, String>);
+pub(crate) struct HostConf(HashMap<String, String>);
 
 impl HostConf {
     /// Reads the file. A missing file counts as empty.
-    pub fn load() -> Result<Self> {
+    pub(crate) fn load() -> Result<Self, DiscoveryError> {
         let path =
             std::env::var_os(PATH_VARIABLE).map_or_else(|| PathBuf::from(PATH), PathBuf::from);
         Ok(Self::parse(&read_if_exists(&path)?.unwrap_or_default()))
@@ -35,7 +34,7 @@ impl HostConf {
 
     /// The value of a variable; an empty one counts as missing.
     #[must_use]
-    pub fn get(&self, name: &str) -> Option<&str> {
+    pub(crate) fn get(&self, name: &str) -> Option<&str> {
         self.0.get(name).map(String::as_str).filter(|value| !value.is_empty())
     }
 }

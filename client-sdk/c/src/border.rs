@@ -1,0 +1,134 @@
+//! Converts arguments and errors between C and Rust.
+
+use ogee_sdk::{Error, ErrorKind, Labels, Result};
+use std::cell::RefCell;
+use std::ffi::{CStr, CString, c_char, c_int, c_void};
+use std::panic::{AssertUnwindSafe, catch_unwind};
+
+thread_local! {
+    pub(crate) static LAST_ERROR: RefCell<CString> = RefCell::default();
+}
+
+/// Runs the body of an exported function.
+pub(crate) fn guarded(body: impl FnOnce() -> Result<c_int>) -> c_int {
+    let bug = |_| Err(Error::new(ErrorKind::Internal, "a bug in libogee; see standard error"));
+    catch_unwind(AssertUnwindSafe(body)).unwrap_or_else(bug).unwrap_or_else(|error| report(&error))
+}
+
+/// Keeps the message, and returns the negative errno.
+pub(crate) fn report(error: &Error) -> c_int {
+    // A thread that is ending has no place for it.
+    let _ = LAST_ERROR.try_with(|last| last.replace(c_string(&error.to_string())));
+    -match error.kind() {
+        ErrorKind::NotFound => libc::ENOENT,
+        ErrorKind::AlreadyExists => libc::EEXIST,
+        ErrorKind::InvalidArgument | ErrorKind::Misaligned => libc::EINVAL,
+        ErrorKind::OutOfRange => libc::ERANGE,
+        ErrorKind::Attached | ErrorKind::InUse => libc::EBUSY,
+        ErrorKind::WrongOwner => libc::EACCES,
+        ErrorKind::ReadOnly => libc::EROFS,
+        ErrorKind::Fenced => libc::ESTALE,
+        ErrorKind::Closed | ErrorKind::Forked => libc::EBADF,
+        ErrorKind::NoSpace => libc::ENOSPC,
+        ErrorKind::Limit => libc::EDQUOT,
+        ErrorKind::TimedOut => libc::ETIMEDOUT,
+        ErrorKind::Unavailable | ErrorKind::Outdated => libc::EHOSTUNREACH,
+        _ => libc::EIO,
+    }
+}
+
+pub(crate) fn c_string(text: &str) -> CString {
+    CString::new(text.replace('\0', " ")).unwrap_or_default()
+}
+
+pub(crate) fn invalid(why: impl Into<String>) -> Error {
+    Error::new(ErrorKind::InvalidArgument, why)
+}
+
+pub(crate) fn given<T>(argument: Option<T>) -> Result<T> {
+    argument.ok_or_else(|| invalid("an argument is NULL"))
+}
+
+/// Refuses flags other than `known`, and returns which of those are set.
+pub(crate) fn flags_of<const N: usize>(flags: u32, known: [u32; N]) -> Result<[bool; N]> {
+    match known.iter().fold(flags, |rest, flag| rest & !flag) {
+        0 => Ok(known.map(|flag| flags & flag != 0)),
+        rest => Err(invalid(format!("this call does not take the flags {rest:#x}"))),
+    }
+}
+
+pub(crate) unsafe fn optional_text<'a>(text: *const c_char) -> Result<Option<&'a str>> {
+    let text = (!text.is_null()).then(|| CStr::from_ptr(text).to_str());
+    text.transpose().map_err(|_| invalid("a string is not UTF-8"))
+}
+
+pub(crate) unsafe fn text<'a>(text: *const c_char) -> Result<&'a str> {
+    given(optional_text(text)?)
+}
+
+pub(crate) unsafe fn labels_of(mut next: *const *const c_char) -> Result<Labels> {
+    let mut labels = Labels::new();
+    while !next.is_null()
+        && let Some(label) = optional_text(*next)?
+    {
+        let (key, value) =
+            label.split_once('=').ok_or_else(|| invalid("write a label as key=value"))?;
+        labels.insert(key.to_owned(), value.to_owned());
+        next = next.add(1);
+    }
+    Ok(labels)
+}
+
+/// Calls `body` with the labels as C reads them.
+pub(crate) fn with_labels<T>(labels: &Labels, body: impl FnOnce(*const *const c_char) -> T) -> T {
+    let texts: Vec<_> =
+        labels.iter().map(|(key, value)| c_string(&format!("{key}={value}"))).collect();
+    let array: Vec<_> = texts.iter().map(|text| text.as_ptr()).chain([std::ptr::null()]).collect();
+    body(array.as_ptr())
+}
+
+/// The start of an array in a form that a slice accepts. An empty one may be NULL.
+pub(crate) fn start_of<T>(start: *const T, len: usize) -> Result<*mut T> {
+    if len == 0 {
+        return Ok(std::ptr::dangling_mut());
+    }
+    if start.is_null() || std::alloc::Layout::array::<T>(len).is_err() {
+        return Err(invalid("a buffer is NULL, or its length is negative"));
+    }
+    Ok(start.cast_mut())
+}
+
+pub(crate) unsafe fn bytes<'a>(start: *const c_void, len: usize) -> Result<&'a [u8]> {
+    Ok(std::slice::from_raw_parts(start_of(start.cast(), len)?, len))
+}
+
+pub(crate) unsafe fn bytes_mut<'a>(start: *mut c_void, len: usize) -> Result<&'a mut [u8]> {
+    Ok(std::slice::from_raw_parts_mut(start_of(start.cast_const().cast(), len)?, len))
+}
+
+/// Runs a call that may start threads. They inherit a mask that blocks all signals: otherwise a
+/// write to a dead chunkserver could end the caller's program with SIGPIPE.
+pub(crate) fn without_signals<T: Send>(body: impl FnOnce() -> T + Send) -> T {
+    let masked = || {
+        // SAFETY: the set is filled before it is used, and only this new thread's mask changes.
+        unsafe {
+            let mut all = std::mem::zeroed();
+            libc::sigfillset(&raw mut all);
+            libc::pthread_sigmask(libc::SIG_BLOCK, &raw const all, std::ptr::null_mut());
+        }
+        body()
+    };
+    let ended = std::thread::scope(|scope| scope.spawn(masked).join());
+    ended.unwrap_or_else(|panic| std::panic::resume_unwind(panic))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_panic_becomes_an_error() {
+        assert_eq!(guarded(|| without_signals(|| panic!("planted"))), -libc::EIO);
+        assert!(LAST_ERROR.take().to_string_lossy().contains("a bug"));
+    }
+}

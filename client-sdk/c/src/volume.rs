@@ -1,0 +1,158 @@
+//! Open volumes, and IO that blocks.
+
+use crate::border::{
+    bytes, bytes_mut, flags_of, given, guarded, optional_text, start_of, text, without_signals,
+};
+use crate::client::{OGEE_FORCE, OGEE_WRITE, ogee_client};
+use libc::iovec;
+use ogee_sdk::blocking::Volume;
+use ogee_sdk::{Access, Extent, Result};
+use std::ffi::{c_char, c_int, c_void};
+use std::io::{IoSlice, IoSliceMut};
+
+/// An open volume or snapshot.
+pub struct ogee_volume(pub(crate) Volume);
+
+/// Gets one range. With `is_zero` it reads as zeros.
+pub type ogee_extent_callback = Option<
+    unsafe extern "C" fn(offset: u64, len: u64, is_zero: bool, context: *mut c_void) -> c_int,
+>;
+
+pub(crate) unsafe fn sources<'a>(iov: *const iovec, count: usize) -> Result<Vec<IoSlice<'a>>> {
+    let all = std::slice::from_raw_parts(start_of(iov, count)?, count);
+    all.iter().map(|v| bytes(v.iov_base, v.iov_len).map(IoSlice::new)).collect()
+}
+
+pub(crate) unsafe fn targets<'a>(iov: *const iovec, count: usize) -> Result<Vec<IoSliceMut<'a>>> {
+    let all = std::slice::from_raw_parts(start_of(iov, count)?, count);
+    all.iter().map(|v| bytes_mut(v.iov_base, v.iov_len).map(IoSliceMut::new)).collect()
+}
+
+/// Opens a volume or a snapshot. Flags: OGEE_WRITE, and with it OGEE_FORCE. A volume has one
+/// writer at a time.
+#[unsafe(no_mangle)]
+pub unsafe extern "C" fn ogee_open(
+    client: Option<&ogee_client>,
+    name: *const c_char,
+    flags: u32,
+    volume: Option<&mut *mut ogee_volume>,
+) -> c_int {
+    guarded(|| {
+        let client = given(client)?;
+        let volume = given(volume)?;
+        let name = text(name)?;
+        let access = match flags_of(flags, [OGEE_WRITE, OGEE_FORCE])? {
+            [false, _] => Access::Read,
+            [true, false] => Access::Write,
+            [true, true] => Access::Steal,
+        };
+        *volume =
+            Box::into_raw(Box::new(ogee_volume(without_signals(|| client.0.open(name, access))?)));
+        Ok(0)
+    })
+}
+
+/// Waits for the writes in flight and detaches. Frees the handle, or NULL, even after an error.
+#[unsafe(no_mangle)]
+pub unsafe extern "C" fn ogee_close(volume: Option<Box<ogee_volume>>) -> c_int {
+    guarded(|| volume.map_or(Ok(0), |volume| volume.0.close().map(|()| 0)))
+}
+
+/// The size.
+#[unsafe(no_mangle)]
+pub extern "C" fn ogee_size(volume: Option<&ogee_volume>) -> u64 {
+    volume.map_or(0, |volume| volume.0.size_bytes())
+}
+
+/// The unit of IO: 512 or 4096.
+#[unsafe(no_mangle)]
+pub extern "C" fn ogee_sector_size(volume: Option<&ogee_volume>) -> u32 {
+    volume.map_or(0, |volume| volume.0.sector_bytes())
+}
+
+/// Fills the whole buffer, and returns 0.
+#[unsafe(no_mangle)]
+pub unsafe extern "C" fn ogee_read(
+    volume: Option<&ogee_volume>,
+    buffer: *mut c_void,
+    len: usize,
+    offset: u64,
+) -> c_int {
+    guarded(|| given(volume)?.0.read_at(bytes_mut(buffer, len)?, offset).map(|()| 0))
+}
+
+/// Writes the whole buffer, and returns 0 when it is durable. After an error other than EINVAL,
+/// ERANGE and EROFS, any part may have been written.
+#[unsafe(no_mangle)]
+pub unsafe extern "C" fn ogee_write(
+    volume: Option<&ogee_volume>,
+    buffer: *const c_void,
+    len: usize,
+    offset: u64,
+) -> c_int {
+    guarded(|| given(volume)?.0.write_at(bytes(buffer, len)?, offset).map(|()| 0))
+}
+
+/// Like ogee_read. The buffers must not overlap. Only their total must be whole sectors.
+#[unsafe(no_mangle)]
+pub unsafe extern "C" fn ogee_readv(
+    volume: Option<&ogee_volume>,
+    iov: *const iovec,
+    count: usize,
+    offset: u64,
+) -> c_int {
+    guarded(|| given(volume)?.0.read_vectored_at(&mut targets(iov, count)?, offset).map(|()| 0))
+}
+
+/// Like ogee_write. Only the total must be whole sectors.
+#[unsafe(no_mangle)]
+pub unsafe extern "C" fn ogee_writev(
+    volume: Option<&ogee_volume>,
+    iov: *const iovec,
+    count: usize,
+    offset: u64,
+) -> c_int {
+    guarded(|| given(volume)?.0.write_vectored_at(&sources(iov, count)?, offset).map(|()| 0))
+}
+
+/// Makes a range read as zeros, and frees its space.
+#[unsafe(no_mangle)]
+pub unsafe extern "C" fn ogee_discard(
+    volume: Option<&ogee_volume>,
+    offset: u64,
+    len: u64,
+) -> c_int {
+    guarded(|| given(volume)?.0.discard(offset, len).map(|()| 0))
+}
+
+/// Waits for all earlier writes. It does not report their errors. Completed writes need no flush.
+#[unsafe(no_mangle)]
+pub unsafe extern "C" fn ogee_flush(volume: Option<&ogee_volume>) -> c_int {
+    guarded(|| given(volume)?.0.flush().map(|()| 0))
+}
+
+/// Lists the ranges that differ from the snapshot `since`, in ascending order. If the two cannot be
+/// compared, that is the whole volume. With NULL, lists the ranges that hold data.
+#[unsafe(no_mangle)]
+pub unsafe extern "C" fn ogee_changes(
+    volume: Option<&ogee_volume>,
+    since: *const c_char,
+    callback: ogee_extent_callback,
+    context: *mut c_void,
+) -> c_int {
+    guarded(|| {
+        let callback = given(callback)?;
+        let extents = match optional_text(since)? {
+            Some(since) => given(volume)?.0.changes_since(since)?,
+            None => given(volume)?.0.allocated(),
+        };
+        for extent in extents {
+            let Extent { offset, len, is_zero } = extent?;
+            let stop = callback(offset, len, is_zero, context);
+            if stop != 0 {
+                return Ok(stop);
+            }
+        }
+        Ok(0)
+    })
+}

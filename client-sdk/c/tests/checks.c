@@ -1,0 +1,64 @@
+// What the examples do not reach. testing/process/tests/process/sdk.rs runs it under valgrind.
+#include <assert.h>
+#include <errno.h>
+#include <ogee.h>
+#include <poll.h>
+#include <stdlib.h>
+#include <string.h>
+
+static int is_named(const ogee_info *info, void *name) {
+    return strcmp(info->name, name) == 0 && strcmp(info->labels[0], "k=v") == 0 && !info->labels[1];
+}
+
+int main(void) {
+    ogee_client *client;
+    ogee_volume *disk, *second;
+    ogee_queue *queue;
+    const char *labels[] = {"k=v", NULL};
+    char page[4096], head[100], *tail = malloc(sizeof page - sizeof head);
+    assert(ogee_connect("no port", 0, &client) == -EINVAL);
+    assert(ogee_connect(NULL, 0, &client) == 0);
+    assert(ogee_create(client, NULL, 8192, NULL, NULL) == -EINVAL);
+    assert(ogee_create(client, "c", 8192, &(ogee_options){.labels = labels}, NULL) == 0);
+    assert(ogee_create(client, "c", 8192, NULL, NULL) == -EEXIST);
+    assert(ogee_list_volumes(client, NULL, labels, is_named, "c") == 1);
+    assert(ogee_open(client, "c", OGEE_WRITE, &disk) == 0);
+    assert(ogee_open(client, "c", OGEE_WRITE, &second) == -EBUSY);
+    assert(ogee_read(disk, page, 512, 1) == -EINVAL && strstr(ogee_last_error(), "multiples"));
+    assert(ogee_read(disk, page, 512, 8192) == -ERANGE);
+
+    // Overlapping writes keep their order, and the descriptor announces each completion.
+    assert(ogee_queue_new(&queue) == 0);
+    for (int i = 0; i < 20; i++) {
+        memset(page, i, sizeof page);
+        assert(ogee_aio_writev(queue, disk, &(struct iovec){page, sizeof page}, 1, 0, i) == 0);
+    }
+    assert(ogee_aio_discard(queue, disk, 8192, 512, 20) == 0);
+    assert(ogee_aio_flush(queue, disk, 21) == 0);
+    for (int seen = 0; seen != (1 << 22) - 1;) {
+        ogee_completion ended;
+        poll(&(struct pollfd){ogee_queue_fd(queue), POLLIN}, 1, -1);
+        if (ogee_queue_reap(queue, &ended, 1) == 0) continue;
+        assert(ended.result == (ended.tag == 20 ? -ERANGE : 0) && !(seen >> ended.tag & 1));
+        seen |= 1 << ended.tag;
+    }
+    struct iovec parts[] = {{head, sizeof head}, {NULL, 0}, {tail, sizeof page - sizeof head}};
+    assert(ogee_readv(disk, parts, 3, 0) == 0);
+    assert(!memcmp(head, page, sizeof head) && !memcmp(tail, page, parts[2].iov_len));
+
+    // Valgrind would see a cancelled read that still used its buffer.
+    assert(ogee_aio_readv(queue, disk, parts, 3, 0, 0) == 0);
+    ogee_queue_free(queue);
+    free(tail);
+
+    assert(ogee_snapshot(client, "c", "s", 0, NULL) == 0);
+    assert(ogee_set_label(client, "c@s", "k", "v") == 0);
+    assert(ogee_rename(client, "c", "d") == 0 && ogee_resize(client, "d", 8704) == 0);
+    assert(ogee_list_snapshots(client, "d", is_named, "d@s") == 1);
+    assert(ogee_rollback(client, "d@s", 0) == -EBUSY);
+    assert(ogee_close(disk) == 0);
+    assert(ogee_rollback(client, "d@s", 0) == 0 && ogee_flatten(client, "d") == 0);
+    assert(ogee_delete(client, "d", NULL, OGEE_WITH_SNAPSHOTS) == 0);
+    assert(ogee_stat(client, "d", is_named, "d") == -ENOENT);
+    ogee_disconnect(client);
+}

@@ -1,0 +1,328 @@
+//! The native part of the Python package. `ogee/__init__.py` is its only caller, and adds types,
+//! defaults and documentation. Descriptions of volumes cross the border as JSON.
+//!
+//! Invariants: no call holds the GIL while it waits, and each lets Python handle signals meanwhile.
+//! Only the collection of a writer that was never closed keeps the GIL while it detaches.
+
+// PyO3 hands over owned values, and Python has keyword arguments instead of option structs.
+#![allow(clippy::needless_pass_by_value, clippy::too_many_arguments)]
+
+use ogee_sdk::{
+    Access, CloneOptions, Config, CreateOptions, DeleteOptions, Labels, ListOptions,
+    RollbackOptions, Selector, TrashKind,
+};
+use pyo3::buffer::PyBuffer;
+use pyo3::exceptions::PyValueError;
+use pyo3::prelude::*;
+use serde::Serialize;
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::task::{Context, Poll, Wake, Waker};
+use std::thread::{self, Thread};
+use std::time::Duration;
+
+/// How soon a waiting call notices Ctrl-C.
+const SIGNAL_INTERVAL: Duration = Duration::from_millis(100);
+
+struct Unpark(Thread);
+
+impl Wake for Unpark {
+    fn wake(self: Arc<Self>) {
+        self.0.unpark();
+    }
+}
+
+fn wait<T>(py: Python<'_>, call: impl Future<Output = ogee_sdk::Result<T>>) -> PyResult<T> {
+    let mut call = std::pin::pin!(call);
+    let waker = Waker::from(Arc::new(Unpark(thread::current())));
+    loop {
+        match call.as_mut().poll(&mut Context::from_waker(&waker)) {
+            Poll::Ready(Ok(value)) => return Ok(value),
+            Poll::Ready(Err(error)) => {
+                let arguments = (error.kind().as_str(), error.to_string());
+                return Err(PyErr::from_value(
+                    py.import("ogee")?.call_method1("_error", arguments)?,
+                ));
+            }
+            Poll::Pending => py.detach(|| thread::park_timeout(SIGNAL_INTERVAL)),
+        }
+        py.check_signals()?;
+    }
+}
+
+fn invalid(why: impl ToString) -> PyErr {
+    PyValueError::new_err(why.to_string())
+}
+
+fn json<T: Serialize>(
+    py: Python<'_>,
+    call: impl Future<Output = ogee_sdk::Result<T>>,
+) -> PyResult<String> {
+    serde_json::to_string(&wait(py, call)?).map_err(invalid)
+}
+
+fn selectors(names: Vec<String>) -> Vec<Selector> {
+    names.into_iter().map(Selector::from).collect()
+}
+
+fn trash_kind(kind: &str) -> PyResult<TrashKind> {
+    serde_json::from_value(kind.into()).map_err(invalid)
+}
+
+#[pyclass(frozen)]
+struct Client(ogee_sdk::Client);
+
+#[pymethods]
+impl Client {
+    #[new]
+    fn new(
+        py: Python<'_>,
+        mds: Option<&str>,
+        dev_dir: Option<PathBuf>,
+        tls_dir: Option<PathBuf>,
+        io_timeout: Option<f64>,
+    ) -> PyResult<Self> {
+        let timeout = io_timeout.map(Duration::try_from_secs_f64).transpose().map_err(invalid)?;
+        let mut config = Config::new().io_timeout(timeout);
+        if let Some(mds) = mds {
+            config = config.mds(mds);
+        }
+        if let Some(dir) = dev_dir {
+            config = config.dev_dir(dir);
+        }
+        if let Some(dir) = tls_dir {
+            config = config.tls_dir(dir);
+        }
+        wait(py, ogee_sdk::Client::connect(&config)).map(Self)
+    }
+
+    fn open(&self, py: Python<'_>, what: &str, write: bool, force: bool) -> PyResult<Volume> {
+        let access = match (write, force) {
+            (false, _) => Access::Read,
+            (true, false) => Access::Write,
+            (true, true) => Access::Steal,
+        };
+        wait(py, self.0.open(what, access)).map(Volume)
+    }
+
+    fn list_volumes(&self, py: Python<'_>, folder: &str, labels: Labels) -> PyResult<String> {
+        let options = ListOptions::new().folder(folder).labels(labels);
+        json(py, async { Ok(self.0.list_volumes(&options).await?.volumes) })
+    }
+
+    fn create_volume(
+        &self,
+        py: Python<'_>,
+        path: &str,
+        size: u64,
+        pool: &str,
+        owner: &str,
+        sector: u32,
+        labels: Labels,
+        exist_ok: bool,
+    ) -> PyResult<String> {
+        let options = CreateOptions::new()
+            .pool(pool)
+            .owner(owner)
+            .sector_bytes(sector)
+            .labels(labels)
+            .exist_ok(exist_ok);
+        json(py, self.0.create_volume(path, size, &options))
+    }
+
+    fn clone_volume(
+        &self,
+        py: Python<'_>,
+        source: &str,
+        path: &str,
+        size: Option<u64>,
+        owner: &str,
+        labels: Labels,
+        exist_ok: bool,
+    ) -> PyResult<String> {
+        let options =
+            CloneOptions::new().size_bytes(size).owner(owner).labels(labels).exist_ok(exist_ok);
+        json(py, self.0.clone_volume(source, path, &options))
+    }
+
+    fn delete_volume(
+        &self,
+        py: Python<'_>,
+        volume: &str,
+        permanently: bool,
+        force: bool,
+        owner: &str,
+        all: bool,
+    ) -> PyResult<String> {
+        let options = DeleteOptions::new()
+            .permanently(permanently)
+            .force(force)
+            .owner(owner)
+            .with_snapshots(all);
+        json(py, self.0.delete_volume(volume, &options))
+    }
+
+    fn delete_snapshot(
+        &self,
+        py: Python<'_>,
+        snapshot: &str,
+        permanently: bool,
+    ) -> PyResult<String> {
+        json(py, self.0.delete_snapshot(snapshot, &DeleteOptions::new().permanently(permanently)))
+    }
+
+    fn rollback(
+        &self,
+        py: Python<'_>,
+        snapshots: Vec<String>,
+        force: bool,
+        whole_group: bool,
+    ) -> PyResult<String> {
+        let options = RollbackOptions::new().force(force).whole_group(whole_group);
+        json(py, self.0.rollback(&selectors(snapshots), &options))
+    }
+
+    fn volume(&self, py: Python<'_>, what: &str) -> PyResult<String> {
+        json(py, self.0.volume(what))
+    }
+
+    fn snapshot(&self, py: Python<'_>, what: &str) -> PyResult<String> {
+        json(py, self.0.snapshot(what))
+    }
+
+    fn snapshots(&self, py: Python<'_>, what: &str) -> PyResult<String> {
+        json(py, self.0.snapshots(what))
+    }
+
+    fn flatten(&self, py: Python<'_>, what: &str) -> PyResult<String> {
+        json(py, self.0.flatten(what))
+    }
+
+    fn rename_volume(&self, py: Python<'_>, volume: &str, name: &str) -> PyResult<String> {
+        json(py, self.0.rename_volume(volume, name))
+    }
+
+    fn create_snapshot(&self, py: Python<'_>, volume: &str, name: &str) -> PyResult<String> {
+        json(py, self.0.create_snapshot(volume, name))
+    }
+
+    fn ensure_snapshot(&self, py: Python<'_>, volume: &str, name: &str) -> PyResult<String> {
+        json(py, self.0.ensure_snapshot(volume, name))
+    }
+
+    fn resize_volume(&self, py: Python<'_>, volume: &str, size: u64) -> PyResult<String> {
+        json(py, self.0.resize_volume(volume, size))
+    }
+
+    fn detach_volume(&self, py: Python<'_>, volume: &str, force: bool) -> PyResult<String> {
+        json(py, self.0.detach_volume(volume, force))
+    }
+
+    fn set_limits(&self, py: Python<'_>, volume: &str, limits: &str) -> PyResult<String> {
+        json(py, self.0.set_limits(volume, serde_json::from_str(limits).map_err(invalid)?))
+    }
+
+    fn set_labels(
+        &self,
+        py: Python<'_>,
+        what: &str,
+        set: Labels,
+        remove: Vec<String>,
+    ) -> PyResult<String> {
+        json(py, self.0.set_labels(what, &set, &remove))
+    }
+
+    fn create_snapshot_group(&self, py: Python<'_>, snapshots: Vec<String>) -> PyResult<String> {
+        json(py, self.0.create_snapshot_group(&selectors(snapshots)))
+    }
+
+    fn list_snapshots(&self, py: Python<'_>, labels: Labels) -> PyResult<String> {
+        json(py, self.0.list_snapshots(&labels, 0, usize::MAX))
+    }
+
+    fn pools(&self, py: Python<'_>) -> PyResult<String> {
+        json(py, self.0.pools())
+    }
+
+    fn trash(&self, py: Python<'_>) -> PyResult<String> {
+        json(py, self.0.trash())
+    }
+
+    fn restore_from_trash(
+        &self,
+        py: Python<'_>,
+        kind: &str,
+        id: u64,
+        name: Option<&str>,
+    ) -> PyResult<String> {
+        json(py, self.0.restore_from_trash(trash_kind(kind)?, id, name))
+    }
+
+    fn purge_from_trash(&self, py: Python<'_>, kind: &str, id: u64) -> PyResult<String> {
+        json(py, self.0.purge_from_trash(trash_kind(kind)?, id))
+    }
+}
+
+#[pyclass(frozen)]
+struct Volume(ogee_sdk::Volume);
+
+#[pymethods]
+impl Volume {
+    fn size_bytes(&self) -> u64 {
+        self.0.size_bytes()
+    }
+
+    fn sector_bytes(&self) -> u32 {
+        self.0.sector_bytes()
+    }
+
+    /// Other Python threads may use the buffer while this waits, so it reads into its own.
+    fn read_into(&self, py: Python<'_>, buffer: PyBuffer<u8>, offset: u64) -> PyResult<()> {
+        let mut data = vec![0; buffer.len_bytes()];
+        wait(py, self.0.read_at(&mut data, offset))?;
+        buffer.copy_from_slice(py, &data)
+    }
+
+    fn write(&self, py: Python<'_>, data: PyBuffer<u8>, offset: u64) -> PyResult<()> {
+        wait(py, self.0.write_bytes_at(data.to_vec(py)?.into(), offset))
+    }
+
+    fn discard(&self, py: Python<'_>, offset: u64, len: u64) -> PyResult<()> {
+        wait(py, self.0.discard(offset, len))
+    }
+
+    fn resize(&self, py: Python<'_>, size: u64) -> PyResult<()> {
+        wait(py, self.0.resize(size))
+    }
+
+    fn flush(&self, py: Python<'_>) -> PyResult<()> {
+        wait(py, self.0.flush())
+    }
+
+    fn close(&self, py: Python<'_>) -> PyResult<()> {
+        wait(py, self.0.close())
+    }
+
+    fn allocated(&self) -> Extents {
+        Extents(self.0.allocated())
+    }
+
+    fn changes_since(&self, py: Python<'_>, snapshot: &str) -> PyResult<Extents> {
+        wait(py, self.0.changes_since(snapshot)).map(Extents)
+    }
+}
+
+#[pyclass]
+struct Extents(ogee_sdk::Extents);
+
+#[pymethods]
+impl Extents {
+    fn next(&mut self, py: Python<'_>) -> PyResult<Option<(u64, u64, bool)>> {
+        Ok(wait(py, self.0.next())?.map(|e| (e.offset, e.len, e.is_zero)))
+    }
+}
+
+#[pymodule]
+fn _ogee(module: &Bound<'_, PyModule>) -> PyResult<()> {
+    module.add_class::<Client>()
+}

@@ -1,0 +1,46 @@
+//! When each problem of the cluster began and ended.
+
+use ogee_client::{MdsCallError, MdsClient};
+use ogee_proto::mds as m;
+use serde::Serialize;
+use utoipa::ToSchema;
+
+#[derive(Debug, Serialize, ToSchema)]
+pub struct EventView {
+    pub id: u64,
+    pub unix_ms: u64,
+    /// `began` or `ended`.
+    pub change: &'static str,
+    pub kind: String,
+    pub severity: String,
+    pub text: String,
+    /// The cluster's health afterwards.
+    pub health: String,
+}
+
+impl From<m::Event> for EventView {
+    fn from(m::Event { id, unix_ms, ended, problem, health }: m::Event) -> Self {
+        let m::Problem { kind, severity, text, .. } = problem.unwrap_or_default();
+        let change = if ended { "ended" } else { "began" };
+        Self { id, unix_ms, change, kind, severity, text, health }
+    }
+}
+
+/// All events after an id, or else the `last` ones; oldest first.
+pub async fn list(
+    mds: &MdsClient,
+    after: Option<u64>,
+    last: u64,
+) -> Result<Vec<EventView>, MdsCallError> {
+    let mut request = m::ListEventsRequest { after, last };
+    let mut events: Vec<EventView> = vec![];
+    loop {
+        let page = mds.list_events(request).await?;
+        events.extend(page.events.into_iter().map(EventView::from));
+        if !page.more {
+            break;
+        }
+        request.after = events.last().map(|event| event.id);
+    }
+    Ok(events)
+}

@@ -1,0 +1,102 @@
+//! The volumes whose copysets or clients are in trouble.
+
+use futures_util::{StreamExt, TryStreamExt, stream};
+use ogee_client::{Cluster, MdsCallError, MdsClient};
+use ogee_common::limits::{CHUNK_BYTES, CHUNKS_PER_SEGMENT, LAYOUT_PREFETCH_SEGMENTS};
+use ogee_proto::{MdsErrorKind, mds as m};
+use ogee_sdk::{Client, Error, ListOptions, VolumeInfo};
+use serde::Serialize;
+use std::collections::HashMap;
+use utoipa::ToSchema;
+
+/// States of copysets and problems of clients, and what they mean for a guest; worst first.
+const STATES: [(&str, &str); 9] = [
+    ("stopped", "IO waits"),
+    ("full", "no new data"),
+    ("io-waits", "IO waits"),
+    ("guest-refused", "its guest is refused"),
+    ("data-lost", "IO on some ranges fails"),
+    ("unknown", "its replicas do not report or are still starting"),
+    ("client-silent", "its client does not report"),
+    ("at-risk", "next failure stops IO"),
+    ("link-broken", "its client has a broken link"),
+];
+const CALLS_AT_ONCE: usize = 8;
+
+#[derive(Debug, Serialize, ToSchema)]
+pub struct AffectedVolume {
+    pub volume: String,
+    /// The worst state among its copysets and its client.
+    pub state: &'static str,
+    pub effect: &'static str,
+    /// The part of the volume that is in this state, rounded up. Unknown for a client's problem.
+    pub percent: Option<u32>,
+    pub attached_by: String,
+    pub client_gone: bool,
+}
+
+/// `troubled` maps copysets to indexes of [`STATES`], and `of_client` is such an index.
+async fn affected(
+    mds: &MdsClient,
+    volume: VolumeInfo,
+    troubled: &HashMap<u32, usize>,
+    of_client: Option<usize>,
+) -> Result<Option<AffectedVolume>, MdsCallError> {
+    let chunks = u32::try_from(volume.size_bytes.div_ceil(CHUNK_BYTES.into())).unwrap_or(u32::MAX);
+    let mut hit = [0_u32; STATES.len()];
+    let count = LAYOUT_PREFETCH_SEGMENTS;
+    let segments = if troubled.is_empty() { 0 } else { chunks.div_ceil(CHUNKS_PER_SEGMENT) };
+    for first in (0..segments).step_by(count as usize) {
+        let request =
+            m::GetLayoutRequest { layer: volume.layer, first, count, ..Default::default() };
+        let layout = match mds.get_layout(request).await {
+            Err(gone) if gone.kind == MdsErrorKind::NotFound => return Ok(None),
+            layout => layout?,
+        };
+        for segment in layout.segments {
+            let inside = (segment.index * CHUNKS_PER_SEGMENT..chunks).zip(segment.copysets);
+            inside.filter_map(|(_, id)| troubled.get(&id)).for_each(|state| hit[*state] += 1);
+        }
+    }
+    let worst = hit.iter().position(|hit| *hit > 0).into_iter().chain(of_client).min();
+    let worst = worst.map(|state| (STATES[state], hit[state]));
+    Ok(worst.map(|((state, effect), hit)| AffectedVolume {
+        volume: volume.path,
+        state,
+        effect,
+        percent: (hit > 0).then(|| (100 * hit).div_ceil(chunks)),
+        attached_by: volume.attached_by,
+        client_gone: volume.client_gone,
+    }))
+}
+
+/// Worst first.
+pub async fn list(cluster: &Cluster) -> Result<Vec<AffectedVolume>, Error> {
+    let mds = cluster.mds();
+    let failed = |error| Error::of_call("find the affected volumes", &error);
+    let rank = |state: &str| STATES.iter().position(|(known, _)| *known == state);
+    let copysets = mds.list_copysets().await.map_err(failed)?.copysets;
+    let troubled: HashMap<_, _> =
+        copysets.iter().filter_map(|c| Some((c.id, rank(&c.state)?))).collect();
+    let mut of_clients: HashMap<u64, usize> = HashMap::new();
+    for problem in mds.cluster_status().await.map_err(failed)?.problems {
+        let Some(state) = rank(&problem.kind) else { continue };
+        // The worst comes first.
+        for volume in problem.volumes {
+            of_clients.entry(volume).or_insert(state);
+        }
+    }
+    let volumes = if troubled.is_empty() && of_clients.is_empty() {
+        vec![]
+    } else {
+        Client::from_engine(cluster.clone()).list_volumes(&ListOptions::new()).await?.volumes
+    };
+    let calls = stream::iter(volumes).map(|volume| {
+        let of_client = of_clients.get(&volume.id).copied();
+        affected(mds, volume, &troubled, of_client)
+    });
+    let found: Vec<_> = calls.buffered(CALLS_AT_ONCE).try_collect().await.map_err(failed)?;
+    let mut found: Vec<AffectedVolume> = found.into_iter().flatten().collect();
+    found.sort_by_key(|v| (rank(v.state), v.attached_by.is_empty() || v.client_gone));
+    Ok(found)
+}

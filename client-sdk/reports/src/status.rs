@@ -1,0 +1,171 @@
+//! The cluster's health, its MDS nodes and its chunkservers.
+
+use crate::space::SpaceView;
+use ogee_client::{MdsCallError, MdsClient};
+use ogee_common::clock::now;
+use ogee_common::limits::HEARTBEAT_DOWN_AFTER;
+use ogee_proto::mds as m;
+use serde::Serialize;
+use std::time::Duration;
+use utoipa::ToSchema;
+
+/// Poll interval while a new MDS leader waits for chunkserver heartbeats.
+const UNHEARD_PAUSE: Duration = Duration::from_millis(200);
+
+#[derive(Debug, Clone, Serialize, ToSchema)]
+pub struct StatusView {
+    pub cluster: String,
+    pub mds: Vec<MdsNodeView>,
+    #[serde(flatten, with = "StatusCounts")]
+    #[schema(value_type = StatusCounts)]
+    pub counts: m::ClusterStatusReply,
+    /// `served`, `at-risk` or `stalled`.
+    pub health: String,
+    /// The reasons for `health`, worst first.
+    pub problems: Vec<ProblemView>,
+    /// Disk usage; `None` until it has been counted.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub space: Option<SpaceView>,
+}
+
+#[derive(Debug, Clone, Serialize, ToSchema)]
+pub struct ProblemView {
+    pub kind: String,
+    pub severity: String,
+    pub text: String,
+}
+
+/// The fields of the reply that JSON shows unchanged.
+#[derive(Serialize, ToSchema)]
+#[serde(remote = "m::ClusterStatusReply")]
+struct StatusCounts {
+    mds_may_fail: u32,
+    term: u64,
+    applied: u64,
+    volumes: u32,
+    copysets: u32,
+    copysets_with_leader: u32,
+    chunkservers: u32,
+    chunkservers_up: u32,
+    tasks: u32,
+    copysets_degraded: u32,
+    moves: u32,
+    moves_waiting: u32,
+    chunkservers_full: u32,
+    /// A chunkserver that has seen newer metadata than the MDS has; 0 if none.
+    outdated_by: u32,
+    /// Replicas on disks that the metadata does not know.
+    orphans: u32,
+    /// Copysets without a working majority. Their IO is stalled.
+    copysets_stopped: u32,
+    /// Copysets that stop if they lose one more replica.
+    copysets_at_risk: u32,
+    /// Replicas that do not catch up with their group.
+    replicas_stuck: u32,
+    /// Schedules whose last backup failed or never started.
+    schedules_failing: u32,
+    /// An upgrade is not finalised.
+    upgrading: bool,
+    /// Daemons that run an older version than the MDS leader.
+    daemons_older: u32,
+    capacity_bytes: u64,
+    free_bytes: u64,
+    /// What all volumes would take if they were full, replicas included.
+    provisioned_bytes: u64,
+}
+
+impl StatusView {
+    /// Queries the MDS. If its leader is new, waits until all have reported or are overdue.
+    pub async fn ask(mds: &MdsClient) -> Result<Self, MdsCallError> {
+        let mut status = mds.cluster_status().await?;
+        let asked = now();
+        while status.reports_awaited > 0 && asked.elapsed() < 2 * HEARTBEAT_DOWN_AFTER {
+            tokio::time::sleep(UNHEARD_PAUSE).await;
+            status = mds.cluster_status().await?;
+        }
+        let space = SpaceView::ask(mds, "").await;
+        let health = status.health.clone();
+        let view = |m::Problem { kind, severity, text, .. }| ProblemView { kind, severity, text };
+        let problems = status.problems.iter().cloned().map(view).collect();
+        let mds = status.mds.iter().cloned().map(MdsNodeView::from).collect();
+        Ok(Self {
+            cluster: hex::encode(&status.cluster),
+            mds,
+            counts: status,
+            health,
+            problems,
+            space,
+        })
+    }
+}
+
+#[derive(Debug, Clone, Serialize, ToSchema)]
+pub struct MdsNodeView {
+    pub id: u32,
+    pub addr: String,
+    pub leader: bool,
+    /// `leader`, `voter`, `standby`, `joining`, `older-copy` or `removed`.
+    pub role: String,
+    pub up: bool,
+    pub silent_ms: u64,
+    /// Replication lag in log entries.
+    pub behind: u64,
+}
+
+impl From<m::MdsPeer> for MdsNodeView {
+    fn from(p: m::MdsPeer) -> Self {
+        let m::MdsPeer { id, addr, leader, role, up, silent_ms, behind } = p;
+        Self { id, addr, leader, role, up, silent_ms, behind }
+    }
+}
+
+#[derive(Debug, Serialize, ToSchema)]
+pub struct ChunkserverView {
+    #[serde(flatten, with = "ChunkserverFields")]
+    #[schema(value_type = ChunkserverFields)]
+    pub server: m::Chunkserver,
+    /// What clients sent it in the last few seconds.
+    pub read_iops: u64,
+    pub write_iops: u64,
+    pub read_bytes_per_second: u64,
+    pub write_bytes_per_second: u64,
+    pub flush_micros: u64,
+}
+
+/// The fields of a chunkserver that JSON shows unchanged.
+#[derive(Serialize, ToSchema)]
+#[serde(remote = "m::Chunkserver")]
+struct ChunkserverFields {
+    id: u32,
+    addr: String,
+    state: String,
+    pool: String,
+    zone: String,
+    host: String,
+    capacity_bytes: u64,
+    free_bytes: u64,
+    copysets: u32,
+    leaders: u32,
+    silent_ms: u64,
+    disk_error: String,
+    /// `silent` or `asked` if the chunkserver is out, otherwise empty.
+    out: String,
+    /// The disk accepts no new data.
+    full: bool,
+    /// How it is slower than its peers; empty if it is not.
+    slow: String,
+}
+
+impl From<m::Chunkserver> for ChunkserverView {
+    fn from(server: m::Chunkserver) -> Self {
+        let load = server.load.unwrap_or_default();
+        Self {
+            server,
+            read_iops: load.per_second(load.reads),
+            write_iops: load.per_second(load.writes),
+            read_bytes_per_second: load.per_second(load.read_bytes),
+            write_bytes_per_second: load.per_second(load.write_bytes),
+            flush_micros: load.flush_micros / load.flushes.max(1),
+        }
+    }
+}

@@ -1,0 +1,245 @@
+//! Says in plain words where the time of a volume's IO goes. Pure.
+
+use crate::latency_breakdown::{DelayCause, latency_breakdown};
+use ogee_common::size::ByteLen;
+use ogee_proto::mds as m;
+use serde::Serialize;
+use std::mem::discriminant;
+use utoipa::ToSchema;
+
+/// Causes below this percentage are left out.
+const SHOWN_PERCENT: u64 = 3;
+/// A cause stands out if it delays the average IO this much, and has this share of its time.
+const NOTABLE_MICROS: u64 = 1000;
+const NOTABLE_PERCENT: u64 = 40;
+
+#[derive(Debug, Serialize, ToSchema)]
+pub struct CauseView {
+    #[serde(flatten)]
+    pub cause: DelayCause,
+    pub text: String,
+    pub percent: u64,
+    /// Per IO, on average.
+    pub micros: u64,
+}
+
+#[derive(Debug, Default, Serialize, ToSchema)]
+pub struct WhyView {
+    pub volume: String,
+    pub answer: String,
+    /// The main cause, if there is one.
+    pub culprit: Option<DelayCause>,
+    pub iops: u64,
+    pub bytes_per_second: u64,
+    pub mean_micros: u64,
+    pub causes: Vec<CauseView>,
+    /// What else goes on at the volume's chunkservers.
+    pub notes: Vec<String>,
+}
+
+fn chunkserver(sample: &m::IoSample, id: u32) -> String {
+    let known = sample.chunkservers.iter().find(|c| c.id == id);
+    format!("chunkserver {id}{}", known.map(|c| format!(" on {}", c.host)).unwrap_or_default())
+}
+
+fn describe(cause: DelayCause, name: impl Fn(u32) -> String) -> String {
+    match cause {
+        DelayCause::Limits => "the volume's limits".to_owned(),
+        DelayCause::Client => "the client".to_owned(),
+        DelayCause::ClientHost => "CPU time for the client".to_owned(),
+        DelayCause::Retries => "leaders and retries".to_owned(),
+        DelayCause::Network(id) => format!("the network to {}", name(id)),
+        DelayCause::Replication(id) => format!("replication from {}", name(id)),
+        DelayCause::Host(id) => format!("CPU time for {}", name(id)),
+        DelayCause::Disk(id) => format!("the disk of {}", name(id)),
+    }
+}
+
+/// Bytes per second that a chunkserver sends or fetches for rebuilds and moves.
+fn copy_rate(chunkserver: &m::Chunkserver) -> u64 {
+    let load = chunkserver.load.unwrap_or_default();
+    load.per_second(load.copied_in_bytes + load.copied_out_bytes)
+}
+
+fn advice(cause: DelayCause, sample: &m::IoSample, volume: &m::Volume) -> String {
+    let copies = |id| sample.chunkservers.iter().any(|c| c.id == id && copy_rate(c) > 0);
+    match cause {
+        // A drain would only add to the copying.
+        DelayCause::Disk(id) | DelayCause::Host(id) if copies(id) => {
+            "It is copying replicas; ask again when that has ended: ogee cluster moves".to_owned()
+        }
+        DelayCause::Limits => {
+            let limits = ogee_sdk::Limits::from(volume.limits.unwrap_or_default());
+            format!("They are: {limits}. To change them: ogee volume set --help")
+        }
+        DelayCause::Client if volume.backup.is_some() => {
+            "It still reads from a backup: ogee task ls --open".to_owned()
+        }
+        DelayCause::Client => "IOs queue there behind other IOs, or during a snapshot.".to_owned(),
+        DelayCause::ClientHost => format!("Its host is busy: {}.", volume.attached_by),
+        DelayCause::Retries => "Chunkservers did not answer at first: ogee status".to_owned(),
+        DelayCause::Network(_) | DelayCause::Replication(_) => {
+            "Check that host's link for loss and saturation.".to_owned()
+        }
+        DelayCause::Host(_) => "Its host is busy or swapping: run top there.".to_owned(),
+        DelayCause::Disk(id) => format!("Check the disk; to drain it: ogee cluster out {id}"),
+    }
+}
+
+/// Trouble at the chunkservers that served the sample; at all of them if there was no IO.
+fn notes(sample: &m::IoSample, client: &m::ClientSample) -> Vec<String> {
+    let is_used = |c: &&m::Copyset| {
+        client.requests.is_empty() || client.requests.iter().any(|r| r.copyset == c.id)
+    };
+    let used = sample.copysets.iter().filter(is_used).flat_map(|c| &c.replicas);
+    let used: std::collections::HashSet<u32> = used.map(|r| r.chunkserver).collect();
+    let mut notes = vec![];
+    if client.errors > 0 {
+        notes.push(format!("{} of {} IOs failed", client.errors, client.ios));
+    }
+    for c in sample.chunkservers.iter().filter(|c| used.contains(&c.id)) {
+        let copied = ByteLen(copy_rate(c));
+        let troubles = [
+            (c.state != "up", format!("is {}", c.state)),
+            (!c.slow.is_empty(), format!("is slow: {}", c.slow)),
+            (copied.0 > 0, format!("copies replicas at {copied}/s: ogee cluster moves")),
+        ];
+        let found = troubles.into_iter().filter(|(applies, _)| *applies);
+        notes.extend(found.map(|(_, what)| format!("{} {what}", chunkserver(sample, c.id))));
+    }
+    notes
+}
+
+impl WhyView {
+    pub fn of(sample: &m::IoSample) -> Self {
+        let volume = sample.volume.clone().unwrap_or_default();
+        let client = sample.client.clone().unwrap_or_default();
+        let ios = client.ios.max(1);
+        let millis = (client.micros / 1000).max(1);
+        let cause = |(cause, micros)| CauseView {
+            cause,
+            text: describe(cause, |id| chunkserver(sample, id)),
+            percent: 100 * micros / client.io_micros.max(1),
+            micros: micros / ios,
+        };
+        let mut view = Self {
+            volume: volume.path.clone(),
+            iops: client.ios * 1000 / millis,
+            bytes_per_second: client.bytes * 1000 / millis,
+            mean_micros: client.io_micros / ios,
+            causes: latency_breakdown(sample, &client).into_iter().map(cause).collect(),
+            notes: notes(sample, &client),
+            ..Self::default()
+        };
+        view.answer = match &sample.client {
+            None if !volume.attached => {
+                "No client has this volume attached for writing.".to_owned()
+            }
+            None if volume.client_gone => format!(
+                "Its client ({}) does not answer and is gone: dead, frozen, or cut off from the MDS.",
+                volume.attached_by
+            ),
+            None => format!(
+                "Its client ({}) does not answer: it is dead or frozen.",
+                volume.attached_by
+            ),
+            Some(c) if c.ios + c.in_flight == 0 => "The guest sent no IO.".to_owned(),
+            Some(c) if c.ios == 0 => {
+                format!("IO is stalled: {} in flight, none completed.", c.in_flight)
+            }
+            Some(_) => view.conclude(sample, &volume),
+        };
+        view.add_problems(sample, &volume);
+        view.causes.retain(|cause| cause.percent >= SHOWN_PERCENT);
+        view
+    }
+
+    /// Adds what the health model knows. An IO that waits is in no sample, so this comes first.
+    fn add_problems(&mut self, sample: &m::IoSample, volume: &m::Volume) {
+        let is_own = |problem: &m::Problem| problem.volumes.contains(&volume.id);
+        let pool_has =
+            |state: &str| sample.copysets.iter().any(|c| c.pool == volume.pool && c.state == state);
+        let is_cause = |problem: &&m::Problem| match &problem.kind[..] {
+            "copysets-stopped" => pool_has("stopped"),
+            "disk-full" => pool_has("full"),
+            "link-broken" => problem.volumes.is_empty() || is_own(problem),
+            _ => false,
+        };
+        let losses = sample.problems.iter().filter(|p| p.kind == "data-lost" && is_own(p));
+        self.notes.extend(losses.map(|problem| problem.text.clone()));
+        // A link cannot be the reason for these.
+        let is_explained = matches!(self.culprit, Some(DelayCause::Limits | DelayCause::Disk(_)));
+        let causes: Vec<&m::Problem> = sample.problems.iter().filter(is_cause).collect();
+        let is_stalled = sample.problems.iter().any(|p| p.kind == "io-waits" && is_own(p));
+        let main = causes
+            .iter()
+            .find(|cause| is_stalled || (is_own(cause) && !is_explained))
+            .map(|cause| &cause.text);
+        self.notes
+            .extend(causes.iter().map(|c| &c.text).filter(|text| Some(*text) != main).cloned());
+        match (is_stalled, main) {
+            (true, Some(cause)) => self.answer = format!("IO is stalled: {cause}"),
+            (true, None) => self.answer = "IO is stalled; see: ogee status".to_owned(),
+            (false, Some(link)) => self.answer = format!("A link is broken: {link}"),
+            (false, None) => return,
+        }
+        self.culprit = None;
+    }
+
+    /// Names one chunkserver only if it has most of the time of its kind of cause.
+    fn conclude(&mut self, sample: &m::IoSample, volume: &m::Volume) -> String {
+        let of_kind = |first: &CauseView| -> u64 {
+            let same =
+                self.causes.iter().filter(|c| discriminant(&c.cause) == discriminant(&first.cause));
+            same.map(|c| c.micros).sum()
+        };
+        let first = self.causes.iter().max_by_key(|c| (of_kind(c), c.micros));
+        let micros = first.map_or(0, of_kind);
+        let percent = 100 * micros / self.mean_micros.max(1);
+        let is_notable = |c: &&CauseView| {
+            percent >= NOTABLE_PERCENT
+                && (micros >= NOTABLE_MICROS || c.cause == DelayCause::Limits)
+        };
+        let Some(first) = first.filter(is_notable) else {
+            return "No single cause stands out.".to_owned();
+        };
+        if 3 * first.micros < 2 * micros {
+            let what = describe(first.cause, |_| "several chunkservers".to_owned());
+            return format!("IO waits {percent} % of its time for {what}.");
+        }
+        self.culprit = Some(first.cause);
+        let advice = advice(first.cause, sample, volume);
+        format!("IO waits {} % of its time for {}. {advice}", first.percent, first.text)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// The answer for one read that took 50 ms on a chunkserver that copies so many bytes.
+    fn answer(copied_in_bytes: u64) -> WhyView {
+        let load = m::DiskLoad { micros: 3_000_000, copied_in_bytes, ..Default::default() };
+        let read =
+            m::RequestTimes { chunkserver: 1, reads: 1, read_micros: 50_000, ..Default::default() };
+        let requests = vec![read];
+        let client = m::ClientSample { ios: 1, io_micros: 50_000, requests, ..Default::default() };
+        let disk =
+            m::Chunkserver { id: 1, state: "up".into(), load: Some(load), ..Default::default() };
+        let replicas = vec![m::Replica { chunkserver: 1, ..Default::default() }];
+        WhyView::of(&m::IoSample {
+            client: Some(client),
+            chunkservers: vec![disk],
+            copysets: vec![m::Copyset { replicas, ..Default::default() }],
+            ..Default::default()
+        })
+    }
+
+    #[test]
+    fn a_disk_that_is_busy_with_a_rebuild_is_not_to_be_drained() {
+        assert!(answer(0).answer.ends_with("ogee cluster out 1"));
+        let rebuilding = answer(30 << 20);
+        assert!(rebuilding.answer.contains("copying replicas"), "{rebuilding:?}");
+        assert!(rebuilding.notes[0].contains("10 MiB/s"), "{rebuilding:?}");
+    }
+}

@@ -1,0 +1,145 @@
+//! The same calls for programs without an executor. Each blocks its thread until it is done.
+
+pub use crate::cursor::Cursor;
+
+use crate::{
+    Access, Bytes, CloneOptions, Config, CreateOptions, DeleteOptions, Deleted, Extent, Labels,
+    Limits, ListOptions, PoolInfo, Result, RollbackOptions, RolledBack, Selector, SnapshotInfo,
+    TrashItem, TrashKind, VolumeInfo, VolumePage,
+};
+use std::io::{IoSlice, IoSliceMut};
+
+/// Inside a task of Tokio, a future that has used up its budget waits for that task to yield,
+/// which a blocked task never does. So it gets no budget.
+fn wait<T>(future: impl Future<Output = T>) -> T {
+    pollster::block_on(tokio::task::unconstrained(future))
+}
+
+macro_rules! blocking {
+    ($owner:literal: $($name:ident($($argument:ident: $type:ty),*) -> $result:ty;)+) => {$(
+        #[doc = concat!("See [`crate::", $owner, "::", stringify!($name), "`].")]
+        pub fn $name(&self, $($argument: $type),*) -> Result<$result> {
+            wait(self.0.$name($($argument),*))
+        }
+    )+};
+}
+
+/// See [`crate::Client`].
+#[derive(Debug, Clone)]
+pub struct Client(crate::Client);
+
+impl Client {
+    /// See [`crate::Client::connect`].
+    pub fn connect(config: &Config) -> Result<Self> {
+        wait(crate::Client::connect(config)).map(Self)
+    }
+
+    /// See [`crate::Client::open`].
+    pub fn open(&self, what: impl Into<Selector>, access: Access) -> Result<Volume> {
+        wait(self.0.open(what, access)).map(Volume)
+    }
+
+    /// The same connection with async calls.
+    pub const fn as_async(&self) -> &crate::Client {
+        &self.0
+    }
+
+    blocking! { "Client":
+        create_volume(path: &str, size_bytes: u64, options: &CreateOptions) -> VolumeInfo;
+        clone_volume(source: impl Into<Selector>, path: &str, options: &CloneOptions)
+            -> VolumeInfo;
+        volume(volume: impl Into<Selector>) -> VolumeInfo;
+        list_volumes(options: &ListOptions) -> VolumePage;
+        resize_volume(volume: impl Into<Selector>, size_bytes: u64) -> VolumeInfo;
+        rename_volume(volume: impl Into<Selector>, new_path: &str) -> VolumeInfo;
+        set_limits(volume: impl Into<Selector>, limits: Limits) -> VolumeInfo;
+        set_labels(what: impl Into<Selector>, set: &Labels, remove: &[String]) -> ();
+        flatten(volume: impl Into<Selector>) -> VolumeInfo;
+        cancel_flatten(volume: impl Into<Selector>) -> VolumeInfo;
+        detach_volume(volume: impl Into<Selector>, force: bool) -> Option<String>;
+        delete_volume(volume: impl Into<Selector>, options: &DeleteOptions) -> Deleted;
+        create_snapshot(volume: impl Into<Selector>, name: &str) -> SnapshotInfo;
+        ensure_snapshot(volume: impl Into<Selector>, name: &str) -> SnapshotInfo;
+        create_snapshot_group(snapshots: &[Selector]) -> Vec<SnapshotInfo>;
+        snapshot(snapshot: impl Into<Selector>) -> SnapshotInfo;
+        snapshots(volume: impl Into<Selector>) -> Vec<SnapshotInfo>;
+        list_snapshots(labels: &Labels, after_id: u64, limit: usize) -> Vec<SnapshotInfo>;
+        delete_snapshot(snapshot: impl Into<Selector>, options: &DeleteOptions) -> Deleted;
+        rollback(snapshots: &[Selector], options: &RollbackOptions) -> Vec<RolledBack>;
+        trash() -> Vec<TrashItem>;
+        restore_from_trash(kind: TrashKind, id: u64, new_name: Option<&str>) -> String;
+        purge_from_trash(kind: TrashKind, id: u64) -> ();
+        pools() -> Vec<PoolInfo>;
+    }
+}
+
+/// See [`crate::Volume`].
+#[derive(Debug, Clone)]
+pub struct Volume(crate::Volume);
+
+impl From<crate::Volume> for Volume {
+    fn from(volume: crate::Volume) -> Self {
+        Self(volume)
+    }
+}
+
+impl Volume {
+    /// See [`crate::Volume::id`].
+    pub fn id(&self) -> u64 {
+        self.0.id()
+    }
+
+    /// See [`crate::Volume::size_bytes`].
+    pub fn size_bytes(&self) -> u64 {
+        self.0.size_bytes()
+    }
+
+    /// See [`crate::Volume::sector_bytes`].
+    pub fn sector_bytes(&self) -> u32 {
+        self.0.sector_bytes()
+    }
+
+    /// The same handle with async calls.
+    pub const fn as_async(&self) -> &crate::Volume {
+        &self.0
+    }
+
+    /// `Read`, `Write` and `Seek` on this volume, starting at byte 0.
+    pub fn cursor(&self) -> Cursor {
+        Cursor::new(self.clone())
+    }
+
+    /// See [`crate::Volume::allocated`].
+    pub fn allocated(&self) -> Extents {
+        Extents(self.0.allocated())
+    }
+
+    /// See [`crate::Volume::changes_since`].
+    pub fn changes_since(&self, snapshot: impl Into<Selector>) -> Result<Extents> {
+        wait(self.0.changes_since(snapshot)).map(Extents)
+    }
+
+    blocking! { "Volume":
+        read_at(buffer: &mut [u8], offset: u64) -> ();
+        read_vectored_at(buffers: &mut [IoSliceMut<'_>], offset: u64) -> ();
+        write_at(data: &[u8], offset: u64) -> ();
+        write_vectored_at(buffers: &[IoSlice<'_>], offset: u64) -> ();
+        write_bytes_at(data: Bytes, offset: u64) -> ();
+        discard(offset: u64, len: u64) -> ();
+        flush() -> ();
+        resize(size_bytes: u64) -> ();
+        close() -> ();
+    }
+}
+
+/// See [`crate::Extents`]. This one ends after its first error.
+#[derive(Debug)]
+pub struct Extents(crate::Extents);
+
+impl Iterator for Extents {
+    type Item = Result<Extent>;
+
+    fn next(&mut self) -> Option<Self::Item> {
+        wait(self.0.next()).inspect_err(|_| self.0.end()).transpose()
+    }
+}

@@ -1,0 +1,615 @@
+//! [`Client`]: the life cycle of volumes and snapshots. The MDS decides what is allowed; this file
+//! only builds requests, follows pages and recognises repeated creations.
+
+use crate::error::Context;
+use crate::info::has_all;
+use crate::{
+    Access, CloneOptions, Config, CreateOptions, DeleteOptions, Deleted, Error, ErrorKind, Labels,
+    Limits, ListOptions, PoolInfo, Result, RollbackOptions, RolledBack, Selector, SnapshotInfo,
+    TrashItem, TrashKind, Volume, VolumeInfo, VolumePage,
+};
+use ogee_client::discovery::host_name;
+use ogee_client::{Cluster, ClusterConfig, MdsClient, RuntimeThread};
+use ogee_common::limits::SECTOR_BYTES;
+use ogee_common::name::{id_text, parse_id};
+use ogee_proto::{MdsErrorKind, mds as m};
+use parking_lot::Mutex;
+use std::collections::HashSet;
+use std::sync::Arc;
+use tokio::runtime::Handle;
+
+#[derive(Debug)]
+pub(crate) struct Shared {
+    /// Started by the first `open`.
+    io: Mutex<Option<RuntimeThread>>,
+    pub(crate) cluster: Cluster,
+    /// The volumes that are open for writing. The MDS would let a client fence its own attach.
+    pub(crate) writing: Mutex<HashSet<u64>>,
+    process: u32,
+}
+
+/// A connection to a cluster. Clones share it, and any thread may use it.
+///
+/// It has one thread for metadata, and one for the IO of all its volumes. To spread IO over more
+/// cores, connect several times.
+#[derive(Debug, Clone)]
+pub struct Client(pub(crate) Arc<Shared>);
+
+impl Drop for Client {
+    fn drop(&mut self) {
+        // The threads do not exist in a child, and the sockets belong to the parent.
+        if self.check_process().is_err() {
+            std::mem::forget(Arc::clone(&self.0));
+        }
+    }
+}
+
+impl Client {
+    /// Finds the cluster and waits for its answer.
+    ///
+    /// # Errors
+    /// [`ErrorKind::InvalidArgument`] if nothing names a cluster, or the certificates are unusable.
+    pub async fn connect(config: &Config) -> Result<Self> {
+        let invalid = |error| Error::caused(ErrorKind::InvalidArgument, &error);
+        let program = std::fs::read_to_string("/proc/self/comm").unwrap_or_default();
+        let program = program.replace(char::is_control, "");
+        let config = ClusterConfig {
+            mds: config.discovery.mds_addrs().map_err(invalid)?,
+            network: config.discovery.network().map_err(invalid)?,
+            description: format!("{} {program} {}", host_name(), std::process::id()),
+            io_timeout: config.io_timeout,
+            ..ClusterConfig::default()
+        };
+        Ok(Self::from_engine(Cluster::connect(config).await.context("connect")?))
+    }
+
+    /// For Ogee's own programs, which also use the engine directly.
+    #[doc(hidden)]
+    pub fn from_engine(cluster: Cluster) -> Self {
+        let process = std::process::id();
+        Self(Arc::new(Shared { io: Mutex::default(), cluster, writing: Mutex::default(), process }))
+    }
+
+    pub(crate) fn check_process(&self) -> Result<()> {
+        if self.0.process == std::process::id() {
+            return Ok(());
+        }
+        let text = "this handle was made before a fork; connect again in the child process";
+        Err(Error::new(ErrorKind::Forked, text))
+    }
+
+    fn mds(&self) -> Result<&MdsClient> {
+        self.check_process().map(|()| self.0.cluster.mds())
+    }
+
+    pub(crate) fn io_thread(&self) -> Result<Handle> {
+        self.check_process()?;
+        let mut io = self.0.io.lock();
+        let thread = io.take().map_or_else(|| RuntimeThread::start("ogee-io"), Ok);
+        Ok(io.insert(thread.map_err(|e| Error::caused(ErrorKind::Internal, &e))?).handle.clone())
+    }
+
+    /// Opens a volume or a snapshot for IO. If you cancel this, the SDK closes the volume again.
+    ///
+    /// # Errors
+    /// [`ErrorKind::Attached`] if it has a writer, even in this client. [`ErrorKind::ReadOnly`] for
+    /// writing to a snapshot. [`ErrorKind::InvalidArgument`] while it reads from a backup.
+    pub async fn open(&self, what: impl Into<Selector>, access: Access) -> Result<Volume> {
+        Volume::open(self, what.into().either()?, access).await
+    }
+
+    /// Creates a volume that reads as zeros, and the folders of its path. It takes space only as
+    /// it is written. Its size is in whole sectors, up to 64 TiB.
+    ///
+    /// # Errors
+    /// [`ErrorKind::AlreadyExists`].
+    pub async fn create_volume(
+        &self,
+        path: &str,
+        size_bytes: u64,
+        options: &CreateOptions,
+    ) -> Result<VolumeInfo> {
+        let pool = if options.pool.is_empty() { "default" } else { &options.pool };
+        let sector_bytes = options.sector_bytes.unwrap_or(SECTOR_BYTES);
+        let request = m::CreateVolumeRequest {
+            path: path.to_owned(),
+            size_bytes,
+            owner: options.owner.clone(),
+            create_parents: true,
+            pool: pool.to_owned(),
+            limits: Some(options.limits.message()),
+            sector_bytes,
+            labels: options.labels.clone(),
+        };
+        match self.mds()?.create_volume(request).await.context(format!("create volume {path}")) {
+            Err(taken) if options.exist_ok && taken.kind() == ErrorKind::AlreadyExists => {
+                let found = self.volume(path).await?;
+                let same = [
+                    ("source", found.parent_volume_id.is_none()),
+                    ("size", found.size_bytes == size_bytes),
+                    ("limit", found.limits == options.limits.message().into()),
+                    ("pool", found.pool == pool),
+                    ("sector size", found.sector_bytes == sector_bytes),
+                    ("owner", found.owner == options.owner),
+                    ("label", has_all(&found.labels, &options.labels)),
+                ];
+                if_same(found, &same, &taken)
+            }
+            made => made.map(VolumeInfo::of),
+        }
+    }
+
+    /// Creates a volume with the content of a snapshot, or with that of a volume at this moment.
+    /// It copies nothing. The source may be deleted later.
+    ///
+    /// # Errors
+    /// [`ErrorKind::AlreadyExists`]; [`ErrorKind::Limit`] for a very long chain of clones.
+    pub async fn clone_volume(
+        &self,
+        source: impl Into<Selector>,
+        path: &str,
+        options: &CloneOptions,
+    ) -> Result<VolumeInfo> {
+        let source = source.into();
+        let parsed = source.either()?;
+        let request = m::CloneVolumeRequest {
+            path: parsed.path.to_string(),
+            source_snapshot: parsed.snapshot.clone().unwrap_or_default(),
+            new_path: path.to_owned(),
+            owner: options.owner.clone(),
+            create_parents: true,
+            size_bytes: options.size_bytes,
+            labels: options.labels.clone(),
+        };
+        match self.mds()?.clone_volume(request).await.context(format!("clone {source} to {path}")) {
+            Err(taken) if options.exist_ok && taken.kind() == ErrorKind::AlreadyExists => {
+                let found = self.volume(path).await?;
+                let has_source = if parsed.snapshot.is_some() {
+                    found.parent_snapshot_id == Some(self.snapshot(source).await?.id)
+                } else {
+                    found.parent == self.volume(source).await?.path
+                };
+                let same = [
+                    ("source", has_source),
+                    ("size", options.size_bytes.is_none_or(|size| size == found.size_bytes)),
+                    ("owner", options.owner.is_empty() || found.owner == options.owner),
+                    ("label", has_all(&found.labels, &options.labels)),
+                ];
+                if_same(found, &same, &taken)
+            }
+            made => made.map(VolumeInfo::of),
+        }
+    }
+
+    /// Looks up a volume.
+    pub async fn volume(&self, volume: impl Into<Selector>) -> Result<VolumeInfo> {
+        let path = volume.into().volume()?;
+        let action = format!("volume {path}");
+        self.mds()?
+            .stat_volume(m::StatVolumeRequest { path })
+            .await
+            .context(action)
+            .map(VolumeInfo::of)
+    }
+
+    /// Lists volumes. A long listing is not one moment: a volume that is renamed meanwhile may
+    /// appear twice or not at all. A filter by labels still reads every volume of the folder.
+    pub async fn list_volumes(&self, options: &ListOptions) -> Result<VolumePage> {
+        let mut page = VolumePage { volumes: vec![], folders: vec![], next: None };
+        let limit = options.limit.unwrap_or(usize::MAX).max(1);
+        let mut request = m::ListVolumesRequest {
+            directory: options.folder.clone(),
+            recursive: !options.shallow,
+            start_after: options.after.clone(),
+            limit: u32::try_from(limit).unwrap_or(u32::MAX).max(LISTED_MIN),
+        };
+        loop {
+            let reply = match self.mds()?.list_volumes(request.clone()).await {
+                Err(error) if error.kind == MdsErrorKind::NotFound => return Ok(page),
+                reply => reply.context(format!("list folder /{}", options.folder))?,
+            };
+            for entry in reply.volumes {
+                let previous = std::mem::replace(&mut request.start_after, entry.path.clone());
+                if entry.directory {
+                    page.folders.push(entry.path);
+                } else if has_all(&entry.labels, &options.labels) {
+                    if page.volumes.len() == limit {
+                        return Ok(VolumePage { next: Some(previous), ..page });
+                    }
+                    page.volumes.push(VolumeInfo::of(entry));
+                }
+            }
+            if !reply.more {
+                return Ok(page);
+            }
+        }
+    }
+
+    /// Grows a volume to whole sectors. Its present size is no error, but a smaller one is an
+    /// [`ErrorKind::InvalidArgument`]. Its writer learns the size a moment later; [`Volume::resize`]
+    /// waits for that. Readers keep the size that they opened.
+    pub async fn resize_volume(
+        &self,
+        volume: impl Into<Selector>,
+        size_bytes: u64,
+    ) -> Result<VolumeInfo> {
+        let path = volume.into().volume()?;
+        let action = format!("resize volume {path}");
+        let request = m::ExtendVolumeRequest { path, size_bytes };
+        self.mds()?.extend_volume(request).await.context(action).map(VolumeInfo::of)
+    }
+
+    /// Renames a volume, also in its backup schedule. Open handles are not affected.
+    ///
+    /// # Errors
+    /// [`ErrorKind::AlreadyExists`].
+    pub async fn rename_volume(
+        &self,
+        volume: impl Into<Selector>,
+        new_path: &str,
+    ) -> Result<VolumeInfo> {
+        let path = volume.into().volume()?;
+        let action = format!("rename volume {path}");
+        let request = m::RenameVolumeRequest {
+            path,
+            new_path: new_path.to_owned(),
+            create_parents: true,
+            with_schedules: true,
+        };
+        self.mds()?.rename_volume(request).await.context(action).map(VolumeInfo::of)
+    }
+
+    /// Changes rate limits. The volume's writer obeys at once.
+    pub async fn set_limits(
+        &self,
+        volume: impl Into<Selector>,
+        limits: Limits,
+    ) -> Result<VolumeInfo> {
+        let path = volume.into().volume()?;
+        let action = format!("set volume {path}");
+        let request = m::SetVolumeLimitsRequest { path, limits: Some(limits.message()) };
+        self.mds()?.set_volume_limits(request).await.context(action).map(VolumeInfo::of)
+    }
+
+    /// Removes some labels of a volume or snapshot, and then sets some. The others stay.
+    ///
+    /// # Errors
+    /// [`ErrorKind::Limit`].
+    pub async fn set_labels(
+        &self,
+        what: impl Into<Selector>,
+        set: &Labels,
+        remove: &[String],
+    ) -> Result<()> {
+        let what = what.into().either()?;
+        let action = format!("label {what}");
+        let request = m::SetLabelsRequest {
+            path: what.path.to_string(),
+            snapshot: what.snapshot.unwrap_or_default(),
+            set: set.clone(),
+            remove: remove.to_vec(),
+        };
+        self.mds()?.set_labels(request).await.context(action).map(drop)
+    }
+
+    /// Starts to copy what a clone and its snapshots share with their source, while IO goes on.
+    /// The work has ended when [`VolumeInfo::flatten_total`] is 0.
+    ///
+    /// # Errors
+    /// [`ErrorKind::Limit`] while many run; [`ErrorKind::InUse`] while it reads from a backup.
+    pub async fn flatten(&self, volume: impl Into<Selector>) -> Result<VolumeInfo> {
+        self.flatten_or_cancel(volume.into().volume()?, false).await
+    }
+
+    /// Stops a flatten, if one runs. The next one does not copy the same data again.
+    pub async fn cancel_flatten(&self, volume: impl Into<Selector>) -> Result<VolumeInfo> {
+        self.flatten_or_cancel(volume.into().volume()?, true).await
+    }
+
+    async fn flatten_or_cancel(&self, path: String, cancel: bool) -> Result<VolumeInfo> {
+        let action = format!("flatten volume {path}");
+        let request = m::FlattenVolumeRequest { path, cancel };
+        self.mds()?.flatten_volume(request).await.context(action).map(VolumeInfo::of)
+    }
+
+    /// Takes a volume from a writer that is gone, or with `force` from any. That writer can never
+    /// write again. Returns its description, or `None` if the volume had none.
+    ///
+    /// # Errors
+    /// [`ErrorKind::Attached`] without `force`. [`ErrorKind::Unavailable`] also if some replicas are
+    /// down and do not refuse that writer yet: repeat the call.
+    pub async fn detach_volume(
+        &self,
+        volume: impl Into<Selector>,
+        force: bool,
+    ) -> Result<Option<String>> {
+        let path = volume.into().volume()?;
+        let taken =
+            self.mds()?.take_volume(m::TakeVolumeRequest { path: path.clone(), force }).await;
+        let taken = taken.context(format!("detach volume {path}"))?;
+        if taken.unfenced {
+            let text = format!(
+                "{path} is detached, but some copysets do not refuse its old client yet; they will \
+                 when they are back (see: ogee status); to check again: ogee volume detach {path}"
+            );
+            return Err(Error::new(ErrorKind::Unavailable, text));
+        }
+        Ok(taken.client)
+    }
+
+    /// Moves a volume to the trash, or deletes an empty folder. Its clones keep their data, and its
+    /// snapshots stay until you delete them too.
+    ///
+    /// # Errors
+    /// [`ErrorKind::Attached`], [`ErrorKind::WrongOwner`]; [`ErrorKind::InUse`] for a folder.
+    pub async fn delete_volume(
+        &self,
+        volume: impl Into<Selector>,
+        options: &DeleteOptions,
+    ) -> Result<Deleted> {
+        let path = volume.into().volume()?;
+        if !options.with_snapshots {
+            return self.delete_only_volume(path, options).await;
+        }
+        // The volume goes first, because only that step can be refused.
+        let snapshots = self.snapshots(&path).await?;
+        let path = snapshots.first().map_or(path, |snapshot| id_text(snapshot.volume_id));
+        let mut deleted = Deleted { until_unix_ms: 0, unfenced: false };
+        if snapshots.iter().all(|snapshot| snapshot.deleted_volume.is_none()) {
+            deleted = self.delete_only_volume(path, options).await?;
+        } else if options.permanently {
+            self.purge_from_trash(TrashKind::Volume, snapshots[0].volume_id).await?;
+        }
+        for snapshot in &snapshots {
+            match self.delete_snapshot(snapshot, options).await {
+                Err(error) if error.kind() != ErrorKind::NotFound => return Err(error),
+                _ => {}
+            }
+        }
+        Ok(deleted)
+    }
+
+    async fn delete_only_volume(&self, path: String, options: &DeleteOptions) -> Result<Deleted> {
+        let mds = self.mds()?;
+        let action = format!("delete volume {path}");
+        let owner = options.owner.clone();
+        let done = match (options.permanently, options.force) {
+            (false, take) => mds.trash_volume(m::TrashVolumeRequest { path, owner, take }).await,
+            (true, true) => {
+                mds.take_and_delete_volume(m::DeleteVolumeRequest { path, owner }).await
+            }
+            (true, false) => mds
+                .delete_volume(m::DeleteVolumeRequest { path, owner })
+                .await
+                .map(|()| m::Trashed::default()),
+        };
+        let m::Trashed { until_unix_ms, unfenced } = done.context(action)?;
+        Ok(Deleted { until_unix_ms, unfenced })
+    }
+
+    /// Takes a snapshot. It has every write that completed before this call, and none that begins
+    /// after it. The volume's writer may pause for some milliseconds.
+    ///
+    /// # Errors
+    /// [`ErrorKind::AlreadyExists`]; [`ErrorKind::Limit`] at 4,096 snapshots.
+    pub async fn create_snapshot(
+        &self,
+        volume: impl Into<Selector>,
+        name: &str,
+    ) -> Result<SnapshotInfo> {
+        let path = volume.into().volume()?;
+        let action = format!("create snapshot {path}@{name}");
+        let request = m::CreateSnapshotRequest { path, name: name.to_owned() };
+        self.mds()?.create_snapshot(request).await.context(action).map(SnapshotInfo::of)
+    }
+
+    /// Like [`Client::create_snapshot`], but returns the volume's existing snapshot of this name.
+    pub async fn ensure_snapshot(
+        &self,
+        volume: impl Into<Selector>,
+        name: &str,
+    ) -> Result<SnapshotInfo> {
+        let volume = volume.into();
+        match self.create_snapshot(&volume, name).await {
+            Err(e) if e.kind() == ErrorKind::AlreadyExists => {
+                self.snapshot(format!("{volume}@{name}")).await
+            }
+            made => made,
+        }
+    }
+
+    /// Takes snapshots of up to 64 volumes at one moment: all or none. Each is written
+    /// `volume@name`.
+    ///
+    /// # Errors
+    /// As for one snapshot, and [`ErrorKind::InUse`] if several writers do not answer.
+    pub async fn create_snapshot_group(&self, snapshots: &[Selector]) -> Result<Vec<SnapshotInfo>> {
+        let mut members = vec![];
+        for snapshot in snapshots {
+            let (path, name) = snapshot.snapshot()?;
+            members.push(m::CreateSnapshotRequest { path, name });
+        }
+        let made =
+            self.mds()?.create_snapshot_group(m::CreateSnapshotGroupRequest { members }).await;
+        let made = made.context(format!("create snapshots {}", first_names(snapshots)))?;
+        Ok(made.snapshots.into_iter().map(SnapshotInfo::of).collect())
+    }
+
+    /// Looks up a snapshot.
+    pub async fn snapshot(&self, snapshot: impl Into<Selector>) -> Result<SnapshotInfo> {
+        let (path, name) = snapshot.into().snapshot()?;
+        let all = self.snapshots(&path).await?;
+        let found = all.into_iter().find(|s| s.name == name || Some(s.id) == parse_id(&name));
+        found.ok_or_else(|| {
+            Error::new(
+                ErrorKind::NotFound,
+                format!("there is no snapshot {name:?} of volume {path:?}"),
+            )
+        })
+    }
+
+    /// The snapshots of a volume, oldest first.
+    pub async fn snapshots(&self, volume: impl Into<Selector>) -> Result<Vec<SnapshotInfo>> {
+        let path = volume.into().volume()?;
+        let action = format!("list snapshots of {path}");
+        let reply = self.mds()?.list_snapshots(m::ListSnapshotsRequest { path }).await;
+        Ok(reply.context(action)?.snapshots.into_iter().map(SnapshotInfo::of).collect())
+    }
+
+    /// The first `limit` snapshots that have all these labels and an id above `after_id`. This
+    /// covers all volumes, also deleted ones.
+    pub async fn list_snapshots(
+        &self,
+        labels: &Labels,
+        after_id: u64,
+        limit: usize,
+    ) -> Result<Vec<SnapshotInfo>> {
+        let mut found = vec![];
+        let mut next = Some(after_id);
+        while let Some(after) = next.filter(|_| found.len() < limit) {
+            let page = self.mds()?.list_all_snapshots(m::ListAllSnapshotsRequest { after }).await;
+            let page = page.context("list snapshots")?;
+            next = page.next_after;
+            found.extend(page.snapshots.into_iter().filter(|s| has_all(&s.labels, labels)));
+        }
+        Ok(found.into_iter().take(limit).map(SnapshotInfo::of).collect())
+    }
+
+    /// Moves a snapshot to the trash. Data that its clones read stays until the last one is deleted
+    /// or flattened.
+    pub async fn delete_snapshot(
+        &self,
+        snapshot: impl Into<Selector>,
+        options: &DeleteOptions,
+    ) -> Result<Deleted> {
+        let (path, name) = snapshot.into().snapshot()?;
+        let action = format!("delete snapshot {path}@{name}");
+        let request = m::DeleteSnapshotRequest { path, name };
+        let until = if options.permanently {
+            self.mds()?.delete_snapshot(request).await.map(|()| 0)
+        } else {
+            self.mds()?.trash_snapshot(request).await.map(|done| done.until_unix_ms)
+        };
+        Ok(Deleted { until_unix_ms: until.context(action)?, unfenced: false })
+    }
+
+    /// Gives up to 64 volumes the content and size of these snapshots: all or none. Newer snapshots
+    /// stay, and the former content goes to the trash. A repeat also undoes the writes in between.
+    ///
+    /// # Errors
+    /// [`ErrorKind::Attached`]; [`ErrorKind::NotFound`] also if a part of a whole group is deleted.
+    pub async fn rollback(
+        &self,
+        snapshots: &[Selector],
+        options: &RollbackOptions,
+    ) -> Result<Vec<RolledBack>> {
+        let action = format!("roll back to {}", first_names(snapshots));
+        let all = if options.whole_group { &self.with_groups(snapshots).await? } else { snapshots };
+        let mut members = vec![];
+        for snapshot in all {
+            let (path, snapshot) = snapshot.snapshot()?;
+            members.push(m::RollbackVolumeRequest { path, snapshot, detach: options.force });
+        }
+        let done = self.mds()?.rollback_volumes(m::RollbackVolumesRequest { members }).await;
+        let of = |m::RolledBack { volume, undo }| RolledBack {
+            volume: VolumeInfo::of(volume.unwrap_or_default()),
+            undo,
+        };
+        Ok(done.context(action)?.members.into_iter().map(of).collect())
+    }
+
+    /// These snapshots and all others of their groups, each once.
+    async fn with_groups(&self, snapshots: &[Selector]) -> Result<Vec<Selector>> {
+        let mut all = vec![];
+        for selector in snapshots {
+            let one = self.snapshot(selector).await?;
+            let size = one.group_size as usize;
+            // The members of a group have consecutive ids.
+            let after = one.id.saturating_sub(size as u64);
+            let mut group = self.list_snapshots(&Labels::new(), after, 2 * size).await?;
+            group.retain(|member| member.group == one.group);
+            if group.len() < size {
+                let text = format!(
+                    "only {} of the {size} snapshots in the group of {selector} are left; see: ogee trash ls",
+                    group.len()
+                );
+                return Err(Error::new(ErrorKind::NotFound, text));
+            }
+            for member in std::iter::once(&one).chain(&group).map(Selector::from) {
+                if !all.contains(&member) {
+                    all.push(member);
+                }
+            }
+        }
+        Ok(all)
+    }
+
+    /// What is in the trash, oldest first.
+    pub async fn trash(&self) -> Result<Vec<TrashItem>> {
+        let reply = self.mds()?.list_trash().await.context("list the trash")?;
+        Ok(reply.items.into_iter().map(TrashItem::of).collect())
+    }
+
+    /// Brings an item back from the trash, and returns its name. `new_name` is a path for a volume,
+    /// and the part after the `@` for a snapshot.
+    ///
+    /// # Errors
+    /// [`ErrorKind::AlreadyExists`], [`ErrorKind::Limit`].
+    pub async fn restore_from_trash(
+        &self,
+        kind: TrashKind,
+        id: u64,
+        new_name: Option<&str>,
+    ) -> Result<String> {
+        let m::PurgeTrashRequest { volume, snapshot } = trash_ids(kind, id)?;
+        let request = m::RecoverTrashRequest {
+            volume,
+            snapshot,
+            name: new_name.unwrap_or_default().to_owned(),
+        };
+        let m::RecoverTrashReply { path, name } =
+            self.mds()?.recover_trash(request).await.context("restore from the trash")?;
+        Ok(if name.is_empty() { path } else { format!("{path}@{name}") })
+    }
+
+    /// Deletes an item in the trash for good. Does nothing if it is not there.
+    pub async fn purge_from_trash(&self, kind: TrashKind, id: u64) -> Result<()> {
+        self.mds()?
+            .purge_trash(trash_ids(kind, id)?)
+            .await
+            .context("delete from the trash")
+            .map(drop)
+    }
+
+    /// The pools, with their capacity.
+    pub async fn pools(&self) -> Result<Vec<PoolInfo>> {
+        let pools = self.mds()?.list_pools().await.context("list pools")?.pools;
+        let disks = self.mds()?.list_chunkservers().await.context("list pools")?.chunkservers;
+        Ok(pools.into_iter().map(|pool| PoolInfo::of(pool, &disks)).collect())
+    }
+}
+
+/// Entries that a listing asks for even if its page is smaller, because filters drop some.
+const LISTED_MIN: u32 = 300;
+
+fn trash_ids(kind: TrashKind, id: u64) -> Result<m::PurgeTrashRequest> {
+    match kind {
+        // To the MDS, no id means the whole trash.
+        _ if id == 0 => Err(Error::new(ErrorKind::InvalidArgument, "no item has the id 0")),
+        TrashKind::Volume => Ok(m::PurgeTrashRequest { volume: id, snapshot: 0 }),
+        _ => Ok(m::PurgeTrashRequest { volume: 0, snapshot: id }),
+    }
+}
+
+fn if_same(found: VolumeInfo, same: &[(&str, bool)], taken: &Error) -> Result<VolumeInfo> {
+    match same.iter().find(|(_, is_same)| !is_same) {
+        None => Ok(found),
+        Some((what, _)) => Err(Error::new(taken.kind(), format!("{taken}, with another {what}"))),
+    }
+}
+
+fn first_names(all: &[Selector]) -> String {
+    const SHOWN: usize = 4;
+    let names: Vec<&str> = all.iter().take(SHOWN).map(AsRef::as_ref).collect();
+    names.join(", ") + if all.len() > SHOWN { ", ..." } else { "" }
+}

@@ -1,0 +1,472 @@
+//! What calls return. As JSON, these types are also the answers of the REST API and of
+//! `ogee --json`. No IO.
+
+use ogee_common::size::ByteLen;
+use ogee_proto::mds as m;
+use serde::{Deserialize, Serialize};
+use std::collections::BTreeMap;
+use std::fmt;
+
+/// Up to 32 keys and values, each of up to 255 bytes. A key has letters, digits, `.`, `_`, `-` and
+/// `/`. A value is any text without control characters.
+pub type Labels = BTreeMap<String, String>;
+
+pub(crate) fn has_all(labels: &Labels, wanted: &Labels) -> bool {
+    wanted.iter().all(|(key, value)| labels.get(key) == Some(value))
+}
+
+fn unless_empty<T: Default + PartialEq>(value: T) -> Option<T> {
+    (value != T::default()).then_some(value)
+}
+
+/// A volume, as it was at the time of the call.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
+#[cfg_attr(feature = "schema", derive(utoipa::ToSchema), schema(as = Volume))]
+#[non_exhaustive]
+pub struct VolumeInfo {
+    /// Survives renames and rollbacks, and is never used again.
+    pub id: u64,
+    /// Its name with its folders, such as `team/db`.
+    pub path: String,
+    /// Its size, in whole sectors.
+    pub size_bytes: u64,
+    /// The unit of IO: 512 or 4,096.
+    pub sector_bytes: u32,
+    /// The pool that holds its data.
+    pub pool: String,
+    /// A name that a deletion must repeat, or empty.
+    pub owner: String,
+    /// Its labels.
+    pub labels: BTreeMap<String, String>,
+    /// Its rate limits.
+    pub limits: Limits,
+    /// When it was created.
+    pub created_unix_ms: u64,
+    /// The number of its snapshots.
+    pub snapshots: u32,
+    /// The `volume@snapshot` that it shares data with, as that is called now, or empty. A
+    /// clone of a live volume names no snapshot. What is deleted appears as `id:N`.
+    pub parent: String,
+    /// The id of that volume.
+    pub parent_volume_id: Option<u64>,
+    /// The id of that snapshot.
+    pub parent_snapshot_id: Option<u64>,
+    /// How many layers from clones and rollbacks lie below its own data.
+    pub depth: u32,
+    /// Whether a client has it open for writing.
+    pub attached: bool,
+    /// That client's host, program and process id.
+    pub attached_by: String,
+    /// Whether that client is dead, or cut off from the metadata service.
+    pub client_gone: bool,
+    /// Completed parts of a running flatten. Listings leave it 0.
+    pub flatten_done: u32,
+    /// All parts of a running flatten, or 0. Listings leave it 0.
+    pub flatten_total: u32,
+    /// For how long the trash keeps it, if that differs from the cluster's time. Not in listings.
+    pub trash_hours: Option<u32>,
+    /// The backup that a lazily restored volume still reads from, or empty. Not in listings.
+    pub backup: String,
+    /// The repository of that backup.
+    pub backup_repository: String,
+    /// For diagnosis: the layer that it writes to.
+    pub layer: u64,
+    /// For diagnosis: the seq that it writes with.
+    pub seq: u64,
+    /// For diagnosis: grows with each attach and rollback.
+    pub attach_epoch: u64,
+    /// For diagnosis: how many of its GiB have a placement.
+    pub allocated_segments: u64,
+}
+
+impl VolumeInfo {
+    pub(crate) fn of(v: m::Volume) -> Self {
+        let backup = v.backup.map(|b| (format!("{:016x}", b.backup), b.repository));
+        let (backup, backup_repository) = backup.unwrap_or_default();
+        Self {
+            id: v.id,
+            path: v.path,
+            size_bytes: v.size_bytes,
+            sector_bytes: v.sector_bytes,
+            owner: v.owner,
+            labels: v.labels,
+            created_unix_ms: v.created_unix_ms,
+            snapshots: v.snapshots,
+            parent: v.parent,
+            depth: v.depth,
+            attached: v.attached,
+            attached_by: v.attached_by,
+            client_gone: v.client_gone,
+            flatten_done: v.flatten_done,
+            flatten_total: v.flatten_total,
+            trash_hours: v.trash_hours,
+            layer: v.layer,
+            seq: v.seq,
+            attach_epoch: v.attach_epoch,
+            allocated_segments: v.allocated_segments,
+            pool: v.pool_name,
+            limits: v.limits.unwrap_or_default().into(),
+            parent_volume_id: unless_empty(v.parent_volume),
+            parent_snapshot_id: unless_empty(v.parent_snapshot),
+            backup,
+            backup_repository,
+        }
+    }
+}
+
+/// A part of a listing, in the order of paths.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
+#[non_exhaustive]
+pub struct VolumePage {
+    /// The volumes.
+    pub volumes: Vec<VolumeInfo>,
+    /// The paths of the folders.
+    pub folders: Vec<String>,
+    /// Pass this to [`crate::ListOptions::after`]. `None` on the last page.
+    pub next: Option<String>,
+}
+
+/// A snapshot of a volume. Its content never changes.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
+#[cfg_attr(feature = "schema", derive(utoipa::ToSchema), schema(as = Snapshot))]
+#[non_exhaustive]
+pub struct SnapshotInfo {
+    /// Later snapshots have higher ids. An id is never used again.
+    pub id: u64,
+    /// Its name, unique within its volume.
+    pub name: String,
+    /// The path of its volume, or `id:N` if that is deleted.
+    pub volume: String,
+    /// The id of its volume.
+    pub volume_id: u64,
+    /// The last path of its volume, if that is deleted.
+    pub deleted_volume: Option<String>,
+    /// The size that the volume had.
+    pub size_bytes: u64,
+    /// Its labels.
+    pub labels: BTreeMap<String, String>,
+    /// When it was taken.
+    pub created_unix_ms: u64,
+    /// False while the cluster shuts out a client that did not answer. Reads and clones wait.
+    pub ready: bool,
+    /// How many other volumes share its data, also those in the trash.
+    pub clones: u32,
+    /// What made it exact: `quiesced`, `detached` or `bypassed`.
+    pub consistency: String,
+    /// Snapshots with the same number were taken at one moment.
+    pub group: Option<u64>,
+    /// How many those were; 0 without a group.
+    pub group_size: u32,
+    /// For diagnosis: the layer that holds it.
+    pub layer: u64,
+    /// For diagnosis: its seq in that layer.
+    pub seq: u64,
+}
+
+impl SnapshotInfo {
+    pub(crate) fn of(s: m::Snapshot) -> Self {
+        Self {
+            id: s.id,
+            name: s.name,
+            size_bytes: s.size_bytes,
+            labels: s.labels,
+            created_unix_ms: s.created_unix_ms,
+            ready: s.ready,
+            clones: s.clones,
+            consistency: s.consistency,
+            group_size: s.group_size,
+            layer: s.layer,
+            seq: s.seq,
+            volume: s.volume_path,
+            volume_id: s.volume,
+            deleted_volume: unless_empty(s.deleted_volume),
+            group: unless_empty(s.group),
+        }
+    }
+}
+
+/// The result of a deletion.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
+#[cfg_attr(feature = "schema", derive(utoipa::ToSchema), schema(as = Deleted))]
+#[non_exhaustive]
+pub struct Deleted {
+    /// Until when the trash keeps it; 0 if it is gone for good.
+    pub until_unix_ms: u64,
+    /// The volume was taken from a client, and some replicas are down and do not know that yet.
+    pub unfenced: bool,
+}
+
+/// The result of a rollback, for one volume.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
+#[cfg_attr(feature = "schema", derive(utoipa::ToSchema), schema(as = RolledBack))]
+#[non_exhaustive]
+pub struct RolledBack {
+    /// The volume as it is now. It has the snapshot's size again.
+    pub volume: VolumeInfo,
+    /// The name of the snapshot in the trash that holds the volume's former content.
+    pub undo: Option<String>,
+}
+
+/// What an item in the trash is.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(utoipa::ToSchema))]
+#[serde(rename_all = "kebab-case")]
+pub enum TrashKind {
+    /// A deleted volume.
+    Volume,
+    /// A deleted snapshot.
+    Snapshot,
+    /// What a volume held before a rollback. It comes back as a snapshot.
+    BeforeRollback,
+}
+
+/// A volume or snapshot that can be restored.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
+#[cfg_attr(feature = "schema", derive(utoipa::ToSchema), schema(as = TrashItem))]
+#[non_exhaustive]
+pub struct TrashItem {
+    /// The id of the volume or snapshot.
+    pub id: u64,
+    /// What it is.
+    pub kind: TrashKind,
+    /// The volume's path. For a snapshot of a deleted volume, `id:N`.
+    pub volume: String,
+    /// The snapshot's name.
+    pub snapshot: Option<String>,
+    /// The snapshot that the volume was rolled back to.
+    pub rolled_back_to: Option<String>,
+    /// Its size.
+    pub size_bytes: u64,
+    /// Space on all disks that only this item needs, once that is counted.
+    pub held_bytes: Option<u64>,
+    /// When it was deleted.
+    pub deleted_unix_ms: u64,
+    /// When it goes for good, unless a disk fills up before.
+    pub until_unix_ms: u64,
+}
+
+impl TrashItem {
+    pub(crate) fn of(item: m::TrashItem) -> Self {
+        let kind = match (item.volume, item.rolled_back_to.is_empty()) {
+            (0, true) => TrashKind::Snapshot,
+            (0, false) => TrashKind::BeforeRollback,
+            _ => TrashKind::Volume,
+        };
+        Self {
+            id: item.volume.max(item.snapshot),
+            kind,
+            volume: item.path,
+            snapshot: unless_empty(item.name),
+            rolled_back_to: unless_empty(item.rolled_back_to),
+            size_bytes: item.size_bytes,
+            held_bytes: item.held_bytes,
+            deleted_unix_ms: item.deleted_unix_ms,
+            until_unix_ms: item.until_unix_ms,
+        }
+    }
+
+    /// `volume` or `volume@snapshot`.
+    pub fn name(&self) -> String {
+        let Self { volume, snapshot, .. } = self;
+        snapshot.as_ref().map_or_else(|| volume.clone(), |name| format!("{volume}@{name}"))
+    }
+}
+
+/// A pool of disks.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
+#[cfg_attr(feature = "schema", derive(utoipa::ToSchema), schema(as = Pool))]
+#[non_exhaustive]
+pub struct PoolInfo {
+    /// Its id.
+    pub id: u32,
+    /// Its name.
+    pub name: String,
+    /// How many copies it keeps, each in another zone.
+    pub replicas: u32,
+    /// Zones that may fail without stopping IO, once no copyset is changing.
+    pub failures_survived: u32,
+    /// The size of its disks that are in use.
+    pub capacity_bytes: u64,
+    /// The free space on them.
+    pub free_bytes: u64,
+    /// How much more volumes can write at most, given the replicas and the zones. The disks'
+    /// reserves and an uneven spread within a zone come out of it.
+    pub available_bytes: u64,
+    /// Its replication groups.
+    pub copysets: u32,
+    /// How many the operator has asked for. 0: the number grows with the disks.
+    pub copysets_wanted: u32,
+    /// Those that still have fewer or more than `replicas`.
+    pub copysets_changing: u32,
+    /// Its disks.
+    pub chunkservers: u32,
+    /// Their zones.
+    pub zones: u32,
+}
+
+impl PoolInfo {
+    pub(crate) fn of(p: m::Pool, disks: &[m::Chunkserver]) -> Self {
+        let mut capacity_bytes = 0;
+        let mut free_by_zone = BTreeMap::<&str, u64>::new();
+        for disk in disks.iter().filter(|disk| disk.pool == p.name && disk.out.is_empty()) {
+            capacity_bytes += disk.capacity_bytes;
+            *free_by_zone.entry(&disk.zone).or_default() += disk.free_bytes;
+        }
+        Self {
+            id: p.id,
+            name: p.name,
+            replicas: p.replicas,
+            copysets: p.copysets,
+            copysets_wanted: p.copysets_wanted,
+            copysets_changing: p.copysets_changing,
+            chunkservers: p.chunkservers,
+            zones: p.zones,
+            failures_survived: p.replicas.saturating_sub(1) / 2,
+            capacity_bytes,
+            free_bytes: free_by_zone.values().sum(),
+            available_bytes: available_bytes(free_by_zone.into_values().collect(), p.replicas),
+        }
+    }
+}
+
+/// Each zone takes at most one replica. So for every `n`, the other zones must hold all replicas
+/// that the `n` largest ones cannot.
+fn available_bytes(mut free_by_zone: Vec<u64>, replicas: u32) -> u64 {
+    free_by_zone.sort_unstable();
+    let bound =
+        |n: u32| free_by_zone.iter().rev().skip(n as usize).sum::<u64>() / u64::from(replicas - n);
+    (0..replicas).map(bound).min().unwrap_or(0)
+}
+
+/// A range of a volume.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
+pub struct Extent {
+    /// Its first byte; a multiple of 4,096.
+    pub offset: u64,
+    /// Its length in bytes: whole sectors, never 0, and possibly many GiB.
+    pub len: u64,
+    /// It reads as zeros, so there is no need to read it.
+    pub is_zero: bool,
+}
+
+/// The most IOs or bytes in a second. The default is no limit.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(utoipa::ToSchema))]
+#[serde(deny_unknown_fields)]
+pub struct RateLimit {
+    /// The sustained rate; 0 is no limit. For bytes at least 65,536.
+    pub rate: u64,
+    /// A higher rate that is allowed after a rest, or 0.
+    #[serde(default, skip_serializing_if = "is_zero")]
+    pub burst: u64,
+    /// For how long that is allowed, 1 to 3,600.
+    #[serde(default, skip_serializing_if = "is_zero")]
+    pub burst_seconds: u32,
+}
+
+fn is_zero<T: Default + PartialEq>(number: &T) -> bool {
+    *number == T::default()
+}
+
+/// The rate limits of a volume. In a change, an absent limit stays as it is.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(utoipa::ToSchema))]
+#[serde(deny_unknown_fields)]
+pub struct Limits {
+    /// All IOs.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub iops: Option<RateLimit>,
+    /// Reads.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub read_iops: Option<RateLimit>,
+    /// Writes and discards.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub write_iops: Option<RateLimit>,
+    /// Bytes read and written.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub bytes: Option<RateLimit>,
+    /// Bytes read.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub read_bytes: Option<RateLimit>,
+    /// Bytes written.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub write_bytes: Option<RateLimit>,
+}
+
+#[doc(hidden)]
+impl From<m::VolumeLimits> for Limits {
+    fn from(l: m::VolumeLimits) -> Self {
+        let of = |m::RateLimit { rate, burst, burst_seconds }| {
+            (rate > 0).then_some(RateLimit { rate, burst, burst_seconds })
+        };
+        Self {
+            iops: l.iops.and_then(of),
+            read_iops: l.read_iops.and_then(of),
+            write_iops: l.write_iops.and_then(of),
+            bytes: l.bytes.and_then(of),
+            read_bytes: l.read_bytes.and_then(of),
+            write_bytes: l.write_bytes.and_then(of),
+        }
+    }
+}
+
+impl Limits {
+    pub(crate) fn message(self) -> m::VolumeLimits {
+        let of =
+            |RateLimit { rate, burst, burst_seconds }| m::RateLimit { rate, burst, burst_seconds };
+        m::VolumeLimits {
+            iops: self.iops.map(of),
+            read_iops: self.read_iops.map(of),
+            write_iops: self.write_iops.map(of),
+            bytes: self.bytes.map(of),
+            read_bytes: self.read_bytes.map(of),
+            write_bytes: self.write_bytes.map(of),
+        }
+    }
+}
+
+/// `iops 500 (2000 for 30 s), write_bytes 100 MiB/s`, or `-`.
+impl fmt::Display for Limits {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let all = [
+            ("iops", self.iops),
+            ("read_iops", self.read_iops),
+            ("write_iops", self.write_iops),
+            ("bytes", self.bytes),
+            ("read_bytes", self.read_bytes),
+            ("write_bytes", self.write_bytes),
+        ];
+        let one = |(name, limit): (&str, Option<RateLimit>)| {
+            let RateLimit { rate, burst, burst_seconds } = limit?;
+            let text = |n| {
+                if name.ends_with("bytes") { format!("{}/s", ByteLen(n)) } else { format!("{n}") }
+            };
+            let burst = (burst > 0).then(|| format!(" ({} for {burst_seconds} s)", text(burst)));
+            Some(format!("{name} {}{}", text(rate), burst.unwrap_or_default()))
+        };
+        let text = all.into_iter().filter_map(one).collect::<Vec<_>>().join(", ");
+        f.write_str(if text.is_empty() { "-" } else { &text })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_large_zone_does_not_make_up_for_small_ones() {
+        assert_eq!(available_bytes(vec![900, 10, 20], 3), 10);
+        assert_eq!(available_bytes(vec![900, 10, 10, 10], 3), 15);
+        assert_eq!(available_bytes(vec![30; 4], 3), 40);
+        assert_eq!(available_bytes(vec![30; 2], 3), 0);
+    }
+
+    #[test]
+    fn limits_are_shown() {
+        let iops = Some(RateLimit { rate: 500, burst: 2000, burst_seconds: 30 });
+        let write_bytes = Some(RateLimit { rate: 100 << 20, ..RateLimit::default() });
+        let limits = Limits { iops, write_bytes, ..Limits::default() };
+        assert_eq!(limits.to_string(), "iops 500 (2000 for 30 s), write_bytes 100 MiB/s");
+        assert_eq!(Limits::default().to_string(), "-");
+    }
+}

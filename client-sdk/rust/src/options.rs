@@ -1,0 +1,286 @@
+//! The optional arguments of calls.
+
+use crate::{Labels, Limits};
+use ogee_client::discovery::Discovery;
+use std::path::PathBuf;
+use std::time::Duration;
+
+/// How to reach a cluster.
+///
+/// By default the SDK looks where the `ogee` command looks: at `OGEE_MDS`, `OGEE_DIR`, `./ogee-dev`
+/// and `/etc/ogee/client.conf`, in this order. `OGEE_TLS_DIR` names certificates.
+#[derive(Debug, Clone, Default)]
+#[must_use]
+pub struct Config {
+    pub(crate) discovery: Discovery,
+    pub(crate) io_timeout: Option<Duration>,
+}
+
+impl Config {
+    /// The defaults.
+    pub fn new() -> Self {
+        Self::default()
+    }
+
+    /// Fails an IO that takes longer, or that waits longer for earlier writes.
+    /// By default IO waits for lost replicas, and for space.
+    pub fn io_timeout(mut self, io_timeout: impl Into<Option<Duration>>) -> Self {
+        self.io_timeout = io_timeout.into();
+        self
+    }
+
+    /// The addresses of the MDS nodes: `host:port`, separated by commas.
+    pub fn mds(mut self, addrs: impl Into<String>) -> Self {
+        self.discovery.mds = vec![addrs.into()];
+        self
+    }
+
+    /// The folder of a cluster that `ogee dev up` has made.
+    pub fn dev_dir(mut self, dir: impl Into<PathBuf>) -> Self {
+        self.discovery.dev_dir = Some(dir.into());
+        self
+    }
+
+    /// A folder with `ca.pem`, `cert.pem` and `key.pem`.
+    pub fn tls_dir(mut self, dir: impl Into<PathBuf>) -> Self {
+        self.discovery.tls_dir = Some(dir.into());
+        self
+    }
+}
+
+/// For [`crate::Client::create_volume`].
+#[derive(Debug, Clone, Default)]
+#[must_use]
+pub struct CreateOptions {
+    pub(crate) pool: String,
+    pub(crate) owner: String,
+    pub(crate) sector_bytes: Option<u32>,
+    pub(crate) limits: Limits,
+    pub(crate) labels: Labels,
+    pub(crate) exist_ok: bool,
+}
+
+impl CreateOptions {
+    /// The defaults.
+    pub fn new() -> Self {
+        Self::default()
+    }
+
+    /// The pool that holds its data. If empty, the pool `default`.
+    pub fn pool(mut self, pool: impl Into<String>) -> Self {
+        self.pool = pool.into();
+        self
+    }
+
+    /// A name that a deletion must repeat.
+    pub fn owner(mut self, owner: impl Into<String>) -> Self {
+        self.owner = owner.into();
+        self
+    }
+
+    /// The unit of IO: 512, the default, or 4,096. It cannot change later.
+    pub fn sector_bytes(mut self, sector_bytes: impl Into<Option<u32>>) -> Self {
+        self.sector_bytes = sector_bytes.into();
+        self
+    }
+
+    /// Its rate limits.
+    pub fn limits(mut self, limits: Limits) -> Self {
+        self.limits = limits;
+        self
+    }
+
+    /// Adds labels, which the volume has from its first moment.
+    pub fn labels<K: Into<String>, V: Into<String>>(
+        mut self,
+        labels: impl IntoIterator<Item = (K, V)>,
+    ) -> Self {
+        self.labels.extend(labels.into_iter().map(|(key, value)| (key.into(), value.into())));
+        self
+    }
+
+    /// Returns the existing volume if it is the one that this call asks for: no clone, with the
+    /// same size, pool, sector size, limits and owner, and with these labels. Put a label of your
+    /// own request on it, and only a repeat of that request succeeds.
+    pub fn exist_ok(mut self, exist_ok: bool) -> Self {
+        self.exist_ok = exist_ok;
+        self
+    }
+}
+
+/// For [`crate::Client::clone_volume`].
+#[derive(Debug, Clone, Default)]
+#[must_use]
+pub struct CloneOptions {
+    pub(crate) size_bytes: Option<u64>,
+    pub(crate) owner: String,
+    pub(crate) labels: Labels,
+    pub(crate) exist_ok: bool,
+}
+
+impl CloneOptions {
+    /// The defaults.
+    pub fn new() -> Self {
+        Self::default()
+    }
+
+    /// Its size, at least that of the source. The added part reads as zeros.
+    pub fn size_bytes(mut self, size_bytes: impl Into<Option<u64>>) -> Self {
+        self.size_bytes = size_bytes.into();
+        self
+    }
+
+    /// A name that a deletion must repeat. If empty, the source's.
+    pub fn owner(mut self, owner: impl Into<String>) -> Self {
+        self.owner = owner.into();
+        self
+    }
+
+    /// Adds labels. A clone inherits none.
+    pub fn labels<K: Into<String>, V: Into<String>>(
+        mut self,
+        labels: impl IntoIterator<Item = (K, V)>,
+    ) -> Self {
+        self.labels.extend(labels.into_iter().map(|(key, value)| (key.into(), value.into())));
+        self
+    }
+
+    /// Returns the existing volume if it is a clone of this source with these options. The source
+    /// must still exist, and the clone must not have been flattened.
+    pub fn exist_ok(mut self, exist_ok: bool) -> Self {
+        self.exist_ok = exist_ok;
+        self
+    }
+}
+
+/// For [`crate::Client::delete_volume`] and [`crate::Client::delete_snapshot`].
+#[derive(Debug, Clone, Default)]
+#[must_use]
+pub struct DeleteOptions {
+    pub(crate) permanently: bool,
+    pub(crate) force: bool,
+    pub(crate) owner: String,
+    pub(crate) with_snapshots: bool,
+}
+
+impl DeleteOptions {
+    /// The defaults.
+    pub fn new() -> Self {
+        Self::default()
+    }
+
+    /// Bypasses the trash.
+    pub fn permanently(mut self, permanently: bool) -> Self {
+        self.permanently = permanently;
+        self
+    }
+
+    /// For a volume: takes it from its client. A guest that runs there loses its disk.
+    pub fn force(mut self, force: bool) -> Self {
+        self.force = force;
+        self
+    }
+
+    /// For a volume: its owner, if it has one.
+    pub fn owner(mut self, owner: impl Into<String>) -> Self {
+        self.owner = owner.into();
+        self
+    }
+
+    /// For a volume: afterwards deletes its snapshots too, one by one. If that is interrupted,
+    /// repeat the call by id: for a volume that is deleted already, it deletes the snapshots.
+    pub fn with_snapshots(mut self, with_snapshots: bool) -> Self {
+        self.with_snapshots = with_snapshots;
+        self
+    }
+}
+
+/// For [`crate::Client::rollback`].
+#[derive(Debug, Clone, Default)]
+#[must_use]
+pub struct RollbackOptions {
+    pub(crate) force: bool,
+    pub(crate) whole_group: bool,
+}
+
+impl RollbackOptions {
+    /// The defaults.
+    pub fn new() -> Self {
+        Self::default()
+    }
+
+    /// Takes the volumes from their clients. A guest that runs there loses its disk.
+    pub fn force(mut self, force: bool) -> Self {
+        self.force = force;
+        self
+    }
+
+    /// Also rolls back to all snapshots that were taken together with the given ones.
+    pub fn whole_group(mut self, whole_group: bool) -> Self {
+        self.whole_group = whole_group;
+        self
+    }
+}
+
+/// For [`crate::Client::list_volumes`].
+#[derive(Debug, Clone, Default)]
+#[must_use]
+pub struct ListOptions {
+    pub(crate) folder: String,
+    pub(crate) shallow: bool,
+    pub(crate) labels: Labels,
+    pub(crate) after: String,
+    pub(crate) limit: Option<usize>,
+}
+
+impl ListOptions {
+    /// The defaults.
+    pub fn new() -> Self {
+        Self::default()
+    }
+
+    /// Lists only what is in this folder. A missing folder counts as empty.
+    pub fn folder(mut self, folder: impl Into<String>) -> Self {
+        self.folder = folder.into();
+        self
+    }
+
+    /// Leaves out the contents of subfolders.
+    pub fn shallow(mut self, shallow: bool) -> Self {
+        self.shallow = shallow;
+        self
+    }
+
+    /// Lists only volumes that have all these labels.
+    pub fn labels<K: Into<String>, V: Into<String>>(
+        mut self,
+        labels: impl IntoIterator<Item = (K, V)>,
+    ) -> Self {
+        self.labels.extend(labels.into_iter().map(|(key, value)| (key.into(), value.into())));
+        self
+    }
+
+    /// Continues a listing: [`crate::VolumePage::next`] of the previous page.
+    pub fn after(mut self, after: impl Into<String>) -> Self {
+        self.after = after.into();
+        self
+    }
+
+    /// The most volumes on the page. By default there is one page.
+    pub fn limit(mut self, limit: impl Into<Option<usize>>) -> Self {
+        self.limit = limit.into();
+        self
+    }
+}
+
+/// How to open a volume.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
+pub enum Access {
+    /// Reads a snapshot, or a volume that somebody else may be writing.
+    Read,
+    /// Reads and writes. A volume has one writer at a time.
+    Write,
+    /// Like `Write`, but takes the volume from another client, which gets
+    /// [`crate::ErrorKind::Fenced`] from then on.
+    Steal,
+}

@@ -1,0 +1,87 @@
+//! [`Selector`]: how a call says which volume or snapshot it means.
+
+use crate::{Error, ErrorKind, Result, SnapshotInfo, VolumeInfo};
+use ogee_common::name::{NameError, VolumePath, VolumeRef, id_text};
+use std::fmt;
+
+/// A volume or a snapshot, by name or by id.
+///
+/// Calls take anything that converts into one: text such as `team/db` and `team/db@monday`, or a
+/// reference to a [`VolumeInfo`] or [`SnapshotInfo`], which selects by id. As text, ids are written
+/// `id:12` and `id:12@id:7`.
+///
+/// A name may pass to another volume, but an id is never used twice. So a call by id is safe to
+/// repeat, even after a crash of your program: it cannot hit a stranger. To repeat a creation, see
+/// [`crate::CreateOptions::exist_ok`]. Only ids lead to the snapshots of a deleted volume.
+///
+/// ```
+/// assert_eq!(ogee_sdk::Selector::snapshot_id(12, 7).to_string(), "id:12@id:7");
+/// ```
+#[derive(Debug, Clone, PartialEq, Eq, Hash)]
+pub struct Selector(String);
+
+impl Selector {
+    /// The volume with this [`VolumeInfo::id`].
+    pub fn volume_id(volume: u64) -> Self {
+        Self(id_text(volume))
+    }
+
+    /// The snapshot with this [`SnapshotInfo::volume_id`] and [`SnapshotInfo::id`].
+    pub fn snapshot_id(volume: u64, snapshot: u64) -> Self {
+        Self(format!("{}@{}", id_text(volume), id_text(snapshot)))
+    }
+
+    fn invalid(&self, why: &NameError) -> Error {
+        Error::new(ErrorKind::InvalidArgument, format!("invalid name {:?}: {why}", self.0))
+    }
+
+    pub(crate) fn either(&self) -> Result<VolumeRef> {
+        VolumeRef::parse(&self.0).map_err(|why| self.invalid(&why))
+    }
+
+    pub(crate) fn volume(&self) -> Result<String> {
+        Ok(VolumePath::parse(&self.0).map_err(|why| self.invalid(&why))?.to_string())
+    }
+
+    /// The volume and the snapshot.
+    pub(crate) fn snapshot(&self) -> Result<(String, String)> {
+        let (path, name) = VolumeRef::parse_snapshot(&self.0).map_err(|why| self.invalid(&why))?;
+        Ok((path.to_string(), name))
+    }
+}
+
+impl fmt::Display for Selector {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(&self.0)
+    }
+}
+
+impl<T: AsRef<str> + ?Sized> From<&T> for Selector {
+    fn from(text: &T) -> Self {
+        Self(text.as_ref().to_owned())
+    }
+}
+
+impl AsRef<str> for Selector {
+    fn as_ref(&self) -> &str {
+        &self.0
+    }
+}
+
+impl From<String> for Selector {
+    fn from(text: String) -> Self {
+        Self(text)
+    }
+}
+
+impl From<&VolumeInfo> for Selector {
+    fn from(volume: &VolumeInfo) -> Self {
+        Self::volume_id(volume.id)
+    }
+}
+
+impl From<&SnapshotInfo> for Selector {
+    fn from(snapshot: &SnapshotInfo) -> Self {
+        Self::snapshot_id(snapshot.volume_id, snapshot.id)
+    }
+}

@@ -1,0 +1,188 @@
+//! Finds the cluster, in the same way for the command line and for the SDK.
+//!
+//! The addresses come, in this order, from the caller, the caller's dev cluster, `OGEE_MDS`,
+//! `OGEE_DIR`, `./ogee-dev` if that is a dev cluster, and the host's configuration. The host's
+//! configuration is used entirely or not at all, so that one cluster's certificates are never
+//! presented to another.
+
+use crate::host_conf::{self, HostConf};
+use ogee_proto::net::{Network, TlsConfig, TlsError};
+use serde::Deserialize;
+use std::io;
+use std::path::{Path, PathBuf};
+
+/// The file in which a dev cluster lists its daemons.
+pub const DEV_RECORD: &str = "dev.toml";
+
+/// Why no cluster was found.
+#[derive(Debug, thiserror::Error)]
+pub enum DiscoveryError {
+    /// Nothing names one.
+    #[error(
+        "no cluster specified: use --mds HOST:PORT or set OGEE_MDS; for a local one: ogee dev up"
+    )]
+    Unspecified,
+    /// The folder is not that of a dev cluster.
+    #[error("{0} holds no dev cluster; create one: ogee dev up --dir {0}")]
+    NoDevCluster(PathBuf),
+    /// Where an address came from, and the address.
+    #[error("{0}: invalid address {1:?}; expected host:port[,host:port]")]
+    Address(&'static str, String),
+    /// A file is unreadable or damaged.
+    #[error("read {0}")]
+    File(PathBuf, #[source] io::Error),
+    /// The certificates cannot be used.
+    #[error("set up TLS")]
+    Tls(#[from] TlsError),
+}
+
+type Result<T> = std::result::Result<T, DiscoveryError>;
+
+/// What the caller says about its cluster. The environment says the rest.
+#[derive(Debug, Clone, Default)]
+pub struct Discovery {
+    /// Addresses of the MDS nodes, `host:port`.
+    pub mds: Vec<String>,
+    /// The folder of a dev cluster.
+    pub dev_dir: Option<PathBuf>,
+    /// A folder with `ca.pem`, `cert.pem` and `key.pem`.
+    pub tls_dir: Option<PathBuf>,
+    /// Use TLS on loopback too.
+    pub tls_loopback: bool,
+}
+
+/// The part of [`DEV_RECORD`] that clients need.
+#[derive(Deserialize)]
+struct DevRecord {
+    mds: Vec<String>,
+    #[serde(default)]
+    tls: bool,
+}
+
+impl DevRecord {
+    fn load(dir: &Path) -> Result<Self> {
+        let path = dir.join(DEV_RECORD);
+        let text =
+            read_if_exists(&path)?.ok_or_else(|| DiscoveryError::NoDevCluster(dir.into()))?;
+        toml::from_str(&text).map_err(|e| DiscoveryError::File(path, io::Error::other(e)))
+    }
+}
+
+impl Discovery {
+    /// The folder of the dev cluster, whether or not there is one.
+    pub fn dev_dir(&self) -> PathBuf {
+        self.named_dev_dir().unwrap_or_else(|| "./ogee-dev".into())
+    }
+
+    fn named_dev_dir(&self) -> Option<PathBuf> {
+        self.dev_dir.clone().or_else(|| std::env::var_os("OGEE_DIR").map(PathBuf::from))
+    }
+
+    /// The folder of the selected cluster, if that is a dev cluster.
+    pub fn dev_cluster(&self) -> Option<PathBuf> {
+        let found = Some(self.dev_dir()).filter(|_| !self.has_addrs() && self.has_dev_record());
+        self.dev_dir.clone().or(found)
+    }
+
+    fn has_addrs(&self) -> bool {
+        !self.mds.is_empty() || mds_variable().is_some()
+    }
+
+    fn has_dev_record(&self) -> bool {
+        self.dev_dir().join(DEV_RECORD).is_file()
+    }
+
+    fn names_dev_cluster(&self) -> bool {
+        self.named_dev_dir().is_some() || self.has_dev_record()
+    }
+
+    /// A variable of the host's configuration, unless another source selects the cluster.
+    pub fn host_setting(&self, name: &str) -> Result<Option<String>> {
+        if self.has_addrs() || self.names_dev_cluster() {
+            return Ok(None);
+        }
+        Ok(HostConf::load()?.get(name).map(str::to_owned))
+    }
+
+    /// The addresses of the MDS nodes.
+    pub fn mds_addrs(&self) -> Result<Vec<String>> {
+        if !self.mds.is_empty() {
+            return checked(&self.mds.join(","), "--mds");
+        }
+        if let Some(list) = mds_variable().filter(|_| self.dev_dir.is_none()) {
+            return checked(&list, "OGEE_MDS");
+        }
+        if self.names_dev_cluster() {
+            return Ok(DevRecord::load(&self.dev_dir())?.mds);
+        }
+        let list = self.host_setting("OGEE_MDS")?.ok_or(DiscoveryError::Unspecified)?;
+        checked(&list, host_conf::PATH)
+    }
+
+    /// The transport, with the certificates of the caller, the dev cluster or the host.
+    pub fn network(&self) -> Result<Network> {
+        let dir =
+            self.tls_dir.clone().or_else(|| std::env::var_os("OGEE_TLS_DIR").map(PathBuf::from));
+        let config = match (dir, self.dev_cluster()) {
+            (Some(dir), _) => {
+                let loopback = self.tls_loopback
+                    || std::env::var_os("OGEE_TLS_LOOPBACK").is_some_and(|v| v == "1");
+                Some(TlsConfig { dir, loopback })
+            }
+            (None, Some(dev)) => {
+                (self.has_dev_record() && DevRecord::load(&dev)?.tls).then(|| dev_client_tls(&dev))
+            }
+            (None, None) => {
+                let loopback = self.host_setting("OGEE_TLS_LOOPBACK")?.is_some_and(|v| v == "1");
+                self.host_setting("OGEE_TLS_DIR")?
+                    .map(|dir| TlsConfig { dir: dir.into(), loopback })
+            }
+        };
+        Ok(Network::new(config.as_ref())?)
+    }
+}
+
+/// What clients of a dev cluster with TLS present.
+pub fn dev_client_tls(dir: &Path) -> TlsConfig {
+    TlsConfig { dir: dir.join("tls/client"), loopback: true }
+}
+
+/// The host name, for display only.
+pub fn host_name() -> String {
+    let name = std::fs::read_to_string("/proc/sys/kernel/hostname").unwrap_or_default();
+    let name = name.trim();
+    if name.is_empty() { "unknown-host".to_owned() } else { name.to_owned() }
+}
+
+pub(crate) fn read_if_exists(path: &Path) -> Result<Option<String>> {
+    match std::fs::read_to_string(path) {
+        Err(e) if e.kind() == io::ErrorKind::NotFound => Ok(None),
+        text => text.map(Some).map_err(|e| DiscoveryError::File(path.into(), e)),
+    }
+}
+
+fn mds_variable() -> Option<String> {
+    std::env::var("OGEE_MDS").ok().filter(|list| !list.trim().is_empty())
+}
+
+/// Splits a list of `host:port`. A typo would otherwise look like a dead cluster.
+fn checked(list: &str, origin: &'static str) -> Result<Vec<String>> {
+    let check = |addr: &str| match addr.rsplit_once(':') {
+        Some((host, port)) if !host.is_empty() && port.parse::<u16>().is_ok() => Ok(addr.into()),
+        _ => Err(DiscoveryError::Address(origin, addr.into())),
+    };
+    list.split(',').map(str::trim).map(check).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn addresses_are_checked() {
+        assert_eq!(checked("a:1, [::1]:70 ", "--mds").expect("good"), ["a:1", "[::1]:70"]);
+        for bad in ["", "a", "a:", ":1", "a:99999"] {
+            checked(&format!("a:1,{bad}"), "--mds").expect_err(bad);
+        }
+    }
+}
