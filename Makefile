@@ -73,7 +73,8 @@ OF_PREFIX := sed 's\#/usr/local/bin/\#$(PREFIX)/bin/\#'
 install-units: ## put the systemd units, their user, the folder of sockets and the hook of libvirt in place (DISTRO=debian or fedora)
 	@test -f packaging/systemd/ogee-vhost-blk.service.d/$(DISTRO).conf || { echo "install-units: DISTRO is debian or fedora" >&2; exit 2; }
 	install -d "$(SYSTEM)/systemd/system" "$(DESTDIR)/etc/libvirt/hooks/qemu.d"
-	for unit in packaging/systemd/*.service; do $(OF_PREFIX) "$$unit" >"$(SYSTEM)/systemd/system/$${unit##*/}" || exit; done
+	for unit in packaging/systemd/*.service packaging/systemd/*.timer; do \
+		$(OF_PREFIX) "$$unit" >"$(SYSTEM)/systemd/system/$${unit##*/}" || exit; done
 	for dir in packaging/systemd/*.d; do \
 		install -D -m 644 "$$dir/$(DISTRO).conf" "$(SYSTEM)/systemd/system/$${dir##*/}/$(DISTRO).conf" || exit; done
 	install -D -m 644 packaging/sysusers.d/ogee.conf "$(SYSTEM)/sysusers.d/ogee.conf"
@@ -140,6 +141,9 @@ test-s3-servers: deps rocksdb ## the same against MinIO, SeaweedFS, Garage and r
 	scripts/s3-servers.sh test "$(HOME)/.cache/ogee-s3-servers" \
 		cargo test $(ALL) --test it -- --include-ignored
 
+test-renewal: deps quick ## twenty renewals of one-minute certificates under a guest; seven minutes
+	OGEE_RENEWALS=20 cargo test $(QUICK) --test vm -- --ignored renewal::
+
 test-rest: quick ## generated requests against the REST API and its OpenAPI file
 	scripts/schemathesis.sh "$(QUICK_DIR)/ogee"
 
@@ -199,6 +203,10 @@ bench: dist quick hooks ## Ogee beside its baseline, Ceph, qemu-storage-daemon a
 	$(WITH_BASELINE) $(BENCH) $(BENCH_ARGS)
 
 # With OGEE_PROFILE=none both builds go without PGO. Root is for the row that mounts small disks.
+bench-tls: dist ## the secure default beside plain connections (20 minutes)
+	$(SUDO) python3 -B scripts/bench/sustained.py --tls --rows write-4k,read-4k,write-1m,read-1m \
+		--ogee "$(CARGO_TARGET_DIR)/dist/ogee" --baseline "$(CARGO_TARGET_DIR)/dist/ogee" $(BENCH_ARGS)
+
 bench-sustained: dist ## loads of 60 s with their write-back, beside the baseline (over an hour)
 	scripts/bench/install-deps.sh --quick
 	baseline=$$(scripts/bench/baseline.sh $(BASELINE)) && \

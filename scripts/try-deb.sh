@@ -82,7 +82,9 @@ follow() {
 	local line host
 	while read -r line <&3; do
 		host=$(sed -n 's/^ogee setup 10\.0\.0\.\([0-9]\).*/\1/p' <<<"$line")
-		type_in "${host:-1}" "$line"
+		# A token is the last one that any host has printed.
+		[[ $line != *TOKEN* ]] || line=${line/TOKEN/$(grep -o 'ogee1\.[^ ]*' "$dir/typed" | tail -n 1)}
+		type_in "${host:-1}" "$line" | tee -a "$dir/typed"
 	done 3< <(commands_of "$1")
 }
 
@@ -99,7 +101,7 @@ try_services() {
 	say "a disk for a virtual machine"
 	type_in 1 "systemctl enable --now ogee-vhost-blk"
 	within 20 1 "ogee vhost-blk attach vm1 --control /run/ogee/vhost-blk.control"
-	in_host 1 stat -c %U:%G:%a /run/ogee/vm1.sock | grep -x ogee:libvirt-qemu:660 ||
+	in_host 1 stat -c %U:%G:%a /run/ogee/vm1.sock | grep -x ogee-host:libvirt-qemu:660 ||
 		die "wrong permissions of the socket"
 	in_host 1 perl -MSocket -e 'socket S, AF_UNIX, SOCK_STREAM, 0;
 		connect S, pack_sockaddr_un $ARGV[0] or die $!; sleep' /run/ogee/vm1.sock &
@@ -114,12 +116,36 @@ try_services() {
 		mds = ["10.0.0.1:7000"]
 		[[repository]]
 		name = "main"
-		url = "file:///var/lib/ogee/backup"
+		url = "file:///var/lib/ogee-service/backup"
 	END
 	type_in 1 "systemctl enable --now ogee-snapclone"
 	type_in 1 "ogee backup init --repo main --detach && ogee task watch 1"
 	type_in 1 "ogee backup create golden@v1 --repo main --detach && ogee task watch 2"
+	say "other users have no access"
+	! in_host 1 runuser -u nobody -- ogee volume ls || die "nobody is let in"
+	! in_host 1 runuser -u ogee-host -- ogee volume rm golden || die "a hypervisor deletes"
+	within 10 1 "journalctl -u 'ogee-*' -g ' audit:' | grep 'who=host:node-1.*result=denied'"
 	! in_host 1 systemctl list-units --failed --plain --no-legend | grep ogee || die "a unit failed"
+}
+
+# The guide's steps, but with certificates of one minute, which the confined units must renew.
+try_new_authority() {
+	say "the authority is replaced"
+	local host role tls=/etc/ogee/tls
+	for host in 1 2 3; do in_host $host bash -c "systemctl stop 'ogee-*'; rm -r $tls"; done
+	type_in 1 "mkdir $tls; ogee tls authority $tls/storage"
+	for host in 2 3; do in_host 1 tar -cP $tls | in_host $host tar -xP; done
+	for role in storage:node-1:ogee 'host:node-1@*:ogee-host' service:node-1:ogee-service; do
+		in_host 1 bash -ec "ogee tls member '${role%:*}' --life 1m --authority $tls/storage --out /new
+			rm -rf $tls/${role%%:*}; chown -R ${role##*:}: /new; mv /new $tls/${role%%:*}"
+	done
+	for host in 1 2 3; do
+		type_in $host "chown -R ogee: $tls/storage; ogee setup 10.0.0.$host --start >/dev/null"
+	done
+	in_host 1 bash -ec 'systemctl stop ogee-renew.timer; systemctl start ogee-vhost-blk; touch /mark'
+	within 60 1 "[ $tls/storage/cert.pem -nt /mark -a $tls/host/cert.pem -nt /mark ]"
+	within 60 1 "sleep 3; systemctl start ogee-renew && [ $tls/service/cert.pem -nt /mark ]"
+	in_host 1 runuser -u ogee-service -- ogee access ls
 }
 
 try_hosts() {
@@ -154,6 +180,9 @@ try_hosts() {
 	within 120 1 "ogee status --exit-code"
 	within 60 1 "ogee vhost-blk ls --control /run/ogee/vhost-blk.control | grep vm1.sock"
 	in_host 1 ogee status
+
+	try_new_authority
+	same 2
 
 	say "the third host starts without its disk"
 	in_host 3 systemctl stop ogee-chunkserver@disk1

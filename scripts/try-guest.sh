@@ -3,8 +3,8 @@
 # packages: mmdebstrap, qemu-system-x86. No part of `make test`.
 #
 # A Debian 12 with its own kernel and systemd boots, installs the package and types the commands of "One host" in
-# docs/guide/install.md. Then it loses its power, and the cluster has to serve again by itself. Several hosts and
-# everything else: try-deb.sh.
+# docs/guide/install.md. It adds a disk by docs/guide/encryption-at-rest.md. Then it loses its power,
+# and the cluster has to serve again by itself. Several hosts and everything else: try-deb.sh.
 set -euo pipefail
 cd "$(dirname "${BASH_SOURCE[0]}")/.."
 package=$(realpath "${1:?"which package? make deb prints it"}")
@@ -16,45 +16,63 @@ for tool in mmdebstrap mke2fs qemu-system-x86_64; do
 done
 mkdir -p "$dir"
 
-if [ ! -e "$dir/base.tar" ]; then
+if [ ! -e "$dir/base-luks.tar" ]; then
 	say "making a Debian 12 in $dir"
 	mmdebstrap --format=tar --variant=apt --include=systemd-sysv,dbus,udev,iproute2,linux-image-cloud-amd64,initramfs-tools \
-		bookworm "$dir/base.tar.new" >"$dir/mmdebstrap.log" 2>&1 || die "see $dir/mmdebstrap.log"
-	mv "$dir/base.tar.new" "$dir/base.tar"
+		--include=e2fsprogs,cryptsetup,clevis-luks,clevis-systemd,tang \
+		bookworm "$dir/base-luks.tar.new" >"$dir/mmdebstrap.log" 2>&1 || die "see $dir/mmdebstrap.log"
+	mv "$dir/base-luks.tar.new" "$dir/base-luks.tar"
 fi
 
 # What the guest does at each boot. Its console is ours.
 rm -rf "$dir/root"
 mkdir "$dir/root"
-tar -C "$dir/root" -xf "$dir/base.tar"
+tar -C "$dir/root" -xf "$dir/base-luks.tar"
 cp "$package" "$dir/root/root/"
 cp docs/guide/install.md "$dir/root/root/"
+sed -e s,/dev/vdX,/dev/vdb, -e '/^ogee setup/s/$/ --one-host/' docs/guide/encryption-at-rest.md \
+	>"$dir/root/root/encryption-at-rest.md"
 cat >"$dir/root/root/try" <<'END'
 #!/bin/bash
 cd /root
 fail() { journalctl -n 30 --no-pager; echo "GUEST-FAILED: $*"; exit 1; }
 type_in() { echo "guest# $1"; bash -c "$1" || fail "$1"; }
+follow() { # PAGE HEADING: types the first block of commands below the heading
+	grep -qx "## $2" "$1" || fail "$1 has no heading $2"
+	while read -r line <&3; do type_in "$line"; done 3< <(awk -v heading="## $2" '
+		$0 == heading { here = 1 }
+		here && /^```/ { if (inside) exit; inside = 1; next }
+		inside' "$1")
+}
+eventually() {
+	for i in $(seq 120); do bash -c "$1" && break; sleep 1; done
+	type_in "$1"
+}
 if [ ! -e installed ]; then
 	type_in "$(grep '^apt install' install.md) -y"
 	[ -z "$(find /etc/systemd/system -name 'ogee-*')" ] || fail "mere installation enables a unit"
-	while read -r line <&3; do type_in "$line"; done 3< <(awk '
-		$0 == "## One host" { here = 1 }
-		here && /^```/ { if (inside) exit; inside = 1; next }
-		inside' install.md)
+	follow install.md "One host"
 	type_in "head -c 1M /dev/urandom >image && ogee image import image vm1 --format raw"
 	type_in "echo admin admin $(od -An -N16 -tx8 /dev/urandom | tr -d ' ') >/etc/ogee/tokens"
-	type_in "chgrp ogee /etc/ogee/tokens && chmod 640 /etc/ogee/tokens"
+	type_in "chgrp ogee-service /etc/ogee/tokens && chmod 640 /etc/ogee/tokens"
+	# Moves to the new disk would take long on an emulated CPU.
+	type_in "ogee cluster rebalance --pause"
+	for heading in "Encrypt a new disk" "Unlock with Tang" "Give the disk to Ogee"; do
+		follow encryption-at-rest.md "$heading"
+	done
 	touch installed
 	sync
 fi
 # One host is always at risk, so the exit code is of no use.
-whole="ogee status | grep '^degraded  *none'"
-for i in $(seq 120); do bash -c "$whole" && break; sleep 1; done
-type_in "$whole"
+eventually "ogee status | grep '^degraded  *none'"
+eventually "ogee status | grep '^at rest  *1 of 4 chunkservers and 0 of 1 MDS'"
 type_in "ogee export vm1 - | cmp - image"
 type_in "systemctl enable --now ogee-vhost-blk ogee-mds ogee-console"
 # A unit that crashes again and again never counts as failed.
 sleep 15
+type_in "ogee vhost-blk ls | grep vm1.sock || ogee vhost-blk attach vm1"
+type_in "stat -c %U:%G:%a /run/ogee/vm1.sock | grep -x ogee-host:libvirt-qemu:660"
+type_in "journalctl -b -u ogee-chunkserver@disk1 | grep ring=true"
 for unit in ogee-{mds,chunkserver@disk{1,2,3},vhost-blk,console}; do
 	type_in "systemctl is-active $unit && systemctl show -P NRestarts $unit | grep -x 0"
 done
@@ -77,13 +95,13 @@ TTYPath=/dev/ttyS0
 WantedBy=multi-user.target
 END
 printf '[NetDev]\nName=host0\nKind=dummy\n' >"$dir/root/etc/systemd/network/10-host0.netdev"
-printf '[Match]\nName=host0\n[Network]\nAddress=10.0.0.1/24\n' >"$dir/root/etc/systemd/network/10-host0.network"
-chroot "$dir/root" systemctl --quiet enable systemd-networkd try
+printf '[Match]\nName=host0\n[Network]\nAddress=10.0.0.1/24\nAddress=10.0.0.9/24\n' >"$dir/root/etc/systemd/network/10-host0.network"
+chroot "$dir/root" systemctl --quiet enable systemd-networkd tangd.socket try
 chroot "$dir/root" systemctl --quiet mask serial-getty@ttyS0 # the console is ours
 cp "$dir"/root/boot/vmlinuz-* "$dir/vmlinuz"
 cp "$dir"/root/boot/initrd.img-* "$dir/initrd"
-rm -f "$dir/disk.img"
-truncate -s 12G "$dir/disk.img"
+rm -f "$dir"/{disk,luks}.img
+truncate -s 12G "$dir"/{disk,luks}.img
 mke2fs -q -t ext4 -d "$dir/root" "$dir/disk.img"
 rm -rf "$dir/root"
 
@@ -92,7 +110,8 @@ boot() { # NAME
 	local log=$dir/$1.log
 	qemu-system-x86_64 -accel tcg,thread=single -cpu max -smp 2 -m 2048 -nographic -no-reboot -nic none \
 		-kernel "$dir/vmlinuz" -initrd "$dir/initrd" -append "root=/dev/vda rw console=ttyS0 quiet" \
-		-drive "file=$dir/disk.img,format=raw,if=virtio,cache=writeback" >"$log" 2>&1 </dev/null &
+		-drive "file=$dir/disk.img,format=raw,if=virtio,cache=writeback" \
+		-drive "file=$dir/luks.img,format=raw,if=virtio,cache=writeback" >"$log" 2>&1 </dev/null &
 	local vm=$!
 	until grep -q 'GUEST-DONE' "$log"; do
 		grep -a 'GUEST-FAILED' "$log" && { kill -9 $vm; die "see $log"; }

@@ -3,8 +3,9 @@
 use crate::connect::GlobalArgs;
 use crate::daemon::chunkserver::ChunkserverArgs;
 use crate::{
-    Result, backup, checksum, cluster, console, daemon, dev, export, image, import_diff, libvirt,
-    manual, mds, nbd, scrub, setup, snapshot, task, tls, trash, verify, vhost, volume, why,
+    Result, access, backup, checksum, cluster, console, daemon, dev, export, image, import_diff,
+    libvirt, manual, mds, nbd, scrub, setup, snapshot, task, tenant, tls, trash, verify, vhost,
+    volume, why,
 };
 use clap::error::ErrorKind as ClapKind;
 use clap::{CommandFactory, FromArgMatches, Parser, Subcommand};
@@ -28,12 +29,13 @@ Exit codes:
   1  failed: a file cannot be read, data is damaged, anything without a code of its own
   2  wrong usage: arguments, names, sizes, image formats
   3  not found: a volume, snapshot, folder, pool or file
-  4  conflict: it exists, is attached, is in use, or belongs to another owner
+  4  conflict: it exists, is attached, or is in use
   5  unavailable: the cluster does not answer or has no leader
   6  no space, or a limit is reached
   7  vhost-blk --upgrade was refused: the running daemon keeps serving
   8  status --exit-code: no guest is known to wait, but some are at risk
   9  status --exit-code: IO of some guests is stalled
+  10  denied: the certificate is refused, or its role or tenant does not allow this
 
 Errors are one line on standard error: `ogee: what: why`; with --json one object
 {\"error\":{\"kind\":..,\"exit_code\":..,\"message\":..}}. OGEE_LOG=debug shows what goes on.
@@ -112,9 +114,7 @@ pub(crate) enum Command {
     #[command(subcommand)]
     Snapshot(snapshot::SnapshotCommand),
     /// Create a volume that shares all data with a snapshot; instant at any size
-    #[command(
-        after_help = "Examples:\n  ogee clone golden@v1 vm1\n  ogee clone golden vm2 --owner tenant-a"
-    )]
+    #[command(after_help = "Examples:\n  ogee clone golden@v1 vm1\n  ogee clone golden vm2")]
     Clone(snapshot::CloneArgs),
     /// Roll a volume back to one of its snapshots; instant at any size
     #[command(
@@ -149,7 +149,13 @@ pub(crate) enum Command {
     /// Benchmark volumes and report throughput, latency and resource usage
     #[command(after_help = ogee_bench::EXAMPLES)]
     Bench(Box<BenchArgs>),
-    /// Create certificates for encrypted connections
+    /// Let hosts and people join, list them, and lock them out
+    #[command(subcommand, after_help = access::EXAMPLES)]
+    Access(access::AccessCommand),
+    /// Tenants and their quotas
+    #[command(subcommand)]
+    Tenant(tenant::TenantCommand),
+    /// Create certificates by hand, for HTTPS and NBD
     #[command(subcommand)]
     Tls(tls::TlsCommand),
     /// Run a metadata server in the foreground; list and remove MDS nodes; back up and recover the

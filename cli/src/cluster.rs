@@ -194,6 +194,25 @@ fn degraded(view: &StatusView) -> String {
     )
 }
 
+fn encrypted_at_rest(view: &StatusView) -> String {
+    let m::ClusterStatusReply { chunkservers, chunkservers_encrypted, .. } = view.counts;
+    let nodes = view.mds.iter().filter(|node| node.encrypted == Some(true)).count();
+    format!(
+        "{chunkservers_encrypted} of {chunkservers} chunkservers and {nodes} of {} MDS nodes \
+         encrypted",
+        view.mds.len()
+    )
+}
+
+/// A table cell that says whether a data folder is encrypted.
+pub(crate) const fn encrypted_cell(encrypted: Option<bool>) -> &'static str {
+    match encrypted {
+        Some(true) => "yes",
+        Some(false) => "no",
+        None => "-",
+    }
+}
+
 pub(crate) fn text(view: &StatusView) -> String {
     let led = view.counts.copysets_with_leader;
     let copysets = view.counts.copysets;
@@ -206,6 +225,8 @@ pub(crate) fn text(view: &StatusView) -> String {
         ("volumes", view.counts.volumes.to_string()),
         ("capacity", capacity(view)),
         ("space", crate::space::describe(view.space.as_ref())),
+        ("at rest", encrypted_at_rest(view)),
+        ("access", crate::access::describe(view.counts.certificate_seconds_left)),
         ("tasks", view.counts.tasks.to_string()),
     ];
     format!("{}\n{}", headline(view), fields(&lines))
@@ -304,6 +325,7 @@ async fn chunkservers(context: &Context) -> Result<()> {
             .column("CAPACITY", |c| ByteLen(c.capacity_bytes))
             .column("COPYSETS", |c| c.copysets)
             .column("LEADS", |c| c.leaders)
+            .column("ENCRYPTED", |c| encrypted_cell(c.encrypted))
             .column("ERROR", |c| if c.disk_error.is_empty() { &c.slow } else { &c.disk_error })
             .counted("chunkserver")
     })

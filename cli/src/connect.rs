@@ -31,13 +31,9 @@ pub(crate) struct GlobalArgs {
     /// Folder of the dev cluster to use [env: OGEE_DIR] [default: ./ogee-dev]
     #[arg(long, global = true, value_name = "DIR", help_heading = "Global options")]
     pub dir: Option<PathBuf>,
-    /// Folder with ca.pem, cert.pem and key.pem: connections to other hosts use TLS [env:
-    /// OGEE_TLS_DIR]
+    /// Folder with your certificate; by default the host's in /etc/ogee/tls [env: OGEE_TLS_DIR]
     #[arg(long, global = true, value_name = "DIR", help_heading = "Global options")]
     pub tls_dir: Option<PathBuf>,
-    /// Use TLS on loopback too; off by default [env: OGEE_TLS_LOOPBACK=1]
-    #[arg(long, global = true, help_heading = "Global options")]
-    pub tls_loopback: bool,
     /// snapclone's configuration, or just its [[repository]] tables; needed for lazily restored
     /// volumes [env: OGEE_REPO_CONFIG]
     #[arg(long, global = true, value_name = "FILE", help_heading = "Global options")]
@@ -57,7 +53,6 @@ pub(crate) fn cluster_arguments(global: &GlobalArgs) -> Vec<OsString> {
     for (name, dir) in [("--dir", dir), ("--tls-dir", tls_dir), ("--repo-config", repo_config)] {
         words.extend(dir.iter().flat_map(|dir| [OsString::from(name), dir.into()]));
     }
-    words.extend(global.tls_loopback.then(|| OsString::from("--tls-loopback")));
     words
 }
 
@@ -77,9 +72,9 @@ impl Context {
         self.discovery().dev_dir()
     }
 
-    fn discovery(&self) -> Discovery {
-        let GlobalArgs { mds, dir, tls_dir, tls_loopback, .. } = self.global.clone();
-        Discovery { mds, dev_dir: dir, tls_dir, tls_loopback }
+    pub(crate) fn discovery(&self) -> Discovery {
+        let GlobalArgs { mds, dir, tls_dir, .. } = self.global.clone();
+        Discovery { mds, dev_dir: dir, tls_dir }
     }
 
     /// The SDK, for commands that manage volumes and snapshots.
@@ -231,7 +226,6 @@ mod tests {
             mds: vec!["a:1".to_owned(), "b:2".to_owned()],
             dir: None,
             tls_dir: Some("/etc/ogee/tls".into()),
-            tls_loopback: true,
             repo_config: Some("/etc/ogee/snapclone.toml".into()),
             json: false,
         };
@@ -239,7 +233,7 @@ mod tests {
         let tls = ["--tls-dir", "/etc/ogee/tls"];
         assert_eq!(
             cluster_arguments(&global),
-            [&["--mds", "a:1,b:2"][..], &tls, &repositories, &["--tls-loopback"]].concat()
+            [&["--mds", "a:1,b:2"][..], &tls, &repositories].concat()
         );
         assert!(cluster_arguments(&GlobalArgs::default()).is_empty());
     }

@@ -5,7 +5,7 @@ use crate::connect::Context;
 use crate::signals::StopSignals;
 use clap::Args;
 use ogee_cli_support::fail::{self, OrError};
-use ogee_common::rng;
+use ogee_proto::access::random_secret;
 use ogee_proto::net::Address;
 use ogee_snapclone::service::{HttpListener, ListenAddr, Tokens, rest_api};
 use std::path::PathBuf;
@@ -21,7 +21,7 @@ pub(crate) struct ConsoleArgs {
     /// Address to listen on. Any but loopback needs --tokens
     #[arg(long, value_name = "HOST:PORT", default_value = "127.0.0.1:7080")]
     listen: Address,
-    /// File with a line for each user: NAME viewer|operator|admin TOKEN
+    /// File with a line for each user: NAME viewer|operator|admin TOKEN, and perhaps a tenant
     #[arg(long, value_name = "FILE")]
     tokens: Option<PathBuf>,
     /// Serve HTTPS with ca.pem, cert.pem and key.pem from this folder
@@ -39,9 +39,9 @@ pub(crate) async fn run(context: &Context, args: ConsoleArgs) -> Result<()> {
     let tokens = match &args.tokens {
         Some(path) => Tokens::load(path),
         None if listen.is_local() => {
-            let token = format!("{:016x}{:016x}", rng::nonzero_u64(), rng::nonzero_u64());
+            let token = format!("{:032x}", u128::from_le_bytes(random_secret()));
             url = format!("{url}#token={token}");
-            Tokens::parse(&format!("local admin {token}"))
+            Tokens::parse(&own_line(&cluster, &token))
         }
         None => {
             return Err(fail::usage(format!("other hosts can reach {listen}; add --tokens FILE")));
@@ -64,4 +64,14 @@ pub(crate) async fn run(context: &Context, args: ConsoleArgs) -> Result<()> {
         stop.send_replace(true);
     });
     Ok(())
+}
+
+/// The line of a tokens file for whoever runs this command.
+fn own_line(cluster: &ogee_client::Cluster, token: &str) -> String {
+    match cluster.principal() {
+        Some(own) if !own.role.is_trusted() => {
+            format!("{} {} {token} {}", own.name, own.role.as_str(), own.tenant().unwrap_or(""))
+        }
+        own => format!("{} admin {token}", own.map_or("local".to_owned(), |own| own.name)),
+    }
 }

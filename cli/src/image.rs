@@ -32,7 +32,7 @@ const IMPORT_EXAMPLES: &str = "\
 Examples:
   ogee image import debian-12.qcow2 golden
   ogee image import appliance.ova appliance
-  ogee image import disk.raw tenant-a/web/disk0 --size 64G --owner tenant-a
+  ogee image import disk.raw tenant-a/web/disk0 --size 64G
   ssh old-host 'zstd -c /dev/vg0/web' | ogee image import - web
   ogee image import https://HOST/noble.img noble --checksum https://HOST/SHA256SUMS
 
@@ -63,9 +63,6 @@ pub(crate) struct ImportArgs {
     /// such as SHA256SUMS. On a mismatch no volume is created
     #[arg(long, value_name = "SUM|LIST", value_parser = WantedChecksum::parse)]
     checksum: Option<WantedChecksum>,
-    /// The owner, who may delete the volume
-    #[arg(long, value_parser = names::plain)]
-    owner: Option<String>,
     /// The pool of chunkservers that holds it
     #[arg(long, value_parser = names::plain, default_value = "default")]
     pool: String,
@@ -113,7 +110,6 @@ async fn import(context: &Context, args: ImportArgs) -> Result<()> {
         path: &args.volume,
         suffix: SUFFIX,
         size_bytes,
-        owner: args.owner.as_deref(),
         pool: &args.pool,
         sector_bytes,
         limits: None,

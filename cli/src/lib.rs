@@ -32,6 +32,7 @@
 //! validated before any action; no input causes a panic. Policy belongs in the servers and retries
 //! in the SDK, not here.
 
+mod access;
 mod args;
 mod backup;
 mod bench;
@@ -60,6 +61,7 @@ mod snapshot;
 mod socket_access;
 mod space;
 mod task;
+mod tenant;
 mod tls;
 mod trash;
 mod verify;
@@ -110,15 +112,17 @@ fn parse_and_act(arguments: Vec<OsString>) -> Result<()> {
     match cli.command {
         Command::LibvirtXml(args) => libvirt::run(&context, &args),
         Command::Tls(command) => tls::run(&context, command),
-        Command::Setup(args) => setup::run(&context, args),
         Command::Manual(args) => manual::run(&context, &args),
         Command::Mds(args) if args.command.is_none() => mds::run_daemon(&args),
         Command::Chunkserver(args) => daemon::chunkserver::run(&context, &args),
-        Command::Snapclone(args) => daemon::run_snapclone(&args),
+        Command::Snapclone(args) => daemon::run_snapclone(&args, context.global.tls_dir),
         command => {
             logging::start_for_command();
             let runtime = two_threads()?;
-            let done = runtime.block_on(act_as_client(context, command));
+            let done = runtime.block_on(act_as_client(context.clone(), command));
+            if done.is_ok() {
+                runtime.block_on(access::renew_in_passing(&context));
+            }
             runtime.shutdown_timeout(BLOCKING_END_LIMIT);
             done
         }
@@ -130,6 +134,9 @@ async fn act_as_client(context: Context, command: Command) -> Result<()> {
     let c = &context;
     match command {
         Command::Dev(command) => dev::run(c, command).await,
+        Command::Setup(args) => setup::run(c, args).await,
+        Command::Access(command) => access::run(c, command).await,
+        Command::Tenant(command) => tenant::run(c, command).await,
         Command::Status(args) => cluster::status(c, args).await,
         Command::Cluster(command) => cluster::run(c, command).await,
         Command::Scrub(command) => scrub::run(c, command).await,

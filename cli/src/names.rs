@@ -21,7 +21,7 @@ pub(crate) fn snapshot(text: &str) -> Result<SnapshotRef, NameError> {
     Ok(SnapshotRef { volume, name })
 }
 
-/// Parses a simple name, such as an owner or a pool.
+/// Parses a simple name, such as a tenant or a pool.
 pub(crate) fn plain(text: &str) -> Result<String, NameError> {
     ogee_common::name::check_name(text)?;
     Ok(text.to_owned())

@@ -1,6 +1,7 @@
 //! `ogee setup`: writes a cluster host's configuration to `/etc/ogee`.
 
 use crate::Result;
+use crate::access::{how_to_join, invitation};
 use crate::connect::Context;
 use clap::Args;
 use ogee_client::discovery::host_name;
@@ -12,12 +13,12 @@ pub(crate) const EXAMPLES: &str = "\
 Examples:
   ogee setup 10.0.0.1 --one-host --start             # a cluster on one host, in three folders
   ogee setup 10.0.0.1 --disk /srv/disk1 --start      # the first of several hosts
-  ogee setup 10.0.0.2 --disk /srv/disk1 --join 10.0.0.1 --start
-  ogee setup node3 --disk /srv/disk1 --join node1,node2 --start
+  ogee setup 10.0.0.2 --disk /srv/disk1 --token ogee1.AQ4xMC4w --start
   ogee setup 10.0.0.2 --disk /srv/disk2 --start      # one more disk in a host
 
 It writes mds.toml, client.conf and a file for each disk in /etc/ogee. They are yours to edit; a
-second run keeps them.
+second run keeps them. Certificates go to /etc/ogee/tls. Each new host prints a token for the next;
+so does ogee access invite storage.
 Then make the pool, once: ogee pool create default";
 
 #[derive(Debug, Clone, Args)]
@@ -29,7 +30,14 @@ pub(crate) struct SetupArgs {
     /// is ever given, data is stored in folders under /var/lib/ogee
     #[arg(long = "disk", value_name = "DIR")]
     disks: Vec<PathBuf>,
-    /// Join the cluster of these hosts; by default a new cluster is created
+    /// Join the cluster that made this token; - reads it from standard input. By default a new
+    /// cluster is created
+    #[arg(long, conflicts_with_all = ["one_host", "insecure"])]
+    token: Option<String>,
+    /// No TLS: whoever can connect may read and delete everything
+    #[arg(long)]
+    insecure: bool,
+    /// Other hosts of the cluster, beyond those that a token names
     #[arg(long, value_name = "ADDRESS", value_parser = mds_on, value_delimiter = ',')]
     join: Vec<Address>,
     /// Keep all three replicas on this host: each disk is a separate zone
@@ -52,6 +60,10 @@ fn text(report: &SetupReport) -> String {
     if lines.is_empty() {
         lines.push("the configuration is complete".to_owned());
     }
+    if let Some(token) = &report.token {
+        lines.push("one more host can join within an hour; keep this line secret:".to_owned());
+        lines.push(how_to_join(ogee_proto::access::Role::Storage, token));
+    }
     let units = report.units.join(" ");
     lines.push(match (report.started, report.new_units) {
         (true, _) => format!("running: {units}"),
@@ -61,8 +73,25 @@ fn text(report: &SetupReport) -> String {
     lines.join("\n")
 }
 
-pub(crate) fn run(context: &Context, args: SetupArgs) -> Result<()> {
-    let SetupArgs { address, ref disks, ref join, one_host, zone, start, ref root } = args;
-    let host = HostOptions { address, host: host_name(), disks, join, one_host, zone, start, root };
-    context.out.result(&set_up(host)?, text)
+pub(crate) async fn run(context: &Context, args: SetupArgs) -> Result<()> {
+    let invitation = args.token.as_deref().map(invitation).transpose()?;
+    let report = set_up(HostOptions {
+        address: args.address,
+        host: host_name(),
+        disks: &args.disks,
+        join: &args.join,
+        invitation: invitation.as_ref(),
+        insecure: args.insecure,
+        one_host: args.one_host,
+        zone: args.zone,
+        start: args.start,
+        root: &args.root,
+    })
+    .await?;
+    if !report.secure {
+        context
+            .out
+            .warn("this cluster has no TLS: whoever can connect may read and delete everything");
+    }
+    context.out.result(&report, text)
 }

@@ -47,6 +47,16 @@ pub(crate) enum SnapshotCommand {
     /// Set, remove or show labels
     #[command(after_help = "Example:\n  ogee snapshot label golden@v1 os=debian")]
     Label(LabelArgs),
+    /// Let every tenant read and clone a snapshot, such as a golden image
+    #[command(after_help = "Example:\n  ogee snapshot share debian@12")]
+    Share {
+        /// The snapshot
+        #[arg(value_name = "VOLUME@SNAPSHOT", value_parser = names::snapshot)]
+        snapshot: SnapshotRef,
+        /// End the sharing; clones that exist stay
+        #[arg(long)]
+        stop: bool,
+    },
     /// Delete a snapshot; its clones keep their data
     #[command(after_help = "Example:\n  ogee snapshot rm tenant-a/web/disk0@before-upgrade")]
     Rm {
@@ -67,9 +77,6 @@ pub(crate) struct CloneArgs {
     /// The new volume; missing folders are created
     #[arg(value_name = "NEW_VOLUME", value_parser = VolumePath::parse)]
     target: VolumePath,
-    /// The owner, who may delete the new volume
-    #[arg(long, value_parser = names::plain)]
-    owner: Option<String>,
     /// Its size, if it is to be larger than the source
     #[arg(long, value_parser = volume_size)]
     size: Option<u64>,
@@ -163,6 +170,11 @@ pub(crate) async fn run(context: &Context, command: SnapshotCommand) -> Result<(
             out.result(&all, |all| listing(all, volume.is_none()))
         }
         SnapshotCommand::Label(args) => labels::run(context, args).await,
+        SnapshotCommand::Share { snapshot, stop } => {
+            let state = if stop { "not shared" } else { "shared with all tenants" };
+            let done = client.share_snapshot(snapshot.to_string(), !stop).await?;
+            out.result(&done, |_| format!("{snapshot} is {state}"))
+        }
         SnapshotCommand::Rm { snapshot, now } => {
             let found = client.snapshot(snapshot.to_string()).await?;
             let name = format!("{}@{}", found.volume, found.name);
@@ -196,12 +208,8 @@ fn created(snapshots: &[SnapshotRef], timed: &Timed<GroupView>) -> String {
 
 pub(crate) async fn clone_volume(context: &Context, args: CloneArgs) -> Result<()> {
     let client = context.connected_client().await?;
-    let CloneArgs { source, target, owner, size, label, exist_ok } = args;
-    let options = CloneOptions::new()
-        .owner(owner.unwrap_or_default())
-        .size_bytes(size)
-        .labels(label)
-        .exist_ok(exist_ok);
+    let CloneArgs { source, target, size, label, exist_ok } = args;
+    let options = CloneOptions::new().size_bytes(size).labels(label).exist_ok(exist_ok);
     let start = clock::now();
     let result = client.clone_volume(source.to_string(), target.as_str(), &options).await?;
     let timed = Timed { result, elapsed_ms: elapsed_ms(start) };
@@ -262,7 +270,11 @@ fn listing(snapshots: &[SnapshotInfo], with_volumes: bool) -> String {
         .column("ID", |s| s.id)
         .column("SIZE", |s| ByteLen(s.size_bytes))
         .column("CLONES", |s| s.clones)
-        .column("STATE", |s| if s.ready { "ready" } else { "sealing" })
+        .column("STATE", |s| match (s.ready, s.shared) {
+            (false, _) => "sealing",
+            (true, false) => "ready",
+            (true, true) => "shared",
+        })
         .column("GROUP", |s| or_dash(s.group))
         .column("CREATED", |s| date(s.created_unix_ms))
         .counted("snapshot")

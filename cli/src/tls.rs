@@ -1,49 +1,60 @@
-//! `ogee tls`: creates a certificate authority, and certificates for daemons and clients.
+//! `ogee tls`: certificates made by hand, for HTTPS, for NBD, or for a cluster without the package.
 
 use crate::{Context, Result};
 use clap::{Args, Subcommand};
 use ogee_cli_support::duration;
-use ogee_proto::net::{Address, CA_FILE, CERTIFICATE_FILE, KEY_FILE};
-use ogee_setup::tls::{CA_KEY_FILE, Holder, authority, issue};
+use ogee_cli_support::fail::{OnFile, OrError};
+use ogee_proto::access::{Authority, CERTIFICATE_LIFE, Holder, Principal};
+use ogee_proto::mds::CertificateLife;
+use ogee_proto::net::{CA_FILE, CERTIFICATE_FILE, KEY_FILE};
 use std::path::PathBuf;
+use std::time::Duration;
 
-/// Default validity period of a certificate.
-const DAYS: u32 = 730;
+/// Nothing renews the certificates of HTTPS and NBD.
+const OUTSIDER_LIFE: Duration = Duration::from_hours(730 * 24);
+const LIFE_SECONDS_MAX: u32 = 30 * 365 * 86_400;
+/// File names that other NBD clients (libnbd, QEMU) expect, created as symlinks to ours.
+const NBD_NAMES: [(&str, &str); 3] =
+    [(CA_FILE, "ca-cert.pem"), (CERTIFICATE_FILE, "client-cert.pem"), (KEY_FILE, "client-key.pem")];
 
 #[derive(Debug, Clone, Subcommand)]
 pub(crate) enum TlsCommand {
     /// Create a certificate authority: its certificate and key, in a new folder
-    #[command(
-        after_help = "Example:\n  ogee tls authority /root/ogee-ca\n\nKeep the folder off the hosts of the cluster: anyone with ca-key.pem can issue certificates."
-    )]
+    #[command(after_help = "Example:\n  ogee tls authority /root/ogee-ca\n\n\
+        Anyone with its ca-key.pem can issue certificates.")]
     Authority {
         /// The folder to create
         #[arg(value_name = "DIR")]
         folder: PathBuf,
     },
-    /// Create a certificate for a host's daemons; list all of the host's addresses and names
-    #[command(
-        after_help = "Example:\n  ogee tls daemon 10.0.0.11 node-11.example --authority /root/ogee-ca --out node-11\n\n\
-        Copy the folder to the host and name it in the daemons' configuration:\n  [tls]\n  dir = \"/etc/ogee/tls\""
-    )]
-    Daemon {
-        /// Addresses and names by which others connect to the host. If you give only names, their
-        /// current addresses are added
+    /// Create a certificate for an HTTPS or NBD server; it opens nothing in the cluster
+    #[command(after_help = "Example:\n  ogee tls server 10.0.0.11 node-11.example --authority \
+         /root/ogee-ca --out https")]
+    Server {
+        /// Addresses and names by which clients connect
         #[arg(required = true, value_name = "ADDRESS")]
         addresses: Vec<String>,
         #[command(flatten)]
         issued: IssueArgs,
     },
-    /// Create a certificate for a client: vhost-blk, commands, an NBD client
+    /// Create a certificate for an NBD client; it opens nothing in the cluster
     #[command(
-        after_help = "Example:\n  ogee tls client hypervisor-7 --authority /root/ogee-ca --out hypervisor-7\n\n\
-        Use it with --tls-dir DIR or OGEE_TLS_DIR=DIR. NBD clients that are not ours find their names in it as well:\n  \
-        nbdinfo 'nbds://10.0.0.5:10809/vm1?tls-certificates=/etc/ogee/tls'"
+        after_help = "Example:\n  ogee tls client --authority /root/ogee-ca --out backup-host\n\n\
+        NBD clients that are not ours find their names in it as well:\n  \
+        nbdinfo 'nbds://10.0.0.5:10809/vm1?tls-certificates=backup-host'"
     )]
-    Client {
-        /// A descriptive name for the client
-        #[arg(value_name = "NAME")]
-        name: String,
+    Client(IssueArgs),
+    /// Create the first certificates of a cluster that is made without ogee setup
+    #[command(
+        after_help = "Examples:\n  ogee tls member storage:node1 --authority /root/ogee-ca --out \
+         node1\n  \
+        ogee tls member admin:ann --authority /root/ogee-ca --out ann\n\n\
+        The folder of a storage host gets the authority's key too. For all others: ogee access invite"
+    )]
+    Member {
+        /// Who it is for
+        #[arg(value_name = "ROLE:NAME")]
+        principal: Principal,
         #[command(flatten)]
         issued: IssueArgs,
     },
@@ -58,44 +69,44 @@ pub(crate) struct IssueArgs {
     /// The folder to create, with ca.pem, cert.pem and key.pem
     #[arg(long, value_name = "DIR")]
     out: PathBuf,
-    /// Days until the certificate expires, or a duration such as 52w
-    #[arg(long, value_name = "N", default_value_t = DAYS)]
-    #[arg(value_parser = duration::DAYS.parser::<u32>(1..=36500))]
-    days: u32,
+    /// Until it expires, such as 52w; by default 90 days for a member, and else two years
+    #[arg(long, value_name = "TIME")]
+    #[arg(value_parser = duration::SECONDS.parser::<u64>(60..=LIFE_SECONDS_MAX))]
+    life: Option<u64>,
 }
 
-/// Adds the IP addresses to a list of names: the hosts of a cluster connect to each other by those.
-fn with_ips(context: &Context, mut hosts: Vec<String>) -> Vec<String> {
-    let given: Vec<_> = hosts.iter().filter_map(|host| Address::of_host(host, 0).ok()).collect();
-    if given.iter().all(Address::is_name) {
-        for name in given {
-            match name.resolve() {
-                Ok(found) => hosts.extend(found.iter().map(|addr| addr.ip().to_string())),
-                Err(why) => {
-                    context.out.warn(&format!("the certificate lacks an IP address: {why}"))
-                }
-            }
-        }
-    }
-    hosts
+fn issue(args: IssueArgs, holder: Holder, hosts: &[String]) -> Result<PathBuf> {
+    let action = "create a certificate";
+    let authority = Authority::load(&args.authority)
+        .or_usage(action)
+        .map_err(|e| e.with_advice("create an authority first: ogee tls authority DIR"))?;
+    let usual = if holder == Holder::Outsider { OUTSIDER_LIFE } else { CERTIFICATE_LIFE };
+    let life = CertificateLife::from_now(args.life.map_or(usual, Duration::from_secs));
+    let new = authority.issue(holder, hosts, life).or_usage(action)?;
+    std::fs::create_dir(&args.out).on_file("create", &args.out)?;
+    new.store(&args.out).or_failure(action)?;
+    Ok(args.out)
 }
 
 pub(crate) fn run(context: &Context, command: TlsCommand) -> Result<()> {
-    let certify = |args: IssueArgs, holder: Holder<'_>| {
-        issue(&args.authority, &args.out, holder, args.days)
-            .map(|()| (args.out, vec![CA_FILE, CERTIFICATE_FILE, KEY_FILE]))
-    };
-    let (dir, files) = match command {
+    let dir = match command {
         TlsCommand::Authority { folder } => {
-            authority(&folder)?;
-            (folder, vec![CA_FILE, CA_KEY_FILE])
+            std::fs::create_dir(&folder).on_file("create", &folder)?;
+            let made = Authority::generate().and_then(|new| new.store(&folder));
+            made.or_failure("create a certificate authority")?;
+            folder
         }
-        TlsCommand::Daemon { addresses, issued } => {
-            certify(issued, Holder::Daemon(&with_ips(context, addresses)))?
+        TlsCommand::Server { addresses, issued } => issue(issued, Holder::Outsider, &addresses)?,
+        TlsCommand::Member { principal, issued } => issue(issued, Holder::Member(principal), &[])?,
+        TlsCommand::Client(issued) => {
+            let dir = issue(issued, Holder::Outsider, &[])?;
+            for (file, other) in NBD_NAMES {
+                let link = dir.join(other);
+                std::os::unix::fs::symlink(file, &link).on_file("create", &link)?;
+            }
+            dir
         }
-        TlsCommand::Client { name, issued } => certify(issued, Holder::Client(&name))?,
     };
     let dir = dir.display().to_string();
-    let view = serde_json::json!({"dir": dir, "files": files});
-    context.out.result(&view, |_| format!("made {} in {dir}", files.join(", ")))
+    context.out.result(&serde_json::json!({"dir": dir}), |_| format!("made {dir}"))
 }

@@ -28,9 +28,7 @@ const UNFENCED: &str = "some copysets do not refuse its old client yet; they wil
 #[derive(Debug, Clone, Subcommand)]
 pub(crate) enum VolumeCommand {
     /// Create an empty volume
-    #[command(
-        after_help = "Example:\n  ogee volume create tenant-a/web/disk0 --size 64G --owner tenant-a"
-    )]
+    #[command(after_help = "Example:\n  ogee volume create tenant-a/web/disk0 --size 64G")]
     Create(CreateArgs),
     /// List the volumes of a folder
     #[command(after_help = "Examples:\n  ogee volume ls\n  ogee volume ls tenant-a -r --json")]
@@ -72,6 +70,12 @@ pub(crate) enum VolumeCommand {
         #[arg(long)]
         force: bool,
     },
+    /// Let hosts attach a volume; a live migration needs both
+    #[command(after_help = "Example:\n  ogee volume assign vm1 hv1 hv2")]
+    Assign(HostArgs),
+    /// Take that right away from hosts that do not have the volume attached
+    #[command(after_help = "Example:\n  ogee volume unassign vm1 hv1")]
+    Unassign(HostArgs),
     /// Grow a volume; a running guest sees the new size
     #[command(after_help = "Example:\n  ogee volume resize tenant-a/web/disk0 --size 128G")]
     Resize {
@@ -133,9 +137,6 @@ pub(crate) struct CreateArgs {
     /// Size, for example 64G; rounded up to a sector
     #[arg(long, value_parser = volume_size)]
     size: u64,
-    /// The owner, who may delete the volume
-    #[arg(long, value_parser = names::plain)]
-    owner: Option<String>,
     /// The pool of chunkservers that holds it
     #[arg(long, value_parser = names::plain, default_value = "default")]
     pool: String,
@@ -153,6 +154,16 @@ pub(crate) struct CreateArgs {
 }
 
 #[derive(Debug, Clone, Args)]
+pub(crate) struct HostArgs {
+    /// The volume
+    #[arg(value_parser = VolumePath::parse)]
+    volume: VolumePath,
+    /// The names under which they have joined; see: ogee access ls
+    #[arg(value_name = "HOST", required = true, value_parser = names::plain)]
+    hosts: Vec<String>,
+}
+
+#[derive(Debug, Clone, Args)]
 pub(crate) struct RmArgs {
     /// The volume
     #[arg(value_parser = VolumePath::parse)]
@@ -160,9 +171,6 @@ pub(crate) struct RmArgs {
     /// First take the volume from the client that has it attached, whether running or dead
     #[arg(long)]
     force: bool,
-    /// Delete only if it belongs to this owner
-    #[arg(long, value_parser = names::plain)]
-    owner: Option<String>,
     /// Delete it permanently, bypassing the trash
     #[arg(long)]
     now: bool,
@@ -277,6 +285,8 @@ pub(crate) async fn run(context: &Context, command: VolumeCommand) -> Result<()>
         }
         VolumeCommand::Label(args) => labels::run(context, args).await,
         VolumeCommand::Info(args) => info(context, &client, &args).await,
+        VolumeCommand::Assign(to) => assign(&client, out, &to.volume, &to.hosts, &[]).await,
+        VolumeCommand::Unassign(from) => assign(&client, out, &from.volume, &[], &from.hosts).await,
         VolumeCommand::Rm(args) => remove(&client, out, args).await,
         VolumeCommand::Detach { volume, force } => {
             detach(&client, out, volume.as_str(), force).await
@@ -317,7 +327,6 @@ pub(crate) async fn run(context: &Context, command: VolumeCommand) -> Result<()>
 
 async fn create(client: &Client, out: Output, args: CreateArgs) -> Result<()> {
     let options = CreateOptions::new()
-        .owner(args.owner.unwrap_or_default())
         .pool(args.pool)
         .sector_bytes(args.sector_size)
         .limits(args.limits.changes())
@@ -335,11 +344,25 @@ async fn create(client: &Client, out: Output, args: CreateArgs) -> Result<()> {
     })
 }
 
+async fn assign(
+    client: &Client,
+    out: Output,
+    volume: &VolumePath,
+    add: &[String],
+    remove: &[String],
+) -> Result<()> {
+    let done = client.assign_volume(volume.as_str(), add, remove).await?;
+    crate::access::warn_unconfirmed(out, &done.unconfirmed);
+    out.result(&done, |_| match remove {
+        [] => format!("{} may attach {volume}", add.join(", ")),
+        hosts => format!("{} may no longer attach {volume}", hosts.join(", ")),
+    })
+}
+
 async fn remove(client: &Client, out: Output, args: RmArgs) -> Result<()> {
     let options = DeleteOptions::new()
         .permanently(args.now)
         .force(args.force)
-        .owner(args.owner.unwrap_or_default())
         .with_snapshots(args.with_snapshots);
     // Only for the message. It may be a folder, or a deleted volume that still has snapshots.
     let before = match client.volume(args.volume.as_str()).await {
@@ -408,8 +431,7 @@ async fn flatten(client: &Client, out: Output, args: &FlattenArgs) -> Result<()>
 }
 
 fn listing(volumes: &[Entry]) -> String {
-    let mut table =
-        Table::new(&["NAME", "SIZE", "OWNER", "SNAPSHOTS", "ATTACHED", "PARENT", "CREATED"]);
+    let mut table = Table::new(&["NAME", "SIZE", "SNAPSHOTS", "ATTACHED", "PARENT", "CREATED"]);
     for entry in volumes {
         let v = match &entry.content {
             EntryContent::Volume(volume) => volume,
@@ -426,7 +448,6 @@ fn listing(volumes: &[Entry]) -> String {
         table.row([
             v.path.clone(),
             ByteLen(v.size_bytes).to_string(),
-            v.owner.clone(),
             v.snapshots.to_string(),
             attached.to_owned(),
             v.parent.clone(),
@@ -462,7 +483,8 @@ pub(crate) fn describe(v: &VolumeInfo) -> String {
         ("pool", v.pool.clone()),
         ("labels", labels::describe(&v.labels)),
         ("limits", v.limits.to_string()),
-        ("owner", dashed(&v.owner)),
+        ("tenant", dashed(&v.tenant)),
+        ("assigned to", dashed(&v.hosts.join(", "))),
         ("created", date(v.created_unix_ms)),
         ("snapshots", v.snapshots.to_string()),
         ("parent", dashed(&v.parent)),

@@ -2,7 +2,7 @@
 //
 // - A call returns 0 or more, or a negative errno. ogee_last_error() then says what was wrong.
 //     ENOENT  no such thing         EEXIST     the name is taken      EINVAL   bad or misaligned
-//     ERANGE  beyond the end        EBUSY      attached or in use     EACCES   another owner
+//     ERANGE  beyond the end        EBUSY      attached or in use     EACCES   denied
 //     EROFS   open for reading      ESTALE     taken by another       EBADF    closed, or forked
 //     ENOSPC  no space              EDQUOT     a limit is reached     EIO      data lost, or a bug
 //     ETIMEDOUT  the IO timeout     EHOSTUNREACH  the cluster does not answer
@@ -59,8 +59,6 @@ typedef struct {
   uint32_t sector_bytes;
   // Not for clones.
   const char *pool;
-  // A name that a deletion must repeat.
-  const char *owner;
   // Its labels.
   const char *const *labels;
 } ogee_options;
@@ -136,8 +134,8 @@ int ogee_snapshot(const ogee_client *client,
                   uint64_t *id);
 
 // Moves a volume or a snapshot to the trash. Clones keep their data, and snapshots outlive their
-// volume. `owner` may be NULL. Flags: OGEE_PERMANENTLY, OGEE_FORCE, OGEE_WITH_SNAPSHOTS.
-int ogee_delete(const ogee_client *client, const char *name, const char *owner, uint32_t flags);
+// volume. Flags: OGEE_PERMANENTLY, OGEE_FORCE, OGEE_WITH_SNAPSHOTS.
+int ogee_delete(const ogee_client *client, const char *name, uint32_t flags);
 
 // Gives a volume the content and size of its snapshot. Flags: OGEE_FORCE, OGEE_WHOLE_GROUP.
 int ogee_rollback(const ogee_client *client, const char *snapshot, uint32_t flags);

@@ -13,6 +13,7 @@ use crate::path::attempt::IoFailure;
 use crate::path::fence::FenceTable;
 use crate::path::full_pool::SpaceQueues;
 use crate::path::layout::LayoutCache;
+use crate::path::ticket::HeldTicket;
 use crate::path::write_order::WriteOrder;
 use crate::stats::Stats;
 use ogee_common::id::{AttachEpoch, LayerId, VolumeId, VolumeSeq};
@@ -62,6 +63,7 @@ pub(crate) struct Attachment {
     pub(crate) order: Arc<WriteOrder>,
     pub(crate) layout: LayoutCache,
     pub(crate) fences: FenceTable,
+    pub(crate) ticket: HeldTicket,
     pub(crate) space_queues: SpaceQueues,
     pub(crate) size: watch::Sender<u64>,
     pub(crate) stats: Arc<Stats>,
@@ -92,6 +94,7 @@ impl Attachment {
             order: Arc::default(),
             layout,
             fences: FenceTable::default(),
+            ticket: HeldTicket::default(),
             space_queues: SpaceQueues::default(),
             size: watch::Sender::new(size_bytes),
             stats: Arc::default(),

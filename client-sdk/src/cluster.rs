@@ -143,6 +143,10 @@ impl Cluster {
         inner.control().spawn(resolve::follow_replicas(Arc::downgrade(&inner)));
         inner.control().spawn(health::report(Arc::downgrade(&inner)));
         inner.control().spawn(health::log_stalls(Arc::downgrade(&inner)));
+        if inner.config.network.tls_dir().is_some() {
+            let network = inner.config.network.clone();
+            inner.control().spawn(crate::certificate::keep_renewing(network, inner.mds.clone()));
+        }
         Ok(Self(inner))
     }
 

@@ -2,11 +2,11 @@
 //!
 //! The addresses come, in this order, from the caller, the caller's dev cluster, `OGEE_MDS`,
 //! `OGEE_DIR`, `./ogee-dev` if that is a dev cluster, and the host's configuration. The host's
-//! configuration is used entirely or not at all, so that one cluster's certificates are never
-//! presented to another.
+//! certificates are presented only to the cluster that its configuration names.
 
 use crate::host_conf::{self, HostConf};
-use ogee_proto::net::{Network, TlsConfig, TlsError};
+use ogee_proto::access::{Role, TLS_ROOT};
+use ogee_proto::net::{KEY_FILE, Network, TlsConfig, TlsError};
 use serde::Deserialize;
 use std::io;
 use std::path::{Path, PathBuf};
@@ -31,6 +31,9 @@ pub enum DiscoveryError {
     /// A file is unreadable or damaged.
     #[error("read {0}")]
     File(PathBuf, #[source] io::Error),
+    /// The host has certificates, but none for this user.
+    #[error("this user can read no certificate in {TLS_ROOT}; use sudo, or --tls-dir DIR")]
+    NoCertificate,
     /// The certificates cannot be used.
     #[error("set up TLS")]
     Tls(#[from] TlsError),
@@ -47,8 +50,6 @@ pub struct Discovery {
     pub dev_dir: Option<PathBuf>,
     /// A folder with `ca.pem`, `cert.pem` and `key.pem`.
     pub tls_dir: Option<PathBuf>,
-    /// Use TLS on loopback too.
-    pub tls_loopback: bool,
 }
 
 /// The part of [`DEV_RECORD`] that clients need.
@@ -124,27 +125,43 @@ impl Discovery {
         let dir =
             self.tls_dir.clone().or_else(|| std::env::var_os("OGEE_TLS_DIR").map(PathBuf::from));
         let config = match (dir, self.dev_cluster()) {
-            (Some(dir), _) => {
-                let loopback = self.tls_loopback
-                    || std::env::var_os("OGEE_TLS_LOOPBACK").is_some_and(|v| v == "1");
-                Some(TlsConfig { dir, loopback })
-            }
+            (Some(dir), _) => Some(TlsConfig { dir }),
             (None, Some(dev)) => {
                 (self.has_dev_record() && DevRecord::load(&dev)?.tls).then(|| dev_client_tls(&dev))
             }
-            (None, None) => {
-                let loopback = self.host_setting("OGEE_TLS_LOOPBACK")?.is_some_and(|v| v == "1");
-                self.host_setting("OGEE_TLS_DIR")?
-                    .map(|dir| TlsConfig { dir: dir.into(), loopback })
-            }
+            (None, None) => self.host_tls_dir()?.map(|dir| TlsConfig { dir }),
         };
         Ok(Network::new(config.as_ref())?)
+    }
+
+    /// The folder that the host's configuration names, or else that of the strongest role which
+    /// this user can read. `None` if the addresses are not those of the host's cluster.
+    fn host_tls_dir(&self) -> Result<Option<PathBuf>> {
+        if let Some(named) = self.host_setting("OGEE_TLS_DIR")? {
+            return Ok(Some(named.into()));
+        }
+        let roles = Role::ALL.into_iter().filter(|role| *role != Role::Storage);
+        let folders = roles.map(|role| Path::new(TLS_ROOT).join(role.as_str()));
+        let folders: Vec<_> = folders.filter(|dir| dir.exists()).collect();
+        if folders.is_empty() || !self.is_host_cluster()? {
+            return Ok(None);
+        }
+        let readable =
+            folders.into_iter().find(|dir| std::fs::File::open(dir.join(KEY_FILE)).is_ok());
+        readable.map(Some).ok_or(DiscoveryError::NoCertificate)
+    }
+
+    fn is_host_cluster(&self) -> Result<bool> {
+        let addrs = self.mds_addrs()?;
+        let conf = HostConf::load()?;
+        let mut own = conf.get("OGEE_MDS").unwrap_or_default().split(',');
+        Ok(own.any(|own| addrs.iter().any(|addr| addr == own.trim())))
     }
 }
 
 /// What clients of a dev cluster with TLS present.
 pub fn dev_client_tls(dir: &Path) -> TlsConfig {
-    TlsConfig { dir: dir.join("tls/client"), loopback: true }
+    TlsConfig { dir: dir.join("tls/admin") }
 }
 
 /// The host name, for display only.

@@ -69,6 +69,7 @@ fn report_of(cluster: &ClusterInner) -> ClientReport {
         description: cluster.config.description.clone(),
         waiting: cluster.volumes.all().iter().filter_map(|volume| waiting_io(volume)).collect(),
         refused: cluster.refused.all(),
+        certificate: cluster.config.network.certificate().map(|own| own.life),
         broken_links: cluster.config.network.broken_links(),
     }
 }

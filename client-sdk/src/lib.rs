@@ -11,6 +11,7 @@
 mod attachment;
 mod backed;
 mod block_device;
+mod certificate;
 mod cluster;
 mod control;
 pub mod discovery;
@@ -40,12 +41,13 @@ pub use block_device::{
     Arrival, BlockDevice, DeviceInfo, Extent, ExtentKind, IoError, IoErrorKind, ReadData,
     ReadPiece, SnapshotPosition,
 };
+pub use certificate::RenewalError;
 pub use cluster::{Cluster, ClusterConfig, LimitsPolicy, Workload};
 pub use control::{AbortOnDrop, RuntimeThread};
 pub use extent_walk::ExtentWalk;
 pub use health::ReportedRefusal;
 pub use incoming::{IncomingEnd, IncomingVolume};
-pub use mds_client::{MdsCallError, MdsClient};
+pub use mds_client::{MdsCallError, MdsClient, on_behalf_of};
 pub use memory::{MemoryCounters, MemoryDevice};
 pub use path::session::share_connections_on_this_thread;
 pub use path::space::VolumeSpace;

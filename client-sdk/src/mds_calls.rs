@@ -198,11 +198,11 @@ slow_rpcs! {
     /// Errors: `not-found`, `invalid-argument`, `limit`, `unavailable`.
     pub set_labels(m::SetLabelsRequest) -> m::Empty;
     /// Deletes a volume, which can be brought back for a time if the cluster has a trash.
-    /// Errors: `not-found`, `attached`, `in-use`, `wrong-owner`, `unavailable`.
+    /// Errors: `not-found`, `attached`, `in-use`, `denied`, `unavailable`.
     pub trash_volume(m::TrashVolumeRequest) -> m::Trashed;
     /// Like [`MdsClient::delete_volume`], even if a client has the volume attached. If the MDS
     /// refuses, that client keeps the volume.
-    /// Errors: `not-found`, `in-use`, `wrong-owner`, `unavailable`.
+    /// Errors: `not-found`, `in-use`, `denied`, `unavailable`.
     pub take_and_delete_volume(m::DeleteVolumeRequest) -> m::Trashed;
     /// Takes a volume from its client and fences that client. Succeeds if nobody has it.
     /// Errors: `not-found`, `attached` (the client is not gone, and no `force`), `unavailable`.
@@ -253,7 +253,7 @@ impl MdsClient {
     }
 
     /// Deletes a volume that is detached. Its snapshots and clones stay.
-    /// Errors: `not-found`, `attached`, `in-use`, `wrong-owner`, `unavailable`.
+    /// Errors: `not-found`, `attached`, `in-use`, `denied`, `unavailable`.
     pub async fn delete_volume(&self, request: m::DeleteVolumeRequest) -> MdsResult<()> {
         let ask = |mut client: Client, request| async move { client.delete_volume(request).await };
         self.call_once("delete_volume", request, ask).await.map(drop)
@@ -266,4 +266,35 @@ impl MdsClient {
             |mut client: Client, request| async move { client.delete_snapshot(request).await };
         self.call_once("delete_snapshot", request, ask).await.map(drop)
     }
+}
+
+rpcs! {
+    /// A one-time token with which a principal can join.
+    pub invite(m::InviteRequest) -> m::InviteReply;
+    /// Exchanges an invitation for a certificate. Errors: `denied` if it is used or has expired.
+    pub join(m::JoinRequest) -> m::Issued;
+    /// A ticket in the place of a withdrawn one. Errors: `denied`, `not-found`.
+    pub get_ticket(m::GetTicketRequest) -> m::SealedTicket;
+    /// Shares a snapshot with all tenants, or ends that. Errors: `in-use` before it is hydrated.
+    pub share_snapshot(m::ShareSnapshotRequest) -> m::Snapshot;
+}
+
+rpcs! {
+    /// This client's certificate with a new life.
+    pub renew_certificate() -> m::Issued;
+    /// Who has a certificate, and who is revoked.
+    pub list_members() -> m::MemberList;
+    /// The tenants that the caller may see.
+    pub list_tenants() -> m::TenantList;
+}
+
+slow_rpcs! {
+    /// Removes a tenant without volumes. Errors: `in-use`.
+    pub remove_tenant(m::RemoveTenantRequest) -> m::Empty;
+    /// Makes a tenant, or replaces its quota.
+    pub set_tenant(m::SetTenantRequest) -> m::Tenant;
+    /// Locks a name out for good. Waits up to two seconds for the chunkservers.
+    pub revoke(m::RevokeRequest) -> m::Withdrawn;
+    /// Changes a volume's hosts. Errors: `attached` if one that is removed writes to it.
+    pub assign_volume(m::AssignVolumeRequest) -> m::Withdrawn;
 }

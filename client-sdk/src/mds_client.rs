@@ -11,13 +11,15 @@ use ogee_common::clock;
 use ogee_common::limits::{
     MDS_ATTEMPT_TIMEOUT, MDS_CALL_TIMEOUT, MDS_NODES_MAX, RETRY_BACKOFF_MAX, RETRY_BACKOFF_MIN,
 };
+use ogee_proto::access::Principal;
 use ogee_proto::mds::mds_client::MdsClient as Grpc;
 use ogee_proto::net::{Network, channel};
-use ogee_proto::{ERROR_METADATA, LEADER_METADATA, MdsErrorKind};
+use ogee_proto::{ERROR_METADATA, LEADER_METADATA, MdsErrorKind, PRINCIPAL_METADATA};
 use parking_lot::Mutex;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::runtime::Handle;
+use tonic::service::interceptor::{InterceptedService, Interceptor};
 use tonic::transport::Channel;
 use tonic::{Code, Response, Status};
 
@@ -52,7 +54,31 @@ impl MdsCallError {
 }
 
 pub(crate) type MdsResult<T> = Result<T, MdsCallError>;
-pub(crate) type Client = Grpc<Channel>;
+pub(crate) type Client = Grpc<InterceptedService<Channel, OnBehalfOf>>;
+
+tokio::task_local! {
+    static PRINCIPAL: Principal;
+}
+
+/// Has the MDS judge and log the calls of `work` as those of `principal`. Only a service or an
+/// admin may ask for that. It does not extend to tasks that `work` spawns, or to volume IO.
+pub async fn on_behalf_of<T>(principal: Principal, work: impl Future<Output = T>) -> T {
+    PRINCIPAL.scope(principal, work).await
+}
+
+/// Adds the principal of [`on_behalf_of`] to a request.
+#[derive(Debug, Clone)]
+pub(crate) struct OnBehalfOf(Option<String>);
+
+impl Interceptor for OnBehalfOf {
+    fn call(&mut self, mut request: tonic::Request<()>) -> Result<tonic::Request<()>, Status> {
+        if let Some(principal) = &self.0 {
+            let value = principal.parse().map_err(|_| Status::invalid_argument("bad principal"))?;
+            request.metadata_mut().insert(PRINCIPAL_METADATA, value);
+        }
+        Ok(request)
+    }
+}
 
 /// The future of one attempt of an rpc.
 pub(crate) trait RpcAttempt<T>: Future<Output = Result<Response<T>, Status>> + Send {}
@@ -61,7 +87,7 @@ impl<T, F: Future<Output = Result<Response<T>, Status>> + Send> RpcAttempt<T> fo
 #[derive(Debug)]
 struct Node {
     addr: String,
-    client: Option<Client>,
+    channel: Option<Channel>,
 }
 
 #[derive(Debug)]
@@ -88,6 +114,8 @@ pub struct MdsClient(Arc<MdsClientInner>);
 const OLDER_MDS: &str =
     "the MDS is of an older version, which does not know this: upgrade it first";
 
+const MAYBE_TLS: &str = "; if it has TLS, you need a certificate: ogee access join --help";
+
 /// What to do after one attempt.
 enum MdsVerdict {
     /// Return the error.
@@ -104,7 +132,7 @@ impl MdsClient {
     /// A client of the nodes at `addrs` (`host:port`); connects when first used.
     pub(crate) fn new(control: Handle, addrs: &[String], network: Network) -> Self {
         network.add_relays(addrs);
-        let list = addrs.iter().map(|a| Node { addr: a.clone(), client: None }).collect();
+        let list = addrs.iter().map(|a| Node { addr: a.clone(), channel: None }).collect();
         Self(Arc::new(MdsClientInner {
             configured: addrs.to_vec(),
             control,
@@ -129,6 +157,12 @@ impl MdsClient {
         ask: impl Fn(Client) -> F + Send + 'static,
     ) -> MdsResult<T> {
         let this = self.clone();
+        let principal = OnBehalfOf(PRINCIPAL.try_with(ToString::to_string).ok());
+        let ask = move |channel| {
+            // Some replies grow with the cluster: the trash, the findings of a recovery.
+            ask(Grpc::with_interceptor(channel, principal.clone())
+                .max_decoding_message_size(usize::MAX))
+        };
         // The call ends when its caller is dropped. Otherwise a retry could acknowledge a quiesce
         // that has already ended.
         let mut task =
@@ -144,7 +178,7 @@ impl MdsClient {
         &self,
         rpc: &'static str,
         attempt: Duration,
-        ask: impl Fn(Client) -> F,
+        ask: impl Fn(Channel) -> F,
     ) -> MdsResult<T> {
         let deadline = clock::now() + MDS_CALL_TIMEOUT;
         let mut unknown = false;
@@ -153,6 +187,7 @@ impl MdsClient {
         let silence = format!("no MDS node answered at {}", self.0.configured.join(", "));
         let mut message = silence.clone();
         let mut is_answered = false;
+        let mut may_be_tls = false;
         let mut older = 0;
         let kind = loop {
             if clock::now() >= deadline {
@@ -160,7 +195,7 @@ impl MdsClient {
             }
             let verdict = match self.current() {
                 None => MdsVerdict::Redirect(None),
-                Some((addr, client)) => match tokio::time::timeout(attempt, ask(client)).await {
+                Some((addr, channel)) => match tokio::time::timeout(attempt, ask(channel)).await {
                     Ok(Ok(reply)) => return Ok(reply.into_inner()),
                     Ok(Err(status)) if is_answer(&status) => {
                         status.message().clone_into(&mut message);
@@ -169,8 +204,16 @@ impl MdsClient {
                     }
                     Ok(Err(status)) => {
                         // What a living node has said explains more.
-                        if !is_answered {
+                        if status.message().starts_with("TLS: ") && !is_answered {
+                            message = format!("{addr}: {}", status.message());
+                            is_answered = true;
+                        } else if !is_answered {
                             message = format!("{silence}: {}", status.message());
+                            // A TLS server's alert looks like this to a plain client, but so does a crash.
+                            may_be_tls |= message.contains("h2 protocol error");
+                            if may_be_tls && self.0.network.certificate().is_none() {
+                                message.push_str(MAYBE_TLS);
+                            }
                         }
                         self.0.network.suspect(&addr);
                         classify(&status)
@@ -210,17 +253,15 @@ impl MdsClient {
         Err(MdsCallError { kind, rpc, message, outcome_unknown: unknown })
     }
 
-    /// The address and client of the node to ask next; `None` if its address is not a valid URI.
-    fn current(&self) -> Option<(String, Client)> {
+    /// The address and channel of the node to ask next; `None` if its address is not a valid URI.
+    fn current(&self) -> Option<(String, Channel)> {
         let mut nodes = self.0.nodes.lock();
         let at = nodes.current;
         let node = nodes.list.get_mut(at)?;
-        if node.client.is_none() {
-            let grpc = Grpc::new(channel(&self.0.network, &node.addr, MDS_ATTEMPT_TIMEOUT)?);
-            // Some replies grow with the cluster: the trash, the findings of a recovery.
-            node.client = Some(grpc.max_decoding_message_size(usize::MAX));
+        if node.channel.is_none() {
+            node.channel = channel(&self.0.network, &node.addr, MDS_ATTEMPT_TIMEOUT);
         }
-        Some((node.addr.clone(), node.client.clone()?))
+        Some((node.addr.clone(), node.channel.clone()?))
     }
 
     fn advance(&self) {
@@ -240,8 +281,9 @@ impl MdsClient {
         let mut old = std::mem::take(&mut nodes.list);
         for addr in reported.iter().chain(&self.0.configured) {
             if nodes.list.len() < MDS_NODES_MAX && nodes.list.iter().all(|n| n.addr != *addr) {
-                let client = old.iter_mut().find(|n| n.addr == *addr).and_then(|n| n.client.take());
-                nodes.list.push(Node { addr: addr.clone(), client });
+                let channel =
+                    old.iter_mut().find(|n| n.addr == *addr).and_then(|n| n.channel.take());
+                nodes.list.push(Node { addr: addr.clone(), channel });
             }
         }
         nodes.current =
@@ -254,7 +296,7 @@ impl MdsClient {
             nodes.current = at;
         } else if nodes.list.len() < MDS_NODES_MAX {
             nodes.current = nodes.list.len();
-            nodes.list.push(Node { addr: addr.to_owned(), client: None });
+            nodes.list.push(Node { addr: addr.to_owned(), channel: None });
         } else {
             nodes.current = (nodes.current + 1) % nodes.list.len();
         }

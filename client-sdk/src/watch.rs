@@ -97,6 +97,9 @@ impl AttachWatcher {
                 }
                 Err(error) => {
                     tracing::debug!(target: "controlpath", volume = self.request.volume, %error, "watch attach");
+                    if error.message.contains(": TLS: ") {
+                        tracing::warn!(target: "controlpath", %error, "the MDS refuses this host");
+                    }
                     if self.is_over(error.kind) {
                         return;
                     }

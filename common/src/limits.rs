@@ -61,8 +61,8 @@ pub const NAME_BYTES_MAX: usize = 255;
 pub const PATH_BYTES_MAX: usize = 4096;
 /// Depth of a path.
 pub const PATH_DEPTH_MAX: usize = 32;
-/// Bytes of an owner name.
-pub const OWNER_BYTES_MAX: usize = 255;
+/// Hosts to which one volume can be assigned.
+pub const HOSTS_PER_VOLUME_MAX: usize = 64;
 
 /// Replicas of a copyset.
 pub const REPLICAS_DEFAULT: u32 = 3;
@@ -75,10 +75,13 @@ pub const COPYSETS_PER_CHUNKSERVER_LIMIT: u32 = 1024;
 pub const INFLIGHT_REQUESTS_MAX: usize = 1024;
 /// Payload bytes in flight of one SDK handle; more wait in the SDK.
 pub const INFLIGHT_BYTES_MAX: usize = 64 << 20;
-/// Requests of one connection that a chunkserver holds unanswered; more stay in the socket.
+/// Requests of one connection whose replies a chunkserver has not sent; more stay in the socket.
 /// Many volumes share a connection, so those that wait for a stalled copyset must not fill it. This
 /// is room for 512 full virtqueues of the default size.
 pub const CONNECTION_REQUESTS_MAX: usize = 64 * INFLIGHT_REQUESTS_MAX;
+/// Bytes of one connection's replies that a chunkserver is reading or has not sent; further reads
+/// wait. This is what one SDK handle may have in flight.
+pub const CONNECTION_REPLY_BYTES_MAX: usize = INFLIGHT_BYTES_MAX;
 
 /// Timeout for one attempt of a data request. The SDK then retries, possibly on another replica.
 pub const ATTEMPT_TIMEOUT: Duration = Duration::from_millis(1500);
@@ -119,6 +122,7 @@ const _: () = assert!(PAGE_BYTES.is_multiple_of(SECTOR_BYTES));
 const _: () = assert!(PAGES_PER_CHUNK.is_multiple_of(PAGES_PER_ROW));
 const _: () = assert!(REQUEST_BYTES_MAX <= CHUNK_BYTES);
 const _: () = assert!(FRAME_BODY_BYTES_MAX >= 4 * REQUEST_BYTES_MAX);
+const _: () = assert!(FRAME_BODY_BYTES_MAX as usize <= CONNECTION_REPLY_BYTES_MAX);
 const _: () = assert!(IO_BYTES_MAX as usize <= INFLIGHT_BYTES_MAX);
 const _: () = assert!(VOLUME_BYTES_MAX / (CHUNK_BYTES as u64) <= u32::MAX as u64);
 const _: () = assert!(QUIESCE_TIMEOUT.as_millis() < QUIESCE_RELEASE_AFTER.as_millis());
@@ -147,6 +151,14 @@ pub const VHOST_CHAIN_DESCRIPTORS_MAX: usize = 1024;
 pub const VHOST_QUEUE_BYTES_MAX: usize = 64 << 20;
 /// The part of [`VHOST_QUEUE_BYTES_MAX`] that a virtqueue has whatever others hold.
 pub const VHOST_QUEUE_BYTES_OWN: usize = 1 << 20;
+/// Bytes in flight that the virtqueues of one device may borrow beyond their own: enough for the
+/// reads and writes of one full virtqueue.
+pub const VHOST_DEVICE_BYTES_MAX: usize = 2 * VHOST_QUEUE_BYTES_MAX;
+/// A request beyond this size is huge. A device runs only [`VHOST_HUGE_REQUESTS_MAX`] such reads at
+/// once, and as many writes.
+pub const VHOST_HUGE_REQUEST_BYTES: usize = 8 << 20;
+/// See [`VHOST_HUGE_REQUEST_BYTES`].
+pub const VHOST_HUGE_REQUESTS_MAX: usize = 2;
 /// Bytes in flight that all virtqueues of a process may borrow beyond their own.
 pub const VHOST_SHARED_BYTES: usize = 1 << 30;
 /// A write of up to this size starts even beyond [`VHOST_QUEUE_BYTES_MAX`]: 64 KiB. A whole queue
@@ -565,6 +577,8 @@ pub const API_HEAD_BYTES_MAX: usize = 32 << 10;
 /// Connections that one listener of snapclone's API serves at once; more wait in the kernel's
 /// queue.
 pub const API_CONNECTIONS_MAX: usize = 256;
+/// At that limit, a connection that has had no request for this long gives way to a new one.
+pub const API_IDLE_GRACE: Duration = Duration::from_secs(1);
 /// Timeout for receiving the head of an API request.
 pub const API_HEAD_TIMEOUT: Duration = Duration::from_secs(15);
 /// Timeout for handling an API request. Longer than an MDS call with all its retries.

@@ -128,7 +128,7 @@ impl fmt::Display for VolumeRef {
     }
 }
 
-/// Checks one name (of a folder, volume, snapshot, owner, zone or host).
+/// Checks one name (of a folder, volume, snapshot, tenant, zone or host).
 pub fn check_name(name: &str) -> Result<(), NameError> {
     if name.is_empty() {
         return Err(NameError::Empty);

@@ -99,6 +99,8 @@ fn unsafe_code_is_contained() {
     let homes = [
         // The border to C.
         "client-sdk/c/src/lib.rs",
+        // Confines a child between fork and exec.
+        "image/src/import/sandbox.rs",
         "server/disk/src/io.rs",
         "server/disk/src/cold_reads.rs",
         "vhost-blk/src/handover/exchange.rs",

@@ -71,13 +71,13 @@ function health(volume, hit) {
 
 function VolumeDetail({ volume: v, hit, reveal }) {
   const path = volumePath(v.id), { data: space } = usePoll(`${path}/space`, RARELY);
-  const remove = ({ all }) => ["DELETE", `${path}?with_snapshots=${!!all}&owner=${v.owner}`];
+  const remove = ({ all }) => ["DELETE", `${path}?with_snapshots=${!!all}`];
   const limit = ([kind, { rate }]) =>
     `${kind.replaceAll("_", " ")} ${kind.includes("iops") ? number(rate) : `${bytes(rate)}/s`}`;
   return html`
     <${Card} title=${v.path} aside=${health(v, hit) || "volume"}>
       <${Facts} of=${{
-        Size: bytes(v.size_bytes), "Based on": v.parent, Owner: v.owner, Pool: v.pool,
+        Size: bytes(v.size_bytes), "Based on": v.parent, Tenant: v.tenant, Pool: v.pool,
         "On the disks": space?.disks_counted > 0
           && `${bytes(space.volume_bytes)}, snapshots ${bytes(space.snapshot_bytes)}`,
         Labels: Object.entries(v.labels).map((pair) => pair.join("=")).join(", "),
@@ -105,7 +105,7 @@ function VolumeDetail({ volume: v, hit, reveal }) {
             <p>It copies what it shares with ${v.parent}. Its guest keeps running.</p>
           <//>`}
         <${Action} label="Delete" title="Delete ${v.path}" danger send=${remove}>
-          <p>${TRASH} ${v.owner && html`<b>It belongs to ${v.owner}.</b>`}</p>
+          <p>${TRASH} ${v.tenant && html`<b>It belongs to ${v.tenant}.</b>`}</p>
           ${v.snapshots > 0 && html`
             <${Check} name="all" label="Delete its ${counted(v.snapshots, "snapshot")} too" />`}
         <//>

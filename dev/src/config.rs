@@ -93,7 +93,7 @@ mod tests {
     #[test]
     fn the_dev_configuration_is_one_that_an_mds_takes() {
         let addr = |port| SocketAddr::from(([127, 0, 0, 1], port));
-        let tls = TlsConfig { dir: "/x/tls/daemon".into(), loopback: true };
+        let tls = TlsConfig { dir: "/x/tls/daemon".into() };
         let text = mds_config(&DevDaemon {
             number: 2,
             data: Path::new("/x/mds-2/data"),
@@ -121,7 +121,7 @@ mod tests {
     #[test]
     fn the_dev_configuration_is_one_that_a_chunkserver_takes() {
         let addr = |port| SocketAddr::from(([127, 0, 0, 1], port));
-        let tls = TlsConfig { dir: "/x/tls/daemon".into(), loopback: true };
+        let tls = TlsConfig { dir: "/x/tls/daemon".into() };
         let text = chunkserver_config(&DevDaemon {
             number: 2,
             data: Path::new("/x/cs-2/data"),

@@ -144,3 +144,13 @@ tests:
     promql_expr_test:
       - {expr: 'max(ogee:days_until_full)', eval_time: 30m, exp_samples: [{value: 365}]}
       - {expr: 'max(ogee:days_until_full)', eval_time: 1h, exp_samples: [{value: 365}]}
+
+  - name: a certificate that is not renewed is reported long before its end
+    interval: 1m
+    input_series:
+      - {series: 'ogee_mds_certificate_left_seconds', values: '5184000x70 3800000x70'}
+    promql_expr_test:
+      - {expr: 'ALERTS{alertname="OgeeCertificateExpiring"}', eval_time: 70m, exp_samples: []}
+      - expr: 'count(ALERTS{alertname="OgeeCertificateExpiring",alertstate="firing"})'
+        eval_time: 140m
+        exp_samples: [{value: 1}]

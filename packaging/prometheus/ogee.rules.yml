@@ -140,6 +140,14 @@ groups:
         annotations:
           summary: "The chunkserver at {{ $labels.instance }} found damaged pages on its disk"
           action: "ogee scrub status, and look at the health of the disk"
+      # They are renewed with 60 of 90 days left.
+      - alert: OgeeCertificateExpiring
+        expr: min(ogee_mds_certificate_left_seconds) < 45 * 86400
+        for: 1h
+        labels: {severity: ticket}
+        annotations:
+          summary: "A certificate in use expires in {{ $value | humanizeDuration }}"
+          action: "ogee access ls says whose. On that host: ogee access renew"
       - alert: OgeeRepositoryUnusable
         expr: min by (repository) (ogee_snapclone_repository_usable) < 1
         for: 10m

@@ -4,6 +4,7 @@
 //! Invariants: all input from a socket is validated before use, every length is checked against a
 //! limit before allocating, and no decoder panics.
 
+pub mod access;
 pub mod data;
 pub mod link;
 pub mod load;
@@ -41,6 +42,9 @@ pub fn feature_level() -> u32 {
 /// gRPC metadata key for a request's unique number, 32 hex digits. The MDS applies a mutation once
 /// and gives every retry the same reply.
 pub const REQUEST_METADATA: &str = "ogee-request";
+
+/// gRPC metadata key for the [`access::Principal`] on whose behalf a service calls.
+pub const PRINCIPAL_METADATA: &str = "ogee-on-behalf-of";
 
 /// gRPC metadata key by which a non-leader MDS names the leader's address.
 pub const LEADER_METADATA: &str = "ogee-leader";
@@ -80,8 +84,8 @@ error_kinds! {
     Fenced = "fenced",
     /// Something still refers to the object (snapshots, clones, a folder's content).
     InUse = "in-use",
-    /// The owner does not match.
-    WrongOwner = "wrong-owner",
+    /// The caller's role or tenant does not allow this.
+    Denied = "denied",
     /// Too few zones, chunkservers or bytes.
     NoSpace = "no-space",
     /// A limit of the system is reached (ancestry depth, path length).

@@ -4,16 +4,16 @@
 //! side. Invariants: frames are sent in queue order, and the handler sees requests in arrival
 //! order. When a connection ends, every pending call fails with [`LinkError::Closed`] and an
 //! unknown outcome. The writer batches all queued frames into vectored writes. Callers handle
-//! retries and routing.
+//! retries and routing. A request counts against the server's limits until its reply is written.
 
 use crate::data::{
     DecodeError, Frame, FrameReader, HelloHeader, HelloReply, Opcode, OutFrame, PROTOCOL_MAX,
     PROTOCOL_MIN, Role, ServiceTime, Status,
 };
-use crate::net::{Network, Peer, Plane, ReadHalf, Stream, WriteHalf};
+use crate::net::{Network, Plane, ReadHalf, Stream, WriteHalf};
 use bytes::Bytes;
 use ogee_common::clock::{self, Instant};
-use ogee_common::limits::CONNECTION_REQUESTS_MAX;
+use ogee_common::limits::{CONNECTION_REPLY_BYTES_MAX, CONNECTION_REQUESTS_MAX};
 use parking_lot::Mutex;
 use smallvec::SmallVec;
 use std::collections::{HashMap, VecDeque};
@@ -60,16 +60,46 @@ pub enum LinkError {
 
 type Result<T, E = LinkError> = std::result::Result<T, E>;
 
+/// What the unsent replies of a served connection may still take.
+#[derive(Debug)]
+struct ReplyBudget {
+    requests: Arc<Semaphore>,
+    bytes: Arc<Semaphore>,
+}
+
+impl Default for ReplyBudget {
+    fn default() -> Self {
+        Self {
+            requests: Arc::new(Semaphore::new(CONNECTION_REQUESTS_MAX)),
+            bytes: Arc::new(Semaphore::new(CONNECTION_REPLY_BYTES_MAX)),
+        }
+    }
+}
+
+/// A frame that waits to be written. A reply keeps its part of the [`ReplyBudget`] until then.
+#[derive(Debug)]
+struct QueuedFrame {
+    frame: OutFrame,
+    _permits: [Option<OwnedSemaphorePermit>; 2],
+}
+
+impl From<OutFrame> for QueuedFrame {
+    fn from(frame: OutFrame) -> Self {
+        Self { frame, _permits: [None, None] }
+    }
+}
+
 /// The outgoing side of a connection.
 #[derive(Debug, Default)]
 struct SendQueue {
-    frames: Mutex<VecDeque<OutFrame>>,
+    frames: Mutex<VecDeque<QueuedFrame>>,
+    budget: ReplyBudget,
     wake: Notify,
     closed: watch::Sender<bool>,
 }
 
 impl SendQueue {
-    fn push(&self, frame: OutFrame) {
+    fn push(&self, frame: QueuedFrame) {
         if !*self.closed.borrow() {
             self.frames.lock().push_back(frame);
             self.wake.notify_one();
@@ -78,6 +108,9 @@ impl SendQueue {
 
     fn close(&self) {
         self.closed.send_replace(true);
+        // Queued replies will never be written, so nobody may wait for their permits.
+        self.budget.requests.close();
+        self.budget.bytes.close();
         self.wake.notify_one();
     }
 
@@ -101,8 +134,12 @@ impl SendQueue {
     }
 }
 
-async fn write_all_vectored(stream: &mut WriteHalf, batch: &VecDeque<OutFrame>) -> io::Result<()> {
-    let buffers = batch.iter().flat_map(|f| std::iter::once(&f.prefix).chain(&f.payload));
+async fn write_all_vectored(
+    stream: &mut WriteHalf,
+    batch: &VecDeque<QueuedFrame>,
+) -> io::Result<()> {
+    let frames = batch.iter().map(|queued| &queued.frame);
+    let buffers = frames.flat_map(|f| std::iter::once(&f.prefix).chain(&f.payload));
     let mut slices: SmallVec<[_; 16]> =
         buffers.filter(|b| !b.is_empty()).map(|b| IoSlice::new(b)).collect();
     let mut left = &mut slices[..];
@@ -164,7 +201,7 @@ impl Link {
         let connect = |source| LinkError::Connect { addr, source };
         let (read, mut write) = stream.into_split();
         let frame = OutFrame::request(Opcode::Hello, 0, &hello.encode(), Bytes::new());
-        write_all_vectored(&mut write, &VecDeque::from([frame])).await.map_err(connect)?;
+        write_all_vectored(&mut write, &VecDeque::from([frame.into()])).await.map_err(connect)?;
         let mut frames = FrameReader::new(read);
         let reply = frames.next().await.map_err(connect)?.ok_or(LinkError::Closed)?;
         match Status::parse(reply.header.status) {
@@ -239,7 +276,7 @@ impl Link {
             None => false,
         };
         if registered {
-            self.0.queue.push(OutFrame::build(opcode, None, request, op_header, payload));
+            self.0.queue.push(OutFrame::build(opcode, None, request, op_header, payload).into());
         }
         let guard = PendingGuard { pending: self.0.pending.clone(), request };
         async move {
@@ -302,16 +339,29 @@ pub struct Responder {
     opcode: Opcode,
     request: u64,
     received: Instant,
-    _permit: OwnedSemaphorePermit,
+    permit: OwnedSemaphorePermit,
+    reserved: Option<OwnedSemaphorePermit>,
 }
 
 impl Responder {
+    /// Waits until the connection has room for a reply of `bytes`, at most a frame's size. Call it
+    /// before allocating a large reply, but after any wait for a quorum: other requests may need
+    /// the room. Fails if the connection has ended.
+    pub async fn reserve(&mut self, bytes: u32) -> Result<()> {
+        // Waiting while holding an earlier reservation could deadlock.
+        self.reserved = None;
+        let reserved = self.queue.budget.bytes.clone().acquire_many_owned(bytes).await;
+        self.reserved = Some(reserved.map_err(|_| LinkError::Closed)?);
+        Ok(())
+    }
+
     /// Sends the reply.
     pub fn send(self, status: Status, op_header: &[u8], payload: Bytes) {
         let took = ServiceTime::from_micros(clock::micros(self.received.elapsed()));
         let reply = Some((status, took));
         let payload = smallvec::smallvec![payload];
-        self.queue.push(OutFrame::build(self.opcode, reply, self.request, op_header, payload));
+        let frame = OutFrame::build(self.opcode, reply, self.request, op_header, payload);
+        self.queue.push(QueuedFrame { frame, _permits: [Some(self.permit), self.reserved] });
     }
 
     /// Sends a reply that is only a status.
@@ -349,6 +399,8 @@ pub async fn serve<H: Handler>(
     accept: impl FnOnce(&HelloHeader) -> Result<H, HelloRefusal> + Send,
 ) -> io::Result<()> {
     let peer = stream.peer();
+    let is_storage = peer.member().is_some_and(|who| who.role == crate::access::Role::Storage);
+    let may_be_daemon = is_storage || peer.certificate.is_none();
     let (read, mut write) = stream.into_split();
     let mut frames = FrameReader::new(read);
     let Some(first) = frames.next().await? else { return Ok(()) };
@@ -360,8 +412,8 @@ pub async fn serve<H: Handler>(
     let version = hello.version_max.min(PROTOCOL_MAX);
     let outcome = if version < hello.version_min.max(PROTOCOL_MIN) {
         Err(Status::Version)
-    } else if peer == Peer::Client && !matches!(hello.role, Role::Client | Role::BulkClient) {
-        tracing::warn!(target: "datapath", role = ?hello.role, process = hello.process, "refused a daemon's role to a peer with a client certificate");
+    } else if !may_be_daemon && !matches!(hello.role, Role::Client | Role::BulkClient) {
+        tracing::warn!(target: "audit", who = %peer, role = ?hello.role, "refused a daemon's role");
         Err(Status::Forbidden)
     } else {
         accept(&hello)
@@ -370,7 +422,7 @@ pub async fn serve<H: Handler>(
     let op_header = HelloReply { version, process }.encode();
     let reply =
         OutFrame::reply(Opcode::Hello, status, first.header.request, &op_header, Bytes::new());
-    write_all_vectored(&mut write, &VecDeque::from([reply])).await?;
+    write_all_vectored(&mut write, &VecDeque::from([reply.into()])).await?;
     let Ok(handler) = outcome else { return Ok(()) };
     let queue = Arc::new(SendQueue::default());
     let writer = tokio::spawn({
@@ -405,7 +457,6 @@ async fn serve_requests<H: Handler>(
     queue: &Arc<SendQueue>,
     handler: &H,
 ) -> io::Result<()> {
-    let permits = Arc::new(Semaphore::new(CONNECTION_REQUESTS_MAX));
     let mut closed = queue.closed.subscribe();
     loop {
         let frame = tokio::select! {
@@ -416,11 +467,57 @@ async fn serve_requests<H: Handler>(
         if frame.header.is_reply {
             return Err(io::ErrorKind::InvalidData.into());
         }
-        let permit = permits.clone().acquire_owned().await.expect("the semaphore is never closed");
+        let Ok(permit) = queue.budget.requests.clone().acquire_owned().await else { return Ok(()) };
         let opcode = frame.header.opcode;
         let request = frame.header.request;
         let queue = queue.clone();
         let received = clock::now();
-        handler.handle(frame, Responder { queue, opcode, request, received, _permit: permit });
+        handler
+            .handle(frame, Responder { queue, opcode, request, received, permit, reserved: None });
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use ogee_common::limits::REQUEST_BYTES_MAX;
+
+    const REPLIES: usize = CONNECTION_REPLY_BYTES_MAX / REQUEST_BYTES_MAX as usize;
+
+    fn responder(queue: &Arc<SendQueue>) -> Responder {
+        Responder {
+            queue: queue.clone(),
+            opcode: Opcode::Read,
+            request: 1,
+            received: clock::now(),
+            permit: queue.budget.requests.clone().try_acquire_owned().unwrap(),
+            reserved: None,
+        }
+    }
+
+    /// Answers one large read. Returns `None` if it has to wait.
+    async fn read(queue: &Arc<SendQueue>) -> Option<Result<()>> {
+        let mut responder = responder(queue);
+        let reserving = responder.reserve(REQUEST_BYTES_MAX);
+        let reserved = tokio::time::timeout(Duration::from_secs(1), reserving).await.ok()?;
+        responder.status(Status::Ok);
+        Some(reserved)
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn unsent_replies_hold_up_reads_until_they_leave_or_the_connection_ends() {
+        let queue = Arc::new(SendQueue::default());
+        for _ in 0..REPLIES {
+            assert!(matches!(read(&queue).await, Some(Ok(()))));
+        }
+        assert!(read(&queue).await.is_none());
+        assert_eq!(queue.budget.requests.available_permits(), CONNECTION_REQUESTS_MAX - REPLIES);
+
+        queue.frames.lock().pop_front();
+        assert!(matches!(read(&queue).await, Some(Ok(()))));
+
+        let (waited, ()) = tokio::join!(biased; read(&queue), async { queue.close() });
+        assert!(matches!(waited, Some(Err(LinkError::Closed))));
+        assert!(queue.budget.requests.is_closed());
     }
 }

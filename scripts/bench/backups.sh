@@ -161,7 +161,7 @@ table() {
         "$(median ogee replicated 4) | |"
 }
 
-openssl rand -hex 32 >"$home/key"
+(umask 077 && openssl rand -hex 32 >"$home/key")
 if [ -n "${IMAGE:-}" ]; then cp --sparse=always "$IMAGE" "$home/disk.raw"; else make_image; fi
 for n in $(seq "$repetitions"); do round "$n"; done
 table | tee "$home/table"

@@ -94,7 +94,7 @@ class Disk:
 class Cluster:
     """One MDS and three chunkservers of `binary`. The ExitStack `cleanup` removes them."""
 
-    def __init__(self, binary, options, cleanup):
+    def __init__(self, binary, options, cleanup, tls=False):
         self.binary, self.options, self.cleanup = binary, options, cleanup
         self.disk = Disk(options.dir)
         home = tempfile.TemporaryDirectory(prefix="ogee-sustained.", dir=options.dir)
@@ -105,7 +105,7 @@ class Cluster:
         self.mounts = cleanup.enter_context(contextlib.ExitStack())
         # This must not raise, or it would hide why the cluster did not start.
         cleanup.callback(subprocess.run, [*self.command, "dev", "down"], stdout=subprocess.DEVNULL)
-        self.ask("dev up")
+        self.ask("dev up --tls" if tls else "dev up")
 
     def ask(self, line, *arguments):
         return json.loads(run(*self.command, *line.split(), *arguments))

@@ -312,12 +312,12 @@ ROWS = {
 }
 
 
-def run_side(row, binary, options):
+def run_side(row, binary, options, tls=False):
     """Runs a row on a new cluster. A failure becomes part of the result."""
     figures = {"errors": 0, "problems": []}
     try:
         with contextlib.ExitStack() as cleanup:
-            cluster = Cluster(binary, options, cleanup)
+            cluster = Cluster(binary, options, cleanup, tls)
             figures |= row.measure(cluster)
             cluster.check_health()
     except (BenchError, OSError, subprocess.TimeoutExpired) as error:
@@ -412,6 +412,7 @@ def parse_options():
     add = parser.add_argument
     add("--ogee", type=path, required=True, metavar="BIN", help="the build to measure")
     add("--baseline", type=path, metavar="BIN", help="the build to compare with (baseline.sh)")
+    add("--tls", action="store_true", help="the measured build uses TLS, and the baseline does not")
     add("--rows", default=",".join(ROWS), metavar="A,B", help="the rows to run (all)")
     add("--seconds", type=int, default=60, help="length of each load (60)")
     add("--json", action="store_true", help="print a line of JSON for each row")
@@ -441,7 +442,7 @@ def main():
             continue
         has_baseline = options.baseline and row.runs_baseline
         baseline = run_side(row, options.baseline, options) if has_baseline else {}
-        ours = run_side(row, options.ogee, options)
+        ours = run_side(row, options.ogee, options, options.tls)
         iops[name] = ours.get("iops")
         if "of_thin" in row.targets and iops[name] and iops.get("write-thin"):
             ours["of_thin"] = iops[name] / iops["write-thin"]

@@ -12,20 +12,23 @@ use self::plan::{Disk, HostFiles, SetupPlan, SetupRequest};
 use error::CliError;
 use ogee_cli_support::error;
 use ogee_cli_support::fail::{self, ErrorContext, OnFile, OrError};
+use ogee_proto::access::{Invitation, Role};
 use ogee_proto::net::{Address, AddressError};
 use rustix::fs::{AtFlags, CWD, StatxAttributes, StatxFlags, statx};
 use serde::Serialize;
 use std::io;
 use std::net::TcpListener;
-use std::os::unix::fs::{DirBuilderExt, MetadataExt, chown};
+use std::os::unix::fs::{DirBuilderExt, MetadataExt, PermissionsExt, chown};
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
 type Result<T, E = CliError> = std::result::Result<T, E>;
 
 const CONFIG_DIR: &str = "etc/ogee";
-/// The user that the units run as.
+/// The user that MDS nodes and chunkservers run as.
 const USER: &str = "ogee";
+/// Renews the certificates that no running daemon renews.
+pub const RENEWAL_TIMER: &str = "ogee-renew.timer";
 
 /// What the user says about this host.
 #[derive(Debug)]
@@ -38,6 +41,10 @@ pub struct HostOptions<'a> {
     pub disks: &'a [PathBuf],
     /// Other hosts that run an MDS node.
     pub join: &'a [Address],
+    /// Lets this host into a cluster with TLS, and names its MDS nodes.
+    pub invitation: Option<&'a Invitation>,
+    /// Set a new host up without TLS.
+    pub insecure: bool,
     /// Give each new chunkserver its own zone.
     pub one_host: bool,
     /// The zone of new chunkservers, if it was named.
@@ -59,6 +66,10 @@ pub struct SetupReport {
     pub new_units: bool,
     /// Whether they were started.
     pub started: bool,
+    /// Whether this host uses TLS.
+    pub secure: bool,
+    /// After a host's first run: a token with which one more storage host can join.
+    pub token: Option<String>,
 }
 
 /// The command line that starts these units, now and at each boot.
@@ -67,16 +78,18 @@ pub fn start_command(units: &str) -> String {
 }
 
 /// Writes the configuration of this host, and starts its units if asked to.
-pub fn set_up(args: HostOptions<'_>) -> Result<SetupReport> {
+pub async fn set_up(args: HostOptions<'_>) -> Result<SetupReport> {
     let config_dir = args.root.join(CONFIG_DIR);
-    let join = if args.root == Path::new("/") {
-        check_addresses(&args.address, args.join)?
-    } else {
-        args.join.to_vec()
-    };
+    let mut join = args.join.to_vec();
+    join.extend(args.invitation.into_iter().flat_map(nodes_of));
+    if args.root == Path::new("/") {
+        join = check_addresses(&args.address, &join)?;
+    }
     let disks = args.disks.iter().map(|dir| disk(args.root, dir)).collect::<Result<Vec<_>, _>>()?;
     let files = HostFiles::read(&config_dir)?;
+    let tls = tls_folder(&args, &files, &join)?;
     let request = SetupRequest {
+        tls,
         address: args.address,
         host: args.host,
         zone: args.zone,
@@ -84,13 +97,24 @@ pub fn set_up(args: HostOptions<'_>) -> Result<SetupReport> {
         join,
         disks,
     };
-    let SetupPlan { write, folders, units, new_units } =
+    let SetupPlan { write, folders, mut units, new_units, nodes } =
         plan::plan(&request, &files).context(format!("set up {}", config_dir.display()))?;
-    let owner = owner(args.root)?;
+    let owner = user_ids(args.root, USER)?;
+    let mut written = vec![];
+    let mut token = None;
+    if request.tls == Some(tls::folder_of(Role::Storage)) {
+        let (authority, made) = tls::equip(args.root, &request.host, args.invitation).await?;
+        if !made.is_empty() {
+            let nodes = nodes.iter().map(ToString::to_string).collect();
+            let next = Invitation::new(&authority, tls::new_storage_host(), nodes);
+            token = Some(next.or_failure("invite the next host")?.to_token());
+        }
+        written.extend(made.iter().map(|dir| dir.display().to_string()));
+        units.push(RENEWAL_TIMER.to_owned());
+    }
     for folder in folders {
         make_folder(args.root, &folder, 0o700, owner)?;
     }
-    let mut written = vec![];
     for (name, text) in write {
         let path = config_dir.join(name);
         replace(&path, &text)?;
@@ -100,7 +124,60 @@ pub fn set_up(args: HostOptions<'_>) -> Result<SetupReport> {
         // Start sequentially, so that chunkserver ids follow the order of the disks.
         units.iter().try_for_each(|unit| start(unit))?;
     }
-    Ok(SetupReport { written, units, new_units, started: args.start })
+    Ok(SetupReport {
+        written,
+        units,
+        new_units,
+        started: args.start,
+        secure: request.tls.is_some(),
+        token,
+    })
+}
+
+fn nodes_of(invitation: &Invitation) -> impl Iterator<Item = Address> {
+    invitation.mds.iter().filter_map(|addr| addr.parse().ok())
+}
+
+/// The TLS folder for new daemons. It is that of the host's MDS node, if there is one already.
+fn tls_folder(
+    args: &HostOptions<'_>,
+    files: &HostFiles,
+    join: &[Address],
+) -> Result<Option<PathBuf>> {
+    let standard = tls::folder_of(Role::Storage);
+    let present = files.mds_config()?;
+    let has_peers = !join.is_empty() || present.as_ref().is_some_and(|mds| !mds.peers.is_empty());
+    let folder = match present {
+        Some(mds) => mds.tls.map(|tls| tls.dir),
+        None => (!args.insecure).then(|| standard.clone()),
+    };
+    let refusal = match (&folder, args.invitation) {
+        (_, Some(token)) if token.principal.role != Role::Storage => {
+            "this token is not for a storage host; use it with: ogee access join TOKEN"
+        }
+        (None, Some(_)) => "mds.toml has no tls.dir, so this host takes no token; omit --token",
+        (Some(_), _) if args.insecure => "this host uses TLS; omit --insecure",
+        (Some(folder), None)
+            if *folder == standard && has_peers && !tls::has_authority(args.root) =>
+        {
+            "joining needs --token TOKEN; get one on a host of the cluster: ogee access invite \
+             storage"
+        }
+        _ => return Ok(folder),
+    };
+    Err(fail::usage(refusal))
+}
+
+/// Lets a host without disks join: gets its certificate, and names the cluster in `client.conf`.
+/// Returns the certificate's folder.
+pub async fn set_up_client(root: &Path, invitation: &Invitation) -> Result<PathBuf> {
+    let file = root.join(CONFIG_DIR).join(plan::CLIENT_FILE);
+    let present = ogee_cli_support::text::read_if_exists(&file)?;
+    let text = plan::client_file(&nodes_of(invitation).collect::<Vec<_>>(), present.as_deref())?;
+    let dir = tls::make_folder_of(root, invitation.principal.role)?;
+    tls::join_into(&dir, invitation).await?;
+    text.map_or(Ok(()), |text| replace(&file, &text))?;
+    Ok(dir)
 }
 
 /// The address of the MDS node on `host`, which is a name or an IP address.
@@ -154,19 +231,19 @@ fn within(root: &Path, path: &Path) -> PathBuf {
     root.join(path.strip_prefix("/").unwrap_or(path))
 }
 
-/// User and group of the daemons.
-fn owner(root: &Path) -> Result<(u32, u32)> {
+/// The user id and group id of one of the package's users.
+fn user_ids(root: &Path, user: &str) -> Result<(u32, u32)> {
     let path = root.join("etc/passwd");
     let users = std::fs::read_to_string(&path).on_file("read", &path)?;
-    plan::ids_of(&users, USER).ok_or_else(|| {
-        fail::not_found(format!("user {USER} not found; install Ogee's package, which creates it"))
+    plan::ids_of(&users, user).ok_or_else(|| {
+        fail::not_found(format!("user {user} not found; install Ogee's package, which creates it"))
     })
 }
 
 /// Refuses to run a daemon as root on a folder of the package's user. The unit could not open the
 /// files that it would leave. `command` starts the daemon.
 pub fn refuse_root_on(data_dir: &Path, command: &str) -> Result<()> {
-    let Ok((user, _)) = owner(Path::new("/")) else { return Ok(()) };
+    let Ok((user, _)) = user_ids(Path::new("/"), USER) else { return Ok(()) };
     let is_theirs = data_dir.metadata().is_ok_and(|found| found.uid() == user);
     if user == 0 || !is_theirs || !rustix::process::geteuid().is_root() {
         return Ok(());
@@ -187,6 +264,8 @@ fn make_folder(root: &Path, folder: &Path, mode: u32, (user, group): (u32, u32))
         make_folder(root, parent, 0o755, (user, group))?;
     }
     let made = std::fs::DirBuilder::new().mode(mode).create(&path);
+    // Whatever the umask is, other users must get through a parent to their own folders.
+    let made = made.and_then(|()| std::fs::set_permissions(&path, PermissionsExt::from_mode(mode)));
     made.and_then(|()| chown(&path, Some(user), Some(group))).on_file("create", &path)
 }
 

@@ -21,7 +21,7 @@ const CHUNKSERVER_PORT: u16 = 7100;
 const REPLICAS: usize = 3;
 const MDS_FILE: &str = "mds.toml";
 /// The client configuration: see `client-sdk/src/host_conf.rs`.
-const CLIENT_FILE: &str = "client.conf";
+pub(super) const CLIENT_FILE: &str = "client.conf";
 const CHUNKSERVER_DIR: &str = "chunkserver";
 
 /// A chunkserver to be set up.
@@ -60,6 +60,8 @@ pub(super) struct SetupRequest {
     pub(super) join: Vec<Address>,
     /// Disks that are mounted.
     pub(super) disks: Vec<Disk>,
+    /// The folder of the daemons' certificate; `None` without TLS.
+    pub(super) tls: Option<PathBuf>,
 }
 
 /// The existing configuration files.
@@ -81,9 +83,15 @@ pub(super) struct SetupPlan {
     pub(super) units: Vec<String>,
     /// Whether one of them is new.
     pub(super) new_units: bool,
+    /// All MDS nodes that this host knows of.
+    pub(super) nodes: Vec<Address>,
 }
 
 impl HostFiles {
+    pub(super) fn mds_config(&self) -> Result<Option<MdsConfig>> {
+        self.mds.as_deref().map(read_mds).transpose()
+    }
+
     /// Reads the files in `dir`, skipping missing ones.
     pub(super) fn read(dir: &Path) -> Result<Self> {
         let mut chunkservers = BTreeMap::new();
@@ -138,7 +146,7 @@ pub(super) fn plan(request: &SetupRequest, files: &HostFiles) -> Result<SetupPla
     let chunkservers = known.keys().map(|name| format!("ogee-chunkserver@{name}"));
     let units = std::iter::once("ogee-mds".to_owned()).chain(chunkservers).collect();
     let new_units = files.mds.is_none() || known.len() > files.chunkservers.len();
-    Ok(SetupPlan { write, folders, units, new_units })
+    Ok(SetupPlan { write, folders, units, new_units, nodes })
 }
 
 fn chunkserver_path(name: &str) -> String {
@@ -161,8 +169,9 @@ fn mds_file(
             "# A node of the metadata service, written by `ogee setup`; yours to edit.\n\
              cluster = \"ogee\"\n{first}data_dir = \"/var/lib/ogee/mds\"\nlisten = \"{own}\"\n\
              bootstrap = true\n\
-             # Nodes on other hosts.\npeers = {}\n",
-            peers_text(&peers)
+             # Nodes on other hosts.\npeers = {}\n{}",
+            peers_text(&peers),
+            tls_line(request)
         );
         read_mds(&text)?;
         return Ok((Some(text), adding(&[own], others.into_iter())));
@@ -190,6 +199,12 @@ fn mds_file(
     let text = text.filter(|text| read_mds(text).is_ok_and(|read| read == wanted));
     text.map(|text| (Some(text), nodes))
         .ok_or_else(|| by_hand(MDS_FILE, "peers", &peers_text(&wanted.peers)))
+}
+
+/// Not a table, so that people can append settings to the file.
+fn tls_line(request: &SetupRequest) -> String {
+    let dir = request.tls.as_ref().map(|dir| toml::Value::from(dir.display().to_string()));
+    dir.map_or(String::new(), |dir| format!("tls.dir = {dir}\n"))
 }
 
 fn read_mds(text: &str) -> Result<MdsConfig> {
@@ -249,13 +264,12 @@ fn by_hand(file: &str, key: &str, value: &str) -> CliError {
 }
 
 /// The clients' file if it is new or changes.
-fn client_file(nodes: &[Address], present: Option<&str>) -> Result<Option<String>> {
+pub(super) fn client_file(nodes: &[Address], present: Option<&str>) -> Result<Option<String>> {
     const KEY: &str = "OGEE_MDS";
     let list =
         |nodes: &[Address]| nodes.iter().map(ToString::to_string).collect::<Vec<_>>().join(",");
     let Some(present) = present else {
-        let text =
-            "# The cluster of this host, for `ogee` and its units; OGEE_TLS_DIR goes here too.";
+        let text = "# The cluster of this host, for `ogee` and its units.";
         return Ok(Some(format!("{text}\n{KEY}={}\n", list(nodes))));
     };
     let set = present
@@ -337,9 +351,10 @@ fn chunkserver_file(
     Ok(format!(
         "# The chunkserver of one disk, written by `ogee setup`; yours to edit.\n\
          data_dir = {data_dir}\nlisten = \"{listen}\"\nmds = {}\n\
-         # No two replicas of the same data are in one zone.\nzone = \"{zone}\"\nhost = \"{}\"\n",
+         # No two replicas of the same data are in one zone.\nzone = \"{zone}\"\nhost = \"{}\"\n{}",
         mds_text(nodes),
-        request.host
+        request.host,
+        tls_line(request)
     ))
 }
 

@@ -18,6 +18,7 @@
 use crate::compress::compress;
 use crate::error::{RepoError, RepoErrorKind, Result};
 use crate::layout::{Address, unhex};
+use crate::secret_file::read_secret;
 use ogee_common::rng;
 use ring::aead::{AES_256_GCM, Aad, LessSafeKey, Nonce, UnboundKey};
 use ring::digest::{Context, SHA256};
@@ -167,11 +168,12 @@ impl std::fmt::Debug for KeyFile {
 }
 
 impl KeyFile {
-    /// Reads a key file. Fails if it cannot be read, or is not a key ([`RepoErrorKind::WrongKey`]).
+    /// Reads a key file. Fails if it cannot be read, is open to all users, or is not a key
+    /// ([`RepoErrorKind::WrongKey`]).
     pub fn read(path: &Path) -> Result<Self> {
         let name = path.display().to_string();
-        let text = std::fs::read_to_string(path)
-            .map_err(|e| RepoError::file("read key file", name.clone(), e))?;
+        let unreadable = |e| RepoError::file("read key file", name.clone(), e);
+        let text = read_secret(path, "read key file", unreadable)?;
         let why = "invalid key: expected 64 hexadecimal digits, as from openssl rand -hex 32";
         let bytes = unhex::<32>(&text.trim().to_ascii_lowercase());
         let bytes = bytes

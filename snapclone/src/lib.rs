@@ -7,6 +7,7 @@
 //! | --- | --- |
 //! | `backend.rs`, `dir.rs`, `s3.rs` | a repository's location and storage: a local directory, S3 |
 //! | `codec.rs`, `compress.rs` | object encoding: compression, encryption, content addresses |
+//! | `secret_file.rs` | refuses keys that other users can read |
 //! | `layout.rs`, `index.rs` | object keys; a backup's index, leaves and Merkle root |
 //! | `repository.rs` | creating, opening, listing and reading |
 //! | `removal.rs`, `pin.rs` | removing backups without racing lazy restores |
@@ -40,6 +41,7 @@ mod repository;
 mod restore;
 mod run;
 mod s3;
+mod secret_file;
 pub mod service;
 mod succession;
 mod throttle;

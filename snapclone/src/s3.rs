@@ -11,6 +11,7 @@
 
 use crate::error::{RepoError, RepoErrorKind, Result};
 use crate::layout::{PROBES, parse_probe, probe_key};
+use crate::secret_file::read_secret;
 use aws_sdk_s3::Client;
 use aws_sdk_s3::config::http::HttpResponse;
 use aws_sdk_s3::config::retry::RetryConfig;
@@ -409,7 +410,7 @@ fn credentials(options: &S3Options) -> Result<Credentials> {
     let name = file.display().to_string();
     let denied = |why| RepoError::new(RepoErrorKind::Denied, "read credentials", &name, why);
     let why = "no credentials: set AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY, or name a file";
-    let text = std::fs::read_to_string(&file).map_err(|e| denied(why).because(e))?;
+    let text = read_secret(&file, "read credentials", |e| denied(why).because(e))?;
     let profile = options.profile.clone().or_else(|| variable("AWS_PROFILE"));
     let why = "the profile is missing, or lacks aws_access_key_id or aws_secret_access_key";
     profile_keys(&text, profile.as_deref().unwrap_or("default")).ok_or_else(|| denied(why))

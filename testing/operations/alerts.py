@@ -72,7 +72,8 @@ class Alerts:
         # Before its first scrape, Prometheus rightly misses the MDS leader.
         wait_for("scrapes", lambda: len(query("up == 1")) == len(targets)
                  and query("ogee:days_until_full") and "NoMdsLeader" not in names(query("ALERTS")))
-        self.unseen = set(re.findall(r"alert: Ogee(\w+)", rules))
+        # This cluster has no certificates. The unit tests of the rules cover their alert.
+        self.unseen = set(re.findall(r"alert: Ogee(\w+)", rules)) - {"CertificateExpiring"}
         self.before, self.since = set(), time.time()
 
     def expect(self, wanted, may="", **labels):

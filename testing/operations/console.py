@@ -112,18 +112,20 @@ class User:
 def the_api_checks_roles(user):
     def status(method, route, role):
         headers = {"Authorization": f"Bearer {TOKENS[role]}"} if role else {}
-        return user.page.request.fetch(f"{URL}v1/{route}", method=method, headers=headers).status
+        body = {"cluster/chunkservers/1": {"out": False}, "cluster/rebalance": {"paused": False}}
+        return user.page.request.fetch(
+            f"{URL}v1/{route}", method=method, headers=headers, data=body.get(route)).status
 
     # Without its parameters, a change that is allowed gets 400 or 404.
     for method, routes, expected in [
         ("GET", "cluster/status volumes trash", [401, 200, 200, 200]),
         ("POST", "volumes volumes/x/resize clones volumes/x/rollback", [401, 403, 400, 400]),
-        ("DELETE", "volumes/x volumes/x/snapshots/s", [401, 403, 404, 404]),
-        ("DELETE", "volumes/x?force=true volumes/x?permanently=true", [401, 403, 403, 404]),
+        ("DELETE", "volumes/x volumes/x?force=true volumes/x/snapshots/s", [401, 403, 404, 404]),
+        ("DELETE", "volumes/x?permanently=true", [401, 403, 403, 404]),
         ("DELETE", "volumes/x/snapshots/s?permanently=true", [401, 403, 403, 404]),
-        ("DELETE", "trash/volume/0", [401, 403, 403, 400]),
-        ("POST", "volumes/x/detach", [401, 403, 403, 404]),
-        ("PATCH", "cluster/chunkservers/1", [401, 403, 403, 400]),
+        ("DELETE", "trash/volume/999", [401, 403, 403, 204]),
+        ("POST", "volumes/x/detach", [401, 403, 404, 404]),
+        ("PATCH", "cluster/chunkservers/1", [401, 403, 403, 200]),
         ("PATCH", "cluster/rebalance", [401, 403, 403, 200]),
     ]:
         for route in routes.split():

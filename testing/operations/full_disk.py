@@ -20,7 +20,8 @@ def story():
 
     def is_all_full():
         for host in hosts:
-            host.fill(98)  # Again and again: a full chunkserver frees what it can.
+            # The rest and the spare blocks are less than the reserve.
+            host.fill(99.1)  # Again and again: a full chunkserver frees what it can.
         states = [volume["state"] for volume in ogee("cluster outage")]
         return ogee("status")["chunkservers_full"] == 3 and states == ["full"]
 

@@ -214,7 +214,7 @@ class Host:
         to 20 MiB more as free: the spare blocks in its block files."""
         begin_faults()
         disk = shutil.disk_usage(self.disk.data)
-        size = disk.total * percent // 100 - disk.used
+        size = int(disk.total * percent / 100) - disk.used
         if size > 0:
             with open(self.disk.data / f"foreign{percent}", "ab") as file:
                 os.posix_fallocate(file.fileno(), file.tell(), size)

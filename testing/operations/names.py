@@ -11,12 +11,6 @@ def publish(first):
     Path("names").write_text("".join(f"10.0.0.{first + n} node{n + 1}\n" for n in range(3)))
 
 
-def certify(hosts):
-    for host in hosts:
-        sh(f"rm -rf {host.name}-tls")
-        text(f"tls daemon {host.name} --authority ca --out {host.name}-tls")
-
-
 def log(daemon):
     return Path(f"{daemon.name}.log").read_text()
 
@@ -31,8 +25,9 @@ def story():
         tls = f'[tls]\ndir = "{Path.cwd()}/{daemon.host.name}-tls"\n'
         file.write_text(file.read_text().replace("10.0.0.", "node") + tls)
     text("tls authority ca")
-    text("tls client operator --authority ca --out client")
-    certify(hosts)
+    text("tls member admin:ann --authority ca --out client")
+    for host in hosts:
+        text(f"tls member storage:{host.name} --authority ca --out {host.name}-tls")
     os.environ["OGEE_MDS"] = os.environ["OGEE_MDS"].replace("10.0.0.", "node")
     os.environ["OGEE_TLS_DIR"] = str(Path.cwd() / "client")
 
@@ -58,9 +53,6 @@ def story():
         sh(f"ip -n {host.name} addr flush eth0; ip -n {host.name} addr add 10.0.0.{number}/24 dev eth0")
     for daemon in daemons:
         assert daemon.process.wait() == 1 and "has moved to" in log(daemon)
-        daemon.start()
-        assert daemon.process.wait() == 1 and "ogee tls daemon node" in log(daemon)
-    certify(hosts)
     for daemon in daemons:
         daemon.start()
     for number, host in enumerate(hosts, 11):

@@ -1,25 +1,39 @@
 //! The memory for payloads in flight, which all devices of a process share (ADR 0028).
 //!
 //! A queue owns [`VHOST_QUEUE_BYTES_OWN`] for reads and again for writes, and borrows the rest. A
-//! device may borrow while it holds less than is free, so it gets about half at most. Invariant: a
-//! queue without room has requests of its own in flight, and checks again when one completes. So no
-//! queue waits for another, and none has to wake another.
+//! device may borrow up to [`VHOST_DEVICE_BYTES_MAX`], while it holds less than is free. Invariant:
+//! a queue without room has requests of its own in flight, and checks again when one completes. So
+//! no queue waits for another, and none has to wake another.
+//!
+//! A queue with room may start a request of any size. So huge requests also need a permit of the
+//! device, which its queues get in the order in which they asked.
 
-use ogee_common::limits::{VHOST_QUEUE_BYTES_MAX, VHOST_QUEUE_BYTES_OWN, VHOST_SHARED_BYTES};
+use ogee_common::limits::{
+    VHOST_DEVICE_BYTES_MAX, VHOST_HUGE_REQUESTS_MAX, VHOST_QUEUE_BYTES_MAX, VHOST_QUEUE_BYTES_OWN,
+    VHOST_SHARED_BYTES,
+};
 use std::sync::atomic::AtomicUsize;
 use std::sync::atomic::Ordering::Relaxed;
+use tokio::sync::Semaphore;
 
 /// The bytes that one device has borrowed, and those that all have.
 #[derive(Debug)]
 pub(crate) struct DeviceBudget {
     borrowed: AtomicUsize,
     borrowed_by_all: &'static AtomicUsize,
+    pub(crate) huge_reads: Semaphore,
+    pub(crate) huge_writes: Semaphore,
 }
 
 impl DeviceBudget {
     pub(crate) fn new() -> Self {
         static BORROWED: AtomicUsize = AtomicUsize::new(0);
-        Self { borrowed: AtomicUsize::new(0), borrowed_by_all: &BORROWED }
+        Self {
+            borrowed: AtomicUsize::new(0),
+            borrowed_by_all: &BORROWED,
+            huge_reads: Semaphore::new(VHOST_HUGE_REQUESTS_MAX),
+            huge_writes: Semaphore::new(VHOST_HUGE_REQUESTS_MAX),
+        }
     }
 
     pub(crate) fn for_queue(&self) -> QueueBudget<'_> {
@@ -27,7 +41,9 @@ impl DeviceBudget {
     }
 
     fn may_borrow(&self) -> bool {
-        self.borrowed.load(Relaxed) + self.borrowed_by_all.load(Relaxed) < VHOST_SHARED_BYTES
+        let borrowed = self.borrowed.load(Relaxed);
+        borrowed < VHOST_DEVICE_BYTES_MAX
+            && borrowed + self.borrowed_by_all.load(Relaxed) < VHOST_SHARED_BYTES
     }
 }
 
@@ -90,12 +106,12 @@ mod tests {
     }
 
     #[test]
-    fn a_stalled_device_takes_half_and_many_leave_each_queue_its_own_bytes() {
+    fn a_stalled_device_takes_its_limit_and_many_leave_each_queue_its_own_bytes() {
         static ALL: AtomicUsize = AtomicUsize::new(0);
-        let device = |_| DeviceBudget { borrowed: AtomicUsize::new(0), borrowed_by_all: &ALL };
+        let device = |_| DeviceBudget { borrowed_by_all: &ALL, ..DeviceBudget::new() };
         let devices: Vec<_> = (0..32).map(device).collect();
         let mut queues = stall(&devices[0]);
-        assert_eq!(ALL.load(Relaxed), VHOST_SHARED_BYTES / 2);
+        assert_eq!(ALL.load(Relaxed), VHOST_DEVICE_BYTES_MAX);
         queues.extend(devices.iter().flat_map(stall));
         assert_eq!(ALL.load(Relaxed), VHOST_SHARED_BYTES);
         let allowed = VHOST_QUEUE_BYTES_OWN..=VHOST_QUEUE_BYTES_MAX;

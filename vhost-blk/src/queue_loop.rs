@@ -38,9 +38,12 @@ use crate::reply::{FinishedRequest, ReplyData, id_bytes};
 use crate::request::{ByteRange, Operation, Parsed, Request, RequestRefusal, Status, parse_up_to};
 use crate::resubmit::Overlaps;
 use crate::stats::{RequestKind, VhostBlkStats};
+use futures_util::future::MaybeDone;
 use futures_util::stream::{FuturesUnordered, StreamExt};
 use ogee_client::{BlockDevice, IoError};
-use ogee_common::limits::{VHOST_QUEUE_REQUESTS_MAX, VHOST_SMALL_WRITE_BYTES};
+use ogee_common::limits::{
+    VHOST_HUGE_REQUEST_BYTES, VHOST_QUEUE_REQUESTS_MAX, VHOST_SMALL_WRITE_BYTES,
+};
 use std::cell::RefCell;
 use std::collections::VecDeque;
 use std::future::{Future, poll_fn};
@@ -49,6 +52,7 @@ use std::sync::Arc;
 use std::task::Poll;
 use tokio::io::Interest;
 use tokio::io::unix::AsyncFd;
+use tokio::sync::SemaphorePermit;
 use tokio::sync::futures::Notified;
 use vhost_user_backend::{VringMutex, VringT};
 use virtio_queue::{DescriptorChain, QueueOwnedT, QueueT};
@@ -129,6 +133,8 @@ impl<D: BlockDevice> QueueLoop<'_, D> {
         let mut waiting = VecDeque::new();
         let mut finished = Vec::new();
         let mut deferred = VecDeque::new();
+        // For the first deferred write, if that is huge.
+        let mut permit = std::pin::pin!(MaybeDone::Gone);
         let mut payload =
             PayloadBytes { reads: self.budget.for_queue(), writes: self.budget.for_queue() };
         let mut ring = RingState::Open;
@@ -140,13 +146,22 @@ impl<D: BlockDevice> QueueLoop<'_, D> {
             match phase {
                 LoopPhase::Abandoning => return Ok(()),
                 LoopPhase::Holding => {
-                    self.wait(None, changed.as_mut(), &mut in_flight, &mut finished).await;
+                    permit.set(MaybeDone::Gone);
+                    self.wait(
+                        None,
+                        changed.as_mut(),
+                        permit.as_mut(),
+                        &mut in_flight,
+                        &mut finished,
+                    )
+                    .await;
                     continue;
                 }
                 LoopPhase::Discarding => {
                     again.clear();
                     waiting.clear();
                     deferred.clear();
+                    permit.set(MaybeDone::Gone);
                 }
                 LoopPhase::Running if ring != RingState::Shut && all_resubmitted => {
                     // Requests that finished during `Holding` are unanswered, so they still count.
@@ -160,7 +175,8 @@ impl<D: BlockDevice> QueueLoop<'_, D> {
             }
             // 2. Start their requests. `overlaps` orders only those that a dead daemon left.
             while payload.reads.has_room() {
-                let has_room = payload.writes.has_room();
+                let has_room =
+                    payload.writes.has_room() && !matches!(*permit, MaybeDone::Future(_));
                 let was_deferred = has_room && !deferred.is_empty();
                 let next: Option<TakenChain> = if was_deferred {
                     deferred.pop_front()
@@ -169,11 +185,23 @@ impl<D: BlockDevice> QueueLoop<'_, D> {
                 };
                 let Some((chain, memory)) = next else { break };
                 let head = chain.head_index();
+                let granted = was_deferred
+                    .then(|| permit.as_mut().take_output().and_then(Result::ok))
+                    .flatten();
                 // Parsing copies a write's data out of guest memory. This is the only copy on the
                 // host, and the guest cannot change it any more.
-                let bytes_max = (!has_room).then_some(VHOST_SMALL_WRITE_BYTES);
+                let bytes_max = granted.is_none().then_some(if has_room {
+                    VHOST_HUGE_REQUEST_BYTES
+                } else {
+                    VHOST_SMALL_WRITE_BYTES
+                });
                 let Some(parsed) = parse_up_to(chain.clone(), bytes_max) else {
-                    deferred.push_back((chain, memory));
+                    if has_room {
+                        permit.set(MaybeDone::Future(self.budget.huge_writes.acquire()));
+                        deferred.push_front((chain, memory));
+                    } else {
+                        deferred.push_back((chain, memory));
+                    }
                     continue;
                 };
                 if self.close_if_memory_lost() {
@@ -183,7 +211,7 @@ impl<D: BlockDevice> QueueLoop<'_, D> {
                     Parsed::Request(request) => {
                         let is_write = matches!(request.operation, Operation::Write { .. });
                         payload.of(is_write).charge(request.operation.payload_bytes());
-                        in_flight.push(execute(self.device, self.stats, head, request, memory));
+                        in_flight.push(execute(self, head, request, memory, granted));
                     }
                     Parsed::Refused { reply, refusal } => {
                         self.count_refusal(&refusal);
@@ -214,8 +242,15 @@ impl<D: BlockDevice> QueueLoop<'_, D> {
                 if stopped && in_flight.is_empty() && all_started {
                     return Ok(());
                 }
-                has_slept =
-                    self.wait(Some(&kick), changed.as_mut(), &mut in_flight, &mut finished).await;
+                has_slept = self
+                    .wait(
+                        Some(&kick),
+                        changed.as_mut(),
+                        permit.as_mut(),
+                        &mut in_flight,
+                        &mut finished,
+                    )
+                    .await;
             }
             // 4. Answer what has finished.
             for done in &finished {
@@ -289,12 +324,14 @@ impl<D: BlockDevice> QueueLoop<'_, D> {
         }
     }
 
-    /// Drives the requests in flight and collects their completions, until the phase changes. With
-    /// a `kick`, that and a completion end the wait too. Returns whether it had to sleep.
+    /// Drives the requests in flight and collects their completions, until the phase changes or
+    /// the `permit` arrives. With a `kick`, that and a completion end the wait too. Returns whether
+    /// it had to sleep.
     async fn wait<'a>(
         &'a self,
         kick: Option<&AsyncFd<EventConsumer>>,
         mut changed: Pin<&mut Notified<'a>>,
+        mut permit: Pin<&mut MaybeDone<impl Future>>,
         in_flight: &mut FuturesUnordered<impl Future<Output = FinishedRequest>>,
         finished: &mut Vec<FinishedRequest>,
     ) -> bool {
@@ -305,6 +342,7 @@ impl<D: BlockDevice> QueueLoop<'_, D> {
                 finished.push(done);
             }
             woken |= kick.is_some() && !finished.is_empty();
+            woken |= matches!(*permit, MaybeDone::Future(_)) && permit.as_mut().poll(cx).is_ready();
             // Clear the edge before reading the ring, so that a later kick is not lost.
             if let Some(Poll::Ready(Ok(mut guard))) = kick.map(|kick| kick.poll_read_ready(cx)) {
                 guard.clear_ready();
@@ -414,15 +452,18 @@ impl<D: BlockDevice> QueueLoop<'_, D> {
 
 /// Runs a request against the device and counts it.
 async fn execute<D: BlockDevice>(
-    device: &D,
-    stats: &VhostBlkStats,
+    queue: &QueueLoop<'_, D>,
     head: u16,
     request: Request,
     memory: Arc<GuestMemoryMmap>,
+    _write_permit: Option<SemaphorePermit<'_>>,
 ) -> FinishedRequest {
+    let QueueLoop { device, stats, budget, .. } = *queue;
     let payload_bytes = request.operation.payload_bytes();
     let kind = kind_of(&request.operation);
     let is_write = matches!(kind, RequestKind::Write);
+    let is_huge_read = !is_write && payload_bytes > VHOST_HUGE_REQUEST_BYTES;
+    let _read_permit = if is_huge_read { budget.huge_reads.acquire().await.ok() } else { None };
     let (status, data) = match call(device, request.operation).await {
         Ok((bytes, data)) => {
             stats.count_success(kind, bytes);

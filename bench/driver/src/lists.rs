@@ -93,7 +93,6 @@ async fn clone_of(mds: &MdsClient, path: &str, snapshot: &str, new_path: &str) -
         path: path.to_owned(),
         source_snapshot: snapshot.to_owned(),
         new_path: new_path.to_owned(),
-        owner: String::new(),
         create_parents: true,
         ..Default::default()
     };
@@ -237,7 +236,7 @@ async fn changes(client: &Client, volumes: u32) -> Result<Vec<Timed>> {
     let of_volume = async |n| clone_of(mds, &some(n), "", &live(n)).await;
     all.push(time("clone of a volume", CALLS, of_volume).await?);
     let remove = async |n| {
-        let request = m::DeleteVolumeRequest { path: live(n), owner: String::new() };
+        let request = m::DeleteVolumeRequest { path: live(n) };
         Ok(mds.delete_volume(request).await?)
     };
     all.push(time("deletion of a clone", CALLS, remove).await?);

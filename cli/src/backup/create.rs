@@ -93,8 +93,14 @@ async fn create(context: &Context, args: CreateArgs) -> Result<()> {
     for m::Snapshot { volume, name: snapshot, .. } in taken {
         let path = ogee_common::name::id_text(volume);
         let name = format!("{path}@{snapshot}");
-        let gone =
-            cluster.mds().delete_snapshot(m::DeleteSnapshotRequest { path, name: snapshot }).await;
+        let request = m::DeleteSnapshotRequest { path, name: snapshot };
+        let gone = match cluster.mds().delete_snapshot(request.clone()).await {
+            // An operator may not delete for good.
+            Err(e) if e.kind == ogee_proto::MdsErrorKind::Denied => {
+                cluster.mds().trash_snapshot(request).await.map(drop)
+            }
+            gone => gone,
+        };
         if let Err(e) = gone {
             context.out.warn(&call_failed(&format!("delete snapshot {name}"), &e).chain());
         }

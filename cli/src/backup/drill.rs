@@ -195,7 +195,6 @@ async fn try_out(
             index.size_bytes,
             args.sector_size.unwrap_or(index.sector_bytes),
         ),
-        owner: None,
         pool: &args.pool,
         sector_bytes: args.sector_size.unwrap_or(index.sector_bytes),
         limits: None,
@@ -227,7 +226,7 @@ async fn try_out(
 
 /// Deletes the volume if it exists, even if it is still attached.
 async fn remove(cluster: &Cluster, path: &VolumePath) -> Result<()> {
-    let request = m::DeleteVolumeRequest { path: path.to_string(), owner: String::new() };
+    let request = m::DeleteVolumeRequest { path: path.to_string() };
     match cluster.mds().take_and_delete_volume(request).await.map(drop) {
         Err(e) if e.kind != ogee_proto::MdsErrorKind::NotFound => {
             let error = call_failed(&format!("delete volume {path}"), &e);

@@ -102,8 +102,11 @@ pub(crate) async fn show(context: &Context, args: &OneArgs) -> Result<()> {
 
 pub(crate) async fn verify(context: &Context, args: &VerifyArgs) -> Result<()> {
     if args.detach {
-        let work =
-            Work::Verify(VerifyTask { backup: args.one.backup.clone(), sample: args.sample });
+        let work = Work::Verify(VerifyTask {
+            backup: args.one.backup.clone(),
+            sample: args.sample,
+            tenant: None,
+        });
         return task::leave(context, &work, args.one.repo.name(context)?).await;
     }
     let (repo, index) = args.one.repo.find(context, &args.one.backup).await?;

@@ -38,9 +38,6 @@ pub(crate) struct RestoreArgs {
     /// The new volume; missing folders are created
     #[arg(value_parser = VolumePath::parse)]
     volume: VolumePath,
-    /// The owner, who may delete the volume
-    #[arg(long, value_parser = names::plain)]
-    owner: Option<String>,
     /// The pool of chunkservers that holds it [default: default, or that of the replaced volume]
     #[arg(long, value_parser = names::plain)]
     pool: Option<String>,
@@ -61,7 +58,7 @@ pub(crate) struct RestoreArgs {
     /// Run in the background as a snapclone task; --repo names a repository in its configuration
     #[arg(long)]
     detach: bool,
-    /// Roll a volume back: the new one inherits its name, owner, pool, limits and trash time. The
+    /// Roll a volume back: the new one inherits its name, hosts, pool, limits and trash time. The
     /// old one must not be in use; it is kept with its snapshots as VOLUME.replaced-TIME
     #[arg(long, conflicts_with_all = ["detach", "sector_size"])]
     replace: bool,
@@ -83,7 +80,6 @@ struct RestoreView {
 
 /// Settings of the new volume, from the arguments, the backup or the volume it replaces.
 struct VolumeSettings {
-    owner: Option<String>,
     pool: String,
     sector_bytes: u32,
     limits: Option<m::VolumeLimits>,
@@ -95,7 +91,6 @@ impl VolumeSettings {
             path,
             suffix: SUFFIX,
             size_bytes: volume_bytes_for(index.size_bytes, self.sector_bytes),
-            owner: self.owner.as_deref(),
             pool: &self.pool,
             sector_bytes: self.sector_bytes,
             limits: self.limits,
@@ -112,7 +107,6 @@ async fn look_first(
     if !args.replace {
         refuse_taken(cluster, &args.volume).await?;
         return Ok(VolumeSettings {
-            owner: args.owner.clone(),
             pool: args.pool.as_deref().unwrap_or(DEFAULT_POOL).to_owned(),
             sector_bytes: args.sector_size.unwrap_or(index.sector_bytes),
             limits: None,
@@ -124,10 +118,8 @@ async fn look_first(
         let text = format!("{} is {why}", args.volume);
         return Err(fail::conflict(text).with_reason(MdsErrorKind::Attached.as_str()));
     }
-    let owner = args.owner.clone().or(Some(old.owner).filter(|owner| !owner.is_empty()));
     let list = cluster.mds().list_pools().await.context("list pools")?;
     Ok(VolumeSettings {
-        owner,
         pool: inherited_pool(args.pool.as_deref(), old.pool, &list.pools).to_owned(),
         sector_bytes: index.sector_bytes,
         limits: old.limits,
@@ -154,6 +146,10 @@ async fn name_it(
         if !old.labels.is_empty() {
             let client = ogee_sdk::Client::from_engine(cluster.clone());
             client.set_labels(temporary.as_str(), &old.labels, &[]).await?;
+        }
+        if !old.hosts.is_empty() {
+            let client = ogee_sdk::Client::from_engine(cluster.clone());
+            client.assign_volume(temporary.as_str(), &old.hosts, &[]).await?;
         }
         return replace_volume(cluster, temporary, &args.volume).await.map(Some);
     }
@@ -286,7 +282,7 @@ async fn leave(context: &Context, args: RestoreArgs) -> Result<()> {
     let work = Work::Restore(RestoreTask {
         backup: args.backup,
         volume: args.volume.to_string(),
-        owner: args.owner.unwrap_or_default(),
+        tenant: None,
         pool: args.pool.unwrap_or_else(|| DEFAULT_POOL.to_owned()),
         sector_bytes: args.sector_size.unwrap_or(0),
         throttle: args.throttle.unwrap_or(0),

@@ -10,6 +10,7 @@ use clap::Args;
 use ogee_cli_support::fail::OrError;
 use ogee_cli_support::process::detach_if_asked;
 use ogee_mds::MdsConfig;
+use ogee_proto::net::TlsConfig;
 use ogee_setup::refuse_root_on;
 use ogee_snapclone::service::{self, SnapcloneConfig};
 use std::error::Error;
@@ -35,10 +36,11 @@ pub(crate) fn run_mds(args: &DaemonArgs) -> Result<()> {
 }
 
 /// Runs snapclone until SIGINT or SIGTERM, then releases its unfinished tasks.
-pub(crate) fn run_snapclone(args: &DaemonArgs) -> Result<()> {
+pub(crate) fn run_snapclone(args: &DaemonArgs, tls_dir: Option<PathBuf>) -> Result<()> {
     allow_many_files();
     let action = || format!("snapclone {}", args.config.display());
-    let config = SnapcloneConfig::load(&args.config).or_usage(action())?;
+    let mut config = SnapcloneConfig::load(&args.config).or_usage(action())?;
+    config.tls = tls_dir.map(|dir| TlsConfig { dir }).or(config.tls);
     logging::start_for_daemon();
     // Tasks run on the calling thread; lease renewals run on the workers.
     let runtime = crate::two_threads()?;

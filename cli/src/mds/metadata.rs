@@ -241,7 +241,8 @@ async fn gather(
         let bar =
             progress.get_or_insert_with(|| Progress::items("chunkservers", all, context.out.json));
         bar.reach(all - silent.len() as u64);
-        if silent.is_empty() && !state.members.is_empty() {
+        // Nobody reports any more if another operator has finished the recovery.
+        if !state.outdated || (silent.is_empty() && !state.members.is_empty()) {
             bar.finish();
             return Ok(state);
         }

@@ -132,7 +132,8 @@ async fn list(context: &Context) -> Result<()> {
             .column("ADDRESS", |n| &n.addr)
             .column("ROLE", |n| &n.role)
             .column("STATE", state)
-            .column("BEHIND", |n| or_dash((n.role != "removed").then_some(n.behind)));
+            .column("BEHIND", |n| or_dash((n.role != "removed").then_some(n.behind)))
+            .column("ENCRYPTED", |n| crate::cluster::encrypted_cell(n.encrypted));
         let present = nodes.iter().filter(|n| n.role != "removed").count();
         format!("{table}{}; {margin}", counted(present, "node"))
     })
@@ -152,6 +153,7 @@ mod tests {
             up,
             silent_ms,
             behind: 0,
+            encrypted: None,
         };
         let brief = |peer| brief(&MdsNodeView::from(peer));
         assert_eq!(brief(peer("leader", true, 0)), "a:1 (leader)");

@@ -101,7 +101,7 @@ pub(crate) struct ServeArgs {
 /// Options of `ogee nbd serve`.
 #[derive(Debug, Clone, Args)]
 struct NbdTlsArgs {
-    /// Serve with TLS: a folder with ca.pem, cert.pem and key.pem from `ogee tls daemon`. Clients
+    /// Serve with TLS: a folder with ca.pem, cert.pem and key.pem from `ogee tls server`. Clients
     /// must present a certificate issued by an authority in ca.pem
     #[arg(long, value_name = "DIR")]
     tls: Option<PathBuf>,

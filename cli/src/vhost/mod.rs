@@ -32,13 +32,13 @@ Examples:
 It prints `ready` and what QEMU and libvirt need. SIGTERM and SIGINT end it: requests in flight are answered first.
 
 Many volumes in one daemon:
-  ogee vhost-blk serve --control /run/ogee/vhost-blk.control --state /var/lib/ogee/vhost-blk.state
+  ogee vhost-blk serve --control /run/ogee/vhost-blk.control --state /var/lib/ogee-host/vhost-blk.state
   ogee vhost-blk attach vm1
 A volume that has the name of one of these commands comes after the options: ogee vhost-blk --socket /run/ogee/ls.sock ls";
 
 const SERVE_EXAMPLES: &str = "\
 Example:
-  ogee vhost-blk serve --control /run/ogee/vhost-blk.control --state /var/lib/ogee/vhost-blk.state --socket-mode 660 \\
+  ogee vhost-blk serve --control /run/ogee/vhost-blk.control --state /var/lib/ogee-host/vhost-blk.state --socket-mode 660 \\
     --socket-group libvirt-qemu --metrics 127.0.0.1:9200
 
 Anyone who can write to the control socket may attach any volume: it is its owner's, and with --control-group also a group's.

@@ -22,7 +22,7 @@ pub enum ErrorKind {
     Usage = 2,
     /// A volume, snapshot, pool or file that was named does not exist.
     NotFound = 3,
-    /// The object already exists, is attached, is in use, or belongs to another owner.
+    /// The object already exists, is attached, or is in use.
     Conflict = 4,
     /// The cluster did not answer in time or has no leader.
     Unavailable = 5,
@@ -31,11 +31,13 @@ pub enum ErrorKind {
     /// An upgrade was refused. The running daemon keeps serving, and automatic retries would only
     /// disturb it.
     NotTakenOver = 7,
+    /// The caller's certificate does not allow this.
+    Denied = 10,
 }
 
 impl ErrorKind {
     /// All kinds, ordered by exit code.
-    pub const ALL: [Self; 7] = [
+    pub const ALL: [Self; 8] = [
         Self::Failure,
         Self::Usage,
         Self::NotFound,
@@ -43,6 +45,7 @@ impl ErrorKind {
         Self::Unavailable,
         Self::NoSpace,
         Self::NotTakenOver,
+        Self::Denied,
     ];
 
     /// The exit code; also in the table of `ogee --help`.
@@ -79,6 +82,7 @@ impl ErrorKind {
             Self::Unavailable => "unavailable",
             Self::NoSpace => "no-space",
             Self::NotTakenOver => "not-taken-over",
+            Self::Denied => "denied",
         }
     }
 }
@@ -219,7 +223,7 @@ mod tests {
         let all = ErrorKind::ALL;
         let codes: std::collections::BTreeSet<u8> = all.iter().map(|k| k.exit_code()).collect();
         let words: std::collections::BTreeSet<&str> = all.iter().map(|k| k.as_str()).collect();
-        assert_eq!(codes.into_iter().collect::<Vec<_>>(), (1..=7).collect::<Vec<_>>());
+        assert_eq!(codes.into_iter().collect::<Vec<_>>(), (1..=7).chain([10]).collect::<Vec<_>>());
         assert_eq!(words.len(), all.len());
         assert!(all.iter().all(|k| ErrorKind::of_exit_code(Some(i32::from(k.exit_code()))) == *k));
     }

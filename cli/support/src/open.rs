@@ -53,7 +53,9 @@ pub async fn look_up_served(
     before: Option<VolumeId>,
 ) -> Result<mds::Volume> {
     match (look_up(cluster, name).await, before) {
-        (Err(error), Some(before)) if error.kind() == ErrorKind::NotFound => {
+        (Err(error), Some(before))
+            if matches!(error.kind(), ErrorKind::NotFound | ErrorKind::Denied) =>
+        {
             look_up_known(cluster, name, before).await.map_err(|_| error)
         }
         (found, _) => found,

@@ -9,7 +9,7 @@ use ogee_proto::MdsErrorKind;
 /// Converts a failed MDS call. `action` names the operation and its object: `create volume golden`.
 #[must_use]
 pub fn call_failed(action: &str, error: &MdsCallError) -> CliError {
-    let (kind, hint) = advice(error.kind);
+    let (kind, hint) = advice(error.kind, &error.message);
     let unknown =
         if error.may_have_acted() { "; the operation may still have succeeded" } else { "" };
     let text = format!("{action}: {}{unknown}{hint}", error.message);
@@ -19,7 +19,8 @@ pub fn call_failed(action: &str, error: &MdsCallError) -> CliError {
 impl From<ogee_sdk::Error> for CliError {
     fn from(error: ogee_sdk::Error) -> Self {
         let reason = error.kind().as_str();
-        let (kind, hint) = MdsErrorKind::parse(reason).map_or((ErrorKind::Failure, ""), advice);
+        let (kind, hint) = MdsErrorKind::parse(reason)
+            .map_or((ErrorKind::Failure, ""), |kind| advice(kind, &error.to_string()));
         Self::new(kind, format!("{error}{hint}")).with_reason(reason)
     }
 }
@@ -36,16 +37,18 @@ impl From<DiscoveryError> for CliError {
 }
 
 /// Returns the error kind, and advice that the MDS cannot give itself.
-const fn advice(kind: MdsErrorKind) -> (ErrorKind, &'static str) {
+fn advice(kind: MdsErrorKind, message: &str) -> (ErrorKind, &'static str) {
     match kind {
         MdsErrorKind::NotFound => (ErrorKind::NotFound, ""),
         MdsErrorKind::AlreadyExists
         | MdsErrorKind::Attached
         | MdsErrorKind::InUse
-        | MdsErrorKind::WrongOwner
         | MdsErrorKind::Fenced => (ErrorKind::Conflict, ""),
+        MdsErrorKind::Denied => (ErrorKind::Denied, ""),
         MdsErrorKind::InvalidArgument => (ErrorKind::Usage, ""),
         MdsErrorKind::NoSpace | MdsErrorKind::Limit => (ErrorKind::NoSpace, ""),
+        // A node has answered, and the message says what is wrong with a certificate.
+        MdsErrorKind::Unavailable if message.contains(": TLS: ") => (ErrorKind::Denied, ""),
         MdsErrorKind::NotLeader | MdsErrorKind::Unavailable => (
             ErrorKind::Unavailable,
             " (is the cluster running? see: systemctl status ogee-mds, or ogee dev status)",
@@ -99,7 +102,7 @@ mod tests {
             (MdsErrorKind::Attached, 4),
             (MdsErrorKind::Fenced, 4),
             (MdsErrorKind::InUse, 4),
-            (MdsErrorKind::WrongOwner, 4),
+            (MdsErrorKind::Denied, 10),
             (MdsErrorKind::NoSpace, 6),
             (MdsErrorKind::Limit, 6),
             (MdsErrorKind::NotLeader, 5),

@@ -26,8 +26,6 @@ pub struct VolumeSpec<'a> {
     pub suffix: &'a str,
     /// Size of the volume.
     pub size_bytes: u64,
-    /// The owner, who may delete the volume.
-    pub owner: Option<&'a str>,
     /// The pool of chunkservers that holds it.
     pub pool: &'a str,
     /// Logical sector size.
@@ -90,7 +88,6 @@ impl VolumeSpec<'_> {
         let request = m::CreateVolumeRequest {
             path: name,
             size_bytes: self.size_bytes,
-            owner: self.owner.unwrap_or_default().to_owned(),
             create_parents: true,
             pool: self.pool.to_owned(),
             sector_bytes: self.sector_bytes,
@@ -172,9 +169,17 @@ pub async fn delete_on_error<T>(
     path: &VolumePath,
     step: Result<T, CliError>,
 ) -> Result<T, CliError> {
+    if step.is_ok() {
+        return step;
+    }
     // An interrupted copy may still have the volume attached.
-    let request = m::DeleteVolumeRequest { path: path.to_string(), owner: String::new() };
-    if step.is_ok() || cluster.mds().take_and_delete_volume(request).await.is_ok() {
+    let request = m::DeleteVolumeRequest { path: path.to_string() };
+    let Err(error) = cluster.mds().take_and_delete_volume(request).await else { return step };
+    // An operator may not delete for good.
+    let request = m::TrashVolumeRequest { path: path.to_string(), take: true };
+    if error.kind == ogee_proto::MdsErrorKind::Denied
+        && cluster.mds().trash_volume(request).await.is_ok()
+    {
         return step;
     }
     let advice = format!("the staging volume is left; delete it: ogee volume rm {path} --force");

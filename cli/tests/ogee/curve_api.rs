@@ -74,11 +74,14 @@ fn the_curve_api_answers_as_its_clients_expect() {
     cluster.answer(&["backup", "init", "--repo", &cluster.repo_url()]);
     std::fs::write(cluster.path("disk.raw"), vec![7u8; 4 << 20]).expect("written");
     cluster.answer(&["image", "import", "disk.raw", "base", "--format", "raw"]);
+    for tenant in ["cinder", "bob"] {
+        cluster.answer(&["tenant", "set", tenant]);
+    }
     for volume in ["cinder/vm", "cinder/other"] {
-        cluster.answer(&["clone", "base", volume, "--owner", "alice"]);
+        cluster.answer(&["clone", "base", volume]);
         cluster.answer(&["volume", "flatten", volume, "--wait"]);
     }
-    cluster.answer(&["volume", "create", "bobs", "--size", "4MiB", "--owner", "bob"]);
+    cluster.answer(&["volume", "create", "bob/disk", "--size", "4MiB"]);
     let ports = [(); 2].map(|()| Port::reserve().expect("a port"));
     let [addr, api] = ports.each_ref().map(|port| port.addr);
     let socket = cluster.path("curve.sock");
@@ -102,9 +105,9 @@ fn the_curve_api_answers_as_its_clients_expect() {
 
 /// Create a snapshot, wait for it, clone it lazily, wait, flatten, wait, clean, delete.
 fn as_cinder_does(cluster: &Cluster, curve: Curve) {
-    let snapshot = curve.uuid("CreateSnapshot", "User=alice&File=/cinder/vm&Name=snapshot-1");
+    let snapshot = curve.uuid("CreateSnapshot", "User=cinder&File=/cinder/vm&Name=snapshot-1");
     let list =
-        curve.done("GetFileSnapshotList", &format!("User=alice&File=/cinder/vm&UUID={snapshot}"));
+        curve.done("GetFileSnapshotList", &format!("User=cinder&File=/cinder/vm&UUID={snapshot}"));
     assert_eq!(list["TotalCount"], 1);
     let shown = &list["Snapshots"][0];
     assert_eq!(
@@ -114,77 +117,77 @@ fn as_cinder_does(cluster: &Cluster, curve: Curve) {
     );
     assert_eq!(
         (&shown["User"], &shown["File"], &shown["Name"], &shown["FileLength"]),
-        (&"alice".into(), &"/cinder/vm".into(), &"snapshot-1".into(), &(4 << 20).into())
+        (&"cinder".into(), &"/cinder/vm".into(), &"snapshot-1".into(), &(4 << 20).into())
     );
     assert!(
         shown["SeqNum"].is_u64()
             && shown["Time"].as_u64().is_some_and(|t| t > 1_000_000_000_000_000),
         "{shown}"
     );
-    let info = curve.done("GetFileSnapshotInfo", &format!("User=alice&UUID={snapshot}"));
+    let info = curve.done("GetFileSnapshotInfo", &format!("User=cinder&UUID={snapshot}"));
     assert_eq!(info["Snapshots"][0], *shown);
-    let clone = format!("User=alice&Source={snapshot}&Destination=/cinder/new&Lazy=true");
+    let clone = format!("User=cinder&Source={snapshot}&Destination=/cinder/new&Lazy=true");
     let task = curve.uuid("Clone", &clone);
     assert_eq!(curve.uuid("Clone", &clone), task, "the same request once more");
-    let shown = curve.until("alice", &task, 7);
+    let shown = curve.until("cinder", &task, 7);
     assert_eq!(
         (&shown["File"], &shown["Src"], &shown["TaskType"], &shown["FileType"]),
         (&"/cinder/new".into(), &snapshot.clone().into(), &0.into(), &1.into())
     );
     assert_eq!(
         (&shown["IsLazy"], &shown["UUID"], &shown["User"]),
-        (&true.into(), &task.clone().into(), &"alice".into())
+        (&true.into(), &task.clone().into(), &"cinder".into())
     );
     assert_eq!(
         cluster.answer(&["checksum", "cinder/new"])["sha256"],
         cluster.answer(&["checksum", "cinder/vm"])["sha256"],
         "it may be used"
     );
-    let refs = curve.done("GetCloneRefStatus", &format!("User=alice&Source={snapshot}"));
+    let refs = curve.done("GetCloneRefStatus", &format!("User=cinder&Source={snapshot}"));
     assert_eq!(
         (&refs["RefStatus"], &refs["CloneFileInfo"][0]["File"]),
         (&2.into(), &"/cinder/new".into()),
         "{refs}"
     );
-    curve.refused("CleanCloneTask", &format!("User=alice&UUID={task}"), "-17");
-    curve.done("Flatten", &format!("User=alice&UUID={task}"));
-    let shown = curve.until("alice", &task, 0);
+    curve.refused("CleanCloneTask", &format!("User=cinder&UUID={task}"), "-17");
+    curve.done("Flatten", &format!("User=cinder&UUID={task}"));
+    let shown = curve.until("cinder", &task, 0);
     assert_eq!((&shown["Progress"], &shown["NextStep"]), (&100.into(), &8.into()));
-    curve.done("Flatten", &format!("User=alice&UUID={task}"));
-    curve.done("CleanCloneTask", &format!("User=alice&UUID={task}"));
+    curve.done("Flatten", &format!("User=cinder&UUID={task}"));
+    curve.done("CleanCloneTask", &format!("User=cinder&UUID={task}"));
     assert_eq!(
-        curve.done("GetCloneRefStatus", &format!("User=alice&Source={snapshot}"))["RefStatus"],
+        curve.done("GetCloneRefStatus", &format!("User=cinder&Source={snapshot}"))["RefStatus"],
         0
     );
-    curve.done("DeleteSnapshot", &format!("User=alice&UUID={snapshot}&File=/cinder/vm"));
-    curve.done("DeleteSnapshot", &format!("User=alice&UUID={snapshot}&File=/cinder/vm"));
-    curve.refused("GetFileSnapshotInfo", &format!("User=alice&UUID={snapshot}"), "-8");
-    assert_eq!(curve.done("GetFileSnapshotList", "User=alice&File=/cinder/vm")["TotalCount"], 0);
+    curve.done("DeleteSnapshot", &format!("User=cinder&UUID={snapshot}&File=/cinder/vm"));
+    curve.done("DeleteSnapshot", &format!("User=cinder&UUID={snapshot}&File=/cinder/vm"));
+    curve.refused("GetFileSnapshotInfo", &format!("User=cinder&UUID={snapshot}"), "-8");
+    assert_eq!(curve.done("GetFileSnapshotList", "User=cinder&File=/cinder/vm")["TotalCount"], 0);
     // The clone is deleted: its task is no more.
-    cluster.answer(&["volume", "rm", "cinder/new", "--owner", "alice"]);
-    curve.refused("GetCloneTasks", &format!("User=alice&UUID={task}"), "-8");
-    curve.done("CleanCloneTask", &format!("User=alice&UUID={task}"));
+    cluster.answer(&["volume", "rm", "cinder/new"]);
+    curve.refused("GetCloneTasks", &format!("User=cinder&UUID={task}"), "-8");
+    curve.done("CleanCloneTask", &format!("User=cinder&UUID={task}"));
 }
 
 fn malformed(curve: Curve) {
     for (action, rest) in [
-        ("Paint", "User=alice"),
-        ("CreateSnapshot", "User=alice&File=/cinder/vm"),
+        ("Paint", "User=cinder"),
+        ("CreateSnapshot", "User=cinder&File=/cinder/vm"),
         ("CreateSnapshot", "User=&File=/cinder/vm&Name=x"),
-        ("CreateSnapshot", "User=alice&File=/cinder/vm&Name=a%20b"),
-        ("DeleteSnapshot", "User=alice"),
-        ("CancelSnapshot", "User=alice&UUID=x"),
+        ("CreateSnapshot", "User=cinder&File=/cinder/vm&Name=a%20b"),
+        ("DeleteSnapshot", "User=cinder"),
+        ("CancelSnapshot", "User=cinder&UUID=x"),
         ("GetFileSnapshotInfo", "File=/cinder/vm"),
         ("GetFileSnapshotList", "Limit=many"),
-        ("Clone", "User=alice&Source=/cinder/vm&Destination=/x"),
-        ("Clone", "User=alice&Source=/cinder/vm&Destination=/x&Lazy=perhaps"),
-        ("Clone", "User=alice&Source=/cinder/vm&Destination=/x&Lazy=1&Poolset="),
-        ("Clone", "User=alice&Source=/cinder/vm&Destination=/a%20b&Lazy=1"),
-        ("Recover", "User=alice&Source=x&Destination=/cinder/vm"),
-        ("Flatten", "User=alice"),
+        ("Clone", "User=cinder&Source=/cinder/vm&Destination=/x"),
+        ("Clone", "User=cinder&Source=/cinder/vm&Destination=/x&Lazy=perhaps"),
+        ("Clone", "User=cinder&Source=/cinder/vm&Destination=/x&Lazy=1&Poolset="),
+        ("Clone", "User=cinder&Source=/cinder/vm&Destination=/a%20b&Lazy=1"),
+        ("Recover", "User=cinder&Source=x&Destination=/cinder/vm"),
+        ("Flatten", "User=cinder"),
         ("GetCloneTasks", "UUID=x"),
-        ("CleanCloneTask", "User=alice"),
-        ("GetCloneRefStatus", "User=alice"),
+        ("CleanCloneTask", "User=cinder"),
+        ("GetCloneRefStatus", "User=cinder"),
     ] {
         curve.refused(action, rest, "-5");
     }
@@ -205,28 +208,32 @@ fn malformed(curve: Curve) {
 }
 
 fn snapshots_refused(curve: Curve) {
-    let snapshot = curve.uuid("CreateSnapshot", "User=alice&File=cinder/vm&Name=s");
-    curve.refused("CreateSnapshot", "User=alice&File=/cinder/vm&Name=s", "-6");
+    let snapshot = curve.uuid("CreateSnapshot", "User=cinder&File=cinder/vm&Name=s");
+    curve.refused("CreateSnapshot", "User=cinder&File=/cinder/vm&Name=s", "-6");
     curve.refused("CreateSnapshot", "User=bob&File=/cinder/vm&Name=t", "-7");
-    curve.refused("CreateSnapshot", "User=alice&File=/nobody&Name=t", "-8");
+    curve.refused("CreateSnapshot", "User=cinder&File=/nobody&Name=t", "-8");
     curve.refused("DeleteSnapshot", &format!("User=bob&UUID={snapshot}"), "-7");
     curve.refused(
         "DeleteSnapshot",
-        &format!("User=alice&UUID={snapshot}&File=/cinder/other"),
+        &format!("User=cinder&UUID={snapshot}&File=/cinder/other"),
         "-11",
     );
-    curve.refused("CancelSnapshot", &format!("User=alice&UUID={snapshot}&File=/cinder/vm"), "-14");
+    curve.refused("CancelSnapshot", &format!("User=cinder&UUID={snapshot}&File=/cinder/vm"), "-14");
     curve.refused("CancelSnapshot", &format!("User=bob&UUID={snapshot}&File=/cinder/vm"), "-7");
     curve.refused("GetFileSnapshotInfo", &format!("User=bob&UUID={snapshot}"), "-7");
-    curve.refused("GetFileSnapshotInfo", &format!("User=alice&UUID={snapshot}&File=/bobs"), "-11");
     curve.refused(
         "GetFileSnapshotInfo",
-        "User=alice&UUID=6a6e4b1c-0c44-4f6f-a6a9-1f6f0a1f5f11",
+        &format!("User=cinder&UUID={snapshot}&File=/bob/disk"),
+        "-11",
+    );
+    curve.refused(
+        "GetFileSnapshotInfo",
+        "User=cinder&UUID=6a6e4b1c-0c44-4f6f-a6a9-1f6f0a1f5f11",
         "-8",
     );
-    let bobs = curve.uuid("CreateSnapshot", "User=bob&File=/bobs&Name=s");
-    curve.uuid("CreateSnapshot", "User=alice&File=/cinder/other&Name=s");
-    assert_eq!(curve.done("GetFileSnapshotInfo", "User=alice")["TotalCount"], 2);
+    let bobs = curve.uuid("CreateSnapshot", "User=bob&File=/bob/disk&Name=s");
+    curve.uuid("CreateSnapshot", "User=cinder&File=/cinder/other&Name=s");
+    assert_eq!(curve.done("GetFileSnapshotInfo", "User=cinder")["TotalCount"], 2);
     assert_eq!(curve.done("GetFileSnapshotList", "")["TotalCount"], 3);
     assert_eq!(curve.done("GetFileSnapshotList", "User=bob")["Snapshots"][0]["UUID"], bobs);
     assert_eq!(curve.done("GetFileSnapshotList", "Status=1")["TotalCount"], 0);
@@ -246,35 +253,42 @@ fn clones_refused(curve: Curve) {
         &format!("User=bob&Source={snapshot}&Destination=/stolen&Lazy=true"),
         "-7",
     );
-    curve.refused("Clone", "User=alice&Source=/nobody&Destination=/x&Lazy=true", "-8");
+    for foreign in [
+        "bob&Source=/cinder/vm&Destination=/bob/x",
+        "bob&Source=/base&Destination=/cinder/x",
+        "bob&Source=/base&Destination=/x",
+    ] {
+        curve.refused("Clone", &format!("User={foreign}&Lazy=true"), "-7");
+    }
+    curve.refused("Clone", "User=cinder&Source=/nobody&Destination=/x&Lazy=true", "-8");
     curve.refused(
         "Clone",
-        "User=alice&Source=6a6e4b1c-0c44-4f6f-a6a9-1f6f0a1f5f11&Destination=/x&Lazy=true",
+        "User=cinder&Source=6a6e4b1c-0c44-4f6f-a6a9-1f6f0a1f5f11&Destination=/x&Lazy=true",
         "-8",
     );
     curve.refused(
         "Clone",
-        &format!("User=alice&Source={snapshot}&Destination=/cinder/other&Lazy=true"),
+        &format!("User=cinder&Source={snapshot}&Destination=/cinder/other&Lazy=true"),
         "-19",
     );
     curve.refused(
         "Clone",
-        &format!("User=alice&Source={snapshot}&Destination=/x&Lazy=true&Poolset=nowhere"),
+        &format!("User=cinder&Source={snapshot}&Destination=/cinder/x&Lazy=true&Poolset=nowhere"),
         "-8",
     );
     curve.refused(
         "Recover",
-        &format!("User=alice&Source={snapshot}&Destination=/cinder/other&Lazy=false"),
+        &format!("User=cinder&Source={snapshot}&Destination=/cinder/other&Lazy=false"),
         "-15",
     );
     curve.refused(
         "Recover",
-        "User=alice&Source=/cinder/vm&Destination=/cinder/vm&Lazy=false",
+        "User=cinder&Source=/cinder/vm&Destination=/cinder/vm&Lazy=false",
         "-15",
     );
     curve.refused(
         "Recover",
-        &format!("User=alice&Source={snapshot}&Destination=/nobody&Lazy=false"),
+        &format!("User=cinder&Source={snapshot}&Destination=/nobody&Lazy=false"),
         "-8",
     );
     curve.refused(
@@ -282,11 +296,11 @@ fn clones_refused(curve: Curve) {
         &format!("User=bob&Source={snapshot}&Destination=/cinder/vm&Lazy=false"),
         "-7",
     );
-    curve.refused("Flatten", "User=alice&UUID=6a6e4b1c-0c44-4f6f-a6a9-1f6f0a1f5f11", "-8");
-    curve.refused("GetCloneTasks", "User=alice&File=/nobody", "-8");
+    curve.refused("Flatten", "User=cinder&UUID=6a6e4b1c-0c44-4f6f-a6a9-1f6f0a1f5f11", "-8");
+    curve.refused("GetCloneTasks", "User=cinder&File=/nobody", "-8");
     let task = curve.uuid(
         "Clone",
-        &format!("User=alice&Source={snapshot}&Destination=/cinder/lazy&Lazy=1&Poolset=default"),
+        &format!("User=cinder&Source={snapshot}&Destination=/cinder/lazy&Lazy=1&Poolset=default"),
     );
     curve.refused("GetCloneTasks", &format!("User=bob&UUID={task}"), "-7");
     curve.refused("CleanCloneTask", &format!("User=bob&UUID={task}"), "-7");
@@ -296,23 +310,23 @@ fn clones_refused(curve: Curve) {
     assert_eq!(of("Destination=/cinder/lazy"), 1);
     assert_eq!(of(&format!("Source={snapshot}")), 1);
     assert_eq!((of("Status=7"), of("Status=7&User=bob"), of("Type=1")), (1, 0, 0));
-    assert_eq!(of("User=alice"), 1, "flattened ones are found by their UUID alone");
+    assert_eq!(of("User=cinder"), 1, "flattened ones are found by their UUID alone");
     curve.done("Flatten", &format!("User=bob&UUID={task}"));
-    curve.until("alice", &task, 0);
+    curve.until("cinder", &task, 0);
 }
 
 /// Without laziness the data is copied, and the client sees it end.
 fn not_lazy(cluster: &Cluster, curve: Curve) {
     let task =
-        curve.uuid("Clone", "User=bob&Source=/cinder/vm&Destination=/cinder/whole&Lazy=false");
-    let shown = curve.until("bob", &task, 0);
+        curve.uuid("Clone", "User=cinder&Source=/cinder/vm&Destination=/cinder/whole&Lazy=false");
+    let shown = curve.until("cinder", &task, 0);
     assert_eq!(
         (&shown["File"], &shown["Src"], &shown["Progress"]),
         (&"/cinder/whole".into(), &"".into(), &100.into()),
         "{shown}"
     );
     assert_eq!(cluster.answer(&["volume", "info", "cinder/whole"])["depth"], 0);
-    curve.refused("GetCloneTasks", "User=bob&File=/cinder/whole", "-8");
+    curve.refused("GetCloneTasks", "User=cinder&File=/cinder/whole", "-8");
 }
 
 fn recovered(cluster: &Cluster, curve: Curve) {
@@ -321,21 +335,23 @@ fn recovered(cluster: &Cluster, curve: Curve) {
     let before = cluster.answer(&["checksum", "cinder/vm"])["sha256"].clone();
     let task = curve.uuid(
         "Recover",
-        &format!("User=alice&Source={snapshot}&Destination=/cinder/vm&Lazy=false"),
+        &format!("User=cinder&Source={snapshot}&Destination=/cinder/vm&Lazy=false"),
     );
-    let shown = curve.until("alice", &task, 0);
+    let shown = curve.until("cinder", &task, 0);
     assert_eq!(
         (&shown["TaskType"], &shown["Src"], &shown["File"]),
         (&1.into(), &snapshot.clone().into(), &"/cinder/vm".into()),
         "{shown}"
     );
     assert_eq!(cluster.answer(&["checksum", "cinder/vm"])["sha256"], before);
-    curve.done("CleanCloneTask", &format!("User=alice&UUID={task}"));
-    let task = curve
-        .uuid("Recover", &format!("User=alice&Source={snapshot}&Destination=/cinder/vm&Lazy=true"));
-    curve.until("alice", &task, 7);
-    curve.done("Flatten", &format!("User=alice&UUID={task}"));
-    curve.until("alice", &task, 0);
+    curve.done("CleanCloneTask", &format!("User=cinder&UUID={task}"));
+    let task = curve.uuid(
+        "Recover",
+        &format!("User=cinder&Source={snapshot}&Destination=/cinder/vm&Lazy=true"),
+    );
+    curve.until("cinder", &task, 7);
+    curve.done("Flatten", &format!("User=cinder&UUID={task}"));
+    curve.until("cinder", &task, 0);
 }
 
 /// The same over a UNIX socket, by another instance, with the same UUIDs.

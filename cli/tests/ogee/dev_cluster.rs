@@ -67,6 +67,7 @@ fn start(cluster: &mut Cluster) {
     });
     assert_eq!(cluster.answer(&["pool", "ls"])[0]["replicas"], 3);
     assert_eq!(cluster.answer(&["cluster", "chunkservers"]).as_array().expect("a list").len(), 3);
+    assert!(cluster.answer(&["cluster", "chunkservers"])[0]["encrypted"].is_boolean());
 }
 
 fn import(cluster: &Cluster) -> String {
@@ -210,11 +211,10 @@ fn refusals(cluster: &Cluster) {
 fn clone_and_rollback(cluster: &Cluster, sum: &str) {
     cluster.answer(&["snapshot", "create", "golden@v1"]);
     cluster.fails(&["snapshot", "create", "golden@v1"], 4);
-    let clone = cluster.answer(&["clone", "golden@v1", "vms/vm1", "--owner", "alice"]);
+    let clone = cluster.answer(&["clone", "golden@v1", "vms/vm1"]);
     assert!(clone["elapsed_ms"].as_f64().is_some_and(|ms| ms > 0.0), "{clone}");
-    assert_eq!((&clone["parent"], &clone["owner"]), (&"golden@v1".into(), &"alice".into()));
+    assert_eq!(clone["parent"], "golden@v1");
     assert_eq!(cluster.sha256("vms/vm1"), sum);
-    cluster.fails(&["volume", "rm", "vms/vm1", "--owner", "bob"], 4);
     cluster.answer(&["snapshot", "create", "vms/vm1@s"]);
     assert!(cluster.answer(&["rollback", "vms/vm1@s"])["elapsed_ms"].is_number());
     assert_eq!(cluster.sha256("vms/vm1"), sum);

@@ -20,6 +20,8 @@ use ogee_testkit::reaper::Reaper;
 use ogee_testkit::wait;
 use rustix::process::Signal;
 use serde_json::Value;
+use std::fs::Permissions;
+use std::os::unix::fs::PermissionsExt;
 use std::path::PathBuf;
 use std::process::Output;
 use std::sync::Arc;
@@ -57,6 +59,8 @@ impl Repository {
         assert_eq!(http(port.addr, "PUT", "/bucket", &[], b"").status, 200);
         let keys = "[default]\naws_access_key_id = key\naws_secret_access_key = secret\n";
         std::fs::write(scratch.path().join("credentials"), keys).expect("written");
+        std::fs::set_permissions(scratch.path().join("credentials"), Permissions::from_mode(0o600))
+            .expect("chmod");
         Self { s3: Some((moto, port)), scratch }
     }
 
@@ -73,8 +77,15 @@ impl Repository {
 
     /// Starts a cluster whose `snapclone.toml` calls this repository `main`.
     fn start_cluster(&self, name: &str) -> Cluster {
-        let cluster = support::start(name, 1);
+        // One of the two kinds also covers the tickets of copy-ups.
+        let options: &[&str] = if self.s3.is_none() { &["--tls"] } else { &[] };
+        let cluster =
+            Cluster::start_with(&format!("cli-{name}"), 3, 1, options).expect("a cluster");
         let mut config = format!("mds = {:?}\ntasks = 4\n", cluster.mds());
+        if !options.is_empty() {
+            config +=
+                &format!("tls.dir = {:?}\n", cluster.join("service backups").expect("joined"));
+        }
         config += &format!("[[repository]]\nname = 'main'\nurl = {:?}\n", self.url());
         if let Some((_, port)) = &self.s3 {
             config += &format!("endpoint = 'http://{}'\n", port.addr);
@@ -123,6 +134,7 @@ fn connect(cluster: &Cluster) -> Client {
     let all = Repositories::new(configs.into_iter().map(|r| (r.name, r.location)));
     Client::connect_lazy(ClusterConfig {
         mds,
+        network: cluster.discovery().network().expect("certificates"),
         backups: Some(Arc::new(all)),
         ..ClusterConfig::default()
     })

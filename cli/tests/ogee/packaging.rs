@@ -181,6 +181,39 @@ fn systemd_accepts_the_units() {
 }
 
 #[test]
+#[ignore = "needs systemd"]
+fn every_unit_without_a_device_is_confined_to_its_role() {
+    let root = tempfile::tempdir().expect("a folder");
+    installed(root.path(), "debian");
+    let users = read(root.path().join("usr/lib/sysusers.d/ogee.conf"));
+    for entry in fs::read_dir(root.path().join(FOLDER)).expect("the units") {
+        let path = entry.expect("an entry").path();
+        let name = path.file_name().and_then(|name| name.to_str()).expect("UTF-8");
+        let Some(unit) = name.strip_suffix(".service") else { continue };
+        let role = match unit.trim_end_matches('@') {
+            "ogee-nbd-map" => continue,
+            "ogee-mds" | "ogee-chunkserver" => Some(("ogee", "storage")),
+            "ogee-vhost-blk" => Some(("ogee-host", "host")),
+            "ogee-renew" => None,
+            _ => Some(("ogee-service", "service")),
+        };
+        if let Some((user, role)) = role {
+            let text = read(&path);
+            assert!(users.contains(&format!("\nu {user} ")), "{users}");
+            assert!(text.contains(&format!("\nUser={user}\n")), "{unit}");
+            assert!(text.contains(&format!("\nReadWritePaths=-/etc/ogee/tls/{role}\n")), "{unit}");
+        }
+        // The threshold is in tenths: an exposure of 2.5 out of 10.
+        let done = Command::new("systemd-analyze")
+            .args(["security", "--offline=true", "--threshold=25"])
+            .arg(&path)
+            .output()
+            .expect("systemd-analyze runs");
+        assert!(done.status.success(), "{unit}: {done:?}");
+    }
+}
+
+#[test]
 #[ignore = "needs root"]
 fn the_user_owns_the_folder_of_sockets() {
     for (distro, group) in [("debian", "libvirt-qemu"), ("fedora", "qemu")] {
@@ -210,23 +243,28 @@ fn the_user_owns_the_folder_of_sockets() {
         let users = read(etc.join("passwd"));
         let owner = users
             .lines()
-            .find_map(|line| line.strip_prefix("ogee:")?.split(':').nth(1))
+            .find_map(|line| line.strip_prefix("ogee-host:")?.split(':').nth(1))
             .expect("a user");
         assert_eq!((folder.uid().to_string().as_str(), folder.mode() & 0o777), (owner, 0o755));
     }
 }
 
-/// A system in a folder, whose user `ogee` is the one who runs this test.
-fn system_with_user() -> tempfile::TempDir {
+/// A system in a folder, whose users are all the one who runs this test.
+pub(crate) fn system_with_user() -> tempfile::TempDir {
     let root = tempfile::tempdir().expect("a folder");
     let owner = fs::metadata(root.path()).expect("metadata");
     fs::create_dir(root.path().join("etc")).expect("made");
-    let user = format!("ogee:x:{}:{}:Ogee:/:/usr/sbin/nologin\n", owner.uid(), owner.gid());
-    fs::write(root.path().join("etc/passwd"), user).expect("written");
+    let user =
+        |name| format!("{name}:x:{}:{}:Ogee:/:/usr/sbin/nologin\n", owner.uid(), owner.gid());
+    fs::write(
+        root.path().join("etc/passwd"),
+        ["ogee", "ogee-host", "ogee-service"].map(user).concat(),
+    )
+    .expect("written");
     root
 }
 
-fn setup(root: &Path, args: &[&str]) -> Output {
+pub(crate) fn setup(root: &Path, args: &[&str]) -> Output {
     let mut ogee = Command::new(env!("CARGO_BIN_EXE_ogee"));
     ogee.arg("setup").args(args).arg("--root").arg(root).output().expect("ogee runs")
 }
@@ -237,7 +275,8 @@ fn setup_can_be_repeated() {
     let args = ["10.0.0.1", "--one-host"];
     let first = setup(root.path(), &args);
     assert!(first.status.success(), "{first:?}");
-    let units = "systemctl enable --now ogee-mds ogee-chunkserver@disk1 ogee-chunkserver@disk2 ogee-chunkserver@disk3\n";
+    let units = "systemctl enable --now ogee-mds ogee-chunkserver@disk1 ogee-chunkserver@disk2 \
+     ogee-chunkserver@disk3 ogee-renew.timer\n";
     assert!(String::from_utf8_lossy(&first.stdout).ends_with(units), "{first:?}");
     for disk in ["disk1", "disk2", "disk3"] {
         let data = fs::metadata(root.path().join("var/lib/ogee").join(disk))
@@ -262,4 +301,28 @@ fn a_disk_that_is_not_mounted_gets_no_chunkserver() {
         "{said}"
     );
     assert!(!root.path().join("etc/ogee").exists() && !root.path().join("srv/disk1/ogee").exists());
+}
+
+#[test]
+fn setup_is_secure_unless_it_is_told_otherwise() {
+    let root = system_with_user();
+    let config = |name: &str| root.path().join("etc/ogee").join(name);
+    let said = |done: Output| String::from_utf8_lossy(&done.stderr).into_owned();
+    assert!(said(setup(root.path(), &["10.0.0.2", "--join", "10.0.0.1"])).contains("--token"));
+    assert!(said(setup(root.path(), &["10.0.0.2", "--token", "ogee1.AQ"])).contains("whole token"));
+    assert!(!config("").exists());
+    assert_eq!(said(setup(root.path(), &["10.0.0.1"])), "");
+    // A disk that is added later follows the host.
+    fs::remove_file(config("chunkserver/disk1.toml")).expect("removed");
+    assert_eq!(said(setup(root.path(), &["10.0.0.1"])), "");
+    for file in ["mds.toml", "chunkserver/disk1.toml"] {
+        assert!(read(config(file)).contains("tls.dir = \"/etc/ogee/tls/storage\""), "{file}");
+    }
+    for role in ["storage", "admin", "service", "host"] {
+        let key = fs::metadata(config(&format!("tls/{role}/key.pem"))).expect("a key");
+        assert_eq!(key.mode() & 0o077, 0);
+        assert_eq!(config(&format!("tls/{role}/ca-key.pem")).exists(), role == "storage");
+    }
+    let open = setup(system_with_user().path(), &["10.0.0.1", "--insecure"]);
+    assert!(open.status.success() && said(open).contains("no TLS"));
 }

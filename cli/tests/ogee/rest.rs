@@ -189,19 +189,19 @@ fn authorization(api: Api) {
     is_problem(&http(api.addr, "GET", "/v1/nothing", &[], b""), 401, "unauthorized");
     let reader = Api { token: READER, ..api };
     reader.get("/v1/tasks");
-    is_problem(&reader.send("POST", "/v1/tasks/1/cancel", &[], b""), 403, "read-only-token");
-    is_problem(&reader.send("DELETE", "/v1/schedules/x", &[], b""), 403, "read-only-token");
+    is_problem(&reader.send("POST", "/v1/tasks/1/cancel", &[], b""), 403, "denied");
+    is_problem(&reader.send("DELETE", "/v1/schedules/x", &[], b""), 403, "denied");
     let operator = Api { token: OPERATOR, ..api };
     is_problem(&operator.send("POST", "/v1/tasks/1000/cancel", &[], b""), 404, "not-found");
     for (method, path, body) in [
         ("DELETE", "/v1/schedules/x", ""),
-        ("PUT", "/v1/schedules/x", ""),
+        ("PUT", "/v1/tenants/x", ""),
         ("DELETE", "/v1/repositories/main/backups/1", ""),
         ("POST", "/v1/repositories/main/gc", ""),
-        ("POST", "/v1/volumes/x/rollback", r#"{"snapshot": "s", "detach": true}"#),
+        ("DELETE", "/v1/volumes/x?permanently=true", ""),
     ] {
         let json = [("Content-Type", "application/json")];
-        is_problem(&operator.send(method, path, &json, body.as_bytes()), 403, "read-only-token");
+        is_problem(&operator.send(method, path, &json, body.as_bytes()), 403, "denied");
     }
 }
 
@@ -267,7 +267,7 @@ fn every_documented_route(api: Api) {
         serde_json::from_str::<Value>(&ogee_snapclone::service::openapi_json()).expect("JSON")
     );
     let paths = document["paths"].as_object().expect("paths");
-    assert_eq!(paths.len(), 43);
+    assert_eq!(paths.len(), 47);
     for (path, methods) in paths {
         let target = path
             .replace("{task}", "999")
@@ -323,11 +323,11 @@ fn snapshots_and_clones(cluster: &Cluster, api: Api) {
     let clone = api.post(
         "/v1/clones",
         201,
-        &json!({"volume": "team/golden", "snapshot": "a", "clone": "team/vm1", "owner": "alice"}),
+        &json!({"volume": "team/golden", "snapshot": "a", "clone": "team/vm1"}),
     );
     assert_eq!(
-        (clone["parent"].as_str(), clone["depth"].as_u64(), clone["owner"].as_str()),
-        (Some("team/golden@a"), Some(1), Some("alice"))
+        (clone["parent"].as_str(), clone["depth"].as_u64()),
+        (Some("team/golden@a"), Some(1))
     );
     api.post("/v1/clones", 201, &json!({"volume": "team/golden", "clone": "team/vm2"}));
     api.post("/v1/volumes/team%2Fvm1/flatten", 202, &json!({}));

@@ -1,17 +1,21 @@
 //! A dev cluster made with `--tls`: the built binary, three MDS nodes and three chunkservers, every
 //! connection encrypted.
 
-use crate::support::Cli;
+use crate::packaging::{setup, system_with_user};
+use crate::support::{Cli, http, one_line};
 use ogee_testkit::cluster::Cluster;
+use ogee_testkit::ports::Port;
 use ogee_testkit::wait;
+use serde_json::Value;
 use std::io::{Read, Write};
 use std::net::TcpStream;
+use std::os::unix::fs::PermissionsExt;
 use std::process::Output;
 
 /// Runs `ogee` without the cluster's folder, so that it has only the certificates in `env`.
 fn run_with(cluster: &Cluster, args: &[&str], env: &[(&str, &str)]) -> Output {
     let mut command = cluster.command(args);
-    for variable in ["OGEE_DIR", "OGEE_TLS_DIR", "OGEE_TLS_LOOPBACK"] {
+    for variable in ["OGEE_DIR", "OGEE_TLS_DIR"] {
         command.env_remove(variable);
     }
     command.envs(env.iter().copied()).output().expect("ogee runs")
@@ -45,32 +49,33 @@ fn a_cluster_with_certificates_serves_its_clients_and_nobody_else() {
 
     let tls = |who: &str| cluster.path("cluster/tls").join(who).to_str().expect("text").to_owned();
     let list = ["volume", "ls", "--mds", &mds];
-    let named = [("OGEE_TLS_DIR", &*tls("client")), ("OGEE_TLS_LOOPBACK", "1")];
+    let named = [("OGEE_TLS_DIR", &*tls("admin"))];
     let done = run_with(&cluster, &list, &named);
     assert!(done.status.success(), "{}", String::from_utf8_lossy(&done.stderr));
     // Without certificates, and with those of another authority: no answer, one line, and no hang.
-    let refused = |env: &[(&str, &str)]| {
+    let refused = |env: &[(&str, &str)], code| {
         let done = run_with(&cluster, &list, env);
         let stderr = String::from_utf8_lossy(&done.stderr).into_owned();
-        assert!(done.status.code() == Some(5) && stderr.lines().count() == 1, "{stderr}");
+        assert!(done.status.code() == Some(code) && stderr.lines().count() == 1, "{stderr}");
         stderr
     };
     for (command, args) in [
         ("authority", vec!["other-ca"]),
-        ("client", vec!["me", "--authority", "other-ca", "--out", "other"]),
+        ("member", vec!["admin:me", "--authority", "other-ca", "--out", "other"]),
     ] {
         let done = run_with(&cluster, &[&["tls", command], &args[..]].concat(), &[]);
         assert!(done.status.success(), "{}", String::from_utf8_lossy(&done.stderr));
     }
     let other = cluster.path("other");
-    let strange = [("OGEE_TLS_DIR", other.to_str().expect("text")), ("OGEE_TLS_LOOPBACK", "1")];
+    let strange = [("OGEE_TLS_DIR", other.to_str().expect("text"))];
     let why = std::thread::scope(|both| {
-        let plain = both.spawn(|| refused(&[]));
-        let why = refused(&strange);
-        plain.join().expect("refused");
+        let plain = both.spawn(|| refused(&[], 5));
+        let why = refused(&strange, 10);
+        assert!(plain.join().expect("refused").contains("you need a certificate"));
         why
     });
     assert!(why.contains("is not signed by an authority"), "it does not say why: {why}");
+    hosts_join(&cluster);
     speak_plainly(up["daemons"].as_array().expect("daemons"));
     cluster.down().expect("a clean shutdown");
     cluster.answer(&["dev", "destroy", "--yes"]);
@@ -88,5 +93,153 @@ fn speak_plainly(daemons: &[serde_json::Value]) {
         // A reset is an end as well.
         let _ = stream.read_to_end(&mut answer);
         assert!(answer.first() != Some(&b'O'), "{} answers plain frames", daemon["name"]);
+    }
+}
+
+fn words(line: &str) -> Vec<&str> {
+    line.split_whitespace().collect()
+}
+
+/// Each storage host prints the token for the next, and a token works once.
+fn hosts_join(cluster: &Cluster) {
+    let mut token = cluster.answer(&words("access invite storage"))["token"].clone();
+    for address in ["127.0.0.2", "127.0.0.3"] {
+        let root = system_with_user();
+        let args = [address, "--json", "--token", token.as_str().expect("a token")];
+        let done = setup(root.path(), &args);
+        assert!(done.status.success() && setup(root.path(), &args).status.success(), "{done:?}");
+        let again = setup(system_with_user().path(), &args);
+        assert!(String::from_utf8_lossy(&again.stderr).contains("used already"), "{again:?}");
+        cluster.answer(&words(&format!(
+            "access ls --tls-dir {}/etc/ogee/tls/admin",
+            root.path().display()
+        )));
+        token = serde_json::from_slice::<Value>(&done.stdout).expect("JSON")["token"].take();
+    }
+}
+
+#[test]
+#[ignore = "system test"]
+fn a_tenant_reaches_only_its_own_by_command_task_and_token() {
+    const TOKEN: &str = "0123456789abcdef0123456789abcdef";
+    let cluster = Cluster::start_with("tenants", 3, 1, &["--tls"]).expect("a cluster");
+    let admin = |line: &str| cluster.answer(&words(line));
+    std::fs::write(cluster.path("image"), vec![7; 1 << 20]).expect("written");
+    admin(&format!("backup init --repo {}", cluster.repo_url()));
+    for volume in ["golden", "rival/secret"] {
+        admin(&format!("image import image {volume} --format raw"));
+        admin(&format!("snapshot create {volume}@v1"));
+    }
+    admin("snapshot share golden@v1");
+    admin("tenant set acme --volumes 3");
+    admin(&format!("backup create rival/secret@v1 --repo {}", cluster.repo_url()));
+    cluster.join("operator ann --tenant acme").expect("joined");
+
+    let port = Port::reserve().expect("a port");
+    let service = cluster.join("service backups").expect("joined");
+    let open = format!("[api]\nlisten = \"{}\"\n", port.addr);
+    cluster.configure("open.toml", "main", &open);
+    let refusal = cluster.fails(&words("snapclone --config open.toml --tls-dir backups"), 1);
+    assert!(refusal.contains("api.tokens"));
+    let tokens = cluster.path("tokens");
+    std::fs::write(&tokens, format!("portal operator {TOKEN} acme\n")).expect("written");
+    std::fs::set_permissions(&tokens, PermissionsExt::from_mode(0o600)).expect("set");
+    cluster.configure(
+        "api.toml",
+        "main",
+        &format!("tls.dir = {service:?}\n{open}tokens = {tokens:?}\n"),
+    );
+    let _snapclone = cluster.snapclone_on("api.toml", port.addr);
+
+    as_a_tenants_operator(&cluster);
+    let bearer = format!("Bearer {TOKEN}");
+    let rest = |method: &str, target: &str| {
+        // Without a body, this one only reads.
+        let pauses = (method, target) == ("PATCH", "/v1/cluster/rebalance");
+        let body = if pauses { r#"{"paused":true}"# } else { "" };
+        let headers = [("Authorization", bearer.as_str()), ("Content-Type", "application/json")];
+        http(port.addr, method, target, &headers, body.as_bytes())
+    };
+    let document = rest("GET", "/openapi.json").json();
+    for (path, methods) in document["paths"].as_object().expect("paths") {
+        let target = path
+            .replace("{volume}", "id:2")
+            .replace("{snapshot}", "v1")
+            .replace("{repository}", "main");
+        for method in methods.as_object().expect("methods").keys().filter(|_| !target.contains('{'))
+        {
+            let answer = rest(&method.to_ascii_uppercase(), &target);
+            let is_foreign = path.contains("{volume}");
+            let expected: &[u16] = if is_foreign || method != "get" { &[400, 403] } else { &[200] };
+            let is_own_text = path == "/v1/tasks";
+            let leaks = !is_own_text && format!("{answer:?}{}", answer.json()).contains("rival");
+            assert!(expected.contains(&answer.status) && !leaks, "{method} {target}: {answer:?}");
+        }
+    }
+    assert_eq!(rest("GET", "/v1/repositories/main/backups/rival%2Fsecret").status, 404);
+    assert_eq!(rest("GET", "/v1/repositories/main/backups/acme%2Fvm").status, 200);
+    assert_eq!(rest("DELETE", "/v1/volumes/acme%2Fvm").status, 200);
+    admin("access revoke portal --unlisted");
+    for target in ["/v1/volumes", "/v1/repositories/main/backups"] {
+        assert_eq!(rest("GET", target).status, 403);
+    }
+
+    admin("trash empty");
+    cluster.ok(&words("cluster out 1")).expect("drained");
+    let log = std::fs::read_to_string(cluster.path("cluster/mds-1/log")).expect("a log");
+    for wanted in [
+        "who=operator:ann@acme from=127.0.0.1: call=rollback_volumes result=ok",
+        "who=operator:ann@acme call=trash_volume result=denied rival/secret",
+        "who=operator:portal@acme via=service:backups call=trash_volume result=ok acme/vm",
+        "who=operator:portal@acme committed TrashVolume",
+        "who=admin:dev call=purge_trash result=ok",
+        "who=admin:dev call=set_out result=ok",
+    ] {
+        assert!(
+            log.lines().any(|line| words(wanted).iter().all(|word| line.contains(word))),
+            "{wanted}"
+        );
+    }
+    cluster.shut_down().expect("a clean shutdown");
+}
+
+fn as_a_tenants_operator(cluster: &Cluster) {
+    let ann = |line: &str| cluster.answer(&words(&format!("{line} --tls-dir ann")));
+    let refused = |line: &str, code| {
+        one_line(&cluster.run(&words(&format!("{line} --tls-dir ann"))), &words(line), code)
+    };
+    let watch = |task: Value| format!("task watch {}", task["task"]);
+    ann("volume ls");
+    ann("clone golden@v1 acme/vm");
+    ann("image import image acme/own --format raw");
+    ann("snapshot create acme/vm@s");
+    ann("rollback acme/vm@s");
+    ann(&watch(ann("backup create acme/vm --repo main --detach")));
+    for line in [
+        "status",
+        "volume ls -r",
+        "snapshot ls",
+        "trash ls",
+        "task ls",
+        "tenant ls",
+        "volume info acme/vm",
+    ] {
+        assert!(!ann(line).to_string().contains("rival"), "{line}");
+    }
+    let stealing = ann("restore rival/secret acme/stolen --repo main --detach");
+    assert!(refused(&watch(stealing), 1).contains("tenant acme has no backup"));
+    ann(&watch(ann("restore acme/vm acme/back --repo main --detach")));
+    assert_eq!(ann("checksum acme/back")["sha256"], ann("checksum golden@v1")["sha256"]);
+    assert!(refused("volume create acme/more --size 1M", 6).contains("quota is 3 volumes"));
+    for line in [
+        "volume rm rival/secret",
+        "checksum rival/secret@v1",
+        "checksum golden",
+        "volume rm acme/vm --now",
+        "backup rm rival/secret --repo main --detach",
+        "tenant set acme --volumes none",
+        "access invite admin me",
+    ] {
+        refused(line, 10);
     }
 }

@@ -25,7 +25,7 @@ pub(crate) fn report(error: &Error) -> c_int {
         ErrorKind::InvalidArgument | ErrorKind::Misaligned => libc::EINVAL,
         ErrorKind::OutOfRange => libc::ERANGE,
         ErrorKind::Attached | ErrorKind::InUse => libc::EBUSY,
-        ErrorKind::WrongOwner => libc::EACCES,
+        ErrorKind::Denied => libc::EACCES,
         ErrorKind::ReadOnly => libc::EROFS,
         ErrorKind::Fenced => libc::ESTALE,
         ErrorKind::Closed | ErrorKind::Forked => libc::EBADF,

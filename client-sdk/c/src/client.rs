@@ -38,14 +38,12 @@ pub struct ogee_options {
     pub sector_bytes: u32,
     /// Not for clones.
     pub pool: *const c_char,
-    /// A name that a deletion must repeat.
-    pub owner: *const c_char,
     /// Its labels.
     pub labels: *const *const c_char,
 }
 
 const DEFAULTS: ogee_options =
-    ogee_options { flags: 0, sector_bytes: 0, pool: null(), owner: null(), labels: null() };
+    ogee_options { flags: 0, sector_bytes: 0, pool: null(), labels: null() };
 
 /// A volume or a snapshot. Later versions may add fields at the end.
 #[repr(C)]
@@ -170,7 +168,6 @@ pub unsafe extern "C" fn ogee_create(
             .exist_ok(exist_ok)
             .sector_bytes((o.sector_bytes > 0).then_some(o.sector_bytes))
             .pool(optional_text(o.pool)?.unwrap_or_default())
-            .owner(optional_text(o.owner)?.unwrap_or_default())
             .labels(labels_of(o.labels)?);
         Ok(give(given(client)?.0.create_volume(text(path)?, size_bytes, &options)?.id, id))
     })
@@ -195,7 +192,6 @@ pub unsafe extern "C" fn ogee_clone(
         let options = CloneOptions::new()
             .exist_ok(exist_ok)
             .size_bytes((size_bytes > 0).then_some(size_bytes))
-            .owner(optional_text(o.owner)?.unwrap_or_default())
             .labels(labels_of(o.labels)?);
         Ok(give(given(client)?.0.clone_volume(text(source)?, text(path)?, &options)?.id, id))
     })
@@ -220,22 +216,18 @@ pub unsafe extern "C" fn ogee_snapshot(
 }
 
 /// Moves a volume or a snapshot to the trash. Clones keep their data, and snapshots outlive their
-/// volume. `owner` may be NULL. Flags: OGEE_PERMANENTLY, OGEE_FORCE, OGEE_WITH_SNAPSHOTS.
+/// volume. Flags: OGEE_PERMANENTLY, OGEE_FORCE, OGEE_WITH_SNAPSHOTS.
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn ogee_delete(
     client: Option<&ogee_client>,
     name: *const c_char,
-    owner: *const c_char,
     flags: u32,
 ) -> c_int {
     guarded(|| {
         let [permanently, force, all] =
             flags_of(flags, [OGEE_PERMANENTLY, OGEE_FORCE, OGEE_WITH_SNAPSHOTS])?;
-        let options = DeleteOptions::new()
-            .permanently(permanently)
-            .force(force)
-            .with_snapshots(all)
-            .owner(optional_text(owner)?.unwrap_or_default());
+        let options =
+            DeleteOptions::new().permanently(permanently).force(force).with_snapshots(all);
         match text(name)? {
             snapshot if snapshot.contains('@') => {
                 given(client)?.0.delete_snapshot(snapshot, &options)?

@@ -58,7 +58,7 @@ int main(void) {
     assert(ogee_rollback(client, "d@s", 0) == -EBUSY);
     assert(ogee_close(disk) == 0);
     assert(ogee_rollback(client, "d@s", 0) == 0 && ogee_flatten(client, "d") == 0);
-    assert(ogee_delete(client, "d", NULL, OGEE_WITH_SNAPSHOTS) == 0);
+    assert(ogee_delete(client, "d", OGEE_WITH_SNAPSHOTS) == 0);
     assert(ogee_stat(client, "d", is_named, "d") == -ENOENT);
     ogee_disconnect(client);
 }

@@ -42,7 +42,7 @@ class AlreadyExistsError(Error, FileExistsError):
 _ERRNO = {
     "not-found": errno.ENOENT, "already-exists": errno.EEXIST, "invalid-argument": errno.EINVAL,
     "misaligned": errno.EINVAL, "out-of-range": errno.ERANGE, "attached": errno.EBUSY,
-    "in-use": errno.EBUSY, "wrong-owner": errno.EACCES, "read-only": errno.EROFS,
+    "in-use": errno.EBUSY, "denied": errno.EACCES, "read-only": errno.EROFS,
     "fenced": errno.ESTALE, "closed": errno.EBADF, "forked": errno.EBADF, "limit": errno.EDQUOT,
     "no-space": errno.ENOSPC, "timed-out": errno.ETIMEDOUT, "unavailable": errno.EHOSTUNREACH,
     "outdated": errno.EHOSTUNREACH,
@@ -74,7 +74,8 @@ class VolumeInfo(_Info):
     size_bytes: int
     sector_bytes: int
     pool: str
-    owner: str
+    tenant: str
+    hosts: list[str]
     labels: dict[str, str]
     limits: dict[str, dict[str, int]]
     created_unix_ms: int
@@ -102,6 +103,7 @@ class SnapshotInfo(_Info):
     labels: dict[str, str]
     created_unix_ms: int
     clones: int
+    shared: bool
     group: int | None
 
 
@@ -234,19 +236,19 @@ class Client:
         return volume
 
     def create_volume(
-        self, path: str, size_bytes: int, *, pool: str = "default", owner: str = "",
+        self, path: str, size_bytes: int, *, pool: str = "default",
         sector_bytes: int = 512, labels: Mapping[str, str] = {}, exist_ok: bool = False,
     ) -> VolumeInfo:
         """Creates a volume of zeros. `exist_ok` accepts only one with these very properties."""
-        options = pool, owner, sector_bytes, dict(labels), exist_ok
+        options = pool, sector_bytes, dict(labels), exist_ok
         return VolumeInfo._of(self._call("create_volume", path, size_bytes, *options))
 
     def clone_volume(
         self, source: str | VolumeInfo | SnapshotInfo, path: str, *, size_bytes: int | None = None,
-        owner: str = "", labels: Mapping[str, str] = {}, exist_ok: bool = False,
+        labels: Mapping[str, str] = {}, exist_ok: bool = False,
     ) -> VolumeInfo:
         """Clones without copying. `exist_ok` accepts only such a clone of this source."""
-        options = size_bytes, owner, dict(labels), exist_ok
+        options = size_bytes, dict(labels), exist_ok
         return VolumeInfo._of(self._call("clone_volume", source, path, *options))
 
     def volume(self, volume: str | VolumeInfo) -> VolumeInfo:
@@ -286,10 +288,10 @@ class Client:
 
     def delete_volume(
         self, volume: str | VolumeInfo, *, permanently: bool = False, force: bool = False,
-        owner: str = "", with_snapshots: bool = False,
+        with_snapshots: bool = False,
     ) -> None:
         """Moves a volume to the trash. Its clones and, by default, its snapshots stay."""
-        self._call("delete_volume", volume, permanently, force, owner, with_snapshots)
+        self._call("delete_volume", volume, permanently, force, with_snapshots)
 
     def create_snapshot(
         self, volume: str | VolumeInfo, name: str, *, exist_ok: bool = False

@@ -116,17 +116,12 @@ impl Client {
         path: &str,
         size: u64,
         pool: &str,
-        owner: &str,
         sector: u32,
         labels: Labels,
         exist_ok: bool,
     ) -> PyResult<String> {
-        let options = CreateOptions::new()
-            .pool(pool)
-            .owner(owner)
-            .sector_bytes(sector)
-            .labels(labels)
-            .exist_ok(exist_ok);
+        let options =
+            CreateOptions::new().pool(pool).sector_bytes(sector).labels(labels).exist_ok(exist_ok);
         json(py, self.0.create_volume(path, size, &options))
     }
 
@@ -136,12 +131,10 @@ impl Client {
         source: &str,
         path: &str,
         size: Option<u64>,
-        owner: &str,
         labels: Labels,
         exist_ok: bool,
     ) -> PyResult<String> {
-        let options =
-            CloneOptions::new().size_bytes(size).owner(owner).labels(labels).exist_ok(exist_ok);
+        let options = CloneOptions::new().size_bytes(size).labels(labels).exist_ok(exist_ok);
         json(py, self.0.clone_volume(source, path, &options))
     }
 
@@ -151,14 +144,10 @@ impl Client {
         volume: &str,
         permanently: bool,
         force: bool,
-        owner: &str,
         all: bool,
     ) -> PyResult<String> {
-        let options = DeleteOptions::new()
-            .permanently(permanently)
-            .force(force)
-            .owner(owner)
-            .with_snapshots(all);
+        let options =
+            DeleteOptions::new().permanently(permanently).force(force).with_snapshots(all);
         json(py, self.0.delete_volume(volume, &options))
     }
 

@@ -68,10 +68,14 @@ struct StatusCounts {
     upgrading: bool,
     /// Daemons that run an older version than the MDS leader.
     daemons_older: u32,
+    /// Life left of the certificate in use that expires first; null in a cluster without TLS.
+    certificate_seconds_left: Option<u64>,
     capacity_bytes: u64,
     free_bytes: u64,
     /// What all volumes would take if they were full, replicas included.
     provisioned_bytes: u64,
+    /// Chunkservers that report a data folder on dm-crypt.
+    chunkservers_encrypted: u32,
 }
 
 impl StatusView {
@@ -110,12 +114,14 @@ pub struct MdsNodeView {
     pub silent_ms: u64,
     /// Replication lag in log entries.
     pub behind: u64,
+    /// Its data folder lies on dm-crypt; null if it has not reported.
+    pub encrypted: Option<bool>,
 }
 
 impl From<m::MdsPeer> for MdsNodeView {
     fn from(p: m::MdsPeer) -> Self {
-        let m::MdsPeer { id, addr, leader, role, up, silent_ms, behind } = p;
-        Self { id, addr, leader, role, up, silent_ms, behind }
+        let m::MdsPeer { id, addr, leader, role, up, silent_ms, behind, encrypted } = p;
+        Self { id, addr, leader, role, up, silent_ms, behind, encrypted }
     }
 }
 
@@ -154,6 +160,8 @@ struct ChunkserverFields {
     full: bool,
     /// How it is slower than its peers; empty if it is not.
     slow: String,
+    /// Its data folder lies on dm-crypt; null if it has not reported.
+    encrypted: Option<bool>,
 }
 
 impl From<m::Chunkserver> for ChunkserverView {

@@ -3,9 +3,9 @@
 pub use crate::cursor::Cursor;
 
 use crate::{
-    Access, Bytes, CloneOptions, Config, CreateOptions, DeleteOptions, Deleted, Extent, Labels,
-    Limits, ListOptions, PoolInfo, Result, RollbackOptions, RolledBack, Selector, SnapshotInfo,
-    TrashItem, TrashKind, VolumeInfo, VolumePage,
+    Access, Assigned, Bytes, CloneOptions, Config, CreateOptions, DeleteOptions, Deleted, Extent,
+    Labels, Limits, ListOptions, PoolInfo, Quota, Result, RollbackOptions, RolledBack, Selector,
+    SnapshotInfo, TenantInfo, TrashItem, TrashKind, VolumeInfo, VolumePage,
 };
 use std::io::{IoSlice, IoSliceMut};
 
@@ -52,6 +52,11 @@ impl Client {
         list_volumes(options: &ListOptions) -> VolumePage;
         resize_volume(volume: impl Into<Selector>, size_bytes: u64) -> VolumeInfo;
         rename_volume(volume: impl Into<Selector>, new_path: &str) -> VolumeInfo;
+        tenants() -> Vec<TenantInfo>;
+        set_tenant(name: &str, quota: Quota) -> TenantInfo;
+        remove_tenant(name: &str) -> ();
+        assign_volume(volume: impl Into<Selector>, add: &[String], remove: &[String]) -> Assigned;
+        share_snapshot(snapshot: impl Into<Selector>, shared: bool) -> SnapshotInfo;
         set_limits(volume: impl Into<Selector>, limits: Limits) -> VolumeInfo;
         set_labels(what: impl Into<Selector>, set: &Labels, remove: &[String]) -> ();
         flatten(volume: impl Into<Selector>) -> VolumeInfo;

@@ -78,7 +78,7 @@ impl Client {
         Err(Error::new(ErrorKind::Forked, text))
     }
 
-    fn mds(&self) -> Result<&MdsClient> {
+    pub(crate) fn mds(&self) -> Result<&MdsClient> {
         self.check_process().map(|()| self.0.cluster.mds())
     }
 
@@ -114,7 +114,6 @@ impl Client {
         let request = m::CreateVolumeRequest {
             path: path.to_owned(),
             size_bytes,
-            owner: options.owner.clone(),
             create_parents: true,
             pool: pool.to_owned(),
             limits: Some(options.limits.message()),
@@ -130,7 +129,6 @@ impl Client {
                     ("limit", found.limits == options.limits.message().into()),
                     ("pool", found.pool == pool),
                     ("sector size", found.sector_bytes == sector_bytes),
-                    ("owner", found.owner == options.owner),
                     ("label", has_all(&found.labels, &options.labels)),
                 ];
                 if_same(found, &same, &taken)
@@ -156,7 +154,6 @@ impl Client {
             path: parsed.path.to_string(),
             source_snapshot: parsed.snapshot.clone().unwrap_or_default(),
             new_path: path.to_owned(),
-            owner: options.owner.clone(),
             create_parents: true,
             size_bytes: options.size_bytes,
             labels: options.labels.clone(),
@@ -172,7 +169,6 @@ impl Client {
                 let same = [
                     ("source", has_source),
                     ("size", options.size_bytes.is_none_or(|size| size == found.size_bytes)),
-                    ("owner", options.owner.is_empty() || found.owner == options.owner),
                     ("label", has_all(&found.labels, &options.labels)),
                 ];
                 if_same(found, &same, &taken)
@@ -341,7 +337,7 @@ impl Client {
     /// snapshots stay until you delete them too.
     ///
     /// # Errors
-    /// [`ErrorKind::Attached`], [`ErrorKind::WrongOwner`]; [`ErrorKind::InUse`] for a folder.
+    /// [`ErrorKind::Attached`], [`ErrorKind::Denied`]; [`ErrorKind::InUse`] for a folder.
     pub async fn delete_volume(
         &self,
         volume: impl Into<Selector>,
@@ -372,14 +368,11 @@ impl Client {
     async fn delete_only_volume(&self, path: String, options: &DeleteOptions) -> Result<Deleted> {
         let mds = self.mds()?;
         let action = format!("delete volume {path}");
-        let owner = options.owner.clone();
         let done = match (options.permanently, options.force) {
-            (false, take) => mds.trash_volume(m::TrashVolumeRequest { path, owner, take }).await,
-            (true, true) => {
-                mds.take_and_delete_volume(m::DeleteVolumeRequest { path, owner }).await
-            }
+            (false, take) => mds.trash_volume(m::TrashVolumeRequest { path, take }).await,
+            (true, true) => mds.take_and_delete_volume(m::DeleteVolumeRequest { path }).await,
             (true, false) => mds
-                .delete_volume(m::DeleteVolumeRequest { path, owner })
+                .delete_volume(m::DeleteVolumeRequest { path })
                 .await
                 .map(|()| m::Trashed::default()),
         };

@@ -44,8 +44,8 @@ kinds! {
     Attached = "attached", ResourceBusy;
     /// Something else must end first.
     InUse = "in-use", ResourceBusy;
-    /// The volume belongs to another owner.
-    WrongOwner = "wrong-owner", PermissionDenied;
+    /// The caller's role or tenant does not allow this. Every call can fail with it.
+    Denied = "denied", PermissionDenied;
     /// The volume was opened for reading.
     ReadOnly = "read-only", ReadOnlyFilesystem;
     /// Somebody took the volume. This handle can never write again.
@@ -103,7 +103,7 @@ impl Error {
             MdsErrorKind::Attached => ErrorKind::Attached,
             MdsErrorKind::Fenced => ErrorKind::Fenced,
             MdsErrorKind::InUse => ErrorKind::InUse,
-            MdsErrorKind::WrongOwner => ErrorKind::WrongOwner,
+            MdsErrorKind::Denied => ErrorKind::Denied,
             MdsErrorKind::NoSpace => ErrorKind::NoSpace,
             MdsErrorKind::Limit => ErrorKind::Limit,
             MdsErrorKind::NotLeader | MdsErrorKind::Unavailable => ErrorKind::Unavailable,

@@ -34,8 +34,10 @@ pub struct VolumeInfo {
     pub sector_bytes: u32,
     /// The pool that holds its data.
     pub pool: String,
-    /// A name that a deletion must repeat, or empty.
-    pub owner: String,
+    /// Its tenant; empty if it has none.
+    pub tenant: String,
+    /// The hosts to which it is assigned.
+    pub hosts: Vec<String>,
     /// Its labels.
     pub labels: BTreeMap<String, String>,
     /// Its rate limits.
@@ -88,7 +90,8 @@ impl VolumeInfo {
             path: v.path,
             size_bytes: v.size_bytes,
             sector_bytes: v.sector_bytes,
-            owner: v.owner,
+            tenant: v.tenant,
+            hosts: v.hosts,
             labels: v.labels,
             created_unix_ms: v.created_unix_ms,
             snapshots: v.snapshots,
@@ -157,6 +160,8 @@ pub struct SnapshotInfo {
     pub group: Option<u64>,
     /// How many those were; 0 without a group.
     pub group_size: u32,
+    /// Every tenant may read and clone it.
+    pub shared: bool,
     /// For diagnosis: the layer that holds it.
     pub layer: u64,
     /// For diagnosis: its seq in that layer.
@@ -175,6 +180,7 @@ impl SnapshotInfo {
             clones: s.clones,
             consistency: s.consistency,
             group_size: s.group_size,
+            shared: s.shared,
             layer: s.layer,
             seq: s.seq,
             volume: s.volume_path,

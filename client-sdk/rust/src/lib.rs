@@ -25,6 +25,7 @@ mod error;
 mod info;
 mod options;
 mod selector;
+mod tenants;
 mod volume;
 
 pub use bytes::Bytes;
@@ -38,4 +39,5 @@ pub use options::{
     Access, CloneOptions, Config, CreateOptions, DeleteOptions, ListOptions, RollbackOptions,
 };
 pub use selector::Selector;
+pub use tenants::{Assigned, Quota, TenantInfo};
 pub use volume::{Extents, Volume};

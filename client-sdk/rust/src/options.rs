@@ -53,7 +53,6 @@ impl Config {
 #[must_use]
 pub struct CreateOptions {
     pub(crate) pool: String,
-    pub(crate) owner: String,
     pub(crate) sector_bytes: Option<u32>,
     pub(crate) limits: Limits,
     pub(crate) labels: Labels,
@@ -69,12 +68,6 @@ impl CreateOptions {
     /// The pool that holds its data. If empty, the pool `default`.
     pub fn pool(mut self, pool: impl Into<String>) -> Self {
         self.pool = pool.into();
-        self
-    }
-
-    /// A name that a deletion must repeat.
-    pub fn owner(mut self, owner: impl Into<String>) -> Self {
-        self.owner = owner.into();
         self
     }
 
@@ -100,7 +93,7 @@ impl CreateOptions {
     }
 
     /// Returns the existing volume if it is the one that this call asks for: no clone, with the
-    /// same size, pool, sector size, limits and owner, and with these labels. Put a label of your
+    /// same size, pool, sector size and limits, and with these labels. Put a label of your
     /// own request on it, and only a repeat of that request succeeds.
     pub fn exist_ok(mut self, exist_ok: bool) -> Self {
         self.exist_ok = exist_ok;
@@ -113,7 +106,6 @@ impl CreateOptions {
 #[must_use]
 pub struct CloneOptions {
     pub(crate) size_bytes: Option<u64>,
-    pub(crate) owner: String,
     pub(crate) labels: Labels,
     pub(crate) exist_ok: bool,
 }
@@ -127,12 +119,6 @@ impl CloneOptions {
     /// Its size, at least that of the source. The added part reads as zeros.
     pub fn size_bytes(mut self, size_bytes: impl Into<Option<u64>>) -> Self {
         self.size_bytes = size_bytes.into();
-        self
-    }
-
-    /// A name that a deletion must repeat. If empty, the source's.
-    pub fn owner(mut self, owner: impl Into<String>) -> Self {
-        self.owner = owner.into();
         self
     }
 
@@ -159,7 +145,6 @@ impl CloneOptions {
 pub struct DeleteOptions {
     pub(crate) permanently: bool,
     pub(crate) force: bool,
-    pub(crate) owner: String,
     pub(crate) with_snapshots: bool,
 }
 
@@ -178,12 +163,6 @@ impl DeleteOptions {
     /// For a volume: takes it from its client. A guest that runs there loses its disk.
     pub fn force(mut self, force: bool) -> Self {
         self.force = force;
-        self
-    }
-
-    /// For a volume: its owner, if it has one.
-    pub fn owner(mut self, owner: impl Into<String>) -> Self {
-        self.owner = owner.into();
         self
     }
 

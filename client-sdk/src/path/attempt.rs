@@ -301,6 +301,12 @@ impl<'a> DataPath<'a> {
                 at.fences.of(copyset).invalidate(sent.round);
                 pauses.quick().await;
             }
+            AttemptVerdict::ShowTicket => {
+                if let Some(connection) = self.session.link(&sent.target) {
+                    super::ticket::show(at, &connection).await?;
+                }
+                pauses.quick().await;
+            }
             AttemptVerdict::NoSpace => return Err(failure(request, sent, IoErrorKind::NoSpace)),
             AttemptVerdict::Never(kind) => {
                 return Err(failure(request, sent, end_by(at, request, kind)));

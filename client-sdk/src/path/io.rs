@@ -333,7 +333,9 @@ impl Attachment {
                 self.end(true);
                 IoErrorKind::Fenced
             }
-            MdsErrorKind::NotFound => self.lose(),
+            // Recovered metadata may lack an assignment. The guest waits until it is made again.
+            MdsErrorKind::Denied if !self.is_read_only() => return Ok(()),
+            MdsErrorKind::NotFound | MdsErrorKind::Denied => self.lose(),
             _ => IoErrorKind::InvalidInput,
         };
         Err(IoFailure::caused(kind, error))

@@ -15,7 +15,7 @@
 use crate::attachment::Attachment;
 use crate::mds_client::{MdsCallError, MdsClient, MdsResult};
 use ogee_common::geometry::{segment_of, slot_in_segment};
-use ogee_common::id::{ChunkIndex, CopysetId, LayerId, SegmentIndex, VolumeId};
+use ogee_common::id::{ChunkIndex, CopysetId, LayerId, SegmentIndex, VolumeId, VolumeSeq};
 use ogee_common::limits::{
     CHUNK_BYTES, CHUNKS_PER_SEGMENT, LAYOUT_PREFETCH_SEGMENTS, LAYOUT_SPARSE_SEGMENTS,
 };
@@ -61,6 +61,8 @@ pub(crate) struct LayoutCache {
     /// Set for a client that reads a live volume while others write it. The MDS refuses layout
     /// requests for a layer that this volume no longer uses.
     live: Option<VolumeId>,
+    /// Set for a snapshot. Later segments are not sealed at its seq, so it must not read them.
+    seq: Option<VolumeSeq>,
     next_query: AtomicU64,
     segments: RwLock<HashMap<u32, CachedSegment>>,
     asking: tokio::sync::Mutex<()>,
@@ -73,11 +75,16 @@ impl LayoutCache {
         Self {
             layer,
             live,
+            seq: None,
             next_query: AtomicU64::new(0),
             segments: RwLock::default(),
             asking,
             placing,
         }
+    }
+
+    pub(crate) fn of_snapshot(layer: LayerId, seq: VolumeSeq) -> Self {
+        Self { seq: Some(seq), ..Self::new(layer, None) }
     }
 
     /// Whether this client reads a live volume that others may write.
@@ -141,7 +148,15 @@ impl LayoutCache {
         let volume = self.live.map_or(0, |volume| volume.0);
         let layer = self.layer.0;
         let live = self.is_live();
-        let request = mds::GetLayoutRequest { layer, first, count, volume, epoch: 0, live };
+        let request = mds::GetLayoutRequest {
+            layer,
+            first,
+            count,
+            volume,
+            epoch: 0,
+            live,
+            seq: self.seq.map(|seq| seq.0),
+        };
         self.ask(mds, request).await
     }
 
@@ -155,7 +170,8 @@ impl LayoutCache {
         let layer = self.layer.0;
         let volume = at.info.volume.0;
         let epoch = at.info.epoch.0;
-        let request = mds::GetLayoutRequest { layer, first, count, volume, epoch, live: false };
+        let request =
+            mds::GetLayoutRequest { layer, first, count, volume, epoch, live: false, seq: None };
         self.ask(&at.cluster.mds, request).await
     }
 

@@ -22,5 +22,6 @@ pub(crate) mod resolve;
 pub(crate) mod routing;
 pub(crate) mod session;
 pub(crate) mod space;
+pub(crate) mod ticket;
 pub(crate) mod verdict;
 pub(crate) mod write_order;

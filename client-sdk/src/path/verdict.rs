@@ -25,6 +25,8 @@ pub(crate) enum AttemptVerdict {
     Stale(Option<VolumeSeq>),
     /// Raise the fence first.
     Reopen,
+    /// Show the ticket first.
+    ShowTicket,
     NoSpace,
     /// Data and checksums differ.
     Mismatch,
@@ -45,6 +47,7 @@ pub(crate) fn classify(status: Status, header: &[u8]) -> AttemptVerdict {
             AttemptVerdict::Stale(header.try_into().ok().map(|b| VolumeSeq(u64::from_le_bytes(b))))
         }
         Status::LayerNotOpen => AttemptVerdict::Reopen,
+        Status::NoTicket => AttemptVerdict::ShowTicket,
         Status::NoSpace => AttemptVerdict::NoSpace,
         Status::PayloadChecksum | Status::Corrupt => AttemptVerdict::Mismatch,
         Status::Fenced => AttemptVerdict::Never(IoErrorKind::Fenced),
@@ -65,6 +68,7 @@ pub(crate) fn settle(account: &mut UnsettledAttempts<'_>, before: VolumeSeq, nex
         | AttemptVerdict::Again
         | AttemptVerdict::Stale(None)
         | AttemptVerdict::Reopen
+        | AttemptVerdict::ShowTicket
         | AttemptVerdict::NoSpace
         | AttemptVerdict::Mismatch
         | AttemptVerdict::Never(_) => account.refused(before),

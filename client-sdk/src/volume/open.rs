@@ -207,8 +207,12 @@ impl Volume {
             salvaged_at: grant.salvaged_at.iter().map(parent).map(position).collect(),
         };
         let chain = grant.ancestry.iter().map(parent).collect();
-        let layout = LayoutCache::new(layer, live_reader.then_some(info.volume));
+        let layout = match name.snapshot {
+            Some(_) => LayoutCache::of_snapshot(layer, seq),
+            None => LayoutCache::new(layer, live_reader.then_some(info.volume)),
+        };
         let at = Attachment::new(cluster.0.clone(), info, chain, layout, seq, grant.size_bytes);
+        at.ticket.set(grant.ticket.clone());
         cluster.0.volumes.add(&at);
         let session = ClientSession::new(
             identity,

@@ -46,7 +46,7 @@ async fn a_dead_node_is_skipped() {
     config.mds.insert(0, dead.to_string());
     let cluster = within(Cluster::connect(config)).await.expect("the other node answers");
     // A failed first attempt must not turn `NotFound` into success.
-    let delete = DeleteVolumeRequest { path: "nothing".into(), owner: String::new() };
+    let delete = DeleteVolumeRequest { path: "nothing".into() };
     assert_eq!(
         within(cluster.mds().delete_volume(delete)).await.expect_err("never there").kind,
         MdsErrorKind::NotFound
@@ -62,7 +62,7 @@ async fn lost_replies_do_not_become_errors() {
     assert_eq!(mds.create_volume(create("a")).await.expect("made").path, "a");
     assert_eq!(f.mds.calls("create_volume"), 2);
     f.mds.inner().lose.insert("delete_volume", 1);
-    let delete = DeleteVolumeRequest { path: "a".into(), owner: String::new() };
+    let delete = DeleteVolumeRequest { path: "a".into() };
     mds.delete_volume(delete.clone()).await.expect("gone");
     assert_eq!(
         mds.delete_volume(delete).await.expect_err("it is gone").kind,

@@ -320,6 +320,7 @@ impl Mds for Node {
             salvaged_at: v.salvaged_at.clone(),
             cluster: Bytes::copy_from_slice(&CLUSTER),
             backup: v.backup.clone(),
+            ticket: Default::default(),
         };
         reply(inner, "attach_volume", grant)
     }
@@ -643,6 +644,39 @@ impl Mds for Node {
         absent()
     }
     async fn end_service_task(&self, _: Request<EndServiceTaskRequest>) -> Answer<ServiceTask> {
+        absent()
+    }
+    async fn invite(&self, _: Request<InviteRequest>) -> Answer<InviteReply> {
+        absent()
+    }
+    async fn join(&self, _: Request<JoinRequest>) -> Answer<Issued> {
+        absent()
+    }
+    async fn renew_certificate(&self, _: Request<Empty>) -> Answer<Issued> {
+        absent()
+    }
+    async fn revoke(&self, _: Request<RevokeRequest>) -> Answer<Withdrawn> {
+        absent()
+    }
+    async fn list_members(&self, _: Request<Empty>) -> Answer<MemberList> {
+        absent()
+    }
+    async fn get_ticket(&self, _: Request<GetTicketRequest>) -> Answer<SealedTicket> {
+        absent()
+    }
+    async fn assign_volume(&self, _: Request<AssignVolumeRequest>) -> Answer<Withdrawn> {
+        absent()
+    }
+    async fn share_snapshot(&self, _: Request<ShareSnapshotRequest>) -> Answer<Snapshot> {
+        absent()
+    }
+    async fn set_tenant(&self, _: Request<SetTenantRequest>) -> Answer<Tenant> {
+        absent()
+    }
+    async fn remove_tenant(&self, _: Request<RemoveTenantRequest>) -> Answer<Empty> {
+        absent()
+    }
+    async fn list_tenants(&self, _: Request<Empty>) -> Answer<TenantList> {
         absent()
     }
     async fn set_schedule(&self, _: Request<SetScheduleRequest>) -> Answer<Schedule> {

@@ -539,7 +539,7 @@ impl MetricSource for ExportMetrics {
 
 /// TLS options of `ogee nbd serve`.
 ///
-/// These are server certificates (`ogee tls daemon`), separate from the client certificates for the
+/// These are server certificates (`ogee tls server`), separate from the client certificates for the
 /// cluster (`--tls-dir`). With them, every client must by default use TLS and present a
 /// certificate. Without them traffic is unencrypted, and the log warns if other hosts can connect.
 #[derive(Debug, Clone)]
@@ -567,7 +567,7 @@ impl TlsOptions {
         let proof = if self.anonymous { ClientProof::Nothing } else { ClientProof::Certificate };
         let certificates = ServerTls::load(&self.dir, proof).or_usage("set up TLS");
         let certificates =
-            certificates.map_err(|e| e.with_advice("to create a certificate: ogee tls daemon"))?;
+            certificates.map_err(|e| e.with_advice("to create a certificate: ogee tls server"))?;
         Ok(NbdTls { certificates: Arc::new(certificates), mode: self.mode })
     }
 }

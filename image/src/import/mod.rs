@@ -11,6 +11,7 @@
 //! | `in_use.rs` | detects other users of a file or device |
 //! | `source.rs`, `upload.rs` | built-in parallel copy of raw and qcow2 |
 //! | `qemu.rs` | all other formats, copied by `qemu-img` over NBD |
+//! | `sandbox.rs` | confines `qemu-img` |
 //! | `data_map.rs` | detects that such an image is cut short |
 //! | `fit.rs` | the size and sector size that the volume needs |
 
@@ -22,6 +23,7 @@ mod input;
 mod kind;
 mod open;
 mod qemu;
+mod sandbox;
 mod source;
 mod stream;
 mod unpack;

@@ -2,10 +2,11 @@
 //!
 //! `qemu-img` writes into the new volume over a private NBD socket. Invariants: the image is
 //! untrusted, so its format is always explicit and never probed, no backing file is opened unless
-//! the user allows it, and `qemu-img` has a memory limit and a timeout for inspecting the image.
+//! the user allows it, and `qemu-img` runs in a sandbox, with a timeout for inspecting the image.
 
 use super::data_map::DataFiles;
 use super::kind::{Driver, HEAD_BYTES};
+use super::sandbox::{Sandbox, SandboxOutput};
 use super::upload::UploadStats;
 use crate::Result;
 use crate::error::{CliError, ErrorKind};
@@ -15,21 +16,19 @@ use ogee_cli_support::fail::{self, OnFile, OrError};
 use ogee_cli_support::progress::Progress;
 use ogee_client::BlockDevice;
 use ogee_nbd::{CommandKind, ListenOn};
-use rustix::process::{Pid, Resource, Rlimit, prlimit};
 use serde_json::{Value, json};
 use std::fs::{File, Permissions};
 use std::os::fd::AsRawFd;
 use std::os::unix::fs::{FileTypeExt, MetadataExt, PermissionsExt};
+use std::os::unix::net::UnixStream;
 use std::path::{Path, PathBuf};
 use std::process::{Output, Stdio};
 use std::time::Duration;
 use tokio::io::{AsyncBufReadExt, AsyncRead, AsyncReadExt, BufReader};
-use tokio::process::{Child, Command};
+use tokio::process::Child;
 
 /// Inspecting an image takes milliseconds, unless it was crafted to hang `qemu-img`.
 const INFO_TIMEOUT: Duration = Duration::from_secs(30);
-/// Memory limit for `qemu-img`, because a header can make it allocate gigabytes.
-const MEMORY_BYTES: u64 = 2 << 30;
 /// The name of the volume on the private socket.
 const EXPORT: &str = "import";
 
@@ -37,7 +36,7 @@ const EXPORT: &str = "import";
 #[derive(Debug)]
 pub(super) struct QemuImage {
     /// Kept open so that `qemu-img` reopens this very file, even if its path is replaced.
-    _file: File,
+    file: File,
     path: PathBuf,
     driver: Driver,
     /// The path passed to `qemu-img`.
@@ -80,7 +79,8 @@ impl QemuImage {
             // Relative references are resolved against the image's folder.
             std::path::absolute(path).on_file("find", path)?.to_string_lossy().into_owned()
         } else {
-            format!("/proc/{}/fd/{}", std::process::id(), file.as_raw_fd())
+            // qemu-img inherits the descriptor.
+            format!("/proc/self/fd/{}", file.as_raw_fd())
         };
         let protocol = if meta.file_type().is_block_device() { "host_device" } else { "file" };
         let protocol = json!({"driver": protocol, "filename": &seen_as});
@@ -93,7 +93,7 @@ impl QemuImage {
             node["force_size_calc"] = "current_size".into();
         }
         let mut image = Self {
-            _file: file,
+            file,
             path: path.to_owned(),
             driver,
             seen_as,
@@ -116,7 +116,8 @@ impl QemuImage {
     async fn describe(&mut self) -> Result<()> {
         let mut args = vec!["info", "--output=json", &self.node];
         args.extend(self.allowed.references.then_some("--backing-chain"));
-        let answer: Value = serde_json::from_slice(&self.ask(&args).await?.stdout)
+        let described = self.ask(&args, SandboxOutput::Nothing).await?;
+        let answer: Value = serde_json::from_slice(&described.stdout)
             .or_failure("parse the output of qemu-img info")?;
         let chain = answer.as_array().map_or(std::slice::from_ref(&answer), Vec::as_slice);
         let info = chain.first().unwrap_or(&answer);
@@ -142,7 +143,8 @@ impl QemuImage {
     /// Fails if a file ends before its data. The map can be long, so it is read line by line.
     async fn refuse_cut_files(&self) -> Result<()> {
         let action = "run qemu-img";
-        let mut child = self.start(&["map", "--output=json", &self.node])?;
+        let mut child =
+            self.start(&["map", "--output=json", &self.node], SandboxOutput::Nothing)?;
         let stdout = child.stdout.take();
         let check = async {
             let Some(stdout) = stdout else { return Ok(()) };
@@ -167,16 +169,19 @@ impl QemuImage {
     async fn read_head(&self) -> Result<Vec<u8>> {
         let folder = private_folder()?;
         let copy = folder.path().join("head");
+        File::create(&copy).on_file("create", &copy)?;
         let size = format!("bs={HEAD_BYTES}");
         let from = format!("if={}", self.node);
-        self.ask(&["dd", "-O", "raw", &size, "count=1", &from, &format!("of={}", copy.display())])
+        let to = format!("of={}", copy.display());
+        self.ask(&["dd", "-O", "raw", &size, "count=1", &from, &to], SandboxOutput::File(&copy))
             .await?;
         std::fs::read(&copy).on_file("read", &copy)
     }
 
     /// Runs a short `qemu-img` command with a timeout.
-    async fn ask(&self, args: &[&str]) -> Result<Output> {
-        let ended = tokio::time::timeout(INFO_TIMEOUT, self.finish(self.start(args)?)).await;
+    async fn ask(&self, args: &[&str], output: SandboxOutput<'_>) -> Result<Output> {
+        let ended =
+            tokio::time::timeout(INFO_TIMEOUT, self.finish(self.start(args, output)?)).await;
         let path = self.path.display();
         let hangs = || format!("qemu-img timed out reading the header of {path}");
         ended.map_err(|_| fail::failure(hangs()))?
@@ -188,8 +193,10 @@ impl QemuImage {
         if output.status.success() { Ok(output) } else { Err(self.refused(&output.stderr)) }
     }
 
-    fn start(&self, args: &[&str]) -> Result<Child> {
-        let mut command = Command::new("qemu-img");
+    fn start(&self, args: &[&str], output: SandboxOutput<'_>) -> Result<Child> {
+        let sandbox =
+            Sandbox { image: &self.file, reads_all_files: self.allowed.references, output };
+        let mut command = sandbox.command("qemu-img")?;
         command.args(&args[..1]).args(self.allowed.force_share.then_some("-U")).args(&args[1..]);
         // Keep the terminal's SIGINT away from qemu-img: we stop it and then clean up.
         command.process_group(0).kill_on_drop(true).env("LC_ALL", "C");
@@ -203,14 +210,7 @@ impl QemuImage {
                 self.format_name()
             )));
         }
-        let child = child.or_failure("start qemu-img")?;
-        let limit = Rlimit { current: Some(MEMORY_BYTES), maximum: Some(MEMORY_BYTES) };
-        if let Some(pid) = child.id().and_then(|id| i32::try_from(id).ok()).and_then(Pid::from_raw)
-        {
-            // Fails only if the process has already exited.
-            let _ = prlimit(Some(pid), Resource::As, limit);
-        }
-        Ok(child)
+        child.or_failure("start qemu-img in its sandbox, which runs only programs under /usr")
     }
 
     /// Converts `qemu-img`'s stderr into an error that shows the user's path.
@@ -243,9 +243,8 @@ impl QemuImage {
             // A dropped sender also stops the server.
             let _ = stopped.await;
         });
-        let to = format!("nbd+unix:///{EXPORT}?socket={}", socket.display());
         let copying = async {
-            let done = self.convert(&to, progress).await;
+            let done = self.convert(&socket, progress).await;
             let _ = stop.send(());
             done
         };
@@ -257,10 +256,17 @@ impl QemuImage {
         Ok(UploadStats { image_bytes: self.size_bytes, read_bytes: written_bytes, written_bytes })
     }
 
-    async fn convert(&self, to: &str, progress: &Progress) -> Result<()> {
+    async fn convert(&self, socket: &Path, progress: &Progress) -> Result<()> {
+        // qemu-img may not open sockets, so it inherits a connection.
+        let connection = UnixStream::connect(socket).on_file("connect to", socket)?;
+        let server = json!({"type": "fd", "str": connection.as_raw_fd().to_string()});
+        let target = json!({"file": {"driver": "nbd", "export": EXPORT, "server": server}});
+        let to = format!("json:{target}");
         // The volume is new, so zeros need not be written.
         let options = ["convert", "-p", "-n", "--target-is-zero", "-W", "-m", "16", "-O", "raw"];
-        let mut child = self.start(&[&options[..], &[&self.node, to]].concat())?;
+        let args = [&options[..], &[self.node.as_str(), to.as_str()]].concat();
+        let mut child = self.start(&args, SandboxOutput::Socket(&connection))?;
+        drop(connection);
         let following = follow(child.stdout.take(), self.size_bytes, progress);
         let ((), ended) = tokio::join!(following, self.finish(child));
         ended.map(drop)

@@ -13,6 +13,7 @@ use liblzma::stream::{CONCATENATED, Stream};
 use ogee_cli_support::fail::{self, ErrorContext};
 use ogee_common::limits::VOLUME_BYTES_MAX;
 use ogee_common::size::ByteLen;
+use std::cell::Cell;
 use std::fs::File;
 use std::io::{self, BufReader, Cursor, Read};
 use std::os::unix::fs::FileExt;
@@ -22,6 +23,9 @@ use std::path::PathBuf;
 const LAYERS_MAX: u32 = 4;
 /// Memory for unpacking; `xz -9` needs 65 MiB.
 const XZ_MEMORY_BYTES: u64 = 512 << 20;
+/// Bytes between two files of a tar. The tar crate keeps long names, PAX records and sparse maps in
+/// memory, whatever their size. This is enough for a sparse file with 600,000 extents.
+const TAR_HEADER_BYTES_MAX: usize = 16 << 20;
 const PIECE_BYTES: usize = 1 << 20;
 /// Granularity of hole detection.
 const CELL_BYTES: usize = 64 << 10;
@@ -141,11 +145,35 @@ impl<R: Read> Read for Decoder<R> {
     }
 }
 
+/// The input of the tar crate. It fails if the headers of one entry are too long.
+struct TarInput<'a, R> {
+    input: R,
+    /// Bytes read in search of the next entry. `None` while we read an entry's content.
+    header_bytes: &'a Cell<Option<usize>>,
+}
+
+impl<R: Read> Read for TarInput<'_, R> {
+    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
+        let before = self.header_bytes.get();
+        if before.is_some_and(|bytes| bytes >= TAR_HEADER_BYTES_MAX) {
+            return Err(io::Error::other("the headers of a tar entry are too long"));
+        }
+        let len = self.input.read(buffer)?;
+        self.header_bytes.set(before.map(|bytes| bytes + len));
+        Ok(len)
+    }
+}
+
 /// Extracts the disk from a tar that contains exactly one.
 fn only_disk(input: &mut dyn Read, layers: u32) -> Result<File> {
-    let mut archive = tar::Archive::new(input);
+    let header_bytes = Cell::new(None);
+    let mut archive = tar::Archive::new(TarInput { input, header_bytes: &header_bytes });
     let mut found: Option<(String, File)> = None;
-    for entry in archive.entries().map_err(not_read)? {
+    let mut entries = archive.entries().map_err(not_read)?;
+    loop {
+        header_bytes.set(Some(0));
+        let Some(entry) = entries.next() else { break };
+        header_bytes.set(None);
         let mut entry = entry.map_err(not_read)?;
         let kind = entry.header().entry_type();
         if !(kind.is_file() || kind.is_gnu_sparse() || kind.is_contiguous()) {
@@ -178,7 +206,7 @@ fn only_disk(input: &mut dyn Read, layers: u32) -> Result<File> {
         found = Some((name.clone(), disk.context(format!("{name:?}"))?));
     }
     // A decoder verifies its checksum only at its own end, which lies behind the end of the tar.
-    io::copy(archive.into_inner(), &mut io::sink()).map_err(not_read)?;
+    io::copy(archive.into_inner().input, &mut io::sink()).map_err(not_read)?;
     let none = || fail::usage(format!("it contains no recognised disk image; {PIPE}"));
     found.map(|(_, file)| file).ok_or_else(none)
 }
@@ -226,4 +254,34 @@ fn check_room(file: &File) -> io::Result<()> {
         return Err(io::ErrorKind::StorageFull.into());
     }
     Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use tar::EntryType;
+
+    const LONG: u64 = 2 * TAR_HEADER_BYTES_MAX as u64;
+
+    /// A tar with one entry of [`LONG`] bytes, which looks like a disk.
+    fn archive(kind: EntryType) -> impl Read {
+        let mut header = tar::Header::new_gnu();
+        header.set_entry_type(kind);
+        header.set_size(LONG);
+        header.set_cksum();
+        let mut start = header.as_bytes().to_vec();
+        start.resize(512 + 510, 0);
+        start.extend([0x55, 0xaa]);
+        Cursor::new(start).chain(io::repeat(0).take(LONG - 512))
+    }
+
+    #[test]
+    fn the_headers_in_a_tar_are_limited_but_its_disk_is_not() {
+        for kind in [EntryType::GNULongName, EntryType::GNULongLink, EntryType::XHeader] {
+            let text = only_disk(&mut archive(kind), 0).unwrap_err().chain();
+            assert!(text.contains("too long"), "{kind:?}: {text}");
+        }
+        let disk = only_disk(&mut archive(EntryType::Regular), 0).unwrap();
+        assert_eq!(disk.metadata().unwrap().len(), LONG);
+    }
 }

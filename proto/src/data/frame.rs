@@ -58,6 +58,8 @@ opcodes! {
     PageMap = 0x07,
     /// Fill pages of a layer's base version with data from its backup.
     CopyUp = 0x08,
+    /// Show a ticket for further requests of this connection. The header is the ticket.
+    Ticket = 0x09,
     /// Only in the Raft log: refuse writes below a seq.
     Seal = 0x10,
     /// Only in the Raft log: delete a span of layers.

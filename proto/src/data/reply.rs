@@ -66,8 +66,10 @@ statuses! {
     LayerGone = 15,
     /// The sender expected a different cluster or process.
     WrongTarget = 16,
-    /// The sender's certificate does not allow the role it claims. Final.
+    /// The role or the ticket that the sender claims is not its own. Final.
     Forbidden = 17,
+    /// No current ticket of this connection allows the request. Show one and send again.
+    NoTicket = 18,
     /// A code that this build does not know.
     Unknown = 65535,
 }

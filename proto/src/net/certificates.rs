@@ -13,6 +13,7 @@ use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer, UnixTime};
 use rustls::server::ParsedCertificate;
 use std::fmt;
+use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
@@ -48,16 +49,22 @@ pub enum TlsError {
         /// The cause.
         source: Box<dyn std::error::Error + Send + Sync>,
     },
-    /// A daemon's certificate lacks its name or its IP address.
-    #[error(
-        "the certificate must name both {name} and {ip}; make a new one: ogee tls daemon {name} \
-         {ip} --authority DIR --out DIR"
-    )]
-    OtherHost {
-        /// The daemon's host name.
-        name: String,
-        /// What that name resolves to.
-        ip: std::net::IpAddr,
+    /// A file cannot be written.
+    #[error("write {path}")]
+    Write {
+        /// The file.
+        path: PathBuf,
+        /// The cause.
+        source: std::io::Error,
+    },
+    /// A key or a name is not valid.
+    #[error("make a certificate")]
+    Issue(#[from] rcgen::Error),
+    /// An MDS node or a chunkserver was given the folder of another role.
+    #[error("the certificate in {dir} is not for the role storage; see: ogee setup --help")]
+    NotStorage {
+        /// The directory.
+        dir: PathBuf,
     },
     /// The certificate is valid only for clients, so every client would reject it from a server.
     #[error("the certificate in {dir} is for clients, not for servers")]
@@ -87,17 +94,22 @@ pub(super) struct Identity {
 
 impl Identity {
     pub(super) fn read(dir: &Path) -> Result<Self, TlsError> {
-        let mut roots = RootCertStore::empty();
-        for authority in certificates(dir, CA_FILE, "the authorities")? {
-            roots.add(authority).map_err(|e| TlsError::unusable(dir, e))?;
-        }
+        let roots = roots(dir)?;
         let chain = certificates(dir, CERTIFICATE_FILE, "the certificate")?;
         let path = dir.join(KEY_FILE);
         let key = PrivateKeyDer::from_pem_file(&path);
         let key =
             key.map_err(|e| TlsError::File { what: "the private key", path, why: e.to_string() })?;
-        Ok(Self { roots: Arc::new(roots), chain, key })
+        Ok(Self { roots, chain, key })
     }
+}
+
+pub(super) fn roots(dir: &Path) -> Result<Arc<RootCertStore>, TlsError> {
+    let mut roots = RootCertStore::empty();
+    for authority in certificates(dir, CA_FILE, "the authorities")? {
+        roots.add(authority).map_err(|e| TlsError::unusable(dir, e))?;
+    }
+    Ok(Arc::new(roots))
 }
 
 fn certificates(
@@ -125,12 +137,15 @@ pub(super) fn verify_server(
     verify_server_cert_signed_by_trust_anchor(&own, roots, between, UnixTime::now(), algorithms)
 }
 
-/// Modification times of the three files; `None` where `stat` fails.
-type FileStamps = [Option<SystemTime>; 3];
+/// Modification time and inode of the three files; `None` where `stat` fails. The time alone is
+/// too coarse for a file that is replaced right after it was written.
+type FileStamps = [Option<(SystemTime, u64)>; 3];
 
 fn stamps(dir: &Path) -> FileStamps {
-    [CA_FILE, CERTIFICATE_FILE, KEY_FILE]
-        .map(|file| std::fs::metadata(dir.join(file)).and_then(|m| m.modified()).ok())
+    [CA_FILE, CERTIFICATE_FILE, KEY_FILE].map(|file| {
+        let found = std::fs::metadata(dir.join(file)).ok()?;
+        Some((found.modified().ok()?, found.ino()))
+    })
 }
 
 #[derive(Debug)]
@@ -171,6 +186,14 @@ impl<T> Watched<T> {
             state.checked_at = clock::now();
             self.reload(&mut state);
         }
+        state.loaded.clone()
+    }
+
+    /// Looks at the files now.
+    pub(super) fn refresh(&self) -> Arc<T> {
+        let mut state = self.state.lock();
+        state.checked_at = clock::now();
+        self.reload(&mut state);
         state.loaded.clone()
     }
 

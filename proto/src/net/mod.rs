@@ -2,9 +2,9 @@
 //! it.
 //!
 //! [`Network`] connects and accepts over plain TCP or mutual TLS 1.3 (`tls`). Invariants: once a
-//! certificate is configured, no plaintext is exchanged with other hosts. Loopback is plain unless
-//! configured otherwise. Both ends make the same choice, because it depends only on the peer's
-//! address. `routes` finds broken links, and `relay` leads around them.
+//! certificate is configured, no plaintext is exchanged, not even on loopback. `upkeep` renews
+//! certificates, and `sessions` ends the connections of revoked peers.
+//! `routes` finds broken links, and `relay` leads around them.
 
 mod address;
 mod certificates;
@@ -12,8 +12,10 @@ mod channel;
 mod relay;
 mod routes;
 mod serve;
+mod sessions;
 mod stream;
 mod tls;
+mod upkeep;
 mod wire;
 
 pub use address::{Address, AddressError};
@@ -22,8 +24,10 @@ pub use channel::channel;
 pub use serve::{ClientProof, ServerTls, ServerTlsStream, TlsRefused};
 pub use stream::{Peer, ReadHalf, Stream, WriteHalf};
 pub use tls::TlsConfig;
+pub use upkeep::UPKEEP_INTERVAL;
 pub use wire::{Connecting, Pipe, Port, Wire, use_wire};
 
+use crate::access::Invitation;
 use std::io;
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -81,22 +85,15 @@ impl Network {
     /// Enables TLS if `config` is given. Loads its files now, and again whenever they change.
     pub fn new(config: Option<&TlsConfig>) -> Result<Self, TlsError> {
         let tls = config.map(|c| Tls::load(c).map(Arc::new)).transpose()?;
+        if let Some(Err(error)) = tls.as_deref().map(Tls::tend) {
+            tracing::warn!(error = &error as &dyn std::error::Error, "renew the certificate");
+        }
         Ok(Self { tls, routes: None })
     }
 
-    /// The TLS to use with a peer; `None`: plain.
-    fn tls_with(&self, peer: SocketAddr) -> Option<&Tls> {
-        self.tls.as_deref().filter(|tls| tls.loopback || !peer.ip().to_canonical().is_loopback())
-    }
-
-    /// Checks that this daemon's certificate is good for its name `own`, and for `addr`, at which
-    /// that name has it listen. Others connect to both.
-    pub fn check_own_name(&self, own: &Address, addr: SocketAddr) -> Result<(), TlsError> {
-        let Some(tls) = self.tls_with(addr).filter(|_| own.is_name()) else { return Ok(()) };
-        if tls.is_valid_for(&own.host()) && tls.is_valid_for(&addr.ip().to_string()) {
-            return Ok(());
-        }
-        Err(TlsError::OtherHost { name: own.host(), ip: addr.ip() })
+    /// Connects with nothing but an invitation.
+    pub fn invited(invitation: &Invitation) -> Result<Self, TlsError> {
+        Ok(Self { tls: Some(Arc::new(Tls::invited(invitation)?)), routes: None })
     }
 
     /// Connects to an address, with TCP_NODELAY. Under TLS the peer's certificate must name the
@@ -125,13 +122,13 @@ impl Network {
     async fn tunnel(&self, relay: &Arc<str>, host: &str, plane: Plane) -> io::Result<Stream> {
         let mut outer = self.connect_directly(relay, Plane::Relay).await?;
         relay::ask(&mut outer, relay::TUNNEL, host.as_bytes()).await?;
-        let peer = outer.peer();
-        Ok(match self.tls.as_deref().filter(|_| peer == Peer::Daemon) {
-            None => Stream::tunnel(outer, peer, relay),
+        match &self.tls {
+            None => Ok(Stream::tunnel(outer, relay)),
             Some(tls) => {
-                Stream::tunnel(tls.connect(outer, Server::of(host), plane).await?, peer, relay)
+                tls.connect(outer, Server::of(host), plane, |inner| Stream::tunnel(inner, relay))
+                    .await
             }
-        })
+        }
     }
 
     async fn connect_directly(&self, host: &str, plane: Plane) -> io::Result<Stream> {
@@ -158,11 +155,11 @@ impl Network {
         }
         let stream = tokio::net::TcpStream::connect(addr).await?;
         stream.set_nodelay(true)?;
-        match self.tls_with(addr) {
+        match &self.tls {
             None => Ok(Stream::plain(stream)),
-            // The handshake verifies a server certificate, so the peer is a daemon.
             Some(tls) => {
-                Ok(Stream::tls(tls.connect(stream, server, plane).await?, plane, Peer::Daemon))
+                Box::pin(tls.connect(stream, server, plane, |inner| Stream::tls(inner, plane)))
+                    .await
             }
         }
     }
@@ -177,8 +174,11 @@ impl Network {
             AcceptedStream::Socket(stream) => stream,
             AcceptedStream::Wire(pipe) => return Ok(Stream::wire(pipe)),
         };
-        let Some(tls) = self.tls_with(accepted.addr) else { return Ok(Stream::plain(stream)) };
-        match tokio::time::timeout(HANDSHAKE_TIMEOUT, tls.accept(stream)).await {
+        let Some(tls) = &self.tls else {
+            let peer = Peer { addr: Some(accepted.addr), certificate: None };
+            return Ok(Stream::plain(stream).with_peer(peer, None));
+        };
+        match tokio::time::timeout(HANDSHAKE_TIMEOUT, tls.accept(stream, accepted.addr)).await {
             Ok(admitted) => admitted,
             Err(_) => Err(io::Error::new(io::ErrorKind::TimedOut, "no TLS handshake in time")),
         }
@@ -233,7 +233,21 @@ pub fn log_refusal(peer: SocketAddr, error: &io::Error) {
     use io::ErrorKind::{BrokenPipe, ConnectionReset, UnexpectedEof};
     if matches!(error.kind(), UnexpectedEof | ConnectionReset | BrokenPipe) {
         tracing::debug!(%peer, %error, "a connection ended during its handshake");
-    } else {
-        tracing::warn!(%peer, %error, "a connection is refused");
+    } else if is_new_refusal(format!("{} {error}", peer.ip())) {
+        tracing::warn!(target: "audit", %peer, %error, "a connection is refused");
     }
+}
+
+/// Refused clients keep trying. Each refusal is logged once a minute, and only so many in all.
+fn is_new_refusal(refusal: String) -> bool {
+    const PER_MINUTE_MAX: usize = 256;
+    static LOGGED: parking_lot::Mutex<(u64, Vec<String>)> = parking_lot::Mutex::new((0, vec![]));
+    let now = ogee_common::clock::unix_ms() / 60_000;
+    let (minute, logged) = &mut *LOGGED.lock();
+    if std::mem::replace(minute, now) != now {
+        logged.clear();
+    }
+    let is_new = logged.len() < PER_MINUTE_MAX && !logged.contains(&refusal);
+    logged.extend(is_new.then_some(refusal));
+    is_new
 }

@@ -9,10 +9,9 @@
 //! | `T`, tunnel | `host:port` | the connection leads to that address |
 //!
 //! Invariants: a relay only copies bytes. TLS, the hello and the order of requests stay end to end,
-//! so a tunnel is as safe as a direct connection. A daemon relays only to its own peers, and a
-//! tunnel never avoids TLS that a direct connection would need.
+//! so a tunnel is as safe as a direct connection. A daemon relays only to its own peers.
 
-use super::{Network, Peer, Plane, Stream};
+use super::{Network, Plane, Stream};
 use std::io::{self, ErrorKind};
 use std::time::Duration;
 use tokio::io::{AsyncReadExt, AsyncWriteExt, copy_bidirectional_with_sizes};
@@ -69,24 +68,12 @@ impl Network {
         let target = std::str::from_utf8(&request[HEADER_BYTES..]).ok();
         let target = target.filter(|target| request[0] == TUNNEL && is_peer(target));
         let target = target.ok_or(ErrorKind::PermissionDenied)?;
-        let has_tls = stream.peer() != Peer::Unverified;
-        let mut onward = timeout(REQUEST_TIMEOUT, self.connect_onward(target, has_tls)).await??;
+        // Without TLS: the caller's own handshake goes through it.
+        let bare = Self::default();
+        let mut onward =
+            timeout(REQUEST_TIMEOUT, bare.connect_directly(target, Plane::Relay)).await??;
         send(&mut stream, &request).await?;
         copy_bidirectional_with_sizes(&mut stream, &mut onward, BUFFER_BYTES, BUFFER_BYTES).await?;
         Ok(())
-    }
-
-    /// A bare connection to a target that expects TLS exactly if the caller uses it.
-    async fn connect_onward(&self, target: &str, has_tls: bool) -> io::Result<Stream> {
-        let mut last = ErrorKind::PermissionDenied.into();
-        for addr in tokio::net::lookup_host(target).await? {
-            if self.tls_with(addr).is_some() == has_tls {
-                match Self::default().connect(addr, Plane::Relay).await {
-                    Ok(stream) => return Ok(stream),
-                    Err(error) => last = error,
-                }
-            }
-        }
-        Err(last)
     }
 }

@@ -1,12 +1,13 @@
 //! Server-side TLS 1.3 for external protocols (NBD).
 //!
-//! Uses the same files as `tls.rs` and needs a daemon certificate. There is no ALPN, because these
+//! Uses the same files as `tls.rs` and needs a server certificate. There is no ALPN, because these
 //! clients do not support it. Invariants: a stream exists only after the handshake. With
 //! [`ClientProof::Certificate`], the client needs a certificate from an authority in `ca.pem`.
 //! Session resumption is off, so every connection presents its certificate.
 
 use super::certificates::{Identity, TlsError, Watched, verify_server};
 use super::tls::explain;
+use crate::access::{Certificate, Holder};
 use rustls::server::{NoServerSessionStorage, WebPkiClientVerifier};
 use rustls::{CertificateError, Error, ServerConfig, version};
 use std::io;
@@ -59,7 +60,18 @@ impl ServerTls {
         IO: AsyncRead + AsyncWrite + Unpin,
     {
         let accepted = TlsAcceptor::from(self.0.current()).accept(io).into_fallible().await;
-        accepted.map_err(|(error, io)| TlsRefused { error: explain(error), io })
+        let stream = accepted.map_err(|(error, io)| TlsRefused { error: explain(error), io })?;
+        // These servers know neither roles nor revocations, so any tenant would get in.
+        let client = stream.get_ref().1.peer_certificates().and_then(<[_]>::first);
+        if client
+            .and_then(|der| Certificate::parse(der))
+            .is_some_and(|c| c.holder != Holder::Outsider)
+        {
+            let why = "TLS: this certificate is only for the cluster; make one: ogee tls client";
+            let error = io::Error::new(io::ErrorKind::InvalidData, why);
+            return Err(TlsRefused { error, io: stream.into_inner().0 });
+        }
+        Ok(stream)
     }
 }
 

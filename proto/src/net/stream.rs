@@ -1,7 +1,10 @@
 //! [`Stream`]: a connection, plain or under TLS, and its two halves.
 
+use super::sessions::Session;
 use super::{Pipe, Plane, relay};
+use crate::access::{Certificate, Holder, Principal};
 use std::io::{self, IoSlice};
+use std::net::SocketAddr;
 use std::pin::Pin;
 use std::sync::{Arc, Weak};
 use std::task::{Context, Poll};
@@ -9,15 +12,33 @@ use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::net::TcpStream;
 use tokio_rustls::TlsStream;
 
-/// How the other end of a connection has authenticated.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Peer {
-    /// Not at all: the connection is plain.
-    Unverified,
-    /// With a client-only certificate from our authority.
-    Client,
-    /// With a server certificate from our authority: the peer is a daemon of the cluster.
-    Daemon,
+/// The other end of a connection.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct Peer {
+    /// Where an accepted connection comes from.
+    pub addr: Option<SocketAddr>,
+    /// What it has proved. `None` in a cluster without TLS, where everybody may do everything.
+    pub certificate: Option<Arc<Certificate>>,
+}
+
+impl Peer {
+    /// Who it is; `None` without TLS, and for somebody who is only invited.
+    pub fn member(&self) -> Option<&Principal> {
+        match &self.certificate.as_ref()?.holder {
+            Holder::Member(principal) => Some(principal),
+            Holder::Invited(_) | Holder::Outsider => None,
+        }
+    }
+}
+
+impl std::fmt::Display for Peer {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        match self.certificate.as_ref().map(|certificate| &certificate.holder) {
+            Some(Holder::Member(principal)) => principal.fmt(f),
+            Some(Holder::Invited(principal)) => write!(f, "invited:{principal}"),
+            Some(Holder::Outsider) | None => f.write_str("anonymous"),
+        }
+    }
 }
 
 #[derive(Debug)]
@@ -34,27 +55,39 @@ enum StreamKind {
 pub struct Stream {
     kind: StreamKind,
     peer: Peer,
+    session: Option<Arc<Session>>,
 }
 
 impl Stream {
+    fn new(kind: StreamKind) -> Self {
+        Self { kind, peer: Peer::default(), session: None }
+    }
+
     pub(super) fn plain(stream: TcpStream) -> Self {
-        Self { kind: StreamKind::Plain(stream), peer: Peer::Unverified }
+        Self::new(StreamKind::Plain(stream))
     }
 
     pub(super) fn wire(pipe: Box<dyn Pipe>) -> Self {
-        Self { kind: StreamKind::Wire(pipe), peer: Peer::Unverified }
+        Self::new(StreamKind::Wire(pipe))
     }
 
-    pub(super) fn tls(stream: TlsStream<TcpStream>, plane: Plane, peer: Peer) -> Self {
-        Self { kind: StreamKind::Tls(Box::new(stream), plane), peer }
+    pub(super) fn tls(stream: TlsStream<TcpStream>, plane: Plane) -> Self {
+        Self::new(StreamKind::Tls(Box::new(stream), plane))
     }
 
-    pub(super) fn tunnel(stream: impl Transport + 'static, peer: Peer, relay: &Arc<str>) -> Self {
-        Self { kind: StreamKind::Tunnel(Box::new(stream), Arc::downgrade(relay)), peer }
+    pub(super) fn tunnel(stream: impl Transport + 'static, relay: &Arc<str>) -> Self {
+        Self::new(StreamKind::Tunnel(Box::new(stream), Arc::downgrade(relay)))
     }
 
-    /// Breaks a tunnel whose relay is no longer in use, so that its owner connects anew.
-    fn check_route(&self) -> io::Result<()> {
+    pub(super) fn with_peer(self, peer: Peer, session: Option<Arc<Session>>) -> Self {
+        Self { peer, session, ..self }
+    }
+
+    /// Breaks an ended session, and a tunnel whose relay is no longer in use.
+    fn check_write(&self, cx: &Context<'_>) -> io::Result<()> {
+        if let Some(session) = &self.session {
+            session.check_write(cx)?;
+        }
         match &self.kind {
             StreamKind::Tunnel(_, relay) if relay.strong_count() == 0 => {
                 Err(io::ErrorKind::ConnectionAborted.into())
@@ -65,7 +98,7 @@ impl Stream {
 
     /// How the peer has authenticated.
     pub fn peer(&self) -> Peer {
-        self.peer
+        self.peer.clone()
     }
 
     /// Detects the peer's protocol from ALPN, or else by peeking at its first byte. Returns `None`
@@ -99,9 +132,8 @@ impl Stream {
                 let (read, write) = stream.into_split();
                 (Box::new(read), Box::new(write))
             }
-            StreamKind::Tls(stream, _) => split(stream),
             StreamKind::Wire(pipe) => split(pipe),
-            StreamKind::Tunnel(..) => split(self),
+            StreamKind::Tls(..) | StreamKind::Tunnel(..) => split(self),
         }
     }
 
@@ -140,6 +172,9 @@ impl AsyncRead for Stream {
         cx: &mut Context<'_>,
         buf: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
+        if let Some(session) = &self.session {
+            session.check_read(cx)?;
+        }
         self.transport().poll_read(cx, buf)
     }
 }
@@ -150,7 +185,7 @@ impl AsyncWrite for Stream {
         cx: &mut Context<'_>,
         buf: &[u8],
     ) -> Poll<io::Result<usize>> {
-        self.check_route()?;
+        self.check_write(cx)?;
         self.transport().poll_write(cx, buf)
     }
 
@@ -167,7 +202,7 @@ impl AsyncWrite for Stream {
         cx: &mut Context<'_>,
         bufs: &[IoSlice<'_>],
     ) -> Poll<io::Result<usize>> {
-        self.check_route()?;
+        self.check_write(cx)?;
         self.transport().poll_write_vectored(cx, bufs)
     }
 
@@ -181,6 +216,6 @@ impl tonic::transport::server::Connected for Stream {
     type ConnectInfo = Peer;
 
     fn connect_info(&self) -> Peer {
-        self.peer
+        self.peer.clone()
     }
 }

@@ -1,23 +1,33 @@
 //! Mutual TLS 1.3 for cluster connections.
 //!
-//! One directory holds a process's certificate chain, key and trusted authorities
-//! (`certificates.rs`). Any peer with a certificate from such an authority may connect. If its
-//! extended key usage lacks server authentication, it is a client and cannot act as a daemon
-//! ([`Peer`]). Invariant: both certificates are verified, and the server's must match the address
-//! or name that the client connected to. Revocation is not supported: replace the authority.
+//! One directory holds a process's certificate, key and trusted authority (`certificates.rs`).
+//! Invariants: both certificates are verified for every connection, because sessions are never
+//! resumed. Each must name a principal that is not revoked. The server's must be for the role
+//! `storage`, and for the address or name that the client connected to.
+//!
+//! In TLS 1.3 a client's handshake ends before the server has judged it. So the server then sends
+//! one byte, its [`Verdict`], and a refused client can say why.
 
-use super::certificates::{Identity, TlsError, Watched, verify_server};
+use super::certificates::{Identity, TlsError, Watched};
+use super::sessions::Sessions;
 use super::{Peer, Plane, Stream};
-use rustls::client::verify_server_name;
-use rustls::pki_types::{CertificateDer, ServerName};
-use rustls::server::{ParsedCertificate, WebPkiClientVerifier};
-use rustls::{CertificateError, ClientConfig, RootCertStore, ServerConfig, version};
+use crate::access::{Authority, Certificate, Holder, Invitation, Principal, Role};
+use parking_lot::Mutex;
+use rustls::client::Resumption;
+use rustls::pki_types::{CertificateDer, PrivatePkcs8KeyDer, ServerName, UnixTime};
+use rustls::server::danger::ClientCertVerifier;
+use rustls::server::{NoServerSessionStorage, WebPkiClientVerifier};
+use rustls::{
+    AlertDescription, CertificateError, ClientConfig, CommonState, RootCertStore, ServerConfig,
+    version,
+};
 use serde::{Deserialize, Serialize};
 use std::io;
-use std::net::IpAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use tokio::io::{AsyncRead, AsyncWrite};
+use std::time::Duration;
+use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio::net::TcpStream;
 use tokio_rustls::{TlsAcceptor, TlsConnector, TlsStream};
 
@@ -28,15 +38,12 @@ const ALPN_CONTROL: &[u8] = b"h2";
 /// ALPN of probes and tunnels.
 const ALPN_RELAY: &[u8] = b"ogee-relay/1";
 
-/// Where certificates are, and for which peers they are used.
+/// Where certificates are.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct TlsConfig {
     /// Directory with `ca.pem`, `cert.pem` and `key.pem`.
     pub dir: PathBuf,
-    /// TLS also on loopback, where it is off by default. All processes of a cluster must agree.
-    #[serde(default)]
-    pub loopback: bool,
 }
 
 /// The name or address that a server's certificate must match.
@@ -56,44 +63,122 @@ impl Server {
     }
 }
 
+/// What a server says about a client whose certificate is valid.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Verdict {
+    Admitted = 0,
+    Revoked = 1,
+    Outsider = 2,
+}
+
+fn refusal(why: &str) -> io::Error {
+    io::Error::new(io::ErrorKind::InvalidData, format!("TLS: {why}"))
+}
+
 /// The rustls configurations built from the certificate files.
 #[derive(Debug)]
-struct LoadedConfigs {
+pub(super) struct LoadedConfigs {
     data: Arc<ClientConfig>,
     control: Arc<ClientConfig>,
     relay: Arc<ClientConfig>,
     server: Arc<ServerConfig>,
-    roots: Arc<RootCertStore>,
-    own: CertificateDer<'static>,
+    pub(super) roots: Arc<RootCertStore>,
+    pub(super) own: Presented,
+    /// For the role `storage`.
+    pub(super) authority: Option<Arc<Authority>>,
 }
 
-/// Certificates in use.
+/// A certificate as it was signed, and what it says.
+#[derive(Debug)]
+pub(super) struct Presented {
+    der: CertificateDer<'static>,
+    pub(super) content: Arc<Certificate>,
+}
+
+impl Presented {
+    fn new(der: &CertificateDer<'static>) -> Option<Self> {
+        Some(Self { der: der.clone(), content: Arc::new(Certificate::parse(der)?) })
+    }
+
+    fn of_peer(session: &CommonState) -> io::Result<Self> {
+        let first = session.peer_certificates().and_then(<[_]>::first);
+        first.and_then(Self::new).ok_or_else(|| refusal("the peer's certificate is malformed"))
+    }
+
+    fn is_storage(&self) -> bool {
+        matches!(self.content.holder, Holder::Member(Principal { role: Role::Storage, .. }))
+    }
+
+    /// Whether one of these authorities signed it. It may have expired since.
+    pub(super) fn is_from(&self, roots: &Arc<RootCertStore>) -> bool {
+        let then = UnixTime::since_unix_epoch(Duration::from_secs(self.content.life.issued_unix_s));
+        verifier(roots).is_ok_and(|check| check.verify_client_cert(&self.der, &[], then).is_ok())
+    }
+}
+
+fn verifier(
+    roots: &Arc<RootCertStore>,
+) -> Result<Arc<dyn ClientCertVerifier>, rustls::server::VerifierBuilderError> {
+    let provider = Arc::new(rustls::crypto::ring::default_provider());
+    WebPkiClientVerifier::builder_with_provider(roots.clone(), provider).build()
+}
+
+#[derive(Debug)]
+pub(super) enum Source {
+    Folder(PathBuf, Watched<LoadedConfigs>),
+    Invitation(Arc<LoadedConfigs>),
+}
+
+/// Certificates in use. `upkeep.rs` keeps them valid.
 #[derive(Debug)]
 pub(super) struct Tls {
-    pub(super) loopback: bool,
-    files: Watched<LoadedConfigs>,
+    pub(super) source: Source,
+    pub(super) sessions: Sessions,
+    /// The names and addresses at which this daemon serves.
+    pub(super) hosts: Mutex<Vec<String>>,
 }
 
 impl Tls {
     pub(super) fn load(config: &TlsConfig) -> Result<Self, TlsError> {
-        let files = Watched::load(&config.dir, LoadedConfigs::read)?;
-        Ok(Self { loopback: config.loopback, files })
+        let files =
+            Watched::load(&config.dir, |dir| LoadedConfigs::new(Identity::read(dir)?, dir))?;
+        Ok(Self::new(Source::Folder(config.dir.clone(), files)))
     }
 
-    /// Whether this process's certificate names the host.
-    pub(super) fn is_valid_for(&self, host: &str) -> bool {
-        let loaded = self.files.current();
-        let Ok(own) = ParsedCertificate::try_from(&loaded.own) else { return false };
-        ServerName::try_from(host).is_ok_and(|host| verify_server_name(&own, &host).is_ok())
+    pub(super) fn invited(invitation: &Invitation) -> Result<Self, TlsError> {
+        let origin = Path::new("the token");
+        let mut roots = RootCertStore::empty();
+        roots
+            .add(invitation.authority.clone().into())
+            .map_err(|e| TlsError::unusable(origin, e))?;
+        let identity = Identity {
+            roots: Arc::new(roots),
+            chain: vec![invitation.certificate.clone().into()],
+            key: PrivatePkcs8KeyDer::from(invitation.key.clone()).into(),
+        };
+        Ok(Self::new(Source::Invitation(Arc::new(LoadedConfigs::new(identity, origin)?))))
     }
 
+    fn new(source: Source) -> Self {
+        Self { source, sessions: Sessions::default(), hosts: Mutex::default() }
+    }
+
+    pub(super) fn current(&self) -> Arc<LoadedConfigs> {
+        match &self.source {
+            Source::Folder(_, files) => files.current(),
+            Source::Invitation(loaded) => loaded.clone(),
+        }
+    }
+
+    /// `wrap` makes a [`Stream`] of the encrypted connection.
     pub(super) async fn connect<S: AsyncRead + AsyncWrite + Unpin>(
         &self,
         stream: S,
         server: Server,
         plane: Plane,
-    ) -> io::Result<TlsStream<S>> {
-        let loaded = self.files.current();
+        wrap: impl FnOnce(TlsStream<S>) -> Stream,
+    ) -> io::Result<Stream> {
+        let loaded = self.current();
         let config = match plane {
             Plane::Data => &loaded.data,
             Plane::Control => &loaded.control,
@@ -103,27 +188,55 @@ impl Tls {
             Server::Address(ip) => ServerName::IpAddress(ip.to_canonical().into()),
             Server::Name(name) => ServerName::try_from(name).map_err(io::Error::other)?,
         };
-        let stream =
+        let mut stream =
             TlsConnector::from(config.clone()).connect(name, stream).await.map_err(explain)?;
-        Ok(TlsStream::Client(stream))
+        let peer = Presented::of_peer(stream.get_ref().1)?;
+        if !peer.is_storage() {
+            return Err(refusal("the server's certificate is not that of a storage host"));
+        }
+        let certificate = Some(peer.content.clone());
+        let session =
+            self.sessions.open(peer, &loaded).ok_or_else(|| refusal("the server is revoked"))?;
+        match stream.read_u8().await.map_err(explain)? {
+            verdict if verdict == Verdict::Admitted as u8 => Ok(wrap(TlsStream::Client(stream))
+                .with_peer(Peer { addr: None, certificate }, Some(session))),
+            verdict if verdict == Verdict::Revoked as u8 => Err(refusal(
+                "our name is revoked; join under another one: ogee access invite --help",
+            )),
+            _ => Err(refusal(
+                "our certificate has no role in the cluster; get one: ogee access invite --help",
+            )),
+        }
     }
 
-    pub(super) async fn accept(&self, stream: TcpStream) -> io::Result<Stream> {
-        let loaded = self.files.current();
-        let stream =
+    pub(super) async fn accept(&self, stream: TcpStream, addr: SocketAddr) -> io::Result<Stream> {
+        let loaded = self.current();
+        let mut stream =
             TlsAcceptor::from(loaded.server.clone()).accept(stream).await.map_err(explain)?;
-        let (_, session) = stream.get_ref();
-        let plane = match session.alpn_protocol() {
+        let plane = match stream.get_ref().1.alpn_protocol() {
             Some(ALPN_DATA) => Plane::Data,
             Some(ALPN_CONTROL) => Plane::Control,
             Some(ALPN_RELAY) => Plane::Relay,
-            _ => {
-                let why = "the client names no protocol (ALPN)";
-                return Err(io::Error::new(io::ErrorKind::InvalidData, why));
-            }
+            _ => return Err(refusal("the client names no protocol (ALPN)")),
         };
-        let peer = loaded.peer(session.peer_certificates().unwrap_or_default());
-        Ok(Stream::tls(TlsStream::Server(stream), plane, peer))
+        let peer = Presented::of_peer(stream.get_ref().1)?;
+        let certificate = peer.content.clone();
+        let session = self.sessions.open(peer, &loaded);
+        let verdict = match (&certificate.holder, plane) {
+            _ if session.is_none() => Verdict::Revoked,
+            (Holder::Member(_), _) | (Holder::Invited(_), Plane::Control) => Verdict::Admitted,
+            _ => Verdict::Outsider,
+        };
+        stream.write_u8(verdict as u8).await?;
+        stream.flush().await?;
+        let peer = Peer { addr: Some(addr), certificate: Some(certificate) };
+        match verdict {
+            Verdict::Admitted => {
+                Ok(Stream::tls(TlsStream::Server(stream), plane).with_peer(peer, session))
+            }
+            Verdict::Revoked => Err(refusal(&format!("{peer} is revoked"))),
+            Verdict::Outsider => Err(refusal("the peer's certificate has no role in the cluster")),
+        }
     }
 }
 
@@ -142,6 +255,10 @@ pub(super) fn explain(error: io::Error) -> io::Error {
         rustls::Error::InvalidCertificate(
             CertificateError::UnknownIssuer | CertificateError::BadSignature,
         ) => "TLS: the peer's certificate is not signed by an authority in ca.pem".to_owned(),
+        rustls::Error::AlertReceived(AlertDescription::CertificateExpired) => {
+            "TLS: our certificate has expired, or a clock is wrong; see: ogee access renew --help"
+                .to_owned()
+        }
         rustls::Error::AlertReceived(alert) => {
             format!("TLS: the peer refused the connection: {alert:?}")
         }
@@ -151,13 +268,12 @@ pub(super) fn explain(error: io::Error) -> io::Error {
 }
 
 impl LoadedConfigs {
-    fn read(dir: &Path) -> Result<Self, TlsError> {
-        let Identity { roots, chain, key } = Identity::read(dir)?;
-        let own = chain[0].clone();
+    fn new(Identity { roots, chain, key }: Identity, dir: &Path) -> Result<Self, TlsError> {
+        let own =
+            Presented::new(&chain[0]).ok_or_else(|| TlsError::unusable(dir, "it is malformed"))?;
+        let authority = own.is_storage().then(|| Authority::load(dir).map(Arc::new)).transpose()?;
         let provider = Arc::new(rustls::crypto::ring::default_provider());
-        let verifier =
-            WebPkiClientVerifier::builder_with_provider(roots.clone(), provider.clone()).build();
-        let verifier = verifier.map_err(|e| TlsError::unusable(dir, e))?;
+        let verifier = verifier(&roots).map_err(|e| TlsError::unusable(dir, e))?;
         let server = ServerConfig::builder_with_provider(provider.clone())
             .with_protocol_versions(&[&version::TLS13])
             .and_then(|b| {
@@ -165,6 +281,8 @@ impl LoadedConfigs {
                     .with_single_cert(chain.clone(), key.clone_key())
             });
         let mut server = server.map_err(|e| TlsError::unusable(dir, e))?;
+        server.send_tls13_tickets = 0;
+        server.session_storage = Arc::new(NoServerSessionStorage {});
         server.alpn_protocols =
             vec![ALPN_DATA.to_vec(), ALPN_CONTROL.to_vec(), ALPN_RELAY.to_vec()];
         let client = ClientConfig::builder_with_provider(provider)
@@ -175,18 +293,13 @@ impl LoadedConfigs {
         let client = client.map_err(|e| TlsError::unusable(dir, e))?;
         let speaking = |alpn: &[u8]| {
             let mut client = client.clone();
+            client.resumption = Resumption::disabled();
             client.alpn_protocols = vec![alpn.to_vec()];
             Arc::new(client)
         };
         let data = speaking(ALPN_DATA);
         let control = speaking(ALPN_CONTROL);
         let relay = speaking(ALPN_RELAY);
-        Ok(Self { data, control, relay, server: Arc::new(server), roots, own })
-    }
-
-    /// Classifies a verified peer as a client or a daemon by its certificate.
-    fn peer(&self, chain: &[CertificateDer<'_>]) -> Peer {
-        let verified = verify_server(chain, &self.roots, self.server.crypto_provider());
-        if verified.is_ok() { Peer::Daemon } else { Peer::Client }
+        Ok(Self { data, control, relay, server: Arc::new(server), roots, own, authority })
     }
 }

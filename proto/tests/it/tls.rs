@@ -3,12 +3,11 @@
 
 use bytes::Bytes;
 use ogee_common::id::{ConnectionGeneration, SessionId};
+use ogee_proto::access::{self, Holder, NewKey};
 use ogee_proto::data::{Frame, HelloHeader, Opcode, Role, Status};
 use ogee_proto::link::{Handler, Link, LinkError, Responder, serve};
-use ogee_proto::net::{self, CA_FILE, CERTIFICATE_FILE, KEY_FILE, Network, Peer, Plane, TlsConfig};
-use rcgen::{
-    BasicConstraints, CertificateParams, ExtendedKeyUsagePurpose as Usage, IsCa, Issuer, KeyPair,
-};
+use ogee_proto::mds::CertificateLife;
+use ogee_proto::net::{self, CA_FILE, CERTIFICATE_FILE, KEY_FILE, Network, Plane, TlsConfig};
 use smallvec::smallvec;
 use std::net::SocketAddr;
 use std::path::Path;
@@ -17,47 +16,41 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
-const DAEMON: [Usage; 2] = [Usage::ServerAuth, Usage::ClientAuth];
-const CLIENT: [Usage; 1] = [Usage::ClientAuth];
+const DAEMON: &str = "storage:node";
+const CLIENT: &str = "admin:ann";
+/// As for HTTPS.
+const OUTSIDER: &str = "";
+const DAY: u64 = 86_400;
 
-struct Authority {
-    pem: String,
-    issuer: Issuer<'static, KeyPair>,
-}
+struct Authority(access::Authority);
 
 impl Authority {
     fn new() -> Self {
-        let mut params = CertificateParams::default();
-        params.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
-        let key = KeyPair::generate().expect("a key");
-        let pem = params.self_signed(&key).expect("a certificate").pem();
-        Self { pem, issuer: Issuer::new(params, key) }
+        Self(access::Authority::generate().expect("an authority"))
     }
 
-    fn write(&self, dir: &Path, names: &[&str], usages: &[Usage]) {
+    fn write(&self, dir: &Path, names: &[&str], who: &str) {
+        self.write_aged(dir, names, who, 0);
+    }
+
+    /// A certificate for 90 days that was issued `days` ago.
+    fn write_aged(&self, dir: &Path, names: &[&str], who: &str, days: u64) {
         let names: Vec<String> = names.iter().map(|n| (*n).to_owned()).collect();
-        let mut params = CertificateParams::new(names).expect("names");
-        params.extended_key_usages = usages.to_vec();
-        let key = KeyPair::generate().expect("a key");
-        let certificate = params.signed_by(&key, &self.issuer).expect("a certificate");
-        for (file, text) in [
-            (CA_FILE, &self.pem),
-            (CERTIFICATE_FILE, &certificate.pem()),
-            (KEY_FILE, &key.serialize_pem()),
-        ] {
-            std::fs::write(dir.join(file), text).expect("written");
-        }
+        let issued_unix_s = ogee_common::clock::unix_ms() / 1000 - days * DAY;
+        let life = CertificateLife { issued_unix_s, expires_unix_s: issued_unix_s + 90 * DAY };
+        let holder = who.parse().map_or(Holder::Outsider, Holder::Member);
+        self.0.issue(holder, &names, life).expect("a certificate").store(dir).expect("written");
     }
 
-    fn network(&self, names: &[&str], usages: &[Usage]) -> Network {
+    fn network(&self, names: &[&str], who: &str) -> Network {
         let dir = tempfile::tempdir().expect("a folder");
-        self.write(dir.path(), names, usages);
+        self.write(dir.path(), names, who);
         load(dir.path())
     }
 }
 
 fn load(dir: &Path) -> Network {
-    Network::new(Some(&TlsConfig { dir: dir.to_owned(), loopback: true })).expect("certificates")
+    Network::new(Some(&TlsConfig { dir: dir.to_owned() })).expect("certificates")
 }
 
 struct Echo;
@@ -112,8 +105,8 @@ fn text(error: &LinkError) -> String {
 async fn many_and_large_frames_pass_both_ways() {
     crate::freeze_clock();
     let authority = Authority::new();
-    let addr = start(authority.network(&["127.0.0.1"], &DAEMON)).await;
-    let link = connect(&authority.network(&[], &CLIENT), addr).await.expect("connect");
+    let addr = start(authority.network(&["127.0.0.1"], DAEMON)).await;
+    let link = connect(&authority.network(&[], CLIENT), addr).await.expect("connect");
     let big = Bytes::from((0..1u32 << 20).map(|i| (i % 251).to_le_bytes()[0]).collect::<Vec<_>>());
     let payload = |i: u32| {
         if i.is_multiple_of(50) { big.clone() } else { Bytes::copy_from_slice(&i.to_le_bytes()) }
@@ -133,22 +126,21 @@ async fn a_peer_without_a_certificate_of_the_authority_is_refused() {
     crate::freeze_clock();
     let authority = Authority::new();
     let other = Authority::new();
-    let addr = start(authority.network(&["127.0.0.1"], &DAEMON)).await;
+    let addr = start(authority.network(&["127.0.0.1"], DAEMON)).await;
     let plain = connect(&Network::default(), addr).await.expect_err("plain");
     assert!(
         !matches!(plain, LinkError::Refused { .. }),
         "the server understood a plain frame: {plain}"
     );
-    let stranger =
-        connect(&other.network(&[], &CLIENT), addr).await.expect_err("another authority");
+    let stranger = connect(&other.network(&[], CLIENT), addr).await.expect_err("another authority");
     assert!(text(&stranger).contains("is not signed by an authority"), "{}", text(&stranger));
-    let friend = authority.network(&[], &CLIENT);
-    let elsewhere = start(authority.network(&["10.1.2.3"], &DAEMON)).await;
+    let friend = authority.network(&[], CLIENT);
+    let elsewhere = start(authority.network(&["10.1.2.3"], DAEMON)).await;
     let error = connect(&friend, elsewhere).await.expect_err("a certificate for another address");
     assert!(text(&error).contains("127.0.0.1"), "{}", text(&error));
-    let impostor = start(authority.network(&["127.0.0.1"], &CLIENT)).await;
+    let impostor = start(authority.network(&["127.0.0.1"], CLIENT)).await;
     let error = connect(&friend, impostor).await.expect_err("a client poses as a server");
-    assert!(text(&error).contains("invalid peer certificate"), "{}", text(&error));
+    assert!(text(&error).contains("not that of a storage host"), "{}", text(&error));
     let unencrypted = start(Network::default()).await;
     let error = connect(&friend, unencrypted).await.expect_err("a server without TLS");
     assert!(!matches!(error, LinkError::Refused { .. }), "{error}");
@@ -162,9 +154,9 @@ async fn a_server_without_certificates_from_the_client_learns_of_it() {
     let other = Authority::new();
     // The client trusts the server, but the server does not trust the client.
     let dir = tempfile::tempdir().expect("a folder");
-    other.write(dir.path(), &[], &CLIENT);
-    std::fs::write(dir.path().join(CA_FILE), &authority.pem).expect("written");
-    let addr = start(authority.network(&["127.0.0.1"], &DAEMON)).await;
+    other.write(dir.path(), &[], CLIENT);
+    std::fs::write(dir.path().join(CA_FILE), authority.0.certificate_pem()).expect("written");
+    let addr = start(authority.network(&["127.0.0.1"], DAEMON)).await;
     connect(&load(dir.path()), addr).await.expect_err("an unknown client");
 }
 
@@ -172,8 +164,8 @@ async fn a_server_without_certificates_from_the_client_learns_of_it() {
 async fn a_clients_certificate_is_not_good_for_a_daemon() {
     crate::freeze_clock();
     let authority = Authority::new();
-    let addr = start(authority.network(&["127.0.0.1"], &DAEMON)).await;
-    let client = authority.network(&[], &CLIENT);
+    let addr = start(authority.network(&["127.0.0.1"], DAEMON)).await;
+    let client = authority.network(&[], CLIENT);
     for role in [Role::Chunkserver, Role::Mds] {
         let refused =
             Link::connect(&client, addr, &hello(role)).await.expect_err("a client as a daemon");
@@ -181,7 +173,7 @@ async fn a_clients_certificate_is_not_good_for_a_daemon() {
             matches!(refused, LinkError::Refused { status: Status::Forbidden, .. }),
             "{refused}"
         );
-        let daemon = authority.network(&["10.0.0.1"], &DAEMON);
+        let daemon = authority.network(&["10.0.0.1"], DAEMON);
         Link::connect(&daemon, addr, &hello(role)).await.expect("a daemon as a daemon");
     }
 }
@@ -192,18 +184,18 @@ async fn the_plane_and_the_peer_are_known_before_a_byte_is_sent() {
     let authority = Authority::new();
     let listener = net::listen(([127, 0, 0, 1], 0).into()).await.expect("listen");
     let addr = listener.local_addr().expect("bound");
-    let server = authority.network(&["127.0.0.1", "localhost"], &DAEMON);
-    let client = authority.network(&[], &CLIENT);
+    let server = authority.network(&["127.0.0.1", "localhost"], DAEMON);
+    let client = authority.network(&[], CLIENT);
     for plane in [Plane::Data, Plane::Control] {
         let admitted = async { server.admit(net::accept(&listener).await.expect("accept")).await };
         let (stream, other) = tokio::join!(admitted, client.connect(addr, plane));
         let mut stream = stream.expect("admitted");
         let other = other.expect("connected");
         assert_eq!(
-            (stream.plane().await.expect("known"), stream.peer()),
-            (Some(plane), Peer::Client)
+            (stream.plane().await.expect("known"), stream.peer().to_string()),
+            (Some(plane), CLIENT.to_owned())
         );
-        assert_eq!(other.peer(), Peer::Daemon);
+        assert_eq!(other.peer().to_string(), DAEMON);
     }
     let name = format!("localhost:{}", addr.port());
     let admitted = async { server.admit(net::accept(&listener).await.expect("accept")).await };
@@ -241,7 +233,7 @@ async fn nothing_readable_passes_the_wire() {
     let authority = Authority::new();
     for (server, client, readable) in [
         (Network::default(), Network::default(), true),
-        (authority.network(&["127.0.0.1"], &DAEMON), authority.network(&[], &CLIENT), false),
+        (authority.network(&["127.0.0.1"], DAEMON), authority.network(&[], CLIENT), false),
     ] {
         let (addr, seen) = tap(start(server).await).await;
         let link = connect(&client, addr).await.expect("connect");
@@ -259,50 +251,118 @@ async fn changed_certificates_are_used_and_bad_ones_are_not() {
     let old = Authority::new();
     let new = Authority::new();
     let dir = tempfile::tempdir().expect("a folder");
-    old.write(dir.path(), &["127.0.0.1"], &DAEMON);
+    old.write(dir.path(), &["127.0.0.1"], DAEMON);
     let server = load(dir.path());
     let addr = start(server).await;
-    let before = old.network(&[], &CLIENT);
-    let after = new.network(&[], &CLIENT);
+    let before = old.network(&[], CLIENT);
+    let after = new.network(&[], CLIENT);
     connect(&before, addr).await.expect("the old authority");
     std::fs::write(dir.path().join(CERTIFICATE_FILE), "rubbish").expect("written");
     later().await;
     connect(&before, addr).await.expect("rubbish leaves the old certificate in use");
-    new.write(dir.path(), &["127.0.0.1"], &DAEMON);
+    new.write(dir.path(), &["127.0.0.1"], DAEMON);
     later().await;
     connect(&after, addr).await.expect("the new authority");
     connect(&before, addr).await.expect_err("the old authority is gone");
 }
 
+async fn echo(link: &Link) -> Result<Frame, LinkError> {
+    link.call(Opcode::Status, b"", smallvec![]).await
+}
+
 #[tokio::test]
-async fn an_authority_is_replaced_without_a_pause_by_trusting_both_for_a_while() {
+async fn a_connection_outlives_a_renewal_but_not_its_authority() {
     crate::freeze_clock();
-    // Both have the same name, as those that `ogee tls` makes.
     let old = Authority::new();
-    let new = Authority::new();
-    let server = tempfile::tempdir().expect("a folder");
-    let client = tempfile::tempdir().expect("a folder");
-    let both = format!("{}{}", old.pem, new.pem);
-    for (issuer, of_client) in [(&old, &new), (&new, &old)] {
-        issuer.write(server.path(), &["127.0.0.1"], &DAEMON);
-        of_client.write(client.path(), &[], &CLIENT);
-        for dir in [&server, &client] {
-            std::fs::write(dir.path().join(CA_FILE), &both).expect("written");
-        }
-        let addr = start(load(server.path())).await;
-        connect(&load(client.path()), addr)
-            .await
-            .expect("each has a certificate of one of the two");
+    let dir = tempfile::tempdir().expect("a folder");
+    old.write(dir.path(), &["127.0.0.1"], DAEMON);
+    let server = load(dir.path());
+    let link =
+        connect(&old.network(&[], CLIENT), start(server.clone()).await).await.expect("connect");
+    let renewed = old.0.sign(&server.certificate().expect("TLS").renewed()).expect("signed");
+    access::store_certificate(dir.path(), &renewed).expect("written");
+    server.tend().await.expect("reloaded");
+    echo(&link).await.expect("it is still open");
+    std::fs::write(dir.path().join(CA_FILE), Authority::new().0.certificate_pem())
+        .expect("written");
+    access::store_certificate(dir.path(), &renewed).expect("written");
+    server.tend().await.expect("reloaded");
+    echo(&link).await.expect_err("it is closed");
+}
+
+#[tokio::test]
+async fn a_revoked_name_loses_its_connections_and_stays_out_after_a_restart() {
+    crate::freeze_clock();
+    let authority = Authority::new();
+    let dir = tempfile::tempdir().expect("a folder");
+    authority.write(dir.path(), &["127.0.0.1"], DAEMON);
+    let server = load(dir.path());
+    let addr = start(server.clone()).await;
+    let revoked = authority.network(&[], "host:hv1");
+    let lost = connect(&revoked, addr).await.expect("connect");
+    let kept = connect(&authority.network(&[], "host:hv2"), addr).await.expect("connect");
+    server.revoke(vec!["hv1".to_owned()]).await.expect("stored");
+    echo(&lost).await.expect_err("it is closed");
+    echo(&kept).await.expect("others go on");
+    for addr in [addr, start(load(dir.path())).await] {
+        let error = connect(&revoked, addr).await.expect_err("revoked");
+        assert!(text(&error).contains("is revoked"), "{}", text(&error));
     }
 }
 
 #[tokio::test]
-async fn a_certificate_without_key_usage_is_a_daemons() {
+async fn an_expired_certificate_is_refused_although_it_has_connected_before() {
     crate::freeze_clock();
     let authority = Authority::new();
-    let addr = start(authority.network(&["127.0.0.1"], &[])).await;
-    let silent = authority.network(&["10.0.0.1"], &[]);
-    Link::connect(&silent, addr, &hello(Role::Chunkserver)).await.expect("a daemon");
+    let addr = start(authority.network(&["127.0.0.1"], DAEMON)).await;
+    let dir = tempfile::tempdir().expect("a folder");
+    let life = CertificateLife::from_now(Duration::from_secs(2));
+    let own = authority.0.issue(Holder::Member(CLIENT.parse().unwrap()), &[], life);
+    own.expect("a certificate").store(dir.path()).expect("written");
+    let client = load(dir.path());
+    // With resumed sessions this would go on for ever.
+    let error = loop {
+        let is_over = ogee_common::clock::unix_ms() / 1000 > life.expires_unix_s;
+        match connect(&client, addr).await {
+            Ok(_) => assert!(!is_over, "it has expired"),
+            Err(error) => break error,
+        }
+        std::thread::sleep(Duration::from_millis(200));
+    };
+    assert!(text(&error).contains("our certificate has expired"), "{}", text(&error));
+}
+
+#[test]
+fn a_storage_host_renews_what_its_authority_has_signed_and_nothing_else() {
+    let authority = Authority::new();
+    let root = tempfile::tempdir().expect("a folder");
+    for (folder, signer, who, days, is_renewed) in [
+        ("storage", &authority, DAEMON, 400, true),
+        ("admin", &authority, CLIENT, 31, true),
+        ("service", &authority, "service:node", 29, false),
+        ("host", &Authority::new(), CLIENT, 31, false),
+    ] {
+        let dir = root.path().join(folder);
+        signer.write_aged(&dir, &[], who, days);
+        let now = load(&dir).certificate().expect("TLS");
+        assert_eq!(now.life.left().as_secs() > 89 * DAY, is_renewed, "{folder}");
+        assert_eq!(now.holder, Holder::Member(who.parse().unwrap()));
+    }
+}
+
+#[tokio::test]
+async fn neither_an_https_certificate_nor_an_invitation_opens_the_data_plane() {
+    crate::freeze_clock();
+    let authority = Authority::new();
+    let addr = start(authority.network(&["127.0.0.1"], DAEMON)).await;
+    let https = authority.network(&["127.0.0.1"], OUTSIDER);
+    let invitation =
+        access::Invitation::new(&authority.0, DAEMON.parse().unwrap(), vec![]).unwrap();
+    for client in [&https, &Network::invited(&invitation).unwrap()] {
+        let error = connect(client, addr).await.expect_err("no role");
+        assert!(text(&error).contains("has no role"), "{}", text(&error));
+    }
+    connect(&authority.network(&[], CLIENT), start(https).await).await.expect_err("no daemon");
 }
 
 /// Advances the clock past the interval at which certificates are reloaded.
@@ -316,21 +376,21 @@ fn errors_name_the_invalid_file() {
     let dir = tempfile::tempdir().expect("a folder");
     let why = || {
         use std::error::Error;
-        let config = TlsConfig { dir: dir.path().to_owned(), loopback: false };
+        let config = TlsConfig { dir: dir.path().to_owned() };
         let error = Network::new(Some(&config)).expect_err("of no use");
         let below = error.source().map(ToString::to_string).unwrap_or_default();
         format!("{error}: {below}")
     };
     assert!(why().contains(CA_FILE), "{}", why());
-    authority.write(dir.path(), &["127.0.0.1"], &DAEMON);
-    let other = KeyPair::generate().expect("a key").serialize_pem();
+    authority.write(dir.path(), &["127.0.0.1"], DAEMON);
+    let other = NewKey::generate().expect("a key").to_pem();
     for (file, text) in [
         (CERTIFICATE_FILE, ""),
         (CERTIFICATE_FILE, "-----BEGIN"),
         (KEY_FILE, ""),
         (KEY_FILE, &other),
     ] {
-        authority.write(dir.path(), &["127.0.0.1"], &DAEMON);
+        authority.write(dir.path(), &["127.0.0.1"], DAEMON);
         std::fs::write(dir.path().join(file), text).expect("written");
         let named = if text == other { dir.path().display().to_string() } else { file.to_owned() };
         assert!(why().contains(&named), "{}", why());
@@ -368,7 +428,7 @@ async fn start_relaying(
 async fn a_relay_leads_only_to_its_peers_and_lends_nobody_its_certificate() {
     crate::freeze_clock();
     let authority = Authority::new();
-    let daemon = authority.network(&["127.0.0.1"], &DAEMON);
+    let daemon = authority.network(&["127.0.0.1"], DAEMON);
     for is_peer in [true, false] {
         // The target takes only the connection that follows a request to the relay.
         let announced = Arc::new(AtomicBool::new(false));
@@ -389,7 +449,7 @@ async fn a_relay_leads_only_to_its_peers_and_lends_nobody_its_certificate() {
             stream.read_u8().await.expect_err("the relay does not agree");
             continue;
         }
-        let client = authority.network(&[], &CLIENT).with_probes(tokio::runtime::Handle::current());
+        let client = authority.network(&[], CLIENT).with_probes(tokio::runtime::Handle::current());
         client.add_relays(&[target.to_string(), relay.to_string()]);
         connect(&client, target).await.expect_err("the direct link is broken");
         client.suspect(&target.to_string());

@@ -7,9 +7,10 @@
 //!   [`DataDir::create_data`].
 
 use crate::data_file::{DataCounters, DataFile};
+use crate::encryption::is_on_dm_crypt;
 use crate::error::{DiskError, DiskErrorKind, Result};
 use crate::fault::{self, DiskOp, FaultPlan, Faults};
-use ogee_common::file_lock;
+use ogee_common::{file_lock, sim};
 use rustix::fs::{IFlags, StatVfs, fstatfs, ioctl_getflags, ioctl_setflags};
 use std::fs::{self, File, OpenOptions, TryLockError};
 use std::io::{self, Read as _, Write as _};
@@ -59,6 +60,7 @@ pub struct DiskUsage {
 struct LockedDir {
     root: PathBuf,
     _lock: File,
+    is_encrypted: bool,
     counters: Arc<DataCounters>,
     /// Free bytes that belong to the ballast.
     withheld_bytes: AtomicU64,
@@ -99,10 +101,18 @@ impl DataDir {
         let locked = LockedDir {
             root: root.to_owned(),
             _lock: lock,
+            // A simulation must not depend on the disks of its host.
+            is_encrypted: !sim::running() && is_on_dm_crypt(root),
             counters: Arc::default(),
             withheld_bytes: 0.into(),
         };
         Ok(Self { inner: Arc::new(locked), faults: plan })
+    }
+
+    /// Whether the directory lay on dm-crypt when it was opened.
+    #[must_use]
+    pub fn is_encrypted(&self) -> bool {
+        self.inner.is_encrypted
     }
 
     /// The path of `name` in the directory. An empty name means the directory itself.

@@ -12,6 +12,7 @@ mod ballast;
 pub mod cold_reads;
 pub mod data_dir;
 pub mod data_file;
+mod encryption;
 pub mod error;
 pub mod fault;
 pub mod fault_file;

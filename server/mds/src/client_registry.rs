@@ -348,6 +348,12 @@ pub(crate) struct EventStream {
     number: u64,
 }
 
+impl std::fmt::Debug for EventStream {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("EventStream").finish_non_exhaustive()
+    }
+}
+
 impl Stream for EventStream {
     type Item = Item;
 

@@ -53,6 +53,7 @@ async fn run_once(core: &Core) -> Result<(), CallError> {
     core.begin_lead().await?;
     // The remaining tasks must not act on outdated metadata.
     core.lead().await?;
+    core.restore_revocations().await?;
     let health = core.health_facts()?;
     core.balance_leads(&health);
     core.record_events(&health).await?;

@@ -14,6 +14,7 @@
 //! alone. This crate stores no volume data and never imports the chunkserver.
 
 mod acceptor;
+mod audit;
 mod balance;
 mod claims;
 mod client_registry;

@@ -36,6 +36,8 @@ pub(crate) struct Vitals {
     pub(crate) full: bool,
     /// The disk accepts no new data from bulk work.
     pub(crate) low_space: bool,
+    /// The data folder lies on dm-crypt.
+    pub(crate) encrypted: bool,
     /// Empty: healthy.
     pub(crate) disk_error: String,
     /// Replicas that are damaged or missing although the disk works.
@@ -494,6 +496,11 @@ impl Liveness {
         self.up_with(|vitals| vitals.low_space)
     }
 
+    /// Whether its data folder lies on dm-crypt; `None` before its first heartbeat.
+    pub(crate) fn encrypted(&self, id: ChunkserverId) -> Option<bool> {
+        self.0.lock().seen.get(&id).map(|(_, vitals)| vitals.encrypted)
+    }
+
     fn up_with(&self, holds: impl Fn(&Vitals) -> bool) -> HashSet<ChunkserverId> {
         let found: Vec<ChunkserverId> =
             self.0.lock().seen.iter().filter(|(_, (_, v))| holds(v)).map(|(id, _)| *id).collect();
@@ -522,6 +529,7 @@ mod tests {
             free_bytes: 5,
             full: false,
             low_space: false,
+            encrypted: false,
             disk_error: disk_error.to_owned(),
             failed: vec![],
             scrub: ScrubReport::default(),

@@ -117,6 +117,13 @@ impl Metrics {
         let left = self.core.moves_of(&scene).bytes_left;
         page.gauge("mds_provisioned_bytes", "Sizes of all volumes, times replicas", provisioned)?;
         page.gauge("mds_move_left_bytes", "Bytes still to copy", left)?;
+        if let Some(left) = status.certificate_seconds_left {
+            page.gauge(
+                "mds_certificate_left_seconds",
+                "Life left of the certificate in use that expires first",
+                left,
+            )?;
+        }
         let failing = status.schedules_failing;
         page.gauge("mds_schedules_failing", "Schedules that fail", failing.into())?;
         page.gauge("mds_upgrading", "1 until an upgrade is finalised", status.upgrading.into())

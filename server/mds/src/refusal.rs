@@ -11,7 +11,8 @@ use ogee_common::id::{
     VolumeSeq,
 };
 use ogee_common::limits::{
-    ANCESTRY_DEPTH_MAX, LABELS_MAX, MDS_NODES_MAX, SCHEDULES_MAX, SERVICE_TASKS_OPEN_MAX,
+    ANCESTRY_DEPTH_MAX, HOSTS_PER_VOLUME_MAX, LABELS_MAX, MDS_NODES_MAX, SCHEDULES_MAX,
+    SERVICE_TASKS_OPEN_MAX,
 };
 use ogee_common::size::ByteLen;
 use ogee_proto::MdsErrorKind;
@@ -82,8 +83,23 @@ pub(crate) enum CommandRefusal {
     TooManyLabels,
     #[error("folder {path:?} is not empty")]
     FolderNotEmpty { path: String },
-    #[error("it belongs to another owner")]
-    WrongOwner,
+    #[error("{who} {why}")]
+    Denied { who: String, why: String },
+    #[error(
+        "tenant {tenant} would have {wanted}, and its quota is {limit}; the trash counts too: \
+         ogee tenant ls"
+    )]
+    OverQuota { tenant: String, wanted: String, limit: String },
+    #[error("a volume cannot leave its tenant {0}; clone it, and flatten the clone")]
+    LeavesTenant(String),
+    #[error("it has volumes; see: ogee volume ls {0} -r, ogee snapshot ls, ogee trash ls")]
+    TenantInUse(String),
+    #[error("there is no tenant {0:?}; make it: ogee tenant set {0}")]
+    NoSuchTenant(String),
+    #[error("nobody has joined as {0}; see: ogee access ls")]
+    NoSuchMember(String),
+    #[error("a volume has at most {HOSTS_PER_VOLUME_MAX} hosts; see: ogee access invite --help")]
+    TooManyHosts,
     #[error(
         "{depth} layers would lie under it, at most {ANCESTRY_DEPTH_MAX} are allowed; the cluster is flattening one of them by itself: try again in a few minutes"
     )]
@@ -175,6 +191,11 @@ pub(crate) fn list(names: &[String], more: bool) -> String {
 }
 
 impl CommandRefusal {
+    /// `why` continues a sentence that begins with `who`.
+    pub(crate) fn denied(who: &impl ToString, why: &str) -> Self {
+        Self::Denied { who: who.to_string(), why: why.to_owned() }
+    }
+
     pub(crate) const fn kind(&self) -> MdsErrorKind {
         use MdsErrorKind as Kind;
         match self {
@@ -190,6 +211,8 @@ impl CommandRefusal {
             | Self::NoSuchSchedule { .. }
             | Self::NoSuchMdsNode(_)
             | Self::NotInTrash
+            | Self::NoSuchTenant(_)
+            | Self::NoSuchMember(_)
             | Self::NoPool => Kind::NotFound,
             Self::PathTaken { .. }
             | Self::SnapshotTaken { .. }
@@ -197,6 +220,7 @@ impl CommandRefusal {
             | Self::ServiceTaskKeyTaken(_) => Kind::AlreadyExists,
             Self::PoolNotNamed
             | Self::IdAsName
+            | Self::LeavesTenant(_)
             | Self::FewerCopysets { .. }
             | Self::NotAFolder { .. }
             | Self::NotAVolume { .. }
@@ -217,11 +241,14 @@ impl CommandRefusal {
             | Self::Hydrating { .. }
             | Self::ReplicaNeeded { .. }
             | Self::LastMdsNode(_)
+            | Self::TenantInUse(_)
             | Self::ChunkserverInUse { .. } => Kind::InUse,
-            Self::WrongOwner => Kind::WrongOwner,
+            Self::Denied { .. } => Kind::Denied,
             Self::TooDeep { .. }
             | Self::TooManySnapshots
             | Self::TooManyLabels
+            | Self::TooManyHosts
+            | Self::OverQuota { .. }
             | Self::TooManyFlattens
             | Self::TooManyServiceTasks
             | Self::TooManySchedules

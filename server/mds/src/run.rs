@@ -92,10 +92,10 @@ async fn bootstrap_and_serve(
     };
     let listener = Arc::new(net::listen(addrs.listen).await.map_err(MdsError::at(Stage::Listen))?);
     let network = Network::new(config.tls.as_ref()).map_err(MdsError::at(Stage::Certificate))?;
-    network
-        .check_own_name(&config.own_addr(), addrs.public)
-        .map_err(MdsError::at(Stage::Certificate))?;
+    network.serve_as(&config.own_addr(), addrs.public).map_err(MdsError::at(Stage::Certificate))?;
     let network = network.with_probes(tokio::runtime::Handle::current());
+    let mut upkeep = JoinSet::new();
+    upkeep.spawn(network.clone().keep_tending());
     let claimed = (config.clone(), network.clone());
     let opened = sim::spawn_blocking(move || -> Result<_, MdsError> {
         let (config, network) = claimed;
@@ -266,6 +266,7 @@ impl Node {
         let (incoming, acceptor) = acceptor.open(listener);
         let mut tasks = JoinSet::new();
         tasks.spawn(acceptor);
+        tasks.spawn(core.clone().follow_revocations());
         tasks.spawn(leader_tasks::run(core.clone()));
         tasks.spawn(checkpoints(self.group.clone(), self.raft.clone()));
         let (stop, stopped) = oneshot::channel::<()>();

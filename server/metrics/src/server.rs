@@ -19,9 +19,12 @@ use std::thread::JoinHandle;
 use std::time::Duration;
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::oneshot;
+use tokio::task::AbortHandle;
 
 /// Maximum lifetime of a connection.
 pub const CONNECTION_TIMEOUT: Duration = Duration::from_secs(5);
+/// Open connections. A further one replaces the oldest, so silent ones cannot block a scrape.
+const CONNECTIONS_MAX: usize = 16;
 /// Pause after a connection could not be accepted.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(500);
 /// Maximum size of a request head, far more than a scraper needs.
@@ -97,13 +100,24 @@ async fn accept_all(listener: std::net::TcpListener, metrics: Arc<dyn MetricSour
             return;
         }
     };
+    let mut connections: Vec<AbortHandle> = vec![];
     loop {
         match listener.accept().await {
             Ok((stream, peer)) => {
-                if tokio::time::timeout(CONNECTION_TIMEOUT, serve(stream, &metrics)).await.is_err()
-                {
-                    tracing::debug!(%peer, "a scrape took too long");
+                connections.retain(|connection| !connection.is_finished());
+                if connections.len() >= CONNECTIONS_MAX {
+                    connections.remove(0).abort();
                 }
+                let metrics = metrics.clone();
+                let task = tokio::spawn(async move {
+                    let served = tokio::time::timeout(CONNECTION_TIMEOUT, serve(stream, &metrics));
+                    if served.await.is_err() {
+                        tracing::debug!(%peer, "a scrape took too long");
+                    }
+                });
+                connections.push(task.abort_handle());
+                // Let it read its request before a burst of later connections can replace it.
+                tokio::task::yield_now().await;
             }
             Err(error) => {
                 tracing::warn!(%error, "accept a connection for metrics");
@@ -194,6 +208,29 @@ mod tests {
         let long =
             format!("GET /metrics HTTP/1.1\r\nX: {}\r\n\r\n", "x".repeat(2 * HEAD_BYTES_MAX));
         assert!(!send_raw(server.addr(), &long).contains("200 OK"));
+    }
+
+    /// The paused clock stands still while a blocking task runs, so no connection times out.
+    #[tokio::test(start_paused = true)]
+    async fn silent_connections_give_way_to_a_scrape() {
+        const WATCHDOG: Duration = Duration::from_secs(120);
+        let listener = std::net::TcpListener::bind("127.0.0.1:0").expect("bound");
+        listener.set_nonblocking(true).expect("set");
+        let addr = listener.local_addr().expect("an address");
+        tokio::spawn(accept_all(listener, Arc::new(Counting::default())));
+        let connect = move || {
+            let stream = std::net::TcpStream::connect(addr).expect("connected");
+            stream.set_read_timeout(Some(WATCHDOG)).expect("set");
+            stream
+        };
+        let clients = tokio::task::spawn_blocking(move || {
+            let mut silent: Vec<_> = (0..CONNECTIONS_MAX).map(|_| connect()).collect();
+            let mut scrape = connect();
+            scrape.write_all(b"GET /metrics HTTP/1.1\r\n\r\n").expect("sent");
+            assert!(io::read_to_string(scrape).expect("a reply").starts_with("HTTP/1.1 200"));
+            assert_eq!(silent[0].read(&mut [0]).expect("the oldest is closed"), 0);
+        });
+        clients.await.expect("the clients");
     }
 
     /// Sends what no HTTP client would. The server may close before it has read everything.

@@ -9,7 +9,15 @@ fn on(text: &str) -> Address {
 fn request(address: &str, disks: &[&str]) -> SetupRequest {
     let disks = disks.iter().map(|dir| Disk::mounted(Path::new(dir)).expect(dir)).collect();
     let host = format!("node-{}", &address[address.len() - 1..]);
-    SetupRequest { address: on(address), host, zone: None, one_host: false, join: vec![], disks }
+    SetupRequest {
+        address: on(address),
+        host,
+        zone: None,
+        one_host: false,
+        join: vec![],
+        disks,
+        tls: Some("/tls".into()),
+    }
 }
 
 /// Does what the plan says; it must have nothing to do then.
@@ -56,6 +64,7 @@ fn one_host_has_three_zones() {
     assert_eq!(done.folders, [1, 2, 3].map(|n| PathBuf::from(format!("/var/lib/ogee/disk{n}"))));
     let mds = mds(&files);
     let second = chunkserver(&files, "disk2");
+    assert!(mds.tls.is_some() && second.tls == mds.tls);
     assert_eq!((mds.node, mds.bootstrap, mds.peers.len()), (1, true, 0));
     assert_eq!((second.zone.as_str(), second.host.as_str()), ("node-1-disk2", "node-1"));
     assert_eq!(

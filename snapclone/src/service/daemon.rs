@@ -12,7 +12,8 @@
 //! concurrently than configured. An instance holds no state that a successor needs. Work runs on
 //! one thread and lease renewals on others, so work never delays a renewal.
 
-use super::api::{self, Api, Tokens, TokensError};
+use super::ListenAddr;
+use super::api::{self, Api, Tokens, TokensError, cross_site};
 use super::config::{ApiConfig, CurveConfig, SnapcloneConfig};
 use super::failure::{Result, TaskFailure, chain};
 use super::lease::{Lease, LeaseState};
@@ -23,6 +24,7 @@ use super::{backup, curve, group, hydrate, maintenance, restore};
 use crate::backend::RepoLocation;
 use crate::lazy::Repositories;
 use crate::repository::Repository;
+use ogee_client::discovery::{Discovery, DiscoveryError};
 use ogee_client::{Cluster, ClusterConfig, MdsCallError, Workload};
 use ogee_common::clock::{self, Instant};
 use ogee_common::limits::{
@@ -31,7 +33,6 @@ use ogee_common::limits::{
 };
 use ogee_common::rng;
 use ogee_proto::mds as m;
-use ogee_proto::net::{Network, TlsError};
 use ogee_proto::service_manager::notify_ready;
 use serde_json::Value;
 use std::collections::BTreeMap;
@@ -49,11 +50,17 @@ const IO_TIMEOUT: Duration = Duration::from_secs(60);
 #[derive(Debug, thiserror::Error)]
 pub enum ServiceError {
     /// The certificates cannot be used.
-    #[error("set up TLS")]
-    Tls(#[from] TlsError),
+    #[error(transparent)]
+    Tls(#[from] DiscoveryError),
     /// The cluster client cannot be created.
     #[error("connect to the cluster")]
     Connect(#[from] MdsCallError),
+    /// An API without tokens would undo the cluster's certificates.
+    #[error(
+        "every user of this host could use the cluster through this service; set api.tokens, or \
+         listen on unix:/path (for Curve's API also: curve.trust_network = true)"
+    )]
+    OpenToAllUsers,
     /// A listener cannot be set up.
     #[error("listen")]
     Listen(#[from] ApiStartError),
@@ -66,12 +73,24 @@ pub async fn run(
     config: SnapcloneConfig,
     shutdown: impl Future<Output = ()>,
 ) -> Result<(), ServiceError> {
-    // All listeners are opened before any of them serves, so a bad setup fails at startup.
-    let api_listener = config.api.as_ref().map(open_api).transpose()?;
-    let curve_listener = config.curve.as_ref().map(open_curve).transpose()?;
-    let limit = config.tasks;
+    // Only their local addresses protect these.
+    let local_api = config.api.clone().filter(|api| api.tokens.is_none()).map(|api| api.listen);
+    let local_curve = config.curve.clone().filter(|c| !c.trust_network).map(|c| c.listen);
+    let is_tcp = |listen: &ListenAddr| matches!(listen, ListenAddr::Tcp(_));
+    let is_open_to_all_users = config
+        .api
+        .as_ref()
+        .is_some_and(|api| is_tcp(&api.listen) && api.tokens.is_none())
+        || config.curve.as_ref().is_some_and(|curve| is_tcp(&curve.listen) && !curve.trust_network);
+    let (api, curve, limit) = (config.api.clone(), config.curve.clone(), config.tasks);
     let metrics = ogee_proto::net::Address::local_if_any(config.metrics.as_ref()).await;
     let daemon = Rc::new(Daemon::new(config)?);
+    if is_open_to_all_users && daemon.cluster.principal().is_some() {
+        return Err(ServiceError::OpenToAllUsers);
+    }
+    // All listeners are opened before any of them serves, so a bad setup fails at startup.
+    let api_listener = api.as_ref().map(open_api).transpose()?;
+    let curve_listener = curve.as_ref().map(open_curve).transpose()?;
     let _metrics = metrics.and_then(|addr| daemon.metrics.serve(addr));
     let mds = daemon.cluster.mds();
     let locations = &daemon.locations;
@@ -81,11 +100,13 @@ pub async fn run(
     let mut serving = JoinSet::new();
     if let Some((listener, tokens)) = api_listener {
         let api = Api::new(daemon.cluster.clone(), locations.clone(), tokens, metrics.clone());
-        serving.spawn(listener.serve(api::router(Arc::new(api)), stop.subscribe()));
+        let router = cross_site::guard(api::router(Arc::new(api)), local_api.as_ref());
+        serving.spawn(listener.serve(router, stop.subscribe()));
     }
     if let Some(listener) = curve_listener {
-        serving
-            .spawn(listener.serve(curve::router(mds.clone(), metrics.clone()), stop.subscribe()));
+        let router = curve::router(mds.clone(), metrics.clone());
+        let router = cross_site::guard(router, local_curve.as_ref());
+        serving.spawn(listener.serve(router, stop.subscribe()));
     }
     tracing::info!(target: "controlpath", owner = daemon.owner, repositories = daemon.locations.len(), "snapclone serves");
     notify_ready();
@@ -116,9 +137,11 @@ impl Daemon {
         let locations: BTreeMap<String, RepoLocation> =
             config.repositories.into_iter().map(|r| (r.name, r.location)).collect();
         let host = std::fs::read_to_string("/proc/sys/kernel/hostname").unwrap_or_default();
+        let tls_dir = config.tls.map(|tls| tls.dir);
+        let network = Discovery { mds: config.mds.clone(), dev_dir: None, tls_dir }.network()?;
         let cluster = Cluster::connect_lazy(ClusterConfig {
             mds: config.mds,
-            network: Network::new(config.tls.as_ref())?,
+            network,
             description: format!("{} snapclone {}", host.trim(), std::process::id()),
             io_timeout: Some(IO_TIMEOUT),
             workload: Workload::Bulk,

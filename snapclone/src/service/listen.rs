@@ -1,18 +1,21 @@
 //! Serves a router over HTTP/1.1, on TCP with optional TLS or on a UNIX socket.
 //!
 //! Invariants: at most [`API_CONNECTIONS_MAX`] connections are served at once; others wait in the
-//! kernel's backlog. A client that does not send its request headers in time is disconnected. At
-//! shutdown the listener closes, and requests in flight get [`API_SHUTDOWN_TIMEOUT`] to finish.
+//! kernel's backlog, and replace those that are idle. A client that does not send its request
+//! headers in time is disconnected. At shutdown the listener closes, and requests in flight get
+//! [`API_SHUTDOWN_TIMEOUT`] to finish.
 
 use axum::Router;
 use hyper::server::conn::http1;
 use hyper::service::service_fn;
 use hyper_util::rt::{TokioIo, TokioTimer};
+use ogee_common::clock::{self, Instant};
 use ogee_common::limits::{
-    API_CONNECTIONS_MAX, API_HEAD_BYTES_MAX, API_HEAD_TIMEOUT, API_SHUTDOWN_TIMEOUT,
+    API_CONNECTIONS_MAX, API_HEAD_BYTES_MAX, API_HEAD_TIMEOUT, API_IDLE_GRACE, API_SHUTDOWN_TIMEOUT,
 };
 use ogee_proto::net::{Address, ClientProof, ServerTls, TlsError};
 use ogee_proto::unix_socket::{BoundSocket, SocketError};
+use parking_lot::Mutex;
 use serde::Deserialize;
 use std::fmt;
 use std::io;
@@ -21,8 +24,8 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::{TcpListener, UnixListener};
-use tokio::sync::{Semaphore, watch};
-use tokio::task::JoinSet;
+use tokio::sync::watch;
+use tokio::task::{AbortHandle, JoinSet};
 use tower::ServiceExt;
 
 /// Only the owner and group may connect to a UNIX socket.
@@ -126,26 +129,20 @@ impl HttpListener {
 
     /// Serves until `stop` is set, then drains the requests in flight.
     pub async fn serve(self, router: Router, mut stop: watch::Receiver<bool>) {
-        let slots = Arc::new(Semaphore::new(API_CONNECTIONS_MAX));
-        let mut connections = JoinSet::new();
+        let mut connections = Connections::default();
         loop {
-            while connections.try_join_next().is_some() {}
             let next = async {
-                let slot = slots.clone().acquire_owned().await;
-                (slot, self.0.accept().await)
+                let accepted = self.0.accept().await;
+                connections.make_room().await;
+                accepted
             };
-            let (slot, accepted) = tokio::select! {
+            let accepted = tokio::select! {
                 () = stopped(&mut stop) => break,
                 next = next => next,
             };
-            let router = router.clone();
-            let stop = stop.clone();
             match accepted {
                 Ok(accepted) => {
-                    connections.spawn(async move {
-                        let _slot = slot;
-                        accepted.serve(router, stop).await;
-                    });
+                    connections.spawn(|idle| accepted.serve(router.clone(), stop.clone(), idle));
                 }
                 Err(error) => {
                     tracing::warn!(target: "controlpath", %error, "accept a connection to the API");
@@ -154,9 +151,52 @@ impl HttpListener {
             }
         }
         drop(self);
-        let ended = async { while connections.join_next().await.is_some() {} };
+        let ended = async { while connections.tasks.join_next().await.is_some() {} };
         if tokio::time::timeout(API_SHUTDOWN_TIMEOUT, ended).await.is_err() {
             tracing::warn!(target: "controlpath", "aborting requests that did not finish in time");
+        }
+    }
+}
+
+/// Since when a connection has had no request. `None` while the router handles one.
+type IdleSince = Arc<Mutex<Option<Instant>>>;
+
+/// The open connections of a listener.
+#[derive(Default)]
+struct Connections {
+    tasks: JoinSet<()>,
+    idle: Vec<(AbortHandle, IdleSince)>,
+}
+
+impl Connections {
+    fn spawn<F>(&mut self, serve: impl FnOnce(IdleSince) -> F)
+    where
+        F: Future<Output = ()> + Send + 'static,
+    {
+        let since = Arc::new(Mutex::new(Some(clock::now())));
+        self.idle.push((self.tasks.spawn(serve(since.clone())), since));
+    }
+
+    /// Waits until one more connection fits. At the limit, closes the one that was idle longest.
+    async fn make_room(&mut self) {
+        loop {
+            while self.tasks.try_join_next().is_some() {}
+            self.idle.retain(|(task, _)| !task.is_finished());
+            if self.tasks.len() < API_CONNECTIONS_MAX {
+                return;
+            }
+            self.close_idlest();
+            // After a timeout, look again: a connection may have become idle.
+            let _ = tokio::time::timeout(API_IDLE_GRACE, self.tasks.join_next()).await;
+        }
+    }
+
+    fn close_idlest(&self) {
+        let idle = self.idle.iter().filter_map(|(task, since)| since.lock().map(|at| (task, at)));
+        if let Some((task, since)) = idle.min_by_key(|(_, since)| *since)
+            && since.elapsed() >= API_IDLE_GRACE
+        {
+            task.abort();
         }
     }
 }
@@ -167,14 +207,18 @@ enum Accepted {
 }
 
 impl Accepted {
-    async fn serve(self, router: Router, stop: watch::Receiver<bool>) {
+    async fn serve(self, router: Router, stop: watch::Receiver<bool>, idle: IdleSince) {
+        let from = match &self {
+            Self::Tcp(stream, _) => stream.peer_addr().ok(),
+            Self::Unix(_) => None,
+        };
         let (stream, tls) = match self {
-            Self::Unix(stream) => return talk(stream, router, stop).await,
-            Self::Tcp(stream, None) => return talk(stream, router, stop).await,
+            Self::Unix(stream) => return talk(stream, from, router, stop, idle).await,
+            Self::Tcp(stream, None) => return talk(stream, from, router, stop, idle).await,
             Self::Tcp(stream, Some(tls)) => (stream, tls),
         };
         match tokio::time::timeout(API_HEAD_TIMEOUT, tls.accept(stream)).await {
-            Ok(Ok(stream)) => talk(stream, router, stop).await,
+            Ok(Ok(stream)) => talk(stream, from, router, stop, idle).await,
             Ok(Err(refused)) => {
                 tracing::debug!(target: "controlpath", error = %refused.error, "a client was refused")
             }
@@ -204,11 +248,23 @@ async fn stopped(stop: &mut watch::Receiver<bool>) {
 
 async fn talk<IO: AsyncRead + AsyncWrite + Unpin>(
     io: IO,
+    from: Option<std::net::SocketAddr>,
     router: Router,
     mut stop: watch::Receiver<bool>,
+    idle: IdleSince,
 ) {
-    let service = service_fn(move |request: hyper::Request<hyper::body::Incoming>| {
-        router.clone().oneshot(request)
+    let service = service_fn(move |mut request: hyper::Request<hyper::body::Incoming>| {
+        if let Some(from) = from {
+            request.extensions_mut().insert(from);
+        }
+        *idle.lock() = None;
+        let idle = idle.clone();
+        let answering = router.clone().oneshot(request);
+        async move {
+            let response = answering.await;
+            *idle.lock() = Some(clock::now());
+            response
+        }
     });
     let mut http = http1::Builder::new();
     http.timer(TokioTimer::new())
@@ -230,6 +286,32 @@ async fn talk<IO: AsyncRead + AsyncWrite + Unpin>(
 #[cfg(test)]
 mod tests {
     use super::*;
+    use tokio::io::{AsyncReadExt, AsyncWriteExt};
+
+    #[tokio::test(start_paused = true)]
+    async fn an_idle_connection_gives_way_but_one_with_a_request_does_not() {
+        let slow = || tokio::time::sleep(API_HEAD_TIMEOUT);
+        let router: Router = Router::new().route("/slow", axum::routing::get(slow));
+        let stop = watch::Sender::new(false);
+        let mut connections = Connections::default();
+        let mut clients = vec![];
+        for _ in 0..API_CONNECTIONS_MAX {
+            let (client, server) = tokio::io::duplex(1024);
+            connections.spawn(|idle| talk(server, None, router.clone(), stop.subscribe(), idle));
+            clients.push(client);
+        }
+        clients[0].write_all(b"GET /slow HTTP/1.1\r\n\r\n").await.unwrap();
+        clients[1].write_all(b"GET /missing HTTP/1.1\r\n\r\n").await.unwrap();
+
+        let began = clock::now();
+        connections.make_room().await;
+        assert!((API_IDLE_GRACE..API_HEAD_TIMEOUT).contains(&began.elapsed()));
+        assert!(clients[1].write_all(b"G").await.is_err(), "the first idle one is closed");
+        assert!(clients[2].write_all(b"G").await.is_ok(), "the others stay");
+        let mut status = [0; 12];
+        clients[0].read_exact(&mut status).await.unwrap();
+        assert_eq!(&status, b"HTTP/1.1 200");
+    }
 
     #[test]
     fn only_loopback_and_sockets_are_local() {

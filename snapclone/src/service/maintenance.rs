@@ -24,11 +24,25 @@ use std::time::Duration;
 const KEY_BYTES: usize = 16;
 
 /// Resolves `name` to a backup and notes its id, or reuses the id that is already noted.
-pub(super) async fn resolve(job: &Job<'_>, repo: &Repository, name: &str) -> Result<Index> {
+pub(super) async fn resolve(
+    job: &Job<'_>,
+    repo: &Repository,
+    name: &str,
+    tenant: Option<&str>,
+) -> Result<Index> {
     if let Some(known) = job.lease.noted().backup {
         return Ok(repo.find(&known).await?);
     }
-    let index = repo.find(name).await?;
+    let found = repo.find(name).await.map_err(TaskFailure::from);
+    let is_own =
+        found.as_ref().is_ok_and(|index| ogee_proto::access::top_folder(&index.volume) == tenant);
+    let index = match (found, tenant) {
+        // The same words whether or not somebody else has such a backup.
+        (Ok(_) | Err(TaskFailure::Final(_)), Some(tenant)) if !is_own => {
+            return Err(TaskFailure::Final(format!("tenant {tenant} has no backup {name:?}")));
+        }
+        (found, _) => found?,
+    };
     job.lease.write_down(|note| note.backup = Some(index.id.clone())).await?;
     Ok(index)
 }
@@ -106,7 +120,7 @@ pub(super) async fn remove(job: &Job<'_>, task: &OneTask) -> Result<Value> {
 /// Verifies a backup. Damage fails the task.
 pub(super) async fn check(job: &Job<'_>, task: &VerifyTask) -> Result<Value> {
     let repo = job.open().await?;
-    let index = resolve(job, &repo, &task.backup).await?;
+    let index = resolve(job, &repo, &task.backup, task.tenant.as_deref()).await?;
     job.lease.begin(index.size_bytes);
     let report =
         verify(&repo, &index, task.sample.max(1), |bytes| job.lease.advance(bytes)).await?;

@@ -38,7 +38,7 @@ mod retention;
 mod task;
 mod views;
 
-pub use api::{TokenRole, Tokens, TokensError, openapi_json, rest_api};
+pub use api::{Tokens, TokensError, openapi_json, rest_api};
 pub use config::{
     ApiConfig, ConfigError, ConfigProblem, CurveConfig, RepositoryConfig, SnapcloneConfig,
 };

@@ -39,7 +39,7 @@ pub(super) async fn make(job: &Job<'_>, task: &RestoreTask) -> Result<Value> {
         _ => {}
     }
     let repo = job.open().await?;
-    let index = resolve(job, &repo, &task.backup).await?;
+    let index = resolve(job, &repo, &task.backup, task.tenant.as_deref()).await?;
     failpoint::hit("restore-resolved");
     let temporary = temporary(job, task)?;
     create(job, task, &temporary, &index).await?;
@@ -74,7 +74,7 @@ pub(super) async fn undo(job: &Job<'_>, task: &RestoreTask) -> Result<Option<Val
     }
     job.lease.check().await?;
     // Our cancelled copy, or an earlier owner, may still hold the attach.
-    let request = m::DeleteVolumeRequest { path: temporary.to_string(), owner: task.owner.clone() };
+    let request = m::DeleteVolumeRequest { path: temporary.to_string() };
     let deleted = job.cluster.mds().take_and_delete_volume(request).await.map(drop);
     tolerate(deleted, NotFound, &format!("delete {temporary}")).map(|_| None)
 }
@@ -123,7 +123,6 @@ async fn create(
             let request = m::CreateVolumeRequest {
                 path: temporary.to_string(),
                 size_bytes,
-                owner: task.owner.clone(),
                 create_parents: true,
                 pool: task.pool.clone(),
                 sector_bytes,

@@ -64,9 +64,9 @@ pub struct RestoreTask {
     pub backup: String,
     /// The new volume's path.
     pub volume: String,
-    /// The owner, who may delete the volume. If empty, anyone may.
-    #[serde(default)]
-    pub owner: String,
+    /// The backup must be of this tenant. The MDS sets it for a tenant's operator.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub tenant: Option<String>,
     /// The pool of chunkservers that holds it.
     pub pool: String,
     /// Logical sector size in bytes, 512 or 4096; 0 means that of the backup.
@@ -106,6 +106,9 @@ pub struct VerifyTask {
     pub backup: String,
     /// Read only every nth block.
     pub sample: u64,
+    /// The backup must be of this tenant. The MDS sets it for a tenant's operator.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub tenant: Option<String>,
 }
 
 /// Collect garbage.
@@ -272,14 +275,14 @@ mod tests {
             Work::Restore(RestoreTask {
                 backup: backup.clone(),
                 volume: "b".into(),
-                owner: String::new(),
+                tenant: Some("a".into()),
                 pool: "default".into(),
                 sector_bytes: 4096,
                 throttle: 5,
             }),
             Work::Hydrate(HydrateTask { volume: "b".into(), layer: 7, throttle: 5 }),
             Work::Remove(OneTask { backup: backup.clone() }),
-            Work::Verify(VerifyTask { backup, sample: 2 }),
+            Work::Verify(VerifyTask { backup, sample: 2, tenant: None }),
             Work::Gc(GcTask { abandon_after_seconds: 3600 }),
             Work::Init(InitTask { block_bytes: None }),
         ];

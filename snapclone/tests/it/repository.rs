@@ -7,7 +7,9 @@ use ogee_snapclone::{
     Backend, CompareReport, KeyFile, NewRepository, RepoErrorKind, Repository, Throttle, collect,
     compare, export, restore, verify,
 };
+use std::fs::Permissions;
 use std::future::Future;
+use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 use std::pin::pin;
 use std::task::Poll;
@@ -110,7 +112,24 @@ async fn an_encrypted_repository_shows_no_content_and_wants_its_key() {
     assert_eq!(missing.expect_err("there is none").kind, RepoErrorKind::NoRepository);
     let bad_key = folder.path().join("key");
     std::fs::write(&bad_key, "12345").expect("written");
+    std::fs::set_permissions(&bad_key, Permissions::from_mode(0o600)).expect("chmod");
     assert_eq!(KeyFile::read(&bad_key).expect_err("no key").kind, RepoErrorKind::WrongKey);
+}
+
+#[test]
+fn a_key_file_that_is_open_to_all_users_is_refused() {
+    let folder = tempfile::tempdir().expect("a folder");
+    let path = folder.path().join("key");
+    std::fs::write(&path, "07".repeat(32)).expect("written");
+    let read = |mode| {
+        std::fs::set_permissions(&path, Permissions::from_mode(mode)).expect("chmod");
+        KeyFile::read(&path)
+    };
+    assert!(read(0o600).is_ok() && read(0o640).is_ok());
+    for mode in [0o644, 0o602] {
+        let line = read(mode).expect_err("refused").to_string();
+        assert!(line.contains("chmod o="), "{line}");
+    }
 }
 
 #[tokio::test]

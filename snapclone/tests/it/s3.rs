@@ -11,8 +11,10 @@ mod fitness;
 
 use crate::support;
 use ogee_snapclone::{Backend, RepoErrorKind, Repository, S3Options, collect, verify};
+use std::fs::Permissions;
 use std::io::{BufRead, BufReader};
 use std::net::SocketAddr;
+use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 use std::sync::Arc;
@@ -123,6 +125,7 @@ fn credentials(folder: &Path, (id, secret): &(String, String)) -> PathBuf {
         "[default]\naws_access_key_id=wrong\n[test]\naws_access_key_id = {id}\naws_secret_access_key = {secret}\n"
     );
     std::fs::write(&file, text).expect("written");
+    std::fs::set_permissions(&file, Permissions::from_mode(0o600)).expect("chmod");
     file
 }
 
@@ -302,6 +305,12 @@ async fn options_that_make_no_sense_are_refused() {
     assert_eq!(
         refused(S3Options { ca: Some(folder.path().join("none")), ..good.clone() }),
         RepoErrorKind::NotFound
+    );
+    let open = credentials(folder.path(), &("open".to_owned(), "secret".to_owned()));
+    std::fs::set_permissions(&open, Permissions::from_mode(0o644)).expect("chmod");
+    assert_eq!(
+        refused(S3Options { credentials: Some(open), ..good.clone() }),
+        RepoErrorKind::Denied
     );
     let no_ca = credentials(folder.path(), &keys());
     assert_eq!(refused(S3Options { ca: Some(no_ca), ..good }), RepoErrorKind::Unusable);

@@ -14,13 +14,17 @@ use crate::reaper::Reaper;
 use crate::vhost::{Readiness, VhostBackend};
 use crate::wait;
 use anyhow::{Context, Result, bail, ensure};
+use ogee_client::discovery::Discovery;
 use ogee_client::{ClusterConfig, OpenMode, Volume};
 use ogee_common::name::VolumeRef;
+use ogee_proto::access::{Authority, store_certificate};
+use ogee_proto::net::{Network, TlsConfig};
 use rustix::process::Signal;
 use serde_json::Value;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use std::sync::atomic::{AtomicU32, Ordering};
+use std::time::Duration;
 
 /// The result of an `ogee` command.
 #[derive(Debug, Clone)]
@@ -348,7 +352,7 @@ impl Cluster {
     ) -> Result<VhostBackend> {
         self.logs.watch(paths::logs()?.join(format!("{name}.log")));
         VhostBackend::start(name, &self.binary, socket, Readiness::ReadyLine, |command| {
-            command.env("OGEE_MDS", &self.mds).args(arguments);
+            command.envs(self.environment()).args(arguments);
             command.env("OGEE_TEST_HAND_OVER_SECONDS", crate::wait::WATCHDOG.as_secs().to_string());
         })
     }
@@ -447,10 +451,47 @@ impl Cluster {
     pub async fn connect(&self) -> Result<ogee_client::Cluster> {
         let config = ClusterConfig {
             mds: self.mds(),
+            network: self.discovery().network()?,
             description: self.name.clone(),
             ..ClusterConfig::default()
         };
         Ok(ogee_client::Cluster::connect(config).await?)
+    }
+
+    /// Finds this cluster, and its admin's certificate if it has TLS.
+    pub fn discovery(&self) -> Discovery {
+        Discovery { dev_dir: Some(self.data().into()), ..Discovery::default() }
+    }
+
+    /// The variables with which a program finds this cluster, as its admin.
+    pub fn environment(&self) -> impl Iterator<Item = (&str, std::ffi::OsString)> {
+        let tls = self.path("cluster/tls/admin");
+        let tls = tls.exists().then(|| ("OGEE_TLS_DIR", tls.into()));
+        [("OGEE_MDS", self.mds.clone().into())].into_iter().chain(tls)
+    }
+
+    /// Gives the certificate in a folder a life of `life`, of which `age` has passed.
+    pub fn redate(&self, dir: &Path, age: Duration, life: Duration) -> Result<()> {
+        let own = Network::new(Some(&TlsConfig { dir: dir.to_owned() }))?.certificate();
+        let mut own = (*own.context("TLS")?).clone();
+        own.life.issued_unix_s = ogee_common::clock::unix_ms() / 1000 - age.as_secs();
+        own.life.expires_unix_s = own.life.issued_unix_s + life.as_secs();
+        let authority = Authority::load(&self.path("cluster/tls/storage"))?;
+        Ok(store_certificate(dir, &authority.sign(&own)?)?)
+    }
+
+    /// Lets somebody join, given the words after `ogee access invite`. Returns its TLS folder.
+    pub fn join(&self, who: &str) -> Result<PathBuf> {
+        let words: Vec<_> = who.split(' ').collect();
+        let invited = self.json(&[&["access", "invite"], &words[..]].concat())?;
+        self.ok(&[
+            "access",
+            "join",
+            invited["token"].as_str().context("a token")?,
+            "--out",
+            words[1],
+        ])?;
+        Ok(self.path(words[1]))
     }
 
     /// Attaches a volume for writing through a new client, and takes it from any other.

@@ -29,9 +29,7 @@ impl NbdServer {
             &socket,
             Readiness::ReadyLine,
             |command| {
-                command
-                    .env("OGEE_MDS", cluster.mds().join(","))
-                    .args(["nbd", "serve", "--json", "--listen"]);
+                command.envs(cluster.environment()).args(["nbd", "serve", "--json", "--listen"]);
                 command.args(["127.0.0.1:0", "--socket"]).arg(&socket).args(arguments);
             },
         )?;

@@ -438,12 +438,7 @@ impl Admin {
             drop(tokio::time::timeout(Duration::from_secs(8), disk.device.detach()).await);
         }
         let volume = self.volumes.remove(v);
-        drop(
-            self.cluster
-                .mds()
-                .delete_volume(m::DeleteVolumeRequest { path: volume.path, ..Default::default() })
-                .await,
-        );
+        drop(self.cluster.mds().delete_volume(m::DeleteVolumeRequest { path: volume.path }).await);
         Ok(())
     }
 

@@ -13,11 +13,11 @@ use ogee_common::limits::ROWS_PER_CHUNK;
 use ogee_proto::data::{HelloHeader, Opcode, RaftHeader, Role, Status, VERSION};
 use ogee_proto::link::Link;
 use ogee_proto::mds::{Copyset, Replica};
-use ogee_proto::net::Network;
+use ogee_proto::net::{Network, TlsConfig};
 use ogee_testkit::wait::WATCHDOG;
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::Duration;
 
@@ -42,7 +42,12 @@ struct Peer {
 }
 
 impl Peer {
-    async fn connect(cluster: [u8; 16], copyset: &Copyset, replica: &Replica) -> Result<Self> {
+    async fn connect(
+        network: &Network,
+        cluster: [u8; 16],
+        copyset: &Copyset,
+        replica: &Replica,
+    ) -> Result<Self> {
         let hello = HelloHeader {
             version_min: u16::from(VERSION),
             version_max: u16::from(VERSION),
@@ -56,7 +61,7 @@ impl Peer {
         };
         let addr: SocketAddr = replica.addr.parse().context("a replica's address")?;
         Ok(Self {
-            link: Link::connect(&Network::default(), addr, &hello).await?,
+            link: Link::connect(network, addr, &hello).await?,
             group: u64::from(copyset.id),
             replica: replica.replica,
         })
@@ -139,6 +144,15 @@ pub fn check_offline(mut ogee: Command, config: &Path) -> Result<u64> {
 /// # Errors
 /// Replicas differ, do not respond, or never reach the same applied index.
 pub async fn compare(cluster: &Cluster) -> Result<Compared> {
+    compare_over(&Network::default(), cluster).await
+}
+
+/// Like [`compare`], with the certificate of a storage host, which is in the folder `dir`.
+pub async fn compare_with_tls(cluster: &Cluster, dir: PathBuf) -> Result<Compared> {
+    compare_over(&Network::new(Some(&TlsConfig { dir }))?, cluster).await
+}
+
+async fn compare_over(network: &Network, cluster: &Cluster) -> Result<Compared> {
     let status = cluster.mds().cluster_status().await?;
     let identity: [u8; 16] =
         status.cluster.as_ref().try_into().context("the cluster's identity")?;
@@ -146,7 +160,7 @@ pub async fn compare(cluster: &Cluster) -> Result<Compared> {
     for mut copyset in cluster.mds().list_copysets().await?.copysets {
         let deadline = clock::now() + WATCHDOG;
         let contents = loop {
-            match gather(identity, &copyset).await {
+            match gather(network, identity, &copyset).await {
                 Ok(Some(contents)) => break contents,
                 Ok(None) if clock::now() < deadline => {}
                 Ok(None) => {
@@ -178,12 +192,16 @@ pub async fn compare(cluster: &Cluster) -> Result<Compared> {
 }
 
 /// The contents of all replicas, if they are at the same applied index.
-async fn gather(identity: [u8; 16], copyset: &Copyset) -> Result<Option<Vec<Content>>> {
+async fn gather(
+    network: &Network,
+    identity: [u8; 16],
+    copyset: &Copyset,
+) -> Result<Option<Vec<Content>>> {
     let mut contents = vec![];
     let mut applied = None;
     for replica in &copyset.replicas {
         let Some((index, content)) =
-            Peer::connect(identity, copyset, replica).await?.content().await?
+            Peer::connect(network, identity, copyset, replica).await?.content().await?
         else {
             return Ok(None);
         };

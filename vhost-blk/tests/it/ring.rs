@@ -160,6 +160,38 @@ fn writes_that_use_up_their_budget_let_other_requests_pass() {
 }
 
 #[test]
+fn the_huge_requests_of_all_queues_take_turns() {
+    for (kind, flags) in [(OUT, 0), (IN, WRITE)] {
+        let device = FaultDevice::new(MemoryDevice::new(16 * MIB));
+        let server = TestServer::start(device.clone(), 4);
+        let guest = Guest::new();
+        let mut front = connect(server.path(), &guest, VERSION_1);
+        assert_eq!(front.get_queue_num().unwrap(), 4);
+        let mut rings: Vec<_> =
+            (0..4).map(|index| Ring::start(&mut front, &guest, index, VERSION_1)).collect();
+        let data = rings[3].data();
+        device.hold(true);
+        let mut sent = vec![];
+        for ring in &mut rings {
+            for _ in 0..2 {
+                sent.push(ring.submit(kind, 0, &[(data, 3 << 20, flags); 3], false));
+            }
+            // This needs no device, so its answer shows that the queue has seen the others.
+            sent.push(ring.submit(GET_ID, 0, &[(data, 20, WRITE)], false));
+            ring.kick();
+            ring.wait_used();
+        }
+        assert_eq!(device.started(), 2);
+        device.hold(false);
+        for index in (0..4).rev() {
+            assert_eq!(front.get_vring_base(index).unwrap(), 3);
+        }
+        assert_eq!(device.started(), 8);
+        assert!(sent.iter().all(|(status, _)| guest.get::<u8>(*status) == OK));
+    }
+}
+
+#[test]
 fn the_waiting_writes_of_a_front_end_that_left_do_not_keep_the_device_in_use() {
     let device = FaultDevice::new(MemoryDevice::new(MIB));
     let server =

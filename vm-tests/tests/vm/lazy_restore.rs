@@ -76,7 +76,7 @@ fn a_guest_boots_from_a_lazy_restore() -> Result<()> {
     let sum = first.checksum("golden")?;
     first.shut_down()?;
 
-    let mut cluster = Cluster::start("lazy-restore-2", 3, 1)?;
+    let mut cluster = Cluster::start_with("lazy-restore-2", 3, 1, &["--tls"])?;
     let mds: Vec<String> = cluster.mds().iter().map(|addr| format!("{addr:?}")).collect();
     let text_of =
         format!("mds = [{}]\n[[repository]]\nname = \"main\"\nurl = \"{url}\"\n", mds.join(", "));
@@ -115,7 +115,8 @@ fn a_guest_boots_from_a_lazy_restore() -> Result<()> {
         .context("make a log")?;
     let mut snapclone = tied(binary()?);
     snapclone
-        .args(["snapclone", "--config", text(&config)?])
+        .args(["snapclone", "--config", text(&config)?, "--tls-dir"])
+        .arg(cluster.join("service backups")?)
         .stdin(Stdio::null())
         .stdout(Stdio::null())
         .stderr(log);

@@ -21,7 +21,7 @@ const INCOMING: [&str; 1] = ["--incoming"];
 
 fn cluster_with_guest(name: &str) -> Result<Cluster> {
     let image = Image::golden()?;
-    let cluster = Cluster::start(name, 3, 1)?;
+    let cluster = Cluster::start_with(name, 3, 1, &["--tls"])?;
     cluster.logs().expect("the volume was taken by another attach");
     cluster.logs().expect("the attach was ended by the MDS");
     cluster.logs().expect("a guest has started here and the volume is not attached");

@@ -13,6 +13,7 @@ use super::metadata_witness::MetadataWitness;
 use super::moves::Moves;
 use super::scrub::Scrub;
 use super::space::Space;
+use super::tickets::Withdrawals;
 use super::tombstones::TombstoneMerger;
 use crate::store::error::with_causes;
 use crate::store::{ChunkStore, FlattenOrder, SpaceState};
@@ -102,6 +103,7 @@ pub(super) struct Control {
     pub(super) space: Arc<Space>,
     pub(super) tombstones: Arc<TombstoneMerger>,
     pub(super) moves: Arc<Moves>,
+    pub(super) withdrawals: Arc<Withdrawals>,
     pub(super) tasks: Mutex<LayerTasks>,
 }
 
@@ -220,6 +222,11 @@ impl Control {
         if let Some(version) = &reply.version {
             self.witness.remember(version).await?;
         }
+        if let Some(news) = &reply.withdrawals
+            && let Err(error) = self.withdrawals.learn(news).await
+        {
+            tracing::warn!(%error, "store withdrawn rights; will retry with the next heartbeat");
+        }
         if reply.keep_copy {
             tokio::spawn(self.witness.clone().fetch(self.mds.clone()));
         }
@@ -254,6 +261,7 @@ impl Control {
             protocol: u32::from(PROTOCOL_MAX),
             full: self.refresh_space() == SpaceState::Full,
             low_space: self.store.space_state() >= SpaceState::Low,
+            encrypted: self.dir.is_encrypted(),
             seen: self.witness.seen(),
             copy: self.witness.copy(),
             cluster: registered.cluster,
@@ -263,6 +271,8 @@ impl Control {
             version: BUILD_VERSION.to_owned(),
             level: feature_level(),
             protocol_min: u32::from(PROTOCOL_MIN),
+            certificate: self.mds.network.certificate().map(|own| own.life),
+            withdrawals_through: self.withdrawals.through(),
             broken_links: self.mds.network.broken_links(),
             unix_ms: ogee_common::clock::unix_ms(),
             flush_wait_micros: self.load.wal.stats().flush_wait_micros,

@@ -7,18 +7,22 @@
 use super::control::PeerAddresses;
 use super::copysets::{Copysets, HostedReplica};
 use super::sessions::{SessionGuard, Sessions};
+use super::tickets::{Rights, Withdrawals};
 use crate::copyset::{ReadAnswer, ReadError, ReadOutcome};
 use crate::store::SpaceState;
 use bytes::Bytes;
 use ogee_common::checksum::fragment_crcs;
 use ogee_common::clock;
 use ogee_common::id::{CopysetId, Term};
+use ogee_common::limits::PAGE_BYTES;
+use ogee_proto::access::CopyUpRight;
 use ogee_proto::data::{
     Command, CopyUpHeader, DecodeError, Frame, HelloHeader, Opcode, OpenLayerHeader, PageMapHeader,
     ReadHeader, ReadReply, Redirect, Role, Status, StatusHeader, StatusReply, ThinReply,
     ZeroHeader,
 };
 use ogee_proto::link::{Handler, Responder};
+use ogee_proto::net::Peer;
 use ogee_raft::{LeaderHint, PeerConnection, Proposed, RaftError, RaftProcess};
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
@@ -32,12 +36,14 @@ pub(super) struct DataServer {
     /// Clients may ask for a tunnel to these.
     pub(super) peers: Arc<PeerAddresses>,
     pub(super) sessions: Arc<Sessions>,
+    pub(super) withdrawals: Arc<Withdrawals>,
 }
 
 /// One connection.
 pub(super) struct Connection {
     server: Arc<DataServer>,
     caller: Caller,
+    rights: Rights,
     /// The caller does bulk work, and must leave the last free space to guests.
     is_bulk: bool,
 }
@@ -64,6 +70,9 @@ impl Handler for Connection {
             Opcode::Read => self.read(&frame, responder),
             Opcode::PageMap => self.page_map(&frame, responder),
             Opcode::CopyUp => self.copy_up(&frame, responder),
+            Opcode::Ticket => {
+                responder.status(self.rights.show(frame.op_header(), self.server.cluster))
+            }
             Opcode::Status => self.status(&frame, responder),
             opcode => responder.bad_request(&format_args!("{opcode:?} is not for this connection")),
         }
@@ -87,14 +96,17 @@ impl Connection {
         let Command::Write(header, data) = command else {
             return responder.bad_request(&"the body is not a write");
         };
-        let Some((hosted, responder)) = self.hosted(header.at.copyset, responder) else { return };
+        let allows = self.rights.any(header.at.layer, |ticket| ticket.allows_write(&header.at));
+        let Some((hosted, responder)) = self.hosted(header.at.copyset, allows, responder) else {
+            return;
+        };
         if !fragment_crcs(header.at.offset, &data).eq(header.crcs.iter().copied()) {
             return responder.status(Status::PayloadChecksum);
         }
         if !self.may_allocate(&hosted) && hosted.store.needs_space(&header.at) {
             return responder.status(Status::NoSpace);
         }
-        if hosted.store.is_quiesced(&header.at) {
+        if hosted.store.is_quiesced(&header.at) || hosted.store.has_too_many_versions(&header.at) {
             return responder.status(Status::Overloaded);
         }
         let counters = &hosted.store.process().counters;
@@ -126,18 +138,19 @@ impl Connection {
         });
     }
 
+    /// The replica for a request, if one of the connection's tickets `allows` that request.
     fn hosted(
         &self,
         copyset: CopysetId,
+        allows: bool,
         responder: Responder,
     ) -> Option<(HostedReplica, Responder)> {
         match self.server.copysets.serving(copyset) {
-            Some(hosted) => Some((hosted, responder)),
-            None => {
-                responder.status(Status::UnknownCopyset);
-                None
-            }
+            _ if !allows => responder.status(Status::NoTicket),
+            Some(hosted) => return Some((hosted, responder)),
+            None => responder.status(Status::UnknownCopyset),
         }
+        None
     }
 
     fn decoded<T>(decoded: Result<T, DecodeError>, responder: Responder) -> Option<(T, Responder)> {
@@ -156,8 +169,11 @@ impl Connection {
         else {
             return;
         };
-        let Some((hosted, responder)) = self.hosted(header.at.copyset, responder) else { return };
-        if hosted.store.is_quiesced(&header.at) {
+        let allows = self.rights.any(header.at.layer, |ticket| ticket.allows_write(&header.at));
+        let Some((hosted, responder)) = self.hosted(header.at.copyset, allows, responder) else {
+            return;
+        };
+        if hosted.store.is_quiesced(&header.at) || hosted.store.has_too_many_versions(&header.at) {
             return responder.status(Status::Overloaded);
         }
         Self::propose(
@@ -174,7 +190,10 @@ impl Connection {
         else {
             return;
         };
-        let Some((hosted, responder)) = self.hosted(header.copyset, responder) else { return };
+        let allows = self.rights.any(header.layer, |ticket| ticket.allows_open(&header));
+        let Some((hosted, responder)) = self.hosted(header.copyset, allows, responder) else {
+            return;
+        };
         Self::propose(
             &hosted,
             frame.body.slice(..frame.op_header().len()),
@@ -189,7 +208,12 @@ impl Connection {
         else {
             return;
         };
-        let Some((hosted, responder)) = self.hosted(header.at.copyset, responder) else { return };
+        let allows = self
+            .rights
+            .any(header.at.layer, |ticket| ticket.allows_read(&header.at, &header.chain));
+        let Some((hosted, responder)) = self.hosted(header.at.copyset, allows, responder) else {
+            return;
+        };
         tokio::spawn(read(hosted, header, responder));
     }
 
@@ -199,7 +223,12 @@ impl Connection {
         else {
             return;
         };
-        let Some((hosted, responder)) = self.hosted(header.at.copyset, responder) else { return };
+        let allows = self
+            .rights
+            .any(header.at.layer, |ticket| ticket.allows_read(&header.at, &header.chain));
+        let Some((hosted, responder)) = self.hosted(header.at.copyset, allows, responder) else {
+            return;
+        };
         tokio::spawn(page_map(hosted, header, responder));
     }
 
@@ -209,10 +238,15 @@ impl Connection {
         else {
             return;
         };
-        let Command::CopyUp(CopyUpHeader { copyset, pages, .. }, data) = command else {
+        let Command::CopyUp(CopyUpHeader { copyset, layer, pages, .. }, data) = command else {
             return responder.bad_request(&"the body is not a copy-up");
         };
-        let Some((hosted, responder)) = self.hosted(copyset, responder) else { return };
+        let right = self.rights.copy_up(layer);
+        let allows = right != CopyUpRight::None;
+        let Some((hosted, responder)) = self.hosted(copyset, allows, responder) else { return };
+        if right == CopyUpRight::Needless(layer) {
+            return responder.status(Status::Ok);
+        }
         if !pages.matches(&data) {
             return responder.status(Status::PayloadChecksum);
         }
@@ -228,7 +262,10 @@ impl Connection {
         else {
             return;
         };
-        let Some((hosted, responder)) = self.hosted(header.copyset, responder) else { return };
+        // Every member may know who leads.
+        let Some(hosted) = self.server.copysets.serving(header.copyset) else {
+            return responder.status(Status::UnknownCopyset);
+        };
         let hint = hosted.group.leader();
         let at = Redirect { leader: hint.process, term: hint.term };
         let reply = StatusReply { at, applied: hosted.group.applied_index() };
@@ -248,7 +285,11 @@ fn answer_applied(reply: &Bytes, responder: Responder) {
 
 impl DataServer {
     /// Validates a hello and returns the connection's handler.
-    pub(super) fn accept(self: &Arc<Self>, hello: &HelloHeader) -> Result<Connection, Status> {
+    pub(super) fn accept(
+        self: &Arc<Self>,
+        hello: &HelloHeader,
+        peer: Peer,
+    ) -> Result<Connection, Status> {
         let wrong_target = hello.target != 0 && hello.target != self.own;
         if hello.cluster != self.cluster || wrong_target {
             return Err(Status::WrongTarget);
@@ -263,7 +304,13 @@ impl DataServer {
             }
             Role::Mds => return Err(Status::WrongTarget),
         };
-        Ok(Connection { server: self.clone(), caller, is_bulk: hello.role == Role::BulkClient })
+        let rights = Rights::new(peer, self.withdrawals.clone());
+        Ok(Connection {
+            server: self.clone(),
+            caller,
+            rights,
+            is_bulk: hello.role == Role::BulkClient,
+        })
     }
 }
 
@@ -293,9 +340,14 @@ fn answer_error(error: RaftError, hint: LeaderHint, responder: Responder) {
     }
 }
 
-async fn read(hosted: HostedReplica, header: ReadHeader, responder: Responder) {
+async fn read(hosted: HostedReplica, header: ReadHeader, mut responder: Responder) {
     if let Err(error) = hosted.group.read_barrier().await {
         return answer_error(error, hosted.group.leader(), responder);
+    }
+    // The store reads whole pages.
+    let bytes = (header.at.offset % PAGE_BYTES + header.at.len).next_multiple_of(PAGE_BYTES);
+    if responder.reserve(bytes).await.is_err() {
+        return;
     }
     let began = clock::now();
     let outcome = match hosted.store.read(&header).await {
@@ -333,9 +385,13 @@ fn refuse(hosted: &HostedReplica, error: &ReadError, responder: Responder) {
     answer_applied(&Bytes::from(error.reply()), responder);
 }
 
-async fn page_map(hosted: HostedReplica, header: PageMapHeader, responder: Responder) {
+async fn page_map(hosted: HostedReplica, header: PageMapHeader, mut responder: Responder) {
     if let Err(error) = hosted.group.read_barrier().await {
         return answer_error(error, hosted.group.leader(), responder);
+    }
+    // A page map is smaller than a page.
+    if responder.reserve(PAGE_BYTES).await.is_err() {
+        return;
     }
     match hosted.store.page_map(&header).await {
         Ok(map) => responder.send(Status::Ok, &map.encode(), Bytes::new()),

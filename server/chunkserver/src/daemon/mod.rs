@@ -35,6 +35,7 @@ mod scrub;
 mod sessions;
 mod space;
 mod superblock;
+mod tickets;
 mod tombstones;
 
 pub use config::{ChunkserverConfig, LARGE_WRITE_KIB};

@@ -20,6 +20,7 @@ use super::metrics::{self, Metrics};
 use super::older_copy::HighWaterMark;
 use super::scrub::{Depth, Scrub};
 use super::superblock::Superblock;
+use super::tickets::Withdrawals;
 use super::{ballast_keeping, block_keeping, damage, reclaiming, repair_worker};
 use crate::store::error::{blocking, with_causes};
 use crate::store::{ChunkStore, ChunkStoreError, ChunkStoreErrorKind, StoreTuning, index};
@@ -104,7 +105,7 @@ impl Process {
         let addr = config.listen.wait_until_local().await;
         let metrics_addr = Address::local_if_any(config.metrics.as_ref()).await;
         let network = Network::new(config.tls.as_ref())
-            .and_then(|network| network.check_own_name(&config.listen, addr).map(|()| network))
+            .and_then(|network| network.serve_as(&config.listen, addr).map(|()| network))
             .map_err(|e| Kind::Certificate.error("read certificates for", &path, e))?
             .with_probes(tokio::runtime::Handle::current());
         // The MDS must hear the IP address, not the name.
@@ -144,6 +145,7 @@ impl Process {
             copysets: copysets.clone(),
             peers: addresses.clone(),
             sessions: Arc::default(),
+            withdrawals: Withdrawals::load(dir.clone(), network.clone()),
         });
         let control = Arc::new(Control {
             own,
@@ -163,6 +165,7 @@ impl Process {
             reporting: false.into(),
             space: Arc::default(),
             tombstones: Arc::default(),
+            withdrawals: server.withdrawals.clone(),
             moves: Arc::default(),
             tasks: Default::default(),
         });
@@ -219,6 +222,7 @@ impl Process {
         tasks.spawn(self.compare.run());
         tasks.spawn(control.verify.clone().run());
         tasks.spawn(repair_worker::run(copysets.clone()));
+        tasks.spawn(self.network.clone().keep_tending());
         tasks.spawn(accept_all(self.listener, self.network, self.server));
         let outcome = tokio::select! {
             () = shutdown => Ok(()),
@@ -419,9 +423,10 @@ async fn serve_one(accepted: net::Accepted, network: Network, server: Arc<DataSe
         Err(error) => return net::log_refusal(peer, &error),
     };
     let is_peer = |to: &str| server.peers.all().iter().any(|(_, addr)| addr.to_string() == to);
+    let caller = stream.peer();
     let served = match stream.plane().await {
         Ok(Some(Plane::Relay)) => network.serve_relay(stream, is_peer).await,
-        _ => serve(stream, server.own, |hello| server.accept(hello)).await,
+        _ => serve(stream, server.own, |hello| server.accept(hello, caller)).await,
     };
     if let Err(error) = served {
         tracing::debug!(target: "datapath", %peer, %error, "connection ended");

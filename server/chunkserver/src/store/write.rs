@@ -331,6 +331,15 @@ impl CopysetStore {
         })
     }
 
+    /// Whether a write must wait until versions of its chunk are merged. A hostile client can make
+    /// one with every write, and a rebuild lists all versions of a chunk in one message.
+    #[must_use]
+    pub fn has_too_many_versions(&self, at: &LayerHeader) -> bool {
+        /// Four times the snapshots that a volume can have.
+        const VERSIONS_MAX: usize = 16_384;
+        self.state().versions(Self::target(at).at).len() >= VERSIONS_MAX
+    }
+
     /// The pages of a row that hold data. This may block on a metadata read.
     fn pages_with_data(&self, key: RowKey) -> PageSet {
         let known = self.known_row(&self.state(), &LoadedRows::new(), key);

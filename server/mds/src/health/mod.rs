@@ -197,6 +197,8 @@ pub(crate) struct HealthFacts {
     pub(crate) outdated_by: Option<ChunkserverId>,
     pub(crate) orphans: usize,
     pub(crate) schedules_failing: usize,
+    /// Running principals that have long failed to renew, and the time that they have left.
+    pub(crate) certificates_overdue: Vec<(String, Duration)>,
     /// During an upgrade: how many daemons still run the old version.
     pub(crate) daemons_to_upgrade: Option<usize>,
 }

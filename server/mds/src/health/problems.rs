@@ -87,6 +87,7 @@ kinds! {
     SharedFailureDomain "shared-failure-domain" AtRisk,
     MdsAtRisk "mds-at-risk" AtRisk,
     ClientSilent "client-silent" AtRisk,
+    CertificateExpiring "certificate-expiring" AtRisk,
     BackupsFailing "backups-failing" AtRisk,
     CopysetsDegraded "copysets-degraded" Served,
     MdsNodeSilent "mds-node-silent" Served,
@@ -376,6 +377,14 @@ impl HealthFacts {
         check(ProblemKind::BackupsFailing, failing, "schedule makes", "schedules make", what);
         let what = "unknown to the metadata and kept (ogee cluster orphans)";
         check(ProblemKind::Orphans, self.orphans, "replica is", "replicas are", what);
+        for (who, left) in &self.certificates_overdue {
+            let days = left.as_secs() / 86_400;
+            let text = format!(
+                "the certificate of {who} is not being renewed, and has {days} days left (there: \
+                 ogee access renew)"
+            );
+            found.push(ProblemKind::CertificateExpiring.about(who, text));
+        }
         let upgrade = match self.daemons_to_upgrade {
             None => return,
             Some(0) => "all daemons are upgraded, but the upgrade is not finalised yet".to_owned(),

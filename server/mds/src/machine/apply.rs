@@ -12,9 +12,9 @@ use super::row::{Counter, RebalanceLimitRow, RequestOrderRow, RequestRow};
 use super::snapshots::NewSnapshot;
 use super::tx::{RowError, Tx};
 use super::{
-    Halt, Step, attach, backups, clones, deletion, events, flatten, groups, identity, level, moves,
-    namespace, nodes, options, pools, recovery, salvage, schedules, service_tasks, snapshots,
-    taking, tasks, topology, trash, version,
+    Halt, Step, access, attach, backups, clones, deletion, events, flatten, groups, identity,
+    level, moves, namespace, nodes, options, pools, recovery, salvage, schedules, service_tasks,
+    snapshots, taking, tasks, tenants, topology, trash, version,
 };
 use ogee_common::id::PoolId;
 use ogee_common::name::Labels;
@@ -30,7 +30,7 @@ pub(crate) fn apply(tx: &mut Tx<'_>, envelope: &Envelope) -> Result<Answer, RowE
     {
         return Ok(decode_answer(&kept.reply)?);
     }
-    match run(tx, &envelope.command, envelope.now_unix_ms) {
+    match run_and_account(tx, envelope) {
         Ok(outcome) => {
             if tx.changed() > 0 {
                 version::advance(tx)?;
@@ -44,6 +44,21 @@ pub(crate) fn apply(tx: &mut Tx<'_>, envelope: &Envelope) -> Result<Answer, RowE
         Err(Halt::Refused(refusal)) => Ok(Err(*refusal)),
         Err(Halt::Rows(error)) => Err(error),
     }
+}
+
+fn run_and_account(tx: &mut Tx<'_>, envelope: &Envelope) -> Step {
+    let outcome = run(tx, &envelope.command, envelope.now_unix_ms)?;
+    if let (CommandOutcome::Attached(grant), Some(caller)) = (&outcome, &envelope.caller) {
+        access::note_writer(tx, grant.volume.id, caller)?;
+    }
+    match envelope.command {
+        // It replaces all rows, and no quota may stand in its way.
+        Command::Recovery(recovery::RecoveryCommand::Install { .. }) => tenants::recount(tx)?,
+        _ => {
+            tenants::account(tx, envelope.caller.as_ref().is_some_and(|who| who.role.is_trusted()))?
+        }
+    }
+    Ok(outcome)
 }
 
 fn keep(tx: &mut Tx<'_>, request: [u8; 16], answer: &Answer) -> Result<(), RowError> {
@@ -63,35 +78,24 @@ fn keep(tx: &mut Tx<'_>, request: [u8; 16], answer: &Answer) -> Result<(), RowEr
 fn run(tx: &mut Tx<'_>, command: &Command, now_unix_ms: u64) -> Step {
     level::check(level::needed(command))?;
     version::admit(tx, command)?;
-    let empty_volume =
-        |path, &size_bytes, owner: &String, &create_parents, options, labels: &Labels| NewVolume {
-            path,
-            create_parents,
-            owner: owner.clone(),
-            size_bytes,
-            pool: PoolId(0),
-            labels: labels.clone(),
-            now_unix_ms,
-            options,
-        };
+    let empty_volume = |path, &size_bytes, &create_parents, options, labels: &Labels| NewVolume {
+        path,
+        create_parents,
+        size_bytes,
+        pool: PoolId(0),
+        labels: labels.clone(),
+        now_unix_ms,
+        options,
+    };
     match command {
         Command::FormCluster { cluster } => topology::form(tx, *cluster, now_unix_ms),
-        Command::CreateVolume {
-            path,
-            size_bytes,
-            owner,
-            create_parents,
-            pool,
-            options,
-            labels,
-        } => {
-            let new = empty_volume(path, size_bytes, owner, create_parents, *options, labels);
+        Command::CreateVolume { path, size_bytes, create_parents, pool, options, labels } => {
+            let new = empty_volume(path, size_bytes, create_parents, *options, labels);
             namespace::create(tx, new, pool)
         }
         Command::CreateLazyVolume {
             path,
             size_bytes,
-            owner,
             create_parents,
             pool,
             options,
@@ -99,7 +103,7 @@ fn run(tx: &mut Tx<'_>, command: &Command, now_unix_ms: u64) -> Step {
             backup,
             placements,
         } => {
-            let new = empty_volume(path, size_bytes, owner, create_parents, *options, labels);
+            let new = empty_volume(path, size_bytes, create_parents, *options, labels);
             backups::create(tx, new, pool, backup, placements)
         }
         Command::CompleteBackup { layer } => backups::complete(tx, *layer),
@@ -107,9 +111,7 @@ fn run(tx: &mut Tx<'_>, command: &Command, now_unix_ms: u64) -> Step {
         Command::SetLabels { path, snapshot, set, remove } => {
             options::set_labels(tx, path, snapshot.as_deref(), set, remove)
         }
-        Command::DeleteVolume { takes, path, owner } => {
-            deletion::delete(tx, path, owner, *takes, None)
-        }
+        Command::DeleteVolume { takes, path } => deletion::delete(tx, path, *takes, None),
         Command::RenameVolume { path, new_path, create_parents, with_schedules } => {
             let old_path = namespace::path_of(tx, &namespace::volume(tx, path)?.1)?;
             let done = namespace::rename(tx, path, new_path, *create_parents)?;
@@ -130,8 +132,8 @@ fn run(tx: &mut Tx<'_>, command: &Command, now_unix_ms: u64) -> Step {
         Command::SealSnapshot { snapshot } => snapshots::seal(tx, *snapshot),
         Command::DeleteSnapshot { path, name } => snapshots::delete(tx, path, name),
         Command::ReapSnapshot { snapshot } => snapshots::reap(tx, *snapshot),
-        Command::CloneVolume { snapshot, new_path, owner, create_parents, size_bytes, labels } => {
-            let new = empty_volume(new_path, &0, owner, create_parents, Default::default(), labels);
+        Command::CloneVolume { snapshot, new_path, create_parents, size_bytes, labels } => {
+            let new = empty_volume(new_path, &0, create_parents, Default::default(), labels);
             clones::clone_volume(tx, *snapshot, new, *size_bytes)
         }
         Command::RollbackVolumes { parts } => clones::rollback_all(tx, parts, now_unix_ms),
@@ -155,6 +157,7 @@ fn run(tx: &mut Tx<'_>, command: &Command, now_unix_ms: u64) -> Step {
             }
             Ok(CommandOutcome::Done)
         }
+        Command::Access(command) => access::run(tx, command, now_unix_ms),
         Command::Pool(command) => pools::run(tx, command),
         Command::SetOut { chunkserver, reason } => {
             moves::set_out(tx, *chunkserver, *reason, now_unix_ms)

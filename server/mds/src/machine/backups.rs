@@ -81,6 +81,10 @@ pub(crate) fn refuse_hydrating(tx: &Tx<'_>, layer: LayerId) -> Step<()> {
 
 /// Records that a layer no longer needs its backup. A no-op if it has none or is gone.
 pub(crate) fn complete(tx: &mut Tx<'_>, layer: LayerId) -> Step {
+    if tx.has::<BackupRow>(&layer)? {
+        // A copy-up into a page without data would now change the layer's snapshots.
+        super::access::withdraw(tx, ogee_proto::access::COPY_UP_HOLDERS, false)?;
+    }
     tx.delete::<BackupRow>(&layer);
     Ok(CommandOutcome::Done)
 }

@@ -28,8 +28,8 @@ fn layer_on(tx: &Tx<'_>, volume: VolumeId, snapshot: &SnapshotRow) -> Step<Layer
     Ok(LayerRow { parent, depth, inherited, ..layers::first(volume, below.pool) })
 }
 
-/// Creates a volume from a snapshot. It inherits the pool and the sector size, and the owner and the
-/// size unless they are given. Fails with `NotFound`, `AlreadyExists`, `InvalidArgument` or
+/// Creates a volume from a snapshot. It inherits the pool and the sector size, and the
+/// size unless it is given. Fails with `NotFound`, `AlreadyExists`, `InvalidArgument` or
 /// `Limit`, or with `Unavailable` while the snapshot is not ready.
 pub(crate) fn clone_volume(
     tx: &mut Tx<'_>,
@@ -39,9 +39,6 @@ pub(crate) fn clone_volume(
 ) -> Step {
     let snapshot: SnapshotRow = tx.get(&id)?.ok_or(CommandRefusal::SnapshotGone)?;
     let source: VolumeRow = tx.expect(&snapshot.volume)?;
-    if new.owner.is_empty() {
-        new.owner = source.owner;
-    }
     new.pool = source.pool;
     new.options.sector_bytes = options::of(tx, snapshot.volume)?.sector_bytes;
     new.size_bytes = size_bytes.unwrap_or(snapshot.size_bytes);

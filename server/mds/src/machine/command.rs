@@ -33,6 +33,8 @@ pub(crate) struct Envelope {
     pub(crate) now_unix_ms: u64,
     /// Request id chosen by the client. A retry gets the original answer.
     pub(crate) request: Option<[u8; 16]>,
+    /// Who has asked for it; `None` for the MDS itself, and without TLS.
+    pub(crate) caller: Option<ogee_proto::access::Principal>,
     pub(crate) command: Command,
 }
 
@@ -90,14 +92,13 @@ pub(crate) enum Command {
     CreateVolume {
         path: String,
         size_bytes: u64,
-        owner: String,
         create_parents: bool,
         pool: String,
         options: VolumeOptionsRow,
         labels: Labels,
     },
     /// Deletes a volume or an empty folder. With `takes`, even an attached volume.
-    DeleteVolume { takes: bool, path: String, owner: String },
+    DeleteVolume { takes: bool, path: String },
     /// Moves a volume. Without `with_schedules`, its schedules stay with the old name.
     RenameVolume { path: String, new_path: String, create_parents: bool, with_schedules: bool },
     /// Grows a volume.
@@ -121,7 +122,6 @@ pub(crate) enum Command {
     CloneVolume {
         snapshot: VolumeSnapshotId,
         new_path: String,
-        owner: String,
         create_parents: bool,
         /// `None`: that of the snapshot.
         size_bytes: Option<u64>,
@@ -187,7 +187,6 @@ pub(crate) enum Command {
     CreateLazyVolume {
         path: String,
         size_bytes: u64,
-        owner: String,
         create_parents: bool,
         pool: String,
         options: VolumeOptionsRow,
@@ -232,6 +231,8 @@ pub(crate) enum Command {
     Salvage(SalvageCommand),
     /// Changes the labels of a volume, or of one of its snapshots.
     SetLabels { path: String, snapshot: Option<String>, set: Labels, remove: Vec<String> },
+    /// See [`super::access`].
+    Access(super::access::AccessCommand),
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -266,7 +267,8 @@ pub(crate) enum CommandOutcome {
 pub(crate) struct VolumeInfo {
     pub(crate) id: VolumeId,
     pub(crate) path: String,
-    pub(crate) owner: String,
+    pub(crate) tenant: Option<String>,
+    pub(crate) hosts: Vec<String>,
     pub(crate) size_bytes: u64,
     pub(crate) layer: LayerId,
     pub(crate) seq: VolumeSeq,
@@ -301,6 +303,7 @@ pub(crate) struct SnapshotInfo {
     /// The group snapshot that it belongs to.
     pub(crate) group: Option<SnapshotGroupId>,
     pub(crate) group_size: u32,
+    pub(crate) shared: bool,
     pub(crate) labels: Labels,
     /// The last path of its volume, if that is deleted.
     pub(crate) deleted_volume: Option<String>,

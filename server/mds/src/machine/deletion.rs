@@ -1,4 +1,4 @@
-//! Deleting volumes. This is the only place that decides who may delete one, and when.
+//! Deleting volumes. This is the only place that decides when one may be deleted.
 //!
 //! ```text
 //!   named ──> in the trash ──> purged, while snapshots remain ──> no row
@@ -14,7 +14,7 @@ use super::row::{
     Counter, DeletedSnapshotRow, DeletedVolumeRow, DirectoryRow, PurgedVolumeRow, Retention,
     SnapshotNameRow, TrashTimeRow, VolumeOptionsRow, VolumeRow,
 };
-use super::{CommandOutcome, CommandRefusal, Step, Tx, info, layers, namespace, snapshots, taking};
+use super::{CommandOutcome, Step, Tx, info, layers, namespace, snapshots, taking};
 use ogee_common::id::{DirectoryId, LayerId, VolumeId};
 
 /// The folder of deleted volumes. No path resolves to it.
@@ -31,11 +31,10 @@ impl VolumeRow {
 
 /// Deletes an empty folder, or a volume: into the trash if it has a `retention`, and with `takes`
 /// even if it is attached. Returns the volume's previous state. Fails with `NotFound`,
-/// `WrongOwner`, `Attached` or `InUse`.
+/// `Attached` or `InUse`.
 pub(crate) fn delete(
     tx: &mut Tx<'_>,
     path: &str,
-    owner: &str,
     takes: bool,
     retention: Option<Retention>,
 ) -> Step {
@@ -43,9 +42,6 @@ pub(crate) fn delete(
         return Ok(CommandOutcome::Done);
     }
     let (id, mut row) = namespace::volume(tx, path)?;
-    if !row.owner.is_empty() && row.owner != owner {
-        return Err(CommandRefusal::WrongOwner.into());
-    }
     if let Some(attached) = row.attached.clone().filter(|_| !takes) {
         return Err(attached.refusal().into());
     }
@@ -100,5 +96,6 @@ pub(crate) fn forget_if_unused(tx: &mut Tx<'_>, id: VolumeId) -> Step<()> {
 fn forget(tx: &mut Tx<'_>, id: VolumeId) -> Step<()> {
     tx.delete::<VolumeRow>(&id);
     tx.delete::<VolumeOptionsRow>(&id);
+    tx.clear::<super::access::VolumeAccessRow>(&id)?;
     Ok(tx.clear::<TrashTimeRow>(&id)?)
 }

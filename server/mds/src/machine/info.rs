@@ -53,8 +53,9 @@ fn volume_at(
     let (parent, parent_ids) = parent(tx, row)?.unzip();
     Ok(VolumeInfo {
         id,
+        tenant: super::tenants::at(tx, if row.is_deleted() { &row.name } else { &path })?,
+        hosts: super::access::of(tx, id)?.hosts.into_iter().collect(),
         path,
-        owner: row.owner.clone(),
         size_bytes: row.size_bytes,
         layer: row.layer,
         seq: layer.seq,
@@ -105,6 +106,7 @@ pub(crate) fn snapshot(tx: &Tx<'_>, id: VolumeSnapshotId, row: &SnapshotRow) -> 
         confirming: row.state == SnapshotState::Confirming,
         clones: row.clones,
         consistency: row.consistency,
+        shared: tx.has::<super::access::SharedRow>(&id)?,
         group: grouped.map(|row| row.group),
         group_size: grouped.map_or(0, |row| row.size),
         labels: row.labels.clone(),
@@ -163,6 +165,19 @@ pub(crate) fn list(tx: &Tx<'_>, listing: &Listing<'_>) -> Step<(Vec<ListingEntry
     let mut walk = Walk { tx, recursive, limit, found: vec![], depths: Depths::new() };
     walk.folder(directory, &prefix, &after)?;
     Ok(page(walk.found, listing.limit))
+}
+
+/// All volumes that are assigned to a host, oldest first.
+pub(crate) fn assigned(tx: &Tx<'_>, host: &str) -> Step<Vec<ListingEntry>> {
+    let mut found = vec![];
+    for (id, access) in tx.all::<super::access::VolumeAccessRow>()? {
+        if access.hosts.contains(host)
+            && let Some(row) = tx.get::<VolumeRow>(&id)?.filter(|row| !row.is_deleted())
+        {
+            found.push(ListingEntry::Volume(Box::new(volume(tx, id, &row)?), options::of(tx, id)?));
+        }
+    }
+    Ok(found)
 }
 
 /// The first `limit` items, and whether there are more.

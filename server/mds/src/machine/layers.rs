@@ -63,15 +63,26 @@ pub(crate) fn placement(
     first: SegmentIndex,
     count: u32,
 ) -> Step<BTreeMap<SegmentIndex, SegmentRow>> {
+    placement_at(tx, ParentRef { layer: id, seq: VolumeSeq(u64::MAX) }, layer, first, count)
+}
+
+/// Like [`placement`], without the segments that were placed after the seq of `at`.
+pub(crate) fn placement_at(
+    tx: &Tx<'_>,
+    at: ParentRef,
+    layer: &LayerRow,
+    first: SegmentIndex,
+    count: u32,
+) -> Step<BTreeMap<SegmentIndex, SegmentRow>> {
     let end = SegmentIndex(first.0.saturating_add(count));
     let mut found = BTreeMap::new();
-    for source in sources(tx, id, layer)? {
+    for source in std::iter::once(at).chain(ancestry(tx, layer)?) {
         let from = (source.layer, first);
         let to = (source.layer, end);
         for ((_, index), row) in tx.scan_range::<SegmentRow>(&from, &to, count as usize)? {
             if row.seq <= source.seq {
                 // Seals are per layer, so an ancestor's pending seal does not block the child.
-                let sealing = row.sealing.filter(|_| source.layer == id);
+                let sealing = row.sealing.filter(|_| source.layer == at.layer);
                 found.entry(index).or_insert(SegmentRow { sealing, ..row });
             }
         }

@@ -57,6 +57,7 @@ pub(crate) const fn needed(command: &Command) -> u32 {
         | C::CloneVolume { .. }
         | C::RollbackVolumes { .. }
         | C::SetLabels { .. }
+        | C::Access(_)
         | C::AttachVolume { .. }
         | C::DetachVolume { .. }
         | C::TakeVolume { .. }

@@ -25,8 +25,10 @@
 //! | `level` | what may be used during a rolling upgrade |
 //! | `version`, `recovery` | detecting and replacing outdated metadata |
 //! | `identity` | which process holds a chunkserver identity, and its disk's high-water mark |
+//! | `access`, `tenants` | members, assignments, withdrawals; quotas |
 //! | `nodes` | MDS membership |
 
+pub(crate) mod access;
 pub(crate) mod apply;
 pub(crate) mod attach;
 pub(crate) mod backups;
@@ -55,6 +57,7 @@ pub(crate) mod service_tasks;
 pub(crate) mod snapshots;
 pub(crate) mod taking;
 pub(crate) mod tasks;
+pub(crate) mod tenants;
 #[cfg(test)]
 pub(crate) mod tests;
 pub(crate) mod topology;
@@ -237,6 +240,16 @@ impl MdsMachine {
                 let answer = apply::apply(&mut tx, &envelope)?;
                 if answer.is_err() {
                     tx = Tx::new(&*shared.store);
+                }
+                if let (Some(who), true) = (&envelope.caller, tx.changed() > 0) {
+                    let command = crate::audit::brief(&envelope.command);
+                    tracing::info!(
+                        target: "audit",
+                        %who,
+                        index = entry.pos.index,
+                        %command,
+                        "committed"
+                    );
                 }
                 tracing::debug!(target: "controlpath", index = entry.pos.index, rows = tx.changed(), "applied");
                 reply = encode_answer(&answer).into();

@@ -20,7 +20,6 @@ pub(crate) const ROOT: DirectoryId = DirectoryId(1);
 pub(crate) struct NewVolume<'a> {
     pub(crate) path: &'a str,
     pub(crate) create_parents: bool,
-    pub(crate) owner: String,
     pub(crate) size_bytes: u64,
     pub(crate) pool: PoolId,
     pub(crate) labels: Labels,
@@ -181,7 +180,6 @@ pub(crate) fn insert(
     let row = VolumeRow {
         directory,
         name,
-        owner: new.owner,
         size_bytes: new.size_bytes,
         pool: new.pool,
         layer: layer_id,

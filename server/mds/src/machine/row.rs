@@ -13,8 +13,10 @@ pub(crate) use service_tasks::{
     ServiceTaskState,
 };
 
+use super::access::{MemberRow, SharedRow, UsedInvitationRow, VolumeAccessRow, WithdrawalRow};
 use super::events::{EventRow, OpenProblemsRow};
 use super::key::KeyPart;
+use super::tenants::TenantRow;
 use crate::refusal::CommandRefusal;
 use ogee_common::id::{
     AttachEpoch, ChunkserverId, CopysetId, DirectoryId, LayerId, PoolId, ReplicaId, SegmentIndex,
@@ -106,6 +108,12 @@ tables! {
     EventRow = 58 "events" key u64,
     OpenProblemsRow = 59 "open problems" key (),
     DeletedLayersRow = 65 "deleted layers" key LayerId,
+    TenantRow = 90 "tenants" key String,
+    VolumeAccessRow = 91 "access to volumes" key VolumeId,
+    SharedRow = 92 "shared snapshots" key VolumeSnapshotId,
+    MemberRow = 93 "members" key String,
+    UsedInvitationRow = 94 "used invitations" key String,
+    WithdrawalRow = 95 "withdrawals" key String,
 }
 
 /// How far the log is applied. Written in the batch of every entry.
@@ -151,6 +159,8 @@ pub(crate) enum Counter {
     Trashed = 80,
     /// Numbers of MDS nodes: never reused (INV).
     MdsNode = 44,
+    /// The revision of the last withdrawal.
+    Withdrawal = 90,
 }
 
 /// The last id given out.
@@ -178,8 +188,6 @@ pub(crate) struct DirectoryRow {
 pub(crate) struct VolumeRow {
     pub(crate) directory: DirectoryId,
     pub(crate) name: String,
-    /// Only the owner may delete the volume. If empty, anyone may.
-    pub(crate) owner: String,
     /// Whole sectors.
     pub(crate) size_bytes: u64,
     pub(crate) pool: PoolId,

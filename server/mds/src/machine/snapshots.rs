@@ -17,6 +17,7 @@
 //! next needed seq: the next snapshot's or the layer's own. In a former head, data after the last
 //! snapshot is freed.
 
+use super::access::{self, SharedRow};
 use super::command::{CommandOutcome, ExpectedHead};
 use super::row::{
     Consistency, Counter, DeletedSnapshotRow, GroupedRow, LayerRow, LayerSnapshotRow,
@@ -110,6 +111,9 @@ pub(crate) fn begin(tx: &mut Tx<'_>, new: &NewSnapshot<'_>) -> Step<PendingSnaps
     tx.put(&(volume.layer, seq), &LayerSnapshotRow(id));
     if new.consistency == Consistency::Bypassed || layer.unclean || layer.seals > 0 {
         seal_layer(tx, &mut layer, id, &mut row)?;
+    } else if access::of(tx, new.volume)?.writer.is_some() {
+        // A ticket for this seq is about. No honest client uses it again, so nobody waits for this.
+        layers::order(tx, volume.layer, TaskKind::Seal(layer.seq), TaskEffect::None)?;
     }
     Ok(PendingSnapshot { id, row, layer })
 }
@@ -230,6 +234,7 @@ pub(crate) fn hide(tx: &mut Tx<'_>, id: VolumeSnapshotId, mut row: SnapshotRow) 
     tx.delete::<SnapshotNameRow>(&(row.volume, row.name));
     row.name = format!(".deleted-{}", id.0);
     row.hidden = true;
+    tx.clear::<SharedRow>(&id)?;
     tx.put(&(row.volume, row.name.clone()), &SnapshotNameRow(id));
     put(tx, id, &row)
 }
@@ -251,6 +256,7 @@ pub(crate) fn forget(tx: &mut Tx<'_>, id: VolumeSnapshotId, row: &SnapshotRow) -
     tx.delete::<LayerSnapshotRow>(&(row.layer, row.seq));
     tx.clear::<UnsettledRow>(&id)?;
     tx.delete::<GroupedRow>(&id);
+    tx.clear::<SharedRow>(&id)?;
     tx.clear::<DeletedSnapshotRow>(&id)?;
     if !row.hidden
         && let Some(mut volume) = tx.get::<VolumeRow>(&row.volume)?

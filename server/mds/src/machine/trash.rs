@@ -37,7 +37,7 @@ pub(crate) const TICK_MS_MAX: u64 = 120_000;
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum TrashCommand {
     /// Moves a volume to the trash; with `takes`, even if attached. Deletes an empty folder.
-    TrashVolume { path: String, owner: String, takes: bool, keep_ms: u64 },
+    TrashVolume { path: String, takes: bool, keep_ms: u64 },
     /// Moves a snapshot to the trash.
     TrashSnapshot { path: String, name: String, keep_ms: u64 },
     /// Recovers a volume to `path`, or to its old path if that is empty.
@@ -61,9 +61,9 @@ pub(crate) enum TrashCommand {
 /// `AlreadyExists`.
 pub(crate) fn run(tx: &mut Tx<'_>, command: &TrashCommand, now_unix_ms: u64) -> Step {
     match command {
-        TrashCommand::TrashVolume { path, owner, takes, keep_ms } => {
+        TrashCommand::TrashVolume { path, takes, keep_ms } => {
             let time = time_in_trash(tx, path, now_unix_ms, *keep_ms)?;
-            deletion::delete(tx, path, owner, *takes, Some(time))
+            deletion::delete(tx, path, *takes, Some(time))
         }
         TrashCommand::TrashSnapshot { path, name, keep_ms } => {
             let time = time_in_trash(tx, path, now_unix_ms, *keep_ms)?;

@@ -222,6 +222,17 @@ impl<'a> Tx<'a> {
             .expect("fewer than 2^32 chunkservers, pools and copysets are ever made"))
     }
 
+    /// The rows as they were before this command.
+    pub(crate) fn before(&self) -> Self {
+        Self::new(self.store)
+    }
+
+    /// The keys of a table that this command has written or deleted.
+    pub(crate) fn changed_keys<R: Row>(&self) -> impl Iterator<Item = R::Key> {
+        let of_table = self.changes.keys().filter(|(table, _)| *table == R::TABLE);
+        of_table.filter_map(|(_, key)| R::Key::from_key(key))
+    }
+
     /// Rows changed so far.
     pub(crate) fn changed(&self) -> usize {
         self.changes.len()

@@ -208,7 +208,12 @@ impl Core {
                         ..Default::default()
                     };
                     self.watch.answered(node, roster_store::roster_of(&reply.nodes), build);
-                    self.watch.note_health(node, reply.broken_links, reply.unix_ms);
+                    self.watch.note_health(
+                        node,
+                        reply.broken_links,
+                        reply.unix_ms,
+                        reply.encrypted,
+                    );
                 }
             }
             ProbeResult::Refused(_) | ProbeResult::Silent => {}

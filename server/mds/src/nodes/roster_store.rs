@@ -181,6 +181,11 @@ impl RosterStore {
         Self { own, configured, callers, dir, state: RwLock::new(state) }
     }
 
+    /// Whether this node's data folder lies on dm-crypt.
+    pub(crate) fn is_encrypted(&self) -> bool {
+        self.dir.as_ref().is_some_and(DataDir::is_encrypted)
+    }
+
     /// The durable roster.
     pub(crate) fn known(&self) -> StoredRoster {
         self.state.read().known.clone()
@@ -284,6 +289,7 @@ impl RosterStore {
             protocol_max: PROTOCOL_MAX.into(),
             broken_links: self.callers.network.broken_links(),
             unix_ms: ogee_common::clock::unix_ms(),
+            encrypted: self.is_encrypted(),
         }
     }
 

@@ -47,6 +47,7 @@ struct ProbeAnswer {
     up_since: Instant,
     broken_links: Vec<BrokenLink>,
     clock_skew_ms: i64,
+    encrypted: Option<bool>,
 }
 
 #[derive(Debug, Default)]
@@ -74,16 +75,31 @@ impl NodeWatch {
         let at = clock::now();
         let before = answers.get(&node).filter(|before| before.at.elapsed() < DOWN_AFTER);
         let up_since = before.map_or(at, |before| before.up_since);
-        let answer =
-            ProbeAnswer { at, knows, build, up_since, broken_links: vec![], clock_skew_ms: 0 };
+        let encrypted = before.and_then(|before| before.encrypted);
+        let answer = ProbeAnswer {
+            at,
+            knows,
+            build,
+            up_since,
+            broken_links: vec![],
+            clock_skew_ms: 0,
+            encrypted,
+        };
         answers.insert(node, answer);
     }
 
-    /// Adds to the last answer what the node said about its links and its wall clock.
-    pub(crate) fn note_health(&self, node: u32, broken_links: Vec<BrokenLink>, unix_ms: u64) {
+    /// Adds to the last answer what the node said about its links, wall clock and data folder.
+    pub(crate) fn note_health(
+        &self,
+        node: u32,
+        broken_links: Vec<BrokenLink>,
+        unix_ms: u64,
+        encrypted: bool,
+    ) {
         if let Some(answer) = self.0.lock().answers.get_mut(&node) {
             answer.broken_links = broken_links;
             answer.clock_skew_ms = clock_skew_ms(unix_ms);
+            answer.encrypted = Some(encrypted);
         }
     }
 
@@ -102,6 +118,11 @@ impl NodeWatch {
                 broken_links: answer.broken_links.clone(),
             },
         }
+    }
+
+    /// Whether its data folder lies on dm-crypt; `None` before its first answer.
+    pub(crate) fn encrypted(&self, node: u32) -> Option<bool> {
+        self.0.lock().answers.get(&node).and_then(|answer| answer.encrypted)
     }
 
     pub(crate) fn build(&self, node: u32) -> Option<DaemonVersion> {

@@ -6,13 +6,13 @@ use crate::machine::attach::{self, WantedSegment};
 use crate::machine::command::{Command, CommandOutcome, Grant};
 use crate::machine::namespace::VolumeSelector;
 use crate::machine::row::{
-    AttachRow, ChunkserverRow, CopysetRow, LayerRow, ReplicaRow, SalvageRow, VolumeRow,
+    AttachRow, ChunkserverRow, CopysetRow, LayerRow, ParentRef, ReplicaRow, SalvageRow, VolumeRow,
 };
 use crate::machine::tx::Tx;
 use crate::machine::{layers, options};
 use crate::refusal::CommandRefusal;
 use crate::segments::{self, CandidateCopyset};
-use ogee_common::id::{AttachEpoch, CopysetId, LayerId, PoolId, SegmentIndex, VolumeId};
+use ogee_common::id::{AttachEpoch, CopysetId, LayerId, PoolId, SegmentIndex, VolumeId, VolumeSeq};
 use ogee_common::limits::{SEGMENT_BYTES, VOLUME_BYTES_MAX, space_reserve_bytes};
 use ogee_common::name::id_text;
 use ogee_common::rng;
@@ -66,7 +66,7 @@ impl Core {
             let grant = self.read(|tx| attach::read_only(tx, &path, snapshot.as_deref()))?;
             return match unreadable(&grant, r.reads_backups) {
                 Some(refusal) => Err(refusal.into()),
-                None => self.granted(grant),
+                None => self.granted(grant, snapshot.is_some()),
             };
         }
         self.live.expect_client(r.client);
@@ -104,7 +104,7 @@ impl Core {
                 Ok(CommandOutcome::Attached(grant)) => {
                     self.clients.attached(grant.volume.id, grant.epoch);
                     let Some(refusal) = unreadable(&grant, r.reads_backups) else {
-                        return self.granted(*grant);
+                        return self.granted(*grant, false);
                     };
                     // Another volume took this name after the check above.
                     let volume = grant.volume.id;
@@ -137,7 +137,8 @@ impl Core {
         }
     }
 
-    fn granted(&self, grant: Grant) -> Result<mds::AttachGrant> {
+    fn granted(&self, grant: Grant, is_snapshot: bool) -> Result<mds::AttachGrant> {
+        let ticket = self.ticket_for(&grant, is_snapshot)?;
         let options = self.read(|tx| options::of(tx, grant.volume.id))?;
         let lost_chunkservers = self.lost_chunkservers()?;
         let mut salvaged_at = vec![];
@@ -146,7 +147,12 @@ impl Core {
             let seq = self.row::<LayerRow>(&layer)?.map_or(u64::MAX, |row| row.salvaged_at.0);
             salvaged_at.extend((seq > 0).then_some(mds::Ancestor { layer: layer.0, seq }));
         }
-        Ok(mds::AttachGrant { lost_chunkservers, salvaged_at, ..convert::grant(grant, options) })
+        Ok(mds::AttachGrant {
+            ticket,
+            lost_chunkservers,
+            salvaged_at,
+            ..convert::grant(grant, options)
+        })
     }
 
     /// The attach that this client may take over: its own, a dead one, or any when stealing.
@@ -190,7 +196,7 @@ impl Core {
 
     /// Like [`Core::lead`], for an attached client. Metadata without any chunkserver comes from a
     /// wiped MDS, which must not tell a guest that its disk is gone.
-    async fn lead_for_guest(&self) -> Result<()> {
+    pub(super) async fn lead_for_guest(&self) -> Result<()> {
         self.lead().await?;
         let is_used = self.read(|tx| Ok(tx.has_under::<ChunkserverRow>(&())?))?;
         if is_used { Ok(()) } else { Err(CallError::FreshnessUnknown) }
@@ -233,7 +239,8 @@ impl Core {
             }
             let row: Option<LayerRow> = tx.get(&layer)?;
             let row = row.filter(|l| !l.dropping).ok_or(CommandRefusal::NoSuchLayer(layer))?;
-            layers::placement(tx, layer, &row, SegmentIndex(r.first), r.count)
+            let at = ParentRef { layer, seq: VolumeSeq(r.seq.unwrap_or(u64::MAX)) };
+            layers::placement_at(tx, at, &row, SegmentIndex(r.first), r.count)
         })?;
         let open = rows.into_iter().filter(|(_, row)| row.sealing.is_none());
         Ok(convert::layout(layer, open.map(|(index, row)| (index, row.copysets))))

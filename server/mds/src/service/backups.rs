@@ -1,5 +1,6 @@
 //! Calls that create, list and complete volumes based on backups.
 
+use super::caller::Caller;
 use super::{CallError, Core, RequestId, Result, names};
 use crate::machine::backups::{self, ListedBackup, PLACEMENTS_MAX};
 use crate::machine::command::{Command, CommandOutcome};
@@ -85,7 +86,6 @@ impl Core {
         let wish = r.volume.ok_or(missing("volume"))?;
         let parent = r.backup.ok_or(missing("backup"))?;
         let path = names::path("path", &wish.path)?;
-        let owner = names::owner(&wish.owner)?;
         let (pool, options) = names::pool_and_options(&wish)?;
         let backup = row_of(&parent)?;
         self.lead().await?;
@@ -101,7 +101,6 @@ impl Core {
         let command = Command::CreateLazyVolume {
             path,
             size_bytes,
-            owner,
             create_parents,
             pool,
             options,
@@ -181,7 +180,13 @@ impl Core {
             Ok((backups::list(tx, LayerId(r.after), LISTED_MAX + 1)?, cluster.cluster))
         })?;
         let (listed, more) = page(listed, LISTED_MAX);
-        let parents = listed.into_iter().map(message).collect();
+        let mut parents: Vec<_> = listed.into_iter().map(message).collect();
+        if Caller::current().limited().is_some() {
+            // None may be left out: a client takes a layer that is not listed for complete.
+            for parent in &mut parents {
+                *parent = mds::BackupParent { layer: parent.layer, ..Default::default() };
+            }
+        }
         Ok(mds::BackupParentList { parents, more, cluster: cluster.to_vec().into() })
     }
 

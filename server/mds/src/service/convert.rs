@@ -23,7 +23,8 @@ pub(crate) fn volume(v: VolumeInfo, options: VolumeOptionsRow) -> mds::Volume {
     mds::Volume {
         id: v.id.0,
         path: v.path,
-        owner: v.owner,
+        tenant: v.tenant.unwrap_or_default(),
+        hosts: v.hosts,
         size_bytes: v.size_bytes,
         layer: v.layer.0,
         seq: v.seq.0,
@@ -74,6 +75,7 @@ impl From<SnapshotInfo> for mds::Snapshot {
             ready: s.ready,
             clones: s.clones,
             group_size: s.group_size,
+            shared: s.shared,
             labels: s.labels,
             deleted_volume: s.deleted_volume.unwrap_or_default(),
             consistency: consistency.to_owned(),
@@ -95,6 +97,7 @@ pub(crate) fn grant(g: Grant, options: VolumeOptionsRow) -> mds::AttachGrant {
         backup: g.backup.map(|(layer, row)| message((layer, row, None))),
         lost_chunkservers: vec![],
         salvaged_at: vec![],
+        ticket: Default::default(),
     }
 }
 

@@ -1,6 +1,7 @@
 //! The shell around [`crate::health`]: collects its facts, and serves its verdicts as status,
 //! `ok-to-stop` and events.
 
+use super::caller::Caller;
 use super::convert::count_of;
 use super::{CallError, Core, Result, names};
 use crate::health::{
@@ -154,6 +155,7 @@ impl Core {
         let volumes_with_losses = self.census()?.with_losses.clone();
         let daemons = self.daemon_versions()?;
         let older = daemons.iter().filter(|d| d.up && d.level < feature_level());
+        let overdue = self.certificates_in_use().into_iter().filter(|(_, life)| life.is_overdue());
         Ok(HealthFacts {
             disks,
             copysets,
@@ -164,6 +166,9 @@ impl Core {
             clients,
             outdated_by: self.row::<OutdatedRow>(&())?.map(|row| row.chunkserver),
             orphans: self.live.orphans().len(),
+            certificates_overdue: overdue
+                .map(|(who, life)| (who.to_string(), life.left()))
+                .collect(),
             schedules_failing: self.schedules_failing()?,
             daemons_to_upgrade: (self.level()? < feature_level()).then(|| older.count()),
         })
@@ -201,13 +206,28 @@ impl Core {
             |addr: &str| addr.len() <= ADDR_BYTES_MAX && addr.bytes().all(|b| b.is_ascii_graphic());
         r.broken_links.retain(|link| is_plain(&link.addr) && is_plain(&link.relay));
         self.lead_even_if_outdated().await?;
+        let caller = Caller::current();
+        let is_own = |id| self.read(|tx| caller.sees(tx, VolumeId(id))).unwrap_or(false);
+        r.refused.retain(|id| is_own(*id));
+        r.waiting.retain(|io| is_own(io.volume));
+        self.access.count_client(r.client)?;
+        self.access.note(r.certificate);
         self.live.note_client(r);
         Ok(mds::ClientReportReply { probe_round: self.health.probe_round.load(Ordering::Relaxed) })
     }
 
     pub(crate) async fn cluster_status(&self) -> Result<mds::ClusterStatusReply> {
         self.lead_even_if_outdated().await?;
-        self.known_status(&self.scene()?)
+        let mut status = self.known_status(&self.scene()?)?;
+        let caller = Caller::current();
+        for problem in status.problems.iter_mut().filter(|_| caller.limited().is_some()) {
+            // The text may name the volumes and hosts of others.
+            problem.text.clone_from(&problem.kind);
+            problem
+                .volumes
+                .retain(|id| self.read(|tx| caller.sees(tx, VolumeId(*id))).unwrap_or(false));
+        }
+        Ok(status)
     }
 
     /// The status as this node knows it, without a check that it still leads.
@@ -224,10 +244,17 @@ impl Core {
             |test: fn(&CopysetHealth) -> bool| count_of(health.iter().filter(|h| test(h)).count());
         let replicas = health.iter().filter(|h| h.is_serving).flat_map(|h| &h.replicas);
         let rooms = || scene.chunkservers.values().filter(|c| !c.out).filter_map(|c| c.room);
+        let encrypted =
+            scene.chunkservers.keys().filter(|id| self.live.encrypted(**id) == Some(true));
         Ok(mds::ClusterStatusReply {
             health: Severity::of(&problems).as_str().into(),
             problems: problems.into_iter().map(|p| message(p.clone().into(), p.volumes)).collect(),
             cluster: cluster.cluster.to_vec().into(),
+            certificate_seconds_left: self
+                .certificates_in_use()
+                .values()
+                .map(|life| life.left().as_secs())
+                .min(),
             mds: nodes,
             mds_may_fail,
             applied: self.log.applied(),
@@ -246,6 +273,7 @@ impl Core {
             chunkservers_up: count_of(scene.chunkservers.values().filter(|c| c.up).count()),
             reports_awaited: count_of(facts.awaited()),
             chunkservers_full: count_of(self.live.full().len()),
+            chunkservers_encrypted: count_of(encrypted.count()),
             capacity_bytes: rooms().map(|room| room.capacity_bytes).sum(),
             free_bytes: rooms().map(|room| room.free_bytes).sum(),
             moves: count_of(scene.moves.len()),
@@ -315,6 +343,9 @@ impl Core {
 
     pub(crate) async fn list_events(&self, r: mds::ListEventsRequest) -> Result<mds::EventList> {
         self.lead_even_if_outdated().await?;
+        if Caller::current().limited().is_some() {
+            return Ok(mds::EventList::default());
+        }
         let newest = self.row::<OpenProblemsRow>(&())?.map_or(0, |row| row.last_event);
         let after = r.after.unwrap_or(newest.saturating_sub(r.last));
         let rows =

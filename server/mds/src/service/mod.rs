@@ -6,8 +6,12 @@
 //! A call may be cancelled at any point, so work that must finish (quiesces, clones of live
 //! volumes) runs in its own task.
 
+mod access;
+#[cfg(test)]
+mod access_tests;
 pub(crate) mod attach;
 mod backups;
+pub(crate) mod caller;
 mod chains;
 pub(crate) mod convert;
 mod copies;
@@ -89,6 +93,7 @@ pub(crate) struct Core {
     pub(crate) clients: Arc<ClientRegistry>,
     pub(crate) live: Liveness,
     health: health::HealthMemory,
+    access: access::AccessReports,
     /// Which process holds each chunkserver identity.
     pub(crate) claims: Claims,
     pub(crate) ops: VolumeOps,
@@ -137,6 +142,7 @@ impl Core {
             clients,
             live: Liveness::default(),
             health: health::HealthMemory::default(),
+            access: access::AccessReports::default(),
             claims: Claims::default(),
             ops: VolumeOps::default(),
             leases: Leases::default(),
@@ -229,7 +235,9 @@ impl Core {
         if self.level()? < level::needed(&command) {
             return Err(CallError::NotFinalised);
         }
-        let envelope = Envelope { now_unix_ms: clock::unix_ms(), request, command };
+        let caller = caller::Caller::current();
+        let caller = caller.principal().filter(|_| caller.is_audited).cloned();
+        let envelope = Envelope { now_unix_ms: clock::unix_ms(), request, command, caller };
         let reply = self.in_time("the command", self.log.propose(envelope.encode().into())).await?;
         failpoint::hit_with("mds-applied", &envelope.command);
         Ok(decode_answer(&reply)??)

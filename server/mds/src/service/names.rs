@@ -4,10 +4,9 @@
 use super::status::{CallError, Result};
 use crate::machine::row::VolumeOptionsRow;
 use ogee_common::limits::{
-    LABELS_MAX, NAME_BYTES_MAX, OWNER_BYTES_MAX, PAGE_BYTES, SECTOR_BYTES,
-    SNAPSHOT_GROUP_VOLUMES_MAX,
+    LABELS_MAX, NAME_BYTES_MAX, PAGE_BYTES, SECTOR_BYTES, SNAPSHOT_GROUP_VOLUMES_MAX,
 };
-use ogee_common::name::{Labels, NameError, VolumePath, check_name, parse_id};
+use ogee_common::name::{Labels, VolumePath, check_name, parse_id};
 use ogee_common::qos::{LimitChanges, VolumeLimits};
 use ogee_proto::{REQUEST_METADATA, mds};
 use std::collections::BTreeSet;
@@ -84,17 +83,6 @@ pub(crate) fn group(members: &[mds::CreateSnapshotRequest]) -> Result<Vec<(Strin
     Ok(list)
 }
 
-/// An owner; may be empty.
-pub(crate) fn owner(text: &str) -> Result<String> {
-    if text.is_empty() {
-        return Ok(String::new());
-    }
-    if text.len() > OWNER_BYTES_MAX {
-        return Err(CallError::Name { what: "owner", source: NameError::TooLong });
-    }
-    name("owner", text)
-}
-
 /// Changes to a volume's limits. The error names the invalid limit.
 pub(crate) fn limit_changes(message: Option<&mds::VolumeLimits>) -> Result<LimitChanges> {
     let changes = ogee_proto::limit_changes(message);
@@ -163,7 +151,6 @@ mod tests {
         assert_eq!(path("path", "/a/b").expect("path"), "a/b");
         assert_eq!(folder("/").expect("root"), "");
         assert_eq!(folder("a/b/").expect("folder"), "a/b");
-        assert_eq!(owner("").expect("owner"), "");
         assert!(addr("[::1]:80").is_ok());
         assert_eq!(
             (sector_bytes(0).expect("usual"), sector_bytes(4096).expect("large")),
@@ -182,7 +169,6 @@ mod tests {
         assert!(folder("a/../b").is_err());
         assert!(snapshot(".clone-1").is_err());
         assert!(matches!(group(&[]), Err(CallError::Argument { .. })));
-        assert!(owner(&"x".repeat(256)).is_err());
         assert!(description(&"x".repeat(256)).is_err());
         assert!(description("a\nb").is_err());
         assert!(

@@ -115,6 +115,11 @@ impl Core {
                 up: !row.removed && (leader || (seen.is_up() && !is_older)),
                 silent_ms: if leader { 0 } else { silent_ms },
                 behind: if leader { 0 } else { behind.unwrap_or(0) },
+                encrypted: if leader {
+                    Some(self.nodes.is_encrypted())
+                } else {
+                    self.watch.encrypted(id)
+                },
             }
         };
         let may_fail = self.mds_facts()?.may_fail();

@@ -30,9 +30,12 @@ use ogee_proto::metadata_copy::MetadataCopy;
 use parking_lot::Mutex;
 use std::collections::BTreeMap;
 use std::sync::Arc;
+use std::time::Duration;
 
 /// Maximum size of an offered copy: more than any cluster's metadata.
 const COPY_BYTES_MAX: u64 = 16 << 30;
+/// An unfinished copy gives way to another after its sender was silent this long.
+const UPLOAD_IDLE_MAX: Duration = Duration::from_secs(5);
 /// How many leads to skip, because a chunkserver that did not report may have seen later ones.
 const LEADS_SKIPPED: u64 = 1000;
 /// How many revisions to skip, for the same reason.
@@ -49,12 +52,20 @@ struct OfferedCopy {
     members: BTreeMap<ChunkserverId, String>,
 }
 
+/// A copy of which only the first pieces have arrived.
+struct CopyUpload {
+    /// The chunkserver that sends it; 0 for a file.
+    from: u32,
+    bytes: BytesMut,
+    last_piece_at: clock::Instant,
+}
+
 #[derive(Default)]
 struct RecoveryReports {
     number: u64,
     /// The parts of each chunkserver's report, and whether it is complete.
     reports: BTreeMap<ChunkserverId, (Vec<mds::RecoveryFacts>, bool)>,
-    pieces: BTreeMap<u32, BytesMut>,
+    upload: Option<CopyUpload>,
     copy: Option<Arc<OfferedCopy>>,
     /// The result of the last finished recovery, in case the reply was lost.
     finished: Option<(u64, mds::RecoveryResult)>,
@@ -64,6 +75,36 @@ impl RecoveryReports {
     /// Whether the recovery with this number is in progress. 0 stands for none.
     const fn is(&self, number: u64) -> bool {
         number != 0 && number == self.number
+    }
+
+    /// Returns the whole copy with its last piece. Only one copy at a time may be unfinished. The
+    /// operator's file goes first, because a refused chunkserver tries again by itself.
+    fn add_piece(&mut self, piece: &mds::CopyPiece, now: clock::Instant) -> Result<Option<Bytes>> {
+        let from = piece.chunkserver;
+        if piece.offset == 0 {
+            if piece.last {
+                return Ok(Some(piece.bytes.clone()));
+            }
+            let is_busy = self.upload.as_ref().is_some_and(|upload| {
+                upload.from != from && now < upload.last_piece_at + UPLOAD_IDLE_MAX
+            });
+            if is_busy && from != 0 {
+                return Err(CallError::CopyBusy);
+            }
+            self.upload = Some(CopyUpload { from, bytes: BytesMut::new(), last_piece_at: now });
+        }
+        let upload =
+            self.upload.take_if(|u| u.from == from && u.bytes.len() as u64 == piece.offset);
+        let mut upload = upload.ok_or(CallError::CopyGone)?;
+        if piece.offset + piece.bytes.len() as u64 > COPY_BYTES_MAX {
+            return Err(CallError::CopyGone);
+        }
+        upload.bytes.extend_from_slice(&piece.bytes);
+        if piece.last {
+            return Ok(Some(upload.bytes.freeze()));
+        }
+        self.upload = Some(CopyUpload { last_piece_at: now, ..upload });
+        Ok(None)
     }
 
     fn has_reported(&self, id: ChunkserverId) -> bool {
@@ -102,8 +143,9 @@ impl Core {
         let outdated = self.row::<OutdatedRow>(&())?.is_some();
         let met = self.recovery.met.lock().clone();
         let mut gathering = self.recovery.gathering.lock();
-        // Reports from an earlier attempt may be stale.
-        if !gathering.is(r.recovery) {
+        // Reports from an earlier attempt may be stale. Current metadata needs no recovery, and
+        // nothing would ever free the copies and reports of one.
+        if outdated && !gathering.is(r.recovery) {
             *gathering =
                 RecoveryReports { number: rng::nonzero_u64(), ..RecoveryReports::default() };
         }
@@ -154,16 +196,8 @@ impl Core {
                 if known >= Some((head.version.lead, head.version.revision)) {
                     return Ok(mds::OfferCopyReply { wanted: false });
                 }
-                gathering.pieces.insert(r.chunkserver, BytesMut::new());
             }
-            let pieces = gathering.pieces.get_mut(&r.chunkserver);
-            let pieces =
-                pieces.filter(|p| p.len() as u64 == r.offset).ok_or(CallError::CopyGone)?;
-            if r.offset + r.bytes.len() as u64 > COPY_BYTES_MAX {
-                return Err(CallError::CopyGone);
-            }
-            pieces.extend_from_slice(&r.bytes);
-            r.last.then(|| gathering.pieces.remove(&r.chunkserver).unwrap_or_default().freeze())
+            gathering.add_piece(&r, clock::now())?
         };
         if let Some(bytes) = whole {
             let from = r.chunkserver;
@@ -348,4 +382,30 @@ fn facts(parts: &[mds::RecoveryFacts]) -> Option<ChunkserverFacts> {
         replicas: parts.iter().flat_map(|p| &p.replicas).map(replica).collect(),
         layers: parts.iter().flat_map(|p| &p.layers).map(layer).collect(),
     })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_one_copy_is_unfinished_at_a_time() {
+        let mut reports = RecoveryReports::default();
+        let mut add = |chunkserver, offset, last, now| {
+            let bytes = Bytes::from_static(b"x");
+            reports
+                .add_piece(&mds::CopyPiece { recovery: 1, chunkserver, offset, bytes, last }, now)
+        };
+        let start = clock::now();
+        assert!(matches!(add(1, 0, false, start), Ok(None)));
+        assert!(matches!(add(2, 0, false, start), Err(CallError::CopyBusy)));
+        assert!(matches!(add(3, 0, true, start), Ok(Some(_))), "a single piece need not wait");
+
+        let later = start + UPLOAD_IDLE_MAX;
+        assert!(matches!(add(2, 0, false, later), Ok(None)), "a silent sender gives way");
+        assert!(matches!(add(1, 1, true, later), Err(CallError::CopyGone)));
+        assert!(matches!(add(0, 0, false, later), Ok(None)), "a file goes first");
+        assert_eq!(add(0, 1, true, later).unwrap(), Some(Bytes::from_static(b"xx")));
+        assert!(matches!(add(1, 0, false, later), Ok(None)));
+    }
 }

@@ -1,12 +1,23 @@
 //! Implements the gRPC trait, one line per call. The handlers are in the sibling modules; `status`
 //! maps their errors.
+//!
+//! Each line names who may call, and how the request is checked against the caller's scope. So a
+//! call without a rule does not compile. `docs/internals/access-table.md` shows the outcome.
 
-use super::{Core, names, nodes};
+use super::caller::{Caller, ScopeCheck};
+use super::{Core, Result, names, nodes};
+use crate::audit::AuditLine;
 use crate::client_registry::EventStream;
+use crate::machine::access;
 use crate::nodes::roster_store::RosterStore;
+use crate::refusal::CommandRefusal;
+use ogee_common::name::id_text;
+use ogee_proto::MdsErrorKind;
+use ogee_proto::access::Role::{self, Admin, Host, Operator, Service, Storage, Viewer};
 use ogee_proto::mds::mds_server::Mds;
-use ogee_proto::mds::{self as m};
-use ogee_proto::net::Peer;
+#[allow(clippy::wildcard_imports, reason = "the table names every message")]
+use ogee_proto::mds::*;
+use std::fmt::Debug;
 use std::sync::Arc;
 use tonic::{Request, Response, Status};
 
@@ -25,150 +36,279 @@ impl MdsService {
     }
 }
 
-type Reply<T> = Result<Response<T>, Status>;
+/// Who may make a call.
+#[derive(Clone, Copy)]
+struct Rule {
+    /// None at all: the call is for somebody who is invited.
+    roles: &'static [Role],
+    /// It cannot be made on behalf of a token.
+    in_person: bool,
+    /// It is in the audit log even if it is allowed. Calls of storage daemons never are.
+    is_audited: bool,
+}
 
-/// Under TLS, daemon-only calls require a daemon certificate.
-fn refuse_clients<T>(call: &Request<T>) -> Result<(), Status> {
-    match call.extensions().get::<Peer>() {
-        Some(Peer::Client) => Err(Status::permission_denied(
-            "this call needs the certificate of a daemon, not of a client",
-        )),
-        _ => Ok(()),
+const LOOK: Rule =
+    Rule { roles: &[Admin, Service, Operator, Host, Viewer], in_person: false, is_audited: false };
+const MANAGE: Rule = Rule { roles: &[Admin, Service, Operator], is_audited: true, ..LOOK };
+const ADMIN: Rule = Rule { roles: &[Admin, Service], ..MANAGE };
+const USE: Rule = Rule { roles: &[Admin, Service, Operator, Host], in_person: true, ..LOOK };
+const ATTACH: Rule = Rule { is_audited: true, ..USE };
+const ADMIN_IN_PERSON: Rule = Rule { roles: &[Admin], ..ATTACH };
+const INVITED: Rule = Rule { roles: &[], ..ATTACH };
+const MEMBER: Rule = Rule { roles: &Role::ALL, ..ATTACH };
+const METADATA: Rule = Rule { roles: &[Admin, Storage], ..ATTACH };
+const WORKER: Rule = Rule { roles: &[Admin, Service], ..USE };
+const STORAGE: Rule = Rule { roles: &[Storage], ..USE };
+
+/// Checks a request against the caller's scope, and may narrow it. `None`: it names nothing that
+/// belongs to somebody, or only roles without a scope get this far.
+type Check<R> = Option<fn(&ScopeCheck<'_>, &mut R) -> Result<()>>;
+
+impl MdsService {
+    fn check_role(&self, caller: &Caller, rule: Rule) -> Result<()> {
+        let own = caller.peer.member().map(|member| member.role);
+        let is_open = self.nodes.callers.network.tls_dir().is_none();
+        let allows = match (&caller.on_behalf_of, own) {
+            (Some(who), _) => {
+                (is_open || matches!(own, Some(Admin | Service)))
+                    && !rule.in_person
+                    && rule.roles.contains(&who.role)
+            }
+            (None, Some(own)) => rule.roles.contains(&own),
+            (None, None) => is_open || rule.roles.is_empty(),
+        };
+        if !allows {
+            let roles: Vec<_> = rule
+                .roles
+                .iter()
+                .filter(|role| **role != Service)
+                .map(|role| role.as_str())
+                .collect();
+            let why = format!("may not do this; it needs the role {}", roles.join(" or "));
+            return Err(CommandRefusal::denied(caller, &why).into());
+        }
+        // Their connections end a moment later. Tokens have none of their own.
+        let holder = caller.peer.certificate.as_ref().and_then(|own| own.holder.name());
+        for name in holder.into_iter().chain(caller.on_behalf_of.as_ref().map(|who| &who.name[..]))
+        {
+            let by_row =
+                self.core.as_ref().map(|core| core.read(|tx| access::is_revoked(tx, name)));
+            if by_row.transpose()? == Some(true) {
+                return Err(CommandRefusal::denied(&name, "is revoked").into());
+            }
+        }
+        Ok(())
+    }
+
+    /// Checks the role. Returns what checks the scope, if there is anything to check.
+    async fn scope_of<'a>(
+        &'a self,
+        caller: &'a Caller,
+        rule: Rule,
+        has_check: bool,
+    ) -> Result<Option<ScopeCheck<'a>>> {
+        self.check_role(caller, rule)?;
+        let who = caller.principal().filter(|who| has_check && !who.role.is_trusted());
+        // Without a core, the call fails anyway.
+        let (Some(who), Some(core)) = (who, &self.core) else { return Ok(None) };
+        // Old or empty metadata must not tell a guest that its disk is somebody else's.
+        core.lead_for_guest().await?;
+        Ok(Some(ScopeCheck { core, who }))
+    }
+
+    /// Applies a rule. Returns the call's line in the audit log, if it gets one.
+    async fn admit<R: Debug>(
+        &self,
+        name: &'static str,
+        rule: Rule,
+        check: Check<R>,
+        call: &mut Request<R>,
+    ) -> Result<(Arc<Caller>, Option<AuditLine>)> {
+        let caller = Caller::of(call, rule.is_audited)?;
+        let is_daemon = rule.roles.contains(&Storage)
+            && caller.principal().is_none_or(|who| who.role == Storage);
+        let line = (rule.is_audited && !is_daemon)
+            .then(|| AuditLine::begin(&caller, name, call.get_ref()));
+        let scope = self.scope_of(&caller, rule, check.is_some()).await;
+        let checked = scope.and_then(|scope| {
+            scope.zip(check).map_or(Ok(()), |(scope, check)| check(&scope, call.get_mut()))
+        });
+        let Err(error) = checked else { return Ok((caller, line)) };
+        let refusal = || AuditLine::begin(&caller, name, call.get_ref());
+        if let Some(line) = line.or_else(|| (error.kind() == MdsErrorKind::Denied).then(refusal)) {
+            line.end(Some(&error));
+        }
+        Err(error)
     }
 }
 
+/// The future of a handler. With `once`, a retry with the same request id gets the first answer.
+macro_rules! handler {
+    (once $service:ident $name:ident $call:ident) => {
+        $service.core()?.$name(names::request(&$call)?, $call.into_inner())
+    };
+    (plain $service:ident $name:ident $call:ident) => {
+        $service.core()?.$name($call.into_inner())
+    };
+    (bare $service:ident $name:ident $call:ident) => {
+        $service.core()?.$name()
+    };
+    (meet $service:ident $name:ident $call:ident) => {
+        async { nodes::meet(&$service.nodes, $call.get_ref()) }
+    };
+}
+
 macro_rules! calls {
-    (
-        named { $($named:ident($named_request:ident) -> $named_reply:ident;)+ }
-        plain { $($plain:ident($plain_request:ident) -> $plain_reply:ident;)+ }
-        daemons { $($daemons:ident($daemons_request:ident) -> $daemons_reply:ident;)+ }
-        bare { $($bare:ident -> $bare_reply:ident;)+ }
-    ) => {
+    ($($kind:ident $name:ident($request:ty) -> $reply:ty: $rule:ident, $check:expr;)+) => {
         #[tonic::async_trait]
         impl Mds for MdsService {
             type WatchAttachStream = EventStream;
 
-            $(async fn $named(&self, call: Request<m::$named_request>) -> Reply<m::$named_reply> {
-                let id = names::request(&call)?;
-                Ok(Response::new(self.core()?.$named(id, call.into_inner()).await?))
+            $(async fn $name(&self, mut call: Request<$request>) -> Result<Response<$reply>, Status> {
+                let check: Check<$request> = $check;
+                let (caller, line) = self.admit(stringify!($name), $rule, check, &mut call).await?;
+                let reply = caller.runs(handler!($kind self $name call)).await;
+                if let Some(line) = line {
+                    line.end(reply.as_ref().err());
+                }
+                Ok(Response::new(reply?))
             })+
-
-            $(async fn $plain(&self, call: Request<m::$plain_request>) -> Reply<m::$plain_reply> {
-                Ok(Response::new(self.core()?.$plain(call.into_inner()).await?))
-            })+
-
-            $(async fn $daemons(&self, call: Request<m::$daemons_request>) -> Reply<m::$daemons_reply> {
-                refuse_clients(&call)?;
-                Ok(Response::new(self.core()?.$daemons(call.into_inner()).await?))
-            })+
-
-            $(async fn $bare(&self, _call: Request<m::Empty>) -> Reply<m::$bare_reply> {
-                Ok(Response::new(self.core()?.$bare().await?))
-            })+
-
-            async fn meet_mds(&self, call: Request<m::MeetMdsRequest>) -> Reply<m::MeetMdsReply> {
-                refuse_clients(&call)?;
-                Ok(Response::new(nodes::meet(&self.nodes, &call.into_inner())?))
-            }
-
-            async fn watch_attach(&self, call: Request<m::WatchAttachRequest>) -> Reply<EventStream> {
-                Ok(Response::new(self.core()?.watch_attach(call.into_inner()).await?))
-            }
         }
+
+        /// Every call, for the table of who may make it.
+        #[cfg(test)]
+        pub(super) const CALLS: &[(&str, super::access_tests::Attempt)] = &[$(
+            (stringify!($name), |service, sample| Box::pin(async move {
+                let reply = service.$name(sample.request::<$request>()).await?;
+                Ok(format!("{:?}", reply.into_inner()))
+            })),
+        )+];
     };
 }
 
 calls! {
-    // A retry with the same request id gets the original answer.
-    named {
-        create_volume(CreateVolumeRequest) -> Volume;
-        delete_volume(DeleteVolumeRequest) -> Empty;
-        rename_volume(RenameVolumeRequest) -> Volume;
-        extend_volume(ExtendVolumeRequest) -> Volume;
-        set_volume_limits(SetVolumeLimitsRequest) -> Volume;
-        create_snapshot(CreateSnapshotRequest) -> Snapshot;
-        create_snapshot_group(CreateSnapshotGroupRequest) -> SnapshotGroup;
-        rollback_volume(RollbackVolumeRequest) -> Volume;
-        rollback_volumes(RollbackVolumesRequest) -> RollbackVolumesReply;
-        set_labels(SetLabelsRequest) -> Empty;
-        delete_snapshot(DeleteSnapshotRequest) -> Empty;
-        clone_volume(CloneVolumeRequest) -> Volume;
-        create_pool(CreatePoolRequest) -> Pool;
-        set_pool(SetPoolRequest) -> Pool;
-        remove_pool(RemovePoolRequest) -> Empty;
-        create_lazy_volume(CreateLazyVolumeRequest) -> Volume;
-        take_and_delete_volume(DeleteVolumeRequest) -> Trashed;
-        take_volume(TakeVolumeRequest) -> TakeVolumeReply;
-        trash_volume(TrashVolumeRequest) -> Trashed;
-        trash_snapshot(DeleteSnapshotRequest) -> Trashed;
-        recover_trash(RecoverTrashRequest) -> RecoverTrashReply;
-    }
-    plain {
-        stat_volume(StatVolumeRequest) -> Volume;
-        find_volume(FindVolumeRequest) -> Volume;
-        list_volumes(ListVolumesRequest) -> ListVolumesReply;
-        list_snapshots(ListSnapshotsRequest) -> ListSnapshotsReply;
-        list_all_snapshots(ListAllSnapshotsRequest) -> SnapshotPage;
-        flatten_volume(FlattenVolumeRequest) -> Volume;
-        attach_volume(AttachVolumeRequest) -> AttachGrant;
-        detach_volume(DetachVolumeRequest) -> Empty;
-        ack_quiesce(AckQuiesceRequest) -> Empty;
-        get_layout(GetLayoutRequest) -> Layout;
-        allocate_segment(AllocateSegmentRequest) -> Layout;
-        get_copysets(GetCopysetsRequest) -> CopysetList;
-        set_out(SetOutRequest) -> Empty;
-        remove_chunkserver(RemoveChunkserverRequest) -> Empty;
-        declare_lost(DeclareLostRequest) -> DeclareLostReply;
-        list_events(ListEventsRequest) -> EventList;
-        report_client(ClientReport) -> ClientReportReply;
-        check_stop(CheckStopRequest) -> CheckStopReply;
-        upgrade_cluster(UpgradeClusterRequest) -> ClusterVersions;
-        pause_rebalance(PauseRebalanceRequest) -> Empty;
-        remove_mds_node(RemoveMdsNodeRequest) -> Empty;
-        order_scrub(OrderScrubRequest) -> OrderScrubReply;
-        create_service_task(CreateServiceTaskRequest) -> ServiceTask;
-        stat_service_task(ServiceTaskRequest) -> ServiceTask;
-        list_service_tasks(ListServiceTasksRequest) -> ServiceTaskList;
-        cancel_service_task(ServiceTaskRequest) -> ServiceTask;
-        take_service_task(TakeServiceTaskRequest) -> TakeServiceTaskReply;
-        renew_service_task(RenewServiceTaskRequest) -> ServiceTask;
-        note_service_task(NoteServiceTaskRequest) -> ServiceTask;
-        end_service_task(EndServiceTaskRequest) -> ServiceTask;
-        set_schedule(SetScheduleRequest) -> Schedule;
-        delete_schedule(DeleteScheduleRequest) -> Empty;
-        list_schedules(ListSchedulesRequest) -> ScheduleList;
-        complete_backup_parent(CompleteBackupParentRequest) -> Empty;
-        list_backup_parents(ListBackupParentsRequest) -> BackupParentList;
-        delete_orphan(Orphan) -> Empty;
-        copy_metadata(CopyMetadataRequest) -> CopyMetadataReply;
-        gather_recovery(GatherRecoveryRequest) -> RecoveryState;
-        offer_copy(CopyPiece) -> OfferCopyReply;
-        finish_recovery(FinishRecoveryRequest) -> RecoveryResult;
-        purge_trash(PurgeTrashRequest) -> PurgeTrashReply;
-        set_trash_time(SetTrashTimeRequest) -> Volume;
-        get_space(GetSpaceRequest) -> Space;
-        limit_rebalance(LimitRebalanceRequest) -> Empty;
-        sample_io(SampleIoRequest) -> IoSample;
-        report_io(ClientSample) -> Empty;
-    }
-    // These refuse callers with a client certificate.
-    daemons {
-        register_chunkserver(RegisterChunkserverRequest) -> RegisterChunkserverReply;
-        heartbeat(HeartbeatRequest) -> HeartbeatReply;
-        report_to_recovery(RecoveryFacts) -> Empty;
-        list_salvage_tasks(SalvageTasksRequest) -> SalvageTasks;
-        join_mds(JoinMdsRequest) -> JoinMdsReply;
-    }
-    bare {
-        list_chunkservers -> ChunkserverList;
-        list_pools -> PoolList;
-        list_trash -> TrashList;
-        list_copysets -> CopysetList;
-        list_moves -> MoveList;
-        show_rebalance -> Rebalance;
-        list_orphans -> OrphanList;
-        list_scrubs -> ScrubList;
-        cluster_status -> ClusterStatusReply;
-        list_mds_nodes -> MdsNodeList;
-    }
+    // Managing volumes.
+    once create_volume(CreateVolumeRequest) -> Volume: MANAGE, Some(|c, r| c.path(&r.path));
+    once extend_volume(ExtendVolumeRequest) -> Volume: MANAGE, Some(|c, r| c.path(&r.path));
+    once set_volume_limits(SetVolumeLimitsRequest) -> Volume: MANAGE, Some(|c, r| c.path(&r.path));
+    once set_labels(SetLabelsRequest) -> Empty: MANAGE, Some(|c, r| c.path(&r.path));
+    plain flatten_volume(FlattenVolumeRequest) -> Volume: MANAGE, Some(|c, r| c.path(&r.path));
+    once create_snapshot(CreateSnapshotRequest) -> Snapshot: MANAGE, Some(|c, r| c.path(&r.path));
+    once rollback_volume(RollbackVolumeRequest) -> Volume: MANAGE, Some(|c, r| c.path(&r.path));
+    once take_volume(TakeVolumeRequest) -> TakeVolumeReply: MANAGE, Some(|c, r| c.path(&r.path));
+    once trash_volume(TrashVolumeRequest) -> Trashed: MANAGE, Some(|c, r| c.path(&r.path));
+    once trash_snapshot(DeleteSnapshotRequest) -> Trashed: MANAGE, Some(|c, r| c.path(&r.path));
+    once assign_volume(AssignVolumeRequest) -> Withdrawn: MANAGE, Some(|c, r| c.path(&r.path));
+    plain share_snapshot(ShareSnapshotRequest) -> Snapshot: MANAGE, Some(|c, r| c.path(&r.path));
+    once rename_volume(RenameVolumeRequest) -> Volume: MANAGE,
+        Some(|c, r| c.paths([&r.path, &r.new_path]));
+    once create_snapshot_group(CreateSnapshotGroupRequest) -> SnapshotGroup: MANAGE,
+        Some(|c, r| c.paths(r.members.iter().map(|member| &member.path)));
+    once rollback_volumes(RollbackVolumesRequest) -> RollbackVolumesReply: MANAGE,
+        Some(|c, r| c.paths(r.members.iter().map(|member| &member.path)));
+    once clone_volume(CloneVolumeRequest) -> Volume: MANAGE,
+        Some(|c, r| c.path(&r.new_path).and(c.source(&mut r.path, &mut r.source_snapshot)));
+    once recover_trash(RecoverTrashRequest) -> RecoverTrashReply: MANAGE,
+        Some(|c, r| c.trash_item(r));
+    once create_lazy_volume(CreateLazyVolumeRequest) -> Volume: MANAGE,
+        Some(|c, _| c.all_volumes());
+    plain create_service_task(CreateServiceTaskRequest) -> ServiceTask: MANAGE,
+        Some(|c, r| c.new_task(r));
+    plain cancel_service_task(ServiceTaskRequest) -> ServiceTask: MANAGE,
+        Some(|c, r| c.own_task(r.id));
+
+    // Attaching. `get_ticket` checks the volume of the old ticket.
+    plain attach_volume(AttachVolumeRequest) -> AttachGrant: ATTACH, Some(|c, r| c.attach(r));
+    plain detach_volume(DetachVolumeRequest) -> Empty: ATTACH, Some(|c, r| c.id(r.volume));
+    plain get_ticket(GetTicketRequest) -> SealedTicket: ATTACH, None;
+    plain watch_attach(WatchAttachRequest) -> EventStream: USE, Some(|c, r| c.id(r.volume));
+    plain ack_quiesce(AckQuiesceRequest) -> Empty: USE, Some(|c, r| c.id(r.volume));
+    plain allocate_segment(AllocateSegmentRequest) -> Layout: USE, Some(|c, r| c.id(r.volume));
+    plain report_client(ClientReport) -> ClientReportReply: USE, None;
+    plain report_io(ClientSample) -> Empty: USE, None;
+
+    // Looking at volumes.
+    plain stat_volume(StatVolumeRequest) -> Volume: LOOK, Some(|c, r| c.sharing(&r.path));
+    plain sample_io(SampleIoRequest) -> IoSample: LOOK, Some(|c, r| c.path(&r.path));
+    plain find_volume(FindVolumeRequest) -> Volume: LOOK,
+        Some(|c, r| c.sharing(&id_text(r.volume)));
+    plain list_volumes(ListVolumesRequest) -> ListVolumesReply: LOOK,
+        Some(|c, r| c.folder(&mut r.directory));
+    plain list_snapshots(ListSnapshotsRequest) -> ListSnapshotsReply: LOOK,
+        Some(|c, r| c.sharing(&r.path));
+    plain get_layout(GetLayoutRequest) -> Layout: LOOK, Some(|c, r| c.layout(r));
+    plain get_space(GetSpaceRequest) -> Space: LOOK,
+        Some(|c, r| c.paths(Some(&r.path).filter(|path| !path.is_empty())));
+    plain stat_service_task(ServiceTaskRequest) -> ServiceTask: LOOK, Some(|c, r| c.task(r.id));
+
+    // These handlers leave out what lies beyond the caller's scope.
+    plain list_all_snapshots(ListAllSnapshotsRequest) -> SnapshotPage: LOOK, None;
+    bare list_trash(Empty) -> TrashList: LOOK, None;
+    plain list_service_tasks(ListServiceTasksRequest) -> ServiceTaskList: LOOK, None;
+    plain list_schedules(ListSchedulesRequest) -> ScheduleList: LOOK, None;
+    bare list_tenants(Empty) -> TenantList: LOOK, None;
+    plain list_backup_parents(ListBackupParentsRequest) -> BackupParentList: LOOK, None;
+    plain list_events(ListEventsRequest) -> EventList: LOOK, None;
+    bare cluster_status(Empty) -> ClusterStatusReply: LOOK, None;
+    plain upgrade_cluster(UpgradeClusterRequest) -> ClusterVersions: LOOK,
+        Some(|c, r| c.admin_if(r.finalize));
+
+    // Looking at the cluster.
+    plain get_copysets(GetCopysetsRequest) -> CopysetList: LOOK, None;
+    bare list_chunkservers(Empty) -> ChunkserverList: LOOK, None;
+    bare list_pools(Empty) -> PoolList: LOOK, None;
+    bare list_copysets(Empty) -> CopysetList: LOOK, None;
+    bare list_moves(Empty) -> MoveList: LOOK, None;
+    bare show_rebalance(Empty) -> Rebalance: LOOK, None;
+    bare list_mds_nodes(Empty) -> MdsNodeList: LOOK, None;
+    bare list_orphans(Empty) -> OrphanList: LOOK, Some(|c, _| c.all_volumes());
+    bare list_scrubs(Empty) -> ScrubList: LOOK, Some(|c, _| c.all_volumes());
+    plain check_stop(CheckStopRequest) -> CheckStopReply: LOOK, Some(|c, _| c.all_volumes());
+    bare list_members(Empty) -> MemberList: LOOK, Some(|c, _| c.all_volumes());
+
+    // What cannot be undone, and running the cluster.
+    once delete_volume(DeleteVolumeRequest) -> Empty: ADMIN, None;
+    once take_and_delete_volume(DeleteVolumeRequest) -> Trashed: ADMIN, None;
+    once delete_snapshot(DeleteSnapshotRequest) -> Empty: ADMIN, None;
+    plain purge_trash(PurgeTrashRequest) -> PurgeTrashReply: ADMIN, None;
+    plain set_trash_time(SetTrashTimeRequest) -> Volume: ADMIN, None;
+    plain set_schedule(SetScheduleRequest) -> Schedule: ADMIN, None;
+    plain delete_schedule(DeleteScheduleRequest) -> Empty: ADMIN, None;
+    plain complete_backup_parent(CompleteBackupParentRequest) -> Empty: ADMIN, None;
+    plain set_tenant(SetTenantRequest) -> Tenant: ADMIN, None;
+    once remove_tenant(RemoveTenantRequest) -> Empty: ADMIN, None;
+    once create_pool(CreatePoolRequest) -> Pool: ADMIN, None;
+    once set_pool(SetPoolRequest) -> Pool: ADMIN, None;
+    once remove_pool(RemovePoolRequest) -> Empty: ADMIN, None;
+    plain set_out(SetOutRequest) -> Empty: ADMIN, None;
+    plain pause_rebalance(PauseRebalanceRequest) -> Empty: ADMIN, None;
+    plain limit_rebalance(LimitRebalanceRequest) -> Empty: ADMIN, None;
+    plain order_scrub(OrderScrubRequest) -> OrderScrubReply: ADMIN, None;
+    plain remove_chunkserver(RemoveChunkserverRequest) -> Empty: ADMIN_IN_PERSON, None;
+    plain declare_lost(DeclareLostRequest) -> DeclareLostReply: ADMIN_IN_PERSON, None;
+    plain remove_mds_node(RemoveMdsNodeRequest) -> Empty: ADMIN_IN_PERSON, None;
+    plain delete_orphan(Orphan) -> Empty: ADMIN_IN_PERSON, None;
+    plain gather_recovery(GatherRecoveryRequest) -> RecoveryState: ADMIN_IN_PERSON, None;
+    plain finish_recovery(FinishRecoveryRequest) -> RecoveryResult: ADMIN_IN_PERSON, None;
+    plain invite(InviteRequest) -> InviteReply: ADMIN_IN_PERSON, None;
+    plain revoke(RevokeRequest) -> Withdrawn: ADMIN_IN_PERSON, None;
+
+    // Certificates.
+    plain join(JoinRequest) -> Issued: INVITED, None;
+    bare renew_certificate(Empty) -> Issued: MEMBER, None;
+
+    // Daemons.
+    plain take_service_task(TakeServiceTaskRequest) -> TakeServiceTaskReply: WORKER, None;
+    plain renew_service_task(RenewServiceTaskRequest) -> ServiceTask: WORKER, None;
+    plain note_service_task(NoteServiceTaskRequest) -> ServiceTask: WORKER, None;
+    plain end_service_task(EndServiceTaskRequest) -> ServiceTask: WORKER, None;
+    plain copy_metadata(CopyMetadataRequest) -> CopyMetadataReply: METADATA, None;
+    plain offer_copy(CopyPiece) -> OfferCopyReply: METADATA, None;
+    plain register_chunkserver(RegisterChunkserverRequest) -> RegisterChunkserverReply: STORAGE,
+        None;
+    plain heartbeat(HeartbeatRequest) -> HeartbeatReply: STORAGE, None;
+    plain report_to_recovery(RecoveryFacts) -> Empty: STORAGE, None;
+    plain list_salvage_tasks(SalvageTasksRequest) -> SalvageTasks: STORAGE, None;
+    plain join_mds(JoinMdsRequest) -> JoinMdsReply: STORAGE, None;
+    meet meet_mds(MeetMdsRequest) -> MeetMdsReply: STORAGE, None;
 }

@@ -3,6 +3,7 @@
 //! Invariant: leaders need no coordination. Each proposes runs by its own clock, and the state
 //! machine creates one task per due time ([`crate::machine::schedules`]).
 
+use super::caller::Caller;
 use super::leases::Leases;
 use super::service_tasks::text;
 use super::{CallError, Core, Result, names};
@@ -145,7 +146,9 @@ impl Core {
     ) -> Result<mds::ScheduleList> {
         self.lead().await?;
         let after = Some(r.start_after).filter(|after| !after.is_empty());
-        let rows = self.schedules(after.as_ref(), SERVICE_TASKS_LISTED_MAX + 1)?;
+        let mut rows = self.schedules(after.as_ref(), SCHEDULES_MAX)?;
+        let caller = Caller::current();
+        rows.retain(|schedule| caller.sees_task(&schedule.arguments));
         let (schedules, more) = page(rows, SERVICE_TASKS_LISTED_MAX);
         Ok(mds::ScheduleList { schedules, more })
     }

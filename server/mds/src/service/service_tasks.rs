@@ -5,6 +5,7 @@
 //! task has no owner, or its owner has been silent for [`ogee_common::limits::SERVICE_TASK_LEASE`].
 //! The state machine resolves concurrent takes.
 
+use super::caller::Caller;
 use super::leases::TaskProgress;
 use super::{CallError, Core, Result, names};
 use crate::machine::command::{Command, CommandOutcome};
@@ -112,14 +113,18 @@ impl Core {
             n => n.min(SERVICE_TASKS_LISTED_MAX),
         };
         self.lead().await?;
-        let tasks = self.read(|tx| {
+        let caller = Caller::current();
+        // The number of tasks is bounded.
+        let scanned = if caller.limited().is_some() { usize::MAX } else { limit + 1 };
+        let mut tasks = self.read(|tx| {
             let after = ServiceTaskId(r.start_after);
             if !r.open {
-                return Ok(tx.scan::<ServiceTaskRow>(&(), Some(&after), limit + 1)?);
+                return Ok(tx.scan::<ServiceTaskRow>(&(), Some(&after), scanned)?);
             }
-            let ids = tx.scan::<OpenServiceTaskRow>(&(), Some(&after), limit + 1)?;
+            let ids = tx.scan::<OpenServiceTaskRow>(&(), Some(&after), scanned)?;
             ids.into_iter().map(|(id, _)| Ok((id, tx.expect(&id)?))).collect()
         })?;
+        tasks.retain(|(_, row)| caller.sees_task(&row.arguments));
         let (tasks, more) = page(tasks, limit);
         Ok(mds::ServiceTaskList { tasks: tasks.into_iter().map(|t| self.shown(t)).collect(), more })
     }

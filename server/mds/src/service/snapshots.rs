@@ -1,12 +1,13 @@
 //! Calls about snapshots, clones and rollback. Multi-command operations run in their own task,
 //! under the volume's operation lock.
 
+use super::caller::Caller;
 use super::quiesce::snapshot;
 use super::{CallError, Core, RequestId, Result, names, volumes};
-use crate::machine::command::{Command, CommandOutcome, RollbackPart, VolumeInfo};
+use crate::machine::command::{Command, CommandOutcome, RollbackPart, SnapshotInfo, VolumeInfo};
 use crate::machine::row::{SnapshotRow, SnapshotState, UnsettledRow, VolumeRow};
 use crate::machine::tx::Tx;
-use crate::machine::{groups, info, layers, namespace, snapshots};
+use crate::machine::{Step, groups, info, layers, namespace, snapshots};
 use crate::refusal::CommandRefusal;
 use ogee_common::id::{VolumeId, VolumeSnapshotId};
 use ogee_common::limits::SNAPSHOT_GROUP_VOLUMES_MAX;
@@ -25,7 +26,7 @@ const READY_TIMEOUT: Duration = Duration::from_secs(5);
 pub(super) async fn detached<T: Send + 'static>(
     work: impl Future<Output = Result<T>> + Send + 'static,
 ) -> Result<T> {
-    tokio::spawn(work).await.unwrap_or(Err(CallError::Ending))
+    tokio::spawn(Caller::current().runs(work)).await.unwrap_or(Err(CallError::Ending))
 }
 
 /// Refuses a request that names a volume twice, by path or by id: it would wait for its own lock.
@@ -35,6 +36,18 @@ pub(super) fn refuse_twice<'a>(
     let mut seen = BTreeSet::new();
     let twice = volumes.find(|(id, _)| !seen.insert(*id));
     twice.map_or(Ok(()), |(_, path)| Err(CallError::Twice { path: path.clone() }))
+}
+
+/// Those of the caller's own volumes, and shared ones.
+fn for_caller(tx: &Tx<'_>, all: Vec<SnapshotInfo>) -> Step<Vec<mds::Snapshot>> {
+    let caller = Caller::current();
+    let mut shown = vec![];
+    for snapshot in all {
+        if snapshot.shared || caller.sees(tx, snapshot.volume)? {
+            shown.push(snapshot.into());
+        }
+    }
+    Ok(shown)
 }
 
 impl Core {
@@ -69,8 +82,8 @@ impl Core {
     ) -> Result<mds::ListSnapshotsReply> {
         let path = names::path("path", &r.path)?;
         self.lead().await?;
-        let list = self.read(|tx| info::snapshots(tx, &path))?;
-        Ok(mds::ListSnapshotsReply { snapshots: list.into_iter().map(Into::into).collect() })
+        let snapshots = self.read(|tx| for_caller(tx, info::snapshots(tx, &path)?))?;
+        Ok(mds::ListSnapshotsReply { snapshots })
     }
 
     pub(crate) async fn list_all_snapshots(
@@ -82,7 +95,7 @@ impl Core {
             let after = VolumeSnapshotId(r.after);
             let rows = tx.scan::<SnapshotRow>(&(), Some(&after), volumes::LIST_MAX)?;
             let next_after = rows.get(volumes::LIST_MAX - 1).map(|(id, _)| id.0);
-            let snapshots = info::visible(tx, &rows)?.into_iter().map(Into::into).collect();
+            let snapshots = for_caller(tx, info::visible(tx, &rows)?)?;
             Ok(mds::SnapshotPage { snapshots, next_after })
         })
     }
@@ -112,7 +125,6 @@ impl Core {
         let path = names::path("path", &r.path)?;
         let named = names::optional_snapshot(&r.source_snapshot)?;
         let new_path = names::path("new path", &r.new_path)?;
-        let owner = names::owner(&r.owner)?;
         let create_parents = r.create_parents;
         self.lead().await?;
         if let Some(done) = self.answered(id)? {
@@ -127,7 +139,6 @@ impl Core {
         let clone_of = move |snapshot| Command::CloneVolume {
             snapshot,
             new_path,
-            owner,
             create_parents,
             size_bytes,
             labels,

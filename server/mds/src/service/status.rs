@@ -2,7 +2,7 @@
 //!
 //! | kind | code | | kind | code |
 //! | --- | --- | --- | --- | --- |
-//! | not-found | NOT_FOUND | | wrong-owner | PERMISSION_DENIED |
+//! | not-found | NOT_FOUND | | denied | PERMISSION_DENIED |
 //! | already-exists | ALREADY_EXISTS | | no-space | RESOURCE_EXHAUSTED |
 //! | invalid-argument | INVALID_ARGUMENT | | limit | OUT_OF_RANGE |
 //! | attached | FAILED_PRECONDITION | | not-leader | FAILED_PRECONDITION |
@@ -47,6 +47,15 @@ pub(crate) enum CallError {
     Twice { path: String },
     #[error("at most {max} {what} in one call")]
     TooMany { what: &'static str, max: usize },
+    #[error("this cluster runs without certificates; see the guide: security.md")]
+    NoTls,
+    #[error("issue a certificate")]
+    Issue(#[source] Box<ogee_proto::net::TlsError>),
+    #[error(
+        "{0} is a storage host that runs; drain its disks and stop it first: ogee cluster out \
+         --help"
+    )]
+    RevokesStorage(String),
     #[error("plan copysets")]
     Placement(#[source] PlacementError),
     #[error("the new replicas need {}, and the other zones lack the room; add disks first", ByteLen(*bytes))]
@@ -140,6 +149,8 @@ pub(crate) enum CallError {
     FreshnessUnknown,
     #[error("this copy of the metadata is not there any more; begin again")]
     CopyGone,
+    #[error("the MDS is receiving another copy of the metadata; try again")]
+    CopyBusy,
     #[error("copy the metadata")]
     Copy(#[source] ogee_raft::StateMachineError),
     #[error("read the copy of the metadata")]
@@ -184,6 +195,8 @@ impl CallError {
             Self::Name { .. }
             | Self::Argument { .. }
             | Self::Twice { .. }
+            | Self::NoTls
+            | Self::Issue(_)
             | Self::NotFinalised
             | Self::OlderBuild
             | Self::BadCopy(_)
@@ -205,10 +218,12 @@ impl CallError {
             Self::Unreachable { .. }
             | Self::NeedsMdsNode { .. }
             | Self::NotLost(_)
+            | Self::RevokesStorage(_)
             | Self::OnlyCutOff(_)
             | Self::SurvivorDown(..)
             | Self::OlderDaemons { .. }
             | Self::ReplicaBehind
+            | Self::CopyBusy
             | Self::SilentDaemons { .. } => MdsErrorKind::InUse,
             Self::NoCopyset
             | Self::RoomUnknown
@@ -241,7 +256,7 @@ const fn code(kind: MdsErrorKind) -> Code {
         | MdsErrorKind::NotLeader
         | MdsErrorKind::Outdated => Code::FailedPrecondition,
         MdsErrorKind::Fenced => Code::Aborted,
-        MdsErrorKind::WrongOwner => Code::PermissionDenied,
+        MdsErrorKind::Denied => Code::PermissionDenied,
         MdsErrorKind::NoSpace => Code::ResourceExhausted,
         MdsErrorKind::Limit => Code::OutOfRange,
         MdsErrorKind::WrongCluster => Code::Unauthenticated,

@@ -23,13 +23,14 @@ use ogee_proto::mds::mds_server::Mds as _;
 use ogee_proto::mds::{
     CreateSnapshotGroupRequest, CreateSnapshotRequest, RollbackVolumeRequest, StatVolumeRequest,
 };
+use ogee_proto::net::Network;
 use ogee_raft::{ApplyEntry, EntryKind, LeaderHint, LogPos, RaftError, StateMachine as _};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use tokio::sync::{Mutex, watch};
 
 /// A log of one node that applies at once.
-struct LocalLog {
+pub(super) struct LocalLog {
     machine: Arc<Mutex<MdsMachine>>,
     next: AtomicU64,
     lead: watch::Sender<Lead>,
@@ -80,15 +81,25 @@ fn leads() -> Lead {
 
 /// A service over the rows of a bench.
 fn service(bench: Bench) -> (Arc<Core>, Arc<LocalLog>) {
+    service_on(bench, Network::default())
+}
+
+pub(super) fn service_on(bench: Bench, network: Network) -> (Arc<Core>, Arc<LocalLog>) {
     let next = AtomicU64::new(bench.log.len() as u64);
     let machine = Arc::new(Mutex::new(bench.machine));
     let log = Arc::new(LocalLog { machine, next, lead: watch::Sender::new(leads()) });
-    (node(bench.shared, log.clone()), log)
+    (node_on(bench.shared, log.clone(), network), log)
 }
 
 /// A process that leads over these rows.
 fn node(shared: Arc<SharedRows>, log: Arc<LocalLog>) -> Arc<Core> {
-    let nodes = Arc::new(crate::nodes::roster_store::tests::roster_store(1, &[1, 2]));
+    node_on(shared, log, Network::default())
+}
+
+fn node_on(shared: Arc<SharedRows>, log: Arc<LocalLog>, network: Network) -> Arc<Core> {
+    let mut nodes = crate::nodes::roster_store::tests::roster_store(1, &[1, 2]);
+    nodes.callers.network = network;
+    let nodes = Arc::new(nodes);
     let core = Core::new(
         shared,
         log,
@@ -262,7 +273,7 @@ async fn a_node_that_does_not_lead_refuses_and_ends_streams() {
         core.stat_volume(StatVolumeRequest { path: "a".into() }).await.expect_err("not the leader");
     assert!(matches!(&error, CallError::NotLeader { leader } if leader == "127.0.0.1:2"));
     assert_eq!(error.kind(), MdsErrorKind::NotLeader);
-    let delete = Command::DeleteVolume { path: "a".into(), owner: String::new(), takes: false };
+    let delete = Command::DeleteVolume { path: "a".into(), takes: false };
     assert!(matches!(core.propose(delete).await, Err(CallError::NotLeader { .. })));
     log.lead.send_replace(Lead { stopped: true, ..Lead::default() });
     leader_tasks.await.expect("the leader tasks end with the replica");
@@ -316,12 +327,8 @@ async fn a_full_disk_empties_the_trash_step_by_step() {
     bench.clone_of(&info, "c").expect("clone");
     let clone = bench.row("c").0;
     for path in ["c", "a", "b", "d"] {
-        let to_trash = TrashCommand::TrashVolume {
-            path: path.into(),
-            owner: String::new(),
-            takes: false,
-            keep_ms: u64::MAX,
-        };
+        let to_trash =
+            TrashCommand::TrashVolume { path: path.into(), takes: false, keep_ms: u64::MAX };
         bench.run(Command::Trash(to_trash)).expect("deleted");
     }
     bench
@@ -391,7 +398,7 @@ async fn a_resume_fails_if_another_writer_came_and_went_after_the_check() {
     assert!(core.current(volume).is_none(), "a second resume must fail too");
 }
 
-fn rpc(core: &Arc<Core>) -> MdsService {
+pub(super) fn rpc(core: &Arc<Core>) -> MdsService {
     MdsService { core: Some(core.clone()), nodes: core.nodes.clone() }
 }
 
@@ -439,7 +446,9 @@ async fn the_quiesce_of_a_retry_does_not_confirm_an_earlier_commit() {
         expected,
         consistency: Consistency::Quiesced,
     };
-    bench.apply(&Envelope { now_unix_ms: 1, request: Some([1; 16]), command }).expect("committed");
+    bench
+        .apply(&Envelope { now_unix_ms: 1, request: Some([1; 16]), command, caller: None })
+        .expect("committed");
     let (core, _) = service(bench);
     let watch = WatchAttachRequest { build: None, volume: volume.0, epoch: epoch.0, client: 1 };
     let mut events = core.watch_attach(watch).await.expect("watch");
@@ -530,11 +539,12 @@ async fn the_trash_keeps_its_times_and_its_order_whatever_the_clocks_and_leaders
         bench.create(path, GIB).expect("create");
         let command = Command::Trash(TrashCommand::TrashVolume {
             path: path.into(),
-            owner: String::new(),
             takes: false,
             keep_ms: hours * HOUR_MS,
         });
-        bench.apply(&Envelope { now_unix_ms, request: None, command }).expect("deleted");
+        bench
+            .apply(&Envelope { now_unix_ms, request: None, command, caller: None })
+            .expect("deleted");
     }
     let (first, log) = service(bench);
     let listed = first.list_trash().await.expect("listed").items;

@@ -11,7 +11,7 @@ use crate::machine::row::{
     TaskRow, TaskTodoRow,
 };
 use crate::machine::tx::Tx;
-use crate::machine::{Step, layers, tasks, topology};
+use crate::machine::{Step, access, layers, tasks, topology};
 use ogee_common::id::{ChunkserverId, CopysetId, LayerId, ReplicaId};
 use ogee_common::limits::COPYSETS_PER_CHUNKSERVER_LIMIT;
 use ogee_proto::mds::{self, layer_task::Kind};
@@ -87,6 +87,7 @@ impl Core {
             free_bytes: r.free_bytes,
             full: r.full,
             low_space: r.low_space,
+            encrypted: r.encrypted,
             disk_error: r.disk_error.clone(),
             failed: r.failed.iter().map(|f| ReplicaId(f.replica)).collect(),
             scrub: r.scrub.unwrap_or_default(),
@@ -100,6 +101,8 @@ impl Core {
             clock_skew_ms: clock_skew_ms(r.unix_ms),
         };
         self.live.heard(id, vitals);
+        self.access.note(r.certificate);
+        self.access.confirmed.lock().insert(id, r.withdrawals_through);
         if let Some(load) = r.load {
             self.live.note_load(id, &row.pool, load);
         }
@@ -212,6 +215,7 @@ impl Core {
                 salvages: salvage::orders(tx, &hosted)?,
                 host: own.map(|(id, row)| self.copyset(*id, row, &addrs)).collect(),
                 create,
+                withdrawals: access::withdrawals(tx, r.withdrawals_through)?,
                 tasks: work.into_values().collect(),
                 deleted: r.deleted_from.map(|from| deleted_layers(tx, from)).transpose()?,
                 peers: salvage::peers(tx, &addrs)?,
@@ -320,6 +324,7 @@ impl Core {
                 disk_error: vitals.map_or_else(String::new, |v| v.trouble()),
                 out,
                 full: full.contains(&id),
+                encrypted: self.live.encrypted(id),
                 slow: self.live.slow(id).unwrap_or_default(),
                 load: self.live.load(id).and_then(|load| load.window),
             }

@@ -3,6 +3,7 @@
 //! A wall clock can be wrong, and a purge is final. So items expire by the trash clock of
 //! [`crate::machine::trash`], and dates are only for display.
 
+use super::caller::Caller;
 use super::convert::count_of;
 use super::space::TrashEntry;
 use super::{CallError, Core, RequestId, Result, names};
@@ -109,17 +110,16 @@ impl Core {
         r: mds::TrashVolumeRequest,
     ) -> Result<mds::Trashed> {
         let path = names::path("path", &r.path)?;
-        let owner = names::owner(&r.owner)?;
         let takes = r.take;
         self.lead().await?;
         let Some(keep_ms) = self.trash_keeps_ms(&path)? else {
-            let request = mds::DeleteVolumeRequest { path, owner };
+            let request = mds::DeleteVolumeRequest { path };
             if takes {
                 return self.take_and_delete_volume(id, request).await;
             }
             return self.delete_volume(id, request).await.map(|_| mds::Trashed::default());
         };
-        let command = TrashCommand::TrashVolume { path: path.clone(), owner, takes, keep_ms };
+        let command = TrashCommand::TrashVolume { path: path.clone(), takes, keep_ms };
         let outcome = self.propose_once(id, Command::Trash(command)).await;
         match outcome.map_err(|error| self.blame_client(&path, error))? {
             CommandOutcome::Volume(info) => {
@@ -160,6 +160,7 @@ impl Core {
         self.lead().await?;
         let held = self.held_by_trash().await?;
         let held_by = |entry| held.as_ref().map(|held| held.get(&entry).copied().unwrap_or(0));
+        let caller = Caller::current();
         let mut items = self.read(|tx| {
             let now_ms = clock_ms(tx)?;
             let mut items = vec![];
@@ -174,7 +175,7 @@ impl Core {
                     until_unix_ms: expiry_unix_ms(deleted.retention, now_ms),
                     ..mds::TrashItem::default()
                 };
-                items.push((deleted.retention.order, item));
+                items.extend(caller.sees(tx, volume)?.then_some((deleted.retention.order, item)));
             }
             for (snapshot, deleted) in tx.all::<DeletedSnapshotRow>()? {
                 let row: SnapshotRow = tx.expect(&snapshot)?;
@@ -193,7 +194,9 @@ impl Core {
                     },
                     ..mds::TrashItem::default()
                 };
-                items.push((deleted.retention.order, item));
+                items.extend(
+                    caller.sees(tx, row.volume)?.then_some((deleted.retention.order, item)),
+                );
             }
             Ok(items)
         })?;

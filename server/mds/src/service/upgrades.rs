@@ -8,6 +8,7 @@
 //! silent at the time is refused when it returns: an MDS node stops, and a chunkserver can neither
 //! register nor get orders.
 
+use super::caller::Caller;
 use super::{CallError, Core, Result};
 use crate::liveness::{Health, Vitals};
 use crate::machine::command::Command;
@@ -91,19 +92,23 @@ impl Core {
         r: mds::UpgradeClusterRequest,
     ) -> Result<mds::ClusterVersions> {
         self.lead_even_if_outdated().await?;
+        let caller = Caller::current();
         let daemons = self.daemon_versions()?;
         if r.finalize && self.level()? < feature_level() {
             if let Some(objection) = objection(&daemons, r.without_silent) {
                 return Err(objection);
             }
-            self.propose(Command::RaiseLevel { level: feature_level() }).await?;
+            let line = crate::audit::AuditLine::begin(&caller, "upgrade_cluster", &r);
+            let raised = self.propose(Command::RaiseLevel { level: feature_level() }).await;
+            line.end(raised.as_ref().err());
+            raised?;
             tracing::info!(target: "controlpath", level = feature_level(), "the upgrade is finalised");
         }
         Ok(mds::ClusterVersions {
             level: self.level()?,
             newest: feature_level(),
             daemons,
-            clients: self.client_versions()?,
+            clients: if caller.limited().is_some() { vec![] } else { self.client_versions()? },
         })
     }
 

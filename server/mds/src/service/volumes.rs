@@ -1,5 +1,6 @@
 //! Calls about names and volumes. Each is one command or one read.
 
+use super::caller::Caller;
 use super::{CallError, Core, RequestId, Result, convert, names};
 use crate::machine::command::{Command, CommandOutcome, VolumeInfo};
 use crate::machine::info::Listing;
@@ -11,6 +12,7 @@ use crate::machine::{Step, flatten, info, options};
 use ogee_common::id::VolumeId;
 use ogee_common::limits::LABELS_MAX;
 use ogee_common::name::id_text;
+use ogee_proto::access::Scope;
 use ogee_proto::mds;
 
 /// Maximum entries per page of a listing.
@@ -56,19 +58,11 @@ impl Core {
     ) -> Result<mds::Volume> {
         let path = names::path("path", &r.path)?;
         let size_bytes = r.size_bytes;
-        let owner = names::owner(&r.owner)?;
         let create_parents = r.create_parents;
         let (pool, options) = names::pool_and_options(&r)?;
         let labels = names::labels(r.labels)?;
-        let command = Command::CreateVolume {
-            path,
-            size_bytes,
-            owner,
-            create_parents,
-            pool,
-            options,
-            labels,
-        };
+        let command =
+            Command::CreateVolume { path, size_bytes, create_parents, pool, options, labels };
         self.described(self.change_volume(id, command).await?)
     }
 
@@ -103,8 +97,7 @@ impl Core {
         r: mds::DeleteVolumeRequest,
     ) -> Result<mds::Empty> {
         let path = names::path("path", &r.path)?;
-        let owner = names::owner(&r.owner)?;
-        let command = Command::DeleteVolume { path: path.clone(), owner, takes: false };
+        let command = Command::DeleteVolume { path: path.clone(), takes: false };
         self.propose_once(id, command).await.map_err(|error| self.blame_client(&path, error))?;
         Ok(mds::Empty {})
     }
@@ -116,8 +109,7 @@ impl Core {
         r: mds::DeleteVolumeRequest,
     ) -> Result<mds::Trashed> {
         let path = names::path("path", &r.path)?;
-        let owner = names::owner(&r.owner)?;
-        let command = Command::DeleteVolume { takes: true, path, owner };
+        let command = Command::DeleteVolume { takes: true, path };
         let unfenced = match self.propose_once(id, command).await? {
             CommandOutcome::Volume(before) => !self.dismiss_client(&before).await?,
             _ => false,
@@ -189,7 +181,12 @@ impl Core {
         };
         let listing = Listing { directory, recursive: r.recursive, start_after, limit };
         self.lead().await?;
-        let (volumes, more) = self.read(|tx| info::list(tx, &listing))?;
+        let (volumes, more) = match Caller::current().limited() {
+            Some(host) if host.scope == Scope::Assigned => {
+                (self.read(|tx| info::assigned(tx, &host.name))?, false)
+            }
+            _ => self.read(|tx| info::list(tx, &listing))?,
+        };
         let volumes = volumes.into_iter().map(|entry| self.with_client(entry.into()));
         Ok(mds::ListVolumesReply { volumes: volumes.collect::<Result<_>>()?, more })
     }

@@ -379,9 +379,7 @@ fn a_volume_that_is_deleted_during_the_quiesce_is_named() {
         let mut a = Scripted::attach(&c, "a", 1).await;
         let taken = take(&c, &[("a", "s"), ("c", "s")]);
         let token = a.quiesce().await;
-        c.delete_volume(m::DeleteVolumeRequest { path: "c".into(), owner: String::new() })
-            .await
-            .expect("delete");
+        c.delete_volume(m::DeleteVolumeRequest { path: "c".into() }).await.expect("delete");
         a.ack(token).await.expect("ack");
         assert!(matches!(
             event(&mut a.stream).await,

@@ -29,8 +29,7 @@ fn names_owners_and_arguments() {
         let (_, mut c) = cluster.leader().await;
         let stat = m::StatVolumeRequest { path: "x".into() };
         check(c.stat_volume(stat).await, K::NotFound, Code::NotFound);
-        let owned = m::CreateVolumeRequest { owner: "ann".into(), ..create("a", GIB) };
-        c.create_volume(owned).await.expect("create");
+        c.create_volume(create("a", GIB)).await.expect("create");
         check(c.create_volume(create("a", GIB)).await, K::AlreadyExists, Code::AlreadyExists);
         let status = check(
             c.create_volume(create("a b", GIB)).await,
@@ -44,8 +43,11 @@ fn names_owners_and_arguments() {
         check(c.create_volume(create("b", 1000)).await, K::InvalidArgument, Code::InvalidArgument);
         let reserved = snapshot_of("a", ".clone-1");
         check(c.create_snapshot(reserved).await, K::InvalidArgument, Code::InvalidArgument);
-        let delete = m::DeleteVolumeRequest { path: "a".into(), owner: "bob".into() };
-        check(c.delete_volume(delete).await, K::WrongOwner, Code::PermissionDenied);
+        let delete = m::DeleteVolumeRequest { path: "a".into() };
+        let mut delete = tonic::Request::new(delete);
+        let viewer = "viewer:bob".parse().expect("a value");
+        delete.metadata_mut().insert(ogee_proto::PRINCIPAL_METADATA, viewer);
+        check(c.delete_volume(delete).await, K::Denied, Code::PermissionDenied);
     });
 }
 
@@ -82,7 +84,7 @@ fn users_fences_and_limits() {
             ..Default::default()
         };
         c.create_volume(inside).await.expect("create");
-        let delete = m::DeleteVolumeRequest { path: "full".into(), owner: String::new() };
+        let delete = m::DeleteVolumeRequest { path: "full".into() };
         check(c.delete_volume(delete).await, K::InUse, Code::FailedPrecondition);
         let layout =
             m::GetLayoutRequest { layer: first.layer, first: 0, count: 5000, ..Default::default() };

@@ -70,3 +70,15 @@ fn restored_metadata_gives_no_number_out_a_second_time() {
         assert!(new.layer > secret.layer);
     });
 }
+
+#[test]
+fn an_mds_with_current_metadata_takes_no_copies() {
+    simulate(async {
+        let cluster = MdsGroup::start(1);
+        let (_, mut c) = cluster.leader().await;
+        let state = c.gather_recovery(m::GatherRecoveryRequest::default()).await.expect("gather");
+        let piece = m::CopyPiece { recovery: state.into_inner().recovery, ..Default::default() };
+        let (_, text) = refused(c.offer_copy(piece).await);
+        assert!(text.contains("begin again"), "{text}");
+    });
+}

@@ -202,6 +202,7 @@ fn an_attach_is_refused_while_its_holder_lives_and_can_be_stolen() {
             volume: volume(grant),
             epoch,
             live: false,
+            seq: None,
         };
         assert_eq!(
             refused(c.get_layout(as_writer(&again, again.epoch)).await).0,
@@ -280,6 +281,7 @@ fn rollback_takes_the_volume_from_its_client() {
             volume: volume(&again),
             epoch: again.epoch,
             live: false,
+            seq: None,
         };
         assert_eq!(
             refused(c.get_layout(old).await).0,
@@ -301,7 +303,6 @@ fn a_clone_of_an_attached_volume_quiesces_its_client() {
             path: "a".into(),
             source_snapshot: String::new(),
             new_path: "b".into(),
-            owner: String::new(),
             create_parents: false,
             ..Default::default()
         };

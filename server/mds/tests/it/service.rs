@@ -30,7 +30,6 @@ fn clone_of(path: &str, source_snapshot: &str, new_path: &str) -> m::CloneVolume
         path: path.into(),
         source_snapshot: source_snapshot.into(),
         new_path: new_path.into(),
-        owner: String::new(),
         create_parents: true,
         ..Default::default()
     }
@@ -123,7 +122,7 @@ fn a_golden_image_is_cloned_rolled_back_and_removed() {
                     })
                     .await;
             }
-            let delete = m::DeleteVolumeRequest { path: path.into(), owner: String::new() };
+            let delete = m::DeleteVolumeRequest { path: path.into() };
             c.delete_volume(delete).await.unwrap_or_else(|e| panic!("{path}: {e}"));
         }
         wait::for_value_async("the copysets to delete everything", || {

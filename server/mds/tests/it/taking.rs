@@ -8,8 +8,8 @@ use ogee_proto::MdsErrorKind;
 use ogee_proto::mds as m;
 use ogee_proto::mds::attach_event::Event;
 
-fn delete(owner: &str) -> m::DeleteVolumeRequest {
-    m::DeleteVolumeRequest { path: "a".into(), owner: owner.into() }
+fn delete() -> m::DeleteVolumeRequest {
+    m::DeleteVolumeRequest { path: "a".into() }
 }
 
 #[test]
@@ -31,7 +31,7 @@ fn a_client_hears_of_a_deletion_that_takes_its_volume_and_of_no_refused_one() {
         quiesce.await.expect("a task").expect("snapshot");
         assert!(matches!(next(&mut stream).await, Some(Event::State(_))));
 
-        assert_eq!(refused(c.delete_volume(delete("")).await).0, MdsErrorKind::Attached);
+        assert_eq!(refused(c.delete_volume(delete()).await).0, MdsErrorKind::Attached);
         let found = c
             .find_volume(m::FindVolumeRequest { volume, even_if_deleted: false })
             .await
@@ -42,7 +42,7 @@ fn a_client_hears_of_a_deletion_that_takes_its_volume_and_of_no_refused_one() {
         c.delete_snapshot(m::DeleteSnapshotRequest { path: "a".into(), name: "s".into() })
             .await
             .expect("delete");
-        c.take_and_delete_volume(delete("")).await.expect("nothing is in the way");
+        c.take_and_delete_volume(delete()).await.expect("nothing is in the way");
         assert_eq!(
             next(&mut stream).await,
             Some(Event::Detached(m::Empty {})),

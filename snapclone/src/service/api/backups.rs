@@ -7,7 +7,7 @@ use super::input::{Body, Filter, Parted, after, name, page_limit, volume_path};
 use super::problem::{Problem, ProblemKind, ProblemView};
 use super::tasks::{Caller, make};
 use super::views::{Answer, Json, PageView, RepositoriesView};
-use super::{Api, Shared};
+use super::{Api, Principal, Shared};
 use crate::error::RepoErrorKind;
 use crate::repository::Repository;
 use crate::service::failure::{chain, not_opened};
@@ -15,6 +15,7 @@ use crate::service::task::{
     ABANDON_AFTER_SECONDS, BackupTask, GcTask, OneTask, RestoreTask, VerifyTask, Work,
 };
 use crate::service::{BackupView, TaskView};
+use axum::Extension;
 use serde::Deserialize;
 use utoipa::{IntoParams, ToSchema};
 
@@ -59,9 +60,6 @@ pub(super) struct NewRestore {
     backup: String,
     /// The new volume's path. Missing folders are created.
     volume: String,
-    /// The owner, who may delete the volume. If empty, anyone may.
-    #[serde(default)]
-    owner: String,
     /// The volume's chunkserver pool. Default: `default`.
     #[serde(default)]
     pool: Option<String>,
@@ -95,6 +93,8 @@ pub(super) struct NewCollection {
 }
 
 async fn open(api: &Api, repository: &str) -> Result<Repository, Problem> {
+    // Only the MDS knows whether the token's name is revoked.
+    api.client.tenants().await?;
     let opened = api.location(repository)?.open().await;
     opened.map_err(|e| Problem { detail: not_opened(repository, &e), ..Problem::repo(&e) })
 }
@@ -121,6 +121,7 @@ pub(super) async fn list(
     api: Shared,
     Parted(repository): Parted<String>,
     Filter(query): Filter<BackupQuery>,
+    Extension(who): Extension<Principal>,
 ) -> Answer<PageView<BackupView>> {
     let limit = page_limit(query.limit)?;
     let last = after(LIST, query.cursor.as_deref())?.unwrap_or_default();
@@ -135,6 +136,7 @@ pub(super) async fn list(
         }
     }
     all.retain(|i| i.id > last && volume.as_ref().is_none_or(|v| *v == i.volume));
+    all.retain(|index| who.covers(&index.volume));
     all.sort_by(|a, b| a.id.cmp(&b.id));
     Ok(Json::ok(PageView::first(LIST, all.into_iter(), limit, |b: &BackupView| b.backup.clone())))
 }
@@ -146,6 +148,7 @@ pub(super) async fn list(
 pub(super) async fn get(
     api: Shared,
     Parted((repository, backup)): Parted<(String, String)>,
+    Extension(who): Extension<Principal>,
 ) -> Answer<BackupView> {
     let backup = backup_name(&backup)?;
     let found = open(&api, &repository).await?.find(&backup).await;
@@ -154,7 +157,16 @@ pub(super) async fn get(
         RepoErrorKind::Unusable => Problem::invalid(chain(&e)),
         _ => Problem::repo(&e),
     });
-    Ok(Json::ok(found?.into()))
+    match found {
+        Ok(index) if who.covers(&index.volume) => Ok(Json::ok(index.into())),
+        Err(problem) if who.tenant().is_none() || problem.kind == ProblemKind::Unavailable => {
+            Err(problem)
+        }
+        _ => Err(Problem::new(
+            ProblemKind::NotFound,
+            format!("your tenant has no backup {backup:?}"),
+        )),
+    }
 }
 
 /// Starts a backup task.
@@ -210,7 +222,7 @@ pub(super) async fn verify(
     if sample == 0 {
         return Err(Problem::invalid("sample: 1 reads every block, 2 every second one"));
     }
-    let work = Work::Verify(VerifyTask { backup: backup_name(&backup)?, sample });
+    let work = Work::Verify(VerifyTask { backup: backup_name(&backup)?, sample, tenant: None });
     make(&api, &work, repository, &caller).await
 }
 
@@ -250,16 +262,13 @@ pub(super) async fn restore(
             "invalid sector_bytes {bytes}: expected 512 or 4096"
         )));
     }
-    if !new.owner.is_empty() {
-        name("owner", &new.owner)?;
-    }
     let pool = new.pool.unwrap_or_else(|| "default".to_owned());
     name("pool", &pool)?;
     let backup = backup_name(&new.backup)?;
     let volume = volume_path("volume", &new.volume)?;
-    let owner = new.owner;
     let sector_bytes = new.sector_bytes.unwrap_or(0);
     let throttle = new.throttle;
-    let work = Work::Restore(RestoreTask { backup, volume, owner, pool, sector_bytes, throttle });
+    let work =
+        Work::Restore(RestoreTask { backup, volume, tenant: None, pool, sector_bytes, throttle });
     make(&api, &work, repository, &caller).await
 }

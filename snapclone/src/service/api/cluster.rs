@@ -77,13 +77,16 @@ pub(super) struct Me {
     name: String,
     /// `viewer`, `operator` or `admin`.
     role: String,
+    /// The tenant to which it is limited.
+    tenant: Option<String>,
 }
 
 /// Says whose token this is.
 #[utoipa::path(get, path = "/v1/me", tag = "cluster",
     responses((status = 200, description = "done", body = Me)))]
 pub(super) async fn get_me(Extension(who): Extension<Principal>) -> Answer<Me> {
-    Ok(Json::ok(Me { name: who.name, role: who.role.to_string() }))
+    let tenant = who.tenant().map(str::to_owned);
+    Ok(Json::ok(Me { name: who.name, role: who.role.as_str().to_owned(), tenant }))
 }
 
 /// The cluster's health and capacity.

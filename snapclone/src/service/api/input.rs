@@ -88,7 +88,7 @@ pub(super) fn volume_path(what: &str, text: &str) -> Result<String, Problem> {
     path.map_err(|e| Problem::invalid(format!("{what} {text:?}: {e}")))
 }
 
-/// Validates the name of a snapshot, owner or pool.
+/// Validates the name of a snapshot or pool.
 pub(super) fn name(what: &str, text: &str) -> Result<(), Problem> {
     check_name(text).map_err(|e| Problem::invalid(format!("{what} {text:?}: {e}")))
 }

@@ -4,10 +4,11 @@
 //! | --- | --- |
 //! | `router.rs` | routes, authentication, timeouts, metrics |
 //! | `tokens.rs` | the tokens file |
+//! | `cross_site.rs` | refuses web pages where there are no tokens |
 //! | `problem.rs` | problems (RFC 9457) |
 //! | `input.rs` | paths, queries, bodies, idempotency keys, cursors |
 //! | `views.rs` | responses, and objects as JSON |
-//! | `volumes.rs`, `snapshots.rs`, `cluster.rs`, `backups.rs`, `tasks.rs`, `schedules.rs` | the handlers |
+//! | `volumes.rs`, `snapshots.rs`, `cluster.rs`, `backups.rs`, `tasks.rs`, `schedules.rs`, `tenants.rs` | the handlers |
 //! | `openapi.rs` | generates `docs/openapi.json` from the handlers |
 //!
 //! Invariants: instances are stateless apart from metrics and charts, so any of them can serve
@@ -18,6 +19,7 @@
 
 mod backups;
 mod cluster;
+pub(super) mod cross_site;
 mod input;
 mod openapi;
 mod problem;
@@ -25,13 +27,14 @@ mod router;
 mod schedules;
 mod snapshots;
 mod tasks;
+mod tenants;
 mod tokens;
 mod views;
 mod volumes;
 
 pub use openapi::openapi_json;
 pub(super) use router::router;
-pub use tokens::{TokenRole, Tokens, TokensError};
+pub use tokens::{Tokens, TokensError};
 
 use self::problem::{Problem, ProblemKind};
 use super::metrics::ServiceMetrics;
@@ -40,6 +43,7 @@ use crate::lazy::Repositories;
 use axum::extract::State;
 use ogee_client::{Cluster, MdsClient};
 use ogee_common::clock::Instant;
+use ogee_proto::access::Principal;
 use ogee_sdk::Client;
 use parking_lot::Mutex;
 use std::collections::{BTreeMap, VecDeque};
@@ -103,25 +107,3 @@ pub fn rest_api(
 
 /// How a handler gets the [`Api`].
 type Shared = State<Arc<Api>>;
-
-/// The authenticated caller.
-#[derive(Debug, Clone)]
-struct Principal {
-    /// The token's name; empty if no token was required.
-    name: String,
-    role: TokenRole,
-}
-
-impl Principal {
-    /// Only an admin may do what cannot be undone, or take a volume from its guest.
-    fn must_be_admin_if(&self, is_drastic: bool) -> Result<(), Problem> {
-        if is_drastic { self.must_be(TokenRole::Admin) } else { Ok(()) }
-    }
-
-    fn must_be(&self, role: TokenRole) -> Result<(), Problem> {
-        if self.role >= role {
-            return Ok(());
-        }
-        Err(Problem::new(ProblemKind::Forbidden, format!("this needs the token of an {role}")))
-    }
-}

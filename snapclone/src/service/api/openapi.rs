@@ -4,7 +4,7 @@
 //! writes it with `OGEE_UPDATE_OPENAPI=1`.
 
 use super::problem::PROBLEM_JSON;
-use super::{backups, cluster, router, schedules, snapshots, tasks, volumes};
+use super::{backups, cluster, router, schedules, snapshots, tasks, tenants, volumes};
 use utoipa::openapi::security::{Http, HttpAuthScheme, SecurityScheme};
 use utoipa::openapi::{Content, Ref, ResponseBuilder};
 use utoipa::openapi::{RefOr, Required, Schema};
@@ -30,6 +30,8 @@ use utoipa::{Modify, OpenApi};
         cluster::get_moves, cluster::get_rebalance, cluster::set_rebalance, cluster::get_versions,
         cluster::get_space, cluster::watch_io,
         backups::repositories, backups::list, backups::create, backups::get, backups::remove, backups::verify, backups::gc, backups::restore,
+        tenants::list_tenants, tenants::set_tenant, tenants::remove_tenant, tenants::assign_volume,
+        tenants::share_snapshot,
         tasks::list, tasks::get, tasks::cancel,
         schedules::list, schedules::put, schedules::delete,
     ),

@@ -48,15 +48,14 @@ problem_kinds! {
     InvalidArgument = "invalid-argument", BAD_REQUEST, "Invalid value";
     /// The token is missing or unknown.
     Unauthorized = "unauthorized", UNAUTHORIZED, "Authentication required";
-    Forbidden = "read-only-token", FORBIDDEN, "The token's role does not allow this";
+    Forbidden = "denied", FORBIDDEN, "The token's role or tenant does not allow this";
+    CrossSite = "cross-site", FORBIDDEN, "Foreign Host or Origin";
     NoRoute = "no-such-route", NOT_FOUND, "Unknown path";
     NoMethod = "method-not-allowed", METHOD_NOT_ALLOWED, "Method not allowed";
     NotFound = "not-found", NOT_FOUND, "Not found";
     AlreadyExists = "already-exists", CONFLICT, "The name is taken";
     Attached = "attached", CONFLICT, "The volume is attached";
     InUse = "in-use", CONFLICT, "Still in use";
-    /// The owner does not match, or the attach was fenced.
-    WrongOwner = "wrong-owner", FORBIDDEN, "It belongs to another owner";
     KeyReused = "idempotency-key-reused", UNPROCESSABLE_ENTITY, "The idempotency key was used for another request";
     TooLarge = "body-too-large", PAYLOAD_TOO_LARGE, "The body is too long";
     MediaType = "unsupported-media-type", UNSUPPORTED_MEDIA_TYPE, "The body must be application/json";
@@ -134,7 +133,7 @@ impl From<ogee_sdk::Error> for Problem {
             ErrorKind::InUse => ProblemKind::InUse,
             ErrorKind::NoSpace => ProblemKind::NoSpace,
             ErrorKind::Limit => ProblemKind::Limit,
-            ErrorKind::WrongOwner | ErrorKind::Fenced => ProblemKind::WrongOwner,
+            ErrorKind::Denied | ErrorKind::Fenced => ProblemKind::Forbidden,
             ErrorKind::Unavailable | ErrorKind::Outdated => ProblemKind::Unavailable,
             _ => ProblemKind::Internal,
         };

@@ -1,12 +1,14 @@
 //! Routes, and the middleware for authentication, timeouts and metrics.
 //!
-//! Invariants: a request without a valid token reaches only `/healthz` and `/openapi.json`; a
-//! read-only token reaches no mutating handler; metric labels are the route patterns below.
+//! Invariants: a request without a valid token reaches only `/healthz` and `/openapi.json`; a viewer
+//! reaches no handler that changes anything; metric labels are the route patterns below. Handlers
+//! call on behalf of the token, so the MDS applies the same rules as to a certificate.
 
 use super::problem::{Problem, ProblemKind, ProblemView};
-use super::tokens::TokenRole;
 use super::views::{Answer, HealthView, Json};
-use super::{Api, Principal, backups, cluster, openapi, schedules, snapshots, tasks, volumes};
+use super::{
+    Api, Principal, backups, cluster, openapi, schedules, snapshots, tasks, tenants, volumes,
+};
 use axum::Router;
 use axum::extract::{MatchedPath, Request, State};
 use axum::http::{HeaderMap, Method, header};
@@ -15,23 +17,13 @@ use axum::response::{IntoResponse, Response};
 use axum::routing::{delete, get, patch, post, put};
 use ogee_common::clock;
 use ogee_common::limits::API_REQUEST_TIMEOUT;
+use ogee_proto::access::{Role, Scope};
+use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
 /// Paths that need no token.
 const PUBLIC: [&str; 2] = ["/healthz", "/openapi.json"];
-/// These change the cluster, cannot be undone, or decide which backups are made and kept. Handlers
-/// check the options that need an admin.
-const ADMIN_ROUTES: [&str; 8] = [
-    "POST /v1/volumes/{volume}/detach",
-    "DELETE /v1/trash/{kind}/{id}",
-    "PATCH /v1/cluster/chunkservers/{chunkserver}",
-    "PATCH /v1/cluster/rebalance",
-    "DELETE /v1/repositories/{repository}/backups/{backup}",
-    "POST /v1/repositories/{repository}/gc",
-    "PUT /v1/schedules/{volume}",
-    "DELETE /v1/schedules/{volume}",
-];
 /// How long the result of an MDS health check is cached.
 const HEALTH_EVERY: Duration = Duration::from_secs(1);
 /// The MDS counts as down if it takes longer to answer.
@@ -91,6 +83,10 @@ pub(in crate::service) fn router(api: Arc<Api>) -> Router {
         .route("/v1/repositories/{repository}/backups/{backup}/verify", post(backups::verify))
         .route("/v1/repositories/{repository}/gc", post(backups::gc))
         .route("/v1/repositories/{repository}/restores", post(backups::restore))
+        .route("/v1/tenants", get(tenants::list_tenants))
+        .route("/v1/tenants/{tenant}", put(tenants::set_tenant).delete(tenants::remove_tenant))
+        .route("/v1/volumes/{volume}/hosts", patch(tenants::assign_volume))
+        .route("/v1/volumes/{volume}/snapshots/{snapshot}/sharing", put(tenants::share_snapshot))
         .route("/v1/tasks", get(tasks::list))
         .route("/v1/tasks/{task}", get(tasks::get))
         .route("/v1/tasks/{task}/cancel", post(tasks::cancel))
@@ -127,16 +123,39 @@ pub(super) async fn health(State(api): State<Arc<Api>>) -> Answer<HealthView> {
     }
 }
 
-/// Middleware that authenticates, times out and counts every request.
+/// Middleware that authenticates, times out, logs and counts every request.
 async fn attend(State(api): State<Arc<Api>>, mut request: Request, next: Next) -> Response {
     let route = route(&request);
-    let answer = match admit(&api, &request) {
-        Ok(principal) => {
-            request.extensions_mut().insert(principal);
-            let done = tokio::time::timeout(API_REQUEST_TIMEOUT, next.run(request)).await;
+    let reads = matches!(*request.method(), Method::GET | Method::HEAD);
+    let who = principal_of(&api, &request);
+    if !reads || who.is_none() {
+        // The MDS logs the result, but it sees only this service's address.
+        let from = request.extensions().get::<SocketAddr>().map(tracing::field::display);
+        let is_denied = who.as_ref().is_none_or(|who| who.role == Role::Viewer);
+        let who = who.as_ref().map_or("unknown".to_owned(), ToString::to_string);
+        tracing::info!(
+            target: "audit",
+            %who,
+            from,
+            method = %request.method(),
+            path = request.uri().path(),
+            result = %if is_denied { "denied" } else { "passed-on" }
+        );
+    }
+    let answer = match who {
+        None => {
+            let wanted = "send the header Authorization: Bearer TOKEN, with a known token";
+            Err(Problem::new(ProblemKind::Unauthorized, wanted))
+        }
+        Some(who) if who.role == Role::Viewer && !reads => {
+            Err(Problem::new(ProblemKind::Forbidden, "a viewer changes nothing"))
+        }
+        Some(who) => {
+            request.extensions_mut().insert(who.clone());
+            let handler = ogee_client::on_behalf_of(who, next.run(request));
+            let done = tokio::time::timeout(API_REQUEST_TIMEOUT, handler).await;
             done.map_err(|_| Problem::new(ProblemKind::Timeout, "it may still have succeeded"))
         }
-        Err(problem) => Err(problem),
     };
     let response = answer.into_response();
     api.metrics.answered(&route, response.status().as_u16());
@@ -152,26 +171,14 @@ fn route(request: &Request) -> String {
     format!("{method} {path}")
 }
 
-fn admit(api: &Api, request: &Request) -> Result<Principal, Problem> {
-    let nobody = Principal { name: String::new(), role: TokenRole::Admin };
-    let Some(tokens) = &api.tokens else { return Ok(nobody) };
-    if PUBLIC.contains(&request.uri().path()) {
-        return Ok(nobody);
+fn principal_of(api: &Api, request: &Request) -> Option<Principal> {
+    let anonymous =
+        |role| Some(Principal { role, name: "anonymous".to_owned(), scope: Scope::All });
+    match &api.tokens {
+        None => anonymous(Role::Admin),
+        Some(_) if PUBLIC.contains(&request.uri().path()) => anonymous(Role::Viewer),
+        Some(tokens) => tokens.of_request(request.headers()).cloned(),
     }
-    let wanted = "send the header Authorization: Bearer TOKEN, with a known token";
-    let found = tokens.of_request(request.headers());
-    let (name, role) = found.ok_or_else(|| Problem::new(ProblemKind::Unauthorized, wanted))?;
-    let principal = Principal { name: name.to_owned(), role };
-    let reads = matches!(*request.method(), Method::GET | Method::HEAD);
-    if ADMIN_ROUTES.contains(&&route(request)[..]) {
-        principal.must_be(TokenRole::Admin)?;
-    } else if !reads {
-        principal.must_be(TokenRole::Operator)?;
-    }
-    if !reads {
-        tracing::info!(target: "controlpath", token = name, method = %request.method(), path = request.uri().path(), "a request");
-    }
-    Ok(principal)
 }
 
 /// Extracts the bearer token. The request must have exactly one `Authorization` header.

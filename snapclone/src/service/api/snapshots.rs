@@ -1,11 +1,10 @@
 //! Routes for snapshots and rollbacks. Each is one call of the SDK.
 
+use super::Shared;
 use super::input::{Body, Filter, Parted, after_id, labels, page_limit};
 use super::problem::Problem;
 use super::views::{Answer, Json, PageView};
 use super::volumes::{LabelChanges, PageQuery};
-use super::{Principal, Shared};
-use axum::Extension;
 use axum::http::StatusCode;
 use ogee_sdk::{DeleteOptions, RollbackOptions, RolledBack, Selector, SnapshotInfo};
 use serde::Deserialize;
@@ -158,10 +157,8 @@ pub(super) struct DeleteQuery {
 pub(super) async fn delete_snapshot(
     api: Shared,
     Parted((volume, snapshot)): Parted<(String, String)>,
-    Extension(who): Extension<Principal>,
     Filter(query): Filter<DeleteQuery>,
 ) -> Result<StatusCode, Problem> {
-    who.must_be_admin_if(query.permanently)?;
     let options = DeleteOptions::new().permanently(query.permanently);
     api.client.delete_snapshot(format!("{volume}@{snapshot}"), &options).await?;
     Ok(StatusCode::NO_CONTENT)
@@ -173,7 +170,7 @@ pub(super) async fn delete_snapshot(
 pub(super) struct NewRollback {
     /// The snapshot to go back to.
     snapshot: String,
-    /// Take the volumes from their clients. For admins.
+    /// Take the volumes from their clients.
     #[serde(default)]
     detach: bool,
     /// Also roll back all volumes whose snapshots were taken together with this one.
@@ -189,10 +186,8 @@ pub(super) struct NewRollback {
 pub(super) async fn rollback_volume(
     api: Shared,
     Parted(volume): Parted<String>,
-    Extension(who): Extension<Principal>,
     Body(new): Body<NewRollback>,
 ) -> Answer<PageView<RolledBack>> {
-    who.must_be_admin_if(new.detach)?;
     let options = RollbackOptions::new().force(new.detach).whole_group(new.whole_group);
     let snapshot = format!("{volume}@{}", new.snapshot).into();
     Ok(Json::ok(PageView::whole(api.client.rollback(&[snapshot], &options).await?)))

@@ -1,12 +1,12 @@
 //! [`Tokens`]: bearer tokens for the REST API and the console, read from a file at startup. Each
-//! line is `NAME viewer|operator|admin TOKEN`; `#` starts a comment.
+//! line is `NAME viewer|operator|admin TOKEN [TENANT]`; `#` starts a comment.
 //!
 //! Invariants: only token digests stay in memory. A lookup compares against all of them in constant
 //! time. The file is refused if anyone but its owner and group has access.
 
 use axum::http::HeaderMap;
 use ogee_common::limits::API_TOKENS_MAX;
-use ogee_common::name::check_name;
+use ogee_proto::access::{Principal, Role, Scope};
 use ring::digest::{SHA256, digest};
 use std::fmt;
 use std::os::unix::fs::MetadataExt;
@@ -17,30 +17,8 @@ const TOKEN_BYTES_MIN: usize = 32;
 const TOKEN_BYTES_MAX: usize = 512;
 const FILE_BYTES_MAX: u64 = 1 << 20;
 
-/// What a token allows. Each role includes the ones before it.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub enum TokenRole {
-    /// May look at everything.
-    Viewer,
-    /// May work with volumes, snapshots and tasks.
-    Operator,
-    /// May also change the cluster, delete backups, and take a volume from its guest.
-    Admin,
-}
-
-impl fmt::Display for TokenRole {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(match self {
-            Self::Viewer => "viewer",
-            Self::Operator => "operator",
-            Self::Admin => "admin",
-        })
-    }
-}
-
 struct Token {
-    name: String,
-    role: TokenRole,
+    who: Principal,
     digest: [u8; 32],
 }
 
@@ -49,7 +27,7 @@ pub struct Tokens(Vec<Token>);
 
 impl fmt::Debug for Tokens {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_list().entries(self.0.iter().map(|t| &t.name)).finish()
+        f.debug_list().entries(self.0.iter().map(|t| &t.who)).finish()
     }
 }
 
@@ -67,7 +45,8 @@ pub enum TokensError {
     NoText,
     /// This line is malformed.
     #[error(
-        "line {0} of the tokens file: expected NAME viewer|operator|admin TOKEN, the token with {TOKEN_BYTES_MIN} to {TOKEN_BYTES_MAX} visible characters"
+        "line {0} of the tokens file: expected NAME viewer|operator|admin TOKEN [TENANT], the \
+         token with {TOKEN_BYTES_MIN} to {TOKEN_BYTES_MAX} visible characters"
     )]
     Line(usize),
     /// This line repeats a name or token.
@@ -103,9 +82,9 @@ impl Tokens {
         Self::parse(std::str::from_utf8(&text).map_err(|_| TokensError::NoText)?)
     }
 
-    /// The name and role of the token in a request's only `Authorization: Bearer` header.
+    /// The owner of the token in a request's only `Authorization: Bearer` header.
     #[must_use]
-    pub fn of_request(&self, headers: &HeaderMap) -> Option<(&str, TokenRole)> {
+    pub fn of_request(&self, headers: &HeaderMap) -> Option<&Principal> {
         self.find(super::router::bearer(headers)?)
     }
 
@@ -115,23 +94,26 @@ impl Tokens {
         for (i, line) in text.lines().enumerate() {
             let line = line.split('#').next().unwrap_or_default();
             let words: Vec<&str> = line.split_whitespace().collect();
-            let (name, role, token) = match words[..] {
+            let (name, role, token, scope) = match words[..] {
                 [] => continue,
-                [name, "admin", token] => (name, TokenRole::Admin, token),
-                [name, "operator", token] => (name, TokenRole::Operator, token),
-                [name, "viewer", token] => (name, TokenRole::Viewer, token),
+                [name, role, token] => (name, role, token, Scope::All),
+                [name, role, token, tenant] => {
+                    (name, role, token, Scope::Tenant(tenant.to_owned()))
+                }
                 _ => return Err(TokensError::Line(i + 1)),
             };
+            let who = role.parse().and_then(|role| Principal::new(role, name, scope));
+            let who = who.map_err(|_| TokensError::Line(i + 1))?;
             let fits = (TOKEN_BYTES_MIN..=TOKEN_BYTES_MAX).contains(&token.len())
                 && token.bytes().all(|b| b.is_ascii_graphic());
-            if !fits || check_name(name).is_err() {
+            if !fits || !matches!(who.role, Role::Viewer | Role::Operator | Role::Admin) {
                 return Err(TokensError::Line(i + 1));
             }
             let digest = digest_of(token.as_bytes());
-            if tokens.iter().any(|t| t.name == name || t.digest == digest) {
+            if tokens.iter().any(|t| t.who.name == name || t.digest == digest) {
                 return Err(TokensError::Twice(i + 1));
             }
-            tokens.push(Token { name: name.to_owned(), role, digest });
+            tokens.push(Token { who, digest });
         }
         if tokens.is_empty() || tokens.len() > API_TOKENS_MAX {
             return Err(TokensError::Count(tokens.len()));
@@ -139,13 +121,13 @@ impl Tokens {
         Ok(Self(tokens))
     }
 
-    /// Returns the token's name and role, or `None` if it is unknown.
-    fn find(&self, token: &[u8]) -> Option<(&str, TokenRole)> {
+    /// Returns the token's owner, or `None` if it is unknown.
+    fn find(&self, token: &[u8]) -> Option<&Principal> {
         let given = digest_of(token);
         let mut found = None;
         for known in &self.0 {
             if are_equal(&known.digest, &given) {
-                found = Some((known.name.as_str(), known.role));
+                found = Some(&known.who);
             }
         }
         found
@@ -163,10 +145,10 @@ mod tests {
     #[test]
     fn tokens_are_distinguished_by_their_last_character() {
         let tokens =
-            Tokens::parse(&format!("# who\nops admin {A}\n\nmonitor viewer {B} # scraper\n"))
+            Tokens::parse(&format!("# who\nops admin {A}\n\nmonitor viewer {B} a # scraper\n"))
                 .expect("tokens");
-        assert_eq!(tokens.find(A.as_bytes()), Some(("ops", TokenRole::Admin)));
-        assert_eq!(tokens.find(B.as_bytes()), Some(("monitor", TokenRole::Viewer)));
+        assert_eq!(tokens.find(A.as_bytes()), Some(&"admin:ops".parse().unwrap()));
+        assert_eq!(tokens.find(B.as_bytes()), Some(&"viewer:monitor@a".parse().unwrap()));
         assert_eq!(tokens.find(b""), None);
         assert_eq!(tokens.find(&A.as_bytes()[..31]), None);
         assert!(!format!("{tokens:?}").contains("0123"), "tokens are not printed");

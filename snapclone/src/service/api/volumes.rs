@@ -1,10 +1,9 @@
 //! Routes for volumes, clones, the trash and pools. Each is one call of the SDK.
 
+use super::Shared;
 use super::input::{Body, Filter, Parted, after, cursor, labels, page_limit};
 use super::problem::Problem;
 use super::views::{Answer, Json, PageView};
-use super::{Principal, Shared};
-use axum::Extension;
 use axum::http::StatusCode;
 use ogee_sdk::{
     CloneOptions, CreateOptions, DeleteOptions, Deleted, Limits, ListOptions, PoolInfo, TrashItem,
@@ -77,9 +76,6 @@ pub(super) struct NewVolume {
     /// Its rate limits.
     #[serde(default)]
     limits: Limits,
-    /// A name that a deletion must repeat.
-    #[serde(default)]
-    owner: String,
     /// Its labels.
     #[serde(default)]
     labels: BTreeMap<String, String>,
@@ -97,7 +93,6 @@ pub(super) async fn create_volume(api: Shared, Body(new): Body<NewVolume>) -> An
         .pool(new.pool)
         .sector_bytes(new.sector_bytes)
         .limits(new.limits)
-        .owner(new.owner)
         .labels(new.labels)
         .exist_ok(new.exist_ok);
     Ok(Json::created(api.client.create_volume(&new.path, new.size_bytes, &options).await?))
@@ -115,9 +110,6 @@ pub(super) struct NewClone {
     clone: String,
     /// Its size, at least that of the source.
     size_bytes: Option<u64>,
-    /// A name that a deletion must repeat.
-    #[serde(default)]
-    owner: String,
     /// Its labels.
     #[serde(default)]
     labels: BTreeMap<String, String>,
@@ -132,11 +124,8 @@ pub(super) struct NewClone {
     responses((status = 201, description = "created", body = VolumeInfo)))]
 pub(super) async fn create_clone(api: Shared, Body(new): Body<NewClone>) -> Answer<VolumeInfo> {
     let source = new.snapshot.map(|name| format!("{}@{name}", new.volume)).unwrap_or(new.volume);
-    let options = CloneOptions::new()
-        .size_bytes(new.size_bytes)
-        .owner(new.owner)
-        .labels(new.labels)
-        .exist_ok(new.exist_ok);
+    let options =
+        CloneOptions::new().size_bytes(new.size_bytes).labels(new.labels).exist_ok(new.exist_ok);
     Ok(Json::created(api.client.clone_volume(source, &new.clone, &options).await?))
 }
 
@@ -155,15 +144,12 @@ pub(super) struct DeleteQuery {
     /// Bypass the trash. For admins.
     #[serde(default)]
     permanently: bool,
-    /// Take it from its client. For admins.
+    /// Take it from its client.
     #[serde(default)]
     force: bool,
     /// Delete its snapshots too.
     #[serde(default)]
     with_snapshots: bool,
-    /// Its owner, if it has one.
-    #[serde(default)]
-    owner: String,
 }
 
 /// Moves a volume to the trash. Its clones and, by default, its snapshots stay.
@@ -174,15 +160,12 @@ pub(super) struct DeleteQuery {
 pub(super) async fn delete_volume(
     api: Shared,
     Parted(volume): Parted<String>,
-    Extension(who): Extension<Principal>,
     Filter(query): Filter<DeleteQuery>,
 ) -> Answer<Deleted> {
-    who.must_be_admin_if(query.permanently || query.force)?;
     let options = DeleteOptions::new()
         .permanently(query.permanently)
         .force(query.force)
-        .with_snapshots(query.with_snapshots)
-        .owner(query.owner);
+        .with_snapshots(query.with_snapshots);
     Ok(Json::ok(api.client.delete_volume(volume, &options).await?))
 }
 
@@ -276,7 +259,7 @@ pub(super) struct NewDetach {
     force: bool,
 }
 
-/// Takes a volume from a client that is gone. For admins.
+/// Takes a volume from a client that is gone.
 #[utoipa::path(post, path = "/v1/volumes/{volume}/detach", tag = "volumes",
     params(("volume" = String, Path, description = "its path with %2F for slashes, or id:N")),
     request_body = NewDetach,

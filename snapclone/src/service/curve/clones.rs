@@ -99,11 +99,18 @@ impl Curve {
             return Err(Code::BadRequest);
         }
         let (source, snapshot) = self.source(params).await?;
-        if let Some(snapshot) = &snapshot {
+        if !snapshot.as_ref().is_some_and(|snapshot| snapshot.shared) {
             check_user(&source, user)?;
-            if !snapshot.ready {
-                return Err(Code::InvalidSnapshot);
-            }
+        }
+        if snapshot.as_ref().is_some_and(|snapshot| !snapshot.ready) {
+            return Err(Code::InvalidSnapshot);
+        }
+        let tenants =
+            self.mds.list_tenants().await.map_err(|e| Code::of("list tenants", &e))?.tenants;
+        let tenant = |name| tenants.iter().find(|tenant| Some(&tenant.name[..]) == name);
+        // A tenant clones into its own folder, under its quota. Nobody else clones into it.
+        if tenant(ogee_proto::access::top_folder(&new_path)) != tenant(Some(user)) {
+            return Err(Code::InvalidUser);
         }
         if let Some(pool) = params.given("Poolset") {
             self.refuse_other_pool(&source, pool).await?;
@@ -117,7 +124,6 @@ impl Curve {
             path: source.path,
             source_snapshot: snapshot.map(|snapshot| snapshot.name).unwrap_or_default(),
             new_path: new_path.clone(),
-            owner: user.to_owned(),
             create_parents: true,
             ..Default::default()
         };
@@ -126,7 +132,7 @@ impl Curve {
             Err(e) if e.kind == MdsErrorKind::AlreadyExists => {
                 // This may be a retry of the same request.
                 let there = self.volume_at(&new_path).await?;
-                there.filter(|v| v.parent == parent && v.owner == user).ok_or(Code::FileExists)?
+                there.filter(|v| v.parent == parent).ok_or(Code::FileExists)?
             }
             Err(e) => return Err(Code::of("clone", &e)),
         };
@@ -281,7 +287,7 @@ impl Curve {
         let (src, file_type) = self.src(task).await?;
         Ok(json!({
             "UUID": task.id.to_string(),
-            "User": task.volume.owner,
+            "User": task.volume.tenant,
             "File": file_of(&task.volume.path),
             "Src": src,
             "TaskType": task.kind,
@@ -324,7 +330,7 @@ impl Curve {
             return Ok(json!({"RefStatus": status, "TotalCount": 0}));
         }
         let file =
-            |v: &m::Volume| json!({"User": v.owner, "File": file_of(&v.path), "Inode": v.id});
+            |v: &m::Volume| json!({"User": v.tenant, "File": file_of(&v.path), "Inode": v.id});
         let files: Vec<Value> = children.iter().map(file).collect();
         Ok(json!({"RefStatus": NEED_CHECK, "TotalCount": files.len(), "CloneFileInfo": files}))
     }

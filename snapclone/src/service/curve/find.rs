@@ -38,9 +38,9 @@ impl Paths {
     }
 }
 
-/// Whether `user` may see and change the volume. Anyone may if it has no owner.
+/// Whether `user` may see and change the volume. Anyone may if it has no tenant.
 pub(super) fn is_of(volume: &m::Volume, user: &str) -> bool {
-    volume.owner.is_empty() || volume.owner == user
+    volume.tenant.is_empty() || volume.tenant == user
 }
 
 /// Refuses a user who may not see and change the volume.

@@ -30,6 +30,7 @@ use futures_util::future::BoxFuture;
 use ogee_client::MdsClient;
 use ogee_common::limits::API_REQUEST_TIMEOUT;
 use ogee_common::rng;
+use ogee_proto::access::{Principal, Role, Scope};
 use params::{Code, Params, Result};
 use serde_json::{Value, json};
 use std::sync::Arc;
@@ -77,7 +78,9 @@ async fn serve(State(curve): State<Arc<Curve>>, request: Request) -> Response {
     let action = found.map_or("other", |(name, _)| name);
     let done = match found {
         Some((_, act)) if params.given("Version").is_some() => {
-            let acting = act(&curve, &params);
+            let who =
+                Principal { role: Role::Operator, name: "curve-api".to_owned(), scope: Scope::All };
+            let acting = ogee_client::on_behalf_of(who, act(&curve, &params));
             tokio::time::timeout(API_REQUEST_TIMEOUT, acting).await.unwrap_or(Err(Code::Internal))
         }
         _ => Err(Code::BadRequest),

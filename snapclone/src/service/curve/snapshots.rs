@@ -27,7 +27,7 @@ fn status(snapshot: &m::Snapshot) -> u32 {
 fn shown(volume: &m::Volume, snapshot: &m::Snapshot) -> Value {
     json!({
         "UUID": uuid(snapshot).to_string(),
-        "User": volume.owner,
+        "User": volume.tenant,
         "File": file_of(&snapshot.volume_path),
         "SeqNum": snapshot.seq,
         "Name": snapshot.name,

@@ -40,7 +40,7 @@ impl Certificates {
         cluster.ok(&["tls", "authority", text(&other)])?;
         cluster.ok(&[
             "tls",
-            "daemon",
+            "server",
             "127.0.0.1",
             "localhost",
             "--authority",
@@ -48,16 +48,8 @@ impl Certificates {
             "--out",
             text(&server),
         ])?;
-        cluster.ok(&["tls", "client", "me", "--authority", text(&ca), "--out", text(&good)])?;
-        cluster.ok(&[
-            "tls",
-            "client",
-            "me",
-            "--authority",
-            text(&other),
-            "--out",
-            text(&foreign),
-        ])?;
+        cluster.ok(&["tls", "client", "--authority", text(&ca), "--out", text(&good)])?;
+        cluster.ok(&["tls", "client", "--authority", text(&other), "--out", text(&foreign)])?;
         let mix = |name: &str, authority: &Path, own: Option<&Path>| -> Result<PathBuf> {
             let folder = at(name);
             std::fs::create_dir(&folder)?;
@@ -336,7 +328,7 @@ fn modes_and_bad_certificates() -> Result<()> {
         [(certificates.client.as_path(), "for clients"), (Path::new("/nowhere"), "/nowhere/ca.pem")]
     {
         let line = serve(&["--tls"], text(dir))?;
-        ensure!(line.contains(word) && line.contains("ogee tls daemon"), "{line}");
+        ensure!(line.contains(word) && line.contains("ogee tls server"), "{line}");
     }
     // The key of another certificate.
     std::fs::copy(certificates.client.join("key.pem"), certificates.server.join("key.pem"))?;

@@ -2,6 +2,7 @@
 //!
 //! They assert outcomes only. Benchmarks measure how long anything takes.
 
+mod access;
 mod blocks;
 mod byte_flips;
 mod cancelled;

@@ -132,7 +132,7 @@ impl Taken {
 async fn a_refused_command_takes_no_volume_from_its_client() -> Result<()> {
     let cluster = Cluster::start("taking", 3, 1)?;
     cluster.logs().expect("volume is not served");
-    cluster.ok(&["volume", "create", "guest", "--size", "64M", "--owner", "ann"])?;
+    cluster.ok(&["volume", "create", "guest", "--size", "64M"])?;
     cluster.ok(&["volume", "create", "other", "--size", "64M"])?;
     cluster.ok(&["snapshot", "create", "guest@s"])?;
     let writer = Writer::start(&cluster, "guest").await?;
@@ -152,9 +152,7 @@ async fn a_refused_command_takes_no_volume_from_its_client() -> Result<()> {
                 &["restore", "guest@s", "guest", "--repo", &repository, "--replace"],
                 "attached by the guest",
             ),
-            (&["volume", "rm", "guest", "--force", "--owner", "bob"], "another owner"),
-            (&["volume", "rm", "guest", "--force"], "another owner"),
-            (&["volume", "rm", "guest", "--owner", "ann"], "attached by"),
+            (&["volume", "rm", "guest"], "attached by"),
             (&["volume", "detach", "guest"], "it is connected"),
             (&["rollback", "guest@none", "--detach"], "no snapshot"),
             (&["rollback", "guest@s"], "attached by"),
@@ -217,7 +215,7 @@ async fn a_refused_command_takes_no_volume_from_its_client() -> Result<()> {
     // The control: a command that succeeds does take the volume, and the writer notices.
     cluster.ok(&["snapshot", "rm", "guest@s"])?;
     writer.goes_on()?;
-    cluster.ok(&["volume", "rm", "guest", "--force", "--owner", "ann"])?;
+    cluster.ok(&["volume", "rm", "guest", "--force"])?;
     wait::for_value("the client to lose its volume", || {
         Ok(writer.task.is_finished().then_some(()))
     })?;

@@ -32,7 +32,6 @@ fn lazy_with(
     b.run(Command::CreateLazyVolume {
         path: path.into(),
         size_bytes: 4 * GIB,
-        owner: String::new(),
         create_parents: true,
         pool: String::new(),
         options: VolumeOptionsRow::default(),

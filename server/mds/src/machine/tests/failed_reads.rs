@@ -62,15 +62,13 @@ fn no_deletion_goes_on_after_a_failed_read() {
     let mut bench = Bench::with_pool(1);
     bench.create("team/db", GIB).expect("create");
     let path = || "team/db".to_owned();
-    let owner = String::new;
-    let to_trash =
-        TrashCommand::TrashVolume { path: path(), owner: owner(), takes: true, keep_ms: 9 };
+    let to_trash = TrashCommand::TrashVolume { path: path(), takes: true, keep_ms: 9 };
     for command in [
         Command::Trash(to_trash),
-        Command::DeleteVolume { takes: true, path: path(), owner: owner() },
-        Command::DeleteVolume { path: path(), owner: owner(), takes: false },
+        Command::DeleteVolume { takes: true, path: path() },
+        Command::DeleteVolume { path: path(), takes: false },
     ] {
-        let envelope = Envelope { now_unix_ms: 1, request: None, command };
+        let envelope = Envelope { now_unix_ms: 1, request: None, command, caller: None };
         let pos = LogPos { term: Term(1), index: bench.log.len() as u64 };
         let entry = ApplyEntry { pos, kind: EntryKind::Command(envelope.encode().into()) };
         for fails in 0.. {

@@ -19,9 +19,13 @@ use super::super::trash::TrashCommand;
 use super::super::tx::{decode_row, encode_row};
 use super::registration;
 use crate::health::Severity;
+use crate::machine::access::{
+    AccessCommand, MemberRow, SharedRow, UsedInvitationRow, VolumeAccessRow, WithdrawalRow,
+};
 use crate::machine::command::RollbackPart;
 use crate::machine::events::{EventRow, OpenProblemsRow, RecordedProblem};
 use crate::machine::namespace::VolumeSelector;
+use crate::machine::tenants::TenantRow;
 use crate::refusal::CommandRefusal;
 use ogee_common::id::{
     AttachEpoch, ChunkserverId, CopysetId, DirectoryId, LayerId, PoolId, ReplicaId, SegmentIndex,
@@ -79,7 +83,6 @@ fn volume_row() -> VolumeRow {
     VolumeRow {
         directory: DirectoryId(1),
         name: "disk0".into(),
-        owner: "ann".into(),
         size_bytes: 64 << 30,
         pool: PoolId(1),
         layer: LayerId(9),
@@ -300,6 +303,7 @@ fn rows_have_their_golden_bytes() {
     namespace_rows(&mut lines);
     other_rows(&mut lines);
     salvage_rows(&mut lines);
+    access_rows(&mut lines);
     for table in TABLES {
         assert!(
             lines.0.lines().any(|l| l.starts_with(&format!("{} ", table.number))),
@@ -312,7 +316,6 @@ fn rows_have_their_golden_bytes() {
 
 fn commands() -> Vec<Command> {
     let path = String::from("f/a");
-    let owner = String::from("ann");
     let name = String::from("s");
     let volume = VolumeId(2);
     let snapshot = VolumeSnapshotId(8);
@@ -332,13 +335,12 @@ fn commands() -> Vec<Command> {
         Command::CreateVolume {
             path: path.clone(),
             size_bytes: 1 << 30,
-            owner: owner.clone(),
             create_parents: true,
             pool: "p".into(),
             options: options_row(),
             labels: Default::default(),
         },
-        Command::DeleteVolume { path: path.clone(), owner: owner.clone(), takes: false },
+        Command::DeleteVolume { path: path.clone(), takes: false },
         Command::RenameVolume {
             path: path.clone(),
             new_path: "b".into(),
@@ -365,7 +367,6 @@ fn commands() -> Vec<Command> {
         Command::CloneVolume {
             snapshot,
             new_path: "c".into(),
-            owner,
             create_parents: true,
             size_bytes: None,
             labels: Default::default(),
@@ -444,6 +445,7 @@ fn commands() -> Vec<Command> {
     .chain(identity_commands().map(Command::Identity))
     .chain(node_commands().map(Command::MdsNode))
     .chain(other_commands())
+    .chain(access_commands().map(Command::Access))
     .collect()
 }
 
@@ -471,7 +473,7 @@ fn trash_commands() -> [TrashCommand; 8] {
     let name = String::from("s");
     let keep_ms = 2000;
     [
-        TrashCommand::TrashVolume { path: path.clone(), owner: "ann".into(), takes: true, keep_ms },
+        TrashCommand::TrashVolume { path: path.clone(), takes: true, keep_ms },
         TrashCommand::TrashSnapshot { path: path.clone(), name: name.clone(), keep_ms },
         TrashCommand::RecoverVolume { volume: VolumeId(300), path },
         TrashCommand::RecoverSnapshot { snapshot: VolumeSnapshotId(300), name },
@@ -532,7 +534,6 @@ fn backup_commands() -> [Command; 2] {
     let create = Command::CreateLazyVolume {
         path: "f/a".into(),
         size_bytes: 1 << 30,
-        owner: "ann".into(),
         create_parents: true,
         pool: "p".into(),
         options: options_row(),
@@ -584,6 +585,33 @@ fn schedule_commands() -> impl Iterator<Item = ScheduleCommand> {
     .into_iter()
 }
 
+fn access_rows(l: &mut Lines) {
+    let name = || String::from("a");
+    l.row(&name(), &TenantRow { quota: [Some(300), None, Some(2)], used: [200, 1, 2] });
+    l.row(&VolumeId(2), &VolumeAccessRow { hosts: [name()].into(), writer: Some(name()) });
+    l.row(&VolumeSnapshotId(8), &SharedRow);
+    l.row(&name(), &MemberRow { issued_unix_s: 1, expires_unix_s: 300 });
+    l.row(&name(), &UsedInvitationRow { public_key: vec![4], used_unix_ms: 300 });
+    l.row(&name(), &WithdrawalRow { revision: 300, revoked: true });
+}
+
+fn access_commands() -> [AccessCommand; 7] {
+    use AccessCommand as C;
+    let name = || String::from("a");
+    [
+        C::UseInvitation { invitation: name(), public_key: vec![4] },
+        C::NoteMember {
+            principal: name(),
+            row: MemberRow { issued_unix_s: 1, expires_unix_s: 300 },
+        },
+        C::Revoke { name: name() },
+        C::Assign { path: name(), add: vec![name()], remove: vec![] },
+        C::Share { path: name(), name: name(), shared: true },
+        C::SetTenant { name: name(), quota: [Some(300), None, Some(2)] },
+        C::RemoveTenant { name: name() },
+    ]
+}
+
 fn service_task_commands() -> impl Iterator<Item = ServiceTaskCommand> {
     use ServiceTaskCommand as C;
     let task = ServiceTaskId(4);
@@ -604,7 +632,8 @@ fn commands_have_their_golden_bytes() {
     let mut text = String::new();
     for (n, command) in commands().into_iter().enumerate() {
         let request = (n == 1).then_some([9; 16]);
-        let envelope = Envelope { now_unix_ms: 1000, request, command };
+        let caller = (n == 1).then(|| "operator:ann@a".parse().expect("a principal"));
+        let envelope = Envelope { now_unix_ms: 1000, request, command, caller };
         let bytes = envelope.encode();
         assert_eq!(Envelope::decode(&bytes).expect("a command"), envelope);
         assert!(Envelope::decode(&[&bytes[..], &[0]].concat()).is_err(), "trailing bytes");

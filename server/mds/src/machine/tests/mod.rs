@@ -91,7 +91,7 @@ impl Bench {
 
     pub(crate) fn run(&mut self, command: Command) -> Result<CommandOutcome, CommandRefusal> {
         let now_unix_ms = 1000 + self.log.len() as u64;
-        self.apply(&Envelope { now_unix_ms, request: None, command })
+        self.apply(&Envelope { now_unix_ms, request: None, command, caller: None })
     }
 
     pub(crate) fn read<T>(&self, read: impl FnOnce(&Tx<'_>) -> Step<T>) -> T {
@@ -104,12 +104,10 @@ impl Bench {
         size_bytes: u64,
     ) -> Result<VolumeInfo, CommandRefusal> {
         let path = path.into();
-        let owner = String::new();
         let pool = String::new();
         volume(self.run(Command::CreateVolume {
             path,
             size_bytes,
-            owner,
             create_parents: true,
             pool,
             options: Default::default(),
@@ -118,7 +116,7 @@ impl Bench {
     }
 
     pub(crate) fn delete(&mut self, path: &str) -> Result<CommandOutcome, CommandRefusal> {
-        self.run(Command::DeleteVolume { path: path.into(), owner: String::new(), takes: false })
+        self.run(Command::DeleteVolume { path: path.into(), takes: false })
     }
 
     pub(crate) fn row(&self, path: &str) -> (VolumeId, VolumeRow) {
@@ -162,11 +160,9 @@ impl Bench {
     ) -> Result<VolumeInfo, CommandRefusal> {
         let snapshot = info.id;
         let new_path = path.into();
-        let owner = String::new();
         volume(self.run(Command::CloneVolume {
             snapshot,
             new_path,
-            owner,
             create_parents: true,
             size_bytes: None,
             labels: Default::default(),

@@ -17,7 +17,6 @@ fn create_with(b: &mut Bench, path: &str, options: VolumeOptionsRow) {
     let command = Command::CreateVolume {
         path: path.into(),
         size_bytes: GIB,
-        owner: String::new(),
         create_parents: true,
         pool: String::new(),
         options,

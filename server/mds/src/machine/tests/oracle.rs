@@ -497,9 +497,8 @@ impl World {
         };
         let visible = |world: &Self| world.rows().iter().filter(|(_, r)| !r.hidden).count();
         let snapshots = visible(self);
-        let owner = String::new();
         let deleted = if takes {
-            self.bench.run(Command::DeleteVolume { takes: true, path: path.into(), owner })
+            self.bench.run(Command::DeleteVolume { takes: true, path: path.into() })
         } else {
             self.bench.delete(path)
         };
@@ -793,6 +792,7 @@ fn info_of(row: &SnapshotRow) -> super::SnapshotInfo {
         deleted_volume: None,
         consistency: row.consistency,
         group: None,
+        shared: false,
     }
 }
 

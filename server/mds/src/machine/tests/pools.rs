@@ -69,8 +69,7 @@ fn an_empty_pool_goes_without_the_help_of_its_chunkservers() {
         .expect("started");
     let remove = Command::Pool(PoolCommand::Remove { name: "p".into() });
     assert_eq!(b.run(remove.clone()), Err(PoolInUse { volumes: vec!["a".into()], more: false }));
-    b.run(Command::DeleteVolume { takes: true, path: "a".into(), owner: String::new() })
-        .expect("deleted");
+    b.run(Command::DeleteVolume { takes: true, path: "a".into() }).expect("deleted");
     b.run(remove).expect("removed");
     assert!((1..=4).all(|replica| is_retired(&b, replica)));
     let left = b.read(|tx| {

@@ -243,12 +243,8 @@ fn a_volume_that_came_back_from_the_trash_after_the_copy_is_not_deleted() {
 
 fn came_back_beside(other: &str) {
     let mut bench = Bench::with_pool(1);
-    let to_trash = |path: &str| TrashCommand::TrashVolume {
-        path: path.into(),
-        owner: String::new(),
-        takes: true,
-        keep_ms: 1100,
-    };
+    let to_trash =
+        |path: &str| TrashCommand::TrashVolume { path: path.into(), takes: true, keep_ms: 1100 };
     let layers = ["a", "b", "c"].map(|path| {
         bench.create(path, GIB).expect("a volume");
         bench.attach(path, 7);
@@ -297,8 +293,7 @@ fn came_back_as(name: &str, taken: &[&str]) {
     bench.attach(path, 7);
     let layer = bench.row(path).1.layer;
     let path = path.into();
-    let owner = String::new();
-    let to_trash = TrashCommand::TrashVolume { path, owner, takes: true, keep_ms: 1100 };
+    let to_trash = TrashCommand::TrashVolume { path, takes: true, keep_ms: 1100 };
     bench.run(Command::Trash(to_trash)).expect("deleted");
     bench.delete("team/dev").expect("an empty folder");
     let other = bench.create("team/dev", GIB).expect("a volume in its place");

@@ -151,6 +151,7 @@ async fn a_command_of_a_newer_build_stops_the_replica() {
         now_unix_ms: 0,
         request: None,
         command: Command::FormCluster { cluster: [1; 16] },
+        caller: None,
     };
     let mut bytes = envelope.encode();
     bytes[0] += 1;
@@ -166,7 +167,12 @@ async fn a_command_of_a_newer_build_stops_the_replica() {
 async fn a_replica_refuses_a_level_that_its_build_does_not_know() {
     let level = ogee_proto::feature_level() + 1;
     let is_too_old = |error: StateMachineError| error.source.to_string().contains("a newer ogee");
-    let raise = Envelope { now_unix_ms: 1, request: None, command: Command::RaiseLevel { level } };
+    let raise = Envelope {
+        now_unix_ms: 1,
+        request: None,
+        command: Command::RaiseLevel { level },
+        caller: None,
+    };
     let mut log = log(1);
     log[0].kind = EntryKind::Command(raise.encode().into());
     assert!(Bench::empty().machine.apply(log).await.is_err_and(is_too_old), "in its log");

@@ -60,7 +60,6 @@ fn names_are_checked_where_they_matter() {
     let create = |path: &str, size_bytes, pool: &str| Command::CreateVolume {
         path: path.into(),
         size_bytes,
-        owner: "ann".into(),
         create_parents: false,
         pool: pool.into(),
         options: Default::default(),
@@ -72,10 +71,8 @@ fn names_are_checked_where_they_matter() {
     assert!(matches!(b.run(create("x", GIB, "none")), Err(CommandRefusal::NoSuchPool { .. })));
     b.run(create("x", GIB, "p")).expect("create");
     assert!(matches!(b.delete("f"), Err(CommandRefusal::FolderNotEmpty { .. })));
-    assert!(matches!(b.delete("x"), Err(CommandRefusal::WrongOwner)));
     assert!(matches!(b.delete("nothing"), Err(CommandRefusal::NoSuchVolume { .. })));
-    b.run(Command::DeleteVolume { path: "x".into(), owner: "ann".into(), takes: false })
-        .expect("delete");
+    b.run(Command::DeleteVolume { path: "x".into(), takes: false }).expect("delete");
     b.delete("f/a").expect("delete");
     b.delete("f").expect("an empty folder");
     assert_eq!(Bench::empty().create("a", GIB), Err(CommandRefusal::NoPool));
@@ -683,12 +680,12 @@ fn a_repeated_request_gets_the_first_answer() {
         command: Command::CreateVolume {
             path: "a".into(),
             size_bytes: GIB,
-            owner: String::new(),
             create_parents: false,
             pool: String::new(),
             options: Default::default(),
             labels: Default::default(),
         },
+        caller: None,
     };
     let first = b.apply(&create(1)).expect("create");
     assert_eq!(b.apply(&create(1)), Ok(first));

@@ -14,7 +14,8 @@ use std::collections::BTreeSet;
 const EVERY: u64 = 100;
 
 fn at(bench: &mut Bench, now_unix_ms: u64, command: ScheduleCommand) -> Result<(), Kind> {
-    let envelope = Envelope { now_unix_ms, request: None, command: Command::Schedule(command) };
+    let envelope =
+        Envelope { now_unix_ms, request: None, command: Command::Schedule(command), caller: None };
     bench.apply(&envelope).map(drop).map_err(|r| r.kind())
 }
 

@@ -8,24 +8,18 @@ use crate::machine::namespace::VolumeSelector;
 use crate::refusal::CommandRefusal;
 use ogee_common::id::{AttachEpoch, CopysetId, VolumeId};
 
-fn take_and_delete(
-    bench: &mut Bench,
-    path: &str,
-    owner: &str,
-) -> Result<CommandOutcome, CommandRefusal> {
-    bench.run(Command::DeleteVolume { takes: true, path: path.into(), owner: owner.into() })
+fn take_and_delete(bench: &mut Bench, path: &str) -> Result<CommandOutcome, CommandRefusal> {
+    bench.run(Command::DeleteVolume { takes: true, path: path.into() })
 }
 
 #[test]
 fn a_refused_deletion_leaves_the_volume_to_its_client() {
     let mut b = Bench::with_pool(1);
     let path = "a".into();
-    let owner = "ann".into();
     let pool = String::new();
     b.run(Command::CreateVolume {
         path,
         size_bytes: GIB,
-        owner,
         create_parents: true,
         pool,
         options: Default::default(),
@@ -35,10 +29,10 @@ fn a_refused_deletion_leaves_the_volume_to_its_client() {
     b.snapshot("a", Some("s"), Consistency::Quiesced).expect("snapshot");
     b.attach("a", 1);
     let before = b.row("a");
-    assert!(matches!(take_and_delete(&mut b, "a", "bob"), Err(CommandRefusal::WrongOwner)));
+    assert!(matches!(b.delete("a"), Err(CommandRefusal::Attached { .. })));
     assert_eq!(b.row("a"), before, "its client has it still");
     b.run(Command::DeleteSnapshot { path: "a".into(), name: "s".into() }).expect("delete");
-    let Ok(CommandOutcome::Volume(taken)) = take_and_delete(&mut b, "a", "ann") else {
+    let Ok(CommandOutcome::Volume(taken)) = take_and_delete(&mut b, "a") else {
         panic!("nothing is in the way")
     };
     assert_eq!(
@@ -46,15 +40,12 @@ fn a_refused_deletion_leaves_the_volume_to_its_client() {
         (before.0, before.1.epoch),
         "the leader has to tell that client"
     );
-    assert!(matches!(
-        take_and_delete(&mut b, "a", "ann"),
-        Err(CommandRefusal::NoSuchVolume { .. })
-    ));
+    assert!(matches!(take_and_delete(&mut b, "a"), Err(CommandRefusal::NoSuchVolume { .. })));
     // What nobody has, and folders, are deleted as ever.
     b.create("f/b", GIB).expect("create");
-    assert!(matches!(take_and_delete(&mut b, "f", ""), Err(CommandRefusal::FolderNotEmpty { .. })));
-    take_and_delete(&mut b, "f/b", "").expect("deleted");
-    assert_eq!(take_and_delete(&mut b, "f", ""), Ok(CommandOutcome::Done));
+    assert!(matches!(take_and_delete(&mut b, "f"), Err(CommandRefusal::FolderNotEmpty { .. })));
+    take_and_delete(&mut b, "f/b").expect("deleted");
+    assert_eq!(take_and_delete(&mut b, "f"), Ok(CommandOutcome::Done));
 }
 
 #[test]
@@ -114,9 +105,8 @@ const TAKE: Command = Command::TakeVolume { volume: VolumeId(1), ends: Some(Atta
 
 #[test]
 fn every_way_to_take_a_volume_fences_its_client() {
-    let delete = Command::DeleteVolume { takes: true, path: "a".into(), owner: String::new() };
-    let owner = String::new();
-    let trash = TrashCommand::TrashVolume { path: "a".into(), owner, takes: true, keep_ms: 1 };
+    let delete = Command::DeleteVolume { takes: true, path: "a".into() };
+    let trash = TrashCommand::TrashVolume { path: "a".into(), takes: true, keep_ms: 1 };
     for command in [TAKE, steal(1), delete, Command::Trash(trash)] {
         let mut b = attached();
         b.run(command.clone()).expect("taken");

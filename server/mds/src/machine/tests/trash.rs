@@ -18,15 +18,7 @@ fn run(b: &mut Bench, command: TrashCommand) -> Result<CommandOutcome, CommandRe
 }
 
 fn trash_volume(b: &mut Bench, path: &str, takes: bool) -> Result<CommandOutcome, CommandRefusal> {
-    run(
-        b,
-        TrashCommand::TrashVolume {
-            path: path.into(),
-            owner: String::new(),
-            takes,
-            keep_ms: KEEP_MS,
-        },
-    )
+    run(b, TrashCommand::TrashVolume { path: path.into(), takes, keep_ms: KEEP_MS })
 }
 
 fn trash_snapshot(b: &mut Bench, path: &str, name: &str) -> Result<CommandOutcome, CommandRefusal> {

@@ -1,0 +1,282 @@
+//! `ogee access`: who may use the cluster.
+
+use crate::output::{Output, joined, or_dash, table};
+use crate::{Context, Result, names};
+use clap::{Args, Subcommand};
+use ogee_cli_support::fail::{self, ErrorContext, OnFile, OrError};
+use ogee_client::RenewalError;
+use ogee_proto::access::{Invitation, Principal, Role, Scope};
+use ogee_proto::mds as m;
+use ogee_proto::net::KEY_FILE;
+use ogee_setup::tls::{folder_of, new_storage_host};
+use serde::Serialize;
+use serde_json::json;
+use std::os::unix::fs::DirBuilderExt;
+use std::path::PathBuf;
+use std::time::Duration;
+
+const DAY_SECONDS: u64 = 86_400;
+/// How long a command may take longer to renew its certificate.
+const RENEWAL_LIMIT: Duration = Duration::from_secs(3);
+
+pub(crate) const EXAMPLES: &str = "\
+Examples:
+  ogee access invite host hv1        # prints the command to type on hv1
+  ogee access ls
+  ogee access revoke hv1
+
+Roles:
+  storage   a host with disks; it is trusted with everything
+  admin     runs the cluster, and decides who may use it
+  service   snapclone and the console
+  operator  manages, reads and writes volumes; what it deletes goes to the trash
+  host      a hypervisor; attaches volumes
+  viewer    sees metadata";
+
+#[derive(Debug, Clone, Subcommand)]
+pub(crate) enum AccessCommand {
+    /// Print a token with which one machine or person can join within an hour
+    #[command(after_help = "Examples:\n  ogee access invite storage\n  \
+        ogee access invite host hv1                  # for the volumes that are assigned to it\n  \
+        ogee access invite host hv2 --all-volumes\n  \
+        ogee access invite operator ann --tenant acme")]
+    Invite(InviteArgs),
+    /// Get a certificate for a token
+    #[command(
+        after_help = "Examples:\n  ogee access join ogee1.AQ4xMC4w\n  ogee access join - --out \
+         ~/.ogee"
+    )]
+    Join {
+        /// From ogee access invite; - reads it from standard input
+        token: String,
+        /// Put it into this folder, and leave /etc/ogee alone
+        #[arg(long, value_name = "DIR")]
+        out: Option<PathBuf>,
+        /// Use this folder as the system root
+        #[arg(long, value_name = "DIR", default_value = "/", hide = true)]
+        root: PathBuf,
+    },
+    /// List who has joined, and the days that their certificates have left
+    #[command(after_help = "Example:\n  ogee access ls --json")]
+    Ls,
+    /// Lock a name out for good, and close its connections; guests there lose their disks
+    #[command(after_help = "Example:\n  ogee access revoke hv1")]
+    Revoke {
+        /// The name, without its role
+        #[arg(value_parser = names::plain)]
+        name: String,
+        /// Also a name that is not listed, such as that of a REST token or an unused invitation
+        #[arg(long)]
+        unlisted: bool,
+    },
+    /// Renew this host's certificates if they are due; daemons and ogee-renew.timer do so anyway
+    #[command(after_help = "Example:\n  ogee access renew\n\n\
+        A storage host can also renew what has expired. Any other machine then needs a new token:\n\
+        ogee access invite, with the same name as before.")]
+    Renew,
+}
+
+#[derive(Debug, Clone, Args)]
+pub(crate) struct InviteArgs {
+    /// storage, admin, service, operator, host or viewer
+    role: Role,
+    /// The name in the audit log, in assignments and for revoking. A storage host needs none
+    #[arg(value_parser = names::plain)]
+    name: Option<String>,
+    /// Limit an operator, host or viewer to this tenant's volumes
+    #[arg(long, value_parser = names::plain)]
+    tenant: Option<String>,
+    /// Let a host attach every volume, not only those that are assigned to it
+    #[arg(long, conflicts_with = "tenant")]
+    all_volumes: bool,
+}
+
+#[derive(Debug, Serialize)]
+struct MemberView {
+    name: String,
+    role: Option<&'static str>,
+    /// `all`, `assigned`, or a tenant's folder.
+    volumes: Option<String>,
+    /// `running`, `idle`, `expired` or `revoked`.
+    state: &'static str,
+    days_left: Option<u64>,
+}
+
+/// Reads a token. Errors do not repeat it, because it is a secret.
+pub(crate) fn invitation(token: &str) -> Result<Invitation> {
+    let mut token = token.to_owned();
+    if token == "-" {
+        token.clear();
+        std::io::stdin().read_line(&mut token).or_failure("read the token")?;
+    }
+    let why = "this is not a whole token; copy all that follows `ogee1.` too, as one word";
+    Invitation::parse(&token).ok_or_else(|| fail::usage(why))
+}
+
+/// What to type on the machine that is invited.
+pub(crate) fn how_to_join(role: Role, token: &str) -> String {
+    match role {
+        Role::Storage => format!("ogee setup ADDRESS --disk DIR --start --token {token}"),
+        _ => format!("ogee access join {token}"),
+    }
+}
+
+pub(crate) fn warn_unconfirmed(out: Output, chunkservers: &[u32]) {
+    if !chunkservers.is_empty() {
+        let list = joined(chunkservers, ", ");
+        out.warn(&format!(
+            "not confirmed by chunkserver {list}, until it reaches the MDS; see: ogee status"
+        ));
+    }
+}
+
+/// The line of `ogee status`.
+pub(crate) fn describe(seconds_left: Option<u64>) -> String {
+    match seconds_left {
+        Some(left) => {
+            format!("TLS; every certificate in use has {} days or more left", left / DAY_SECONDS)
+        }
+        None => "no TLS: whoever can connect may do everything".to_owned(),
+    }
+}
+
+pub(crate) async fn run(context: &Context, command: AccessCommand) -> Result<()> {
+    match command {
+        AccessCommand::Invite(args) => invite(context, args).await,
+        AccessCommand::Join { token, out, root } => {
+            join(context, &invitation(&token)?, out, &root).await
+        }
+        AccessCommand::Ls => list(context).await,
+        AccessCommand::Revoke { name, unlisted } => {
+            let request = m::RevokeRequest { name: name.clone(), even_if_unknown: unlisted };
+            let done = context.mds()?.revoke(request).await.context(format!("revoke {name}"))?;
+            warn_unconfirmed(context.out, &done.unconfirmed);
+            let view = json!({"revoked": name, "unconfirmed": done.unconfirmed});
+            context.out.result(&view, |_| format!("{name} is locked out"))
+        }
+        AccessCommand::Renew => renew_all(context).await,
+    }
+}
+
+async fn invite(context: &Context, args: InviteArgs) -> Result<()> {
+    let scope = match args.tenant {
+        Some(tenant) => Scope::Tenant(tenant),
+        None if args.role == Role::Host && !args.all_volumes => Scope::Assigned,
+        None => Scope::All,
+    };
+    let name = args.name.or_else(|| (args.role == Role::Storage).then(|| new_storage_host().name));
+    let name = name.ok_or_else(|| fail::usage("give it a name: ogee access invite ROLE NAME"))?;
+    let principal = Principal::new(args.role, &name, scope).or_usage("invite")?.to_string();
+    let action = format!("invite {principal}");
+    let token = context.mds()?.invite(m::InviteRequest { principal }).await.context(action)?.token;
+    let text =
+        format!("type this there, once and within an hour:\n{}", how_to_join(args.role, &token));
+    context.out.result(&json!({"token": token}), |_| text)
+}
+
+async fn join(
+    context: &Context,
+    invitation: &Invitation,
+    out: Option<PathBuf>,
+    root: &std::path::Path,
+) -> Result<()> {
+    let who = &invitation.principal;
+    if who.role == Role::Storage {
+        return Err(fail::usage(format!("this token is for: {}", how_to_join(who.role, "TOKEN"))));
+    }
+    let (dir, next) = match out {
+        Some(dir) => {
+            let made = std::fs::DirBuilder::new().recursive(true).mode(0o700).create(&dir);
+            let dir = made.and_then(|()| dir.canonicalize()).on_file("create", &dir)?;
+            ogee_setup::tls::join_into(&dir, invitation).await?;
+            let next = format!(
+                "export OGEE_MDS={} OGEE_TLS_DIR={}",
+                invitation.mds.join(","),
+                dir.display()
+            );
+            (dir, next)
+        }
+        None => (
+            ogee_setup::set_up_client(root, invitation).await?,
+            ogee_setup::start_command(ogee_setup::RENEWAL_TIMER),
+        ),
+    };
+    let view = json!({"principal": who.to_string(), "dir": dir, "mds": invitation.mds});
+    context.out.result(&view, |_| format!("joined as {who}, in {}\nnext: {next}", dir.display()))
+}
+
+async fn list(context: &Context) -> Result<()> {
+    let list = context.mds()?.list_members().await.context("list the members")?;
+    let members = list.members.iter().filter_map(|member| {
+        let Principal { role, name, scope } = member.principal.parse().ok()?;
+        let left = member.life?.left().as_secs();
+        let volumes = match scope {
+            Scope::All => "all".to_owned(),
+            Scope::Assigned => "assigned".to_owned(),
+            Scope::Tenant(tenant) => format!("{tenant}/"),
+        };
+        let state = match (left, member.running) {
+            (0, _) => "expired",
+            (_, true) => "running",
+            (_, false) => "idle",
+        };
+        Some(MemberView {
+            name,
+            role: Some(role.as_str()),
+            volumes: Some(volumes),
+            state,
+            days_left: Some(left / DAY_SECONDS),
+        })
+    });
+    let revoked =
+        |name| MemberView { name, role: None, volumes: None, state: "revoked", days_left: None };
+    let all: Vec<_> = members.chain(list.revoked.into_iter().map(revoked)).collect();
+    context.out.result(&all, |all| {
+        table(all)
+            .column("NAME", |it| it.name.clone())
+            .column("ROLE", |it| or_dash(it.role))
+            .column("VOLUMES", |it| or_dash(it.volumes.as_ref()))
+            .column("STATE", |it| it.state)
+            .column("DAYS LEFT", |it| or_dash(it.days_left))
+            .counted("member")
+    })
+}
+
+/// Renews the certificate that `context` selects, if that is due. Returns its seconds left.
+async fn renew(context: &Context) -> Result<Option<u64>> {
+    let network = context.discovery().network()?;
+    if network.certificate().is_some_and(|own| own.life.is_due()) {
+        let action = "renew the certificate";
+        match context.cluster()?.renew_certificate().await {
+            Err(RenewalError::Mds(error)) => Err(error).context(action)?,
+            other => other.or_failure(action)?,
+        }
+        network.tend().await.or_failure(action)?;
+    }
+    Ok(network.certificate().map(|own| own.life.left().as_secs()))
+}
+
+/// So a person who uses `ogee` now and then never sees a certificate expire.
+pub(crate) async fn renew_in_passing(context: &Context) {
+    // The command has succeeded, and may have needed no cluster. The next one tries again.
+    let _ = tokio::time::timeout(RENEWAL_LIMIT, renew(context)).await;
+}
+
+async fn renew_all(context: &Context) -> Result<()> {
+    let own = context.discovery().network()?.tls_dir().map(PathBuf::from);
+    let own =
+        own.ok_or_else(|| fail::usage("no certificate is in use; name one: --tls-dir DIR"))?;
+    let of_host = Role::ALL.map(folder_of);
+    let folders = if of_host.contains(&own) { of_host.to_vec() } else { vec![own] };
+    let mut results = vec![];
+    for dir in folders.into_iter().filter(|dir| dir.join(KEY_FILE).exists()) {
+        let mut context = context.clone();
+        context.global.tls_dir = Some(dir.clone());
+        let dir = dir.display().to_string();
+        let left = renew(&context).await.context(&dir);
+        results.push(left.map(|left| (dir, left.unwrap_or(0) / DAY_SECONDS)));
+    }
+    let days: std::collections::BTreeMap<_, _> = results.into_iter().collect::<Result<_>>()?;
+    let lines = joined(days.iter().map(|(dir, days)| format!("{dir}: {days} days left")), "\n");
+    context.out.result(&json!({"days_left": days}), |_| lines)
+}

@@ -1,0 +1,63 @@
+//! Renews a client's certificate through the MDS, once a third of its life has passed.
+
+use crate::cluster::Cluster;
+use crate::mds_client::{MdsCallError, MdsClient};
+use ogee_common::{rng, sim};
+use ogee_proto::access::{Holder, Principal, store_certificate};
+use ogee_proto::net::{Network, TlsError, UPKEEP_INTERVAL};
+
+/// After a failure, the next attempt waits for this part of the certificate's life.
+const RETRY_PART: u32 = 1000;
+
+/// Why a certificate was not renewed. The old one stays in use.
+#[derive(Debug, thiserror::Error)]
+pub enum RenewalError {
+    /// The MDS refused, or did not answer.
+    #[error(transparent)]
+    Mds(#[from] MdsCallError),
+    /// The folder cannot be written.
+    #[error(transparent)]
+    Folder(#[from] TlsError),
+}
+
+async fn renew_if_due(network: &Network, mds: &MdsClient) -> Result<(), RenewalError> {
+    network.tend().await?;
+    let (Some(own), Some(dir)) = (network.certificate(), network.tls_dir()) else { return Ok(()) };
+    if own.life.is_due() && matches!(own.holder, Holder::Member(_)) {
+        let pem = mds.renew_certificate().await?.certificate;
+        let dir = dir.to_owned();
+        sim::spawn_blocking(move || store_certificate(&dir, &pem)).await.unwrap_or(Ok(()))?;
+        network.tend().await?;
+    }
+    Ok(())
+}
+
+/// Runs until the control thread ends.
+pub(crate) async fn keep_renewing(network: Network, mds: MdsClient) {
+    while let Some(own) = network.certificate() {
+        tokio::time::sleep(UPKEEP_INTERVAL).await;
+        if let Err(error) = renew_if_due(&network, &mds).await {
+            tracing::warn!(
+                target: "controlpath",
+                error = &error as &dyn std::error::Error,
+                "renew the certificate"
+            );
+            tokio::time::sleep(rng::jitter(own.life.length() / RETRY_PART)).await;
+        }
+    }
+}
+
+impl Cluster {
+    /// Who this client is; `None` without TLS.
+    pub fn principal(&self) -> Option<Principal> {
+        match &self.0.config.network.certificate()?.holder {
+            Holder::Member(own) => Some(own.clone()),
+            Holder::Invited(_) | Holder::Outsider => None,
+        }
+    }
+
+    /// Renews the certificate if that is due. A client that runs for some seconds does it anyway.
+    pub async fn renew_certificate(&self) -> Result<(), RenewalError> {
+        renew_if_due(&self.0.config.network, &self.0.mds).await
+    }
+}

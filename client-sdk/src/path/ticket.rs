@@ -1,0 +1,53 @@
+//! Shows an attach's ticket to a chunkserver that asks for it, and replaces a withdrawn one.
+//!
+//! Invariant: the MDS is asked only after a withdrawal, so new connections need no MDS.
+
+use crate::attachment::Attachment;
+use crate::path::attempt::Result;
+use crate::path::session::Connection;
+use bytes::Bytes;
+use ogee_common::limits::ATTEMPT_TIMEOUT;
+use ogee_proto::data::{Opcode, Status};
+use ogee_proto::mds::GetTicketRequest;
+use parking_lot::Mutex;
+
+/// A sealed ticket. It is empty without TLS, and for a hydrator that has not asked yet.
+#[derive(Debug, Default)]
+pub(crate) struct HeldTicket {
+    sealed: Mutex<Bytes>,
+    /// Held while the MDS is asked.
+    asking: tokio::sync::Mutex<()>,
+}
+
+impl HeldTicket {
+    pub(crate) fn set(&self, sealed: Bytes) {
+        *self.sealed.lock() = sealed;
+    }
+
+    fn get(&self) -> Bytes {
+        self.sealed.lock().clone()
+    }
+}
+
+/// Fails only if the right is gone. Otherwise the caller's next attempt shows whether this helped.
+pub(super) async fn show(at: &Attachment, connection: &Connection) -> Result<()> {
+    let old = at.ticket.get();
+    if !old.is_empty() {
+        let reply = connection.link.call(Opcode::Ticket, &old, Default::default());
+        let Ok(Ok(reply)) = tokio::time::timeout(ATTEMPT_TIMEOUT, reply).await else {
+            return Ok(());
+        };
+        if !matches!(Status::parse(reply.header.status), Status::NoTicket | Status::Forbidden) {
+            return Ok(());
+        }
+    }
+    let _one_at_a_time = at.ticket.asking.lock().await;
+    if at.ticket.get() != old {
+        return Ok(());
+    }
+    match at.cluster.mds.get_ticket(GetTicketRequest { old, layer: at.info.layer.0 }).await {
+        Ok(new) => at.ticket.set(new.ticket),
+        Err(error) => at.judge_mds(error)?,
+    }
+    Ok(())
+}

@@ -1,0 +1,83 @@
+//! [`Invitation`]: the one-time token with which a machine joins a cluster.
+//!
+//! It is a key with a short-lived certificate. So the newcomer and the MDS verify each other by
+//! ordinary mutual TLS, and no daemon ever talks to a peer without a certificate.
+
+use super::{Authority, Certificate, Holder, NewKey, Principal};
+use crate::net::TlsError;
+use base64::prelude::{BASE64_URL_SAFE_NO_PAD, Engine};
+use rustls::pki_types::CertificateDer;
+use rustls::pki_types::pem::PemObject;
+use serde::{Deserialize, Serialize};
+use std::fmt;
+use std::time::Duration;
+
+/// For how long an invitation can be used.
+pub const INVITATION_LIFE: Duration = Duration::from_hours(1);
+const PREFIX: &str = "ogee1.";
+
+/// A token's content. Certificates and the key are DER.
+#[derive(Clone, Serialize, Deserialize)]
+pub struct Invitation {
+    /// Where the MDS nodes listen.
+    pub mds: Vec<String>,
+    /// Whom the newcomer becomes. The MDS goes by the certificate, not by this.
+    pub principal: Principal,
+    pub(crate) authority: Vec<u8>,
+    pub(crate) certificate: Vec<u8>,
+    pub(crate) key: Vec<u8>,
+}
+
+impl fmt::Debug for Invitation {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Invitation").field("principal", &self.principal).finish_non_exhaustive()
+    }
+}
+
+impl Invitation {
+    /// Invites `principal` to the cluster of this authority.
+    pub fn new(
+        authority: &Authority,
+        principal: Principal,
+        mds: Vec<String>,
+    ) -> Result<Self, TlsError> {
+        let key = NewKey::generate()?;
+        let holder = Holder::Invited(principal.clone());
+        let certificate =
+            authority.sign(&Certificate::new(holder, key.public(), INVITATION_LIFE))?;
+        let der = |pem: &str| {
+            let der = CertificateDer::from_pem_slice(pem.as_bytes());
+            der.map(|der| der.to_vec()).map_err(|_| rcgen::Error::CouldNotParseCertificate)
+        };
+        Ok(Self {
+            mds,
+            principal,
+            authority: der(authority.certificate_pem())?,
+            certificate: der(&certificate)?,
+            key: key.to_der(),
+        })
+    }
+
+    /// One word for a shell, of about 1,400 characters. It is a secret until it is used.
+    pub fn to_token(&self) -> String {
+        let bytes = postcard::to_stdvec(self).expect("plain data always encodes");
+        format!("{PREFIX}{}", BASE64_URL_SAFE_NO_PAD.encode(bytes))
+    }
+
+    /// Reads a token; `None` if it is none, or cut short.
+    pub fn parse(token: &str) -> Option<Self> {
+        let bytes = BASE64_URL_SAFE_NO_PAD.decode(token.trim().strip_prefix(PREFIX)?).ok()?;
+        postcard::from_bytes(&bytes).ok()
+    }
+
+    /// Whether it leads to the cluster whose authority has this certificate.
+    pub fn is_of(&self, authority_pem: &str) -> bool {
+        CertificateDer::from_pem_slice(authority_pem.as_bytes())
+            .is_ok_and(|der| *der == self.authority[..])
+    }
+
+    /// Whether its hour is over, by this host's clock.
+    pub fn has_expired(&self) -> bool {
+        Certificate::parse(&self.certificate).is_some_and(|own| own.life.left().is_zero())
+    }
+}

@@ -1,0 +1,28 @@
+//! Who a caller is, and how it proves that. `docs/internals/access.md` has the design.
+//!
+//! | file | subject |
+//! | --- | --- |
+//! | `principal.rs` | roles, names and scopes |
+//! | `certificate.rs` | what a certificate says |
+//! | `authority.rs` | issuing and renewing certificates, and their folders |
+//! | `invitation.rs` | the one-time token with which a host joins |
+//! | `ticket.rs` | what a client may ask of chunkservers |
+
+mod authority;
+mod certificate;
+mod invitation;
+mod principal;
+mod ticket;
+
+pub use authority::{
+    Authority, CA_KEY_FILE, CERTIFICATE_LIFE, Credentials, NewKey, TLS_ROOT, store_certificate,
+};
+pub use certificate::{Certificate, Holder};
+pub use invitation::{INVITATION_LIFE, Invitation};
+pub use principal::{Principal, PrincipalError, Role, Scope, top_folder};
+pub use ticket::{COPY_UP_HOLDERS, CopyUpRight, Ticket, TicketKey};
+
+/// 128 bits from the operating system's generator, for secrets.
+pub fn random_secret() -> [u8; 16] {
+    ring::rand::generate(&ring::rand::SystemRandom::new()).expect("Linux has getrandom").expose()
+}

@@ -1,0 +1,139 @@
+//! Keeps a process's certificate valid, and its list of revoked names.
+//!
+//! Whoever can read the authority's key renews without the MDS. So storage hosts come back by
+//! themselves, however long they were switched off. Invariant: only a certificate that the same
+//! authority has signed is renewed, because root renews the folders of less trusted users.
+//!
+//! A revoked name is an empty file in the folder `revoked`. The daemons of a host share it, and it
+//! outlasts a recovery of the metadata.
+
+use super::certificates::roots;
+use super::tls::{Source, Tls};
+use super::{Address, Network, TlsError};
+use crate::access::{Authority, Certificate, Holder, Role, store_certificate};
+use ogee_common::sim;
+use std::fs::{self, File};
+use std::io;
+use std::net::SocketAddr;
+use std::path::Path;
+use std::sync::Arc;
+use std::time::Duration;
+
+const REVOKED_FOLDER: &str = "revoked";
+/// How often a running process looks at its folder.
+pub const UPKEEP_INTERVAL: Duration = Duration::from_secs(2);
+
+impl Tls {
+    /// Follows changes of the folder, and renews the certificate if that is due and possible here.
+    pub(super) fn tend(&self) -> Result<(), TlsError> {
+        let Source::Folder(dir, files) = &self.source else { return Ok(()) };
+        let loaded = files.refresh();
+        self.sessions.follow(&loaded);
+        let revoked = fs::read_dir(dir.join(REVOKED_FOLDER)).into_iter().flatten().flatten();
+        let revoked: Vec<_> =
+            revoked.filter_map(|file| file.file_name().into_string().ok()).collect();
+        self.sessions.revoke(revoked);
+
+        let own = &loaded.own.content;
+        let mut next = own.renewed();
+        next.hosts
+            .extend(self.hosts.lock().iter().filter(|host| !own.hosts.contains(host)).cloned());
+        let is_needed = own.life.is_due() || next.hosts != own.hosts;
+        let storage = if loaded.authority.is_some() {
+            dir.clone()
+        } else {
+            dir.with_file_name(Role::Storage.as_str())
+        };
+        if is_needed
+            && matches!(own.holder, Holder::Member(_))
+            && let Ok(authority) = Authority::load(&storage)
+            && loaded.own.is_from(&roots(&storage)?)
+        {
+            store_certificate(dir, &authority.sign(&next)?)?;
+            files.refresh();
+        }
+        Ok(())
+    }
+}
+
+impl Network {
+    /// What this process's certificate says; `None` without TLS.
+    pub fn certificate(&self) -> Option<Arc<Certificate>> {
+        Some(self.tls.as_ref()?.current().own.content.clone())
+    }
+
+    /// The cluster's authority, if this is a storage daemon with TLS.
+    pub fn authority(&self) -> Option<Arc<Authority>> {
+        self.tls.as_ref()?.current().authority.clone()
+    }
+
+    /// The folder of the certificate.
+    pub fn tls_dir(&self) -> Option<&Path> {
+        match &self.tls.as_ref()?.source {
+            Source::Folder(dir, _) => Some(dir),
+            Source::Invitation(_) => None,
+        }
+    }
+
+    /// Makes this daemon's certificate good for its name `own`, and for `addr`, at which that name
+    /// has it listen. Others connect to both.
+    pub fn serve_as(&self, own: &Address, addr: SocketAddr) -> Result<(), TlsError> {
+        let (Some(tls), Some(dir)) = (&self.tls, self.tls_dir()) else { return Ok(()) };
+        if self.authority().is_none() {
+            return Err(TlsError::NotStorage { dir: dir.to_owned() });
+        }
+        let mut hosts = vec![addr.ip().to_canonical().to_string()];
+        hosts.extend(own.is_name().then(|| own.host()));
+        tls.hosts.lock().clone_from(&hosts);
+        let tended = tls.tend();
+        // A full system disk must not keep a daemon down whose certificate is still good.
+        let now = &tls.current().own.content;
+        let is_good =
+            hosts.iter().all(|host| now.hosts.contains(host)) && !now.life.left().is_zero();
+        if is_good { Ok(()) } else { tended }
+    }
+
+    /// Follows changes of the folder once, and renews the certificate if that needs no MDS.
+    pub async fn tend(&self) -> Result<(), TlsError> {
+        let Some(tls) = self.tls.clone() else { return Ok(()) };
+        // It is cancelled only when the process ends.
+        sim::spawn_blocking(move || tls.tend()).await.unwrap_or(Ok(()))
+    }
+
+    /// Calls [`Network::tend`] until it is dropped. For storage daemons.
+    pub async fn keep_tending(self) {
+        let mut was_failing = false;
+        while self.tls.is_some() {
+            let tended = self.tend().await;
+            if let (Err(error), false) = (&tended, was_failing) {
+                tracing::warn!(error = error as &dyn std::error::Error, "renew the certificate");
+            }
+            was_failing = tended.is_err();
+            tokio::time::sleep(UPKEEP_INTERVAL).await;
+        }
+    }
+
+    /// Ends the connections of these names and refuses new ones. An error means that this holds
+    /// only until the process ends.
+    pub async fn revoke(&self, names: Vec<String>) -> io::Result<()> {
+        let (Some(tls), Some(dir)) = (&self.tls, self.tls_dir()) else { return Ok(()) };
+        tls.sessions.revoke(names.clone());
+        let dir = dir.to_owned();
+        let store = move || {
+            let folder = dir.join(REVOKED_FOLDER);
+            for path in names.iter().map(|name| folder.join(name)).filter(|path| !path.exists()) {
+                fs::create_dir_all(&folder)?;
+                File::create(path)?.sync_all()?;
+                File::open(&folder)?.sync_all()?;
+                File::open(&dir)?.sync_all()?;
+            }
+            Ok(())
+        };
+        sim::spawn_blocking(store).await.map_err(io::Error::other)?
+    }
+
+    /// The names that this process knows as revoked.
+    pub fn revoked(&self) -> Vec<String> {
+        self.tls.as_ref().map(|tls| tls.sessions.revoked()).unwrap_or_default()
+    }
+}

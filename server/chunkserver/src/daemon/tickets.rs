@@ -1,0 +1,157 @@
+//! Checks a client's requests against the tickets that it has shown (`ogee_proto::access::Ticket`).
+//!
+//! Invariants: under TLS no request is read or proposed without a ticket, whatever the client's
+//! role. A withdrawal also ends tickets that were shown before it, and it outlasts a restart.
+
+use ogee_common::checksum::crc32c;
+use ogee_common::id::LayerId;
+use ogee_common::sim;
+use ogee_disk::DataDir;
+use ogee_proto::access::{CopyUpRight, Ticket};
+use ogee_proto::data::Status;
+use ogee_proto::mds;
+use ogee_proto::net::{Network, Peer};
+use parking_lot::Mutex;
+use std::collections::BTreeMap;
+use std::io;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
+
+/// A line `NAME REVISION` for each withdrawal, after the CRC32C of these lines.
+const FILE: &str = "withdrawals";
+const FILE_BYTES_MAX: u64 = 64 << 20;
+/// A connection with more forgets them all. Its client shows those again that it still needs.
+const TICKETS_MAX: usize = 4096;
+
+/// What the MDS has withdrawn.
+#[derive(Debug)]
+pub(super) struct Withdrawals {
+    dir: DataDir,
+    network: Network,
+    revisions: Mutex<BTreeMap<String, u64>>,
+    /// All withdrawals up to this revision are stored.
+    through: AtomicU64,
+}
+
+fn decode(file: &[u8]) -> Option<BTreeMap<String, u64>> {
+    let (crc, text) = file.split_first_chunk()?;
+    let text =
+        std::str::from_utf8(text).ok().filter(|_| crc32c(text) == u32::from_le_bytes(*crc))?;
+    let entry = |line: &str| {
+        let (name, revision) = line.split_once(' ')?;
+        Some((name.to_owned(), revision.parse().ok()?))
+    };
+    text.lines().map(entry).collect()
+}
+
+impl Withdrawals {
+    /// A damaged file counts as empty. The first heartbeat fetches the whole list anyway.
+    pub(super) fn load(dir: DataDir, network: Network) -> Arc<Self> {
+        let file = dir.read_small(FILE, FILE_BYTES_MAX).ok().flatten().unwrap_or_default();
+        let revisions = Mutex::new(decode(&file).unwrap_or_default());
+        Arc::new(Self { dir, network, revisions, through: AtomicU64::new(0) })
+    }
+
+    pub(super) fn through(&self) -> u64 {
+        self.through.load(Relaxed)
+    }
+
+    /// Obeys at once. After an error the MDS sends the same news again.
+    pub(super) async fn learn(&self, news: &mds::Withdrawals) -> io::Result<()> {
+        let text: String = {
+            let mut revisions = self.revisions.lock();
+            for withdrawal in &news.list {
+                let known = revisions.entry(withdrawal.name.clone()).or_default();
+                *known = withdrawal.revision.max(*known);
+            }
+            revisions.iter().map(|(name, revision)| format!("{name} {revision}\n")).collect()
+        };
+        let revoked = news.list.iter().filter(|w| w.revoked).map(|w| w.name.clone());
+        let revoked = self.network.revoke(revoked.collect()).await;
+        let file = [&crc32c(text.as_bytes()).to_le_bytes(), text.as_bytes()].concat();
+        let dir = self.dir.clone();
+        let written = sim::spawn_blocking(move || dir.write_small(FILE, &file)).await;
+        written.map_err(io::Error::other)?.map_err(io::Error::other)?;
+        revoked?;
+        self.through.store(news.through, Relaxed);
+        Ok(())
+    }
+
+    fn spares(&self, ticket: &Ticket) -> bool {
+        let revisions = self.revisions.lock();
+        !ticket.is_withdrawn(|name| revisions.get(name).copied().unwrap_or(0))
+    }
+}
+
+/// The rights of one connection, which the volumes of a host share.
+#[derive(Debug)]
+pub(super) struct Rights {
+    peer: Peer,
+    withdrawals: Arc<Withdrawals>,
+    tickets: Mutex<BTreeMap<LayerId, Vec<Ticket>>>,
+    /// Only the first refusal is logged, or a client could fill the log.
+    was_refused: AtomicBool,
+}
+
+impl Rights {
+    pub(super) fn new(peer: Peer, withdrawals: Arc<Withdrawals>) -> Self {
+        Self { peer, withdrawals, tickets: Mutex::default(), was_refused: false.into() }
+    }
+
+    /// Adds a ticket. Answers `NoTicket` if it is withdrawn, and `Forbidden` if it is not genuine.
+    pub(super) fn show(&self, sealed: &[u8], cluster: [u8; 16]) -> Status {
+        let open = || {
+            self.withdrawals.network.authority()?.tickets().open(
+                sealed,
+                self.peer.member()?,
+                cluster,
+            )
+        };
+        let Some(ticket) = open() else {
+            if !self.was_refused.swap(true, Relaxed) {
+                let from = self.peer.addr.map(tracing::field::display);
+                tracing::info!(
+                    target: "audit",
+                    who = %self.peer,
+                    from,
+                    "a ticket that is not its own"
+                );
+            }
+            return Status::Forbidden;
+        };
+        if !self.withdrawals.spares(&ticket) {
+            return Status::NoTicket;
+        }
+        let mut tickets = self.tickets.lock();
+        if tickets.values().map(Vec::len).sum::<usize>() >= TICKETS_MAX {
+            tickets.clear();
+        }
+        let of_layer = tickets.entry(ticket.layer).or_default();
+        of_layer.retain(|known| *known != ticket && self.withdrawals.spares(known));
+        of_layer.push(ticket);
+        Status::Ok
+    }
+
+    /// Whether a current ticket for this layer `allows` a request, or the cluster has no TLS.
+    pub(super) fn any(&self, layer: LayerId, allows: impl Fn(&Ticket) -> bool) -> bool {
+        let is_good = |ticket: &Ticket| allows(ticket) && self.withdrawals.spares(ticket);
+        self.peer.certificate.is_none()
+            || self.tickets.lock().get(&layer).is_some_and(|all| all.iter().rev().any(is_good))
+    }
+
+    /// The right to fill this layer, which lies below the layer of some ticket.
+    pub(super) fn copy_up(&self, layer: LayerId) -> CopyUpRight {
+        let fitting = [CopyUpRight::Allowed(layer), CopyUpRight::Needless(layer)];
+        if self.peer.certificate.is_none() {
+            return fitting[0];
+        }
+        let is_good =
+            |ticket: &&Ticket| fitting.contains(&ticket.copy_up) && self.withdrawals.spares(ticket);
+        self.tickets
+            .lock()
+            .values()
+            .flatten()
+            .find(is_good)
+            .map_or(CopyUpRight::None, |ticket| ticket.copy_up)
+    }
+}

@@ -1,0 +1,63 @@
+//! The audit log: lines with the target `audit` in the daemon's log.
+//!
+//! The leader writes one for each change, attach and refusal, with the caller's address. Every node
+//! writes one for each command that a member got committed. Invariants: a caller cannot avoid its
+//! line by hanging up, and nothing that it sends can begin a new line.
+
+use crate::service::caller::Caller;
+use crate::service::status::CallError;
+use ogee_proto::MdsErrorKind;
+use std::fmt::{self, Debug, Write};
+use std::sync::Arc;
+
+/// Enough for a group of 64 volumes with ordinary names.
+const OBJECT_BYTES_MAX: usize = 8192;
+
+struct Bounded(String);
+
+impl Write for Bounded {
+    fn write_str(&mut self, text: &str) -> fmt::Result {
+        let fits = text.floor_char_boundary(OBJECT_BYTES_MAX - self.0.len());
+        self.0 += &text[..fits];
+        if fits == text.len() { Ok(()) } else { Err(fmt::Error) }
+    }
+}
+
+/// The beginning of a value's debug form, in which control characters are escaped.
+pub(crate) fn brief(value: &impl Debug) -> String {
+    let mut text = Bounded(String::new());
+    let is_whole = write!(text, "{value:?}").is_ok();
+    text.0 + if is_whole { "" } else { "..." }
+}
+
+/// The line of one call. It is written when this is dropped.
+pub(crate) struct AuditLine {
+    caller: Arc<Caller>,
+    call: &'static str,
+    object: String,
+    /// `None` if the caller was only sent on to the leader.
+    result: Option<&'static str>,
+}
+
+impl AuditLine {
+    pub(crate) fn begin(caller: &Arc<Caller>, call: &'static str, request: &impl Debug) -> Self {
+        Self { caller: caller.clone(), call, object: brief(request), result: Some("unknown") }
+    }
+
+    pub(crate) fn end(mut self, error: Option<&CallError>) {
+        self.result = match error.map(CallError::kind) {
+            None => Some("ok"),
+            Some(MdsErrorKind::NotLeader) => None,
+            Some(kind) => Some(kind.as_str()),
+        };
+    }
+}
+
+impl Drop for AuditLine {
+    fn drop(&mut self) {
+        let Self { caller, call, object, result: Some(result) } = self else { return };
+        let from = caller.peer.addr.map(tracing::field::display);
+        let via = caller.on_behalf_of.as_ref().map(|_| tracing::field::display(&caller.peer));
+        tracing::info!(target: "audit", who = %caller, via, from, %call, %result, %object);
+    }
+}

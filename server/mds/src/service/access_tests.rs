@@ -1,0 +1,511 @@
+//! Every call, by every kind of caller, about an own, a foreign and a shared volume. Then the rules
+//! that depend on more than that: quotas, tasks, invitations, withdrawals.
+
+use super::rpc::{CALLS, MdsService};
+use super::tests::{rpc, service_on};
+use crate::machine::access::{self, AccessCommand, MemberRow};
+use crate::machine::command::Command;
+use crate::machine::row::{ClusterRow, Consistency};
+use crate::machine::schedules::ScheduleCommand;
+use crate::machine::service_tasks::ServiceTaskCommand;
+use crate::machine::tenants::{self, TenantRow};
+use crate::machine::tests::{Bench, GIB};
+use crate::machine::trash::TrashCommand;
+use crate::refusal::CommandRefusal;
+use bytes::Bytes;
+use futures_util::future::BoxFuture;
+use ogee_common::id::{AttachEpoch, VolumeSeq};
+use ogee_common::name::id_text;
+use ogee_proto::PRINCIPAL_METADATA;
+use ogee_proto::access::{Authority, CERTIFICATE_LIFE, Certificate, CopyUpRight, Holder, Ticket};
+use ogee_proto::mds::mds_server::Mds;
+use ogee_proto::mds::{self as m, CertificateLife};
+use ogee_proto::net::{Network, Peer, TlsConfig};
+use std::sync::Arc;
+use tonic::{Code, Request, Status};
+
+/// Tenants. Each has a volume `v` with a snapshot `s`, and only that of the last is shared.
+const FOLDERS: [&str; 3] = ["own", "foreign", "shared"];
+/// `A for B` is a service that calls on behalf of a token.
+const CALLERS: [&str; 13] = [
+    "admin:x",
+    "service:x",
+    "storage:x",
+    "operator:x",
+    "operator:x@own",
+    "host:x@*",
+    "host:x@own",
+    "host:x",
+    "viewer:x",
+    "viewer:x@own",
+    "service:y for admin:x",
+    "service:y for operator:x@own",
+    "invited:admin:x",
+];
+const TABLE_HEAD: &str = "\
+# Who may make which call
+
+A test makes every call of the MDS as each of these callers, and writes this page. It names a volume
+of the caller's **o**wn, a **f**oreign one, and one with a **s**hared snapshot. A cell has the letters
+for which the call was not denied, or `yes` for all three. [access.md](access.md) explains the rules.
+
+";
+
+pub(super) type Attempt = fn(MdsService, Sample) -> BoxFuture<'static, Result<String, Status>>;
+
+/// What one attempt is about.
+#[derive(Clone)]
+pub(super) struct Sample {
+    caller: &'static str,
+    folder: &'static str,
+    /// The volume's path, or its id.
+    path: String,
+    volume: u64,
+    layer: u64,
+    task: u64,
+    /// As if the caller had once been allowed to read the snapshot.
+    ticket: Bytes,
+}
+
+impl Sample {
+    pub(super) fn request<R: About>(&self) -> Request<R> {
+        from(self.caller, R::about(self))
+    }
+
+    fn new_path(&self) -> String {
+        format!("{}/new", self.folder)
+    }
+
+    fn is_shared(&self) -> bool {
+        self.folder == "shared"
+    }
+}
+
+pub(super) trait About {
+    fn about(sample: &Sample) -> Self;
+}
+
+macro_rules! samples {
+    ($s:ident; $($request:ident { $($field:ident: $value:expr),* })+) => {$(
+        impl About for m::$request {
+            #[allow(unused_variables, clippy::needless_update)]
+            fn about($s: &Sample) -> Self {
+                Self { $($field: $value,)* ..Self::default() }
+            }
+        }
+    )+};
+}
+
+samples! { s;
+    AckQuiesceRequest { volume: s.volume, epoch: 1 }
+    AllocateSegmentRequest { volume: s.volume, epoch: 1 }
+    AssignVolumeRequest { path: s.path.clone() }
+    AttachVolumeRequest { path: s.path.clone(), client: 1, read_only: s.is_shared(), snapshot: if
+        s.is_shared() { "s".into() } else { String::new() } }
+    CloneVolumeRequest { path: s.path.clone(), source_snapshot: "s".into(), new_path:
+        "own/new".into() }
+    CreateLazyVolumeRequest { volume: Some(About::about(s)) }
+    CreateServiceTaskRequest { kind: "backup".into(), repository: "main".into(), arguments:
+        backup_of(s.folder) }
+    CreateSnapshotGroupRequest { members: vec![About::about(s)] }
+    CreateSnapshotRequest { path: s.path.clone(), name: "new".into() }
+    CreateVolumeRequest { path: s.new_path() }
+    DeleteSnapshotRequest { path: s.path.clone(), name: "s".into() }
+    DeleteVolumeRequest { path: s.path.clone() }
+    DetachVolumeRequest { volume: s.volume, epoch: 1 }
+    ExtendVolumeRequest { path: s.path.clone() }
+    FindVolumeRequest { volume: s.volume }
+    FlattenVolumeRequest { path: s.path.clone() }
+    GetLayoutRequest { layer: s.layer, seq: Some(1) }
+    GetSpaceRequest { path: s.path.clone() }
+    GetTicketRequest { old: s.ticket.clone() }
+    JoinRequest { public_key: vec![4; 65].into() }
+    ListSnapshotsRequest { path: s.path.clone() }
+    ListVolumesRequest { directory: s.folder.into() }
+    PurgeTrashRequest { volume: s.volume }
+    RecoverTrashRequest { volume: s.volume }
+    RenameVolumeRequest { path: s.path.clone(), new_path: s.new_path() }
+    RollbackVolumeRequest { path: s.path.clone(), snapshot: "s".into() }
+    RollbackVolumesRequest { members: vec![About::about(s)] }
+    SampleIoRequest { path: s.path.clone() }
+    ServiceTaskRequest { id: s.task }
+    SetLabelsRequest { path: s.path.clone() }
+    SetTrashTimeRequest { path: s.path.clone() }
+    SetVolumeLimitsRequest { path: s.path.clone() }
+    ShareSnapshotRequest { path: s.path.clone(), name: "s".into() }
+    StatVolumeRequest { path: s.path.clone() }
+    TakeVolumeRequest { path: s.path.clone() }
+    TrashVolumeRequest { path: s.path.clone() }
+    UpgradeClusterRequest { finalize: true }
+    WatchAttachRequest { volume: s.volume, epoch: 1 }
+    // These name no volume.
+    CheckStopRequest {} ClientReport {} ClientSample {} CompleteBackupParentRequest {}
+    CopyMetadataRequest {} CopyPiece {} CreatePoolRequest {} DeclareLostRequest {}
+    DeleteScheduleRequest {} Empty {} EndServiceTaskRequest {} FinishRecoveryRequest {}
+    GatherRecoveryRequest {} GetCopysetsRequest {} HeartbeatRequest {} InviteRequest {}
+    JoinMdsRequest {} LimitRebalanceRequest {} ListAllSnapshotsRequest {}
+    ListBackupParentsRequest {} ListEventsRequest {} ListSchedulesRequest {}
+    ListServiceTasksRequest {} MeetMdsRequest {} NoteServiceTaskRequest {} OrderScrubRequest {}
+    Orphan {} PauseRebalanceRequest {} RecoveryFacts {} RegisterChunkserverRequest {}
+    RemoveChunkserverRequest {} RemoveMdsNodeRequest {} RemovePoolRequest {} RemoveTenantRequest {}
+    RenewServiceTaskRequest {} RevokeRequest {} SalvageTasksRequest {} SetOutRequest {}
+    SetPoolRequest {} SetScheduleRequest {} SetTenantRequest {} TakeServiceTaskRequest {}
+}
+
+fn from<R>(caller: &str, message: R) -> Request<R> {
+    let mut request = Request::new(message);
+    let (own, other) = caller.split_once(" for ").unwrap_or((caller, ""));
+    let holder = match own.strip_prefix("invited:") {
+        Some(who) => Holder::Invited(who.parse().unwrap()),
+        None => Holder::Member(own.parse().unwrap()),
+    };
+    let certificate = Some(Arc::new(Certificate::new(holder, &[4; 65], CERTIFICATE_LIFE)));
+    request.extensions_mut().insert(Peer { addr: None, certificate });
+    if !other.is_empty() {
+        request.metadata_mut().insert(PRINCIPAL_METADATA, other.parse().unwrap());
+    }
+    request
+}
+
+fn is_denied<T>(answer: &Result<T, Status>) -> bool {
+    answer.as_ref().is_err_and(|status| status.code() == Code::PermissionDenied)
+}
+
+fn backup_of(folder: &str) -> String {
+    format!(r#"{{"volume":"{folder}/v"}}"#)
+}
+
+fn storage_network() -> Network {
+    let dir = tempfile::tempdir().unwrap();
+    let holder = Holder::Member("storage:node".parse().unwrap());
+    let own = Authority::generate().unwrap().issue(
+        holder,
+        &[],
+        CertificateLife::from_now(CERTIFICATE_LIFE),
+    );
+    own.unwrap().store(dir.path()).unwrap();
+    Network::new(Some(&TlsConfig { dir: dir.path().to_owned() })).unwrap()
+}
+
+fn change(bench: &mut Bench, command: AccessCommand) {
+    bench.run(Command::Access(command)).unwrap();
+}
+
+fn trash(path: &str) -> Command {
+    Command::Trash(TrashCommand::TrashVolume { path: path.into(), takes: false, keep_ms: 1000 })
+}
+
+fn three_tenants() -> Bench {
+    let mut b = Bench::with_pool(1);
+    for folder in FOLDERS {
+        change(&mut b, AccessCommand::SetTenant { name: folder.into(), quota: [None; 3] });
+        let [name, deleted] = ["v", "deleted"].map(|name| format!("{folder}/{name}"));
+        b.create(&name, GIB).unwrap();
+        b.snapshot(&name, Some("s"), Consistency::Detached).unwrap();
+        b.create(&deleted, GIB).unwrap();
+        b.run(trash(&deleted)).unwrap();
+        let work = || ["backup".to_owned(), "main".to_owned(), backup_of(folder)];
+        let [kind, repository, arguments] = work();
+        b.run(Command::ServiceTask(ServiceTaskCommand::Create {
+            kind,
+            repository,
+            arguments,
+            key: None,
+        }))
+        .unwrap();
+        let [kind, repository, arguments] = work();
+        b.run(Command::Schedule(ScheduleCommand::Set {
+            name,
+            kind,
+            repository,
+            arguments,
+            every_ms: 1 << 30,
+        }))
+        .unwrap();
+    }
+    b.snapshot("shared/v", Some("as-good-as-foreign"), Consistency::Detached).unwrap();
+    change(
+        &mut b,
+        AccessCommand::Share { path: "shared/v".into(), name: "s".into(), shared: true },
+    );
+    let row = MemberRow { issued_unix_s: 1, expires_unix_s: 2 };
+    change(&mut b, AccessCommand::NoteMember { principal: "host:x".into(), row });
+    change(
+        &mut b,
+        AccessCommand::Assign { path: "own/v".into(), add: vec!["x".into()], remove: vec![] },
+    );
+    b
+}
+
+fn service() -> MdsService {
+    rpc(&service_on(three_tenants(), storage_network()).0)
+}
+
+fn samples_of(bench: &Bench, network: &Network, caller: &'static str) -> Vec<Sample> {
+    let sample = |(task, folder)| {
+        let path = format!("{folder}/v");
+        let (volume, row) = bench.row(&path);
+        let ticket = caller.parse().map(|holder| Ticket {
+            cluster: bench.read(|tx| Ok(tx.expect::<ClusterRow>(&())?.cluster)),
+            holder,
+            revision: 0,
+            volume,
+            layer: row.layer,
+            epoch: AttachEpoch(0),
+            seqs: VolumeSeq(1)..=VolumeSeq(1),
+            ancestry: vec![],
+            copy_up: CopyUpRight::None,
+        });
+        let ticket = ticket.map(|ticket| network.authority().unwrap().tickets().seal(&ticket));
+        Sample {
+            caller,
+            folder,
+            path,
+            volume: volume.0,
+            layer: row.layer.0,
+            task,
+            ticket: ticket.unwrap_or_default(),
+        }
+    };
+    (1..).zip(FOLDERS).map(sample).collect()
+}
+
+/// The letters of the folders for which a call is not denied.
+async fn cell(
+    network: &Network,
+    (call, attempt): (&str, Attempt),
+    caller: &'static str,
+    by_id: bool,
+) -> String {
+    let bench = three_tenants();
+    let samples = samples_of(&bench, network, caller);
+    let (core, _) = service_on(bench, network.clone());
+    let is_limited = caller.ends_with("@own") || caller == "host:x";
+    let mut letters = String::new();
+    for mut sample in samples {
+        if by_id {
+            sample.path = id_text(sample.volume);
+        }
+        let applied = core.log.applied();
+        let answer = attempt(rpc(&core), sample.clone()).await;
+        if is_denied(&answer) {
+            assert_eq!(core.log.applied(), applied, "{caller}: a denied {call} has proposed");
+        } else {
+            letters += &sample.folder[..1];
+        }
+        assert!(
+            !is_limited || !format!("{answer:?}").contains("foreign"),
+            "{caller}: {call}: {answer:?}"
+        );
+    }
+    letters.replace("ofs", "yes")
+}
+
+#[tokio::test(start_paused = true)]
+async fn every_call_is_allowed_as_the_table_says() {
+    let network = storage_network();
+    let mut table = format!(
+        "{TABLE_HEAD}| call | {} |\n|{}\n",
+        CALLERS.join(" | "),
+        " --- |".repeat(CALLERS.len() + 1)
+    );
+    for &call in CALLS {
+        let mut cells = vec![];
+        for caller in CALLERS {
+            let by_path = cell(&network, call, caller, false).await;
+            if !matches!(&by_path[..], "" | "yes") {
+                assert_eq!(
+                    cell(&network, call, caller, true).await,
+                    by_path,
+                    "{caller}: {} by id",
+                    call.0
+                );
+            }
+            cells.push(by_path);
+        }
+        table += &format!("| {} | {} |\n", call.0, cells.join(" | "));
+        for pretender in ["operator:y for admin:x", "host:y@* for admin:x"] {
+            assert_eq!(cell(&network, call, pretender, false).await, "", "{pretender}: {}", call.0);
+        }
+    }
+    let path = concat!(env!("CARGO_MANIFEST_DIR"), "/../../docs/internals/access-table.md");
+    if std::env::var_os("OGEE_BLESS").is_some() {
+        std::fs::write(path, &table).unwrap();
+    }
+    assert_eq!(std::fs::read_to_string(path).unwrap(), table, "review what OGEE_BLESS=1 writes");
+}
+
+#[tokio::test(start_paused = true)]
+async fn both_ends_of_a_request_must_be_within_reach() {
+    let s = service();
+    let who = "operator:x@own";
+    for (path, source_snapshot, new_path) in [
+        ("own/v", "s", "foreign/new"),
+        ("own/v", "s", "own"),
+        ("shared/v", "", "own/new"),
+        ("shared/v", "as-good-as-foreign", "own/new"),
+    ] {
+        let [path, source_snapshot, new_path] = [path, source_snapshot, new_path].map(String::from);
+        let clone = m::CloneVolumeRequest { path, source_snapshot, new_path, ..Default::default() };
+        assert!(is_denied(&s.clone_volume(from(who, clone.clone())).await), "{clone:?}");
+    }
+    let members = ["own/v", "foreign/v"]
+        .map(|path| m::CreateSnapshotRequest { path: path.into(), name: "g".into() })
+        .into();
+    assert!(is_denied(
+        &s.create_snapshot_group(from(who, m::CreateSnapshotGroupRequest { members })).await
+    ));
+    for (path, volume) in [("shared/v", 0), ("own/v", 3)] {
+        let attach =
+            m::AttachVolumeRequest { path: path.into(), volume, client: 1, ..Default::default() };
+        assert!(is_denied(&s.attach_volume(from(who, attach)).await));
+    }
+    let recover =
+        m::RecoverTrashRequest { volume: 2, name: "foreign/new".into(), ..Default::default() };
+    assert!(is_denied(&s.recover_trash(from(who, recover)).await));
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_tenant_has_no_task_that_reaches_further_than_itself() {
+    let s = service();
+    let create = async |kind: &str, arguments: &str| {
+        let task = m::CreateServiceTaskRequest {
+            kind: kind.into(),
+            repository: "main".into(),
+            arguments: arguments.into(),
+            key: Bytes::new(),
+        };
+        s.create_service_task(from("operator:x@own", task)).await
+    };
+    for (kind, arguments) in [
+        ("remove", r#"{"backup":"own/v"}"#),
+        ("gc", "{}"),
+        ("backup", r#"{"volume":"own/v","snapshot":"group-db-9.1"}"#),
+        ("hydrate", r#"{"volume":"own/v","layer":3}"#),
+        ("backup", r#"{"volume":"id:3"}"#),
+        ("backup", r#"["foreign/v"]"#),
+        ("backup", r#"{"volume":"own/v","keep":{"last":1}}"#),
+        ("group", r#"{"volumes":["own/v","foreign/v"]}"#),
+        ("restore", r#"{"backup":"own/v","volume":"foreign/new"}"#),
+    ] {
+        assert!(is_denied(&create(kind, arguments).await), "{kind} {arguments}");
+    }
+    let made = create("restore", r#"{"backup":"b","volume":"own/new","tenant":"foreign"}"#).await;
+    assert!(made.unwrap().get_ref().arguments.contains(r#""tenant":"own""#));
+}
+
+#[tokio::test(start_paused = true)]
+async fn an_invitation_gives_one_key_a_certificate() {
+    let s = service();
+    let join = async |key| {
+        s.join(from("invited:host:new", m::JoinRequest { public_key: vec![key; 65].into() })).await
+    };
+    assert_eq!(join(1).await.unwrap().get_ref().authority_key, None);
+    join(1).await.expect("its answer may have been lost");
+    assert!(is_denied(&join(2).await));
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_revoked_name_is_refused_in_every_role_and_for_good() {
+    let s = service();
+    let revoke = async |name: &str| {
+        s.revoke(from("admin:ann", m::RevokeRequest { name: name.into(), even_if_unknown: false }))
+            .await
+    };
+    for refused in ["typo", "ann", "node"] {
+        revoke(refused).await.expect_err(refused);
+    }
+    assert_eq!(revoke("x").await.unwrap().get_ref().unconfirmed, [1, 2, 3]);
+    let unassign =
+        m::AssignVolumeRequest { path: "own/v".into(), add: vec![], remove: vec!["x".into()] };
+    s.assign_volume(from("admin:ann", unassign)).await.unwrap();
+    for caller in ["host:x", "admin:x", "service:y for viewer:x"] {
+        assert!(is_denied(&s.list_pools(from(caller, m::Empty {})).await), "{caller}");
+    }
+    assert!(is_denied(
+        &s.invite(from("admin:ann", m::InviteRequest { principal: "host:x".into() })).await
+    ));
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_host_lists_its_volumes_and_reports_a_bounded_number_of_clients() {
+    let s = service();
+    let listed = s.list_volumes(from("host:x", m::ListVolumesRequest::default())).await.unwrap();
+    assert_eq!(listed.get_ref().volumes.iter().map(|v| &v.path).collect::<Vec<_>>(), ["own/v"]);
+    let report = async |who, client| {
+        s.report_client(from(who, m::ClientReport { client, ..Default::default() })).await.is_ok()
+    };
+    for client in 1..=520 {
+        assert_eq!(report("host:x", client).await, client <= 512);
+    }
+    assert!(report("host:x", 1).await && report("host:y", 999).await);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_revocation_that_the_metadata_has_lost_comes_back() {
+    let network = storage_network();
+    let (core, _) = service_on(three_tenants(), network.clone());
+    network.revoke(vec!["x".to_owned()]).await.unwrap();
+    core.restore_revocations().await.unwrap();
+    assert!(core.read(|tx| access::is_revoked(tx, "x")).unwrap());
+    std::fs::remove_dir_all(network.tls_dir().unwrap()).unwrap();
+}
+
+#[test]
+fn a_chunkserver_gets_the_withdrawals_that_it_lacks() {
+    let mut b = three_tenants();
+    let ticket_revision = b.read(access::revision);
+    change(
+        &mut b,
+        AccessCommand::Assign { path: "own/v".into(), add: vec![], remove: vec!["x".into()] },
+    );
+    let news = b.read(|tx| access::withdrawals(tx, 0)).unwrap();
+    assert!(ticket_revision < news.list[0].revision && !news.list[0].revoked);
+    assert_eq!(news.list[0].revision, b.read(access::revision), "the next ticket is good");
+    assert_eq!(b.read(|tx| access::withdrawals(tx, news.through)), None);
+}
+
+#[test]
+fn no_way_of_growing_gets_past_a_quota() {
+    let mut b = three_tenants();
+    let rename = |path: &str, new_path: &str| Command::RenameVolume {
+        path: path.into(),
+        new_path: new_path.into(),
+        create_parents: true,
+        with_schedules: false,
+    };
+    let is_over = |refusal| matches!(refusal, Some(CommandRefusal::OverQuota { .. }));
+    b.create("outside", GIB).unwrap();
+    let source = b.snapshot("outside", Some("s"), Consistency::Detached).unwrap();
+    // The second volume is in the trash.
+    for quota in [[None, Some(2), None], [Some(2 * GIB), None, Some(1)]] {
+        change(&mut b, AccessCommand::SetTenant { name: "own".into(), quota });
+        assert!(is_over(b.create("own/deep/new", GIB).err()));
+        assert!(is_over(b.clone_of(&source, "own/new").err()));
+        assert!(is_over(b.run(rename("outside", "own/new")).err()));
+    }
+    assert!(is_over(
+        b.run(Command::ExtendVolume { path: "own/v".into(), size_bytes: 2 * GIB }).err()
+    ));
+    assert!(is_over(b.snapshot("own/v", Some("more"), Consistency::Detached).err()));
+    for away in ["v", "foreign/w"] {
+        assert!(matches!(b.run(rename("own/v", away)), Err(CommandRefusal::LeavesTenant(_))));
+    }
+
+    // Above its quota, a tenant can still use, rename and delete what it has.
+    change(&mut b, AccessCommand::SetTenant { name: "own".into(), quota: [Some(0); 3] });
+    b.run(rename("own/v", "own/w")).unwrap();
+    let id = id_text(b.row("own/w").0.0);
+    b.attach("own/w", 1);
+    b.run(Command::DeleteVolume { path: id.clone(), takes: true }).unwrap();
+    let used = |b: &Bench| b.read(|tx| Ok(tx.expect::<TenantRow>(&"own".to_owned())?.used));
+    assert_eq!(used(&b), [2 * GIB, 2, 1], "its snapshot has outlived it");
+    b.run(Command::DeleteSnapshot { path: id, name: "s".into() }).unwrap();
+    assert_eq!(used(&b), [GIB, 1, 0]);
+    b.read(|tx| {
+        let mut counted = tx.before();
+        tenants::recount(&mut counted)?;
+        assert_eq!(counted.all::<TenantRow>()?, tx.all::<TenantRow>()?);
+        Ok(())
+    });
+}

@@ -1,0 +1,289 @@
+//! Who calls, and the checks from which the rules in `rpc.rs` are made.
+//!
+//! A rule has two parts: the roles that may make a call, and a [`ScopeCheck`] of what the request
+//! names. Invariants: both pass before the handler sees the request. An id that does not exist yet
+//! is refused here, because it may be somebody else's by the time the command is applied.
+
+use super::{Core, Result, names};
+use crate::machine::access::{self, SharedRow};
+use crate::machine::row::{LayerRow, LayerSnapshotRow, SnapshotNameRow, SnapshotRow};
+use crate::machine::tenants::TenantRow;
+use crate::machine::tx::Tx;
+use crate::machine::{Step, namespace, service_tasks, snapshots, unless_refused};
+use crate::refusal::CommandRefusal;
+use ogee_common::id::{LayerId, ServiceTaskId, VolumeId, VolumeSeq, VolumeSnapshotId};
+use ogee_common::name::{id_text, parse_id};
+use ogee_proto::access::{Principal, Role, Scope};
+use ogee_proto::net::Peer;
+use ogee_proto::{PRINCIPAL_METADATA, mds};
+use serde_json::{Map, Value};
+use std::fmt;
+use std::sync::Arc;
+
+tokio::task_local! {
+    static CALLER: Arc<Caller>;
+}
+
+/// The sender of a call. The default is the MDS itself.
+#[derive(Debug, Default)]
+pub(crate) struct Caller {
+    pub(crate) peer: Peer,
+    /// The owner of the token that a service was shown.
+    pub(crate) on_behalf_of: Option<Principal>,
+    /// The commands of this call carry its principal, so that every node logs them.
+    pub(super) is_audited: bool,
+}
+
+impl Caller {
+    pub(super) fn of<T>(call: &tonic::Request<T>, is_audited: bool) -> Result<Arc<Self>> {
+        let claimed = call.metadata().get(PRINCIPAL_METADATA);
+        let on_behalf_of = claimed.and_then(|value| value.to_str().ok()?.parse().ok());
+        names::require(claimed.is_some() == on_behalf_of.is_some(), "principal", "ROLE:NAME")?;
+        let peer = call.extensions().get::<Peer>().cloned().unwrap_or_default();
+        // A tenant's own console calls on behalf of itself.
+        let on_behalf_of = on_behalf_of.filter(|who| Some(who) != peer.member());
+        Ok(Arc::new(Self { peer, on_behalf_of, is_audited }))
+    }
+
+    /// The caller whose handler is running.
+    pub(super) fn current() -> Arc<Self> {
+        CALLER.try_with(Arc::clone).unwrap_or_default()
+    }
+
+    /// Makes this the current caller of `handler`.
+    pub(super) fn runs<F: Future>(self: Arc<Self>, handler: F) -> impl Future<Output = F::Output> {
+        CALLER.scope(self, handler)
+    }
+
+    /// Whose rights apply.
+    pub(super) fn principal(&self) -> Option<&Principal> {
+        self.on_behalf_of.as_ref().or(self.peer.member())
+    }
+
+    /// The principal, unless it reaches all volumes.
+    pub(super) fn limited(&self) -> Option<&Principal> {
+        self.principal().filter(|who| who.scope != Scope::All)
+    }
+
+    /// Whether a list may show this volume.
+    pub(super) fn sees(&self, tx: &Tx<'_>, volume: VolumeId) -> Step<bool> {
+        let Some(who) = self.limited() else { return Ok(true) };
+        Ok(unless_refused(access::reaches(tx, who, volume))? == Some(true))
+    }
+
+    /// Whether a list may show a task or a schedule with these arguments.
+    pub(super) fn sees_task(&self, arguments: &str) -> bool {
+        self.limited().is_none_or(|who| {
+            serde_json::from_str(arguments).is_ok_and(|parsed| is_task_of(who, &parsed))
+        })
+    }
+}
+
+impl fmt::Display for Caller {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match &self.on_behalf_of {
+            Some(principal) => principal.fmt(f),
+            None => self.peer.fmt(f),
+        }
+    }
+}
+
+/// Whether a task is about a principal's volumes, and no others. `ogee_snapclone::service` defines
+/// the arguments: `volume` is a path, `volumes` a list of paths, and `tenant` limits the backup.
+fn is_task_of(who: &Principal, arguments: &Map<String, Value>) -> bool {
+    let many = arguments.get("volumes").and_then(Value::as_array).into_iter().flatten();
+    let paths = many
+        .chain(arguments.get("volume"))
+        .map(|path| path.as_str().is_some_and(|path| who.covers(path)));
+    let tenant =
+        arguments.get("tenant").map(|tenant| who.tenant().is_some_and(|own| tenant == own));
+    paths.chain(tenant).reduce(|all, next| all && next).unwrap_or(false)
+}
+
+/// Checks what a request names. Each method fails with `Denied`, or with `NotFound` for an id.
+pub(super) struct ScopeCheck<'a> {
+    pub(super) core: &'a Core,
+    pub(super) who: &'a Principal,
+}
+
+impl ScopeCheck<'_> {
+    /// Runs `test` unless the principal reaches everything.
+    fn require(&self, test: impl FnOnce(&Tx<'_>) -> Step<bool>) -> Result<()> {
+        if self.who.scope == Scope::All {
+            return Ok(());
+        }
+        self.core.read(|tx| {
+            // A folder that is no tenant has no quota, and its volumes may move away.
+            if let Some(tenant) = self.who.tenant().map(str::to_owned)
+                && !tx.has::<TenantRow>(&tenant)?
+            {
+                let why =
+                    format!("belongs to a tenant that does not exist: ogee tenant set {tenant}");
+                return Err(CommandRefusal::denied(self.who, &why).into());
+            }
+            if test(tx)? { Ok(()) } else { Err(access::out_of_scope(self.who).into()) }
+        })
+    }
+
+    fn reaches(&self, tx: &Tx<'_>, path: &str) -> Step<bool> {
+        match (parse_id(path), &self.who.scope) {
+            (Some(id), _) => access::reaches(tx, self.who, VolumeId(id)),
+            (None, Scope::Assigned) => match unless_refused(namespace::volume(tx, path))? {
+                Some((id, _)) => access::reaches(tx, self.who, id),
+                None => Ok(false),
+            },
+            (None, _) => Ok(self.who.covers(path)),
+        }
+    }
+
+    pub(super) fn all_volumes(&self) -> Result<()> {
+        self.require(|_| Ok(false))
+    }
+
+    /// For an option that only admins have.
+    pub(super) fn admin_if(&self, is_wanted: bool) -> Result<()> {
+        if is_wanted && !self.who.role.is_trusted() {
+            return Err(CommandRefusal::denied(self.who, "may not do this; ask an admin").into());
+        }
+        Ok(())
+    }
+
+    /// A volume's path or `id:N`, or the path for a new volume.
+    pub(super) fn path(&self, path: &str) -> Result<()> {
+        let path = names::path("path", path)?;
+        self.require(|tx| self.reaches(tx, &path))
+    }
+
+    pub(super) fn paths<'p>(&self, paths: impl IntoIterator<Item = &'p String>) -> Result<()> {
+        paths.into_iter().try_for_each(|path| self.path(path))
+    }
+
+    pub(super) fn id(&self, volume: u64) -> Result<()> {
+        self.require(|tx| access::reaches(tx, self.who, VolumeId(volume)))
+    }
+
+    /// A volume, or a shared snapshot. That is then named by ids, because its name may pass on.
+    pub(super) fn source(&self, path: &mut String, snapshot: &mut String) -> Result<()> {
+        let normal = names::path("path", path)?;
+        self.require(|tx| {
+            if self.reaches(tx, &normal)? {
+                return Ok(true);
+            }
+            let Some((id, row)) = unless_refused(snapshots::find(tx, &normal, snapshot))? else {
+                return Ok(false);
+            };
+            let is_shared = tx.has::<SharedRow>(&id)?;
+            if is_shared {
+                (*path, *snapshot) = (id_text(row.volume.0), id_text(id.0));
+            }
+            Ok(is_shared)
+        })
+    }
+
+    pub(super) fn attach(&self, r: &mut mds::AttachVolumeRequest) -> Result<()> {
+        match r.volume {
+            0 => self.source(&mut r.path, &mut r.snapshot),
+            id => self.source(&mut id_text(id), &mut r.snapshot),
+        }
+    }
+
+    /// A volume, or one that has a shared snapshot.
+    pub(super) fn sharing(&self, path: &str) -> Result<()> {
+        let path = names::path("path", path)?;
+        self.require(|tx| {
+            if self.reaches(tx, &path)? {
+                return Ok(true);
+            }
+            let Some((id, _)) = unless_refused(namespace::volume_even_if_deleted(tx, &path))?
+            else {
+                return Ok(false);
+            };
+            for (_, SnapshotNameRow(snapshot)) in tx.under::<SnapshotNameRow>(&id)? {
+                if tx.has::<SharedRow>(&snapshot)? {
+                    return Ok(true);
+                }
+            }
+            Ok(false)
+        })
+    }
+
+    pub(super) fn layout(&self, r: &mds::GetLayoutRequest) -> Result<()> {
+        self.require(|tx| {
+            let layer = LayerId(r.layer);
+            let row: LayerRow = tx.get(&layer)?.ok_or(CommandRefusal::NoSuchLayer(layer))?;
+            Ok(access::reaches(tx, self.who, row.volume)?
+                || is_shared(tx, layer, VolumeSeq(r.seq.unwrap_or(0)))?)
+        })
+    }
+
+    /// A folder to list. The root stands for a tenant's own folder, or for a host's volumes.
+    pub(super) fn folder(&self, directory: &mut String) -> Result<()> {
+        *directory = names::folder(directory)?;
+        if let Some(tenant) = self.who.tenant().filter(|_| directory.is_empty()) {
+            tenant.clone_into(directory);
+        }
+        let lists_assigned = self.who.scope == Scope::Assigned && directory.is_empty();
+        self.require(|_| Ok(lists_assigned || self.who.covers(&format!("{directory}/"))))
+    }
+
+    pub(super) fn trash_item(&self, r: &mds::RecoverTrashRequest) -> Result<()> {
+        if r.volume != 0 {
+            self.id(r.volume)?;
+            return self.paths(Some(&r.name).filter(|path| !path.is_empty()));
+        }
+        self.require(|tx| {
+            let row = tx.get::<SnapshotRow>(&VolumeSnapshotId(r.snapshot))?;
+            access::reaches(tx, self.who, row.ok_or(CommandRefusal::NotInTrash)?.volume)
+        })
+    }
+
+    /// Only admins have tasks that remove backups, if only by crowding a schedule's retention.
+    fn harmless_task(&self, kind: &str, arguments: &str) -> Result<Map<String, Value>> {
+        let arguments: Map<_, _> = serde_json::from_str(arguments).unwrap_or_default();
+        let snapshot = arguments.get("snapshot").and_then(Value::as_str).unwrap_or_default();
+        let is_scheduled = ["keep", "group"].iter().any(|key| arguments.contains_key(*key))
+            || ["scheduled-", "group-", "backup-task-"].iter().any(|own| snapshot.starts_with(own));
+        let is_harmless = match kind {
+            "backup" | "group" | "restore" | "verify" => !arguments.is_empty() && !is_scheduled,
+            "hydrate" => self.who.scope == Scope::All,
+            _ => false,
+        };
+        self.admin_if(!is_harmless).map(|()| arguments)
+    }
+
+    /// Snapclone runs a task with its own rights, and only it knows whose a backup is.
+    pub(super) fn new_task(&self, r: &mut mds::CreateServiceTaskRequest) -> Result<()> {
+        let mut arguments = self.harmless_task(&r.kind, &r.arguments)?;
+        if let Some(tenant) = self.who.tenant() {
+            if arguments.contains_key("backup") {
+                arguments.insert("tenant".to_owned(), tenant.into());
+            }
+            r.arguments = Value::from(arguments.clone()).to_string();
+        }
+        self.require(|_| Ok(is_task_of(self.who, &arguments)))
+    }
+
+    pub(super) fn task(&self, id: u64) -> Result<()> {
+        self.require(|tx| {
+            let row = service_tasks::find(tx, ServiceTaskId(id))?;
+            Ok(serde_json::from_str(&row.arguments)
+                .is_ok_and(|parsed| is_task_of(self.who, &parsed)))
+        })
+    }
+
+    /// A task that this principal could have made.
+    pub(super) fn own_task(&self, id: u64) -> Result<()> {
+        self.task(id)?;
+        if self.who.role == Role::Operator {
+            let row = self.core.read(|tx| service_tasks::find(tx, ServiceTaskId(id)))?;
+            self.harmless_task(&row.kind, &row.arguments)?;
+        }
+        Ok(())
+    }
+}
+
+/// Whether a shared snapshot is at this seq of a layer.
+pub(super) fn is_shared(tx: &Tx<'_>, layer: LayerId, seq: VolumeSeq) -> Step<bool> {
+    let Some(LayerSnapshotRow(id)) = tx.get(&(layer, seq))? else { return Ok(false) };
+    Ok(tx.has::<SharedRow>(&id)?)
+}
