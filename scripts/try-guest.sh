@@ -108,7 +108,7 @@ rm -rf "$dir/root"
 # Until the guest has done all or failed; then its power is cut.
 boot() { # NAME
 	local log=$dir/$1.log
-	qemu-system-x86_64 -accel tcg,thread=single -cpu max -smp 2 -m 2048 -nographic -no-reboot -nic none \
+	qemu-system-x86_64 -accel tcg,thread=single -cpu qemu64 -smp 1 -m 2048 -nographic -no-reboot -nic none \
 		-kernel "$dir/vmlinuz" -initrd "$dir/initrd" -append "root=/dev/vda rw console=ttyS0 quiet" \
 		-drive "file=$dir/disk.img,format=raw,if=virtio,cache=writeback" \
 		-drive "file=$dir/luks.img,format=raw,if=virtio,cache=writeback" >"$log" 2>&1 </dev/null &

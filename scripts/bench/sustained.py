@@ -335,9 +335,9 @@ def verdict(target, value, ratio):
     return "met" if is_met else "MISSED"
 
 
-def compare(name, ours, baseline):
+def compare(name, ours, baseline, targets):
     """The result of a row, as --json prints it."""
-    targets, figures = ROWS[name].targets | {"errors": "<= 0"}, {}
+    targets, figures = targets | {"errors": "<= 0"}, {}
     for figure in FIGURES:
         if figure not in ours | baseline | targets:
             continue
@@ -359,6 +359,7 @@ def table_line(*cells):
     return "| {:16} | {:23} | {:>8} | {:>8} | {:>5} | {:>9} | {:6} |".format(*map(text, cells))
 
 
+TLS_TARGETS = {"iops": ">= 0.85 x"}
 TABLE_HEAD = [
     table_line("row", "figure", "baseline", "ogee", "ratio", "target", ""),
     table_line("---", "---", "--:", "--:", "--:", "--:", "---"),
@@ -446,7 +447,7 @@ def main():
         iops[name] = ours.get("iops")
         if "of_thin" in row.targets and iops[name] and iops.get("write-thin"):
             ours["of_thin"] = iops[name] / iops["write-thin"]
-        result = compare(name, ours, baseline)
+        result = compare(name, ours, baseline, TLS_TARGETS if options.tls else row.targets)
         results.append(result)
         if options.json:
             print(json.dumps(result), flush=True)
