@@ -98,6 +98,7 @@ printf '[NetDev]\nName=host0\nKind=dummy\n' >"$dir/root/etc/systemd/network/10-h
 printf '[Match]\nName=host0\n[Network]\nAddress=10.0.0.1/24\nAddress=10.0.0.9/24\n' >"$dir/root/etc/systemd/network/10-host0.network"
 chroot "$dir/root" systemctl --quiet enable systemd-networkd tangd.socket try
 chroot "$dir/root" systemctl --quiet mask serial-getty@ttyS0 # the console is ours
+chroot "$dir/root" systemctl --quiet mask systemd-ask-password-console.{path,service}
 cp "$dir"/root/boot/vmlinuz-* "$dir/vmlinuz"
 cp "$dir"/root/boot/initrd.img-* "$dir/initrd"
 rm -f "$dir"/{disk,luks}.img
