@@ -107,9 +107,11 @@ mke2fs -q -t ext4 -d "$dir/root" "$dir/disk.img"
 rm -rf "$dir/root"
 
 # Until the guest has done all or failed; then its power is cut.
+# An emulated CPU is too slow even for five idle daemons. With -icount, the guest's clock follows
+# its instructions, so it has a CPU of 1 GHz however busy the host is.
 boot() { # NAME
 	local log=$dir/$1.log
-	qemu-system-x86_64 -accel tcg,thread=single -cpu qemu64 -smp 1 -m 2048 -nographic -no-reboot -nic none \
+	qemu-system-x86_64 -accel tcg -icount shift=0,sleep=off -m 2048 -nographic -no-reboot -nic none \
 		-kernel "$dir/vmlinuz" -initrd "$dir/initrd" -append "root=/dev/vda rw console=ttyS0 quiet" \
 		-drive "file=$dir/disk.img,format=raw,if=virtio,cache=writeback" \
 		-drive "file=$dir/luks.img,format=raw,if=virtio,cache=writeback" >"$log" 2>&1 </dev/null &

@@ -172,10 +172,14 @@ async fn probe(
     connect: impl Future<Output = std::io::Result<Stream>>,
 ) -> Result<Stream, LinkFault> {
     let mut fault = LinkFault::Unreachable;
+    let began = clock::now();
     let echoes = async {
         let mut stream = connect.await?;
         ask(&mut stream, ECHO, &[]).await?;
-        fault = LinkFault::DropsLargePackets;
+        // If even the small echo is slow, the cause is a busy peer, not the size of the packets.
+        if began.elapsed() < PROBE_TIMEOUT / 4 {
+            fault = LinkFault::DropsLargePackets;
+        }
         ask(&mut stream, ECHO, &LARGE_ECHO).await.map(|()| stream)
     };
     match tokio::time::timeout(PROBE_TIMEOUT, echoes).await {
