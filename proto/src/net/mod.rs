@@ -158,6 +158,7 @@ impl Network {
         match &self.tls {
             None => Ok(Stream::plain(stream)),
             Some(tls) => {
+                let stream = tls::buffered(stream);
                 Box::pin(tls.connect(stream, server, plane, |inner| Stream::tls(inner, plane)))
                     .await
             }

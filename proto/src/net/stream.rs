@@ -8,7 +8,7 @@ use std::net::SocketAddr;
 use std::pin::Pin;
 use std::sync::{Arc, Weak};
 use std::task::{Context, Poll};
-use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
+use tokio::io::{AsyncRead, AsyncWrite, BufReader, ReadBuf};
 use tokio::net::TcpStream;
 use tokio_rustls::TlsStream;
 
@@ -44,7 +44,7 @@ impl std::fmt::Display for Peer {
 #[derive(Debug)]
 enum StreamKind {
     Plain(TcpStream),
-    Tls(Box<TlsStream<TcpStream>>, Plane),
+    Tls(Box<TlsStream<BufReader<TcpStream>>>, Plane),
     Wire(Box<dyn Pipe>),
     /// Outgoing, through this relay.
     Tunnel(Box<dyn Transport>, Weak<str>),
@@ -71,7 +71,7 @@ impl Stream {
         Self::new(StreamKind::Wire(pipe))
     }
 
-    pub(super) fn tls(stream: TlsStream<TcpStream>, plane: Plane) -> Self {
+    pub(super) fn tls(stream: TlsStream<BufReader<TcpStream>>, plane: Plane) -> Self {
         Self::new(StreamKind::Tls(Box::new(stream), plane))
     }
 

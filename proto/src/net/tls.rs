@@ -27,7 +27,7 @@ use std::net::{IpAddr, SocketAddr};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
-use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
+use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, BufReader};
 use tokio::net::TcpStream;
 use tokio_rustls::{TlsAcceptor, TlsConnector, TlsStream};
 
@@ -69,6 +69,11 @@ enum Verdict {
     Admitted = 0,
     Revoked = 1,
     Outsider = 2,
+}
+
+/// rustls 0.23 reads 4 KiB at a time, which would cost a system call for each page.
+pub(super) fn buffered(stream: TcpStream) -> BufReader<TcpStream> {
+    BufReader::with_capacity(64 << 10, stream)
 }
 
 fn refusal(why: &str) -> io::Error {
@@ -211,8 +216,10 @@ impl Tls {
 
     pub(super) async fn accept(&self, stream: TcpStream, addr: SocketAddr) -> io::Result<Stream> {
         let loaded = self.current();
-        let mut stream =
-            TlsAcceptor::from(loaded.server.clone()).accept(stream).await.map_err(explain)?;
+        let mut stream = TlsAcceptor::from(loaded.server.clone())
+            .accept(buffered(stream))
+            .await
+            .map_err(explain)?;
         let plane = match stream.get_ref().1.alpn_protocol() {
             Some(ALPN_DATA) => Plane::Data,
             Some(ALPN_CONTROL) => Plane::Control,
