@@ -144,6 +144,9 @@ test-s3-servers: deps rocksdb ## the same against MinIO, SeaweedFS, Garage and r
 test-renewal: deps quick ## twenty renewals of one-minute certificates under a guest; seven minutes
 	OGEE_RENEWALS=20 cargo test $(QUICK) --test vm -- --ignored renewal::
 
+test-migration: deps quick ## 50 live migrations over NBD, with cancels and killed daemons
+	OGEE_MIGRATIONS=50 cargo test $(QUICK) --test vm -- --ignored migrate_nbd::
+
 test-rest: quick ## generated requests against the REST API and its OpenAPI file
 	scripts/schemathesis.sh "$(QUICK_DIR)/ogee"
 

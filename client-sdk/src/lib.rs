@@ -14,6 +14,7 @@ mod block_device;
 mod certificate;
 mod cluster;
 mod control;
+mod deferred;
 pub mod discovery;
 mod extent_walk;
 mod health;
@@ -44,6 +45,7 @@ pub use block_device::{
 pub use certificate::RenewalError;
 pub use cluster::{Cluster, ClusterConfig, LimitsPolicy, Workload};
 pub use control::{AbortOnDrop, RuntimeThread};
+pub use deferred::DeferredVolume;
 pub use extent_walk::ExtentWalk;
 pub use health::ReportedRefusal;
 pub use incoming::{IncomingEnd, IncomingVolume};

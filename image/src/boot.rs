@@ -75,8 +75,12 @@ impl BootArgs {
         let scratch = ScratchFolder::make("drill")?;
         let socket = scratch.0.join("disk");
         let action = "serve the disk to QEMU";
-        let server =
-            bind(volume, EXPORT, ListenOn::Unix { path: socket.clone(), mode: None }, action)?;
+        let server = bind(
+            volume,
+            EXPORT,
+            ListenOn::Unix { path: socket.clone(), mode: None, group: None },
+            action,
+        )?;
         serve_during(server, action, self.watch(&scratch.0, &socket, volume.info().sector_bytes))
             .await
     }

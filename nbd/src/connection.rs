@@ -8,7 +8,7 @@ use crate::execute::OpenExport;
 use crate::handshake::{Agreement, ExportInfo, Handshake, HandshakeError, Progress};
 use crate::protection::TlsOffer;
 use crate::request::RequestError;
-use crate::server::NbdTls;
+use crate::server::{ClientObserver, NbdTls};
 use crate::stats::{Counters, Stage};
 use crate::stream::Stream;
 use crate::transmission::Transmission;
@@ -61,6 +61,8 @@ pub(crate) struct WorkerContext<D> {
     pub(crate) infos: Vec<ExportInfo>,
     pub(crate) handshake_timeout: Duration,
     pub(crate) tls: Option<NbdTls>,
+    pub(crate) close_on_growth: bool,
+    pub(crate) observer: Option<Arc<dyn ClientObserver>>,
     pub(crate) counters: Arc<Counters>,
     /// Shared by all threads; see `flow.rs`.
     pub(crate) spare_shares: Arc<Semaphore>,
@@ -139,11 +141,25 @@ async fn run<D: BlockDevice>(
     let name = &infos[agreed.export].name;
     let tls = stream.is_tls();
     tracing::info!(target: "controlpath", peer, export = name, framing = ?agreed.framing, tls, "NBD client attached");
+    let pid = stream.peer_pid();
+    thread.observer.iter().for_each(|observer| observer.connected(pid));
     let transmission =
         Transmission::new(stream, agreed, input, &thread.counters, &thread.spare_shares);
     let renewed = renewed.swap_remove(agreed.export);
-    let ended =
-        transmission.run(renewed.as_ref().unwrap_or(&thread.exports[agreed.export]), stop).await;
+    let export = renewed.as_ref().unwrap_or(&thread.exports[agreed.export]);
+    let mut sizes = export.device.resized();
+    let mut is_closed_by_us = false;
+    let close = async {
+        let grown = sizes.wait_for(|size| *size > agreed.size_bytes);
+        tokio::select! {
+            // A dropped sender also means that the server has stopped.
+            _ = stop.wait_for(|stop| *stop) => {}
+            Ok(_) = grown, if thread.close_on_growth => {}
+        }
+        is_closed_by_us = true;
+    };
+    let ended = transmission.run(export, close).await;
+    thread.observer.iter().for_each(|observer| observer.disconnected(pid, is_closed_by_us));
     ended.inspect_err(|_| thread.counters.failed(Stage::Transmission))
 }
 

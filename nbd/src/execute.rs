@@ -118,7 +118,11 @@ async fn call<D: BlockDevice>(
             return Ok(RequestOutcome::Read { data, one_chunk });
         }
         Command::Write { offset } => odd_range::write(device, sector, offset, payload).await?,
-        Command::Flush => device.flush().await?,
+        Command::Flush => match device.flush().await {
+            // The source of a migration flushes when it quits. All that it wrote is durable.
+            Err(error) if error.kind == IoErrorKind::Fenced => {}
+            flushed => flushed?,
+        },
         Command::Trim { offset, len } => {
             // Only whole sectors can be discarded.
             let (_, sectors, _) = odd_range::cut_up(offset..offset + len, sector);

@@ -5,7 +5,7 @@
 //!
 //! | file | contents |
 //! | --- | --- |
-//! | `server.rs`, `listen.rs`, `stream.rs` | threads, sockets, shutdown |
+//! | `server.rs`, `threads.rs`, `listen.rs`, `stream.rs` | threads, sockets, shutdown |
 //! | `connection.rs` | one connection: handshake, transmission, close |
 //! | `handshake.rs`, `option.rs` | the handshake without IO (drawing; fuzzed) |
 //! | `context.rs` | metadata contexts: allocation, changes since snapshots |
@@ -44,6 +44,7 @@ mod server;
 mod stats;
 mod stream;
 mod succession;
+mod threads;
 mod transmission;
 pub mod wire;
 
@@ -53,5 +54,8 @@ pub use listen::{ListenError, ListenOn};
 pub use protection::TlsOffer;
 pub use reply::{Replies, ReplyTo, RequestOutcome};
 pub use request::{Command, RequestError, RequestHeader, RequestRefusal, check};
-pub use server::{Export, NbdConfig, NbdListening, NbdServer, NbdTls, ServeError, TlsMode};
+pub use server::{
+    ClientObserver, Export, NbdConfig, NbdListening, NbdServer, NbdTls, ServeError, TlsMode,
+};
 pub use stats::{CommandKind, CommandTotals, NbdStats, NbdTotals, Stage};
+pub use threads::NbdThreads;

@@ -5,7 +5,7 @@
 
 use crate::stream::Accepted;
 use listenfd::ListenFd;
-use ogee_proto::unix_socket::{BoundSocket, SocketError};
+use ogee_proto::unix_socket::{BoundSocket, ReservedSocket, SocketError};
 use std::io;
 use std::net::SocketAddr;
 use std::path::PathBuf;
@@ -20,6 +20,8 @@ pub enum ListenOn {
         path: PathBuf,
         /// Permission bits; `None` uses the umask.
         mode: Option<u32>,
+        /// A group id; `None` for that of the process.
+        group: Option<u32>,
     },
     /// A TCP address; port 0 picks a free one.
     Tcp(SocketAddr),
@@ -74,8 +76,9 @@ impl Listener {
     /// Opens the listeners for `at`. Needs a tokio runtime.
     pub(crate) fn open(at: &ListenOn) -> Result<Vec<Self>, ListenError> {
         match at {
-            ListenOn::Unix { path, mode } => {
-                let (bound, listener) = BoundSocket::bind(path, *mode)?;
+            ListenOn::Unix { path, mode, group } => {
+                let (bound, listener) =
+                    ReservedSocket::make(path)?.with_access(*mode, *group)?.listen()?;
                 let failed =
                     |source| SocketError::Io { verb: "listen on", path: path.clone(), source };
                 listener.set_nonblocking(true).map_err(failed)?;

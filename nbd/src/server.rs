@@ -15,6 +15,7 @@ use crate::protection::TlsOffer;
 use crate::stats::NbdStats;
 use crate::stream::Accepted;
 use crate::succession::Succession;
+use crate::threads::NbdThreads;
 use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
 use ogee_client::{BlockDevice, SnapshotPosition, WriteOrder};
@@ -28,7 +29,9 @@ use std::io;
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
-use tokio::sync::{OwnedSemaphorePermit, Semaphore, oneshot, watch};
+use tokio::runtime::Handle;
+use tokio::sync::{OwnedSemaphorePermit, Semaphore, watch};
+use tokio_util::sync::CancellationToken;
 
 /// Default thread count, capped at the number of CPUs.
 const THREADS_DEFAULT: usize = 4;
@@ -75,6 +78,16 @@ pub struct NbdTls {
     pub mode: TlsMode,
 }
 
+/// Learns which processes use a server. `pid` is known only on a UNIX socket. The calls come from
+/// the threads that serve IO, so they must be quick.
+pub trait ClientObserver: std::fmt::Debug + Send + Sync {
+    /// A connection has completed its handshake.
+    fn connected(&self, pid: Option<u32>);
+
+    /// That connection has ended. If the server has closed it, the client `may_return`.
+    fn disconnected(&self, pid: Option<u32>, may_return: bool);
+}
+
 /// The server's configuration.
 #[derive(Debug, Clone)]
 pub struct NbdConfig {
@@ -90,6 +103,11 @@ pub struct NbdConfig {
     pub drain_timeout: Duration,
     /// TLS settings; `None` means plaintext only.
     pub tls: Option<NbdTls>,
+    /// Whether to close the connections to an export that has grown. NBD tells a size only in the
+    /// handshake. Without this, a client may use the new part if it learns of it in another way.
+    pub close_on_growth: bool,
+    /// Told of each client.
+    pub observer: Option<Arc<dyn ClientObserver>>,
 }
 
 impl NbdConfig {
@@ -103,6 +121,8 @@ impl NbdConfig {
             handshake_timeout: NBD_HANDSHAKE_TIMEOUT,
             drain_timeout: NBD_STOP_DRAIN,
             tls: None,
+            close_on_growth: false,
+            observer: None,
         }
     }
 }
@@ -253,17 +273,29 @@ impl<D: BlockDevice> NbdServer<D> {
     /// # Errors
     /// [`ServeError::Thread`], and [`ServeError::NotDrained`] after a stop.
     pub async fn run(self, stop: impl Future<Output = ()>) -> Result<(), ServeError> {
+        let threads = NbdThreads::start(self.config.threads).map_err(ServeError::Thread)?;
+        self.run_on(&threads, stop).await
+    }
+
+    /// Like [`NbdServer::run`], on the first [`NbdConfig::threads`] of these threads.
+    pub async fn run_on(
+        self,
+        threads: &NbdThreads,
+        stop: impl Future<Output = ()>,
+    ) -> Result<(), ServeError> {
+        let cancel = CancellationToken::new();
+        let cancels = cancel.clone().drop_guard();
         let (stopping, stopped) = watch::channel(false);
         let orders: Vec<_> = self.exports.iter().map(|_| Default::default()).collect();
         let spare_shares = Arc::new(Semaphore::new(SPARE_SHARES));
         let mut workers = vec![];
-        for number in 0..self.config.threads {
-            let worker =
-                ServerWorker::start(number, self.thread(number, &orders, &spare_shares, &stopped));
+        for (number, runtime) in threads.runtimes.iter().enumerate().take(self.config.threads) {
+            let context = self.thread(number, &orders, &spare_shares, &stopped);
+            let worker = ServerWorker::start(runtime.clone(), context, cancel.clone());
             workers.push(worker.await.map_err(ServeError::Thread)?);
         }
         let slots = Arc::new(Semaphore::new(self.config.connections_max));
-        let accepting = accept_all(&self.listeners, &workers, &slots, &self.stats);
+        let accepting = accept_all(&self.listeners, threads, &workers, &slots, &self.stats);
         tokio::select! {
             () = stop => {}
             () = accepting => {}
@@ -275,11 +307,13 @@ impl<D: BlockDevice> NbdServer<D> {
         let limit = self.config.drain_timeout;
         let drained = tokio::time::timeout(limit, slots.acquire_many(all)).await;
         let connections = self.config.connections_max - slots.available_permits();
-        workers.into_iter().for_each(ServerWorker::end);
-        match drained {
-            Ok(_) => Ok(()),
-            Err(_) => Err(ServeError::NotDrained { connections, limit }),
+        if drained.is_ok() {
+            return Ok(());
         }
+        // No request may run after we return.
+        drop(cancels);
+        drop(slots.acquire_many(all).await);
+        Err(ServeError::NotDrained { connections, limit })
     }
 
     fn thread(
@@ -312,6 +346,8 @@ impl<D: BlockDevice> NbdServer<D> {
             infos: self.exports.iter().map(info).collect(),
             handshake_timeout: self.config.handshake_timeout,
             tls: self.config.tls.clone(),
+            close_on_growth: self.config.close_on_growth,
+            observer: self.config.observer.clone(),
             counters: self.stats.thread(number),
             spare_shares: spare_shares.clone(),
             stop: stop.clone(),
@@ -331,19 +367,18 @@ fn has_sound_contexts<D>(export: &Export<D>) -> bool {
 /// Accepts on every listener, forever.
 async fn accept_all<D: BlockDevice>(
     listeners: &[Listener],
+    threads: &NbdThreads,
     workers: &[ServerWorker<D>],
     slots: &Arc<Semaphore>,
     stats: &NbdStats,
 ) {
-    let mut next_worker = 0;
     let accept = |listener| async move { (listener, Listener::accept(listener).await) };
     let mut accepting: FuturesUnordered<_> = listeners.iter().map(accept).collect();
     while let Some((listener, accepted)) = accepting.next().await {
         match accepted {
             Ok((client, peer)) => match slots.clone().try_acquire_owned() {
                 Ok(slot) => {
-                    workers[next_worker % workers.len()].take(client, peer, slot);
-                    next_worker += 1;
+                    workers[threads.next_turn() % workers.len()].take(client, peer, slot);
                 }
                 Err(_) => {
                     stats.refused();
@@ -359,53 +394,44 @@ async fn accept_all<D: BlockDevice>(
     }
 }
 
+/// One server's part of a thread.
 #[derive(Debug)]
 struct ServerWorker<D> {
-    runtime: tokio::runtime::Handle,
+    runtime: Handle,
     shared: Arc<WorkerContext<D>>,
-    end: oneshot::Sender<()>,
-    thread: std::thread::JoinHandle<()>,
+    cancel: CancellationToken,
 }
 
 impl<D: BlockDevice> ServerWorker<D> {
-    async fn start(number: usize, mut shared: WorkerContext<D>) -> io::Result<Self> {
-        let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
-        let handle = runtime.handle().clone();
-        let (end, ended) = oneshot::channel();
-        let (prepared, context) = oneshot::channel();
-        let thread =
-            std::thread::Builder::new().name(format!("nbd-{number}")).spawn(move || {
-                ogee_client::share_connections_on_this_thread();
-                for export in &mut shared.exports {
-                    export.device = export.device.for_thread();
-                }
-                // An error means that the server is gone, so the thread exits either way.
-                let _ = prepared.send(Arc::new(shared));
-                let _ = runtime.block_on(ended);
-            })?;
-        let shared = context.await.map_err(io::Error::other)?;
-        Ok(Self { runtime: handle, shared, end, thread })
+    async fn start(
+        runtime: Handle,
+        mut shared: WorkerContext<D>,
+        cancel: CancellationToken,
+    ) -> io::Result<Self> {
+        let prepared = runtime.spawn(async move {
+            for export in &mut shared.exports {
+                export.device = export.device.for_thread();
+            }
+            Arc::new(shared)
+        });
+        Ok(Self { runtime, shared: prepared.await?, cancel })
     }
 
     /// Serves a client on this thread.
     fn take(&self, client: Accepted, peer: String, slot: OwnedSemaphorePermit) {
         let shared = self.shared.clone();
+        // Its own token, so that threads do not share a lock.
+        let cancel = self.cancel.child_token();
         self.runtime.spawn(async move {
             match client.register() {
-                Ok(stream) => serve(stream, &shared, &peer).await,
+                Ok(stream) => {
+                    cancel.run_until_cancelled(Box::pin(serve(stream, &shared, &peer))).await;
+                }
                 Err(error) => {
                     tracing::warn!(target: "controlpath", peer, %error, "set up connection")
                 }
             }
             drop(slot);
         });
-    }
-
-    /// Stops the thread and drops its remaining connections.
-    fn end(self) {
-        let _ = self.end.send(());
-        if self.thread.join().is_err() {
-            tracing::error!(target: "controlpath", "a thread of the NBD server panicked");
-        }
     }
 }

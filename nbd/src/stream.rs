@@ -75,6 +75,12 @@ impl Stream {
         matches!(self.socket(), Some(Socket::Left(_)))
     }
 
+    /// The client's process, if it is on this host and we can see it.
+    pub(crate) fn peer_pid(&self) -> Option<u32> {
+        let Socket::Right(unix) = self.socket()? else { return None };
+        u32::try_from(unix.peer_cred().ok()?.pid()?).ok().filter(|pid| *pid != 0)
+    }
+
     fn socket(&self) -> Option<&Socket> {
         match self {
             Self::Clear(socket) => Some(socket),

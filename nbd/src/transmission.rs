@@ -38,7 +38,7 @@ use std::io;
 use std::pin::{Pin, pin};
 use std::task::{Context, Poll};
 use tokio::io::{AsyncReadExt, AsyncWrite};
-use tokio::sync::{Semaphore, watch};
+use tokio::sync::Semaphore;
 use tokio::time::MissedTickBehavior;
 use tokio_util::sync::CancellationToken;
 
@@ -116,11 +116,11 @@ impl<'a> Transmission<'a> {
         }
     }
 
-    /// Serves until the client disconnects, an error occurs, or the server stops.
+    /// Serves until the client disconnects, an error occurs, or `stop` ends.
     pub(crate) async fn run<D: BlockDevice>(
         mut self,
         export: &OpenExport<D>,
-        mut stop: watch::Receiver<bool>,
+        stop: impl Future<Output = ()>,
     ) -> Result<(), ConnectionError> {
         let gone = CancellationToken::new();
         let mut ticks = tokio::time::interval(TICK);
@@ -128,10 +128,7 @@ impl<'a> Transmission<'a> {
         ticks.reset();
         let (mut successors, older_settled) = export.succession.join(!self.agreed.read_only);
         let mut older_settled = pin!(older_settled);
-        let mut stopped = pin!(async move {
-            // A dropped sender also means that the server has stopped.
-            let _ = stop.wait_for(|stop| *stop).await;
-        });
+        let mut stopped = pin!(stop);
         let mut in_flight = FuturesUnordered::new();
         let mut fresh: Vec<PendingRequest> = vec![];
         poll_fn(|cx| {
@@ -303,6 +300,10 @@ impl<'a> Transmission<'a> {
         self.input.advance(head_bytes);
         let payload = self.input.split_to(head.payload_len).freeze();
         let to = ReplyTo { cookie: head.cookie, offset: head.offset };
+        if head.offset.saturating_add(head.len) > self.agreed.size_bytes {
+            // The kernel's device grows without a new handshake.
+            self.agreed.size_bytes = export.device.info().size_bytes;
+        }
         let take = || self.counters.take(head.kind, head.len, clock::now());
         match check(&head, &self.agreed) {
             Ok(Command::Disconnect) => {

@@ -13,7 +13,7 @@ use rustix::net::{AddressFamily, SocketAddrUnix, SocketFlags, SocketType};
 use std::fs::{self, Metadata, Permissions};
 use std::io;
 use std::os::fd::OwnedFd;
-use std::os::unix::fs::{FileTypeExt, MetadataExt, PermissionsExt};
+use std::os::unix::fs::{FileTypeExt, MetadataExt, PermissionsExt, lchown};
 use std::os::unix::net::{UnixListener, UnixStream};
 use std::path::{Path, PathBuf};
 
@@ -97,6 +97,20 @@ impl ReservedSocket {
         Ok(Self { socket: BoundSocket::adopt(path)?, fd })
     }
 
+    /// Sets the permission bits and the group id, each if given.
+    pub fn with_access(self, mode: Option<u32>, group: Option<u32>) -> Result<Self, SocketError> {
+        let path = &self.socket.path;
+        // Set the group first, so that a wider mode never applies to the wrong group.
+        if group.is_some() {
+            lchown(path, None, group).map_err(io_error("set the group of", path))?;
+        }
+        if let Some(mode) = mode {
+            let set = fs::set_permissions(path, Permissions::from_mode(mode));
+            set.map_err(io_error("set the mode of", path))?;
+        }
+        Ok(self)
+    }
+
     /// Starts listening.
     ///
     /// # Errors
@@ -125,12 +139,7 @@ pub struct BoundSocket {
 impl BoundSocket {
     /// Listens at `path`. The permission bits are `mode` if given, or else follow the umask.
     pub fn bind(path: &Path, mode: Option<u32>) -> Result<(Self, UnixListener), SocketError> {
-        let reserved = ReservedSocket::make(path)?;
-        if let Some(mode) = mode {
-            let set = fs::set_permissions(path, Permissions::from_mode(mode));
-            set.map_err(io_error("set the mode of", path))?;
-        }
-        reserved.listen()
+        ReservedSocket::make(path)?.with_access(mode, None)?.listen()
     }
 
     /// Runs the path checks of [`BoundSocket::bind`] without changing anything. Does not check that

@@ -25,14 +25,12 @@ use ogee_client::BlockDevice;
 use ogee_common::limits::{VHOST_CHAIN_DESCRIPTORS_MAX, VHOST_QUEUES_MAX, VHOST_STOP_DRAIN};
 use ogee_proto::unix_socket::{BoundSocket, ReservedSocket, SocketError};
 use parking_lot::Mutex;
-use std::fs::{self, Permissions};
 use std::io;
 use std::io::ErrorKind::{ConnectionAborted, WouldBlock};
 use std::net::Shutdown;
 use std::os::fd::AsRawFd;
-use std::os::unix::fs::{PermissionsExt, lchown};
 use std::os::unix::net::{UnixListener, UnixStream};
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::sync::{Arc, PoisonError};
 use std::time::Duration;
 use vmm_sys_util::event::EventConsumer;
@@ -132,11 +130,6 @@ pub(crate) fn io_error(verb: &'static str) -> impl FnOnce(io::Error) -> ServeErr
     move |source| ServeError::Io { verb, source }
 }
 
-fn socket_error(verb: &'static str, path: &Path) -> impl FnOnce(io::Error) -> ServeError {
-    let path = path.to_owned();
-    move |source| SocketError::Io { verb, path, source }.into()
-}
-
 /// How serving ended.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum ServeEnd {
@@ -178,16 +171,8 @@ impl VhostBlkSocket {
     /// Validates `config` and creates the socket with its group and mode.
     pub fn reserve(config: VhostBlkConfig) -> Result<Self, ServeError> {
         config.validate()?;
-        // Set the group first, so that a wider mode never applies to the wrong group.
-        let socket = ReservedSocket::make(&config.socket)?;
-        if config.socket_group.is_some() {
-            let given = lchown(&config.socket, None, config.socket_group);
-            given.map_err(socket_error("set the group of", &config.socket))?;
-        }
-        if let Some(mode) = config.socket_mode {
-            let set = fs::set_permissions(&config.socket, Permissions::from_mode(mode));
-            set.map_err(socket_error("set the mode of", &config.socket))?;
-        }
+        let socket = ReservedSocket::make(&config.socket)?
+            .with_access(config.socket_mode, config.socket_group)?;
         Ok(Self { config, socket })
     }
 }

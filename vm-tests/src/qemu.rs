@@ -13,6 +13,7 @@ use anyhow::{Context, Result};
 use ogee_testkit::console::Console;
 use ogee_testkit::vhost::VhostBackend;
 use ogee_testkit::{paths, process};
+use serde_json::json;
 use std::ffi::OsString;
 use std::path::PathBuf;
 use std::process::{Command, Stdio};
@@ -35,6 +36,8 @@ pub enum QemuDisk {
         /// The daemon's socket.
         socket: PathBuf,
     },
+    /// Served over NBD on this UNIX socket. QEMU reconnects at the guest's next IO.
+    Nbd(PathBuf),
     /// A raw file, written in place, to check an image without any daemon.
     Raw(PathBuf),
 }
@@ -177,6 +180,15 @@ impl Qemu {
                     "-device",
                     &format!("vhost-user-blk-pci,chardev=disk,num-queues={CPUS},bootindex=0"),
                 ]);
+            }
+            QemuDisk::Nbd(socket) => {
+                let server = json!({ "type": "unix", "path": socket });
+                let file = json!({ "driver": "nbd", "server": server, "reconnect-delay": 86_400 });
+                add(&[
+                    "-blockdev",
+                    &json!({ "driver": "raw", "node-name": "disk", "file": file }).to_string(),
+                ]);
+                add(&["-device", "virtio-blk-pci,drive=disk,bootindex=0"]);
             }
             QemuDisk::Raw(path) => {
                 add(&[

@@ -51,7 +51,8 @@ impl Vm {
         Self::start_with(name, disk, &["-incoming", "defer"])
     }
 
-    fn start_with(name: &str, disk: &QemuDisk, more: &[&str]) -> Result<Self> {
+    /// Like [`Vm::start`], with more arguments for QEMU.
+    pub fn start_with(name: &str, disk: &QemuDisk, more: &[&str]) -> Result<Self> {
         let qemu = Qemu::find()?;
         let scratch = paths::scratch()?;
         let log = paths::logs()?.join(format!("{name}.console"));

@@ -20,8 +20,11 @@ struct Server {
 impl Server {
     fn start() -> Self {
         let dir = tempfile::tempdir().expect("a folder");
-        let config =
-            NbdConfig::new(vec![ListenOn::Unix { path: dir.path().join("s"), mode: None }]);
+        let config = NbdConfig::new(vec![ListenOn::Unix {
+            path: dir.path().join("s"),
+            mode: None,
+            group: None,
+        }]);
         let (stop, stopped) = oneshot::channel();
         let (say_bound, bound) = std::sync::mpsc::sync_channel(1);
         let thread = std::thread::spawn(move || {

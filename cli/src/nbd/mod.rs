@@ -5,7 +5,8 @@ mod map;
 mod nbdtab;
 mod options;
 
-use crate::socket_access::socket_mode;
+use crate::socket_access::{socket_group, socket_mode};
+use crate::vhost::{DetachArgs, NbdAttachArgs, client};
 use crate::{Context, Result};
 use clap::{Args, Subcommand, ValueEnum};
 use ogee_cli_support::duration;
@@ -35,11 +36,27 @@ Without --tls whoever can connect can read and write: then serve on a UNIX socke
 
 It prints `ready` and the addresses. SIGTERM and SIGINT end it: requests in flight are answered first.";
 
+const ATTACH_EXAMPLES: &str = "\
+Examples:
+  ogee nbd attach vm1              # serves nbd+unix:///?socket=/run/ogee/vm1.nbd
+  ogee nbd attach vm1 --incoming   # on the destination of a live migration
+  ogee nbd attach golden@v1
+
+The daemon is `ogee vhost-blk serve`, and `ogee vhost-blk ls` lists its volumes. The command is safe
+to repeat. Give QEMU a long reconnect-delay: a restart of the daemon closes the connection, and so
+does growing the volume.";
+
 #[derive(Debug, Subcommand)]
 pub(crate) enum NbdCommand {
     /// Serve volumes and snapshots, in the foreground
     #[command(after_help = SERVE_EXAMPLES)]
     Serve(ServeArgs),
+    /// Let this host's daemon serve a volume on a UNIX socket, for a virtual machine
+    #[command(after_help = ATTACH_EXAMPLES)]
+    Attach(NbdAttachArgs),
+    /// Let this host's daemon stop serving a volume, and detach it
+    #[command(after_help = "Example:\n  ogee nbd detach vm1")]
+    Detach(DetachArgs),
     /// Map a volume or snapshot to a local block device (/dev/nbdN) and keep it connected
     #[command(after_help = map::MAP_EXAMPLES)]
     Map(map::MapArgs),
@@ -72,6 +89,9 @@ pub(crate) struct ServeArgs {
     /// Permissions of the UNIX socket, octal; by default set by the umask
     #[arg(long, value_name = "MODE", value_parser = socket_mode, requires = "socket")]
     socket_mode: Option<u32>,
+    /// Group of the UNIX socket, a local name or a number
+    #[arg(long, value_name = "GROUP", value_parser = socket_group, requires = "socket")]
+    socket_group: Option<u32>,
     /// A TCP address to serve, host:port; port 0 picks a free one
     #[arg(long, value_name = "ADDR", value_parser = Address::parse_local)]
     listen: Option<SocketAddr>,
@@ -81,6 +101,12 @@ pub(crate) struct ServeArgs {
     /// Take the volumes from the clients that have them attached
     #[arg(long, conflicts_with = "read_only")]
     steal: bool,
+    /// For the destination of a live migration: take the volume from the source at the first write
+    #[arg(long, conflicts_with_all = ["read_only", "steal"])]
+    incoming: bool,
+    /// Close the connections to a volume that has grown, for clients that then reconnect
+    #[arg(long)]
+    close_on_growth: bool,
     /// Fail an IO after this long (30s, 5m); by default the client waits forever
     #[arg(long, value_name = "DURATION")]
     #[arg(value_parser = duration::timeout_seconds)]
@@ -130,6 +156,8 @@ pub(crate) async fn run(context: &Context, command: NbdCommand) -> Result<()> {
             let io_timeout = args.io_timeout.map(Duration::from_secs);
             serve::run(&NbdServeLauncher { context, io_timeout }, &args.into()).await
         }
+        NbdCommand::Attach(args) => client::attach_nbd(context, args).await,
+        NbdCommand::Detach(args) => client::detach(context, args).await,
         NbdCommand::Map(args) => map::map(context, args).await,
         NbdCommand::Unmap(args) => map::unmap(context, &args).await,
         NbdCommand::Ls(args) => map::ls(context, &args),
@@ -154,6 +182,9 @@ impl From<ServeArgs> for NbdServeConfig {
             listen: args.listen,
             read_only: args.read_only,
             steal: args.steal,
+            incoming: args.incoming,
+            close_on_growth: args.close_on_growth,
+            socket_group: args.socket_group,
             threads: args.threads,
             connections: args.connections,
             tls: args.tls.tls.map(|dir| TlsOptions { dir, mode, anonymous }),

@@ -19,6 +19,9 @@ pub(crate) struct MapOptions {
     /// Take the volume from the client that has it attached
     #[arg(long, conflicts_with = "read_only")]
     pub steal: bool,
+    /// For the destination of a live migration: take the volume from the source at the first write
+    #[arg(long, conflicts_with_all = ["read_only", "steal"])]
+    pub incoming: bool,
     /// Block size of the device, 512 or 4096; by default the volume's logical sector
     #[arg(long, value_name = "BYTES", value_parser = block_size)]
     pub block_size: Option<u64>,
@@ -44,9 +47,17 @@ impl MapOptions {
 
 impl From<MapOptions> for MappingOptions {
     fn from(options: MapOptions) -> Self {
-        let MapOptions { device, connections, read_only, steal, block_size, timeout, dead_timeout } =
-            options;
-        Self { device, connections, read_only, steal, block_size, timeout, dead_timeout }
+        let MapOptions {
+            device,
+            connections,
+            read_only,
+            steal,
+            incoming,
+            block_size,
+            timeout,
+            dead_timeout,
+        } = options;
+        Self { device, connections, read_only, steal, incoming, block_size, timeout, dead_timeout }
     }
 }
 
@@ -87,7 +98,7 @@ mod tests {
         ];
         let none: &[&str] = &[];
         let one: &[&str] = &["--read-only"];
-        for words in [none, one, &all] {
+        for words in [none, one, &["--incoming"], &all] {
             let options = parse(words).expect("good");
             let arguments = MappingOptions::from(options.clone()).arguments();
             assert_eq!(MapOptions::parse(arguments.into_iter()).expect("good"), options);

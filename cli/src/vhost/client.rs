@@ -1,18 +1,20 @@
-//! `ogee vhost-blk attach`, `detach`, `ls`, `stats`: each sends one request to the control socket.
+//! `ogee vhost-blk attach`, `detach`, `ls` and `stats`, and `ogee nbd attach` and `detach`.
+//! Each sends one request to the control socket.
 //!
 //! Paths are sent as absolute paths, because the daemon has its own working directory.
 
-use super::{AttachArgs, ControlArgs, DetachArgs};
+use super::{AttachArgs, ControlArgs, DetachArgs, NbdAttachArgs};
 use crate::error::CliError;
 use crate::output::{date, or_dash, table};
 use crate::{Context, Result};
 use ogee_cli_support::fail::{self, ErrorContext, OnFile};
 use ogee_common::name::VolumeRef;
 use ogee_common::size::ByteLen;
+use ogee_host::nbd::serve::socket_uri;
 use ogee_host::vhost::protocol::{
     Attach, Detach, DiskStats, Listed, Reply, Request, RequestStats, Which,
 };
-use ogee_host::vhost::spec::Spec;
+use ogee_host::vhost::spec::{Protocol, Spec};
 use ogee_host::vhost_control::ask;
 use serde::Serialize;
 use std::path::{Path, PathBuf};
@@ -24,6 +26,15 @@ struct AttachView<'a> {
     socket: &'a Path,
     read_only: bool,
     queues: u16,
+}
+
+#[derive(Debug, Serialize)]
+struct NbdAttachView {
+    attached: bool,
+    volume: String,
+    socket: PathBuf,
+    uri: String,
+    read_only: bool,
 }
 
 #[derive(Debug, Serialize)]
@@ -47,8 +58,9 @@ pub(super) async fn attach(context: &Context, args: AttachArgs) -> Result<()> {
         incoming: args.incoming,
         queues: args.queues,
         serial: args.serial,
-        socket_mode: args.socket_mode,
-        socket_group: args.socket_group,
+        socket_mode: args.access.socket_mode,
+        socket_group: args.access.socket_group,
+        protocol: Protocol::VhostUser,
     };
     let attached = AttachView {
         attached: true,
@@ -64,7 +76,30 @@ pub(super) async fn attach(context: &Context, args: AttachArgs) -> Result<()> {
     context.out.result(&attached, |_| text)
 }
 
-pub(super) async fn detach(context: &Context, args: DetachArgs) -> Result<()> {
+pub(crate) async fn attach_nbd(context: &Context, args: NbdAttachArgs) -> Result<()> {
+    let socket = match &args.socket {
+        Some(path) => absolute(path)?,
+        None => default_socket(&args.control.control, &args.volume)?
+            .with_extension(Protocol::Nbd.extension()),
+    };
+    let volume = args.volume.to_string();
+    let read_only = args.read_only || args.volume.snapshot.is_some();
+    let spec = Spec {
+        protocol: Protocol::Nbd,
+        read_only,
+        incoming: args.incoming,
+        socket_mode: args.access.socket_mode,
+        socket_group: args.access.socket_group,
+        ..Spec::new(volume.clone(), socket.clone())
+    };
+    let request = Request::Attach(Attach { spec, steal: args.steal, guest: args.guest });
+    order(&args.control, request).await.context(format!("attach {volume}"))?;
+    let view =
+        NbdAttachView { attached: true, volume, uri: socket_uri(&socket), socket, read_only };
+    context.out.result(&view, |view| format!("attached: {} on {}", view.volume, view.uri))
+}
+
+pub(crate) async fn detach(context: &Context, args: DetachArgs) -> Result<()> {
     let (what, of) = match (&args.volume, &args.socket) {
         (Some(volume), _) => (volume.to_string(), Which::Volume(volume.to_string())),
         (None, Some(socket)) => (socket.display().to_string(), Which::Socket(absolute(socket)?)),
@@ -119,7 +154,8 @@ fn list_table(volumes: &[Listed]) -> String {
         .column("MODE", |it| if it.read_only { "ro" } else { "rw" })
         .column("STATE", |it| it.state.word())
         .column("CONNECTED", |it| if it.connected { "yes" } else { "no" })
-        .column("QUEUES", |it| it.queues)
+        .column("QUEUES", |it| or_dash((it.protocol == Protocol::VhostUser).then_some(it.queues)))
+        .column("PROTOCOL", |it| it.protocol.word())
         .column("SINCE", |it| date(it.since_unix_ms))
         .column("SOCKET", |it| it.socket.display())
         .column("REASON", |it| it.reason.as_deref().unwrap_or_default())
@@ -189,6 +225,8 @@ mod tests {
     #[test]
     fn tables_show_what_waits_and_why() {
         let listed = Listed {
+            volume_id: 1,
+            protocol: Protocol::VhostUser,
             volume: "vm1".to_owned(),
             socket: "/s".into(),
             read_only: true,

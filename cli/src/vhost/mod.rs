@@ -6,7 +6,7 @@
 //! | `client.rs` | `attach`, `detach`, `ls`, `stats` |
 //! | `hook.rs`, `plug.rs` | libvirt: VM start and stop; disk hotplug |
 
-mod client;
+pub(crate) mod client;
 mod hook;
 mod plug;
 mod serve;
@@ -166,12 +166,8 @@ struct AttachArgs {
     /// socket
     #[arg(long, value_name = "PATH")]
     socket: Option<PathBuf>,
-    /// Permissions of the socket, octal; by default the daemon's --socket-mode
-    #[arg(long, value_name = "MODE", value_parser = socket_mode)]
-    socket_mode: Option<u32>,
-    /// Group of the socket, a local name or a number; by default the daemon's --socket-group
-    #[arg(long, value_name = "GROUP", value_parser = socket_group)]
-    socket_group: Option<u32>,
+    #[command(flatten)]
+    access: SocketAccessArgs,
     /// Number of queues offered, ideally one per guest CPU
     #[arg(long, default_value_t = ogee_vhost_blk::NUM_QUEUES_DEFAULT)]
     queues: u16,
@@ -194,7 +190,44 @@ struct AttachArgs {
 }
 
 #[derive(Debug, Clone, Args)]
-struct DetachArgs {
+pub(crate) struct NbdAttachArgs {
+    /// The volume or snapshot
+    #[arg(value_name = "VOLUME[@SNAPSHOT]", value_parser = VolumeRef::parse)]
+    volume: VolumeRef,
+    #[command(flatten)]
+    control: ControlArgs,
+    /// The UNIX socket to serve, at most 107 bytes; by default VOLUME.nbd beside the control socket
+    #[arg(long, value_name = "PATH")]
+    socket: Option<PathBuf>,
+    #[command(flatten)]
+    access: SocketAccessArgs,
+    /// Refuse writes; snapshots are read-only anyway
+    #[arg(long)]
+    read_only: bool,
+    /// Take the volume from the client that has it attached
+    #[arg(long, conflicts_with = "read_only")]
+    steal: bool,
+    /// For the destination of a live migration: take the volume from the source at the first write
+    #[arg(long, conflicts_with_all = ["read_only", "steal"])]
+    incoming: bool,
+    /// The virtual machine that it is for; the volume is then detached when this host reboots, or
+    /// after five minutes without a client
+    #[arg(long, value_name = "NAME")]
+    guest: Option<String>,
+}
+
+#[derive(Debug, Clone, Args)]
+struct SocketAccessArgs {
+    /// Permissions of the socket, octal; by default the daemon's --socket-mode
+    #[arg(long, value_name = "MODE", value_parser = socket_mode)]
+    socket_mode: Option<u32>,
+    /// Group of the socket, a local name or a number; by default the daemon's --socket-group
+    #[arg(long, value_name = "GROUP", value_parser = socket_group)]
+    socket_group: Option<u32>,
+}
+
+#[derive(Debug, Clone, Args)]
+pub(crate) struct DetachArgs {
     /// The volume or snapshot
     #[arg(value_name = "VOLUME[@SNAPSHOT]", value_parser = VolumeRef::parse, required_unless_present = "socket")]
     volume: Option<VolumeRef>,

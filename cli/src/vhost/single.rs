@@ -13,7 +13,7 @@ use ogee_common::size::{ByteLen, parse_bytes};
 use ogee_host::vhost::Launcher;
 use ogee_host::vhost::protocol::Listed;
 use ogee_host::vhost::single::{self, SingleConfig};
-use ogee_host::vhost::spec::{Spec, serial};
+use ogee_host::vhost::spec::{Protocol, Spec, serial};
 use ogee_proto::net::Address;
 use ogee_snapclone::BootProfile;
 use ogee_vhost_blk::{
@@ -136,6 +136,7 @@ pub(super) async fn run(context: &Context, args: &VhostBlkArgs) -> Result<()> {
         serial: args.serial.clone(),
         socket_mode: args.socket_mode,
         socket_group: args.socket_group,
+        protocol: Protocol::VhostUser,
     };
     let action = format!("serve {} on {}", spec.volume, args.socket.display());
     let launch = SingleLauncher { context, args };

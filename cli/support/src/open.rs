@@ -4,9 +4,10 @@ use crate::error::{CliError, ErrorKind, Result};
 use crate::fail::{self, ErrorContext, OrError};
 use crate::sdk_error::call_failed;
 use ogee_client::{
-    BlockDevice, Cluster, DetachError, IncomingEnd, IncomingVolume, OpenError, OpenMode, Volume,
+    BlockDevice, Cluster, DeferredVolume, DetachError, IncomingEnd, IncomingVolume, OpenError,
+    OpenMode, Volume,
 };
-use ogee_common::id::VolumeId;
+use ogee_common::id::{AttachEpoch, VolumeId};
 use ogee_common::name::{VolumeRef, parse_id};
 use ogee_proto::{MdsErrorKind, mds};
 use std::time::Duration;
@@ -15,8 +16,8 @@ use std::time::Duration;
 const DETACH_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// Advice for a volume that another client has attached.
-const STOP_IT_FIRST: &str = "stop that client first; a guest that migrates here needs vhost-blk \
-    --incoming; --steal (vhost-blk, nbd serve) takes the volume by force: a guest that runs \
+const STOP_IT_FIRST: &str = "stop that client first; a guest that migrates here needs \
+    --incoming; --steal (vhost-blk, nbd) takes the volume by force: a guest that runs \
     there loses its disk";
 
 /// Looks up a volume by name. For a snapshot, returns its volume.
@@ -77,7 +78,24 @@ pub async fn open_same(
     opened(name, Volume::open_known(cluster, volume_id, name, mode).await)
 }
 
-fn opened(name: &VolumeRef, outcome: Result<Volume, OpenError>) -> Result<Volume> {
+/// Calls [`DeferredVolume::open`].
+pub async fn open_deferred(
+    cluster: &Cluster,
+    name: &VolumeRef,
+    volume_id: VolumeId,
+    source: AttachEpoch,
+    has_client: impl Fn() -> bool + Send + 'static,
+) -> Result<DeferredVolume> {
+    let outcome = DeferredVolume::open(cluster, volume_id, name, source, has_client).await;
+    opened(name, outcome).map_err(|error| match error.kind() {
+        ErrorKind::Conflict => fail::conflict(format!(
+            "{name} was attached by another client, or rolled back, since its migration began"
+        )),
+        _ => error,
+    })
+}
+
+fn opened<T>(name: &VolumeRef, outcome: Result<T, OpenError>) -> Result<T> {
     let action = format!("open {name}");
     outcome.map_err(|error| match error {
         OpenError::Attach { source, .. } if source.kind == MdsErrorKind::Attached => {

@@ -127,8 +127,12 @@ pub fn mark(pid: u32) -> Option<String> {
 
 /// Whether the process with this [`mark`] still runs.
 pub fn runs(marked: &str) -> bool {
-    let pid = marked.split(' ').next().and_then(|pid| pid.parse().ok());
-    pid.and_then(mark).is_some_and(|now| now == marked)
+    pid_of(marked).and_then(mark).is_some_and(|now| now == marked)
+}
+
+/// The pid in a [`mark`].
+pub fn pid_of(marked: &str) -> Option<u32> {
+    marked.split(' ').next()?.parse().ok()
 }
 
 /// Returns the kernel's random boot id, or an empty string if it is unreadable.

@@ -3,7 +3,8 @@
 //! The daemon listens, checks every volume, opens them all, reports `ready` and serves. On SIGINT
 //! or SIGTERM it completes the requests in flight, detaches and exits with 0. A second signal exits
 //! immediately, still without losing acknowledged writes. Invariant: every opened volume is
-//! detached again, even if a later step fails.
+//! detached again, even if a later step fails. The exception is the volume of a mapped device, which
+//! stays attached for the next server. A migration's destination would take it otherwise.
 
 use super::file_device::FileDevice;
 use crate::served::{ServedRecord, VolumeVersion};
@@ -14,10 +15,10 @@ use ogee_cli_support::fail::{self, ErrorContext, OnFile, OrError};
 use ogee_cli_support::logging;
 use ogee_cli_support::lookup::position_of;
 use ogee_cli_support::open::{
-    close_volume, look_up_incoming, look_up_known, look_up_served, open_same,
+    close_volume, look_up_incoming, look_up_known, look_up_served, open_deferred, open_same,
 };
 use ogee_cli_support::signals::StopSignals;
-use ogee_client::{BlockDevice, Cluster, OpenMode, SnapshotPosition, Volume};
+use ogee_client::{BlockDevice, Cluster, DeferredVolume, OpenMode, SnapshotPosition, Volume};
 use ogee_common::id::VolumeId;
 use ogee_common::limits::NBD_CHANGED_CONTEXTS_MAX;
 use ogee_common::name::{VolumePath, VolumeRef};
@@ -29,6 +30,8 @@ use ogee_nbd::{
 use ogee_proto::mds::{ListSnapshotsRequest, Snapshot};
 use ogee_proto::net::{ClientProof, ServerTls};
 use serde::Serialize;
+use std::convert::Infallible;
+use std::io::Write;
 use std::net::SocketAddr;
 use std::num::NonZeroU64;
 use std::path::{Path, PathBuf};
@@ -59,12 +62,18 @@ pub struct NbdServeConfig {
     pub socket: Option<PathBuf>,
     /// Permission bits of the UNIX socket.
     pub socket_mode: Option<u32>,
+    /// Group id of the UNIX socket.
+    pub socket_group: Option<u32>,
     /// A TCP address to serve.
     pub listen: Option<SocketAddr>,
     /// Whether writes are refused.
     pub read_only: bool,
     /// Whether to take a volume from the client that has it attached.
     pub steal: bool,
+    /// Whether a guest will migrate here; see [`DeferredVolume`].
+    pub incoming: bool,
+    /// See [`NbdConfig::close_on_growth`].
+    pub close_on_growth: bool,
     /// Threads that serve; `None` for the default of [`NbdConfig`].
     pub threads: Option<usize>,
     /// Maximum concurrent connections.
@@ -87,7 +96,11 @@ impl NbdServeConfig {
     }
 
     fn endpoints(&self) -> Vec<ListenOn> {
-        let unix = self.socket.clone().map(|path| ListenOn::Unix { path, mode: self.socket_mode });
+        let unix = self.socket.clone().map(|path| ListenOn::Unix {
+            path,
+            mode: self.socket_mode,
+            group: self.socket_group,
+        });
         let endpoints: Vec<_> = unix.into_iter().chain(self.listen.map(ListenOn::Tcp)).collect();
         if endpoints.is_empty() { vec![ListenOn::Inherited] } else { endpoints }
     }
@@ -99,6 +112,11 @@ impl NbdServeConfig {
             .as_ref()
             .map(|socket| SocketLock::take(socket, &self.names().join(" ")))
             .transpose()
+    }
+
+    /// What the mapped device knows of its volume. The file exists as long as the mapping.
+    fn record(&self) -> Option<ServedRecord> {
+        self.socket.as_deref().filter(|_| self.mapped).map(ServedRecord::beside)
     }
 
     fn mode(&self, volume: &VolumeRef) -> OpenMode {
@@ -156,6 +174,11 @@ fn uris(name: &str, schemes: Schemes, socket: Option<&Path>, listen: &[SocketAdd
     unix.into_iter().chain(tcp).collect()
 }
 
+/// The URI of the only export on a UNIX socket without TLS.
+pub fn socket_uri(socket: &Path) -> String {
+    uris("", schemes(None), Some(socket), &[]).concat()
+}
+
 /// Serves until a signal, and detaches the volumes.
 pub async fn run(launcher: &dyn NbdLauncher, config: &NbdServeConfig) -> Result<()> {
     serve(launcher, config).await.context(format!("serve {} over NBD", config.subject()))
@@ -179,6 +202,9 @@ async fn serve(launcher: &dyn NbdLauncher, config: &NbdServeConfig) -> Result<()
         }
         Err(error) => Err(error),
     };
+    if was_opened && config.record().is_some_and(|record| !matches!(record.read(), Ok(None))) {
+        return served;
+    }
     let closed = tokio::select! {
         closed = close_all(&volumes) => closed,
         () = signals.wait() => Err(fail::failure("second signal: the volumes stay attached")),
@@ -207,6 +233,7 @@ impl NbdListeners {
         server.connections_max = config.connections;
         server.threads = config.threads.unwrap_or(server.threads);
         server.tls = tls;
+        server.close_on_growth = config.close_on_growth;
         let listening = NbdListening::open(names, server).map_err(serve_failed)?;
         let figures =
             Arc::new(ExportMetrics { stats: listening.stats(), volumes: OnceLock::new() });
@@ -233,8 +260,8 @@ async fn open_all(
     config: &NbdServeConfig,
     tls: Option<NbdTls>,
     socket_lock: Option<&mut SocketLock>,
-    volumes: &mut Vec<Volume>,
-) -> Result<(NbdListeners, Vec<Export<Volume>>)> {
+    volumes: &mut Vec<DeferredVolume>,
+) -> Result<(NbdListeners, Vec<Export<DeferredVolume>>)> {
     let names = config.names();
     let listeners =
         NbdListeners::open(config, &names.iter().map(String::as_str).collect::<Vec<_>>(), tls)?;
@@ -248,27 +275,75 @@ async fn open_all(
     if let (Some(socket_lock), [only]) = (socket_lock, &looked[..]) {
         socket_lock.identify_nameless(only.volume_id)?;
     }
-    let record = config.socket.as_deref().filter(|_| config.mapped).map(ServedRecord::beside);
+    let record = config.record();
     let last = record.as_ref().map_or(Ok(None), ServedRecord::read)?;
     let mut opened = match (last, &looked[..]) {
-        (Some(last), [only]) => vec![(0, reattach(&cluster, config, only, last, volumes).await?)],
+        _ if config.incoming => {
+            for checked in &looked {
+                let stats = listeners.listening.stats();
+                volumes.push(expect(&cluster, config, checked, last, stats).await?);
+            }
+            volumes.iter().cloned().enumerate().collect()
+        }
+        (Some(last), [only]) => {
+            vec![(0, reattach(&cluster, config, only, last, volumes).await?.into())]
+        }
         _ => attach_all(&cluster, config, &looked, volumes).await?,
     };
-    if let (Some(record), [only]) = (record, &volumes[..]) {
-        record.write(VolumeVersion::attached(only))?;
+    if let (Some(record), [only]) = (record, &volumes[..])
+        && !config.incoming
+    {
+        record.write(VolumeVersion::attached(&only.current()))?;
     }
     opened.sort_by_key(|(index, _)| *index);
     listeners
         .figures
         .volumes
         .get_or_init(|| opened.iter().map(|(_, volume)| volume.clone()).collect());
-    let export = |(index, volume): (usize, Volume)| Export {
+    let export = |(index, volume): (usize, DeferredVolume)| Export {
         name: names[index].clone(),
         description: format!("Ogee {} {}", names[index], volume.info().serial),
-        changed_since: changed_since(&volume, &looked[index].snapshots),
+        changed_since: changed_since(&volume.current(), &looked[index].snapshots),
         device: volume,
     };
     Ok((listeners, opened.into_iter().map(export).collect()))
+}
+
+/// Opens the volume of a guest that migrates here. The record of a mapping names its source.
+async fn expect(
+    cluster: &Cluster,
+    config: &NbdServeConfig,
+    checked: &CheckedVolume<'_>,
+    last: Option<VolumeVersion>,
+    stats: NbdStats,
+) -> Result<DeferredVolume> {
+    let CheckedVolume { name, volume_id, version, .. } = *checked;
+    if name.snapshot.is_some() {
+        return Err(fail::usage(format!("{name} is a snapshot; omit --incoming")));
+    }
+    let source = match last {
+        Some(last) => last.epoch,
+        None => {
+            DeferredVolume::find_source(cluster, volume_id).await.context(format!("open {name}"))?
+        }
+    };
+    if let (Some(record), None) = (config.record(), last) {
+        record.write(VolumeVersion { epoch: source, ..version })?;
+    }
+    let has_client = move || stats.now().connections_open > 0;
+    match open_deferred(cluster, name, volume_id, source, has_client).await {
+        Err(error) if error.kind() == ErrorKind::Conflict && last.is_some() => {
+            Err(outdated_device(name))
+        }
+        opened => opened,
+    }
+}
+
+fn outdated_device(name: &VolumeRef) -> CliError {
+    fail::conflict(format!(
+        "{name} was rolled back or attached by another client, so the caches of its device are \
+         outdated; drop them: ogee nbd unmap {name} --force, then unmount and map again"
+    ))
 }
 
 /// Attaches the volume of a mapped device, unless it has changed since it was `last` served.
@@ -277,15 +352,10 @@ async fn reattach(
     config: &NbdServeConfig,
     checked: &CheckedVolume<'_>,
     last: VolumeVersion,
-    volumes: &mut Vec<Volume>,
+    volumes: &mut Vec<DeferredVolume>,
 ) -> Result<Volume> {
     let CheckedVolume { name, volume_id, version, .. } = *checked;
-    let changed = || {
-        fail::conflict(format!(
-            "{name} was rolled back or attached by another client, so the caches of its device \
-             are outdated; drop them: ogee nbd unmap {name} --force, then unmount and map again"
-        ))
-    };
+    let changed = || outdated_device(name);
     let mode = match config.mode(name) {
         OpenMode::ReadOnly => OpenMode::ReadOnly,
         _ if version.layer != last.layer => return Err(changed()),
@@ -297,7 +367,7 @@ async fn reattach(
         Err(error) if error.kind() == ErrorKind::Conflict => return Err(changed()),
         opened => opened?,
     };
-    volumes.push(volume.clone());
+    volumes.push(volume.clone().into());
     if volume.attach_info().layer == last.layer { Ok(volume) } else { Err(changed()) }
 }
 
@@ -308,8 +378,8 @@ async fn attach_all(
     cluster: &Cluster,
     config: &NbdServeConfig,
     looked: &[CheckedVolume<'_>],
-    volumes: &mut Vec<Volume>,
-) -> Result<Vec<(usize, Volume)>> {
+    volumes: &mut Vec<DeferredVolume>,
+) -> Result<Vec<(usize, DeferredVolume)>> {
     let one_is_attached = looked.iter().filter(|one| one.takes).count() == 1;
     let mut opened = vec![];
     let mut in_use = vec![];
@@ -323,8 +393,8 @@ async fn attach_all(
         // This also succeeds for a volume attached by a dead client.
         match open_same(cluster, name, config.mode(name), *volume_id).await {
             Ok(volume) => {
-                volumes.push(volume.clone());
-                opened.push((index, volume));
+                volumes.push(volume.clone().into());
+                opened.push((index, volume.into()));
             }
             Err(error) if config.steal && error.kind() == ErrorKind::Conflict => in_use.push(index),
             Err(error) => return Err(error),
@@ -342,8 +412,8 @@ async fn attach_all(
         let CheckedVolume { name, volume_id, .. } = looked[index];
         let volume =
             open_same(cluster, name, OpenMode::ReadWrite { steal: true }, volume_id).await?;
-        volumes.push(volume.clone());
-        opened.push((index, volume));
+        volumes.push(volume.clone().into());
+        opened.push((index, volume.into()));
     }
     Ok(opened)
 }
@@ -380,10 +450,12 @@ async fn look<'a>(
 }
 
 /// Closes all volumes, even after a failure, and returns the first error.
-async fn close_all(volumes: &[Volume]) -> Result<()> {
+async fn close_all(volumes: &[DeferredVolume]) -> Result<()> {
     let mut result = Ok(());
     for volume in volumes {
-        result = result.and(close_volume(volume).await);
+        if let Some(volume) = volume.stop_waiting().await {
+            result = result.and(close_volume(&volume).await);
+        }
     }
     result
 }
@@ -416,7 +488,8 @@ async fn serve_open<D: BlockDevice>(
     let NbdListeners { listening, metrics, figures } = listeners;
     let server = listening.serve(exports.clone()).map_err(serve_failed)?;
     let at = metrics.as_ref().map(MetricsServer::addr);
-    launcher.ready(&ready_view(config, &exports, &server.tcp_addrs(), at, figures.volumes()))?;
+    launcher.ready(&ready_view(config, &exports, &server.tcp_addrs(), at, &figures.volumes()))?;
+    let sizes = exports[0].device.resized();
     drop(exports);
     // Switch to daemon logging only now, so that a startup error is a single line.
     logging::start_for_daemon();
@@ -429,6 +502,7 @@ async fn serve_open<D: BlockDevice>(
     let mut running = std::pin::pin!(running);
     tokio::select! {
         ended = &mut running => return ended.map_err(serve_failed),
+        never = print_sizes(sizes), if config.mapped => match never {},
         () = signals.wait() => {}
     }
     let _ = stop.send(());
@@ -438,6 +512,15 @@ async fn serve_open<D: BlockDevice>(
             Err(fail::failure("second signal: requests in flight are left unanswered"))
         }
     }
+}
+
+/// Tells the supervisor of a mapping each new size, as a line with the number of bytes.
+async fn print_sizes(mut sizes: tokio::sync::watch::Receiver<u64>) -> Infallible {
+    while sizes.changed().await.is_ok() {
+        // The supervisor may be dead. The next one learns the size from its own server.
+        let _ = writeln!(std::io::stdout(), "{}", *sizes.borrow_and_update());
+    }
+    std::future::pending().await
 }
 
 fn ready_view<D: BlockDevice>(
@@ -464,7 +547,7 @@ fn ready_view<D: BlockDevice>(
     NbdReadyView { ready: true, socket: socket.clone(), listen: listen.to_vec(), exports, metrics }
 }
 
-fn serve_failed(error: ServeError) -> CliError {
+pub(crate) fn serve_failed(error: ServeError) -> CliError {
     let kind = match &error {
         ServeError::ExportCount { .. }
         | ServeError::ExportTwice { .. }
@@ -500,12 +583,12 @@ struct ExportMetrics {
     stats: NbdStats,
     /// Set after the metrics address is bound. Binding comes first, so that a daemon never steals a
     /// volume and then exits because the address is in use.
-    volumes: OnceLock<Vec<Volume>>,
+    volumes: OnceLock<Vec<DeferredVolume>>,
 }
 
 impl ExportMetrics {
-    fn volumes(&self) -> &[Volume] {
-        self.volumes.get().map_or(&[], Vec::as_slice)
+    fn volumes(&self) -> Vec<Volume> {
+        self.volumes.get().into_iter().flatten().map(DeferredVolume::current).collect()
     }
 }
 
@@ -533,7 +616,7 @@ impl MetricSource for ExportMetrics {
         let time = "Total time from accepting requests until their replies were ready";
         page.counters("nbd_request_microseconds", time, "command", of(|c| c.microseconds))?;
         page.gauge("nbd_requests_in_flight", "Requests in flight", now.in_flight)?;
-        volume_metrics::fill(self.volumes(), page)
+        volume_metrics::fill(&self.volumes(), page)
     }
 }
 

@@ -19,17 +19,20 @@
 use super::daemon::{DaemonContext, DaemonMode};
 use super::guests::Guest;
 use super::known::{AttachHistory, LaterWriter};
+use super::nbd_export::{NbdClients, NbdSocket};
 use super::protocol::{ControlRefusal, DiskStats, Listed, Phase, RequestStats};
-use super::running::{Disk, ServedVolume, ServerThread, reserve};
-use super::spec::Spec;
+use super::running::{Disk, DiskServer, ServedVolume, ServerThread, SocketStats, reserve};
+use super::spec::{Protocol, Spec};
 use super::state::SavedAttachment;
 use crate::served::VolumeVersion;
 use crate::volume_metrics::KINDS;
 use ogee_cli_support::error::{CliError, ErrorKind, Result};
-use ogee_cli_support::fail;
-use ogee_cli_support::open::{look_up_incoming, look_up_known, open_same, release};
+use ogee_cli_support::fail::{self, ErrorContext};
+use ogee_cli_support::open::{look_up_incoming, look_up_known, open_deferred, open_same, release};
 use ogee_cli_support::shell_words;
-use ogee_client::{IncomingEnd, IncomingVolume, OpStats, OpenMode, Volume, VolumeStats};
+use ogee_client::{
+    DeferredVolume, IncomingEnd, IncomingVolume, OpStats, OpenMode, Volume, VolumeStats,
+};
 use ogee_common::clock::{self, Instant};
 use ogee_common::id::{AttachEpoch, VolumeId};
 use ogee_common::limits::{
@@ -84,7 +87,7 @@ pub(super) enum AttachmentEnd {
 /// The attachment's state as other tasks see it.
 enum AttachmentView {
     Starting,
-    Serving { disk: Disk, stats: Arc<VhostBlkStats>, since_unix_ms: u64 },
+    Serving { disk: Disk, stats: SocketStats, since_unix_ms: u64 },
     Waiting { reason: String },
     Leaving,
 }
@@ -98,6 +101,7 @@ pub(super) struct Attachment {
     known: Mutex<AttachHistory>,
     /// The VM that owns the attachment, and since when.
     guest: Mutex<(Option<Guest>, Instant)>,
+    clients: Arc<NbdClients>,
     view: Mutex<AttachmentView>,
     end: watch::Sender<Option<ResumeWhen>>,
     ended: watch::Sender<Option<AttachmentEnd>>,
@@ -124,6 +128,7 @@ impl Attachment {
             name: Mutex::new(name),
             known: Mutex::new(saved.attach),
             guest: Mutex::new((saved.guest, clock::now())),
+            clients: Arc::new(NbdClients::new(saved.clients)),
             view: Mutex::new(AttachmentView::Starting),
             end: watch::Sender::new(None),
             ended: watch::Sender::new(None),
@@ -148,6 +153,7 @@ impl Attachment {
             spec: Spec { volume: self.name().to_string(), ..self.spec.clone() },
             attach: self.known(),
             guest: self.guest(),
+            clients: self.clients.marks(),
         }
     }
 
@@ -165,13 +171,14 @@ impl Attachment {
     }
 
     /// Makes `guest` the owner.
-    pub(super) fn is_for(&self, guest: Guest) {
-        *self.guest.lock() = (Some(guest), clock::now());
+    pub(super) fn is_for(&self, guest: Option<Guest>) {
+        *self.guest.lock() = (guest, clock::now());
     }
 
-    /// Whether the socket is served but no front end is connected.
+    /// Whether nobody uses the socket. A vhost-user front end may wait unseen until it is served.
     pub(super) fn is_idle(&self) -> bool {
-        matches!(&*self.view.lock(), AttachmentView::Serving { stats, .. } if !stats.is_connected())
+        let is_served = matches!(&*self.view.lock(), AttachmentView::Serving { .. });
+        (is_served || self.spec.protocol == Protocol::Nbd) && !self.is_connected()
     }
 
     /// Updates the attach history in memory only.
@@ -190,16 +197,18 @@ impl Attachment {
         found.expect("the sender is ours, and it was waited for")
     }
 
-    /// Whether a front end is connected.
+    /// Whether a front end is connected, or an NBD client will reconnect.
     pub(super) fn is_connected(&self) -> bool {
-        matches!(&*self.view.lock(), AttachmentView::Serving { stats, .. } if stats.is_connected())
+        self.clients.any()
+            || matches!(&*self.view.lock(), AttachmentView::Serving { stats, .. }
+                if stats.vhost_user().is_some_and(VhostBlkStats::is_connected))
     }
 
     /// Whether a front end is connected, or `None` if none has connected yet.
     pub(super) fn guest_is_there(&self) -> Option<bool> {
         match &*self.view.lock() {
             AttachmentView::Serving { stats, .. } => {
-                (stats.connections() > 0).then(|| stats.is_connected())
+                (stats.connections() > 0).then(|| stats.connections_open() > 0)
             }
             // A front end may be waiting for the socket.
             _ => Some(true),
@@ -253,7 +262,7 @@ impl Attachment {
             match started {
                 Ok(running) => {
                     let disk = running.disk.clone();
-                    let stats = Arc::clone(&running.server.stats);
+                    let stats = running.server.stats();
                     let since_unix_ms = clock::unix_ms();
                     *self.view.lock() = AttachmentView::Serving { disk, stats, since_unix_ms };
                     report(Ok(()));
@@ -294,6 +303,9 @@ impl Attachment {
                 return Ok(*running);
             }
         };
+        if self.spec.protocol == Protocol::Nbd {
+            return Box::pin(self.start_nbd(context, asked)).await;
+        }
         let socket = reserve(context, &self.spec).await?;
         let (before, found) = self.find(context).await?;
         let known = before.begun(&found, self.spec.incoming);
@@ -339,6 +351,35 @@ impl Attachment {
                 Err(error)
             }
         }
+    }
+
+    async fn start_nbd(
+        &self,
+        context: &DaemonContext,
+        asked: Option<OpenMode>,
+    ) -> Result<ServedVolume> {
+        let socket = NbdSocket::open(context, &self.spec, self.clients.clone()).await?;
+        let (mut known, found) = self.find(context).await?;
+        let name = self.name();
+        let cluster = &context.cluster;
+        // Once it has had the volume, a destination is a writer like any other.
+        let volume = if self.spec.incoming && known.epoch.0 == 0 {
+            if asked.is_some() {
+                let source = DeferredVolume::find_source(cluster, known.volume_id).await;
+                known.first = source.context(format!("open {name}"))?.0;
+                self.learn(known);
+            }
+            let source = AttachEpoch(known.first);
+            let clients = self.clients.clone();
+            open_deferred(cluster, &name, known.volume_id, source, move || clients.any()).await?
+        } else {
+            self.open(context, asked, known, &found).await?.into()
+        };
+        if let Some(attached) = volume.attached() {
+            self.note_attach(context, &attached).await;
+        }
+        let server = DiskServer::Nbd(socket.serve(volume.clone()));
+        Ok(ServedVolume { disk: Disk::Nbd(volume), server })
     }
 
     /// Looks up the volume by id, because it may have been renamed.
@@ -475,7 +516,7 @@ impl Attachment {
         let ServedVolume { disk, mut server } = running;
         tracing::info!(target: "controlpath", volume = %self.name(),
             socket = %self.spec.socket.display(), "volume is served");
-        let stats = Arc::clone(&server.stats);
+        let stats = server.stats();
         tokio::select! {
             biased;
             never = self.note_guests(context, &disk, &stats) => match never {},
@@ -490,7 +531,8 @@ impl Attachment {
         if served == Ok(ServeEnd::HandedOver) {
             return Ok(AttachmentEnd::HandedOver);
         }
-        let stays = until != Some(ResumeWhen::Asked);
+        let is_unused_export = self.spec.protocol == Protocol::Nbd && !self.clients.any();
+        let stays = until != Some(ResumeWhen::Asked) && !is_unused_export;
         let closed = disk.close(&self.name(), stays).await.map_err(ControlRefusal::from);
         if !was_requested {
             if let Err(refusal) = closed {
@@ -517,7 +559,7 @@ impl Attachment {
         &self,
         context: &DaemonContext,
         disk: &Disk,
-        stats: &VhostBlkStats,
+        stats: &SocketStats,
     ) -> Infallible {
         let arrival = async {
             let volume = disk.arrived().await;
@@ -525,8 +567,12 @@ impl Attachment {
             self.note_attach(context, &volume).await
         };
         let front_ends = async {
-            if let Some(single) = context.single() {
+            if let (Some(single), Some(stats)) = (context.single(), stats.vhost_user()) {
                 single.note_front_ends(stats).await;
+            }
+            loop {
+                self.clients.changed.notified().await;
+                context.store.save_or_warn().await;
             }
         };
         tokio::join!(arrival, front_ends, report_refusals(context, disk, stats));
@@ -544,7 +590,12 @@ impl Attachment {
 
     /// Returns the status for a `list` reply.
     pub(super) fn listed(&self) -> Listed {
-        let mut listed = Listed { volume: self.name().to_string(), ..self.spec.listed() };
+        let mut listed = Listed {
+            volume: self.name().to_string(),
+            volume_id: self.known().volume_id.0,
+            connected: self.is_connected(),
+            ..self.spec.listed()
+        };
         match &*self.view.lock() {
             AttachmentView::Starting => {}
             AttachmentView::Leaving => listed.state = Phase::Leaving,
@@ -553,13 +604,13 @@ impl Attachment {
                 listed.reason = Some(reason.clone());
             }
             AttachmentView::Serving { disk, stats, since_unix_ms } => {
-                let is_fenced = disk.volume().is_some_and(|volume| volume.is_fenced());
+                let is_incoming = matches!(disk, Disk::Nbd(_)) && disk.volume().is_none();
                 (listed.state, listed.reason) = match stats.refusal().or_else(|| disk.refusal()) {
-                    _ if is_fenced => (Phase::Fenced, Some(FENCED.to_owned())),
+                    _ if disk.is_fenced() => (Phase::Fenced, Some(FENCED.to_owned())),
                     Some(reason) => (Phase::Refused, Some(reason)),
+                    None if is_incoming => (Phase::Incoming, None),
                     None => (Phase::Serving, None),
                 };
-                listed.connected = stats.is_connected();
                 listed.since_unix_ms = *since_unix_ms;
                 listed.size_bytes = disk.size_bytes();
             }
@@ -568,10 +619,10 @@ impl Attachment {
     }
 
     /// Returns the statistics since the attach, or `None` if the volume is not attached.
-    pub(super) fn volume_stats(&self) -> Option<(VolumeStats, Arc<VhostBlkStats>)> {
+    pub(super) fn volume_stats(&self) -> Option<(VolumeStats, SocketStats)> {
         match &*self.view.lock() {
             AttachmentView::Serving { disk, stats, .. } => {
-                Some((disk.volume()?.stats(), Arc::clone(stats)))
+                Some((disk.volume()?.stats(), stats.clone()))
             }
             _ => None,
         }
@@ -598,7 +649,7 @@ impl Attachment {
 }
 
 /// Has the cluster's status show what `ogee vhost-blk ls` lists as refused. Never returns.
-async fn report_refusals(context: &DaemonContext, disk: &Disk, stats: &VhostBlkStats) {
+async fn report_refusals(context: &DaemonContext, disk: &Disk, stats: &SocketStats) {
     let is_refused = || stats.refusal().is_some() || disk.refusal().is_some();
     loop {
         let reported = is_refused().then(|| context.cluster.report_refusal(disk.id()));

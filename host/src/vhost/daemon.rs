@@ -10,22 +10,23 @@ use super::known::AttachHistory;
 use super::protocol::{
     Attach, ControlRefusal, Detach, DiskStats, Listed, Phase, Reply, Request, Which,
 };
+use super::running::SocketStats;
 use super::single::SingleVolumeState;
-use super::spec::Spec;
+use super::spec::{Protocol, Spec};
 use super::state::{PersistentTable, SavedAttachment};
 use super::table::AttachmentTable;
 use crate::served::{ServedRecord, VolumeVersion};
 use crate::volume_metrics::fill_by_volume;
 use ogee_cli_support::error::{CliError, ErrorKind, Result};
 use ogee_cli_support::fail::{self, OnFile};
-use ogee_cli_support::open::{look_up, look_up_known};
-use ogee_client::Cluster;
+use ogee_cli_support::open::{look_up, look_up_known, open_same};
+use ogee_client::{Cluster, OpenMode};
 use ogee_common::clock::{self, Instant};
 use ogee_common::id::VolumeId;
 use ogee_common::limits::VHOST_ATTACHES_PARALLEL;
 use ogee_common::name::VolumeRef;
 use ogee_metrics::Page;
-use ogee_vhost_blk::VhostBlkStats;
+use ogee_proto::mds;
 use parking_lot::MutexGuard;
 use std::collections::{BTreeMap, HashMap};
 use std::fmt;
@@ -166,6 +167,7 @@ impl Daemon {
             return Err(conflict(text));
         }
         let is_it = attachment.known().volume_id == volume_id
+            && listed.protocol == spec.protocol
             && matches!(listed.state, Phase::Serving | Phase::Refused);
         // An incoming volume is not attached yet. It is requested a second time when its VM is
         // prepared.
@@ -179,7 +181,7 @@ impl Daemon {
                     let text = format!("{volume} is being attached or detached; try again");
                     return Err(conflict(text));
                 }
-                attachment.is_for(guest.clone());
+                attachment.is_for(Some(guest.clone()));
             }
             self.save().await?;
             return Ok(true);
@@ -190,6 +192,59 @@ impl Daemon {
         self.end_one(attachment).await.map(|()| false)
     }
 
+    /// Makes the attach of an NBD export safe to repeat. Returns true if `there` is what was asked
+    /// for. Detaches it if it is outdated, but never under a client: that would reconnect to the
+    /// next export with its old caches.
+    async fn reuse_export(
+        &self,
+        there: &Arc<Attachment>,
+        spec: &Spec,
+        guest: Option<Guest>,
+        found: &mds::Volume,
+    ) -> Result<bool, ControlRefusal> {
+        let name = spec.name()?;
+        let listed = there.listed();
+        let is_it = listed.volume_id == found.id && there.name().snapshot == name.snapshot;
+        if listed.protocol != Protocol::Nbd || !(is_it || there.spec.volume == name.to_string()) {
+            return Ok(false);
+        }
+        let is_current = match there.volume() {
+            _ if !is_it || listed.read_only != spec.read_only => false,
+            None => listed.state == Phase::Incoming && listed.connected,
+            // The name of a snapshot may have passed to a new one.
+            Some(volume) if spec.read_only => {
+                let id = VolumeId(found.id);
+                let now = open_same(&self.context.cluster, &name, OpenMode::ReadOnly, id).await?;
+                now.positions().first() == volume.positions().first()
+            }
+            Some(volume) => {
+                !volume.is_fenced()
+                    && !VolumeVersion::attached(&volume).is_outdated_by(VolumeVersion::found(found))
+            }
+        };
+        {
+            let table = self.table();
+            if !table.is_kept(there) || listed.state == Phase::Starting {
+                let text = format!("{name} is being attached or detached; try again");
+                return Err(ControlRefusal::new(ErrorKind::Unavailable, text));
+            }
+            if is_current {
+                there.is_for(guest);
+            }
+        }
+        if is_current {
+            return self.save().await.map(|()| true);
+        }
+        if !self.let_go(there, |one| !one.is_connected()) {
+            let text = format!(
+                "a process still uses an earlier export on {}; see: ogee vhost-blk ls",
+                spec.socket.display()
+            );
+            return Err(ControlRefusal::new(ErrorKind::Conflict, text));
+        }
+        self.end_one(there).await.map(|()| false)
+    }
+
     async fn attach(&self, Attach { spec, steal, guest }: Attach) -> Result<(), ControlRefusal> {
         let name = spec.check()?;
         let guest = guest.map(Guest::now);
@@ -198,9 +253,16 @@ impl Daemon {
         let found = look_up(&self.context.cluster, &name).await?;
         let known = AttachHistory::unattached(VolumeId(found.id));
         let there = self.table().on_socket(&spec.socket);
-        if let (Some(guest), Some(there)) = (&guest, there)
-            && self.adopt(&there, &spec, guest, known.volume_id).await?
-        {
+        let is_done = match (there, spec.protocol, &guest) {
+            (Some(there), Protocol::Nbd, _) => {
+                self.reuse_export(&there, &spec, guest.clone(), &found).await?
+            }
+            (Some(there), _, Some(guest)) => {
+                self.adopt(&there, &spec, guest, known.volume_id).await?
+            }
+            _ => false,
+        };
+        if is_done {
             return Ok(());
         }
         self.learn_who_had_the_name(&name, known.volume_id).await;
@@ -208,7 +270,8 @@ impl Daemon {
             // Do not steal a volume if we cannot save the state, for example on a full disk.
             self.save().await?;
         }
-        let attachment = self.add(SavedAttachment { spec, attach: known, guest })?;
+        let attachment =
+            self.add(SavedAttachment { spec, attach: known, guest, clients: vec![] })?;
         self.start(&attachment, StartReason::Asked { steal }).await?;
         self.table().keep(&attachment, true);
         let Err(error) = self.save().await else { return Ok(()) };
@@ -410,10 +473,10 @@ impl Daemon {
 /// name are summed. A reattached volume restarts at 0, which Prometheus treats as a counter reset.
 impl ogee_metrics::MetricSource for Daemon {
     fn fill(&self, page: &mut Page<'_>) -> fmt::Result {
-        use Phase::{Fenced, Leaving, Refused, Serving, Starting, Waiting};
+        use Phase::{Fenced, Incoming, Leaving, Refused, Serving, Starting, Waiting};
         let mut phases = vec![];
         let mut volumes = vec![];
-        let mut front_ends: BTreeMap<String, Vec<Arc<VhostBlkStats>>> = BTreeMap::new();
+        let mut front_ends: BTreeMap<String, Vec<SocketStats>> = BTreeMap::new();
         for attachment in self.attachments() {
             let listed = attachment.listed();
             phases.push(listed.state);
@@ -423,17 +486,17 @@ impl ogee_metrics::MetricSource for Daemon {
             }
         }
         let count = |phase: Phase| phases.iter().filter(|of| **of == phase).count() as u64;
-        let by_phase =
-            [Starting, Serving, Refused, Fenced, Waiting, Leaving].map(|p| (p.word(), count(p)));
+        let by_phase = [Starting, Serving, Incoming, Refused, Fenced, Waiting, Leaving]
+            .map(|p| (p.word(), count(p)));
         page.gauges("vhost_volumes", "Volumes of this daemon", "state", by_phase)?;
-        let each = |value: fn(&VhostBlkStats) -> u64| {
-            let sum = move |all: &[Arc<VhostBlkStats>]| all.iter().map(|s| value(s)).sum::<u64>();
+        let each = |value: fn(&SocketStats) -> u64| {
+            let sum = move |all: &[SocketStats]| all.iter().map(value).sum::<u64>();
             front_ends.iter().map(move |(volume, all)| (volume.as_str(), sum(all)))
         };
         let meaning = "Front ends that are connected";
-        page.gauges("vhost_front_ends", meaning, "volume", each(|s| s.is_connected().into()))?;
+        page.gauges("vhost_front_ends", meaning, "volume", each(SocketStats::connections_open))?;
         let meaning = "Front ends that connected";
-        page.counters("vhost_connections", meaning, "volume", each(VhostBlkStats::connections))?;
+        page.counters("vhost_connections", meaning, "volume", each(SocketStats::connections))?;
         let meaning = "Requests that a dead daemon left in flight and that were run again";
         page.counters("vhost_resubmitted_requests", meaning, "volume", each(|s| s.resubmitted()))?;
         fill_by_volume(&volumes, page)

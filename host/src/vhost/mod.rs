@@ -10,6 +10,7 @@
 //! | --- | --- |
 //! | `daemon.rs`, `table.rs` | attach, detach and `/metrics`; attachments by socket |
 //! | `attachment.rs`, `running.rs` | life cycle of one volume; its server thread |
+//! | `nbd_export.rs` | a volume that is served over NBD instead, and who uses it |
 //! | `known.rs` | which guests may resume on a volume |
 //! | `state.rs` | saving state for the next daemon; the state file |
 //! | `control.rs`, `protocol.rs`, `spec.rs` | the control socket and its protocol |
@@ -25,6 +26,7 @@ mod control;
 mod daemon;
 mod guests;
 mod known;
+mod nbd_export;
 mod null_device;
 pub mod protocol;
 mod running;

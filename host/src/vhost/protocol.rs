@@ -13,7 +13,7 @@
 //! unknown field, command or version in a request is an error. Client and daemon are the same
 //! program, so there is only one version so far.
 
-use super::spec::Spec;
+use super::spec::{Protocol, Spec};
 use ogee_cli_support::error::{CliError, ErrorKind, Result};
 use ogee_cli_support::fail::{self, OrError};
 use ogee_common::limits::VHOST_CONTROL_LINE_BYTES_MAX;
@@ -102,6 +102,8 @@ pub enum Phase {
     Starting,
     /// The daemon is serving the socket.
     Serving,
+    /// An NBD socket is served, but the source of the live migration still has the volume.
+    Incoming,
     /// The socket is served, but its last front end was refused, or a part of its IO.
     Refused,
     /// The socket is served, but another client has taken the volume, so all guest IO fails.
@@ -118,6 +120,7 @@ impl Phase {
         match self {
             Self::Starting => "starting",
             Self::Serving => "serving",
+            Self::Incoming => "incoming",
             Self::Refused => "refused",
             Self::Fenced => "fenced",
             Self::Waiting => "waiting",
@@ -131,13 +134,17 @@ impl Phase {
 pub struct Listed {
     /// The volume's name.
     pub volume: String,
-    /// The vhost-user socket.
+    /// Its permanent id.
+    pub volume_id: u64,
+    /// Its socket.
     pub socket: PathBuf,
+    /// What the socket speaks.
+    pub protocol: Protocol,
     /// Whether writes are refused.
     pub read_only: bool,
     /// The attachment's state.
     pub state: Phase,
-    /// Whether a front end is connected.
+    /// Whether a front end is connected, or an NBD client will reconnect.
     pub connected: bool,
     /// Queues offered.
     pub queues: u16,
@@ -155,7 +162,7 @@ pub struct Listed {
 pub struct DiskStats {
     /// The volume's name.
     pub volume: String,
-    /// The vhost-user socket.
+    /// Its socket.
     pub socket: PathBuf,
     /// Front ends that connected.
     pub connections: u64,

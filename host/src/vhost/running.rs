@@ -6,16 +6,19 @@
 //! detached.
 
 use super::daemon::{DaemonContext, DaemonMode};
+use super::nbd_export::NbdExport;
 use super::spec::Spec;
 use ogee_cli_support::error::{CliError, ErrorKind, Result};
 use ogee_cli_support::fail::{self, OrError};
 use ogee_cli_support::logging;
 use ogee_cli_support::open::{close_incoming, close_volume};
-use ogee_client::{BlockDevice, IncomingEnd, IncomingVolume, Volume};
+use ogee_client::{BlockDevice, DeferredVolume, IncomingEnd, IncomingVolume, Volume};
 use ogee_common::id::VolumeId;
 use ogee_common::name::VolumeRef;
+use ogee_nbd::NbdStats;
 use ogee_vhost_blk::{
-    Identity, ServeEnd, ServeError, StopHandle, VhostBlkServer, VhostBlkSocket, VhostBlkStats,
+    Identity, ServeEnd, ServeError, StopHandle, VhostBlkConfig, VhostBlkServer, VhostBlkSocket,
+    VhostBlkStats,
 };
 use std::path::Path;
 use std::sync::Arc;
@@ -35,25 +38,38 @@ pub(super) fn serve_failed(error: ServeError) -> CliError {
 /// directory is missing ([`ErrorKind::NotFound`]), the path is not a socket ([`ErrorKind::Usage`]),
 /// the socket is in use ([`ErrorKind::Conflict`]), or the group or mode cannot be set.
 pub(super) async fn reserve(context: &DaemonContext, spec: &Spec) -> Result<VhostBlkSocket> {
-    let mut config = spec.config();
+    let change_marker = context.served_record(spec).map(|record| record.marker);
+    let reserve = |spec: Spec| {
+        VhostBlkSocket::reserve(VhostBlkConfig { change_marker, ..spec.config() })
+            .map_err(serve_failed)
+    };
+    with_socket(context, spec, reserve).await
+}
+
+/// Lets `create` make the socket of `spec`, with the daemon's defaults filled in.
+pub(super) async fn with_socket<T: Send + 'static>(
+    context: &DaemonContext,
+    spec: &Spec,
+    create: impl FnOnce(Spec) -> Result<T> + Send + 'static,
+) -> Result<T> {
+    let mut spec = spec.clone();
     let mut folder = None;
-    config.change_marker = context.served_record(spec).map(|record| record.marker);
     if let DaemonMode::Control { path, socket_mode, socket_group, .. } = &context.mode {
-        config.socket_mode = spec.socket_mode.or(*socket_mode);
-        config.socket_group = spec.socket_group.or(*socket_group);
+        spec.socket_mode = spec.socket_mode.or(*socket_mode);
+        spec.socket_group = spec.socket_group.or(*socket_group);
         // The default socket path mirrors the volume's folder, so create that directory.
-        let is_default_path = spec.socket == path.with_file_name(format!("{}.sock", spec.volume));
-        folder = spec.socket.parent().filter(|_| is_default_path).map(Path::to_owned);
+        let default = path.with_file_name(format!("{}.{}", spec.volume, spec.protocol.extension()));
+        folder = spec.socket.parent().filter(|_| spec.socket == default).map(Path::to_owned);
     }
     // Probing another process's socket at this path may block.
-    let reserve = tokio::task::spawn_blocking(move || {
+    let created = tokio::task::spawn_blocking(move || {
         if let Some(folder) = folder {
             // If this fails, creating the socket reports the error.
             let _ = std::fs::create_dir_all(folder);
         }
-        VhostBlkSocket::reserve(config)
+        create(spec)
     });
-    reserve.await.or_failure("create the socket")?.map_err(serve_failed)
+    created.await.or_failure("create the socket")?
 }
 
 /// The device behind a socket.
@@ -63,6 +79,8 @@ pub(super) enum Disk {
     Attached(Volume),
     /// The volume of a guest that will migrate here, or already has.
     Incoming(IncomingVolume),
+    /// A volume that is served over NBD.
+    Nbd(DeferredVolume),
 }
 
 impl Disk {
@@ -70,6 +88,7 @@ impl Disk {
         match self {
             Self::Attached(volume) => volume.attach_info().volume,
             Self::Incoming(incoming) => incoming.id(),
+            Self::Nbd(volume) => volume.current().attach_info().volume,
         }
     }
 
@@ -78,6 +97,7 @@ impl Disk {
         match self {
             Self::Attached(volume) => Some(volume.clone()),
             Self::Incoming(incoming) => incoming.attached(),
+            Self::Nbd(volume) => volume.attached(),
         }
     }
 
@@ -86,14 +106,25 @@ impl Disk {
         match self {
             Self::Attached(_) => std::future::pending().await,
             Self::Incoming(incoming) => incoming.arrived().await,
+            Self::Nbd(volume) => match volume.decided().await {
+                Some(volume) => volume,
+                None => std::future::pending().await,
+            },
         }
     }
 
     /// Why an incoming volume is not attached for the guest that has started.
     pub(super) fn refusal(&self) -> Option<String> {
         match self {
-            Self::Attached(_) => None,
+            Self::Attached(_) | Self::Nbd(_) => None,
             Self::Incoming(incoming) => incoming.refusal(),
+        }
+    }
+
+    pub(super) fn is_fenced(&self) -> bool {
+        match self {
+            Self::Nbd(volume) => volume.is_fenced(),
+            _ => self.volume().is_some_and(|volume| volume.is_fenced()),
         }
     }
 
@@ -101,14 +132,20 @@ impl Disk {
         match self {
             Self::Attached(volume) => volume.info().size_bytes,
             Self::Incoming(incoming) => incoming.info().size_bytes,
+            Self::Nbd(volume) => volume.info().size_bytes,
         }
     }
 
     /// Detaches the volume. With `stays`, a volume that a migrated guest still uses remains
-    /// attached for the next daemon.
+    /// attached for the next daemon. So does one over NBD, or a destination would take it.
     pub(super) async fn close(&self, name: &VolumeRef, stays: bool) -> Result<IncomingEnd> {
         match self {
             Self::Attached(volume) => close_volume(volume).await.map(|()| IncomingEnd::GivenBack),
+            Self::Nbd(volume) => match volume.stop_waiting().await {
+                None => Ok(IncomingEnd::Unknown),
+                Some(_) if stays => Ok(IncomingEnd::Kept),
+                Some(volume) => close_volume(&volume).await.map(|()| IncomingEnd::GivenBack),
+            },
             Self::Incoming(incoming) => {
                 match (close_incoming(incoming, name).await?, incoming.attached()) {
                     (IncomingEnd::Kept, Some(volume)) if !stays => {
@@ -123,7 +160,75 @@ impl Disk {
 
 pub(super) struct ServedVolume {
     pub(super) disk: Disk,
-    pub(super) server: ServerThread,
+    pub(super) server: DiskServer,
+}
+
+/// The server of a socket. [`ServerThread`] describes the methods.
+pub(super) enum DiskServer {
+    VhostUser(ServerThread),
+    Nbd(NbdExport),
+}
+
+impl DiskServer {
+    pub(super) fn stats(&self) -> SocketStats {
+        match self {
+            Self::VhostUser(server) => SocketStats::VhostUser(server.stats.clone()),
+            Self::Nbd(export) => SocketStats::Nbd(export.stats.clone()),
+        }
+    }
+
+    pub(super) fn is_stopped(&self) -> bool {
+        matches!(self, Self::VhostUser(server) if server.is_stopped())
+    }
+
+    pub(super) async fn ended(&mut self) {
+        match self {
+            Self::VhostUser(server) => server.ended().await,
+            Self::Nbd(export) => export.ended().await,
+        }
+    }
+
+    pub(super) async fn end(self) -> Result<ServeEnd> {
+        match self {
+            Self::VhostUser(server) => server.end().await,
+            Self::Nbd(export) => export.end().await.map(|()| ServeEnd::Stopped),
+        }
+    }
+}
+
+/// What the server of a socket has counted.
+#[derive(Clone)]
+pub(super) enum SocketStats {
+    VhostUser(Arc<VhostBlkStats>),
+    Nbd(NbdStats),
+}
+
+impl SocketStats {
+    pub(super) fn vhost_user(&self) -> Option<&VhostBlkStats> {
+        if let Self::VhostUser(stats) = self { Some(stats) } else { None }
+    }
+
+    pub(super) fn connections(&self) -> u64 {
+        match self {
+            Self::VhostUser(stats) => stats.connections(),
+            Self::Nbd(stats) => stats.now().connections,
+        }
+    }
+
+    pub(super) fn connections_open(&self) -> u64 {
+        match self {
+            Self::VhostUser(stats) => stats.is_connected().into(),
+            Self::Nbd(stats) => stats.now().connections_open,
+        }
+    }
+
+    pub(super) fn resubmitted(&self) -> u64 {
+        self.vhost_user().map_or(0, VhostBlkStats::resubmitted)
+    }
+
+    pub(super) fn refusal(&self) -> Option<String> {
+        self.vhost_user()?.refusal()
+    }
 }
 
 /// The thread of a socket's server.
@@ -143,7 +248,7 @@ impl ServerThread {
         device: impl BlockDevice,
         identity: Identity,
         name: &VolumeRef,
-    ) -> Result<Self> {
+    ) -> Result<DiskServer> {
         let stop = StopHandle::new().map_err(serve_failed)?;
         let mut server =
             VhostBlkServer::on(socket, device, identity, stop.clone()).map_err(serve_failed)?;
@@ -154,7 +259,7 @@ impl ServerThread {
             tracing::warn!(target: "controlpath", error = serve_failed(error).chain(),
                 "this daemon can be restarted, but not upgraded under its guest");
         }
-        Self::spawn(server, stop, &name.to_string())
+        Self::spawn(server, stop, &name.to_string()).map(DiskServer::VhostUser)
     }
 
     /// Runs a server that is already listening. `stop` must be that server's handle.

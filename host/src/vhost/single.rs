@@ -114,7 +114,7 @@ pub async fn run(launcher: &dyn Launcher, config: &SingleConfig) -> Result<Optio
     });
     let store = PersistentTable::new(Some(TableStore::SocketLock(Arc::clone(&single))));
     let daemon = Daemon::new(DaemonMode::Single(Arc::clone(&single)), cluster, store);
-    let saved = SavedAttachment { spec: spec.clone(), attach: known, guest: None };
+    let saved = SavedAttachment { spec: spec.clone(), attach: known, guest: None, clients: vec![] };
     let attachment = Arc::new(Attachment::new(saved, name));
     // The attach comes last: it may take the volume from a guest elsewhere.
     let start = async {

@@ -16,6 +16,39 @@ use ogee_vhost_blk::{SOCKET_PATH_BYTES_MAX, VhostBlkConfig};
 use serde::{Deserialize, Serialize};
 use std::path::{Path, PathBuf};
 
+/// What a volume's socket speaks.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum Protocol {
+    /// vhost-user-blk.
+    #[default]
+    VhostUser,
+    /// NBD, with one export that has the empty name.
+    Nbd,
+}
+
+impl Protocol {
+    /// The display name.
+    pub const fn word(self) -> &'static str {
+        match self {
+            Self::VhostUser => "vhost-user",
+            Self::Nbd => "nbd",
+        }
+    }
+
+    /// The file name extension of a socket with the default path.
+    pub const fn extension(self) -> &'static str {
+        match self {
+            Self::VhostUser => "sock",
+            Self::Nbd => "nbd",
+        }
+    }
+
+    fn is_default(&self) -> bool {
+        *self == Self::default()
+    }
+}
+
 /// One volume and its socket.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
@@ -24,6 +57,9 @@ pub struct Spec {
     pub volume: String,
     /// The UNIX socket: absolute, at most 107 bytes.
     pub socket: PathBuf,
+    /// What it speaks. NBD has no use for `queues` and `serial`.
+    #[serde(default, skip_serializing_if = "Protocol::is_default")]
+    pub protocol: Protocol,
     /// Whether writes are refused.
     #[serde(default)]
     pub read_only: bool,
@@ -62,6 +98,7 @@ impl Spec {
         Self {
             volume,
             socket,
+            protocol: Protocol::VhostUser,
             read_only: false,
             incoming: false,
             queues: queues_default(),
@@ -84,11 +121,12 @@ impl Spec {
     }
 
     /// The socket's record, in `folder` or else beside the socket. A read-only disk has none,
-    /// because we could not tell its live migration from a restore.
+    /// because we could not tell its live migration from a restore. NBD does not show either.
     pub(super) fn served_record(&self, folder: Option<&Path>) -> Option<ServedRecord> {
         let name = self.socket.to_string_lossy().replace('/', "%");
         let path = folder.map_or_else(|| self.socket.clone(), |folder| folder.join(name));
-        (!self.read_only).then(|| ServedRecord::beside(&path))
+        (!self.read_only && self.protocol == Protocol::VhostUser)
+            .then(|| ServedRecord::beside(&path))
     }
 
     /// Applies the configured serial, if any.
@@ -101,8 +139,8 @@ impl Spec {
 
     /// Returns the status to show before the volume is served.
     pub(super) fn listed(&self) -> Listed {
-        let Self { volume, socket, read_only, queues, .. } = self.clone();
-        Listed { volume, socket, read_only, queues, ..Listed::default() }
+        let Self { volume, socket, protocol, read_only, queues, .. } = self.clone();
+        Listed { volume, socket, protocol, read_only, queues, ..Listed::default() }
     }
 
     /// Validates the fields and returns the parsed volume name. Reports the first invalid field as

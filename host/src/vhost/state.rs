@@ -54,6 +54,9 @@ pub(crate) struct SavedAttachment {
     /// The VM that owns the attachment. Without one, it lasts until an explicit detach.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub guest: Option<Guest>,
+    /// The processes that use it over NBD (`nbd_export.rs`).
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub clients: Vec<String>,
 }
 
 impl SavedAttachment {
@@ -283,11 +286,13 @@ mod tests {
                 spec: spec("team/a", "/run/ogee/a.sock"),
                 attach: known,
                 guest: None,
+                clients: vec![],
             },
             SavedAttachment {
                 spec: golden,
                 attach: AttachHistory::unattached(VolumeId(8)),
                 guest: None,
+                clients: vec![],
             },
         ]
     }
@@ -298,6 +303,7 @@ mod tests {
             spec: spec(volume, socket),
             attach: AttachHistory::unattached(VolumeId(id)),
             guest: None,
+            clients: vec![],
         };
         let reader = |volume, socket, id| SavedAttachment {
             spec: Spec { read_only: true, ..spec(volume, socket) },

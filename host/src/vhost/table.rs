@@ -193,7 +193,10 @@ mod tests {
     fn identified(spec: Spec, volume: u64) -> Arc<Attachment> {
         let name = spec.check().expect("good");
         let attach = AttachHistory::unattached(VolumeId(volume));
-        Arc::new(Attachment::new(SavedAttachment { spec, attach, guest: None }, name))
+        Arc::new(Attachment::new(
+            SavedAttachment { spec, attach, guest: None, clients: vec![] },
+            name,
+        ))
     }
 
     fn kind(refused: Result<Arc<Attachment>, ControlRefusal>) -> ErrorKind {
@@ -230,8 +233,18 @@ mod tests {
         assert_eq!(kind(table.find(&volume("c"), None)), ErrorKind::NotFound);
         let known = AttachHistory { volume_id: VolumeId(7), epoch: AttachEpoch(3), first: 2 };
         b.learn(known);
-        let kept_a = SavedAttachment { spec: spec("a", "/a"), attach: a.known(), guest: None };
-        let kept_b = SavedAttachment { spec: spec("team/b", "/b"), attach: known, guest: None };
+        let kept_a = SavedAttachment {
+            spec: spec("a", "/a"),
+            attach: a.known(),
+            guest: None,
+            clients: vec![],
+        };
+        let kept_b = SavedAttachment {
+            spec: spec("team/b", "/b"),
+            attach: known,
+            guest: None,
+            clients: vec![],
+        };
         assert_eq!(table.kept(), [kept_a, kept_b.clone()]);
         table.keep(&a, false);
         assert_eq!(table.kept(), [kept_b]);

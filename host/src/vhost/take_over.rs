@@ -6,7 +6,7 @@
 
 use super::Launcher;
 use super::attachment::StartReason;
-use super::running::{Disk, ServedVolume, ServerThread, serve_failed};
+use super::running::{Disk, DiskServer, ServedVolume, ServerThread, serve_failed};
 use super::single::LockedSocket;
 use super::spec::Spec;
 use crate::socket_lock::SocketLock;
@@ -110,7 +110,8 @@ struct TakenServer<D: BlockDevice> {
 
 impl<D: BlockDevice> TakenServer<D> {
     fn run(self, disk: Disk, name: &VolumeRef) -> Result<(SocketLock, ServedVolume)> {
-        let server = ServerThread::spawn(self.server, self.stop, &name.to_string())?;
+        let server =
+            DiskServer::VhostUser(ServerThread::spawn(self.server, self.stop, &name.to_string())?);
         Ok((self.socket_lock, ServedVolume { disk, server }))
     }
 }

@@ -38,7 +38,7 @@ pub(super) async fn convert(volume: &Volume, path: &Path, output: &[&str]) -> Re
     let folder = ScratchFolder::make("export")?;
     let socket = folder.0.join("nbd");
     let action = "serve the disk to qemu-img";
-    let listen = ListenOn::Unix { path: socket.clone(), mode: Some(0o600) };
+    let listen = ListenOn::Unix { path: socket.clone(), mode: Some(0o600), group: None };
     serve_during(bind(volume, EXPORT, listen, action)?, action, run(&socket, path, output)).await?;
     Ok(volume.stats().read.bytes)
 }

@@ -234,7 +234,7 @@ impl QemuImage {
         self.refuse_cut_files().await?;
         let folder = private_folder()?;
         let socket = folder.path().join("nbd");
-        let listen = ListenOn::Unix { path: socket.clone(), mode: Some(0o600) };
+        let listen = ListenOn::Unix { path: socket.clone(), mode: Some(0o600), group: None };
         let action = "serve the volume to qemu-img";
         let server = bind(device, EXPORT, listen, action)?;
         let stats = server.stats();

@@ -206,6 +206,15 @@ impl KernelNbd {
         self.call("give NBD device a new connection", request).map(drop)
     }
 
+    /// Sets the size of an attached device. Fails like [`KernelNbd::reconnect`].
+    pub fn resize(&mut self, index: u32, backend: &str, size_bytes: u64) -> Result<()> {
+        let mut request = Request::new(self.family, COMMAND_RECONFIGURE, NBD_VERSION);
+        request.u32(INDEX, index);
+        request.u64(SIZE_BYTES, size_bytes);
+        request.string(BACKEND_IDENTIFIER, backend);
+        self.call("resize NBD device", request).map(drop)
+    }
+
     /// Detaches a device and fails its requests in flight. Succeeds if it is already detached.
     ///
     /// # Errors

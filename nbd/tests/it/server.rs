@@ -133,8 +133,11 @@ fn start<D: BlockDevice>(devices: Vec<(&str, D)>, change: impl FnOnce(&mut NbdCo
         device,
         changed_since: vec![],
     };
-    let mut config =
-        NbdConfig::new(vec![ListenOn::Unix { path: socket.clone(), mode: Some(0o600) }]);
+    let mut config = NbdConfig::new(vec![ListenOn::Unix {
+        path: socket.clone(),
+        mode: Some(0o600),
+        group: None,
+    }]);
     config.threads = 2;
     config.handshake_timeout = wait::WATCHDOG;
     config.drain_timeout = wait::WATCHDOG;

@@ -662,12 +662,14 @@ fn attaches(
         let fence = known.get(&row.layer).map_or(AttachEpoch(0), |layer| layer.fence);
         if ended.contains(&id) {
             row.attached = None;
+            row.tenure = AttachEpoch(row.epoch.max(fence).0 + 1);
             attach::mark_unclean(tx, row.layer)?;
         } else if fence > row.epoch {
             // The client's id is unknown, so only its epoch identifies it.
             let description =
                 "a client that attached after the copy of the metadata was made".to_owned();
             row.attached = Some(AttachRow { epoch: fence, client: 0, description });
+            row.tenure = fence;
             found.changes.push(format!("{}: a newer client has it attached", path(tx, id)?));
         }
         row.epoch = AttachEpoch(row.epoch.max(fence).0 + RECOVERY_IDS_SKIPPED);

@@ -85,6 +85,76 @@ impl NbdServer {
     }
 }
 
+/// The daemon of one host, with its own folder, for `ogee nbd attach`.
+#[derive(Debug)]
+pub struct HostDaemon {
+    name: String,
+    folder: PathBuf,
+    process: Option<VhostBackend>,
+    starts: u32,
+}
+
+impl HostDaemon {
+    /// Starts it. `name` must be unique among the tests: it names the logs.
+    pub fn start(cluster: &Cluster, name: &str) -> Result<Self> {
+        let folder = cluster.path(name);
+        std::fs::create_dir(&folder)?;
+        let mut daemon = Self { name: name.to_owned(), folder, process: None, starts: 0 };
+        daemon.revive(cluster).map(|()| daemon)
+    }
+
+    /// Starts it again after [`HostDaemon::kill`] or [`HostDaemon::stop`].
+    pub fn revive(&mut self, cluster: &Cluster) -> Result<()> {
+        self.starts += 1;
+        let log = format!("{}-{}", self.name, self.starts);
+        let state = format!("--state={}/state", self.folder.display());
+        let words = ["vhost-blk", "serve", &self.control(), &state];
+        self.process = Some(cluster.start_server(&log, &self.folder.join("control"), &words)?);
+        Ok(())
+    }
+
+    /// Kills it with SIGKILL.
+    pub fn kill(&mut self) {
+        self.process.take().into_iter().for_each(VhostBackend::kill);
+    }
+
+    /// Sends SIGTERM and waits for it to exit with code 0.
+    pub fn stop(&mut self) -> Result<()> {
+        self.process.take().context("it runs")?.stop()
+    }
+
+    /// The option that selects it.
+    pub fn control(&self) -> String {
+        format!("--control={}/control", self.folder.display())
+    }
+
+    /// The default socket of a volume.
+    pub fn socket(&self, volume: &str) -> PathBuf {
+        self.folder.join(format!("{volume}.nbd"))
+    }
+
+    /// Runs `ogee nbd WORDS` for this daemon, which must succeed.
+    pub fn nbd(&self, cluster: &Cluster, words: &str) -> Result<()> {
+        let control = self.control();
+        let words: Vec<_> =
+            ["nbd"].into_iter().chain(words.split(' ')).chain([&*control]).collect();
+        cluster.ok(&words).map(drop)
+    }
+
+    /// The line of its first volume in `ogee vhost-blk ls --json`.
+    pub fn listed(&self, cluster: &Cluster) -> Result<Value> {
+        Ok(cluster.json(&["vhost-blk", "ls", "--json", &self.control()])?[0].clone())
+    }
+
+    /// Waits until a field of that line has this value.
+    pub fn wait_for(&self, cluster: &Cluster, field: &str, value: impl Into<Value>) -> Result<()> {
+        let value = value.into();
+        wait::for_value(&format!("{field} to be {value}"), || {
+            Ok((self.listed(cluster)?[field] == value).then_some(()))
+        })
+    }
+}
+
 /// The JSON document that a server prints first.
 fn first_line(output: &Console) -> Result<Value> {
     let line = wait::for_value("the line that says ready", || {

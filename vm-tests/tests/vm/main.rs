@@ -10,6 +10,7 @@ mod lazy_restore;
 mod libvirt;
 mod mapped_device;
 mod migrate;
+mod migrate_nbd;
 mod renewal;
 mod resize;
 mod rollback;

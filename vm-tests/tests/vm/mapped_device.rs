@@ -3,6 +3,7 @@
 
 use anyhow::{Context, Result, ensure};
 use ogee_testkit::cluster::Cluster;
+use ogee_testkit::nbd::HostDaemon;
 use ogee_testkit::wait;
 use ogee_vm_tests::hammer::{Flood, Hammer};
 use ogee_vm_tests::uml::Uml;
@@ -90,6 +91,9 @@ fn a_mapped_volume_outlives_its_server_and_its_supervisor_and_is_mapped_again_fr
     ensure!(output.contains("mounted on /mnt"), "{output}");
 
     let hammer = under_kills(&mut guest)?;
+    guest.ogee("volume resize disk --size 128M")?;
+    guest.0.wait_until("grep -qx 262144 /sys/block/nbd0/size")?;
+    guest.0.run_ok("dd if=/dev/zero of=/dev/nbd0 bs=1M seek=127 count=1 oflag=direct")?;
     hammer.stop(&mut guest.0)?;
     hammer.verify(&mut guest.0)?;
     guest.0.run_ok("umount /mnt")?;
@@ -107,8 +111,35 @@ fn a_mapped_volume_outlives_its_server_and_its_supervisor_and_is_mapped_again_fr
     guest.0.run_ok("umount /mnt")?;
     guest.ogee("nbd unmap --all")?;
     assert_eq!(guest.0.disk_errors()?, "");
+    migrates_here_and_away(&mut guest, &cluster)?;
     rolled_back_under_the_device(&mut guest)?;
     cluster.shut_down()
+}
+
+/// A device for a migration takes the volume at its first write, whenever its server restarts.
+fn migrates_here_and_away(guest: &mut Guest, cluster: &Cluster) -> Result<()> {
+    const WRITE: &str = "dd if=/dev/zero of=/dev/nbd3 bs=4k count=1 oflag=direct";
+    let restart_server = |guest: &mut Guest| {
+        let server = guest.mapping()?["server_pid"].as_u64().context("a server runs")?;
+        guest.0.run_ok(&format!("kill {server}"))?;
+        guest.until_mapped(Some(server))
+    };
+    cluster.logs().expect("the volume was taken by another attach");
+    let mut other = HostDaemon::start(cluster, "mapped-device-other")?;
+    other.nbd(cluster, "attach disk")?;
+    guest.ogee("nbd map disk --incoming --device nbd3")?;
+    guest.0.run_ok("dd if=/dev/nbd3 of=/dev/null bs=4k count=1 iflag=direct")?;
+    restart_server(guest)?;
+    assert_eq!(other.listed(cluster)?["state"], "serving");
+    guest.0.run_ok(WRITE)?;
+    other.wait_for(cluster, "state", "fenced")?;
+    restart_server(guest)?;
+    guest.0.run_ok(WRITE)?;
+
+    other.nbd(cluster, "attach disk --steal")?;
+    guest.0.wait_until(&format!("! {WRITE}"))?;
+    guest.ogee("nbd unmap disk")?;
+    other.stop()
 }
 
 /// A restarted server must not connect the kernel's old caches to the new content.

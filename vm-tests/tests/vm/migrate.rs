@@ -16,10 +16,10 @@ use serde_json::json;
 use std::path::PathBuf;
 
 /// Bytes per second at which a migration would outlast the watchdog.
-const SLOW: u64 = 128 << 10;
+pub(crate) const SLOW: u64 = 128 << 10;
 const INCOMING: [&str; 1] = ["--incoming"];
 
-fn cluster_with_guest(name: &str) -> Result<Cluster> {
+pub(crate) fn cluster_with_guest(name: &str) -> Result<Cluster> {
     let image = Image::golden()?;
     let cluster = Cluster::start_with(name, 3, 1, &["--tls"])?;
     cluster.logs().expect("the volume was taken by another attach");

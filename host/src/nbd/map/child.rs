@@ -7,6 +7,7 @@
 //! outlives its parent.
 
 use super::files::MappingFiles;
+use crate::served::ServedRecord;
 use ogee_cli_support::error::{CliError, ErrorKind, Result};
 use ogee_cli_support::fail::{self, OrError};
 use ogee_cli_support::process::{DETACH_VARIABLE, ProcessHandle, is_readable, program};
@@ -32,8 +33,8 @@ pub(crate) const END_LIMIT: Duration = Duration::from_secs(40);
 pub(crate) struct ReadyChild {
     /// The process.
     pub child: Child,
-    /// Kept open, because writing to a closed pipe would end the child.
-    _stdout: ChildStdout,
+    /// A server prints each new size of its volume.
+    pub stdout: ChildStdout,
     /// Its first line.
     pub line: serde_json::Value,
 }
@@ -69,11 +70,11 @@ pub(crate) fn start(
     let failed = |e| CliError::caused(ErrorKind::Failure, "start an ogee process", e);
     let mut child = command.spawn().map_err(failed)?;
     let mut stdout = child.stdout.take().ok_or(fail::failure("no pipe to the new process"))?;
-    match first_line(&mut stdout, stop).map_err(failed)? {
+    match next_line(&mut stdout, stop).map_err(failed)? {
         Some(line) => {
             let line =
                 serde_json::from_str(&line).or_failure("read the output of the new process")?;
-            Ok(Some(ReadyChild { child, _stdout: stdout, line }))
+            Ok(Some(ReadyChild { child, stdout, line }))
         }
         None if stop.is_some_and(|stop| is_readable(stop, Duration::ZERO) == Ok(true)) => {
             if let Some(running) = ProcessHandle::open(child.id(), |_| true) {
@@ -92,8 +93,8 @@ pub(crate) fn start(
     }
 }
 
-/// Reads the first line. Returns `None` on end of file or if `stop` fires first.
-fn first_line(
+/// Reads one line. Returns `None` on end of file or if `stop` fires first.
+pub(crate) fn next_line(
     stdout: &mut ChildStdout,
     stop: Option<&UnixStream>,
 ) -> std::io::Result<Option<String>> {
@@ -116,7 +117,7 @@ fn first_line(
         }
         line.extend(byte);
     }
-    Err(std::io::Error::other("its first line of output is too long"))
+    Err(std::io::Error::other("a line of its output is too long"))
 }
 
 /// The last error that a process logged after byte `from`.
@@ -144,7 +145,13 @@ pub(crate) fn find_server(files: &MappingFiles) -> Option<ProcessHandle> {
     ProcessHandle::search(|arguments| is_server(arguments, socket.as_os_str().as_bytes()))
 }
 
-/// Stops the server of a mapping, if one runs.
+/// Stops the server of a mapping that has ended, and lets it detach the volume.
+pub(crate) fn release_volume(files: &MappingFiles) -> Result<()> {
+    ServedRecord::beside(&files.socket()).forget()?;
+    end_server(files)
+}
+
+/// Stops the server of a mapping, if one runs. The volume stays attached for the next server.
 pub(crate) fn end_server(files: &MappingFiles) -> Result<()> {
     find_server(files).map_or(Ok(()), |server| server.end(END_LIMIT))
 }

@@ -247,7 +247,7 @@ impl Supervisor<'_> {
             if let Err(error) = self.save(index, size_bytes) {
                 tracing::warn!(target: "controlpath", "{}", error.chain());
             }
-            if let Some(exit) = self.wait(index, wait)? {
+            if let Some(exit) = self.wait(index, &mut size_bytes, wait)? {
                 return Ok(exit);
             }
         }
@@ -280,9 +280,14 @@ impl Supervisor<'_> {
         Ok(Some(size_bytes))
     }
 
-    /// Waits for a stop request, server exit, hangup or timeout, and forgets whatever died. Says
-    /// why the supervisor must end, if it must.
-    fn wait(&mut self, index: u32, limit: Option<Duration>) -> Result<Option<SupervisorExit>> {
+    /// Waits for a stop request, server exit, hangup, new size or timeout, and forgets whatever
+    /// died. Says why the supervisor must end, if it must.
+    fn wait(
+        &mut self,
+        index: u32,
+        size_bytes: &mut u64,
+        limit: Option<Duration>,
+    ) -> Result<Option<SupervisorExit>> {
         let pid = self.server.as_ref().map(|server| server.child.id());
         let server = pid.and_then(|pid| ProcessHandle::open(pid, |_| true));
         // A server that has already exited has no pidfd, so do not wait.
@@ -291,6 +296,7 @@ impl Supervisor<'_> {
         // Poll only for hangups, so that replies to the kernel do not wake us.
         waits.extend(self.live.iter().map(|socket| PollFd::new(socket, PollFlags::RDHUP)));
         waits.extend(server.iter().map(|s| PollFd::from_borrowed_fd(s.pidfd(), PollFlags::IN)));
+        waits.extend(self.server.iter().map(|s| PollFd::new(&s.stdout, PollFlags::IN)));
         let limit = limit.and_then(|limit| Timespec::try_from(limit).ok());
         match poll(&mut waits, limit.as_ref()) {
             Ok(_) | Err(rustix::io::Errno::INTR) => {}
@@ -303,6 +309,16 @@ impl Supervisor<'_> {
         }
         let mut dead = reported[1..].iter().copied();
         self.live.retain(|_| !dead.next().unwrap_or(false));
+        if let (Some(running), Some(true)) = (&mut self.server, reported.last())
+            && let Ok(Some(line)) = child::next_line(&mut running.stdout, Some(self.stop))
+            && let Ok(grown) = line.parse::<u64>()
+            && grown > *size_bytes
+        {
+            match self.kernel.resize(index, &self.plan.backend(), grown) {
+                Ok(()) => *size_bytes = grown,
+                Err(e) => tracing::warn!(target: "controlpath", "{}", kernel_failed(e).chain()),
+            }
+        }
         if let Some(running) = &mut self.server
             && let Ok(Some(status)) = running.child.try_wait()
         {
@@ -323,6 +339,7 @@ impl Supervisor<'_> {
             .extend(["--socket-mode", "600", "--connections", &connections].map(OsString::from));
         arguments.extend(options.read_only.then(|| OsString::from("--read-only")));
         arguments.extend(steal.then(|| OsString::from("--steal")));
+        arguments.extend(options.incoming.then(|| OsString::from("--incoming")));
         arguments.extend(self.number.map(|number| OsString::from(format!("--number={number}"))));
         arguments.extend(cluster.iter().cloned());
         let ready = child::start(files, &arguments, ChildSession::Parents, Some(self.stop))?;
@@ -333,7 +350,7 @@ impl Supervisor<'_> {
     }
 
     fn end_server(&mut self) -> Result<()> {
-        child::end_server(&self.plan.files)?;
+        child::release_volume(&self.plan.files)?;
         if let Some(mut server) = self.server.take() {
             // Reap the exited server.
             let _ = server.child.wait();
@@ -394,6 +411,8 @@ pub struct MappingOptions {
     pub read_only: bool,
     /// Whether to take the volume from the client that has it attached.
     pub steal: bool,
+    /// Whether to take the volume only at the first write, for a live migration.
+    pub incoming: bool,
     /// Bytes of a block of the device; `None` for the volume's logical sector.
     pub block_size: Option<u64>,
     /// Seconds after which the kernel resends a request.
@@ -414,6 +433,7 @@ impl MappingOptions {
         words.extend(self.dead_timeout.map(|seconds| format!("--dead-timeout={seconds}")));
         words.extend(self.read_only.then(|| "--read-only".to_owned()));
         words.extend(self.steal.then(|| "--steal".to_owned()));
+        words.extend(self.incoming.then(|| "--incoming".to_owned()));
         words
     }
 }

@@ -78,7 +78,7 @@ fn take_down(files: &MappingFiles, record: &MappingRecord, force: bool) -> Resul
     }
     // The last close lets the kernel forget size and name.
     drop(held);
-    child::end_server(files)?;
+    child::release_volume(files)?;
     files.forget();
     Ok(())
 }

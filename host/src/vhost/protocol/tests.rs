@@ -57,6 +57,8 @@ fn answers_are_these() {
     let refused = parse_reply(reply_line(error).as_bytes()).expect_err("an error");
     assert_eq!(refused.kind(), ErrorKind::Conflict);
     let listed = Listed {
+        volume_id: 1,
+        protocol: Protocol::Nbd,
         volume: "a".to_owned(),
         socket: "/s".into(),
         read_only: true,

@@ -45,6 +45,9 @@ pub(crate) fn attach(
         return Err(CommandRefusal::MaybeAttached { by }.into());
     }
     volume.epoch = AttachEpoch(volume.epoch.0 + 1);
+    if volume.attached.as_ref().is_none_or(|attached| attached.client != client) {
+        volume.tenure = volume.epoch;
+    }
     if let Some(attached) = volume.attached.take() {
         if takes_over != Some(attached.epoch) {
             return Err(attached.refusal().into());

@@ -79,6 +79,7 @@ pub(crate) fn rollback(
     // Even if the volume is detached, a guest with a stale page cache may be waiting for its
     // daemon. The daemon detects the rollback by the new epoch.
     volume.epoch = AttachEpoch(volume.epoch.0 + 1);
+    volume.tenure = volume.epoch;
     let old = rebase_head(tx, (volume_id, volume), &snapshot)?;
     let has_writer = ends.is_some() || taking::is_unfenced(tx, volume_id)?;
     if has_writer {

@@ -280,6 +280,7 @@ pub(crate) struct VolumeInfo {
     pub(crate) allocated_segments: u64,
     pub(crate) snapshots: u32,
     pub(crate) epoch: AttachEpoch,
+    pub(crate) tenure: AttachEpoch,
     pub(crate) attached_by: Option<String>,
     pub(crate) depth: u32,
     pub(crate) pool: PoolId,

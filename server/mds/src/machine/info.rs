@@ -67,6 +67,7 @@ fn volume_at(
         allocated_segments: u64::from(layer.segments) + u64::from(layer.inherited),
         snapshots: row.snapshots,
         epoch: row.epoch,
+        tenure: row.tenure,
         attached_by: row.attached.as_ref().map(|a| a.description.clone()),
         depth: depth(tx, &layer, depths)?,
         pool: row.pool,

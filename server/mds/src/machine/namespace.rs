@@ -188,6 +188,7 @@ pub(crate) fn insert(
         labels: new.labels,
         snapshots: 0,
         epoch: AttachEpoch(0),
+        tenure: AttachEpoch(0),
         attached: None,
     };
     tx.put(&id, &row);

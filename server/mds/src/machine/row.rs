@@ -201,6 +201,9 @@ pub(crate) struct VolumeRow {
     pub(crate) snapshots: u32,
     /// The last attach epoch given out; raised, never lowered.
     pub(crate) epoch: AttachEpoch,
+    /// The epoch at which the last writer's tenure began. A client that replaces its own attach
+    /// continues its tenure. Any other attach, a rollback and a salvage begin a new one.
+    pub(crate) tenure: AttachEpoch,
     /// The current attach for writing.
     pub(crate) attached: Option<AttachRow>,
 }

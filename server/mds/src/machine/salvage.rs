@@ -185,6 +185,7 @@ fn end_attaches(tx: &mut Tx<'_>, copysets: &BTreeSet<CopysetId>) -> Step<()> {
             continue;
         }
         volume.epoch = AttachEpoch(volume.epoch.0 + 1);
+        volume.tenure = volume.epoch;
         if volume.attached.take().is_some() {
             attach::mark_unclean(tx, volume.layer)?;
             taking::fence_older(tx, &volume)?;

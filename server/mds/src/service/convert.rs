@@ -37,6 +37,7 @@ pub(crate) fn volume(v: VolumeInfo, options: VolumeOptionsRow) -> mds::Volume {
         allocated_segments: v.allocated_segments,
         snapshots: v.snapshots,
         attach_epoch: v.epoch.0,
+        tenure_epoch: v.tenure.0,
         attached: v.attached_by.is_some(),
         depth: v.depth,
         attached_by: v.attached_by.unwrap_or_default(),

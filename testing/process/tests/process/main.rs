@@ -22,6 +22,7 @@ mod merge;
 mod meta_flipped;
 mod nbd_clients;
 mod nbd_map;
+mod nbd_migration;
 mod offline_check;
 mod old_metadata;
 mod operator;

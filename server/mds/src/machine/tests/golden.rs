@@ -91,6 +91,7 @@ fn volume_row() -> VolumeRow {
         labels: [("k".into(), "v".into())].into(),
         snapshots: 2,
         epoch: AttachEpoch(3),
+        tenure: AttachEpoch(2),
         attached: Some(AttachRow {
             epoch: AttachEpoch(3),
             client: 77,
