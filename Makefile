@@ -84,9 +84,12 @@ install-units: ## put the systemd units, their user, the folder of sockets and t
 	chmod 755 "$(DESTDIR)/etc/libvirt/hooks/qemu.d/ogee"
 
 # OGEE_BINARY=path packages that binary and the libogee.so beside it, and nothing is compiled.
-deb: $(if $(OGEE_BINARY),,dist libogee) ## make the Debian package: $(CARGO_TARGET_DIR)/deb/ogee_*.deb
+deb: deb-proxmox $(if $(OGEE_BINARY),,dist libogee) ## make the Debian package: $(CARGO_TARGET_DIR)/deb/ogee_*.deb
 	$(if $(OGEE_BINARY),,ln -f "$(LIBOGEE)" "$(CARGO_TARGET_DIR)/dist/")
 	scripts/deb.sh "$(or $(OGEE_BINARY),$(CARGO_TARGET_DIR)/dist/ogee)" "$(CARGO_TARGET_DIR)/deb"
+
+deb-proxmox: ## make the package of the Proxmox VE plugin, in the same folder
+	scripts/deb-proxmox.sh "$(CARGO_TARGET_DIR)/deb"
 
 test-deb: deb ## install the package in three Debian containers and in a guest (root)
 	scripts/try-deb.sh "$(CARGO_TARGET_DIR)"/deb/ogee_*.deb

@@ -11,6 +11,7 @@ mod libvirt;
 mod mapped_device;
 mod migrate;
 mod migrate_nbd;
+mod proxmox;
 mod renewal;
 mod resize;
 mod rollback;

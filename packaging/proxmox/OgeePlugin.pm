@@ -1,0 +1,574 @@
+# The storage type `ogee` of Proxmox VE 9 (docs/guide/proxmox.md).
+#
+# A storage is a folder of volumes. The host's daemon exports each active volume on an NBD socket.
+# Proxmox does not pair its activations and deactivations, so a change must keep these rules:
+#
+# - An export that a process of this node uses is never ended.
+# - A forgotten export on another node does not keep a VM from its disks.
+# - A volume is taken from another node only by a live migration, or if `check_ownership` agrees.
+package PVE::Storage::Custom::OgeePlugin;
+
+use v5.36;
+
+use Digest::SHA qw(sha256_hex);
+use Fcntl qw(:flock SEEK_SET);
+use IO::File;
+use JSON qw(decode_json);
+use List::Util qw(any first min);
+use Time::HiRes qw(sleep);
+
+use PVE::Cluster;
+use PVE::INotify;
+use PVE::Tools;
+
+use parent 'PVE::Storage::Plugin';
+
+# The test changes these three, to play two nodes on one machine.
+# The caller's environment or working folder could name another cluster than the daemon's.
+our @OGEE = qw(/usr/bin/env --ignore-environment --chdir=/ /usr/bin/ogee);
+our $RUN_DIR = '/run';
+our $NODES_DIR = '/etc/pve/nodes';
+
+use constant {
+    # Exit codes of `ogee`.
+    NOT_FOUND => 3,
+    CONFLICT => 4,
+    # The content of a template's disk. Proxmox lets no user choose such a name.
+    BASE_SNAPSHOT => '__base__',
+    # Proxmox holds the lock of a shared storage for at most a minute.
+    COMMAND_SECONDS => 50,
+    # One process asks all storages for their status in turn.
+    STATUS_SECONDS => 10,
+    # QEMU and swtpm may close a disk just after Proxmox has gone on.
+    CLOSE_SECONDS => 2,
+    # A guest waits for its daemon, and gets no IO errors.
+    RECONNECT_SECONDS => 365 * 24 * 3600,
+};
+
+# Running commands
+
+# Returns the answer of `ogee`, or undef for an exit code in `allow`. Dies with any other error.
+my sub ogee ($arguments, %options) {
+    my $output = '';
+    my $last_error = 'it ended without a message';
+    my $code = PVE::Tools::run_command(
+        [@OGEE, '--json', @$arguments],
+        timeout => $options{timeout} // COMMAND_SECONDS,
+        noerr => 1,
+        outfunc => sub ($line) { $output .= $line },
+        errfunc => sub ($line) { $last_error = $line },
+    );
+    # Proxmox runs in taint mode. We trust `ogee`.
+    return decode_json(($output =~ /(.*)/s)[0]) if $code == 0;
+    return undef if any { $_ == $code } ($options{allow} // [])->@*;
+    die 'ogee: ' . (eval { decode_json($last_error)->{error}{message} } // $last_error) . "\n";
+}
+
+my sub daemon ($arguments, %options) {
+    return ogee([@$arguments, '--control', "$RUN_DIR/ogee/vhost-blk.control"], %options);
+}
+
+my sub poll ($seconds, $is_done) {
+    for (1 .. 4 * $seconds) {
+        return 1 if $is_done->();
+        sleep 0.25;
+    }
+    return $is_done->();
+}
+
+my sub read_file ($path) {
+    open(my $file, '<', $path) or return undef;
+    local $/;
+    return scalar <$file>;
+}
+
+# Names
+
+my $WORD = qr/[A-Za-z0-9_][A-Za-z0-9_.-]*/;
+my $VOLNAME = qr/\A((vm|base)-([0-9]+)-$WORD)\z/;
+
+my sub checked ($name) {
+    $name =~ /\A($WORD)\z/ or die "Ogee does not allow the name '$name'\n";
+    return $1;
+}
+
+sub parse_volname ($class, $volname) {
+    my ($name, $kind, $vmid) = $volname =~ $VOLNAME
+        or die "'$volname' is not the name of a disk, such as vm-100-disk-0\n";
+    # A linked clone does not name its template, because it outlives it.
+    return ('images', $name, $vmid, undef, undef, $kind eq 'base', 'raw');
+}
+
+my sub owner_of ($volname) { (__PACKAGE__->parse_volname($volname))[2] }
+my sub is_base ($volname) { (__PACKAGE__->parse_volname($volname))[5] }
+my sub folder ($scfg) { checked($scfg->{'ogee-folder'}) }
+my sub pool ($scfg) { checked($scfg->{'ogee-pool'} // 'default') }
+
+my sub ogee_name ($scfg, $volname, $snap = undef) {
+    my $name = (__PACKAGE__->parse_volname($volname))[1];
+    return folder($scfg) . "/$name" . ($snap ? '@' . checked($snap) : '');
+}
+
+# A template is read through its snapshot, which any number of nodes may do at once.
+my sub snapshot_to_read ($volname, $snap) { $snap || (is_base($volname) ? BASE_SNAPSHOT : undef) }
+
+my sub socket_prefix () { "$RUN_DIR/ogee/pve+" }
+
+# Proxmox asks for a path before the volume exists, so it depends on the name alone.
+my sub socket_of ($scfg, $volname, $snap = undef) {
+    my $name = ogee_name($scfg, $volname, $snap) =~ tr{/}{+}r;
+    # The path of a socket has at most 107 bytes.
+    $name = substr(sha256_hex($name), 0, 32) if length($name) > 48;
+    return socket_prefix() . "$name.nbd";
+}
+
+# The volume or snapshot as `ogee` describes it.
+my sub look_up ($scfg, $volname, $snap = undef, %options) {
+    my $name = ogee_name($scfg, $volname);
+    return ogee([qw(volume info), $name], %options) if !$snap;
+    my $found = first { $_->{name} eq $snap } ogee([qw(snapshot ls), $name], %options)->@*;
+    return $found // die "$name has no snapshot '$snap'\n";
+}
+
+# Who may have a volume
+
+# The VMs that own the volume or name it in their configuration, each as {node, vmid}.
+my sub vms_of ($storeid, $volname) {
+    my @vms;
+    for my $path (glob "$NODES_DIR/*/qemu-server/*.conf") {
+        my ($node, $vmid) = $path =~ m{([^/]+)/qemu-server/([0-9]+)\.conf\z} or next;
+        my $config = read_file($path) // die "cannot read $path: $!; try again\n";
+        push @vms, { node => $node, vmid => $vmid }
+            if $vmid == owner_of($volname)
+            || $config =~ /^\w+:.*[ ,=]\Q$storeid:$volname\E(?:,|$)/m;
+    }
+    return @vms;
+}
+
+# Dies unless this node may take the volume from its client. Proxmox runs a VM only on the node that
+# has its configuration, and moves that only after it has stopped the VM or fenced its node. So if
+# all VMs of the volume are here, the client is a forgotten export or a dead node.
+my sub check_ownership ($storeid, $volname, $volume) {
+    # Without a quorum, our copy of the configurations may be old.
+    PVE::Cluster::check_cfs_quorum();
+    my @vms = vms_of($storeid, $volname);
+    my $problem = "$volume->{path} is attached by $volume->{attached_by}";
+    my $other = first { $_->{node} ne PVE::INotify::nodename() } @vms;
+    die "$problem, and belongs to VM $other->{vmid} on node $other->{node}\n" if $other;
+    die "$problem, and belongs to no VM; do this on that host\n" if !@vms;
+}
+
+# Exports
+
+my sub exports (%options) { daemon([qw(vhost-blk ls)], %options)->@* }
+
+my sub private_dir () {
+    my $dir = "$RUN_DIR/ogee-proxmox";
+    mkdir($dir, 0700) or $!{EEXIST} or die "cannot create $dir: $!\n";
+    return $dir;
+}
+
+# Keeps `end_dead_exports` from ending an export that an activation has just replaced.
+my sub lock_exports ($mode) {
+    open(my $lock, '>>', private_dir() . '/lock') or die "cannot open the lock of exports: $!\n";
+    return flock($lock, $mode) ? $lock : undef;
+}
+
+# Where `map_volume` shows an export as a file.
+my sub file_of ($socket) { private_dir() . '/' . ($socket =~ s{.*/}{}r) . '.raw' }
+
+# Undoes `map_volume`. Returns false if a process has the file open.
+my sub unmap ($socket) {
+    my $file = file_of($socket);
+    if (read_file('/proc/self/mounts') =~ / \Q$file\E /) {
+        my %options = (noerr => 1, errfunc => sub { }, timeout => COMMAND_SECONDS);
+        return 0 if PVE::Tools::run_command(['umount', $file], %options) != 0;
+    }
+    if (my ($pid) = (read_file("$file.pid") // '') =~ /([0-9]+)/) {
+        my $has_ended = sub { (read_file("/proc/$pid/cmdline") // '') !~ /\Q$file.pid\E/ };
+        kill('TERM', $pid) if !$has_ended->();
+        poll(COMMAND_SECONDS, $has_ended) or die "qemu-storage-daemon $pid does not end\n";
+    }
+    unlink($file, "$file.pid");
+    return 1;
+}
+
+# Ends this node's export, if there is one. Returns false if a process uses it.
+my sub end_export ($socket, %options) {
+    return 0 if !unmap($socket);
+    return daemon([qw(nbd detach --socket), $socket], %options, allow => [NOT_FOUND, CONFLICT])
+        || !any { $_->{socket} eq $socket } exports(%options);
+}
+
+# Forgotten exports whose volumes have moved on would pile up.
+my sub end_dead_exports (%options) {
+    my $lock = lock_exports(LOCK_EX | LOCK_NB) or return;
+    for my $export (exports(%options)) {
+        next if index($export->{socket}, socket_prefix()) != 0;
+        next if $export->{state} !~ /^(?:fenced|refused|waiting)$/;
+        end_export($export->{socket}, %options);
+    }
+}
+
+# Leaves the volume without a client on any node, or dies. Returns false if it does not exist.
+my sub detach_everywhere ($storeid, $scfg, $volname) {
+    poll(CLOSE_SECONDS, sub { end_export(socket_of($scfg, $volname)) })
+        or die "$storeid:$volname is in use on this node\n";
+    my $volume = look_up($scfg, $volname, undef, allow => [NOT_FOUND]) or return 0;
+    if ($volume->{attached}) {
+        check_ownership($storeid, $volname, $volume);
+        ogee([qw(volume detach --force), "id:$volume->{id}"]);
+    }
+    return 1;
+}
+
+# The storage
+
+# Proxmox refuses a version above its own, and warns of one below. We fit 12 to 15.
+sub api { min(PVE::Storage->APIVER, 15) }
+
+sub type { 'ogee' }
+
+# Otherwise a migration would copy each disk and delete the original with its snapshots.
+push @PVE::Storage::Plugin::SHARED_STORAGE, type();
+
+sub plugindata {
+    return {
+        content => [{ images => 1 }, { images => 1 }],
+        format => [{ raw => 1 }, 'raw'],
+        'sensitive-properties' => {},
+    };
+}
+
+sub properties {
+    my %name = (type => 'string', pattern => '[A-Za-z0-9_][A-Za-z0-9_.-]*');
+    return {
+        'ogee-folder' => { %name, description => 'Top folder or tenant, for this storage alone.' },
+        'ogee-pool' => { %name, description => 'Pool of new disks.', default => 'default' },
+    };
+}
+
+sub options {
+    return {
+        'ogee-folder' => { fixed => 1 },
+        map { $_ => { optional => 1 } } qw(ogee-pool bwlimit content disable format nodes shared),
+    };
+}
+
+sub activate_storage ($class, $storeid, $scfg, @) {
+    die "Ogee's daemon does not run on this node: systemctl enable --now ogee-vhost-blk\n"
+        if !-S "$RUN_DIR/ogee/vhost-blk.control";
+    return 1;
+}
+
+sub deactivate_storage { 1 }
+
+sub status ($class, $storeid, $scfg, @) {
+    my %options = (timeout => STATUS_SECONDS);
+    my $pool = first { $_->{name} eq pool($scfg) } ogee([qw(pool ls)], %options)->@*;
+    die "Ogee has no pool '" . pool($scfg) . "'; see: ogee pool ls\n" if !$pool;
+    my $tenant = first { $_->{name} eq folder($scfg) } ogee([qw(tenant ls)], %options)->@*;
+    # This is the only call that Proxmox makes regularly.
+    end_dead_exports(%options);
+
+    my $total = int($pool->{capacity_bytes} / $pool->{replicas});
+    my $free = $pool->{available_bytes};
+    # Show the limit that is nearer.
+    my $quota = $tenant && $tenant->{quota}{bytes};
+    if (defined $quota && $quota - $tenant->{bytes} < $free) {
+        $total = $quota;
+        $free = $quota - min($quota, $tenant->{bytes});
+    }
+    return ($total, $free, $total - $free, 1);
+}
+
+# Volumes
+
+sub volume_has_feature ($class, $scfg, $feature, $storeid, $volname, $snap = undef, @) {
+    my @features =
+        $snap ? qw(clone copy)
+        : is_base($volname) ? qw(clone copy sparseinit)
+        : qw(copy rename snapshot sparseinit template);
+    return (any { $_ eq $feature } @features) ? 1 : undef;
+}
+
+sub list_images ($class, $storeid, $scfg, $vmid = undef, $vollist = undef, @) {
+    my @images;
+    # The first volume creates the folder.
+    for my $volume ((ogee([qw(volume ls), folder($scfg)], allow => [NOT_FOUND]) // [])->@*) {
+        next if $volume->{folder};
+        my ($name, undef, $owner) = ($volume->{path} =~ s{.*/}{}r) =~ $VOLNAME or next;
+        my $volid = "$storeid:$name";
+        next if $vollist ? !any { $_ eq $volid } @$vollist : defined $vmid && $vmid != $owner;
+        push @images, {
+            volid => $volid,
+            vmid => $owner,
+            format => 'raw',
+            size => $volume->{size_bytes},
+            ctime => int($volume->{created_unix_ms} / 1000),
+        };
+    }
+    return \@images;
+}
+
+sub volume_size_info ($class, $scfg, $storeid, $volname, $timeout = undef, @) {
+    my $volume = look_up($scfg, $volname, undef, timeout => $timeout);
+    return $volume->{size_bytes} if !wantarray;
+    my $ctime = int($volume->{created_unix_ms} / 1000);
+    return ($volume->{size_bytes}, 'raw', $volume->{data_bytes} // 0, undef, $ctime);
+}
+
+sub alloc_image ($class, $storeid, $scfg, $vmid, $format, $name, $kib, @) {
+    die "Ogee stores raw disks, not $format\n" if $format ne 'raw';
+    $name ||= $class->find_free_diskname($storeid, $scfg, $vmid);
+    die "the name '$name' must begin with vm-$vmid-\n" if $name !~ /\Avm-\Q$vmid\E-/;
+    # The size stays exact, also if it ends in half a KiB: QEMU mirrors only between equal sizes.
+    my $bytes = checked(sprintf('%.0f', $kib * 1024));
+    ogee([qw(volume create), ogee_name($scfg, $name), '--size', $bytes, '--pool', pool($scfg)]);
+    return $name;
+}
+
+sub free_image ($class, $storeid, $scfg, $volname, @) {
+    ogee([qw(volume rm --with-snapshots), ogee_name($scfg, $volname)])
+        if detach_everywhere($storeid, $scfg, $volname);
+    return undef;
+}
+
+sub rename_volume ($class, $scfg, $storeid, $volname, $vmid, $new_name = undef, @) {
+    $new_name ||= $class->find_free_diskname($storeid, $scfg, $vmid);
+    my @names = map { ogee_name($scfg, $_) } $volname, $new_name;
+    detach_everywhere($storeid, $scfg, $volname);
+    ogee([qw(volume rename), @names]);
+    return "$storeid:$new_name";
+}
+
+sub create_base ($class, $storeid, $scfg, $volname, @) {
+    die "$storeid:$volname is a template's disk already\n" if is_base($volname);
+    my $base = $volname =~ s/\Avm-/base-/r;
+    detach_everywhere($storeid, $scfg, $volname);
+    # An interrupted call may have left the snapshot, and the VM may have run since.
+    $class->volume_snapshot_delete($scfg, $storeid, $volname, BASE_SNAPSHOT);
+    $class->volume_snapshot($scfg, $storeid, $volname, BASE_SNAPSHOT);
+    ogee([qw(volume rename), ogee_name($scfg, $volname), ogee_name($scfg, $base)]);
+    return $base;
+}
+
+sub clone_image ($class, $scfg, $storeid, $volname, $vmid, $snap = undef, @) {
+    $snap = snapshot_to_read($volname, $snap)
+        // die "a linked clone needs a template or a snapshot\n";
+    my $name = $class->find_free_diskname($storeid, $scfg, $vmid);
+    ogee(['clone', ogee_name($scfg, $volname, $snap), ogee_name($scfg, $name)]);
+    return $name;
+}
+
+my sub qmp (@command) { PVE::QemuServer::Monitor::mon_cmd(@command) }
+
+# The NBD clients of the volume in this node's QEMUs, each as {vmid, name}.
+my sub nodes_to_grow ($storeid, $scfg, $volname) {
+    # Not at the top: qemu-server loads the storage plugins.
+    require PVE::QemuServer::Helpers;
+    require PVE::QemuServer::Monitor;
+    my $socket = socket_of($scfg, $volname);
+    my @nodes;
+    for my $vmid (map { $_->{vmid} } vms_of($storeid, $volname)) {
+        next if !PVE::QemuServer::Helpers::vm_running_locally($vmid);
+        for my $node (qmp($vmid, 'query-named-block-nodes')->@*) {
+            next if $node->{drv} ne 'nbd' || index($node->{file}, $socket) < 0;
+            # QEMU named this node itself, so it was opened by `path`, without a reconnect-delay.
+            die "VM $vmid has a machine version below 10.0; shut it down to grow its disk\n"
+                if $node->{'node-name'} =~ /\A#/;
+            push @nodes, { vmid => $vmid, name => $node->{'node-name'} };
+        }
+    }
+    return @nodes;
+}
+
+sub volume_resize ($class, $scfg, $storeid, $volname, $bytes, $running = 0, $snap = undef, @) {
+    die "a template or snapshot cannot grow; grow a clone\n" if snapshot_to_read($volname, $snap);
+    my @nodes = $running ? nodes_to_grow($storeid, $scfg, $volname) : ();
+    # The export would show the old size for a moment.
+    end_export(socket_of($scfg, $volname)) if !$running;
+    ogee([qw(volume resize), ogee_name($scfg, $volname), '--size', checked($bytes)]);
+
+    # Proxmox sends block_resize next. NBD tells the size only to a new connection. The daemon
+    # closes the old one, but QEMU notices that only at an IO, and the guest may be idle.
+    for my $node (@nodes) {
+        my ($vmid, $name) = $node->@{qw(vmid name)};
+        my $has_grown = sub {
+            my $read = qq(qemu-io $name "read -q 0 512");
+            qmp($vmid, 'human-monitor-command', 'command-line' => $read, timeout => 60);
+            return eval { qmp($vmid, 'block_resize', 'node-name' => $name, size => 0 + $bytes); 1 };
+        };
+        poll(COMMAND_SECONDS, $has_grown)
+            or die "$storeid:$volname has grown, but VM $vmid must restart to see that: $@";
+    }
+    return 1;
+}
+
+# Snapshots
+
+sub volume_qemu_snapshot_method { 'storage' }
+
+sub volume_snapshot ($class, $scfg, $storeid, $volname, $snap, @) {
+    ogee([qw(snapshot create), ogee_name($scfg, $volname, $snap)]);
+    return undef;
+}
+
+sub volume_snapshot_delete ($class, $scfg, $storeid, $volname, $snap, @) {
+    ogee([qw(snapshot rm), ogee_name($scfg, $volname, $snap)], allow => [NOT_FOUND]);
+    return undef;
+}
+
+# Proxmox asks this for all disks before it stops the VM and rolls back the first.
+sub volume_rollback_is_possible ($class, $scfg, $storeid, $volname, $snap, @) {
+    look_up($scfg, $volname, $snap);
+    return 1;
+}
+
+sub volume_snapshot_rollback ($class, $scfg, $storeid, $volname, $snap, @) {
+    detach_everywhere($storeid, $scfg, $volname);
+    ogee(['rollback', ogee_name($scfg, $volname, $snap)]);
+    return undef;
+}
+
+# Access to the data
+
+sub path ($class, $scfg, $volname, $storeid = undef, $snap = undef, @) {
+    my $path = 'nbd:unix:' . socket_of($scfg, $volname, $snap);
+    return wantarray ? ($path, owner_of($volname), 'images') : $path;
+}
+
+sub qemu_blockdev_options ($class, $scfg, $storeid, $volname, $machine = undef, $options = {}, @) {
+    my $socket = socket_of($scfg, $volname, $options->{'snapshot-name'});
+    return {
+        driver => 'nbd',
+        server => { type => 'unix', path => $socket },
+        'reconnect-delay' => RECONNECT_SECONDS,
+    };
+}
+
+sub activate_volume ($class, $storeid, $scfg, $volname, $snap = undef, @) {
+    my $socket = socket_of($scfg, $volname, $snap);
+    $snap = snapshot_to_read($volname, $snap);
+    # Nothing else tells a plugin that it is at the destination of a live migration.
+    my $is_incoming = $ENV{PVE_MIGRATED_FROM};
+    my $lock = lock_exports(LOCK_SH) or die "cannot lock the exports: $!\n";
+    # The daemon keeps an export that is still good, and replaces one that is not.
+    my @attach = (qw(nbd attach), ogee_name($scfg, $volname, $snap));
+    push @attach, '--socket', $socket, qw(--socket-mode 600);
+    # With --guest, an export ends after five idle minutes. That does not suit the others: a restore
+    # activates all disks at once, and may reach the last after hours.
+    if ($snap || $is_incoming) {
+        daemon([@attach, '--guest', owner_of($volname), $snap ? '--read-only' : '--incoming']);
+    } elsif (!daemon(\@attach, allow => [CONFLICT])) {
+        my $volume = look_up($scfg, $volname);
+        if ($volume->{attached}) {
+            check_ownership($storeid, $volname, $volume);
+            push @attach, '--steal';
+        }
+        daemon(\@attach);
+    }
+    return 1;
+}
+
+sub deactivate_volume ($class, $storeid, $scfg, $volname, $snap = undef, @) {
+    # Another task may be about to read the same snapshot. Its export ends by itself.
+    return 1 if snapshot_to_read($volname, $snap);
+    poll(CLOSE_SECONDS, sub { end_export(socket_of($scfg, $volname)) })
+        or warn "$storeid:$volname is in use, and stays active\n";
+    return 1;
+}
+
+# swtpm needs a file. It is one more client of the export, so a TPM's state migrates like any disk,
+# and QEMU can read it for a backup.
+sub map_volume ($class, $storeid, $scfg, $volname, $snap = undef, @) {
+    my $socket = socket_of($scfg, $volname, $snap);
+    my $file = file_of($socket);
+    # A forgotten file may have old data in the page cache.
+    unmap($socket) or die "$storeid:$volname is in use on this node\n";
+    $class->activate_volume($storeid, $scfg, $volname, $snap);
+    IO::File->new($file, '>') or die "cannot create $file: $!\n";
+    my $is_read_only = snapshot_to_read($volname, $snap);
+    my $disk = "nbd,node-name=disk,server.type=unix,server.path=$socket,reconnect-delay="
+        . RECONNECT_SECONDS . ($is_read_only ? ',read-only=on' : '');
+    my $export = "fuse,id=file,node-name=disk,mountpoint=$file,allow-other=off"
+        . ($is_read_only ? '' : ',writable=on');
+    my @command = (qw(qemu-storage-daemon --daemonize --pidfile), "$file.pid");
+    push @command, '--blockdev', $disk, '--export', $export;
+    PVE::Tools::run_command(\@command, timeout => COMMAND_SECONDS);
+    return $file;
+}
+
+sub unmap_volume ($class, $storeid, $scfg, $volname, $snap = undef, @) {
+    unmap(socket_of($scfg, $volname, $snap)) or die "$storeid:$volname is in use on this node\n";
+    return 1;
+}
+
+# Streams, for offline migrations from local storage and between clusters. The format `raw+size` is
+# the size in bytes (64 bits, little-endian), and then the disk.
+
+sub volume_import_formats ($class, $scfg, $storeid, $volname, $snap, $since, $with_snapshots, @) {
+    return defined $since || $with_snapshots ? () : ('raw+size');
+}
+
+sub volume_export_formats ($class, @arguments) { $class->volume_import_formats(@arguments) }
+
+my sub check_stream ($format, $since, $with_snapshots) {
+    die "Ogee streams only whole disks as raw+size, without their snapshots\n"
+        if $format ne 'raw+size' || defined $since || $with_snapshots;
+}
+
+sub volume_export ($class, $scfg, $storeid, $stream, $volname, $format, $snap, $since, $all, @) {
+    check_stream($format, $since, $all);
+    $snap = snapshot_to_read($volname, $snap);
+    syswrite($stream, pack('Q<', look_up($scfg, $volname, $snap)->{size_bytes}))
+        or die "cannot write the stream: $!\n";
+    my @command = (@OGEE, 'export', ogee_name($scfg, $volname, $snap), '-');
+    PVE::Tools::run_command(\@command, output => '>&' . fileno($stream));
+    return;
+}
+
+my sub read_exactly ($stream, $length) {
+    my $count = read($stream, my $data, $length) // die "cannot read the stream: $!\n";
+    die "the stream ended early\n" if $count < $length;
+    return $data;
+}
+
+# Not `ogee image import`: it would unpack a disk that begins like an archive.
+my sub fill_file ($path, $stream, $bytes) {
+    open(my $file, '+<', $path) or die "cannot open $path: $!\n";
+    my $step = 1 << 20;
+    for (my $offset = 0; $offset < $bytes; $offset += $step) {
+        my $data = read_exactly($stream, min($step, $bytes - $offset));
+        next if $data !~ /[^\0]/;
+        sysseek($file, $offset, SEEK_SET) && (syswrite($file, $data) // 0) == length($data)
+            or die "cannot write $path: $!\n";
+    }
+    $file->sync && close($file) or die "cannot write $path: $!\n";
+}
+
+sub volume_import (
+    $class, $scfg, $storeid, $stream, $volname, $format, $snap, $since, $all, $may_rename = 0, @
+) {
+    check_stream($format, $since, $all);
+    my $name = $volname =~ s/\Abase-/vm-/r;
+    if (any { look_up($scfg, $_, undef, allow => [NOT_FOUND]) } $volname, $name) {
+        die "$storeid:$volname exists already\n" if !$may_rename;
+        $name = undef;
+    }
+    my $bytes = unpack('Q<', read_exactly($stream, 8));
+    $name = $class->alloc_image($storeid, $scfg, owner_of($volname), 'raw', $name, $bytes / 1024);
+    eval {
+        fill_file($class->map_volume($storeid, $scfg, $name), $stream, $bytes);
+        $class->deactivate_volume($storeid, $scfg, $name);
+        $name = $class->create_base($storeid, $scfg, $name) if is_base($volname);
+        1;
+    } or do {
+        my $error = $@;
+        eval { $class->free_image($storeid, $scfg, $name); 1 } or warn $@;
+        die $error;
+    };
+    return "$storeid:$name";
+}
+
+1;
