@@ -24,7 +24,7 @@ tests=(
     libvirt-daemon:libvirtd libvirt-daemon-driver-qemu: libvirt-clients:virsh
     # NBD clients, and file systems on them.
     libnbd-bin:nbdinfo python3-libnbd:nbdsh nbd-client:nbd-client fio:fio xfsprogs:mkfs.xfs
-    acl:setfacl attr:setfattr user-mode-linux:linux.uml kmod:modprobe
+    acl:setfacl attr:setfattr user-mode-linux:linux.uml kmod:modprobe dmsetup:dmsetup
     # The Proxmox plugin.
     perl:perl libjson-perl: swtpm:swtpm
     # Callers of libogee.

@@ -116,6 +116,8 @@ fn parse_and_act(arguments: Vec<OsString>) -> Result<()> {
         Command::Mds(args) if args.command.is_none() => mds::run_daemon(&args),
         Command::Chunkserver(args) => daemon::chunkserver::run(&context, &args),
         Command::Snapclone(args) => daemon::run_snapclone(&args, context.global.tls_dir),
+        // This must not wait for the cluster, not even to renew a certificate.
+        Command::Nbd(nbd::NbdCommand::AtShutdown(args)) => args.run(),
         command => {
             logging::start_for_command();
             let runtime = two_threads()?;

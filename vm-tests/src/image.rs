@@ -2,7 +2,9 @@
 //! Tests never write to it; they import it into a cluster or copy it.
 
 use anyhow::{Context, Result, bail, ensure};
+use ogee_testkit::cluster::Cluster;
 use ogee_testkit::paths;
+use ogee_testkit::process::run;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
@@ -87,4 +89,25 @@ pub fn sha256(path: &Path) -> Result<String> {
             format!("sha256sum of {}: {}", path.display(), String::from_utf8_lossy(&output.stderr))
         })?
         .to_owned())
+}
+
+/// Reads a file of the ext4 that begins at `offset_mib` of a volume or snapshot. Also says whether
+/// the file system was clean: unmounted or frozen, with no journal to replay.
+pub fn read_ext4(
+    cluster: &Cluster,
+    volume: &str,
+    offset_mib: u32,
+    file: &str,
+) -> Result<(bool, String)> {
+    cluster.ok(&["export", volume, "ext4.raw"])?;
+    let path = cluster.path("ext4.raw");
+    std::fs::write(&path, &std::fs::read(&path)?[usize::try_from(offset_mib)? << 20..])?;
+    let tool = |name: &str, arguments: &[&str]| {
+        run(cluster.command_of(Path::new("/sbin").join(name), arguments), name)
+    };
+    let is_clean = !tool("dumpe2fs", &["-h", "ext4.raw"])?.contains("needs_recovery");
+    tool("e2fsck", &["-p", "-E", "journal_only", "ext4.raw"])?;
+    let text = tool("debugfs", &["-R", &format!("cat {file}"), "ext4.raw"])?;
+    std::fs::remove_file(path)?;
+    Ok((is_clean, text))
 }

@@ -50,6 +50,17 @@ impl Uml {
         Ok(guest)
     }
 
+    /// Makes systemd the guest's first process, with Ogee's units for mappings. The host's files
+    /// are then below `/host`. Load modules before this.
+    pub fn start_systemd(&mut self) -> Result<()> {
+        let here = env!("CARGO_MANIFEST_DIR");
+        // The guest's own /tmp may hide the checkout.
+        self.run_ok("mkdir /run/host && mount --bind / /run/host")?;
+        let script = format!("/run/host{here}/scripts/uml-systemd");
+        self.type_keys(&format!("exec '{script}' '{here}/../packaging/systemd'\n"))?;
+        self.wait_ready().map(drop)
+    }
+
     /// Loads a module of the guest's kernel.
     pub fn modprobe(&mut self, module: &str) -> Result<()> {
         self.run_ok(&format!("modprobe -d /run {module}")).map(drop)

@@ -7,7 +7,8 @@ use crate::Result;
 use crate::connect::{Context, cluster_arguments};
 use crate::error::{CliError, ErrorKind};
 use crate::output::{joined, or_dash, table};
-use clap::Args;
+use clap::{Args, ValueEnum};
+use ogee_cli_support::duration::timeout_seconds;
 use ogee_cli_support::fail::{self, ErrorContext, OrError};
 use ogee_cli_support::process::DETACH_VARIABLE;
 use ogee_cli_support::work::blocking;
@@ -18,6 +19,7 @@ use ogee_host::nbd::map::{
 };
 use ogee_proto::mds::StatVolumeRequest;
 use std::path::{Path, PathBuf};
+use std::time::Duration;
 
 pub(crate) const MAP_EXAMPLES: &str = "\
 Examples:
@@ -71,6 +73,35 @@ pub(crate) struct UnmapArgs {
     force: bool,
     #[command(flatten)]
     dir: DirArgs,
+}
+
+#[derive(Debug, Clone, Args)]
+pub(crate) struct ShutdownArgs {
+    /// What to do
+    task: ShutdownTask,
+    /// How long a device may stay busy, or not answer
+    #[arg(long, value_name = "TIME", env = "OGEE_NBD_SHUTDOWN_TIMEOUT")]
+    #[arg(default_value = "90s", value_parser = timeout_seconds)]
+    timeout: u64,
+}
+
+#[derive(Debug, Clone, Copy, ValueEnum)]
+enum ShutdownTask {
+    /// Unmount and unmap every device
+    Unmap,
+    /// Disconnect devices that do not answer
+    Watch,
+}
+
+impl ShutdownArgs {
+    pub(crate) fn run(&self) -> Result<()> {
+        crate::logging::start_for_daemon();
+        let limit = Duration::from_secs(self.timeout);
+        match self.task {
+            ShutdownTask::Unmap => mapping::unmap_at_shutdown(limit),
+            ShutdownTask::Watch => mapping::watch_at_shutdown(limit),
+        }
+    }
 }
 
 /// Where mappings are recorded.

@@ -66,6 +66,9 @@ pub(crate) enum NbdCommand {
     /// List the devices mapped on this host
     #[command(after_help = "Example:\n  ogee nbd ls --json")]
     Ls(map::DirArgs),
+    /// Take mappings down if the host is shutting down; for the systemd units
+    #[command(hide = true)]
+    AtShutdown(map::ShutdownArgs),
 }
 
 #[derive(Debug, Clone, Args)]
@@ -160,6 +163,7 @@ pub(crate) async fn run(context: &Context, command: NbdCommand) -> Result<()> {
         NbdCommand::Detach(args) => client::detach(context, args).await,
         NbdCommand::Map(args) => map::map(context, args).await,
         NbdCommand::Unmap(args) => map::unmap(context, &args).await,
+        NbdCommand::AtShutdown(args) => args.run(),
         NbdCommand::Ls(args) => map::ls(context, &args),
     }
 }

@@ -191,7 +191,7 @@ fn every_unit_without_a_device_is_confined_to_its_role() {
         let name = path.file_name().and_then(|name| name.to_str()).expect("UTF-8");
         let Some(unit) = name.strip_suffix(".service") else { continue };
         let role = match unit.trim_end_matches('@') {
-            "ogee-nbd-map" => continue,
+            "ogee-nbd-map" | "ogee-nbd-shutdown" | "ogee-nbd-watchdog" => continue,
             "ogee-mds" | "ogee-chunkserver" => Some(("ogee", "storage")),
             "ogee-vhost-blk" => Some(("ogee-host", "host")),
             "ogee-renew" => None,

@@ -15,4 +15,5 @@ mod proxmox;
 mod renewal;
 mod resize;
 mod rollback;
+mod shutdown;
 mod vhost_restart;

@@ -7,6 +7,7 @@
 //! outlives its parent.
 
 use super::files::MappingFiles;
+use super::shutdown::scoped_command;
 use crate::served::ServedRecord;
 use ogee_cli_support::error::{CliError, ErrorKind, Result};
 use ogee_cli_support::fail::{self, OrError};
@@ -42,7 +43,7 @@ pub(crate) struct ReadyChild {
 /// Which session a child runs in.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum ChildSession {
-    /// Leaves the terminal's session.
+    /// Leaves the terminal's session, and under systemd also the parent's unit.
     Own,
     /// Stays in the parent's session, but in its own process group, so Ctrl-C does not reach it.
     Parents,
@@ -59,8 +60,13 @@ pub(crate) fn start(
 ) -> Result<Option<ReadyChild>> {
     let log = files.open_log()?;
     let logged = log.metadata().map_or(0, |log| log.len());
-    let mut command = Command::new(program());
-    command.arg0("ogee").args(arguments).arg("--json");
+    let scoped = (session == ChildSession::Own).then(|| scoped_command(files, &program()));
+    let mut command = scoped.flatten().unwrap_or_else(|| {
+        let mut plain = Command::new(program());
+        plain.arg0("ogee");
+        plain
+    });
+    command.args(arguments).arg("--json");
     command.stdin(Stdio::null()).stdout(Stdio::piped()).stderr(log);
     match session {
         // The child calls setsid itself, which would fail for a process group leader.

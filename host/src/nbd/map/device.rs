@@ -26,6 +26,13 @@ fn entries(folder: &Path) -> impl Iterator<Item = DirEntry> + use<> {
     std::fs::read_dir(folder).into_iter().flatten().flatten()
 }
 
+/// Counts of a device's requests.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct RequestCounts {
+    pub completed: u64,
+    pub in_flight: u64,
+}
+
 /// The roots of `/sys` and `/proc`.
 #[derive(Debug, Clone)]
 pub(crate) struct System {
@@ -72,6 +79,14 @@ impl System {
     /// The logical block size of an attached device.
     pub(crate) fn block_bytes(&self, index: u32) -> Option<u64> {
         read(&self.block(index).join("queue/logical_block_size")).trim().parse().ok()
+    }
+
+    /// Reads the device's `stat` (the kernel's `Documentation/block/stat.rst`).
+    pub(crate) fn requests(&self, index: u32) -> RequestCounts {
+        let stat = read(&self.block(index).join("stat"));
+        let field = |at| stat.split_whitespace().nth(at).and_then(|n| n.parse().ok()).unwrap_or(0);
+        let [reads, writes, in_flight, discards]: [u64; 4] = [0, 4, 8, 11].map(field);
+        RequestCounts { completed: reads + writes + discards, in_flight }
     }
 
     /// Names and numbers (`major:minor`) of the device and its partitions.

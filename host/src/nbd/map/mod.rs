@@ -7,20 +7,23 @@
 //! | `child.rs` | starting and finding supervisor and server |
 //! | `device.rs` | what `/sys` and `/proc` say of a device |
 //! | `unmap.rs` | taking a mapping down |
+//! | `shutdown.rs` | taking all down when the host shuts down |
 //!
 //! If the *server* (`ogee nbd serve`) dies, the *supervisor* restarts it while the kernel holds the
 //! IO. If the supervisor dies, the device and the server keep working, and another `map` starts a
-//! new supervisor. Invariant: a device in use is detached only with `--force`.
+//! new supervisor. Invariant: a device in use is detached only with `--force`, or at shutdown.
 
 mod child;
 mod device;
 mod files;
+mod shutdown;
 mod supervisor;
 mod unmap;
 
 pub use files::{
     DIR_DEFAULT, MappingFiles, MappingRecord, MappingRow, MappingState, list, records,
 };
+pub use shutdown::{unmap_at_shutdown, watch_at_shutdown};
 pub use supervisor::{MappingOptions, MappingPlan};
 pub use unmap::{Unmapped, find_device, unmap};
 

@@ -65,7 +65,7 @@ pub async fn unmap(dir: &Path, record: MappingRecord, force: bool) -> Result<Unm
     work.await.or_failure("unmap")?.map_err(|e: CliError| e.within(within))
 }
 
-fn take_down(files: &MappingFiles, record: &MappingRecord, force: bool) -> Result<()> {
+pub(super) fn take_down(files: &MappingFiles, record: &MappingRecord, force: bool) -> Result<()> {
     // Another mapping may own the device by now.
     let is_ours = record.is_attached();
     let held = if is_ours && !force { Some(flushed(files, record)?) } else { None };
