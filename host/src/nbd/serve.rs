@@ -333,13 +333,17 @@ async fn expect(
     let has_client = move || stats.now().connections_open > 0;
     match open_deferred(cluster, name, volume_id, source, has_client).await {
         Err(error) if error.kind() == ErrorKind::Conflict && last.is_some() => {
-            Err(outdated_device(name))
+            Err(outdated_device(config, name))
         }
         opened => opened,
     }
 }
 
-fn outdated_device(name: &VolumeRef) -> CliError {
+fn outdated_device(config: &NbdServeConfig, name: &VolumeRef) -> CliError {
+    if let Some(record) = config.record() {
+        // Only `ogee nbd ls` reads the marker, and the next server tries again.
+        let _ = std::fs::write(record.marker, "");
+    }
     fail::conflict(format!(
         "{name} was rolled back or attached by another client, so the caches of its device are \
          outdated; drop them: ogee nbd unmap {name} --force, then unmount and map again"
@@ -355,7 +359,7 @@ async fn reattach(
     volumes: &mut Vec<DeferredVolume>,
 ) -> Result<Volume> {
     let CheckedVolume { name, volume_id, version, .. } = *checked;
-    let changed = || outdated_device(name);
+    let changed = || outdated_device(config, name);
     let mode = match config.mode(name) {
         OpenMode::ReadOnly => OpenMode::ReadOnly,
         _ if version.layer != last.layer => return Err(changed()),

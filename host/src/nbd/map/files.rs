@@ -4,6 +4,7 @@
 //! DIR/NAME.sock          the server's socket
 //! DIR/NAME.sock.client   the client that the server attached as (socket_lock.rs)
 //! DIR/NAME.sock.served   the state of the volume that the device knows (served.rs)
+//! DIR/NAME.sock.changed  exists once a server has found the device outdated
 //! DIR/NAME.lock          locked by the supervisor
 //! DIR/NAME.json          the record, for `ls` and `unmap`
 //! DIR/NAME.log           log of supervisor and server
@@ -16,6 +17,7 @@
 use super::child;
 use super::device::{System, device_path};
 use super::supervisor::backend;
+use crate::served::ServedRecord;
 use ogee_cli_support::error::{CliError, Result};
 use ogee_cli_support::fail::{OnFile, OrError};
 use ogee_cli_support::lock_file;
@@ -54,6 +56,9 @@ pub struct MappingRecord {
     pub size_bytes: u64,
     /// Whether writes are refused.
     pub read_only: bool,
+    /// Whether it was mapped for a live migration.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub incoming: bool,
     /// Configured number of connections.
     pub connections: u16,
     /// Number of live connections.
@@ -173,6 +178,8 @@ pub enum MappingState {
     Reconnecting,
     /// The supervisor is gone, so dead connections are not replaced. Run `map` again.
     Unattended,
+    /// The volume was taken or rolled back, so no server starts. IO waits for `unmap --force`.
+    Outdated,
     /// The device is no longer attached to the volume.
     Gone,
 }
@@ -193,6 +200,7 @@ impl MappingState {
             Self::Mapped => "mapped",
             Self::Reconnecting => "reconnecting",
             Self::Unattended => "unattended",
+            Self::Outdated => "outdated",
             Self::Gone => "gone",
         }
     }
@@ -223,13 +231,18 @@ pub struct MappingRow {
 
 /// The mappings recorded in `dir`, sorted by device.
 pub fn list(dir: &Path) -> Result<Vec<MappingRow>> {
-    Ok(records(dir)?.into_iter().map(line).collect())
+    Ok(records(dir)?.into_iter().map(|record| line(dir, record)).collect())
 }
 
-fn line(record: MappingRecord) -> MappingRow {
+fn line(dir: &Path, record: MappingRecord) -> MappingRow {
     let is_attached = record.is_attached();
     let supervisor = child::find_supervisor(record.supervisor_pid, &record.volume);
-    let state = MappingState::of(&record, is_attached, supervisor.is_some());
+    let served = ServedRecord::beside(&MappingFiles::of(dir, &record.volume).socket());
+    let state = if is_attached && record.server_pid.is_none() && served.marker.exists() {
+        MappingState::Outdated
+    } else {
+        MappingState::of(&record, is_attached, supervisor.is_some())
+    };
     MappingRow {
         device: device_path(record.index),
         size_bytes: record.size_bytes,
@@ -255,6 +268,7 @@ mod tests {
             index,
             size_bytes: 1 << 30,
             read_only: false,
+            incoming: false,
             connections: 4,
             live: 3,
             supervisor_pid: 7,
@@ -303,6 +317,7 @@ mod tests {
     #[test]
     fn every_state_has_its_cause() {
         let record = |live| MappingRecord {
+            incoming: false,
             volume: "vm1".to_owned(),
             volume_id: None,
             index: 0,

@@ -118,6 +118,12 @@ pub(crate) fn supervise(
     let system = System::default();
     let found = system.find(&plan.backend());
     let number = found.and_then(|_| plan.files.record()?.volume_id);
+    // The served record of an incoming mapping names the source's attach, not ours.
+    let mut plan = plan.clone();
+    if let Some(record) = found.and_then(|_| plan.files.record()) {
+        plan.options.incoming = record.incoming;
+    }
+    let plan = &plan;
     let server = None;
     let live = vec![];
     let saved = None;
@@ -366,6 +372,7 @@ impl Supervisor<'_> {
             index,
             size_bytes,
             read_only: self.plan.options.read_only || self.plan.volume.snapshot.is_some(),
+            incoming: self.plan.options.incoming,
             connections: self.plan.options.connections,
             live: u16::try_from(self.live.len()).unwrap_or(u16::MAX),
             supervisor_pid: std::process::id(),

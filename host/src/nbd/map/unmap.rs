@@ -125,6 +125,7 @@ mod tests {
             index,
             size_bytes: 1 << 20,
             read_only: false,
+            incoming: false,
             connections: 1,
             live: 1,
             supervisor_pid: std::process::id(),
