@@ -56,6 +56,7 @@ impl Client {
         set_tenant(name: &str, quota: Quota) -> TenantInfo;
         remove_tenant(name: &str) -> ();
         assign_volume(volume: impl Into<Selector>, add: &[String], remove: &[String]) -> Assigned;
+        evict_host(volume: impl Into<Selector>, host: &str) -> Assigned;
         share_snapshot(snapshot: impl Into<Selector>, shared: bool) -> SnapshotInfo;
         set_limits(volume: impl Into<Selector>, limits: Limits) -> VolumeInfo;
         set_labels(what: impl Into<Selector>, set: &Labels, remove: &[String]) -> ();

@@ -98,6 +98,24 @@ impl Client {
         Ok(Assigned { unconfirmed: done.unconfirmed })
     }
 
+    /// Ends a host's assignment even if it has the volume attached: that writer is fenced. A writer
+    /// on another host stays, unless it takes the volume over during this call. This takes several
+    /// steps, so repeat it until it succeeds. Then the host cannot attach the volume again.
+    ///
+    /// # Errors
+    /// Those of [`Client::assign_volume`] and [`Client::detach_volume`].
+    pub async fn evict_host(&self, volume: impl Into<Selector>, host: &str) -> Result<Assigned> {
+        let volume = volume.into();
+        let host = [host.to_owned()];
+        match self.assign_volume(&volume, &[], &host).await {
+            Err(error) if error.kind() == crate::ErrorKind::Attached => {
+                self.detach_volume(&volume, true).await?;
+                self.assign_volume(&volume, &[], &host).await
+            }
+            done => done,
+        }
+    }
+
     /// Lets every tenant read and clone a snapshot, or ends that. Clones stay.
     ///
     /// # Errors
