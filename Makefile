@@ -150,6 +150,10 @@ test-renewal: deps quick ## twenty renewals of one-minute certificates under a g
 test-migration: deps quick ## 50 live migrations over NBD, with cancels and killed daemons
 	OGEE_MIGRATIONS=50 cargo test $(QUICK) --test vm -- --ignored migrate_nbd::
 
+# OGEE_BINARY=path tests that binary, and nothing is compiled.
+test-csi: $(if $(OGEE_BINARY),,deps quick) ## the CSI plugin under Kubernetes and Nomad (root)
+	csi/tests/platforms.sh "$(HOME)/.cache/ogee-csi" "$(or $(OGEE_BINARY),$(QUICK_DIR)/ogee)"
+
 test-rest: quick ## generated requests against the REST API and its OpenAPI file
 	scripts/schemathesis.sh "$(QUICK_DIR)/ogee"
 

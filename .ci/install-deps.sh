@@ -27,6 +27,8 @@ tests=(
     acl:setfacl attr:setfattr user-mode-linux:linux.uml kmod:modprobe dmsetup:dmsetup
     # The Proxmox plugin.
     perl:perl libjson-perl: swtpm:swtpm
+    # Callers of the CSI plugin.
+    python3-grpcio: python3-protobuf: python3-yaml: protobuf-compiler:protoc socat:socat
     # Callers of libogee.
     nbdkit:nbdkit nbdkit-plugin-dev: valgrind:valgrind
     # Full disks under chunkservers.

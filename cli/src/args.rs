@@ -146,6 +146,9 @@ pub(crate) enum Command {
     /// Serve volumes and snapshots to NBD clients such as bare-metal hosts and backup tools
     #[command(subcommand)]
     Nbd(nbd::NbdCommand),
+    /// Run the storage plugin for Kubernetes and Nomad, in the foreground
+    #[command(subcommand)]
+    Csi(crate::csi::CsiCommand),
     /// Benchmark volumes and report throughput, latency and resource usage
     #[command(after_help = ogee_bench::EXAMPLES)]
     Bench(Box<BenchArgs>),

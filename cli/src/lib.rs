@@ -18,7 +18,7 @@
 //! | `nbd/`, `socket_access.rs` | `nbd serve`, `map`, `unmap`, `ls`; mode and group of sockets |
 //! | `tls.rs` | `tls`: certificates |
 //! | `why.rs`, `events.rs` | `why`, `events` |
-//! | `bench.rs`, `console.rs` | start the crates of the same names |
+//! | `bench.rs`, `console.rs`, `csi.rs` | start the crates of the same names |
 //! | `dev.rs` | `dev`: a cluster on this machine |
 //! | `daemon/` | `mds`, `chunkserver`, `snapclone` |
 //! | `task.rs` | `task`; submitting tasks to snapclone |
@@ -40,6 +40,7 @@ mod checksum;
 mod cluster;
 mod connect;
 mod console;
+mod csi;
 mod daemon;
 mod dev;
 mod events;
@@ -158,6 +159,7 @@ async fn act_as_client(context: Context, command: Command) -> Result<()> {
         Command::Task(command) => task::run(c, command).await,
         Command::VhostBlk(args) => Box::pin(vhost::run(c, *args)).await,
         Command::Nbd(command) => nbd::run(c, command).await,
+        Command::Csi(command) => csi::run(c, command).await,
         Command::Bench(args) => ogee_bench::run(c, *args).await,
         Command::Events(args) => events::run(c, args).await,
         Command::Why(args) => why::run(c, args).await,

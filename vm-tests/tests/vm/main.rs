@@ -4,6 +4,7 @@ mod bare_host;
 mod boot_and_survive;
 mod chunkserver_killed;
 mod clone_isolation;
+mod csi;
 mod harness_selftest;
 mod host_daemon;
 mod lazy_restore;

@@ -1,0 +1,110 @@
+//! What all calls share: their order, their errors, and running other programs.
+//!
+//! Invariant: a change runs to its end even if the caller hangs up, and no other change of that
+//! volume starts meanwhile. Otherwise a slow publish could take effect after its unpublish.
+
+use ogee_sdk::{Client, ErrorKind};
+use parking_lot::Mutex;
+use std::collections::HashSet;
+use std::fmt::Display;
+use std::sync::Arc;
+use tokio::process::Command;
+use tonic::{Code, Response, Status};
+
+pub(crate) type Result<T, E = Status> = std::result::Result<T, E>;
+pub(crate) type Reply<T> = Result<Response<T>>;
+
+/// The volumes and snapshots that are being changed.
+#[derive(Clone, Default)]
+pub(crate) struct Changes(Arc<Mutex<HashSet<String>>>);
+
+impl Changes {
+    /// Runs `work` and logs its result. Fails as aborted while `subject` is being changed.
+    pub(crate) async fn run<T: Send + 'static>(
+        self,
+        call: &'static str,
+        subject: String,
+        work: impl Future<Output = Result<T>> + Send + 'static,
+    ) -> Reply<T> {
+        if !self.0.lock().insert(subject.clone()) {
+            return Err(Status::aborted(format!("an earlier call for {subject} is still running")));
+        }
+        let work = tokio::spawn(work);
+        let finished = tokio::spawn(async move {
+            let done = work.await.or_internal(call).flatten();
+            self.0.lock().remove(&subject);
+            match &done {
+                Ok(_) => tracing::info!(target: "controlpath", call, subject, "done"),
+                Err(e) => tracing::warn!(target: "controlpath", call, subject, "{}", e.message()),
+            }
+            done.map(Response::new)
+        });
+        finished.await.or_internal(call)?
+    }
+}
+
+#[expect(clippy::needless_pass_by_value, reason = "for `map_err`")]
+pub(crate) fn status(error: ogee_sdk::Error) -> Status {
+    let code = match error.kind() {
+        ErrorKind::NotFound => Code::NotFound,
+        // We look before we create, so an earlier attempt has overtaken us. A repeat finds it.
+        ErrorKind::AlreadyExists => Code::Aborted,
+        ErrorKind::InvalidArgument => Code::InvalidArgument,
+        ErrorKind::Attached | ErrorKind::InUse | ErrorKind::Fenced => Code::FailedPrecondition,
+        ErrorKind::Denied => Code::PermissionDenied,
+        ErrorKind::NoSpace | ErrorKind::Limit => Code::ResourceExhausted,
+        ErrorKind::Unavailable | ErrorKind::Outdated | ErrorKind::TimedOut => Code::Unavailable,
+        ErrorKind::DataLoss => Code::DataLoss,
+        _ => Code::Internal,
+    };
+    Status::new(code, error.to_string())
+}
+
+/// What `look_up` finds, or `None` if that does not exist for this certificate. The MDS denies
+/// what is out of reach, but it also denies everything to an expired certificate.
+pub(crate) async fn visible<T, F: Future<Output = ogee_sdk::Result<T>>>(
+    client: &Client,
+    look_up: impl Fn() -> F,
+) -> Result<Option<T>> {
+    let mut found = look_up().await;
+    if found.as_ref().is_err_and(|error| error.kind() == ErrorKind::Denied) {
+        // Every valid certificate may make this call. It may have been renewed just now.
+        client.tenants().await.map_err(status)?;
+        found = look_up().await;
+    }
+    match found {
+        Err(error) if matches!(error.kind(), ErrorKind::NotFound | ErrorKind::Denied) => Ok(None),
+        found => found.map(Some).map_err(status),
+    }
+}
+
+pub(crate) trait OrInternal<T> {
+    fn or_internal(self, action: impl Display) -> Result<T>;
+}
+
+impl<T, E: Display> OrInternal<T> for Result<T, E> {
+    fn or_internal(self, action: impl Display) -> Result<T> {
+        self.map_err(|error| Status::internal(format!("{action}: {error}")))
+    }
+}
+
+/// Runs a system call that may wait for a device.
+pub(crate) async fn blocking<T: Send + 'static>(
+    work: impl FnOnce() -> std::io::Result<T> + Send + 'static,
+) -> std::io::Result<T> {
+    tokio::task::spawn_blocking(work).await?
+}
+
+/// Runs a program and returns its output. Errors omit the arguments: mount flags may be secret.
+pub(crate) async fn execute(command: &mut Command) -> Result<Vec<u8>> {
+    let program = command.as_std().get_program().display().to_string();
+    let output = command.output().await.or_internal(format!("start {program}"))?;
+    if output.status.success() {
+        return Ok(output.stdout);
+    }
+    let text = String::from_utf8_lossy(&output.stderr);
+    let json: serde_json::Value = serde_json::from_str(&text).unwrap_or_default();
+    let text = json["error"]["message"].as_str().unwrap_or(&text);
+    let lines: Vec<_> = text.lines().take(3).map(str::trim).collect();
+    Err(Status::internal(format!("{program} ({}): {}", output.status, lines.join(" "))))
+}

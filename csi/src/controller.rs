@@ -1,0 +1,321 @@
+//! The controller's calls. To publish a volume is to assign it to the node's host certificate.
+//!
+//! Invariant: once an unpublish has succeeded, the MDS refuses that node, whatever the node does.
+
+use crate::call::{Changes, Reply, Result, status, visible};
+use crate::request::{self, AccessType, Parameters, SizeRange, page_limit, required, signed};
+use crate::wire::controller_server::Controller;
+use crate::wire::{self as w, Empty};
+use ogee_common::name::id_text;
+use ogee_sdk::{
+    Client, CloneOptions, CreateOptions, DeleteOptions, Labels, Limits, ListOptions, Selector,
+    SnapshotInfo, VolumeInfo,
+};
+use std::sync::Arc;
+use tonic::{Request, Response, Status};
+
+/// The id that a volume was made from, or `none`. Unlike its parent, this survives a flatten.
+const SOURCE_LABEL: &str = "csi/source";
+
+pub(crate) struct ControllerService {
+    client: Client,
+    folder: String,
+    changes: Changes,
+}
+
+impl ControllerService {
+    pub(crate) fn new(client: Client, folder: String) -> Self {
+        Self { client, folder, changes: Changes::default() }
+    }
+
+    async fn find_volume(&self, id: &str) -> Result<Option<VolumeInfo>> {
+        if !request::is_volume_id(id)? {
+            return Ok(None);
+        }
+        visible(&self.client, || self.client.volume(id)).await
+    }
+
+    async fn volume(&self, id: &str) -> Result<VolumeInfo> {
+        let missing = || Status::not_found(format!("no volume has the id {id:?} (written id:12)"));
+        self.find_volume(id).await?.ok_or_else(missing)
+    }
+
+    async fn find_snapshot(&self, id: &str) -> Result<Option<SnapshotInfo>> {
+        if !request::is_snapshot_id(id)? {
+            return Ok(None);
+        }
+        visible(&self.client, || self.client.snapshot(id)).await
+    }
+
+    fn is_in_folder(&self, path: &str) -> bool {
+        path.strip_prefix(&self.folder).is_some_and(|rest| rest.starts_with('/'))
+    }
+
+    /// The snapshots in our folder, by rising id.
+    async fn snapshots(&self, after_id: u64) -> Result<Vec<SnapshotInfo>> {
+        let all = self.client.list_snapshots(&Labels::new(), after_id, usize::MAX).await;
+        let mut all = all.map_err(status)?;
+        all.retain(|one| self.is_in_folder(one.deleted_volume.as_ref().unwrap_or(&one.volume)));
+        Ok(all)
+    }
+
+    async fn source_bytes(&self, source: &w::Source, id: &str) -> Result<u64> {
+        if source.snapshot.is_none() {
+            return Ok(self.volume(id).await?.size_bytes);
+        }
+        let missing = || Status::not_found(format!("no snapshot has the id {id:?}"));
+        Ok(self.find_snapshot(id).await?.ok_or_else(missing)?.size_bytes)
+    }
+
+    async fn create(self: Arc<Self>, r: w::NewVolume) -> Result<w::OneVolume> {
+        let path = format!("{}/{}", self.folder, request::name(&r.name)?);
+        let floor = AccessType::of_all(&r.capabilities)?.iter().map(AccessType::bytes_min).max();
+        let floor = floor.ok_or_else(no_capabilities)?;
+        let range = SizeRange::of(r.range)?;
+        let Parameters { pool, limits, mut labels } = Parameters::of(&r.parameters)?;
+        // Nomad sends an empty source for none.
+        let source = r.source.filter(|source| *source != w::Source::default());
+        let source_id = source.as_ref().and_then(|s| s.snapshot.as_ref().or(s.volume.as_ref()));
+        let source_id = source_id.map_or("none", |source| &source.id);
+        labels.insert(SOURCE_LABEL.into(), source_id.into());
+
+        // `exist_ok` is too strict: CSI accepts any size in the range, and a source that is gone.
+        let found = visible(&self.client, || self.client.volume(&path)).await?;
+        let volume = if let Some(found) = found {
+            let is_same = found.labels.iter().filter(|(k, _)| k.starts_with("csi/")).eq(&labels);
+            if !is_same || !(range.min..=range.max).contains(&found.size_bytes) {
+                let text = format!("{path} exists with another size, source or parameter");
+                return Err(Status::already_exists(text));
+            }
+            found
+        } else if let Some(source) = &source {
+            let size = range.at_least(self.source_bytes(source, source_id).await?)?;
+            let options = CloneOptions::new().size_bytes(size).labels(labels);
+            self.client.clone_volume(source_id, &path, &options).await.map_err(status)?
+        } else {
+            let size = range.for_empty(floor)?;
+            let options =
+                CreateOptions::new().pool(pool.unwrap_or_default()).limits(limits).labels(labels);
+            self.client.create_volume(&path, size, &options).await.map_err(status)?
+        };
+        if source.is_some() && limits != Limits::default() {
+            // After a final error the caller would forget the clone, which exists by now.
+            let set = self.client.set_limits(&volume, limits).await;
+            set.map_err(|error| Status::unavailable(error.to_string()))?;
+        }
+        Ok(w::OneVolume { volume: Some(w::Volume { source, ..volume_message(&volume) }) })
+    }
+
+    async fn delete(self: Arc<Self>, id: String) -> Result<Empty> {
+        if let Some(volume) = self.find_volume(&id).await? {
+            if !volume.hosts.is_empty() {
+                return Err(still_published(&volume));
+            }
+            self.client.delete_volume(&volume, &DeleteOptions::new()).await.map_err(status)?;
+        }
+        Ok(Empty {})
+    }
+
+    async fn publish(self: Arc<Self>, r: w::Assign) -> Result<Empty> {
+        required("node id", &r.node)?;
+        let others_max = usize::from(AccessType::of(r.capability.as_ref())?.migrates());
+        let volume = self.volume(&r.volume).await?;
+        if volume.hosts.iter().filter(|host| **host != r.node).count() > others_max {
+            return Err(still_published(&volume));
+        }
+        self.client.assign_volume(&volume, &[r.node], &[]).await.map_err(status)?;
+        Ok(Empty {})
+    }
+
+    async fn unpublish(self: Arc<Self>, r: w::Unassign) -> Result<Empty> {
+        let hosts = self.find_volume(&r.volume).await?.map(|volume| volume.hosts);
+        for host in hosts.unwrap_or_default() {
+            if r.node.is_empty() || r.node == host {
+                // A chunkserver that is down must not hold up a failover. The next writer's attach
+                // fences the old one without it.
+                self.client.evict_host(&r.volume, &host).await.map_err(status)?;
+            }
+        }
+        Ok(Empty {})
+    }
+
+    async fn expand(self: Arc<Self>, r: w::Expand) -> Result<w::Expanded> {
+        r.range.ok_or_else(|| Status::invalid_argument("the capacity range is missing"))?;
+        let volume = self.volume(&r.volume).await?;
+        let size = SizeRange::of(r.range)?.at_least(volume.size_bytes)?;
+        self.client.resize_volume(&volume, size).await.map_err(status)?;
+        // Also for a block volume: the node's call waits until the device has grown.
+        Ok(w::Expanded { bytes: signed(size), node_must_expand: true })
+    }
+
+    async fn snapshot(self: Arc<Self>, r: w::NewSnapshot) -> Result<w::OneSnapshot> {
+        let name = request::name(&r.name)?;
+        required("volume id", &r.volume)?;
+        // A CSI name is unique among the snapshots of all volumes.
+        let snapshot = match self.snapshots(0).await?.into_iter().find(|one| one.name == name) {
+            Some(found) if id_text(found.volume_id) == r.volume => found,
+            Some(SnapshotInfo { volume, .. }) => {
+                return Err(Status::already_exists(format!("{name} is a snapshot of {volume}")));
+            }
+            None => {
+                let volume = self.volume(&r.volume).await?;
+                self.client.ensure_snapshot(&volume, &name).await.map_err(status)?
+            }
+        };
+        Ok(snapshot_message(&snapshot))
+    }
+
+    async fn trash_snapshot(self: Arc<Self>, id: String) -> Result<Empty> {
+        if let Some(snapshot) = self.find_snapshot(&id).await? {
+            self.client.delete_snapshot(&snapshot, &DeleteOptions::new()).await.map_err(status)?;
+        }
+        Ok(Empty {})
+    }
+}
+
+fn no_capabilities() -> Status {
+    Status::invalid_argument("the volume capabilities are missing")
+}
+
+fn bad_token() -> Status {
+    Status::aborted("the starting token is not from this listing; start again without one")
+}
+
+fn still_published(volume: &VolumeInfo) -> Status {
+    let hosts = volume.hosts.join(" and ");
+    Status::failed_precondition(format!("{} is still published to {hosts}", volume.path))
+}
+
+fn volume_message(volume: &VolumeInfo) -> w::Volume {
+    w::Volume { bytes: signed(volume.size_bytes), id: id_text(volume.id), source: None }
+}
+
+fn snapshot_message(snapshot: &SnapshotInfo) -> w::OneSnapshot {
+    let time = std::time::Duration::from_millis(snapshot.created_unix_ms);
+    let time =
+        w::Time { seconds: signed(time.as_secs()), nanos: time.subsec_nanos().cast_signed() };
+    let snapshot = w::Snapshot {
+        bytes: signed(snapshot.size_bytes),
+        id: Selector::from(snapshot).to_string(),
+        volume: id_text(snapshot.volume_id),
+        created: Some(time),
+        ready: snapshot.ready,
+    };
+    w::OneSnapshot { snapshot: Some(snapshot) }
+}
+
+#[tonic::async_trait]
+impl Controller for ControllerService {
+    async fn controller_get_capabilities(self: Arc<Self>, _: Request<Empty>) -> Reply<w::Features> {
+        use w::ControllerFeature as F;
+        Ok(Response::new(crate::features([
+            F::Volumes,
+            F::Publish,
+            F::ListVolumes,
+            F::ListNodes,
+            F::Capacity,
+            F::Snapshots,
+            F::ListSnapshots,
+            F::Clones,
+            F::Expand,
+        ])))
+    }
+
+    async fn create_volume(self: Arc<Self>, r: Request<w::NewVolume>) -> Reply<w::OneVolume> {
+        let r = r.into_inner();
+        self.changes.clone().run("create", r.name.clone(), self.create(r)).await
+    }
+
+    async fn delete_volume(self: Arc<Self>, r: Request<w::Id>) -> Reply<Empty> {
+        let id = r.into_inner().id;
+        self.changes.clone().run("delete", id.clone(), self.delete(id)).await
+    }
+
+    async fn controller_publish_volume(self: Arc<Self>, r: Request<w::Assign>) -> Reply<Empty> {
+        let r = r.into_inner();
+        self.changes.clone().run("publish", r.volume.clone(), self.publish(r)).await
+    }
+
+    async fn controller_unpublish_volume(self: Arc<Self>, r: Request<w::Unassign>) -> Reply<Empty> {
+        let r = r.into_inner();
+        self.changes.clone().run("unpublish", r.volume.clone(), self.unpublish(r)).await
+    }
+
+    async fn controller_expand_volume(
+        self: Arc<Self>,
+        r: Request<w::Expand>,
+    ) -> Reply<w::Expanded> {
+        let r = r.into_inner();
+        self.changes.clone().run("expand", r.volume.clone(), self.expand(r)).await
+    }
+
+    async fn create_snapshot(self: Arc<Self>, r: Request<w::NewSnapshot>) -> Reply<w::OneSnapshot> {
+        let r = r.into_inner();
+        self.changes.clone().run("create snapshot", r.name.clone(), self.snapshot(r)).await
+    }
+
+    async fn delete_snapshot(self: Arc<Self>, r: Request<w::Id>) -> Reply<Empty> {
+        let id = r.into_inner().id;
+        self.changes.clone().run("delete snapshot", id.clone(), self.trash_snapshot(id)).await
+    }
+
+    async fn validate_volume_capabilities(
+        self: Arc<Self>,
+        r: Request<w::Validate>,
+    ) -> Reply<w::Validated> {
+        let w::Validate { volume, capabilities } = r.into_inner();
+        capabilities.first().ok_or_else(no_capabilities)?;
+        self.volume(&volume).await?;
+        let refusal = AccessType::of_all(&capabilities).err();
+        Ok(Response::new(w::Validated {
+            confirmed: refusal.is_none().then_some(w::Confirmed { capabilities }),
+            why_not: refusal.map(|why| why.message().to_owned()).unwrap_or_default(),
+        }))
+    }
+
+    async fn list_volumes(self: Arc<Self>, r: Request<w::VolumeQuery>) -> Reply<w::VolumePage> {
+        let w::VolumeQuery { limit, token } = r.into_inner();
+        if !token.is_empty() && !self.is_in_folder(&token) {
+            return Err(bad_token());
+        }
+        let options =
+            ListOptions::new().folder(&self.folder).after(token).limit(page_limit(limit)?);
+        let page = self.client.list_volumes(&options).await.map_err(status)?;
+        let entry = |volume: VolumeInfo| w::ListedVolume {
+            volume: Some(volume_message(&volume)),
+            published: Some(w::Published { nodes: volume.hosts }),
+        };
+        let entries = page.volumes.into_iter().map(entry).collect();
+        Ok(Response::new(w::VolumePage { entries, token: page.next.unwrap_or_default() }))
+    }
+
+    async fn list_snapshots(
+        self: Arc<Self>,
+        r: Request<w::SnapshotQuery>,
+    ) -> Reply<w::SnapshotPage> {
+        let w::SnapshotQuery { limit, token, volume, id } = r.into_inner();
+        let limit = page_limit(limit)?;
+        let after = if token.is_empty() { 0 } else { token.parse().map_err(|_| bad_token())? };
+        let mut all = if id.is_empty() {
+            self.snapshots(after).await?
+        } else {
+            Vec::from_iter(self.find_snapshot(&id).await?)
+        };
+        all.retain(|one| volume.is_empty() || id_text(one.volume_id) == volume);
+        let token = if all.len() > limit { all[limit - 1].id.to_string() } else { String::new() };
+        let entries = all.iter().take(limit).map(snapshot_message).collect();
+        Ok(Response::new(w::SnapshotPage { entries, token }))
+    }
+
+    /// What the pool can still store, or the rest of the tenant's quota if that is less.
+    async fn get_capacity(self: Arc<Self>, r: Request<w::CapacityQuery>) -> Reply<w::Size> {
+        let name = Parameters::of(&r.get_ref().parameters)?.pool;
+        let pools = self.client.pools().await.map_err(status)?;
+        let pool = pools.iter().find(|pool| pool.name == name.as_deref().unwrap_or("default"));
+        let tenants = self.client.tenants().await.map_err(status)?;
+        let tenant = tenants.iter().find(|one| self.folder.split('/').next() == Some(&one.name));
+        let allowed = tenant.and_then(|one| Some(one.quota.bytes?.saturating_sub(one.bytes)));
+        let bytes = pool.map_or(0, |pool| pool.available_bytes).min(allowed.unwrap_or(u64::MAX));
+        Ok(Response::new(w::Size { bytes: signed(bytes) }))
+    }
+}

@@ -1,0 +1,104 @@
+//! `ogee csi`: the plugin for the Container Storage Interface. `docs/adr/0031-csi.md` has the
+//! design.
+//!
+//! | file | what |
+//! | --- | --- |
+//! | `request.rs` | checks of arguments, without IO |
+//! | `call.rs` | one call at a time for each volume; errors |
+//! | `controller.rs` | volumes, snapshots, and which nodes may use them |
+//! | `node.rs` | staging and publishing |
+//! | `mappings.rs` | the node's devices, through `ogee nbd` |
+//! | `mounts.rs` | the mount table |
+//! | `file_system.rs` | making and growing ext4 and XFS |
+//!
+//! Invariant: the plugin stores nothing. Each call asks the cluster and the kernel what is left to
+//! do, so it can be killed and repeated at any point.
+
+mod call;
+mod controller;
+mod file_system;
+mod mappings;
+mod mounts;
+mod node;
+mod request;
+
+#[allow(unreachable_pub, dead_code, clippy::all, reason = "generated")]
+mod wire {
+    tonic::include_proto!("csi.v1");
+}
+
+pub use mappings::MapCommand;
+
+use call::Reply;
+use ogee_sdk::Client;
+use std::sync::Arc;
+use tokio::net::UnixListener;
+use tokio_stream::wrappers::UnixListenerStream;
+use tonic::transport::{Error, Server};
+use tonic::{Request, Response};
+use wire::controller_server::ControllerServer;
+use wire::identity_server::{Identity, IdentityServer};
+use wire::node_server::NodeServer;
+use wire::{Code, Empty, Feature, Features};
+
+/// Storage classes and persistent volumes name the driver, so this can never change.
+const DRIVER_NAME: &str = "csi.ogee";
+
+/// Serves the controller's calls. New volumes go into `folder`.
+pub async fn serve_controller(
+    listener: UnixListener,
+    client: Client,
+    folder: String,
+) -> Result<(), Error> {
+    Server::builder()
+        .add_service(IdentityServer::new(Plugin))
+        .add_service(ControllerServer::new(controller::ControllerService::new(client, folder)))
+        .serve_with_incoming(UnixListenerStream::new(listener))
+        .await
+}
+
+/// Serves a node's calls. `client` and `command` must both have the certificate of the host `name`,
+/// which reaches only the volumes that are assigned to it.
+pub async fn serve_node(
+    listener: UnixListener,
+    client: Client,
+    name: String,
+    command: MapCommand,
+) -> Result<(), Error> {
+    let node = Arc::new(node::NodeService::new(client, name, command));
+    let serving = Server::builder()
+        .add_service(IdentityServer::new(Plugin))
+        .add_service(NodeServer::from_arc(Arc::clone(&node)))
+        .serve_with_incoming(UnixListenerStream::new(listener));
+    tokio::select! {
+        ended = serving => ended,
+        never = node.mappings.watch() => match never {},
+    }
+}
+
+fn features(codes: impl IntoIterator<Item = impl Into<i32>>) -> Features {
+    let feature = |code| Feature { calls: Some(Code { code }), expansion: None };
+    Features { features: codes.into_iter().map(Into::into).map(feature).collect() }
+}
+
+struct Plugin;
+
+#[tonic::async_trait]
+impl Identity for Plugin {
+    async fn get_plugin_info(self: Arc<Self>, _: Request<Empty>) -> Reply<wire::PluginInfo> {
+        let version = env!("CARGO_PKG_VERSION").into();
+        Ok(Response::new(wire::PluginInfo { name: DRIVER_NAME.into(), version }))
+    }
+
+    async fn get_plugin_capabilities(self: Arc<Self>, _: Request<Empty>) -> Reply<Features> {
+        let mut all = features([wire::PluginFeature::Controller]);
+        let expansion = Some(Code { code: wire::Expansion::Online.into() });
+        all.features.push(Feature { calls: None, expansion });
+        Ok(Response::new(all))
+    }
+
+    /// Does not ask the cluster: a failed probe restarts the plugin, which would not help.
+    async fn probe(self: Arc<Self>, _: Request<Empty>) -> Reply<Empty> {
+        Ok(Response::new(Empty {}))
+    }
+}

@@ -1,0 +1,158 @@
+//! Checks and translates the arguments of calls. No IO.
+
+use crate::call::Result;
+use crate::file_system::FileSystem;
+use crate::wire::{Capability, Mode, Range};
+use ogee_common::limits::VOLUME_BYTES_MAX;
+use ogee_common::name::{check_name, parse_id};
+use ogee_sdk::{Labels, Limits, RateLimit};
+use sha2::{Digest, Sha256};
+use std::collections::BTreeMap;
+use tonic::Status;
+
+/// Sizes are multiples of this, which suits both sector sizes.
+const SIZE_STEP: u64 = 4096;
+const HASHED: &str = "sha256-";
+
+pub(crate) fn required<'a>(what: &str, text: &'a str) -> Result<&'a str> {
+    if text.is_empty() {
+        return Err(Status::invalid_argument(format!("the {what} is missing")));
+    }
+    Ok(text)
+}
+
+/// Whether this is a volume's id. A name would not do, because it may pass to another volume.
+pub(crate) fn is_volume_id(text: &str) -> Result<bool> {
+    Ok(parse_id(required("volume id", text)?).is_some())
+}
+
+pub(crate) fn is_snapshot_id(text: &str) -> Result<bool> {
+    let parts = required("snapshot id", text)?.split_once('@');
+    Ok(parts.is_some_and(|(volume, snapshot)| parse_id(volume).and(parse_id(snapshot)).is_some()))
+}
+
+/// Our name for a CSI name, which may be any text. Different names stay different.
+pub(crate) fn name(text: &str) -> Result<String> {
+    if check_name(required("name", text)?).is_ok() && !text.starts_with(HASHED) {
+        return Ok(text.to_owned());
+    }
+    Ok(format!("{HASHED}{}", hex::encode(Sha256::digest(text))))
+}
+
+pub(crate) fn signed(number: u64) -> i64 {
+    number.try_into().unwrap_or(i64::MAX)
+}
+
+pub(crate) fn page_limit(limit: i32) -> Result<usize> {
+    match limit {
+        0 => Ok(usize::MAX),
+        _ => limit.try_into().map_err(|_| Status::invalid_argument("max_entries is negative")),
+    }
+}
+
+/// How a workload uses a volume.
+pub(crate) enum AccessType {
+    Block { migrates: bool },
+    Mount { file_system: Option<FileSystem>, flags: Vec<String> },
+}
+
+impl AccessType {
+    pub(crate) fn of(capability: Option<&Capability>) -> Result<Self> {
+        let Some(Capability { block, mount, mode: Some(mode) }) = capability else {
+            return Err(Status::invalid_argument("the volume capability or its mode is missing"));
+        };
+        match (block, mount, Mode::try_from(mode.code)) {
+            (Some(_), None, Ok(Mode::SingleNodeWriter)) => Ok(Self::Block { migrates: false }),
+            (Some(_), None, Ok(Mode::MultiNodeMultiWriter)) => Ok(Self::Block { migrates: true }),
+            (None, Some(mount), Ok(Mode::SingleNodeWriter)) => Ok(Self::Mount {
+                file_system: FileSystem::named(&mount.fs_type)?,
+                flags: mount.flags.clone(),
+            }),
+            _ => Err(Status::invalid_argument(
+                "use ReadWriteOnce (single-node-writer); ReadWriteMany is only for the block \
+                 volume of a virtual machine that migrates",
+            )),
+        }
+    }
+
+    pub(crate) fn of_all(capabilities: &[Capability]) -> Result<Vec<Self>> {
+        capabilities.iter().map(Some).map(Self::of).collect()
+    }
+
+    pub(crate) fn migrates(&self) -> bool {
+        matches!(self, Self::Block { migrates: true })
+    }
+
+    pub(crate) fn bytes_min(&self) -> u64 {
+        match self {
+            Self::Block { .. } => SIZE_STEP,
+            Self::Mount { file_system, .. } => file_system.unwrap_or_default().bytes_min(),
+        }
+    }
+}
+
+/// The sizes that the caller accepts, in bytes.
+#[derive(Clone, Copy)]
+pub(crate) struct SizeRange {
+    pub(crate) min: u64,
+    pub(crate) max: u64,
+}
+
+impl SizeRange {
+    pub(crate) fn of(range: Option<Range>) -> Result<Self> {
+        let Range { min, max } = range.unwrap_or_default();
+        match (u64::try_from(min), u64::try_from(max)) {
+            (Ok(min), Ok(0)) => Ok(Self { min, max: VOLUME_BYTES_MAX }),
+            (Ok(min), Ok(max)) => Ok(Self { min, max: max.min(VOLUME_BYTES_MAX) }),
+            _ => Err(Status::invalid_argument("a size is negative")),
+        }
+    }
+
+    /// The smallest size in the range that is at least `floor`.
+    pub(crate) fn at_least(self, floor: u64) -> Result<u64> {
+        let size = if floor >= self.min { floor } else { self.min.next_multiple_of(SIZE_STEP) };
+        if size > self.max {
+            let text = format!("the volume needs {size} bytes, but the limit is {}", self.max);
+            return Err(Status::out_of_range(text));
+        }
+        Ok(size)
+    }
+
+    /// The size of an empty volume. Without a lower bound it is 1 GiB, if that is in the range.
+    pub(crate) fn for_empty(self, floor: u64) -> Result<u64> {
+        let default = self.max.min(1 << 30) / SIZE_STEP * SIZE_STEP;
+        self.at_least(if self.min == 0 { floor.max(default) } else { floor })
+    }
+}
+
+/// The parameters of a storage class.
+#[derive(Default)]
+pub(crate) struct Parameters {
+    pub(crate) pool: Option<String>,
+    pub(crate) limits: Limits,
+    /// All parameters. They show whose volume it is, and whether a creation is a repeat.
+    pub(crate) labels: Labels,
+}
+
+impl Parameters {
+    pub(crate) fn of(given: &BTreeMap<String, String>) -> Result<Self> {
+        let mut all = Self::default();
+        for (key, value) in given {
+            let invalid = |why| Status::invalid_argument(format!("the parameter {key:?} {why}"));
+            let limit = || match value.parse() {
+                Ok(rate) => Ok(Some(RateLimit { rate, burst: 0, burst_seconds: 0 })),
+                Err(_) => Err(invalid("must be a whole number")),
+            };
+            let of_kubernetes = key.strip_prefix("csi.storage.k8s.io/");
+            match key.as_str() {
+                "pool" => all.pool = Some(value.clone()),
+                "iops" => all.limits.iops = limit()?,
+                "bytesPerSecond" => all.limits.bytes = limit()?,
+                _ if of_kubernetes.is_some() => {}
+                _ => return Err(invalid("is unknown; there are pool, iops and bytesPerSecond")),
+            }
+            all.labels.insert(format!("csi/{}", of_kubernetes.unwrap_or(key)), value.clone());
+        }
+        Ok(all)
+    }
+}

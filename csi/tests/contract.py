@@ -1,0 +1,311 @@
+#!/usr/bin/python3 -B
+"""The CSI calls, against a secure cluster and two kernels:  contract.py OGEE [--quick]"""
+import sys
+import time
+from concurrent.futures import ThreadPoolExecutor
+
+from harness import (BLOCK, EXT4, MIB, MIGRATING, XFS, Node, Plugin, join, main, mds, ogee, refused,
+                     run, same, start, step, succeeds, until)
+
+controller = None
+
+
+def twice(call, *arguments, **fields):
+    reply = call(*arguments, **fields)
+    same(call(*arguments, **fields), reply)
+    return reply
+
+
+def create(name, mib, capability=BLOCK, **fields):
+    return twice(controller.CreateVolume, name=name, range={"min": mib * MIB},
+                 capabilities=[capability], **fields).volume.id
+
+
+def start_plugin(node):
+    node.pid = node.start("plugin", f"ogee csi node --mds {mds()} --tls-dir {node.certificate} "
+                          "--endpoint unix:///var/lib/kubelet/plugins/csi.ogee/csi.sock")
+    node.connect_to_plugin()
+    return node
+
+
+def kill(node, *pids):
+    for pid in pids:
+        node.run(f"kill -KILL {pid}; while [ -e /proc/{pid} ]; do sleep 0.1; done")
+
+
+class Use:
+    """A volume on a node. Creating this publishes it at the controller."""
+
+    def __init__(self, node, volume, capability):
+        self.node = node
+        self.volume = volume
+        self.path = f"/run/pod-{volume}"
+        self.staging = f"/run/with space/{volume}"
+        self.fields = {"volume": volume, "capability": capability}
+        twice(controller.ControllerPublishVolume, node=node.name, **self.fields)
+
+    def stage(self, **more):
+        self.node.plugin.NodeStageVolume(staging=self.staging, **self.fields | more)
+
+    def publish(self, **more):
+        self.node.plugin.NodePublishVolume(
+            staging=self.staging, **self.fields, **{"path": self.path} | more)
+
+    def unpublish(self, path=None):
+        self.node.plugin.NodeUnpublishVolume(volume=self.volume, path=path or self.path)
+
+    def unstage(self):
+        self.node.plugin.NodeUnstageVolume(volume=self.volume, path=self.staging)
+
+    def evict(self):
+        twice(controller.ControllerUnpublishVolume, volume=self.volume, node=self.node.name)
+
+    def up(self):
+        self.stage()
+        self.publish()
+        return self
+
+    def down(self):
+        self.unpublish()
+        self.unstage()
+        self.evict()
+
+    def mib(self):
+        stats = self.node.plugin.NodeGetVolumeStats(volume=self.volume, path=self.path)
+        return stats.usage[0].total // MIB
+
+    def grow(self, mib):
+        fields = {"volume": self.volume, "range": {"min": mib * MIB}}
+        assert twice(controller.ControllerExpandVolume, **fields).node_must_expand
+        same(twice(self.node.plugin.NodeExpandVolume, path=self.path, **fields).bytes, mib * MIB)
+
+    def file(self):
+        return self.path if "block" in self.fields["capability"] else f"{self.path}/file"
+
+    def write_command(self, word):
+        return f"echo {word} | dd of={self.file()} bs=4k conv=sync,fsync,notrunc oflag=direct"
+
+    def write(self, word):
+        self.node.run(self.write_command(word))
+
+    def read(self):
+        return self.node.run(f"dd if={self.file()} bs=4k count=1 iflag=direct").split("\n")[0]
+
+
+def volumes_and_snapshots():
+    c = controller
+    volume = create("../größe @1", 8, parameters={"iops": "500"})
+    same(ogee(f"volume info {volume}")["limits"]["iops"]["rate"], 500)
+    refused("ALREADY_EXISTS", create, "../größe @1", 9, parameters={"iops": "500"})
+    refused("ALREADY_EXISTS", create, "../größe @1", 8)
+    refused("INVALID_ARGUMENT", create, "", 8)
+    refused("INVALID_ARGUMENT", create, "bad", -1)
+    refused("INVALID_ARGUMENT", create, "bad", 8, EXT4 | {"mode": MIGRATING["mode"]})
+    refused("INVALID_ARGUMENT", create, "bad", 8, parameters={"colour": "red"})
+    refused("RESOURCE_EXHAUSTED", create, "bad", 1 << 20)
+    refused("OUT_OF_RANGE", c.CreateVolume, name="bad", capabilities=[XFS], range={"max": MIB})
+    refused("NOT_FOUND", create, "bad", 8, source={"snapshot": {"id": "id:99@id:99"}})
+    refused("NOT_FOUND", c.ControllerPublishVolume, volume=volume, node="no", capability=BLOCK)
+    assert c.ValidateVolumeCapabilities(volume=volume, capabilities=[EXT4]).HasField("confirmed")
+    assert not c.ValidateVolumeCapabilities(volume=volume, capabilities=[{}]).HasField("confirmed")
+    assert 0 < c.GetCapacity().bytes <= (20 * 1024 - 8) * MIB
+    same(c.ControllerExpandVolume(volume=volume, range={"min": 1}).bytes, 8 * MIB)
+
+    clone = create("clone", 8, source={"volume": {"id": volume}}, parameters={"iops": "600"})
+    same(ogee(f"volume info {clone}")["limits"]["iops"]["rate"], 600)
+    snapshots = [twice(c.CreateSnapshot, volume=volume, name=name).snapshot for name in "aä"]
+    assert abs(snapshots[0].created.seconds - time.time()) < 86400
+    refused("ALREADY_EXISTS", c.CreateSnapshot, volume=clone, name="a")
+    same(len(c.ListSnapshots(volume=clone).entries), 0)
+    for listing in c.ListVolumes, c.ListSnapshots:
+        first = listing(limit=1)
+        second = listing(limit=1, token=first.token)
+        same([*first.entries, *second.entries, second.token], [*listing().entries, ""])
+        refused("ABORTED", listing, token="bad")
+
+    # Snapshots and clones outlive their sources.
+    twice(c.DeleteVolume, id=volume)
+    source = {"snapshot": {"id": snapshots[0].id}}
+    restored = create("restored", 8, source=source)
+    for snapshot in snapshots:
+        same(c.ListSnapshots(id=snapshot.id).entries[0].snapshot, snapshot)
+        twice(c.DeleteSnapshot, id=snapshot.id)
+    same(create("restored", 8, source=source), restored)
+    foreign = ogee("volume create foreign --size 1M")["id"]
+    for one in restored, "k8s/clone", "id:999", f"id:{foreign}":
+        twice(c.DeleteVolume, id=one)
+    ogee("volume info foreign")
+    same([one.volume.id for one in c.ListVolumes().entries], [clone])
+    same(len(c.ListSnapshots().entries), 0)
+
+    join("host", "stolen")
+    c.ControllerPublishVolume(volume=clone, node="stolen", capability=BLOCK)
+    same(list(c.ListVolumes().entries[0].published.nodes), ["stolen"])
+    refused("FAILED_PRECONDITION", c.DeleteVolume, id=clone)
+    ogee("access revoke stolen")
+    c.ControllerUnpublishVolume(volume=clone)
+    c.DeleteVolume(id=clone)
+
+
+def first_bytes(volume):
+    return run(f"ogee export {volume} - | head -c 8 | tr -cd '[:print:]'")
+
+
+def an_interrupted_format_starts_again_and_a_larger_clone_mounts_beside_its_source(n1, _):
+    use = Use(n1, create("xfs", 2048, EXT4), EXT4)
+    # The format is far from its end when we see the marker.
+    ogee(f"volume set {use.volume} --write-iops 1")
+    refused("DEADLINE_EXCEEDED", use.stage, timeout=1)
+    until("the marker", lambda: first_bytes(use.volume) == "ogee csi", 0)
+    refused("ABORTED", use.unstage)
+    kill(n1, n1.pid)
+    ogee(f"volume set {use.volume} --write-iops none")
+    start_plugin(n1)
+    use = Use(n1, use.volume, XFS).up()
+    use.write("source")
+    clone = Use(n1, create("larger", 3072, XFS, source={"volume": {"id": use.volume}}), XFS).up()
+    same(clone.read(), "source")
+    assert use.mib() < 2048 and clone.mib() > 2900
+    use.down()
+    clone.down()
+    run(f"ogee export {clone.volume} xfs.raw && xfs_repair -n xfs.raw")
+
+
+def one_byte_of_data_prevents_a_format(n1, _):
+    run("truncate -s 20M byte.raw && printf x >>byte.raw && truncate -s 32M byte.raw")
+    ogee("image import byte.raw k8s/byte --format raw")
+    use = Use(n1, f"id:{ogee('volume info k8s/byte')['id']}", EXT4)
+    assert "holds data" in refused("UNAVAILABLE", use.stage)
+    refused("FAILED_PRECONDITION", use.publish)
+    use.down()
+    run("ogee export k8s/byte - | cmp - byte.raw")
+
+
+def a_file_system_outlives_the_plugin_and_leaves_a_node_that_is_cut_off(n1, n2):
+    old = Use(n1, create("ext4", 32, EXT4), EXT4).up().up()
+    refused("FAILED_PRECONDITION", Use, n2, old.volume, EXT4)
+    refused("NOT_FOUND", n2.plugin.NodeStageVolume, staging="/run/x", **old.fields)
+    refused("ALREADY_EXISTS", old.stage, capability=XFS)
+    refused("ALREADY_EXISTS", old.publish, read_only=True)
+    refused("FAILED_PRECONDITION", old.unstage)
+    old.publish(path="/run/reader", read_only=True)
+    same(n1.run("findmnt -no VFS-OPTIONS /run/reader"), "ro,noatime")
+    twice(old.unpublish, "/run/reader")
+    old.grow(64)
+    assert old.mib() > 48
+
+    [mapping] = n1.mappings()
+    kill(n1, n1.pid)
+    old.write("alone")
+    # Without --map-with, the end of the container takes these along.
+    n1.run(f"fsfreeze -f {old.path}")
+    kill(n1, mapping["supervisor_pid"], mapping["server_pid"])
+    start_plugin(n1)
+    n1.run(f"fsfreeze -u {old.path}")
+    old.write("first")
+
+    n1.cut_off()
+    n1.start("late", f"({old.write_command('late')} || touch /run/failed)")
+    old.evict()
+    new = Use(n2, old.volume, EXT4).up()
+    same(new.read(), "first")
+    new.write("second")
+    new.down()
+    # The volume is free, and still the old node does not get it.
+    n1.reconnect()
+    until("the late write fails", lambda: n1.succeeds("test -e /run/failed"))
+    back = Use(n1, old.volume, EXT4)
+    refused("FAILED_PRECONDITION", back.publish, path="/run/next")
+    old.unpublish()
+    same(back.up().read(), "second")
+    twice(back.down)
+    run(f"ogee export {old.volume} ext4.raw && e2fsck -fn ext4.raw")
+
+
+def a_block_volume_migrates(n1, n2):
+    source = Use(n1, create("vm", 8, MIGRATING), MIGRATING).up().up()
+    refused("INVALID_ARGUMENT", source.publish, read_only=True)
+    source.grow(16)
+    same(source.mib(), 16)
+    source.write("one")
+    cancelled = Use(n2, source.volume, MIGRATING).up()
+    same(cancelled.read(), "one")
+    cancelled.down()
+    target = Use(n2, source.volume, MIGRATING).up()
+    refused("FAILED_PRECONDITION", controller.ControllerPublishVolume, node="n3", **source.fields)
+    source.write("two")
+    same(target.read(), "two")
+    target.write("three")
+    assert not n1.succeeds(source.write_command("late"))
+    refused("FAILED_PRECONDITION", source.publish, path="/run/next")
+    source.down()
+    same(target.read(), "three")
+    target.write("four")
+    target.down()
+
+
+def the_plugin_repairs_mappings_without_being_called(n1, n2):
+    source = Use(n1, create("repaired", 8, MIGRATING), MIGRATING).up()
+    target = Use(n2, source.volume, MIGRATING).up()
+    # A new supervisor goes on waiting.
+    kill(n2, n2.mappings()[0]["supervisor_pid"])
+    until("the repair", lambda: n2.succeeds("grep restarted /run/ogee/nbd/*.log"))
+    source.write("source")
+    target.write("target")
+    source.down()
+
+    # No server will ever serve this device again, although the volume is still published here.
+    ogee(f"volume detach {target.volume} --force")
+    kill(n2, n2.mappings()[0]["server_pid"])
+    assert not n2.succeeds(target.write_command("late"))
+    other = Use(n2, create("other", 8), BLOCK).up()
+    assert not n2.succeeds(target.write_command("stray"))
+    target.down()
+    other.down()
+    same(first_bytes(target.volume), "target")
+
+
+def a_machine_starts_elsewhere_once_its_dead_node_is_fenced(n1, n2):
+    dead = Use(n2, create("vm2", 8, MIGRATING), MIGRATING).up()
+    dead.write("last")
+    n2.cut_power()
+    until("the MDS notices", lambda: ogee(f"volume info {dead.volume}")["client_gone"])
+    new = Use(n1, dead.volume, MIGRATING)
+    assert "does not answer" in refused("UNAVAILABLE", new.stage)
+    dead.evict()
+    same(new.up().read(), "last")
+    new.down()
+
+
+def test():
+    global controller
+    operator = join("operator", "controller", "--tenant k8s")
+    start("controller", f"ogee csi controller --endpoint csi.sock --tls-dir {operator}")
+    controller = Plugin("unix:csi.sock")
+    same(controller.GetPluginInfo().name, "csi.ogee")
+    wide = join("host", "wide", "--all-volumes")
+    assert succeeds(f"ogee csi node --endpoint x --tls-dir {wide} 2>&1 | grep 'does not fit'")
+    step("volumes and snapshots")
+    with ThreadPoolExecutor() as threads:
+        booting = threads.map(lambda number: start_plugin(Node(number, "512M")), (1, 2))
+        volumes_and_snapshots()
+        nodes = list(booting)
+    quick = [
+        an_interrupted_format_starts_again_and_a_larger_clone_mounts_beside_its_source,
+        one_byte_of_data_prevents_a_format,
+        a_file_system_outlives_the_plugin_and_leaves_a_node_that_is_cut_off,
+        a_block_volume_migrates,
+    ]
+    slow = [
+        the_plugin_repairs_mappings_without_being_called,
+        a_machine_starts_elsewhere_once_its_dead_node_is_fenced,
+    ]
+    for case in quick if "--quick" in sys.argv else quick + slow:
+        step(case.__name__.replace("_", " "))
+        case(*nodes)
+    for node in Node.booted:
+        same(node.mappings(), [])
+        assert "/nbd1" not in node.run("cat /proc/self/mountinfo")
+
+
+main(test)

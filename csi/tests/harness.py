@@ -1,0 +1,219 @@
+"""A secure cluster, nodes with real kernels, and a CSI client, for the tests in this folder.
+
+A test runs as the first process of its own PID, mount and network namespaces. So ports are fixed,
+and nothing outlives it. Its first argument is the program `ogee`.
+"""
+import contextlib
+import importlib
+import json
+import os
+import shutil
+import signal
+import socket
+import subprocess
+import sys
+import tempfile
+import time
+import traceback
+from pathlib import Path
+
+import grpc
+
+HERE = Path(__file__).resolve().parent
+ROOT = HERE.parent.parent
+WATCHDOG = 300  # seconds; it only turns a hang into an error
+MIB = 1 << 20
+EXT4 = {"mount": {"fs_type": "ext4", "flags": ["noatime"]}, "mode": {"code": 1}}
+XFS = {"mount": {"fs_type": "xfs"}, "mode": {"code": 1}}
+BLOCK = {"block": {}, "mode": {"code": 1}}
+MIGRATING = {"block": {}, "mode": {"code": 5}}
+STARTED = time.monotonic()
+
+
+def step(text):
+    print(f"{time.monotonic() - STARTED:4.0f} s  {text}", flush=True)
+
+
+def same(found, wanted):
+    assert found == wanted, f"found {found!r}, wanted {wanted!r}"
+
+
+def run(command, text=None):
+    done = subprocess.run(
+        command, shell=True, input=text, text=True, capture_output=True, timeout=WATCHDOG)
+    assert done.returncode == 0, f"{command}: {done.stdout}{done.stderr}"
+    return done.stdout.strip()
+
+
+def succeeds(command):
+    return not subprocess.run(command, shell=True, capture_output=True, timeout=WATCHDOG).returncode
+
+
+def start(name, command, stdin=subprocess.DEVNULL):
+    with open(f"logs/{name}.log", "a") as log:
+        return subprocess.Popen(f"exec {command}", shell=True, stdin=stdin, stdout=log, stderr=log)
+
+
+def until(what, poll, interval=0.3):
+    end = time.monotonic() + WATCHDOG
+    while not (value := poll()):
+        assert time.monotonic() < end, f"waited in vain for: {what}"
+        time.sleep(interval)
+    return value
+
+
+def ogee(arguments):
+    """Runs a command as the cluster's admin."""
+    return json.loads(run(f"ogee {arguments} --json"))
+
+
+def join(role, name, options=""):
+    token = ogee(f"access invite {role} {name} {options}")["token"]
+    return ogee(f"access join {token} --out tls/{name}")["dir"]
+
+
+def mds():
+    return ",".join(ogee("dev status")["mds"])
+
+
+class Plugin:
+    """Each CSI call is a method that takes the fields of csi.proto."""
+
+    def __init__(self, address):
+        options = [("grpc.default_authority", "localhost"), ("grpc.use_local_subchannel_pool", 1)]
+        self.channel = grpc.insecure_channel(address, options)
+
+    def __getattr__(self, name):
+        wire = importlib.import_module("csi_pb2")
+        services = wire.DESCRIPTOR.services_by_name.values()
+        [method] = [method for one in services for method in one.methods if method.name == name]
+        request = getattr(wire, method.input_type.name)
+        call = self.channel.unary_unary(
+            f"/{method.containing_service.full_name}/{name}",
+            request.SerializeToString, getattr(wire, method.output_type.name).FromString)
+        return lambda timeout=WATCHDOG, **fields: call(
+            request(**fields), timeout=timeout, wait_for_ready=True)
+
+
+def refused(code, call, *arguments, **fields):
+    """Requires this error, and returns its message."""
+    try:
+        call(*arguments, **fields)
+    except grpc.RpcError as error:
+        assert error.code().name == code, f"wanted {code}: {error}"
+        return error.details()
+    raise AssertionError(f"wanted {code} for {arguments} {fields}")
+
+
+class Node:
+    """A guest with the kernel's NBD driver and a host's certificate."""
+
+    booted = []
+
+    def __init__(self, number, memory):
+        self.name = f"n{number}"
+        self.address = f"10.0.{number}.2"
+        self.certificate = join("host", self.name)
+        self.plugin = None
+        tap = self.name
+        run(f"ip tuntap add {tap} mode tap && ip address add 10.0.{number}.1/24 dev {tap} && "
+            f"ip link set {tap} up && echo 1 >/proc/sys/net/ipv4/conf/{tap}/route_localnet")
+        # vm-tests/scripts/uml.sh explains the variables.
+        self.kernel = start(
+            self.name,
+            "setsid env GLIBC_TUNABLES=glibc.pthread.rseq=0 LD_PRELOAD=$PWD/xstate.so linux.uml "
+            f"mem={memory} rootfstype=hostfs ro con=null con0=fd:0,fd:1 eth0=tuntap,{tap} "
+            f"uml_dir=$PWD init=$PWD/bin/node-init NUMBER={number} FOLDER=$PWD", subprocess.PIPE)
+        until(f"{self.name} boots", lambda: succeeds(f"socat /dev/null TCP:{self.address}:1"))
+        self.run(f"mkdir /run/logs; mount -t hostfs -o {os.getcwd()}/logs logs /run/logs")
+        Node.booted.append(self)
+
+    def connect_to_plugin(self):
+        listens = "socat /dev/null UNIX:/var/lib/kubelet/plugins/csi.ogee/csi.sock"
+        until("the plugin", lambda: self.succeeds(listens), 0.5)
+        self.plugin = Plugin(f"{self.address}:2")
+        same(self.plugin.NodeGetInfo().id, self.name)
+
+    def attempt(self, script):
+        with socket.create_connection((self.address, 1), WATCHDOG) as shell:
+            shell.sendall(f"(set -e; {script}\n) </dev/null; echo \" $?\"; exit\n".encode())
+            output, _, code = shell.makefile(errors="replace").read().rpartition(" ")
+        return int(code), output.strip()
+
+    def succeeds(self, script):
+        return self.attempt(script)[0] == 0
+
+    def run(self, script):
+        code, output = self.attempt(script)
+        assert code == 0, f"{self.name}: {script}: {output}"
+        return output
+
+    def start(self, name, command):
+        """Returns the process id."""
+        return self.run(f"{command} >>/run/logs/{self.name}-{name}.log 2>&1 & echo $!")
+
+    def mappings(self):
+        return json.loads(self.run("ogee nbd ls --json"))
+
+    def cut_power(self):
+        os.killpg(self.kernel.pid, signal.SIGKILL)
+        Node.booted.remove(self)
+
+    def cut_off(self):
+        """From Ogee and from Kubernetes. The test still reaches the node."""
+        run("nft -f -", f"""table ip {self.name} {{
+            chain from_node {{
+                type filter hook input priority 0; iif {self.name} ip daddr 127.0.0.1 drop
+            }}
+            chain to_node {{
+                type filter hook output priority 0; oif {self.name} ip saddr 127.0.0.1 drop
+            }}
+        }}""")
+
+    def reconnect(self):
+        run(f"nft delete table ip {self.name}")
+
+
+def main(test):
+    """Runs `test` in a scratch folder, with a cluster that has the tenant `k8s`."""
+    if os.getpid() != 1:
+        unshare = "unshare --net --mount --pid --fork --kill-child --mount-proc".split()
+        os.execvp("unshare", [*unshare, sys.executable, "-B", *sys.argv])
+    # The first process gets only the signals that it handles.
+    for number in signal.SIGINT, signal.SIGTERM:
+        signal.signal(number, signal.default_int_handler)
+    program = Path(sys.argv[1]).resolve()
+    folder = tempfile.mkdtemp(prefix="ogee-", dir=os.environ.get("OGEE_TEST_DIR", "/var/tmp"))
+    os.chdir(folder)
+    sys.path.append(folder)
+    for name in list(os.environ):
+        if name.startswith("OGEE_") or name.lower().endswith("_proxy"):
+            del os.environ[name]
+    os.environ.update(HOME=folder, PATH=f"{folder}/bin:{os.environ['PATH']}:/usr/sbin")
+    try:
+        run(f"""set -e
+            mkdir bin logs
+            ln '{program}' bin/ogee || cp '{program}' bin/ogee
+            cp '{HERE}/node-init' bin
+            ip link set lo up
+            mount -t tmpfs -o size=4G guests /dev/shm
+            protoc -I '{HERE.parent}' --python_out . csi.proto
+            cc -O2 -shared -fPIC -Wl,-z,now -o xstate.so '{ROOT}/vm-tests/scripts/uml-xstate.c'
+            ogee dev up --tls --chunkservers 3 --mds 1 --timeout {WATCHDOG}
+            ogee tenant set k8s --size 20G""")
+        test()
+        same(run("grep -r --include '*.log' panicked . || true"), "")
+        step("passed")
+    except BaseException:
+        traceback.print_exc()
+        for node in Node.booted:
+            with contextlib.suppress(OSError):
+                node.attempt("tail -n 200 /run/ogee/nbd/*.log /var/log/pods/*/*/*.log "
+                             f">/run/logs/{node.name}-inside.log")
+        run("find ogee-dev -name '*.log' -exec cp --parents -t logs {} + || true")
+        os.rename("logs", f"{folder}-logs")
+        print(f"the logs are in {folder}-logs")
+        sys.exit(1)
+    finally:
+        succeeds("ogee dev down")
+        shutil.rmtree(folder, ignore_errors=True)

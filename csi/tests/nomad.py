@@ -1,0 +1,82 @@
+#!/usr/bin/python3 -B
+"""Nomad starts the controller and makes its calls:  nomad.py OGEE"""
+import json
+import os
+from pathlib import Path
+
+from harness import MIB, join, main, mds, ogee, run, same, start, step, succeeds, until
+
+
+def create(name, mib, source=""):
+    run("nomad volume create -", f"""
+        id = "{name}"
+        name = "{name}"
+        type = "csi"
+        plugin_id = "ogee"
+        capacity_min = "{mib}MiB"
+        {source}
+        parameters {{ iops = "700" }}
+        capability {{
+          access_mode = "single-node-writer"
+          attachment_mode = "file-system"
+        }}""")
+    volume = ogee(f"volume info k8s/{name}")
+    known = json.loads(run(f"nomad volume status -type csi -json {name}"))
+    same([volume["size_bytes"], known["Capacity"]], [mib * MIB] * 2)
+    same(known["ExternalID"], f"id:{volume['id']}")
+    same(volume["limits"]["iops"]["rate"], 700)
+    return volume
+
+
+def test():
+    certificate = join("operator", "controller", "--tenant k8s")
+    # Keep Nomad away from the machine's control groups.
+    run("umount --recursive --lazy /sys/fs/cgroup; mount -t tmpfs memory /run")
+    Path("agent.hcl").write_text("""
+        disable_update_check = true
+        client {
+          cpu_total_compute = 1000
+          options = {
+            "fingerprint.denylist" = "env_aws,env_gce,env_azure,env_digitalocean,consul,vault"
+            "driver.allowlist" = "raw_exec"
+          }
+        }""")
+    start("nomad", "env TMPDIR=/run nomad agent -dev -config agent.hcl")
+    until("Nomad", lambda: succeeds("nomad node status | grep -w ready"), 1)
+    run("nomad job run -detach -", f"""
+        job "ogee" {{
+          task "controller" {{
+            driver = "raw_exec"
+            config {{
+              command = "{os.getcwd()}/bin/ogee"
+              args = ["csi", "controller", "--mds={mds()}", "--tls-dir={certificate}"]
+            }}
+            csi_plugin {{
+              id = "ogee"
+              type = "controller"
+            }}
+          }}
+        }}""")
+    healthy = "nomad plugin status -type csi ogee | grep 'Controllers Healthy *= 1'"
+    until("the plugin", lambda: succeeds(healthy), 1)
+
+    step("Nomad creates, grows, snapshots, restores, clones, lists and deletes")
+    volume = create("data", 32)["id"]
+    same(create("data", 64)["id"], volume)
+    run("nomad volume snapshot create data monday")
+    listed = json.loads(run("nomad operator api '/v1/volumes/snapshot?plugin_id=ogee'"))
+    [snapshot] = listed["Snapshots"]
+    same([snapshot[key] for key in ("ExternalSourceVolumeID", "SizeBytes", "IsReady")],
+         [f"id:{volume}", 64 * MIB, True])
+    same(create("restored", 96, f'snapshot_id = "{snapshot["ID"]}"')["parent"], "k8s/data@monday")
+    same(create("cloned", 64, f'clone_id = "id:{volume}"')["parent"], "k8s/data")
+    listed = json.loads(run("nomad operator api '/v1/volumes/external?plugin_id=ogee'"))
+    same(sorted(one["CapacityBytes"] // MIB for one in listed["Volumes"]), [64, 64, 96])
+    for name in "data", "restored", "cloned":
+        run(f"nomad volume delete -type csi {name}")
+        assert not succeeds(f"ogee volume info k8s/{name}")
+    run(f"nomad volume snapshot delete ogee {snapshot['ID']}")
+    same(ogee("snapshot ls"), [])
+
+
+main(test)
