@@ -10,6 +10,7 @@
 //! | `pool.rs` | `pool` |
 //! | `mds` | `mds ls`, `rm`, `backup`, `recover` |
 //! | `volume.rs`, `snapshot.rs` | `volume`; `snapshot`, `clone`, `rollback` |
+//! | `domain/` | `snapshot domain`; calling `virsh` |
 //! | `trash.rs` | `trash` |
 //! | `image.rs`, `export.rs`, `import_diff.rs`, `checksum.rs` | `image import`, `export`, `import-diff`, `checksum` |
 //! | `backup/` | `backup`, `restore` |
@@ -43,6 +44,7 @@ mod console;
 mod csi;
 mod daemon;
 mod dev;
+mod domain;
 mod events;
 mod export;
 mod image;
@@ -117,8 +119,11 @@ fn parse_and_act(arguments: Vec<OsString>) -> Result<()> {
         Command::Mds(args) if args.command.is_none() => mds::run_daemon(&args),
         Command::Chunkserver(args) => daemon::chunkserver::run(&context, &args),
         Command::Snapclone(args) => daemon::run_snapclone(&args, context.global.tls_dir),
-        // This must not wait for the cluster, not even to renew a certificate.
+        // These two must not wait for the cluster, not even to renew a certificate.
         Command::Nbd(nbd::NbdCommand::AtShutdown(args)) => args.run(),
+        Command::Snapshot(snapshot::SnapshotCommand::FreezeGuard(args)) => {
+            two_threads()?.block_on(domain::freeze::run_guard(&args))
+        }
         command => {
             logging::start_for_command();
             let runtime = two_threads()?;

@@ -1,6 +1,7 @@
 //! `ogee snapshot`, `ogee clone` and `ogee rollback`: one metadata transaction each, whatever the
 //! size.
 
+use crate::domain;
 use crate::labels::{self, LabelArgs};
 use crate::names::{self, SnapshotRef};
 use crate::output::{counted, date, elapsed_ms, joined, or_dash, table};
@@ -34,6 +35,12 @@ pub(crate) enum SnapshotCommand {
         #[arg(long)]
         exist_ok: bool,
     },
+    /// Snapshot all volumes of a libvirt domain, while its guest agent freezes the file systems
+    #[command(after_help = domain::snapshot::EXAMPLES)]
+    Domain(domain::snapshot::DomainSnapshotArgs),
+    /// Keep a guest frozen until standard input ends; for `snapshot domain`
+    #[command(hide = true)]
+    FreezeGuard(domain::freeze::GuardArgs),
     /// List the snapshots of a volume, or of all volumes
     #[command(after_help = "Example:\n  ogee snapshot ls tenant-a/web/disk0")]
     Ls {
@@ -161,6 +168,8 @@ pub(crate) async fn run(context: &Context, command: SnapshotCommand) -> Result<(
                 out.result(&timed, |t| created(several, t))
             }
         },
+        SnapshotCommand::Domain(args) => domain::snapshot::run(context, &args).await,
+        SnapshotCommand::FreezeGuard(args) => domain::freeze::run_guard(&args).await,
         SnapshotCommand::Ls { volume, label } => {
             let mut all = match &volume {
                 Some(volume) => client.snapshots(volume.as_str()).await?,

@@ -203,10 +203,16 @@ impl Libvirt {
 
     /// Runs a program that calls `virsh`, as libvirtd's user, and returns its stdout.
     pub fn run_client(&self, program: &Path, arguments: &[&str]) -> Result<String> {
-        let program = program.to_string_lossy();
-        let mut command = Self::command(&program, &self.home());
+        let what = format!("{} {}", program.display(), arguments.join(" "));
+        run(self.client(program, arguments), &what)
+    }
+
+    /// The command that [`Libvirt::run_client`] runs.
+    #[must_use]
+    pub fn client(&self, program: &Path, arguments: &[&str]) -> Command {
+        let mut command = Self::command(&program.to_string_lossy(), &self.home());
         command.env("LIBVIRT_DEFAULT_URI", self.uri()).args(arguments);
-        run(command, &format!("{program} {}", arguments.join(" ")))
+        command
     }
 
     /// Writes XML to a file for `virsh` and returns the path.

@@ -7,12 +7,13 @@
 
 use super::{HookArgs, client};
 use crate::Result;
+use crate::domain::{DiskSocket, child};
 use crate::error::ErrorKind;
 use ogee_cli_support::fail::{ErrorContext, OrError};
 use ogee_cli_support::shell_words;
 use ogee_common::limits::VHOST_QUEUES_MAX;
-use ogee_host::vhost::protocol::{Attach, Detach, Reply, Request, Which};
-use ogee_host::vhost::spec::Spec;
+use ogee_host::vhost::protocol::{Attach, Detach, Phase, Reply, Request, Which};
+use ogee_host::vhost::spec::{Protocol, Spec};
 use ogee_host::vhost_control::ask;
 use std::io::Read as _;
 use std::os::unix::net::UnixStream;
@@ -49,6 +50,10 @@ pub(super) async fn run(args: &HookArgs) -> Result<()> {
         disk.incoming = event == HookEvent::Migrate && !disk.read_only;
         let action = format!("{} of {}", disk.socket.display(), args.guest);
         match event {
+            // An incoming NBD export gives the volume to any QEMU that writes, also to one that
+            // boots after a failed migration. So only the operator makes one.
+            HookEvent::Migrate if disk.protocol == Protocol::Nbd => {}
+            HookEvent::Prepare if phase(&control, &disk.socket).await == Some(Phase::Incoming) => {}
             HookEvent::Migrate | HookEvent::Prepare => {
                 attach(&control, disk, &args.guest).await.context(action)?;
             }
@@ -83,14 +88,19 @@ async fn attach(control: &Path, spec: Spec, domain: &str) -> Result<()> {
     match ask(control, request).await {
         Ok(_) => Ok(()),
         // A dedicated daemon (ogee-vhost-blk@.service) serves this socket.
-        Err(_) if !serves(control, &socket).await && UnixStream::connect(&socket).is_ok() => Ok(()),
+        Err(_)
+            if phase(control, &socket).await.is_none() && UnixStream::connect(&socket).is_ok() =>
+        {
+            Ok(())
+        }
         Err(error) => Err(error),
     }
 }
 
-/// Whether the daemon has a volume on this socket.
-async fn serves(control: &Path, socket: &Path) -> bool {
-    matches!(ask(control, Request::List).await, Ok(Reply::List(all)) if all.iter().any(|listed| listed.socket == socket))
+/// The state of the daemon's volume on this socket, if it has one.
+async fn phase(control: &Path, socket: &Path) -> Option<Phase> {
+    let Ok(Reply::List(all)) = ask(control, Request::List).await else { return None };
+    all.iter().find(|listed| listed.socket == socket).map(|listed| listed.state)
 }
 
 async fn detach(control: &Path, socket: PathBuf, domain: &str) -> Result<()> {
@@ -106,18 +116,17 @@ fn disks(xml: &str, folder: &Path) -> Result<Vec<Spec>> {
     let cpus = document.root_element().children().find(|node| node.has_tag_name("vcpu"));
     let cpus = cpus.and_then(|node| node.text()?.trim().parse().ok()).unwrap_or(1);
     let disk = |disk: roxmltree::Node<'_, '_>| {
-        let part = |name| disk.children().find(|child| child.has_tag_name(name));
-        let socket = PathBuf::from(part("source")?.attribute("path")?);
-        let volume = socket.strip_prefix(folder).ok()?.to_str()?.strip_suffix(".sock")?.to_owned();
-        let queues = part("driver").and_then(|driver| driver.attribute("queues")?.parse().ok());
+        let socket = DiskSocket::of(disk)?;
+        let volume = socket.volume(folder)?.to_owned();
+        let queues =
+            child(disk, "driver").and_then(|driver| driver.attribute("queues")?.parse().ok());
         let queues =
             queues.unwrap_or(cpus).clamp(ogee_vhost_blk::NUM_QUEUES_DEFAULT, VHOST_QUEUES_MAX);
-        let read_only = volume.contains('@');
-        Some(Spec { read_only, queues, ..Spec::new(volume, socket) })
+        let read_only = volume.contains('@') || child(disk, "readonly").is_some();
+        let spec = Spec { read_only, protocol: socket.protocol, ..Spec::new(volume, socket.path) };
+        Some(if spec.protocol == Protocol::Nbd { spec } else { Spec { queues, ..spec } })
     };
-    let all = document
-        .descendants()
-        .filter(|node| node.has_tag_name("disk") && node.attribute("type") == Some("vhostuser"));
+    let all = document.descendants().filter(|node| node.has_tag_name("disk"));
     Ok(all.filter_map(disk).collect())
 }
 

@@ -123,10 +123,10 @@ struct HookArgs {
 }
 
 #[derive(Debug, Clone, Args)]
-struct ControlArgs {
+pub(crate) struct ControlArgs {
     /// The daemon's control socket
     #[arg(long, value_name = "PATH", default_value = "/run/ogee/vhost-blk.control")]
-    control: PathBuf,
+    pub control: PathBuf,
 }
 
 #[derive(Debug, Clone, Args)]

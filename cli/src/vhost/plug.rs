@@ -7,6 +7,7 @@ use super::ControlArgs;
 use super::client::default_socket;
 use crate::Result;
 use crate::connect::{Context, open_for_reading};
+use crate::domain::virsh;
 use crate::open::close_volume;
 use clap::Args;
 use ogee_cli_support::fail::{self, ErrorContext, OrError};
@@ -15,9 +16,7 @@ use ogee_host::vhost::protocol::{Attach, Detach, Request, Which};
 use ogee_host::vhost::spec::Spec;
 use ogee_host::vhost_control::ask;
 use ogee_vhost_blk::LibvirtDisk;
-use std::io::Write as _;
 use std::path::Path;
-use std::process::{Command, Stdio};
 
 pub(super) const EXAMPLES: &str = "\
 Example:
@@ -107,22 +106,6 @@ impl DomainInfo {
             ('a'..='z').map(|c| format!("vd{c}")).find(|dev| !has("target", "dev", dev));
         Ok(Self { name, runs: domain.has_attribute("id"), free_target })
     }
-}
-
-/// Runs virsh with this standard input, and returns what it printed.
-fn virsh(words: &[&str], input: &str) -> Result<String> {
-    let action = "run virsh";
-    let mut command = Command::new("virsh");
-    command.args(words).stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped());
-    let mut child = command.spawn().or_failure(action)?;
-    // Ignore write errors: if virsh does not read, it has failed and reports why.
-    drop(child.stdin.take().map(|mut stdin| stdin.write_all(input.as_bytes())));
-    let done = child.wait_with_output().or_failure(action)?;
-    if !done.status.success() {
-        let said = String::from_utf8_lossy(&done.stderr).replace("error: ", "");
-        return Err(fail::failure(format!("virsh: {}", said.trim().replace('\n', ": "))));
-    }
-    Ok(String::from_utf8_lossy(&done.stdout).into_owned())
 }
 
 #[cfg(test)]

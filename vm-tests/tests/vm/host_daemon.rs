@@ -75,7 +75,7 @@ impl Host<'_> {
 }
 
 /// The packaged hook, for this folder and this build.
-fn hook(folder: &Path) -> String {
+pub(crate) fn hook(folder: &Path) -> String {
     // libvirtd's user may not enter the folder of the build, which lies in somebody's home.
     let program = folder.join("ogee");
     let built = binary().expect("a built ogee");

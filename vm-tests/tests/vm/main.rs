@@ -5,6 +5,7 @@ mod boot_and_survive;
 mod chunkserver_killed;
 mod clone_isolation;
 mod csi;
+mod domain_snapshot;
 mod harness_selftest;
 mod host_daemon;
 mod lazy_restore;

@@ -1,0 +1,191 @@
+//! Freezes a guest's file systems through its agent, and always thaws them.
+//!
+//! A second process, the *guard*, does both. It has a session of its own and never talks to the
+//! cluster. It thaws when the command closes its standard input, which also happens when the
+//! command dies; on SIGTERM; and when its time is up.
+//!
+//! Invariants:
+//! - The guard waits for the answer to its freeze however long that takes, so its thaw comes later.
+//! - It thaws only if the guest was thawed before, and its own freeze was not refused.
+//! - A freeze has *held* only if the command released it before the thaw began, and the thaw found
+//!   as many file systems frozen as the freeze had left.
+
+use super::virsh;
+use crate::Result;
+use crate::output::print_line;
+use clap::Args;
+use ogee_cli_support::fail::{self, OrError};
+use ogee_cli_support::process::program;
+use ogee_cli_support::signals::StopSignals;
+use ogee_common::backoff::Backoff;
+use ogee_common::clock;
+use ogee_host::vhost::protocol::ControlRefusal;
+use serde::{Deserialize, Serialize};
+use std::os::linux::net::SocketAddrExt;
+use std::os::unix::net::{SocketAddr, UnixListener};
+use std::process::Stdio;
+use std::time::Duration;
+use tokio::io::{AsyncBufReadExt, BufReader, Lines};
+use tokio::process::{Child, ChildStdout, Command};
+
+/// How long the guard tries to thaw. The guest may be paused, or libvirt may be down.
+const THAW_LIMIT: Duration = Duration::from_secs(24 * 3600);
+/// How long the command waits for the thaw.
+const THAW_REPORT_LIMIT: Duration = Duration::from_secs(60);
+/// libvirt's words for a command that the agent refused, and for one that never got its turn. An
+/// agent that fails halfway thaws by itself. After any other error the guest may be frozen.
+const REFUSALS: [&str; 2] =
+    ["unable to execute QEMU agent command", "cannot acquire state change lock"];
+
+#[derive(Debug, Clone, Args)]
+pub(crate) struct GuardArgs {
+    /// The domain's UUID
+    uuid: String,
+    /// Thaw after this many seconds at the latest
+    seconds: u64,
+}
+
+/// A line from the guard to the command.
+#[derive(Debug, Serialize, Deserialize)]
+enum GuardReport {
+    Frozen,
+    Thawed { held: bool },
+    Failed(ControlRefusal),
+}
+
+/// A frozen guest. Dropping this thaws it.
+#[derive(Debug)]
+pub(super) struct FrozenGuest {
+    guard: Child,
+    reports: Lines<BufReader<ChildStdout>>,
+    uuid: String,
+}
+
+impl FrozenGuest {
+    /// Waits up to `seconds` for the freeze, which then lasts for at most as long.
+    pub(super) async fn freeze(uuid: &str, seconds: u64) -> Result<Self> {
+        let mut command = Command::new(program());
+        command.args(["snapshot", "freeze-guard", uuid, &seconds.to_string()]);
+        command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::null());
+        let mut guard = command.spawn().or_failure("start the process that thaws")?;
+        let stdout = guard.stdout.take().ok_or(fail::failure("no pipe to the new process"))?;
+        let mut guest = Self { guard, reports: BufReader::new(stdout).lines(), uuid: uuid.into() };
+        guest.next_report("freeze", Duration::from_secs(seconds)).await?;
+        Ok(guest)
+    }
+
+    /// Thaws the guest. Returns whether it had stayed frozen until this call.
+    pub(super) async fn thaw(mut self) -> Result<bool> {
+        drop(self.guard.stdin.take());
+        let report = self.next_report("thaw", THAW_REPORT_LIMIT).await?;
+        Ok(matches!(report, GuardReport::Thawed { held: true }))
+    }
+
+    async fn next_report(&mut self, verb: &str, limit: Duration) -> Result<GuardReport> {
+        let Ok(line) = tokio::time::timeout(limit, self.reports.next_line()).await else {
+            return Err(fail::unavailable(format!(
+                "the guest did not {verb} within {} s; a background process thaws it as soon as \
+                 its agent answers",
+                limit.as_secs()
+            )));
+        };
+        match line.ok().flatten().and_then(|line| serde_json::from_str(&line).ok()) {
+            Some(GuardReport::Failed(error)) => Err(error.into()),
+            Some(report) => Ok(report),
+            None => Err(fail::failure(format!(
+                "the process that thaws was killed; unless another backup runs: virsh domfsthaw {}",
+                self.uuid
+            ))),
+        }
+    }
+}
+
+/// The guard's whole life. It does one thing at a time, so it may block.
+pub(crate) async fn run_guard(args: &GuardArgs) -> Result<()> {
+    report(&match freeze_and_thaw(args).await {
+        Ok(held) => GuardReport::Thawed { held },
+        Err(error) => GuardReport::Failed(error.into()),
+    });
+    Ok(())
+}
+
+fn report(report: &GuardReport) {
+    // The command may be dead. That must not keep us from thawing.
+    let _ = print_line(&serde_json::json!(report).to_string());
+}
+
+/// Returns whether the freeze has held.
+async fn freeze_and_thaw(GuardArgs { uuid, seconds }: &GuardArgs) -> Result<bool> {
+    rustix::process::setsid().or_failure("leave the terminal's session")?;
+    let mut signals = StopSignals::listen()?;
+    let (release, released) = tokio::sync::oneshot::channel();
+    std::thread::spawn(|| release.send(std::io::copy(&mut std::io::stdin(), &mut std::io::sink())));
+    let _lock = lock(uuid)?;
+    let run_id = virsh(&["domid", uuid], "")?;
+    check_thawed(uuid)?;
+
+    let frozen = match virsh(&["domfsfreeze", uuid], "").and_then(|text| count(&text)) {
+        Err(error) if REFUSALS.iter().any(|text| error.chain().contains(text)) => {
+            return Err(error);
+        }
+        Ok(0) => Err(fail::failure("the agent found nothing to freeze; use --no-freeze")),
+        other => other,
+    };
+    let mut was_released = false;
+    if frozen.is_ok() {
+        report(&GuardReport::Frozen);
+        tokio::select! {
+            _ = released => was_released = true,
+            () = signals.wait() => {}
+            () = tokio::time::sleep(Duration::from_secs(*seconds)) => {}
+        }
+    }
+    let thawed = thaw(uuid, &run_id)?;
+    Ok(thawed >= frozen? && was_released)
+}
+
+/// Allows one guard for a domain. An abstract socket needs no folder, and ends with its process.
+fn lock(uuid: &str) -> Result<UnixListener> {
+    let name = SocketAddr::from_abstract_name(format!("ogee-freeze-{uuid}"));
+    match name.and_then(|name| UnixListener::bind_addr(&name)) {
+        Err(e) if e.kind() == std::io::ErrorKind::AddrInUse => {
+            Err(fail::conflict("another snapshot of this domain has not ended; try again later"))
+        }
+        other => other.or_failure("lock the domain"),
+    }
+}
+
+fn check_thawed(uuid: &str) -> Result<()> {
+    let status = virsh(&["qemu-agent-command", uuid, r#"{"execute":"guest-fsfreeze-status"}"#], "");
+    let advice = "without a guest agent, --no-freeze takes a crash-consistent snapshot";
+    if status.map_err(|e| e.with_advice(advice))?.contains("\"thawed\"") {
+        return Ok(());
+    }
+    Err(fail::conflict("another program has frozen the guest; try again later, or use --no-freeze"))
+}
+
+/// Returns the number of file systems that were still frozen.
+fn thaw(uuid: &str, run_id: &str) -> Result<u32> {
+    let start = clock::now();
+    let mut backoff = Backoff::new(Duration::from_millis(200), Duration::from_secs(5));
+    loop {
+        let error = match virsh(&["domfsthaw", uuid], "") {
+            Ok(text) => return count(&text),
+            Err(error) => error,
+        };
+        std::thread::sleep(backoff.next_delay());
+        let has_left = virsh(&["list", "--id"], "")
+            .is_ok_and(|ids| !ids.split_whitespace().any(|id| id == run_id.trim()));
+        if has_left || start.elapsed() >= THAW_LIMIT {
+            return Err(error.with_advice(&format!(
+                "if the guest was migrated or saved, type where it runs: virsh domfsthaw {uuid}"
+            )));
+        }
+    }
+}
+
+/// The number in `Froze 2 filesystem(s)`.
+fn count(text: &str) -> Result<u32> {
+    let number = text.split_whitespace().find_map(|word| word.parse().ok());
+    number.ok_or_else(|| fail::failure(format!("virsh printed no number: {text:?}")))
+}
