@@ -97,8 +97,8 @@ impl DeferredVolume {
         Ok(AttachEpoch(found.attach_epoch))
     }
 
-    /// Opens a volume without disturbing the client of the attach `source`. A volume that is free,
-    /// or already this client's, is attached at once. A restarted server must give the same
+    /// Opens a volume without disturbing the client of the attach `source`. A volume that is
+    /// already this client's is attached at once. A restarted server must give the same
     /// `source`. `has_client` says whether a hypervisor has the disk open; it must not block.
     ///
     /// # Errors
@@ -122,7 +122,8 @@ impl DeferredVolume {
             has_write: watch::Sender::new(false),
             asking: Mutex::new(()),
         });
-        if let Some(volume) = pending.try_attach(true).await? {
+        let is_used = has_client();
+        if let Some(volume) = pending.try_attach(is_used).await? {
             return Ok(volume.into());
         }
         let task = AbortOnDrop(cluster.0.control().spawn(pending.clone().run(has_client)));

@@ -87,7 +87,7 @@ impl NodeService {
                 }
                 let incoming = access.migrates() && volume.attached && volume.hosts.len() > 1;
                 if incoming && volume.client_gone {
-                    // Fencing that node would end our handover too, so it must come first.
+                    // This is a failover, not a migration. The old node must be fenced first.
                     let text = format!("{id} is still published to a node that does not answer");
                     return Err(Status::failed_precondition(text));
                 }

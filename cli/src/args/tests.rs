@@ -209,7 +209,12 @@ fn the_commands_that_take_volumes_are_known() {
     let mut found = vec![];
     walk(&Cli::command(), "ogee", &mut found);
     let taking = [
+        "ogee nbd attach --incoming",
+        "ogee nbd attach --steal",
+        "ogee nbd detach --force",
+        "ogee nbd map --incoming",
         "ogee nbd map --steal",
+        "ogee nbd serve --incoming",
         "ogee nbd serve --steal",
         "ogee restore --replace",
         "ogee rollback --detach",

@@ -226,6 +226,7 @@ mod tests {
     fn tables_show_what_waits_and_why() {
         let listed = Listed {
             volume_id: 1,
+            guest: None,
             protocol: Protocol::VhostUser,
             volume: "vm1".to_owned(),
             socket: "/s".into(),

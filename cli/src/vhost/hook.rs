@@ -12,7 +12,7 @@ use crate::error::ErrorKind;
 use ogee_cli_support::fail::{ErrorContext, OrError};
 use ogee_cli_support::shell_words;
 use ogee_common::limits::VHOST_QUEUES_MAX;
-use ogee_host::vhost::protocol::{Attach, Detach, Phase, Reply, Request, Which};
+use ogee_host::vhost::protocol::{Attach, Detach, Listed, Phase, Reply, Request, Which};
 use ogee_host::vhost::spec::{Protocol, Spec};
 use ogee_host::vhost_control::ask;
 use std::io::Read as _;
@@ -46,6 +46,8 @@ pub(super) async fn run(args: &HookArgs) -> Result<()> {
     let read = std::io::stdin().take(XML_BYTES_MAX).read_to_string(&mut xml);
     read.or_usage("read the machine's XML from standard input")?;
     let control = client::absolute(&args.control.control)?;
+    let is_expected =
+        |it: Listed| it.state == Phase::Incoming && it.guest.as_ref() == Some(&args.guest);
     for mut disk in disks(&xml, control.parent().unwrap_or(Path::new("/")))? {
         disk.incoming = event == HookEvent::Migrate && !disk.read_only;
         let action = format!("{} of {}", disk.socket.display(), args.guest);
@@ -53,7 +55,8 @@ pub(super) async fn run(args: &HookArgs) -> Result<()> {
             // An incoming NBD export gives the volume to any QEMU that writes, also to one that
             // boots after a failed migration. So only the operator makes one.
             HookEvent::Migrate if disk.protocol == Protocol::Nbd => {}
-            HookEvent::Prepare if phase(&control, &disk.socket).await == Some(Phase::Incoming) => {}
+            HookEvent::Prepare if served(&control, &disk.socket).await.is_some_and(is_expected) => {
+            }
             HookEvent::Migrate | HookEvent::Prepare => {
                 attach(&control, disk, &args.guest).await.context(action)?;
             }
@@ -89,7 +92,7 @@ async fn attach(control: &Path, spec: Spec, domain: &str) -> Result<()> {
         Ok(_) => Ok(()),
         // A dedicated daemon (ogee-vhost-blk@.service) serves this socket.
         Err(_)
-            if phase(control, &socket).await.is_none() && UnixStream::connect(&socket).is_ok() =>
+            if served(control, &socket).await.is_none() && UnixStream::connect(&socket).is_ok() =>
         {
             Ok(())
         }
@@ -97,10 +100,10 @@ async fn attach(control: &Path, spec: Spec, domain: &str) -> Result<()> {
     }
 }
 
-/// The state of the daemon's volume on this socket, if it has one.
-async fn phase(control: &Path, socket: &Path) -> Option<Phase> {
+/// The daemon's volume on this socket, if it has one.
+async fn served(control: &Path, socket: &Path) -> Option<Listed> {
     let Ok(Reply::List(all)) = ask(control, Request::List).await else { return None };
-    all.iter().find(|listed| listed.socket == socket).map(|listed| listed.state)
+    all.into_iter().find(|listed| listed.socket == socket)
 }
 
 async fn detach(control: &Path, socket: PathBuf, domain: &str) -> Result<()> {

@@ -320,8 +320,8 @@ impl Client {
         force: bool,
     ) -> Result<Option<String>> {
         let path = volume.into().volume()?;
-        let taken =
-            self.mds()?.take_volume(m::TakeVolumeRequest { path: path.clone(), force }).await;
+        let request = m::TakeVolumeRequest { path: path.clone(), force, ..Default::default() };
+        let taken = self.mds()?.take_volume(request).await;
         let taken = taken.context(format!("detach volume {path}"))?;
         if taken.unfenced {
             let text = format!(

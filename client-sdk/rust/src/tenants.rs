@@ -99,8 +99,9 @@ impl Client {
     }
 
     /// Ends a host's assignment even if it has the volume attached: that writer is fenced. A writer
-    /// on another host stays, unless it takes the volume over during this call. This takes several
-    /// steps, so repeat it until it succeeds. Then the host cannot attach the volume again.
+    /// on another host stays. This takes several steps, so repeat it until it succeeds. Then the
+    /// host cannot attach the volume again. A copyset that is down fences it when it is back, and
+    /// before it serves the next writer.
     ///
     /// # Errors
     /// Those of [`Client::assign_volume`] and [`Client::detach_volume`].
@@ -109,7 +110,11 @@ impl Client {
         let host = [host.to_owned()];
         match self.assign_volume(&volume, &[], &host).await {
             Err(error) if error.kind() == crate::ErrorKind::Attached => {
-                self.detach_volume(&volume, true).await?;
+                let path = volume.volume()?;
+                let action = format!("detach volume {path}");
+                let request =
+                    m::TakeVolumeRequest { path, force: true, from_host: host[0].clone() };
+                self.mds()?.take_volume(request).await.context(action)?;
                 self.assign_volume(&volume, &[], &host).await
             }
             done => done,

@@ -101,7 +101,7 @@ pub(super) struct Attachment {
     known: Mutex<AttachHistory>,
     /// The VM that owns the attachment, and since when.
     guest: Mutex<(Option<Guest>, Instant)>,
-    clients: Arc<NbdClients>,
+    pub(super) clients: Arc<NbdClients>,
     view: Mutex<AttachmentView>,
     end: watch::Sender<Option<ResumeWhen>>,
     ended: watch::Sender<Option<AttachmentEnd>>,
@@ -371,7 +371,12 @@ impl Attachment {
             }
             let source = AttachEpoch(known.first);
             let clients = self.clients.clone();
-            open_deferred(cluster, &name, known.volume_id, source, move || clients.any()).await?
+            let opened =
+                open_deferred(cluster, &name, known.volume_id, source, move || clients.any());
+            opened.await.map_err(|error| match error.kind() {
+                ErrorKind::Conflict if asked.is_none() => self.guest_ends_first(context, error),
+                _ => error,
+            })?
         } else {
             self.open(context, asked, known, &found).await?.into()
         };
@@ -594,6 +599,7 @@ impl Attachment {
             volume: self.name().to_string(),
             volume_id: self.known().volume_id.0,
             connected: self.is_connected(),
+            guest: self.guest().map(|guest| guest.domain),
             ..self.spec.listed()
         };
         match &*self.view.lock() {

@@ -201,16 +201,25 @@ impl Daemon {
         spec: &Spec,
         guest: Option<Guest>,
         found: &mds::Volume,
+        steal: bool,
     ) -> Result<bool, ControlRefusal> {
+        there.clients.settle().await;
         let name = spec.name()?;
         let listed = there.listed();
         let is_it = listed.volume_id == found.id && there.name().snapshot == name.snapshot;
         if listed.protocol != Protocol::Nbd || !(is_it || there.spec.volume == name.to_string()) {
             return Ok(false);
         }
+        // NBD takes any number of clients, but two machines must not write one disk.
+        let owner = there.guest();
+        let is_taken = listed.connected || owner.is_some();
+        if is_taken && !spec.read_only && guest.is_some() && guest != owner {
+            let text = format!("another virtual machine or process uses {name}; stop that first");
+            return Err(ControlRefusal::new(ErrorKind::Conflict, text));
+        }
         let is_current = match there.volume() {
             _ if !is_it || listed.read_only != spec.read_only => false,
-            None => listed.state == Phase::Incoming && listed.connected,
+            None => listed.state == Phase::Incoming && listed.connected && !steal,
             // The name of a snapshot may have passed to a new one.
             Some(volume) if spec.read_only => {
                 let id = VolumeId(found.id);
@@ -229,7 +238,7 @@ impl Daemon {
                 return Err(ControlRefusal::new(ErrorKind::Unavailable, text));
             }
             if is_current {
-                there.is_for(guest);
+                there.is_for(guest.or(owner.filter(|_| listed.connected)));
             }
         }
         if is_current {
@@ -255,7 +264,7 @@ impl Daemon {
         let there = self.table().on_socket(&spec.socket);
         let is_done = match (there, spec.protocol, &guest) {
             (Some(there), Protocol::Nbd, _) => {
-                self.reuse_export(&there, &spec, guest.clone(), &found).await?
+                self.reuse_export(&there, &spec, guest.clone(), &found, steal).await?
             }
             (Some(there), _, Some(guest)) => {
                 self.adopt(&there, &spec, guest, known.volume_id).await?
@@ -370,13 +379,21 @@ impl Daemon {
         if let (Some(guest), Which::Socket(socket)) = (&guest, &of) {
             let is_its = |one: &Arc<Attachment>| one.guest().is_some_and(|o| o.domain == *guest);
             let there = self.table().on_socket(socket).filter(is_its);
-            // Skip the connection check: the stopped VM's connection may not be closed yet.
-            return match there.filter(|there| self.let_go(there, |_| true)) {
+            if let Some(there) = &there {
+                there.clients.settle().await;
+            }
+            // The stopped VM's vhost-user connection may not be closed yet. But other VMs may read
+            // the same NBD socket.
+            let is_free =
+                |one: &Attachment| one.spec.protocol != Protocol::Nbd || !one.is_connected();
+            return match there.filter(|there| self.let_go(there, is_free)) {
                 Some(there) => self.end_one(&there).await,
                 None => Ok(()),
             };
         }
         let number = self.number(&of).await?;
+        let found = self.table().find(&of, number)?;
+        found.clients.settle().await;
         let attachment = {
             let mut table = self.table();
             let attachment = table.find(&of, number)?;

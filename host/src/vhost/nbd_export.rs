@@ -18,12 +18,16 @@ use ogee_nbd::{
 use parking_lot::Mutex;
 use std::collections::BTreeMap;
 use std::sync::Arc;
+use std::time::Duration;
 use tokio::sync::{Notify, OnceCell, oneshot};
 use tokio::task::JoinHandle;
 use tracing::Instrument;
 
 /// All exports share these. They start with the first one and never end.
 static THREADS: OnceCell<NbdThreads> = OnceCell::const_new();
+
+const SETTLE_INTERVAL: Duration = Duration::from_millis(20);
+const SETTLE_POLLS_MAX: u32 = 250;
 
 #[derive(Debug, Default)]
 struct ClientProcess {
@@ -34,7 +38,7 @@ struct ClientProcess {
 
 impl ClientProcess {
     fn is_there(&self) -> bool {
-        self.mark.as_deref().map_or(self.connections > 0, process::runs)
+        self.connections > 0 || self.mark.as_deref().is_some_and(process::runs)
     }
 }
 
@@ -58,6 +62,20 @@ impl NbdClients {
         self.processes.lock().values().filter_map(|client| client.mark.clone()).collect()
     }
 
+    /// Gives the connections of exited processes a few seconds to end. One that stays was passed on
+    /// to another process.
+    pub(super) async fn settle(&self) {
+        let is_closing = |client: &ClientProcess| {
+            client.connections > 0 && !client.mark.as_deref().is_some_and(process::runs)
+        };
+        for _ in 0..SETTLE_POLLS_MAX {
+            if !self.processes.lock().values().any(is_closing) {
+                return;
+            }
+            tokio::time::sleep(SETTLE_INTERVAL).await;
+        }
+    }
+
     pub(super) fn any(&self) -> bool {
         self.processes.lock().values().any(ClientProcess::is_there)
     }
@@ -66,7 +84,7 @@ impl NbdClients {
 impl ClientObserver for NbdClients {
     fn connected(&self, pid: Option<u32>) {
         let mut processes = self.processes.lock();
-        processes.retain(|_, client| client.connections > 0 || client.is_there());
+        processes.retain(|_, client| client.is_there());
         let client = processes.entry(pid).or_default();
         client.connections += 1;
         let mark = pid.and_then(process::mark);
@@ -144,5 +162,25 @@ impl NbdExport {
     pub(super) async fn end(self) -> Result<()> {
         drop(self.stop);
         self.task.await.or_failure("run the NBD server")?.map_err(serve_failed)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_connection_counts_even_if_its_process_has_exited() {
+        let mut child = std::process::Command::new("sleep").arg("600").spawn().unwrap();
+        let pid = Some(child.id());
+        let clients = NbdClients::default();
+        clients.connected(pid);
+        let after_restart = NbdClients::new(clients.marks());
+        assert!(after_restart.any());
+        child.kill().unwrap();
+        child.wait().unwrap();
+        assert!(clients.any() && !after_restart.any());
+        clients.disconnected(pid, true);
+        assert!(!clients.any());
     }
 }

@@ -146,6 +146,9 @@ pub struct Listed {
     pub state: Phase,
     /// Whether a front end is connected, or an NBD client will reconnect.
     pub connected: bool,
+    /// The VM that owns the attachment.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub guest: Option<String>,
     /// Queues offered.
     pub queues: u16,
     /// The volume's size, or 0 while it is not served.

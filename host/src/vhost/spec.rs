@@ -121,12 +121,11 @@ impl Spec {
     }
 
     /// The socket's record, in `folder` or else beside the socket. A read-only disk has none,
-    /// because we could not tell its live migration from a restore. NBD does not show either.
+    /// because we could not tell its live migration from a restore.
     pub(super) fn served_record(&self, folder: Option<&Path>) -> Option<ServedRecord> {
         let name = self.socket.to_string_lossy().replace('/', "%");
         let path = folder.map_or_else(|| self.socket.clone(), |folder| folder.join(name));
-        (!self.read_only && self.protocol == Protocol::VhostUser)
-            .then(|| ServedRecord::beside(&path))
+        (!self.read_only).then(|| ServedRecord::beside(&path))
     }
 
     /// Applies the configured serial, if any.

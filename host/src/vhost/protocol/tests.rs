@@ -58,6 +58,7 @@ fn answers_are_these() {
     assert_eq!(refused.kind(), ErrorKind::Conflict);
     let listed = Listed {
         volume_id: 1,
+        guest: None,
         protocol: Protocol::Nbd,
         volume: "a".to_owned(),
         socket: "/s".into(),

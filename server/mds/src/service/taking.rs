@@ -8,7 +8,7 @@ use super::{CallError, Core, RequestId, Result, names, volumes};
 use crate::machine::command::{Command, VolumeInfo};
 use crate::machine::row::VolumeRow;
 use crate::machine::tx::Tx;
-use crate::machine::{namespace, taking};
+use crate::machine::{access, namespace, taking};
 use crate::refusal::CommandRefusal;
 use ogee_common::id::VolumeId;
 use ogee_proto::mds;
@@ -63,6 +63,11 @@ impl Core {
             Some(done) => volumes::volume(done)?,
             None => {
                 let (volume, row) = self.read(|tx| namespace::volume(tx, &path))?;
+                // If the writer changes after the row was read, the command fails by its epoch.
+                let writer = self.read(|tx| access::of(tx, volume))?.writer;
+                if !r.from_host.is_empty() && writer != Some(r.from_host) {
+                    return Ok(mds::TakeVolumeReply::default());
+                }
                 let ends = row.attached.map(|a| self.may_end(volume, a, r.force)).transpose()?;
                 self.change_volume(id, Command::TakeVolume { volume, ends }).await?
             }

@@ -571,7 +571,7 @@ async fn a_gone_client_is_shown_and_only_its_own_attach_is_taken() {
         let list = core.list_volumes(m::ListVolumesRequest::default()).await.expect("listed");
         list.volumes[0].client_gone
     };
-    let take = m::TakeVolumeRequest { path: "a".into(), force: false };
+    let take = m::TakeVolumeRequest { path: "a".into(), ..Default::default() };
     assert!(!is_gone().await, "a new leader gives it time");
     mds.take_volume(attempt(1, &take)).await.expect_err("it may come back");
     tokio::time::advance(crate::client_registry::ATTACH_GRACE).await;

@@ -2,6 +2,7 @@
 //! in `vm-tests`.
 
 use anyhow::{Result, ensure};
+use ogee_proto::mds::TakeVolumeRequest;
 use ogee_testkit::cluster::Cluster;
 use ogee_testkit::nbd::{HostDaemon, NbdServer};
 use ogee_testkit::wait;
@@ -92,9 +93,15 @@ fn only_a_write_takes_the_volume_and_the_source_never_gets_it_back() -> Result<(
     assert_eq!(waiting.read()?, 1);
     waiting.flush()?;
     b.nbd(&cluster, "attach vm")?;
+    cluster.refused(&["nbd", "attach", "vm", "--steal", &b.control()])?;
     close(&cluster, &b, waiting)?;
     a.nbd(&cluster, "attach vm")?;
     source.write(2)?;
+
+    // Evicting a host that does not write leaves the writer alone.
+    let request = TakeVolumeRequest { path: "vm".into(), force: true, from_host: "other".into() };
+    let take = async { anyhow::Ok(cluster.connect().await?.mds().take_volume(request).await?) };
+    assert_eq!(tokio::runtime::Runtime::new()?.block_on(take)?.client, None);
 
     // Both daemons restart during the next one.
     let _waiting = open(&cluster, &b, "attach vm --incoming")?;
@@ -137,8 +144,11 @@ fn an_idle_guest_gets_its_volume_and_an_outdated_one_does_not() -> Result<()> {
     a.nbd(&cluster, "attach vm")?;
     b.nbd(&cluster, "attach vm --incoming")?;
     a.nbd(&cluster, "detach vm")?;
+    b.stop()?;
+    b.revive(&cluster)?;
+    assert_eq!(b.listed(&cluster)?["state"], "incoming");
     let source = open(&cluster, &a, "attach vm --incoming")?;
-    assert_eq!(a.listed(&cluster)?["state"], "serving", "the volume was free");
+    a.wait_for(&cluster, "state", "serving")?;
     let mut idle = open(&cluster, &b, "attach vm --incoming")?;
     close(&cluster, &a, source)?;
     b.wait_for(&cluster, "state", "serving")?;
@@ -196,5 +206,36 @@ fn an_export_waits_for_its_client_through_growth_a_rename_and_a_restart() -> Res
     assert_eq!((client.size_bytes, client.read()?), (32 << 20, 2));
     drop(client);
     host.stop()?;
+    cluster.shut_down()
+}
+
+#[test]
+#[ignore = "system test"]
+fn the_libvirt_hook_gives_an_export_to_one_domain() -> Result<()> {
+    let cluster = cluster("nbd-hook")?;
+    let mut a = HostDaemon::start(&cluster, "nbd-hook-a")?;
+    let mut b = HostDaemon::start(&cluster, "nbd-hook-b")?;
+    let hook = |host: &HostDaemon, event: &str| -> Result<Option<i32>> {
+        let socket = host.socket("vm");
+        let source = format!("<source protocol='nbd'><host socket={socket:?}/></source>");
+        let xml = cluster.path("domain.xml");
+        std::fs::write(&xml, format!("<domain><disk type='network'>{source}</disk></domain>"))?;
+        let mut command = cluster.command(&["vhost-blk", "libvirt-hook", &host.control()]);
+        Ok(command.args(event.split(' ')).stdin(std::fs::File::open(xml)?).output()?.status.code())
+    };
+    assert_eq!(hook(&a, "one prepare begin")?, Some(0));
+    assert_eq!(hook(&a, "two prepare begin")?, Some(4), "before the first has connected");
+    b.nbd(&cluster, "attach vm --incoming --guest one")?;
+    assert_eq!(hook(&b, "two prepare begin")?, Some(4), "it waits for another domain");
+    assert_eq!(hook(&b, "one prepare begin")?, Some(0));
+    assert_eq!(hook(&b, "one release end")?, Some(0));
+
+    cluster.ok(&["snapshot", "create", "vm@s"])?;
+    assert_eq!(hook(&a, "one release end")?, Some(0));
+    assert_eq!(hook(&a, "one restore begin")?, Some(0));
+    cluster.ok(&["rollback", "vm@s"])?;
+    assert_eq!(hook(&a, "one restore begin")?, Some(4), "its caches are outdated");
+    a.stop()?;
+    b.stop()?;
     cluster.shut_down()
 }

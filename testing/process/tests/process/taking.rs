@@ -245,10 +245,17 @@ fn attach_to_a_daemon(cluster: &Cluster, writer: &Writer, taken: &Taken) -> Resu
         let words = [&["attach", "guest", "--steal"], options].concat();
         check(cluster, writer, &[(&host.arguments(&words), why)])
     };
-    attach(&["--socket", &taken.socket], "another process serves")?;
-    attach(&["--socket", &taken.file], "not a socket")?;
-    attach(&["--socket", &taken.nowhere], "no such directory")?;
-    attach(&["--socket", others], "attached already")?;
+    for (socket, why) in [
+        (&*taken.socket, "another process serves"),
+        (&taken.file, "not a socket"),
+        (&taken.nowhere, "no such directory"),
+        (others, "attached already"),
+    ] {
+        let mut words = host.arguments(&["attach", "guest", "--steal", "--socket", socket]);
+        check(cluster, writer, &[(&words, why)])?;
+        words[0] = "nbd";
+        check(cluster, writer, &[(&words, why)])?;
+    }
     attach(&["--queues", "65"], "number of queues 65")?;
     attach(&["--serial", "a serial that is much too long"], "serial")?;
     // The daemon cannot write its state file.
