@@ -1,8 +1,10 @@
 #!/usr/bin/python3 -B
 """The CSI calls, against a secure cluster and two kernels:  contract.py OGEE [--quick]"""
+import os
 import sys
 import time
 from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
 
 from harness import (BLOCK, EXT4, MIB, MIGRATING, XFS, Node, Plugin, join, main, mds, ogee, refused,
                      run, same, start, step, succeeds, until)
@@ -181,6 +183,29 @@ def one_byte_of_data_prevents_a_format(n1, _):
     run("ogee export k8s/byte - | cmp - byte.raw")
 
 
+def data_that_cannot_be_read_prevents_a_format(n1, _):
+    """Zeros replace the data on all replicas, so only its checksums show that there was any."""
+    page = os.urandom(4096)
+    Path("rot.raw").write_bytes(page * 256 + bytes(31 * MIB))
+    ogee("image import rot.raw k8s/rot --format raw")
+    places = []
+    for number in 1, 2, 3:
+        blocks = os.open(f"ogee-dev/cs-{number}/data/blocks/0000", os.O_RDWR)
+
+        def find_all():
+            offsets = range(0, os.fstat(blocks).st_size, len(page))
+            found = [(blocks, at) for at in offsets if os.pread(blocks, len(page), at) == page]
+            return len(found) >= 256 and found
+        places += until("the data is in the block file", find_all)
+    for blocks, at in places:
+        os.pwrite(blocks, bytes(len(page)), at)
+    use = Use(n1, f"id:{ogee('volume info k8s/rot')['id']}", EXT4)
+    assert "checksum" in (why := refused("UNAVAILABLE", use.stage)), why
+    use.down()
+    assert not succeeds("ogee checksum k8s/rot"), "the damaged data was overwritten"
+    ogee("volume rm k8s/rot --now")
+
+
 def a_file_system_outlives_the_plugin_and_leaves_a_node_that_is_cut_off(n1, n2):
     old = Use(n1, create("ext4", 32, EXT4), EXT4).up().up()
     refused("FAILED_PRECONDITION", Use, n2, old.volume, EXT4)
@@ -297,6 +322,7 @@ def test():
         a_block_volume_migrates,
     ]
     slow = [
+        data_that_cannot_be_read_prevents_a_format,
         the_plugin_repairs_mappings_without_being_called,
         a_machine_starts_elsewhere_once_its_dead_node_is_fenced,
     ]
