@@ -43,7 +43,8 @@ Example:
 
 Anyone who can write to the control socket may attach any volume: it is its owner's, and with --control-group also a group's.
 It prints `ready` when each volume of the state file was tried once; one that fails is tried again every second. SIGTERM and SIGINT
-end it: requests in flight are answered first, then all volumes are detached; the state file keeps them for the next start.";
+end it: requests in flight are answered first, then all volumes are detached; the state file keeps them for the next start.
+An NBD export that a process still uses stays attached.";
 
 const ATTACH_EXAMPLES: &str = "\
 Examples:

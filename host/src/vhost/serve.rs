@@ -5,7 +5,7 @@
 //! the control socket, drains and detaches all volumes concurrently, and exits with 0. A second
 //! signal exits immediately, which loses no acknowledged write. The lock file (`socket_lock.rs`)
 //! holds the daemon's client id. A killed daemon's successor reuses it, so the MDS grants each
-//! attach immediately.
+//! attach immediately. Some volumes stay attached for the next daemon: see `Disk::close`.
 
 use super::Launcher;
 use super::control::ControlSocket;
