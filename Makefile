@@ -44,7 +44,7 @@ rocksdb:
 build: rocksdb ## build the optimised `ogee`: $(CARGO_TARGET_DIR)/release/ogee
 	cargo build --locked --release
 
-# `ogee` with test hooks, and the programs that test and measure it. Naming a test selects the
+# `ogee` with test hooks, and the programs that test it. Naming a test selects the
 # dev-dependencies' features, so this shares its work with `make test-system`.
 quick: rocksdb
 	cargo build $(QUICK) --bins --test torture
@@ -196,64 +196,11 @@ sim: rocksdb ## simulate seed after seed, without end unless SEEDS= is given
 fuzz: rocksdb ## libFuzzer on each decoder for a minute (CI replays what it found)
 	scripts/fuzz.sh
 
-# An optimised `ogee` with test hooks, for the benchmarks that inject delays.
-HOOKS_DIR := $(CARGO_TARGET_DIR)/hooks
-hooks: rocksdb
-	cargo build --locked --release --features ogee-cli/test-hooks --target-dir "$(HOOKS_DIR)"
-
-# Each benchmark updates its part of BENCHMARKS.md. BENCH_ARGS replaces its default arguments, which
-# bench/driver/src/main.rs explains: make bench BENCH_ARGS='--only ogee/ --reps 3 --keep'
-BENCH_ARGS ?=
-BENCH := OGEE_BIN="$(CARGO_TARGET_DIR)/dist/ogee" OGEE_HOOKS_BIN="$(HOOKS_DIR)/release/ogee" \
-	"$(QUICK_DIR)/ogee-bench-driver"
-# BASELINE names the commit to compare with. It is built once.
-WITH_BASELINE := baseline=$$(scripts/bench/baseline.sh $(BASELINE)) && OGEE_BASELINE_BIN=$$baseline
-bench: dist quick hooks ## Ogee beside its baseline, Ceph, qemu-storage-daemon and the raw disk
-	scripts/bench/install-deps.sh
-	$(WITH_BASELINE) $(BENCH) $(BENCH_ARGS)
-
-# With OGEE_PROFILE=none both builds go without PGO. Root is for the row that mounts small disks.
-bench-tls: dist ## the secure default beside plain connections (20 minutes)
-	$(SUDO) python3 -B scripts/bench/sustained.py --tls --rows write-4k,read-4k,write-1m,read-1m \
-		--ogee "$(CARGO_TARGET_DIR)/dist/ogee" --baseline "$(CARGO_TARGET_DIR)/dist/ogee" $(BENCH_ARGS)
-
-bench-sustained: dist ## loads of 60 s with their write-back, beside the baseline (over an hour)
-	scripts/bench/install-deps.sh --quick
-	baseline=$$(scripts/bench/baseline.sh $(BASELINE)) && \
-		$(SUDO) python3 -B scripts/bench/sustained.py --ogee "$(CARGO_TARGET_DIR)/dist/ogee" \
-		--baseline "$$baseline" $(or $(BENCH_ARGS),--publish)
-
-bench-quick: dist quick ## Ogee and the raw disk alone, in about five minutes
-	scripts/bench/install-deps.sh --quick
-	$(BENCH) --quick $(BENCH_ARGS)
-
-BENCH_BASELINE_ARGS := --only baseline --keep --reps 6 --seconds 3
-bench-baseline: dist quick ## Ogee beside its baseline commit, in 12 pairs of runs (20 minutes)
-	$(WITH_BASELINE) $(BENCH) $(or $(BENCH_ARGS),$(BENCH_BASELINE_ARGS))
-
-BENCH_NBD_ARGS := --only nbd --keep --reps 5 --seconds 3 --size-mib 1024
-bench-nbd: dist quick ## `ogee nbd serve` beside `ogee vhost-blk` and qemu-nbd (7 minutes)
-	scripts/bench/install-deps.sh --nbd
-	$(BENCH) $(or $(BENCH_ARGS),$(BENCH_NBD_ARGS))
-
-# make bench-scale BENCH_ARGS='--only scale-copysets,scale-tail --keep --reps 5 --seconds 4'
-BENCH_SCALE_ARGS := --only scale --keep --reps 3 --seconds 2 --size-mib 1024
-bench-scale: dist quick hooks ## scaling, slow disks, kills, clones and snapshots (20 minutes)
-	$(BENCH) $(or $(BENCH_ARGS),$(BENCH_SCALE_ARGS))
-
-bench-lists: dist quick ## metadata calls with 10,000 volumes and 100,000 snapshots
-	$(BENCH) --lists $(BENCH_ARGS)
-
-bench-recovery: dist quick ## how long `ogee mds recover` takes after all metadata is lost
-	$(BENCH) --recovery $(BENCH_ARGS)
-
-bench-backups: dist ## `ogee backup` beside restic and borg, which must be installed
-	OGEE_BIN="$(CARGO_TARGET_DIR)/dist/ogee" scripts/bench/backups.sh $(BENCH_ARGS)
-
-bench-balance: dist ## a fifth disk is filled, by Ogee and by Ceph
-	scripts/bench/install-deps.sh
-	OGEE_BIN="$(CARGO_TARGET_DIR)/dist/ogee" python3 scripts/bench/balance.py
-
-# Each read of the repository takes 25 ms longer, as from a server over a network.
-bench-boots: dist quick hooks ## boots from a backup, with and without a profile, and from a clone
-	$(BENCH) --boots $(BENCH_ARGS)
+# OGEE_BINARY=path BENCH_BUILD='commit, profile' measures that binary, and nothing is compiled.
+# BENCH_ARGS='--only write-4k --seconds 5' makes a trial, which changes no page.
+BENCH_BUILD ?= $(if $(OGEE_BINARY),,$(shell git describe --always --dirty), make dist)
+bench: $(if $(OGEE_BINARY),,dist) ## Ogee beside Ceph; writes BENCHMARKS.md (root, idle machine)
+	@scripts/bench/install-deps.sh
+	$(SUDO) python3 -B scripts/bench/bench.py --build "$(BENCH_BUILD)" \
+		--ogee "$(or $(OGEE_BINARY),$(CARGO_TARGET_DIR)/dist/ogee)" $(BENCH_ARGS)
+	python3 -B scripts/bench/render.py

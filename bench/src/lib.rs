@@ -35,7 +35,7 @@ mod verifier;
 mod vhost_target;
 
 pub use args::{BenchArgs, EXAMPLES};
-pub use procs::{MachineCpu, Process, ticks_to_us};
+pub use procs::Process;
 pub use report::Report;
 
 use futures_util::future::LocalBoxFuture;

@@ -8,7 +8,7 @@ use procfs::{CpuTime, CurrentSI, KernelStats};
 use std::net::SocketAddr;
 
 /// Converts a CPU time from `/proc` to microseconds.
-pub fn ticks_to_us(ticks: u64) -> u64 {
+fn ticks_to_us(ticks: u64) -> u64 {
     ticks * (1_000_000 / procfs::ticks_per_second())
 }
 
@@ -71,17 +71,17 @@ impl Usage {
 
 /// Cumulative CPU time of the whole machine.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct MachineCpu {
+pub(crate) struct MachineCpu {
     /// Non-idle time, summed over all CPUs.
-    pub busy_us: u64,
+    pub(crate) busy_us: u64,
     /// Total time, summed over all CPUs.
-    pub total_us: u64,
+    pub(crate) total_us: u64,
 }
 
 impl MachineCpu {
     /// Returns `None` without `/proc`.
     #[must_use]
-    pub fn now() -> Option<Self> {
+    pub(crate) fn now() -> Option<Self> {
         Some(Self::of(&KernelStats::current().ok()?.total))
     }
 

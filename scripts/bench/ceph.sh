@@ -1,16 +1,13 @@
 #!/bin/bash
-# A Ceph cluster on loopback to compare Ogee with: one monitor, one manager, and three OSDs on plain
-# files. scripts/bench/install-deps.sh installs its packages.
+# A Ceph cluster for `make bench` and `make test-radosgw`: one monitor, one manager, and three OSDs
+# on plain files.
 #
-#   ceph.sh run DIR        start it, print `ready`, and stop it when standard input closes, so that
-#                          it never outlives its caller; the data stays
-#   ceph.sh up DIR         start it and leave it running: for trying things by hand
-#   ceph.sh add DIR        add an OSD to the running cluster
-#   ceph.sh stop DIR       stop it; the data stays
+#   ceph.sh up DIR         make it and leave it running; clients use DIR/ceph.conf
 #   ceph.sh purge DIR      stop it and remove DIR
 #
-# DIR/ceph.conf is a client configuration with Ceph's defaults. DIR/ceph-nocache.conf adds
-# `rbd_cache = false`. DIR/run has the pid files. OGEE_BENCH_OSD_GIB sets an OSD's size (6).
+# OGEE_BENCH_OSD_GIB sets an OSD's size (6), and OGEE_BENCH_OSD_CONF adds settings. The cluster is on
+# loopback. With OGEE_BENCH_SUBNET=A.B.C it is in the network namespaces host1 to host3 instead,
+# whose addresses are A.B.C.1 to A.B.C.3.
 #
 # Authentication, checksums and the messenger have Ceph's defaults. These settings differ:
 # - The OSDs get Ceph's defaults for SSDs, because virtio disks wrongly report being rotational.
@@ -22,6 +19,7 @@ OSDS=3
 PGS=64
 MARKER=ogee-bench-ceph # a file that says that DIR is ours
 OSD_GIB=${OGEE_BENCH_OSD_GIB:-6}
+SUBNET=${OGEE_BENCH_SUBNET:-127.0.0}
 
 die() { echo "ceph.sh: $*" >&2; exit 1; }
 
@@ -53,9 +51,9 @@ write_config() {
     cat >"$DIR/ceph.conf" <<CONF
 [global]
 fsid = $fsid
-mon_host = [v2:127.0.0.1:$mon]
+mon_host = [v2:$SUBNET.1:$mon]
 mon_initial_members = m
-public_network = 127.0.0.0/8
+public_network = $SUBNET.0/8
 ms_bind_ipv6 = false
 run_dir = $DIR/run
 pid_file = $DIR/run/\$name.pid
@@ -90,13 +88,17 @@ osd_class_update_on_start = false
 bluestore_debug_enforce_settings = ssd
 osd_op_num_shards = 8
 osd_op_num_threads_per_shard = 2
+${OGEE_BENCH_OSD_CONF:-}
 CONF
-    { cat "$DIR/ceph.conf"; printf '[client]\nrbd_cache = false\n'; } >"$DIR/ceph-nocache.conf"
 }
 
-start_mon() { ceph-mon -c "$DIR/ceph.conf" -i m >"$DIR/log/mon.start" 2>&1; }
-start_mgr() { ceph-mgr -c "$DIR/ceph.conf" -i x >"$DIR/log/mgr.start" 2>&1; }
-start_osd() { ceph-osd -c "$DIR/ceph.conf" -i "$1" >"$DIR/log/osd$1.start" 2>&1; }
+on_host() { # NUMBER COMMAND...
+    ${OGEE_BENCH_SUBNET:+nsenter --net=/run/netns/host$1} "${@:2}"
+}
+
+start_mon() { on_host 1 ceph-mon -c "$DIR/ceph.conf" -i m >"$DIR/log/mon.start" 2>&1; }
+start_mgr() { on_host 1 ceph-mgr -c "$DIR/ceph.conf" -i x >"$DIR/log/mgr.start" 2>&1; }
+start_osd() { on_host $(($1 + 1)) ceph-osd -c "$DIR/ceph.conf" -i "$1" >"$DIR/log/osd$1.start" 2>&1; }
 
 add_osd() { # ID
     local i=$1 uuid secret
@@ -112,6 +114,7 @@ add_osd() { # ID
 
 make_cluster() {
     local fsid mon i
+    [ -z "$(live_pids)" ] || die "a cluster is already running in $DIR"
     empty_ours
     mkdir -p "$DIR"/{run,log,mon,mgr}
     : >"$DIR/$MARKER"
@@ -121,7 +124,7 @@ make_cluster() {
     new_keyring "$DIR/admin.keyring" client.admin --cap mon 'allow *' --cap osd 'allow *' --cap mgr 'allow *'
     new_keyring "$DIR/first.keyring" mon. --cap mon 'allow *'
     ceph-authtool "$DIR/first.keyring" --import-keyring "$DIR/admin.keyring" >/dev/null
-    monmaptool --create --fsid "$fsid" --addv m "[v2:127.0.0.1:$mon]" "$DIR/monmap" >/dev/null
+    monmaptool --create --fsid "$fsid" --addv m "[v2:$SUBNET.1:$mon]" "$DIR/monmap" >/dev/null
     ceph-mon -c "$DIR/ceph.conf" --mkfs -i m --monmap "$DIR/monmap" --keyring "$DIR/first.keyring"
     start_mon
     ceph_ auth get-or-create mgr.x mon 'allow profile mgr' osd 'allow *' mds 'allow *' -o "$DIR/mgr/keyring"
@@ -130,7 +133,6 @@ make_cluster() {
     ceph_ osd pool create rbd $PGS $PGS replicated >/dev/null 2>&1
     ceph_ osd pool application enable rbd rbd >/dev/null 2>&1
     wait_clean
-    : >"$DIR/made"
 }
 
 all_clean() { # all placement groups of the pool, each on three OSDs
@@ -149,24 +151,6 @@ wait_clean() {
     done
     ceph_ -s >&2 || true
     die "timed out waiting for clean placement groups"
-}
-
-wait_osds_up() { # asks the monitor, because the manager's view is stale after a restart
-    for _ in $(seq 180); do
-        if [ "$(ceph_ osd stat -f json 2>/dev/null | python3 -c 'import json,sys; print(json.load(sys.stdin)["num_up_osds"])')" = $OSDS ]; then return 0; fi
-        sleep 0.5
-    done
-    die "timed out waiting for the OSDs"
-}
-
-start_cluster() {
-    [ "$(live_pids | wc -l)" -eq 0 ] || die "a cluster is already running in $DIR"
-    if [ ! -e "$DIR/made" ]; then make_cluster; return; fi
-    start_mon
-    start_mgr
-    for ((i = 0; i < OSDS; i++)); do start_osd $i; done
-    wait_osds_up
-    wait_clean
 }
 
 live_pids() { # the daemons of DIR by their pid files, without stale pids
@@ -198,30 +182,14 @@ stop_cluster() {
     [ ${#pids[@]} -eq 0 ] || stop_pids "${pids[@]}"
 }
 
-run_cluster() {
-    trap '' INT HUP TERM
-    start_cluster </dev/null
-    local pids
-    # Remember the pids: the caller may remove DIR before it closes our input.
-    mapfile -t pids < <(live_pids)
-    [ ${#pids[@]} -eq $((OSDS + 2)) ] || { stop_pids "${pids[@]}"; die "only ${#pids[@]} daemons live"; }
-    echo "ready ${pids[*]}"
-    while read -r _; do :; done
-    stop_pids "${pids[@]}"
-}
-
 command=${1:-}
 case $command in
-    run | up | add | stop | purge) [ -n "${2:-}" ] || die "missing argument DIR" ;;
-    *) sed -n '2,14p' "$0" >&2; exit 2 ;;
+    up | purge) [ -n "${2:-}" ] || die "missing argument DIR" ;;
+    *) sed -n '2,10p' "$0" >&2; exit 2 ;;
 esac
 mkdir -p "$2"
 DIR=$(cd "$2" && pwd -P)
-while [ -d "$DIR/osd$OSDS" ]; do OSDS=$((OSDS + 1)); done
 case $command in
-    run) trap stop_cluster EXIT; run_cluster ;;
-    up) start_cluster; echo "ready; try: rbd -c $DIR/ceph.conf ls" ;;
-    add) [ -n "$(live_pids)" ] || die "nothing runs in $DIR"; add_osd $OSDS ;;
-    stop) stop_cluster ;;
+    up) make_cluster; echo "ready; try: rbd -c $DIR/ceph.conf ls" ;;
     purge) stop_cluster; empty_ours; rmdir "$DIR" ;;
 esac

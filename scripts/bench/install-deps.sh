@@ -1,22 +1,17 @@
 #!/bin/bash
 # Installs the Debian packages that the benchmarks need. `make test` does not run this script.
 #
-#   scripts/bench/install-deps.sh          for everything: fio, qemu-storage-daemon and Ceph
-#   scripts/bench/install-deps.sh --quick  for `make bench-quick`: fio
-#   scripts/bench/install-deps.sh --nbd    for `make bench-nbd`: fio and qemu-nbd
+#   scripts/bench/install-deps.sh            for `make bench`, which gets its Ceph in a chroot
 #   scripts/bench/install-deps.sh --radosgw  for `make test-radosgw`: Ceph and its S3 gateway
 #
 # If nothing is missing, it uses neither the network nor apt's locks. Debian's Ceph packages start
 # no daemon without a configuration in /etc/ceph.
 set -euo pipefail
 
-packages=(fio)
-ceph=(ceph-mon ceph-mgr ceph-osd ceph-common ceph-mgr-modules-core iproute2 python3)
+packages=(iproute2 python3)
 case "${1:-}" in
-    --quick) ;;
-    --nbd) packages+=(qemu-utils) ;;
-    --radosgw) packages=("${ceph[@]}" radosgw curl) ;;
-    *) packages+=(qemu-utils qemu-system-common "${ceph[@]}") ;;
+    --radosgw) packages+=(ceph-mon ceph-mgr ceph-osd ceph-common ceph-mgr-modules-core radosgw curl) ;;
+    *) packages+=(mmdebstrap) ;;
 esac
 
 missing=()

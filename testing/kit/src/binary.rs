@@ -11,7 +11,7 @@ use std::sync::OnceLock;
 use std::time::{Duration, SystemTime};
 
 /// The folders of the workspace whose libraries are not linked into `ogee`.
-const NOT_LINKED: [&str; 3] = ["testing", "vm-tests", "bench/driver"];
+const NOT_LINKED: [&str; 2] = ["testing", "vm-tests"];
 
 /// The `ogee` binary under test: `OGEE_BIN`, or else the one in this program's build folder.
 ///

@@ -14,7 +14,6 @@
 //! | [`logs`] | finds warnings and errors that a test did not expect |
 //! | [`metrics`] | reads a daemon's metrics |
 //! | [`nbd`] | a running `ogee nbd serve`, and NBD clients |
-//! | [`stall`] | measures how long IO stalls when a chunkserver dies or hangs |
 //! | [`vhost`] | a process that serves a disk on a vhost-user socket |
 //!
 //! This is test support, so it uses blocking IO, threads and `anyhow`. Crate-wide invariants:
@@ -39,7 +38,6 @@ pub mod ports;
 pub mod process;
 pub mod proxy;
 pub mod reaper;
-pub mod stall;
 pub mod vhost;
 pub mod wait;
 

@@ -1,5 +1,4 @@
 //! A clone and a rollback of a 64 GiB volume, written in every segment, write no data block.
-//! `make bench-scale` measures how long they take.
 
 use crate::space::wait_stored;
 use anyhow::{Result, ensure};

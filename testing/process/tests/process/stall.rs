@@ -1,5 +1,5 @@
 //! IO does not wait for the return of a chunkserver that is dead or hangs. The simulation's profile
-//! `failover` bounds the stall, and `make bench-scale` measures it.
+//! `failover` bounds the stall.
 
 use anyhow::Result;
 use ogee_client::Volume;

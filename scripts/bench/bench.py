@@ -1,0 +1,255 @@
+#!/usr/bin/env python3
+"""Measures Ogee beside Ceph. BENCHMARKS.md explains the method.
+
+Only a complete run with the default sizes replaces docs/bench/results.json. Trials and failed runs
+leave their figures beside the logs, in ~/.cache/ogee-bench/logs.
+"""
+
+import argparse
+import contextlib
+import fcntl
+import hashlib
+import json
+import os
+import re
+import shutil
+import subprocess
+import sys
+import time
+from pathlib import Path
+from typing import NamedTuple
+
+import hosts
+from hosts import CACHE, IN_CHROOT, LOGS, WORK, BenchError, eventually, run
+from render import DATA
+from systems import SOCKET, Ceph, LocalFile, Ogee
+
+SECONDS = 60
+SIZE_MIB = 2048
+# A machine counts as idle below this share of its CPU time.
+IDLE_SHARE = 0.15
+INNER = "OGEE_BENCH_IN_NAMESPACES"
+# Each system, and the variants in which it serves its volume.
+SYSTEMS = {Ogee: ["ogee"], Ceph: ["ceph", "ceph-cache"], LocalFile: ["file"]}
+
+
+class Load(NamedTuple):
+    title: str
+    rw: str
+    bs: str
+    depth: int
+    cache: str = ""
+    delayed: bool = False
+    variants: tuple = ("ogee", "ceph")
+
+
+LOADS = {
+    "read-cached": Load("4 KiB random reads, depth 32, cached", "randread", "4k", 32, "warm"),
+    "read-disk": Load("4 KiB random reads, depth 32, from disk", "randread", "4k", 32, "cold"),
+    "write-1m": Load("1 MiB sequential writes, depth 16", "write", "1M", 16),
+    "write-single": Load("4 KiB random writes, depth 1", "randwrite", "4k", 1,
+                         variants=("ogee", "ceph", "ceph-cache", "file")),
+    "write-single-1ms": Load("4 KiB random writes, depth 1, hosts 1 ms apart",
+                             "randwrite", "4k", 1, delayed=True),
+    "write-4k": Load("4 KiB random writes, depth 32", "randwrite", "4k", 32),
+    "write-4k-1ms": Load("4 KiB random writes, depth 32, hosts 1 ms apart",
+                         "randwrite", "4k", 32, delayed=True),
+    "read-scattered": Load("1 MiB sequential reads, depth 16, scattered, from disk",
+                           "read", "1M", 16, "cold"),
+}
+
+
+def disk_counters():
+    source = run("findmnt", "-nvo", "SOURCE", "--target", CACHE).split()[-1]
+    path = Path("/sys/class/block", Path(source).resolve().name, "stat")
+    if not path.exists():
+        raise BenchError(f"{CACHE} is not on a block device; link it to a folder that is")
+    return [int(field) for field in path.read_text().split()]
+
+
+def counters():
+    disk = disk_counters()
+    cpu = [int(n) / os.sysconf("SC_CLK_TCK") for n in Path("/proc/stat").read_text().split()[1:9]]
+    user, nice, system, _idle, _iowait, irq, softirq, steal = cpu
+    return {"cpu_seconds": user + nice + system + irq + softirq, "stolen_seconds": steal,
+            "disk_read_bytes": disk[2] * 512, "disk_written_bytes": disk[6] * 512}
+
+
+def since(before):
+    return {name: round(value - before[name], 2) for name, value in counters().items()}
+
+
+def probe():
+    """The state of the machine while no system runs. It shows drift and other users."""
+    def per_second(step):
+        count = 0
+        start = time.monotonic()
+        while time.monotonic() < start + 0.5:
+            step()
+            count += 1
+        return round(count / (time.monotonic() - start))
+
+    run("sync", "--file-system", WORK)
+    before = counters()
+    time.sleep(2)
+    busy = since(before)["cpu_seconds"] / 2 / os.cpu_count()
+    data = os.urandom(1 << 20)
+    file = os.open(WORK / "probe", os.O_CREAT | os.O_WRONLY | os.O_DSYNC)
+    flushes = per_second(lambda: os.pwrite(file, data[:4096], 0))
+    os.close(file)
+    return {"busy_share": busy, "flushes_per_second": flushes,
+            "sha256_mib_per_second": per_second(lambda: hashlib.sha256(data))}
+
+
+def describe(options):
+    def version(package):
+        return run(*IN_CHROOT, "dpkg-query", "-Wf", "${source:Upstream-Version}", package)
+
+    cpu = run("env", "LC_ALL=C", "lscpu")
+    return {
+        "date": time.strftime("%Y-%m-%d", time.gmtime()),
+        "cpu": re.search(r"Model name:\s*(.*)", cpu)[1],
+        "cores": os.cpu_count(),
+        "virtual": "Hypervisor vendor" in cpu,
+        "memory_gib": round(os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE") / 2**30),
+        "kernel": os.uname().release,
+        "disk": " on ".join(run("findmnt", "-nvo", "FSTYPE,SOURCE", "-T", CACHE).split()[-2:]),
+        "ogee": run(options.ogee, "--version").split()[1],
+        "build": options.build,
+        "binary_sha256": run("sha256sum", options.ogee).split()[0],
+        "ceph": version("ceph-osd").split("+")[0],
+        "qemu": version("qemu-block-extra").split("+")[0],
+        "seconds": options.seconds,
+        "size_mib": options.size_mib,
+    }
+
+
+def generate(options, arguments):
+    """Runs the load generator, which fails if any IO does."""
+    return json.loads(run(options.ogee, "--json", "bench", "--vhost-socket", SOCKET, "--ramp", 0,
+                          *arguments.split(), timeout=options.seconds + 600))
+
+
+def transfer(options, rw, io_kib, depth, total_mib):
+    ios = total_mib * 1024 // io_kib
+    generate(options, f"--rw {rw} --bs {io_kib}k --iodepth {depth} --number-ios {ios} --runtime 1d")
+
+
+def measure(options, system, name):
+    load = LOADS[name]
+    with contextlib.ExitStack() as conditions:
+        if load.cache == "warm":
+            transfer(options, "read", 1024, 16, 2 * options.size_mib)
+        if load.cache == "cold":
+            conditions.enter_context(system.uncached())
+        if load.delayed:
+            conditions.enter_context(hosts.delayed())
+        round_trip_ms = hosts.round_trip_ms()
+        run("sync", "--file-system", WORK)
+        before = counters()
+        report = generate(options, f"--rw {load.rw} --bs {load.bs} --iodepth {load.depth} "
+                                   f"--runtime {options.seconds} --seed {list(LOADS).index(name)}")
+        run("sync", "--file-system", WORK)
+        costs = since(before)
+    eventually(system.check_health)
+    kept = "block_bytes ios seconds iops mean_us p50_us p99_us p999_us max_us errors".split()
+    return {**{key: report[key] for key in kept}, **costs, "round_trip_ms": round_trip_ms}
+
+
+def measure_system(options, kind):
+    """Yields the load's name, the variant and the figures of each measurement."""
+    variants = SYSTEMS[kind]
+    rows = [(name, v) for name in options.only for v in variants if v in LOADS[name].variants]
+    if not rows:
+        return
+    with contextlib.ExitStack() as cleanup:
+        system = kind(options, cleanup)
+        with system.serve(variants[0]):
+            if kind is Ogee:
+                # A log fills each new file with zeros until it has 1 GiB.
+                transfer(options, "write", 32, 64, options.size_mib * 5 // 8)
+            transfer(options, "write", 1024, 16, options.size_mib)
+        for name, variant in rows:
+            with system.serve(variant):
+                figures = measure(options, system, name)
+            yield name, variant, figures
+
+
+def measure_all(options):
+    started = time.monotonic()
+    is_full = (options.only, options.seconds, options.size_mib) == (list(LOADS), SECONDS, SIZE_MIB)
+    hosts.set_up()
+    loads = {name: {**LOADS[name]._asdict(), "variants": {}} for name in options.only}
+    data = {"run": describe(options), "probes": [probe()], "loads": loads}
+    if is_full and data["probes"][0]["busy_share"] > IDLE_SHARE:
+        raise BenchError("the machine is busy; stop the other work, or make a trial with --seconds")
+    results = LOGS / DATA.name
+    try:
+        for kind in SYSTEMS:
+            for name, variant, figures in measure_system(options, kind):
+                loads[name]["variants"][variant] = figures
+                print(f"{time.monotonic() - started:5.0f} s  {variant:11}{name:17}"
+                      f"{figures['iops']:9,.0f} IOPS", flush=True)
+            data["probes"].append(probe())
+    finally:
+        results.write_text(json.dumps(data, indent=1) + "\n")
+    if is_full:
+        # The checkout's owner must be able to write the plots, also after sudo.
+        DATA.parent.mkdir(exist_ok=True)
+        results = shutil.copy(results, DATA)
+        run("chown", f"--reference={hosts.HERE}", DATA.parent, DATA)
+    print(f"bench: the figures are in {results}")
+
+
+def run_in_namespaces():
+    CACHE.mkdir(parents=True, exist_ok=True)
+    with open(CACHE / "lock", "w") as lock:
+        try:
+            fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
+        except BlockingIOError:
+            sys.exit(f"bench: another run uses {CACHE}; wait for its end")
+        hosts.make_chroot()
+        for folder in CACHE / "work", LOGS:
+            shutil.rmtree(folder, ignore_errors=True)
+            folder.mkdir()
+        apart = "setpriv --pdeathsig KILL unshare --net --pid --kill-child --mount-proc".split()
+        # The shell collects Ceph's daemons when they end.
+        command = [*apart, "sh", "-c", '"$@"; exit $?', "sh", sys.executable, "-B", *sys.argv]
+        try:
+            return subprocess.run(command, env={**os.environ, INNER: "1"}).returncode
+        finally:
+            shutil.rmtree(CACHE / "work", ignore_errors=True)
+
+
+def parse_options():
+    parser = argparse.ArgumentParser(description=__doc__)
+    parser.add_argument("--ogee", type=os.path.abspath, required=True, help="the binary")
+    parser.add_argument("--build", required=True, help="its commit and profile, for the record")
+    parser.add_argument("--only", nargs="+", choices=LOADS, default=list(LOADS), metavar="LOAD",
+                        help=", ".join(LOADS))
+    parser.add_argument("--seconds", type=int, default=SECONDS, help="length of each load")
+    parser.add_argument("--size-mib", type=int, default=SIZE_MIB, help="size of the volume")
+    options = parser.parse_args()
+    if not options.build:
+        sys.exit("bench: say how the binary was built: add BENCH_BUILD='commit, profile'")
+    if not shutil.which(options.ogee):
+        sys.exit(f"bench: {options.ogee} is not a program; build one with `make dist`")
+    if options.seconds < 1 or options.size_mib < 16:
+        sys.exit("bench: give at least --seconds 1 and --size-mib 16")
+    if os.geteuid() != 0:
+        sys.exit("bench: namespaces need root; type `make bench`, which uses sudo")
+    return options
+
+
+def main():
+    options = parse_options()
+    try:
+        return measure_all(options) if INNER in os.environ else run_in_namespaces()
+    except (BenchError, subprocess.TimeoutExpired) as error:
+        return f"bench: {error} (logs: {LOGS})"
+    except KeyboardInterrupt:
+        return 130
+
+
+if __name__ == "__main__":
+    sys.exit(main())

@@ -1,0 +1,156 @@
+"""The systems that the benchmark compares. BENCHMARKS.md describes their settings: keep it true.
+
+Each one offers a volume on the vhost-user socket SOCKET. The ExitStack `cleanup` stops it.
+"""
+
+import contextlib
+import json
+import os
+import shutil
+import threading
+from concurrent.futures import ThreadPoolExecutor
+
+from hosts import (CLIENT, HERE, IN_CHROOT, LOGS, STORAGE_HOSTS, SUBNET, WORK, BenchError, daemon,
+                   eventually, on, run)
+
+SOCKET = WORK / "vhost.sock"
+# A cache that tunes itself gives data too little room for the cached loads.
+OSD_CONF = """osd_op_queue = wpq
+bluestore_cache_autotune = false
+bluestore_cache_size = 3G
+bluestore_cache_meta_ratio = 0.2
+bluestore_cache_kv_ratio = 0.16
+bluestore_cache_kv_onode_ratio = 0.04"""
+
+
+@contextlib.contextmanager
+def back_end(name, *command):
+    SOCKET.unlink(missing_ok=True)
+    with daemon(name, *on(CLIENT), *command):
+        eventually(lambda: run("test", "-S", SOCKET))
+        yield
+
+
+def storage_daemon(blockdev, writethrough="off"):
+    export = f"vhost-user-blk,id=e,node-name=d,writable=on,writethrough={writethrough}"
+    return back_end("qemu-storage-daemon", *IN_CHROOT, "qemu-storage-daemon",
+                    "--blockdev", f"{blockdev},node-name=d",
+                    "--export", f"{export},addr.type=unix,addr.path={SOCKET}")
+
+
+class Ogee:
+    def __init__(self, options, cleanup):
+        self.home = home = WORK / "ogee"
+        home.mkdir()
+        cleanup.callback(shutil.rmtree, home)
+        mds = f"{SUBNET}.1:7000"
+        self.command = ["env", f"OGEE_MDS={mds}", f"OGEE_TLS_DIR={home}/admin", options.ogee]
+
+        def certify(member, folder):
+            run(options.ogee, "tls", "member", member, "--authority", home / "ca", "--out", folder)
+
+        def start(kind, host, settings):
+            name = f"{kind}{host}"
+            config = home / f"{name}.toml"
+            lines = [f'data_dir = "{home}/{name}"', f'tls.dir = "{home}/tls{host}"', *settings]
+            config.write_text("\n".join(lines))
+            cleanup.enter_context(daemon(name, *on(host), options.ogee, kind, "--config", config))
+
+        run(options.ogee, "tls", "authority", home / "ca")
+        certify("admin:bench", home / "admin")
+        for host in STORAGE_HOSTS:
+            certify(f"storage:host{host}", home / f"tls{host}")
+        start("mds", 1, ["node = 1", 'cluster = "bench"', f'listen = "{mds}"', "bootstrap = true",
+                         f'peers = [{{ id = 1, addr = "{mds}" }}]'])
+        for host in STORAGE_HOSTS:
+            start("chunkserver", host, [f'listen = "{SUBNET}.{host}:7100"', f'mds = ["{mds}"]',
+                                        f'zone = "host{host}"', f'host = "host{host}"'])
+        eventually(lambda: self.ask("pool create default"))
+        eventually(self.check_health)
+        self.ask(f"volume create data --size {options.size_mib}M")
+
+    def ask(self, line):
+        return run(*on(CLIENT), *self.command, *line.split())
+
+    def check_health(self):
+        self.ask("status --exit-code")
+
+    def serve(self, _variant):
+        return back_end("vhost-blk", *self.command, "vhost-blk", "data", "--socket", SOCKET)
+
+    @contextlib.contextmanager
+    def uncached(self):
+        done = threading.Event()
+        paths = list(self.home.glob("chunkserver*/blocks/*"))
+
+        def drop():
+            for path in paths:
+                with open(path) as file:
+                    os.posix_fadvise(file.fileno(), 0, 0, os.POSIX_FADV_DONTNEED)
+
+        def keep_dropping():
+            while not done.wait(0.1):
+                drop()
+
+        if not paths:
+            raise BenchError("found no block files to drop from the cache")
+        run("sync", *paths)
+        drop()
+        with ThreadPoolExecutor() as pool:
+            dropping = pool.submit(keep_dropping)
+            try:
+                yield
+            finally:
+                done.set()
+            dropping.result()
+
+
+class Ceph:
+    def __init__(self, options, cleanup):
+        home = WORK / "ceph"
+        self.conf = home / "ceph.conf"
+        script = [*on(CLIENT), *IN_CHROOT, f"OGEE_BENCH_SUBNET={SUBNET}",
+                  f"OGEE_BENCH_OSD_GIB={2 + options.size_mib * 3 // 2048}",
+                  f"OGEE_BENCH_OSD_CONF={OSD_CONF}", shutil.copy(HERE / "ceph.sh", WORK)]
+        cleanup.callback(run, *script, "purge", home)
+        cleanup.callback(shutil.copytree, home / "log", LOGS / "ceph")
+        run(*script, "up", home)
+        self.ask("ceph osd set noscrub")
+        self.ask("ceph osd set nodeep-scrub")
+        # A guest's first flush turns the client cache on, but the generator never flushes.
+        self.ask("ceph config set client rbd_cache_writethrough_until_flush false")
+        self.ask(f"rbd create data --size {options.size_mib}M")
+
+    def ask(self, line):
+        return run(*on(CLIENT), *IN_CHROOT, f"CEPH_CONF={self.conf}", *line.split())
+
+    def check_health(self):
+        status = json.loads(self.ask("ceph status -f json"))
+        states = {group["state_name"] for group in status["pgmap"]["pgs_by_state"]}
+        if states != {"active+clean"} or status["osdmap"]["num_up_osds"] != len(STORAGE_HOSTS):
+            raise BenchError(f"Ceph is not healthy: {states}, {status['osdmap']}")
+
+    def serve(self, variant):
+        # QEMU sets `rbd_cache` to the opposite of `cache.direct`.
+        direct = "off" if variant == "ceph-cache" else "on"
+        return storage_daemon(f"rbd,pool=rbd,image=data,conf={self.conf},cache.direct={direct}")
+
+    @contextlib.contextmanager
+    def uncached(self):
+        self.ask("ceph tell osd.* config set bluestore_default_buffered_read false")
+        self.ask("ceph tell osd.* cache drop")
+        yield
+        self.ask("ceph tell osd.* config set bluestore_default_buffered_read true")
+
+
+class LocalFile:
+    def __init__(self, options, cleanup):
+        self.path = WORK / "local.img"
+        run("truncate", f"--size={options.size_mib}M", self.path)
+        cleanup.callback(self.path.unlink)
+
+    def check_health(self):
+        """A file has no replicas to lose."""
+
+    def serve(self, _variant):
+        return storage_daemon(f"file,filename={self.path},cache.direct=on,aio=native", "on")
