@@ -91,9 +91,12 @@ deb: deb-proxmox $(if $(OGEE_BINARY),,dist libogee) ## make the Debian package: 
 deb-proxmox: ## make the package of the Proxmox VE plugin, in the same folder
 	scripts/deb-proxmox.sh "$(CARGO_TARGET_DIR)/deb"
 
-test-deb: deb ## install the package in three Debian containers and in a guest (root)
-	scripts/try-deb.sh "$(CARGO_TARGET_DIR)"/deb/ogee_*.deb
-	scripts/try-guest.sh "$(CARGO_TARGET_DIR)"/deb/ogee_*.deb
+# A package that was built on Debian 13 does not install on 12: make test-deb RELEASES=13
+RELEASES ?= 12 13
+test-deb: deb ## install the package on Debian 12 and 13, in containers and in a guest (root)
+	for release in $(RELEASES); do for try in deb guest; do \
+		$(SUDO) scripts/try-$$try.sh "$(CARGO_TARGET_DIR)"/deb/ogee_*.deb $$release || exit; \
+	done; done
 
 demo: rocksdb ## boot a VM from a lazy clone, snapshot, damage, roll back, kill a chunkserver
 	@.ci/install-deps.sh demo

@@ -1,8 +1,8 @@
 #!/usr/bin/env bash
-# Tries the Debian package as a stranger would: scripts/try-deb.sh PACKAGE [FOLDER]. Needs root, and
-# packages: debootstrap, systemd-container, iproute2. No part of `make test`.
+# Tries the Debian package as a stranger would: scripts/try-deb.sh PACKAGE [12|13] [FOLDER].
+# Needs root, and packages: mmdebstrap, systemd-container, iproute2. No part of `make test`.
 #
-# debootstrap makes a fresh Debian 12 in FOLDER (kept for the next run), apt installs the package in
+# mmdebstrap makes a fresh Debian in FOLDER (kept for the next run), apt installs the package in
 # it, and three hosts boot from it as containers, each with a systemd, a network address and a
 # mounted disk of its own. The commands are those of docs/guide/install.md, read from there and
 # typed as they stand. Then the units for guests and backups work, a host dies and comes back, a disk is
@@ -213,26 +213,32 @@ try_hosts() {
 wait_end() { while kill -0 "${leader[$1]}" 2>/dev/null; do sleep 0.1; done; sleep 1; }
 
 package=$(realpath "${1:?"which package? make deb prints it"}")
-dir=$(realpath -m "${2:-/var/tmp/ogee-try-deb}")
+release=${2:-13}
+case $release in
+12) suite=bookworm ;;
+13) suite=trixie ;;
+*) die "unknown Debian release $release; type 12 or 13" ;;
+esac
+dir=$(realpath -m "${3:-/var/tmp/ogee-try-deb}/$release")
 case ${OGEE_TRY_DEB_STAGE:-} in
 "")
 	[ "$(id -u)" = 0 ] || die "it needs root"
-	for tool in debootstrap systemd-nspawn ip; do
+	for tool in mmdebstrap systemd-nspawn ip; do
 		command -v $tool >/dev/null ||
-			die "no $tool; apt-get install debootstrap systemd-container iproute2"
+			die "no $tool; apt-get install mmdebstrap systemd-container iproute2"
 	done
 	if [ ! -e "$dir/base.done" ]; then
-		say "making a Debian 12 in $dir"
+		say "making a Debian $release in $dir"
 		rm -rf "$dir"
 		mkdir -p "$dir"
-		debootstrap --variant=minbase --include=systemd-sysv,dbus,iproute2 bookworm "$dir/base" \
-			>"$dir/debootstrap.log" || die "debootstrap failed; see $dir/debootstrap.log"
+		mmdebstrap --variant=minbase --include=systemd-sysv,dbus,iproute2 $suite "$dir/base" \
+			>"$dir/mmdebstrap.log" 2>&1 </dev/null || die "see $dir/mmdebstrap.log"
 		touch "$dir/base.done"
 	fi
 	rm -rf "$dir"/package* "$dir"/node-* "$dir"/disk-*
-	OGEE_TRY_DEB_STAGE=install unshare --mount "$0" "$package" "$dir"
+	OGEE_TRY_DEB_STAGE=install unshare --mount "$0" "$package" "$release" "${dir%/*}"
 	OGEE_TRY_DEB_STAGE=hosts unshare --mount --net --pid --fork --kill-child --mount-proc \
-		"$0" "$package" "$dir"
+		"$0" "$package" "$release" "${dir%/*}"
 	;;
 install) install_package ;;
 hosts) try_hosts ;;

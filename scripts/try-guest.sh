@@ -1,26 +1,34 @@
 #!/usr/bin/env bash
-# Tries the Debian package in a virtual machine: scripts/try-guest.sh PACKAGE [FOLDER]. Needs root, and
-# packages: mmdebstrap, qemu-system-x86. No part of `make test`.
+# Tries the Debian package in a virtual machine: scripts/try-guest.sh PACKAGE [12|13] [FOLDER].
+# Needs root, and packages: mmdebstrap, qemu-system-x86. No part of `make test`.
 #
-# A Debian 12 with its own kernel and systemd boots, installs the package and types the commands of "One host" in
+# A Debian with its own kernel and systemd boots, installs the package and types the commands of "One host" in
 # docs/guide/install.md. It adds a disk by docs/guide/encryption-at-rest.md. Then it loses its power,
 # and the cluster has to serve again by itself. Several hosts and everything else: try-deb.sh.
 set -euo pipefail
 cd "$(dirname "${BASH_SOURCE[0]}")/.."
 package=$(realpath "${1:?"which package? make deb prints it"}")
-dir=$(realpath -m "${2:-/var/tmp/ogee-try-guest}")
 say() { echo "try-guest: $*" >&2; }
 die() { say "$*"; exit 1; }
+release=${2:-13}
+case $release in
+12) suite=bookworm ;;
+13) suite=trixie ;;
+*) die "unknown Debian release $release; type 12 or 13" ;;
+esac
+dir=$(realpath -m "${3:-/var/tmp/ogee-try-guest}/$release")
 for tool in mmdebstrap mke2fs qemu-system-x86_64; do
 	command -v $tool >/dev/null || die "no $tool; apt-get install mmdebstrap e2fsprogs qemu-system-x86"
 done
 mkdir -p "$dir"
 
 if [ ! -e "$dir/base-luks.tar" ]; then
-	say "making a Debian 12 in $dir"
+	say "making a Debian $release in $dir"
+	# Since Debian 13, systemd reads /etc/crypttab only with this package.
+	[ "$release" = 12 ] && crypttab= || crypttab=,systemd-cryptsetup
 	mmdebstrap --format=tar --variant=apt --include=systemd-sysv,dbus,udev,iproute2,linux-image-cloud-amd64,initramfs-tools \
-		--include=e2fsprogs,cryptsetup,clevis-luks,clevis-systemd,tang \
-		bookworm "$dir/base-luks.tar.new" >"$dir/mmdebstrap.log" 2>&1 || die "see $dir/mmdebstrap.log"
+		--include=e2fsprogs,cryptsetup,clevis-luks,clevis-systemd,tang$crypttab \
+		$suite "$dir/base-luks.tar.new" >"$dir/mmdebstrap.log" 2>&1 || die "see $dir/mmdebstrap.log"
 	mv "$dir/base-luks.tar.new" "$dir/base-luks.tar"
 fi
 
