@@ -6,6 +6,10 @@ export CARGO_TARGET_DIR ?= $(HOME)/.cache/ogee-target
 ROCKSDB_VERSION := $(shell sed -n '/^name = "librocksdb-sys"/{n;s/version = "\(.*\)"/\1/p}' Cargo.lock)
 export ROCKSDB_LIB_DIR ?= $(HOME)/.cache/ogee-rocksdb/$(ROCKSDB_VERSION)
 export ROCKSDB_STATIC = 1
+# Tests call mkfs and sfdisk, which are not on an ordinary user's PATH.
+export PATH := $(PATH):/usr/sbin:/sbin
+# Tests of disk access need a real file system, and Debian 13 keeps /tmp in memory.
+export TMPDIR ?= /var/tmp
 
 # With another choice of packages, cargo unifies features anew and recompiles dependencies.
 ALL := --locked --workspace
@@ -15,9 +19,10 @@ QUICK_DIR := $(CARGO_TARGET_DIR)/quick
 SYSTEM_TESTS := ogee process host operations torture power_cuts sim vm
 
 # Network namespaces and mounts need root.
-SUDO := $(if $(filter-out 0,$(shell id -u)),sudo -E)
+SUDO := $(if $(filter-out 0,$(shell id -u)),$(CURDIR)/scripts/as-root.sh)
 HOST_TRIPLE := $(shell rustc -vV 2>/dev/null | sed -n 's/^host: //p' | tr a-z- A-Z_)
-AS_ROOT := $(if $(SUDO),CARGO_TARGET_$(HOST_TRIPLE)_RUNNER="$(SUDO)")
+# nextest runs tests in the background, where sudo cannot ask for a password. So it asks before.
+AS_ROOT := $(if $(SUDO),sudo true && CARGO_TARGET_$(HOST_TRIPLE)_RUNNER="$(SUDO)")
 
 # No target is a file, and each uses all cores by itself.
 .PHONY: $(shell sed -n 's/^\([a-z0-9-]*\):.*/\1/p' Makefile)
@@ -33,6 +38,7 @@ deps: nextest ## install everything that `make test` needs
 	@scripts/playwright.sh
 
 nextest:
+	@.ci/install-deps.sh build
 	@cargo nextest --version >/dev/null 2>&1 || cargo install --locked cargo-nextest@0.9.143
 
 # Every target that compiles depends on this one.
@@ -107,6 +113,9 @@ check: nextest lint ## the quick answer: lints, and the tests that need neither 
 	cargo nextest run $(ALL)
 
 test: deps lint test-unit test-doc test-system ## everything that CI runs
+
+test-fresh: ## `make demo test` as an ordinary user of a new Debian 13 (root; over an hour)
+	scripts/try-fresh.sh
 
 lint: rocksdb ## rustfmt and clippy
 	cargo fmt --all --check

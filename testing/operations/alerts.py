@@ -19,7 +19,7 @@ from urllib.request import ProxyHandler, build_opener
 from hosts import DISK_METRICS, DISK_PORT, MDS_METRICS, OGEE, ROOT, begin_faults, isolate_from_load
 from hosts import Guest, cluster, ogee, say, scenario, sh, spawn, text, wait_for
 
-CACHE = Path(os.environ.get("CARGO_TARGET_DIR", Path.home() / ".cache/ogee-target")) / "prometheus"
+CACHE = Path(os.environ.get("OGEE_CACHE", Path.home() / ".cache/ogee-vm")) / "prometheus"
 TOOLS = CACHE / "usr/bin"
 BLOCK_FILE = "blocks/0000"
 RULES = ROOT / "packaging/prometheus/ogee.rules.yml"

@@ -112,16 +112,16 @@ umask 022
 export SOURCE_DATE_EPOCH=$epoch E2FSPROGS_FAKE_TIME=$epoch MTOOLS_SKIP_CHECK=1
 
 make_initrd() {
-    local root=$work/initrd.d release modules_root module file
-    release=$(ls "$kernel_root/lib/modules")
-    modules_root=$kernel_root/lib/modules/$release/kernel
+    local root=$work/initrd.d busybox module file
+    # Debian 13 has moved /bin and /lib below /usr.
+    busybox=$(find "$busybox_root" -type f -path '*/bin/busybox')
     mkdir -p "$root"/{bin,dev,proc,sys,mnt,tmp,lib/modules}
-    cp "$busybox_root/bin/busybox" "$root/bin/busybox"
-    "$busybox_root/bin/busybox" --list | while read -r applet; do
+    cp "$busybox" "$root/bin/busybox"
+    "$busybox" --list | while read -r applet; do
         [ "$applet" = busybox ] || ln -sf busybox "$root/bin/$applet"
     done
     for module in "${modules[@]}"; do
-        file=$(find "$modules_root" -name "$module.ko*" | head -n 1)
+        file=$(find "$kernel_root" -name "$module.ko*" | head -n 1)
         [ -n "$file" ] || continue
         case $file in
             *.xz) xz -dc "$file" >"$root/lib/modules/$module.ko" ;;
@@ -133,7 +133,7 @@ make_initrd() {
     chmod 755 "$root/init"
     find "$root" -exec touch -h -d "@$epoch" {} +
     (cd "$root" && find . | sort | cpio -o -H newc -R 0:0 --reproducible --quiet) | gzip -n -1 >"$work/initrd"
-    cp "$kernel_root/boot/vmlinuz-$release" "$work/vmlinuz"
+    cp "$kernel_root"/boot/vmlinuz-* "$work/vmlinuz"
 }
 
 make_boot_partition() { # FAT16 with SYSLINUX inside the disk image $1
