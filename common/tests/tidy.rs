@@ -197,13 +197,16 @@ fn paths_named_in_documents_exist() {
     report("documents name paths that do not exist", &bad);
 }
 
-/// The system tests run the examples, so the guide's programs work.
+/// The system tests run the examples, so the programs in the guide and the README work.
 #[test]
-fn the_guide_shows_the_examples_of_the_sdk() {
+fn the_documents_show_the_examples_of_the_sdk() {
     let read = |path: &str| fs::read_to_string(root().join(path)).expect(path);
     for example in ["rust/examples/first.rs", "c/examples/first.c", "python/examples/first.py"] {
         let text = read(&format!("client-sdk/{example}"));
         let (_title, code) = text.split_once('\n').expect("a title");
         assert!(read("docs/guide/sdk.md").contains(code.trim()), "{example}");
+        if example.starts_with("python/") {
+            assert!(read("README.md").contains(code.trim()), "the README differs from {example}");
+        }
     }
 }
