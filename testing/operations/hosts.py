@@ -35,7 +35,7 @@ def scenario(story):
     if os.getpid() != 1:
         parent = os.environ.get("OGEE_TEST_DIR", "/var/tmp")
         with tempfile.TemporaryDirectory(prefix="ogee-", dir=parent) as folder:
-            isolated = "unshare --net --mount-proc --pid --fork --kill-child".split()
+            isolated = "unshare --net --uts --mount-proc --pid --fork --kill-child".split()
             script = [sys.executable, "-B", os.path.abspath(sys.argv[0]), *sys.argv[1:]]
             tied = ["setpriv", "--pdeathsig", "KILL"]
             sys.exit(subprocess.run(tied + isolated + script, cwd=folder).returncode)

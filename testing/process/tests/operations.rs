@@ -41,6 +41,12 @@ fn watch_all(check: &LogCheck, folder: &Path) -> Result<()> {
 }
 
 #[test]
+#[ignore = "needs root, qemu-io and zstd"]
+fn the_fixtures_of_every_release_open() -> Result<()> {
+    scenario("fixtures")
+}
+
+#[test]
 #[ignore = "needs root"]
 fn a_cluster_follows_its_host_names() -> Result<()> {
     scenario("names")
