@@ -20,13 +20,13 @@ demo=(qemu-system-x86:qemu-system-x86_64 qemu-utils:qemu-img fdisk:sfdisk
     dosfstools:mkfs.vfat mtools:mcopy syslinux:syslinux syslinux-common: e2fsprogs:mke2fs
     cpio:cpio gzip:gzip xz-utils:xz zstd:zstd)
 tests=(
-    # libvirtd without its services: libvirt-daemon-system would bring a firewall and a network.
+    # libvirtd alone: libvirt-daemon-system would bring a firewall and a network.
     libvirt-daemon:libvirtd libvirt-daemon-driver-qemu: libvirt-clients:virsh
     # NBD clients, and file systems on them.
     libnbd-bin:nbdinfo python3-libnbd:nbdsh nbd-client:nbd-client fio:fio xfsprogs:mkfs.xfs
     acl:setfacl attr:setfattr user-mode-linux:linux.uml kmod:modprobe dmsetup:dmsetup
-    # Compressed images.
-    bzip2:bzip2
+    # Compressed images, and exports to a partition.
+    bzip2:bzip2 util-linux-extra:addpart
     # The Proxmox plugin.
     perl:perl libjson-perl: swtpm:swtpm
     # Callers of the CSI plugin.

@@ -121,7 +121,8 @@ class Node:
         # vm-tests/scripts/uml.sh explains the variables.
         self.kernel = start(
             self.name,
-            "setsid env GLIBC_TUNABLES=glibc.pthread.rseq=0 LD_PRELOAD=$PWD/xstate.so linux.uml "
+            "setsid env -u TMPDIR GLIBC_TUNABLES=glibc.pthread.rseq=0 "
+            "LD_PRELOAD=$PWD/xstate.so linux.uml "
             f"mem={memory} rootfstype=hostfs ro con=null con0=fd:0,fd:1 eth0=tuntap,{tap} "
             f"uml_dir=$PWD init=$PWD/bin/node-init NUMBER={number} FOLDER=$PWD", subprocess.PIPE)
         until(f"{self.name} boots", lambda: succeeds(f"socat /dev/null TCP:{self.address}:1"))

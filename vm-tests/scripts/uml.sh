@@ -24,5 +24,7 @@ echo 1 >/proc/sys/net/ipv4/conf/guest/route_localnet
 
 # The guest's processes would inherit its kernel's rseq area, which the host writes to.
 export GLIBC_TUNABLES=glibc.pthread.rseq=0 LD_PRELOAD=$folder/xstate.so
+# Otherwise the guest's memory is a file there, and not in /dev/shm.
+unset TMPDIR
 exec linux.uml mem=512M rootfstype=hostfs ro quiet con=null con0=fd:0,fd:1 eth0=tuntap,guest \
     uml_dir="$folder" init="$folder/init"
