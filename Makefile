@@ -109,6 +109,9 @@ demo: rocksdb ## boot a VM from a lazy clone, snapshot, damage, roll back, kill 
 	cargo build $(QUICK) --bin ogee --bin demo
 	@"$(QUICK_DIR)/demo"
 
+book: ## build the guide with mdBook: $(CARGO_TARGET_DIR)/book/index.html
+	@scripts/book.py "$(CARGO_TARGET_DIR)"
+
 check: nextest lint ## the quick answer: lints, and the tests that need neither root nor other tools
 	cargo nextest run $(ALL)
 

@@ -197,6 +197,61 @@ fn paths_named_in_documents_exist() {
     report("documents name paths that do not exist", &bad);
 }
 
+/// A document without its blocks of code.
+fn prose(document: &Path) -> String {
+    fs::read_to_string(document).expect("UTF-8").split("```").step_by(2).collect()
+}
+
+/// The targets of a document's links and images, except those on the web.
+fn local_links(document: &Path) -> Vec<String> {
+    let text: String = prose(document).split('`').step_by(2).collect();
+    let targets = text.split("](").skip(1).filter_map(|rest| rest.split(')').next());
+    targets.filter(|target| !target.contains(':')).map(str::to_owned).collect()
+}
+
+/// Whether mdBook and GitHub give this anchor to one of the document's headings.
+fn has_anchor(document: &Path, anchor: &str) -> bool {
+    prose(document).lines().filter(|line| line.starts_with('#')).any(|heading| {
+        let mut name = heading.trim_start_matches('#').trim().to_lowercase().replace(' ', "-");
+        name.retain(|c| c.is_alphanumeric() || "-_".contains(c));
+        name == anchor
+    })
+}
+
+/// A link to a folder counts as broken, because the book cannot show one.
+#[test]
+fn links_in_documents_lead_to_files_and_headings() {
+    let mut documents = vec![];
+    files(&root(), "md", &mut documents);
+    let mut count = 0;
+    let mut bad = vec![];
+    for document in documents {
+        for link in local_links(&document) {
+            count += 1;
+            let (path, anchor) = link.split_once('#').unwrap_or((&link, ""));
+            let file =
+                if path.is_empty() { document.clone() } else { document.with_file_name(path) };
+            let is_good = file.is_file() && (anchor.is_empty() || has_anchor(&file, anchor));
+            if !is_good {
+                bad.push(format!("{}: {link}", document.display()));
+            }
+        }
+    }
+    assert!(count > 100, "found only {count} links");
+    report("broken links", &bad);
+}
+
+#[test]
+fn the_table_of_contents_lists_every_page_of_the_guide() {
+    let guide = root().join("docs/guide");
+    let summary = guide.join("SUMMARY.md");
+    let listed = local_links(&summary);
+    let mut pages = vec![];
+    files(&guide, "md", &mut pages);
+    pages.retain(|page| *page != summary && !listed.iter().any(|link| guide.join(link) == *page));
+    assert!(pages.is_empty(), "SUMMARY.md lacks {pages:?}");
+}
+
 /// The system tests run the examples, so the programs in the guide and the README work.
 #[test]
 fn the_documents_show_the_examples_of_the_sdk() {
