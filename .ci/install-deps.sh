@@ -25,8 +25,8 @@ tests=(
     # NBD clients, and file systems on them.
     libnbd-bin:nbdinfo python3-libnbd:nbdsh nbd-client:nbd-client fio:fio xfsprogs:mkfs.xfs
     acl:setfacl attr:setfattr user-mode-linux:linux.uml kmod:modprobe dmsetup:dmsetup
-    # Compressed images, and exports to a partition.
-    bzip2:bzip2 util-linux-extra:addpart
+    # Compressed images.
+    bzip2:bzip2
     # The Proxmox plugin.
     perl:perl libjson-perl: swtpm:swtpm
     # Callers of the CSI plugin.

@@ -71,9 +71,11 @@ impl Libvirt {
         std::fs::set_permissions(scratch.path(), PermissionsExt::from_mode(0o755))?;
         let home = scratch.path().join("home");
         std::fs::create_dir_all(home.join("libvirt"))?;
+        // sudo forbids core files, and libvirt 11 starts no guest if it cannot raise that limit.
         std::fs::write(
             home.join("libvirt/qemu.conf"),
-            "security_driver = \"none\"\nstdio_handler = \"file\"\nnamespaces = []\ncgroup_controllers = []\n",
+            "security_driver = \"none\"\nstdio_handler = \"file\"\nnamespaces = []\n\
+             cgroup_controllers = []\nmax_core = 0\n",
         )?;
         // Give each libvirtd its own host UUID, so that guests can migrate between them.
         let uuid = std::fs::read_to_string("/proc/sys/kernel/random/uuid")?;

@@ -178,8 +178,11 @@ fn a_disk_and_its_partitions_are_in_use_together(cluster: &Cluster) {
         let lock = File::open(&disk.0).expect("opened");
         lock.lock().expect("locked");
         let sectors = (SIZE / 512).to_string();
-        let added = Command::new("addpart").args([&disk.0, "1", "2048", &sectors]).status();
-        assert!(added.expect("addpart runs").success());
+        // Debian 13 has no addpart, and partx needs a table for a moment.
+        let script = "echo 2048,$1 | sfdisk -q --no-reread --no-tell-kernel $0; partx --add $0
+            dd if=/dev/zero of=$0 count=1 conv=fsync status=none";
+        let added = Command::new("sh").args(["-ec", script, &disk.0, &sectors]).status();
+        assert!(added.expect("sh runs").success());
         let partition = format!("{}p1", disk.0);
         assert!(Path::new(&partition).exists(), "{partition} is missing: /dev must be a devtmpfs");
         match is_disk_used {
