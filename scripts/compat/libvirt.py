@@ -22,6 +22,7 @@ dynamic_ownership = 0
 remember_owner = 0
 namespaces = []
 cgroup_controllers = []
+max_core = 0
 stdio_handler = "file"
 """
 OGEE = "/usr/local/bin/ogee"
