@@ -59,20 +59,26 @@ LOADS = {
 }
 
 
-def disk_counters():
+def disk_read_bytes():
+    """What the processes of this run have read from the disk. /proc shows no others."""
+    return sum(int(re.search(r"read_bytes: (\d+)", path.read_text())[1])
+               for path in Path("/proc").glob("[0-9]*/io"))
+
+
+def disk_written_bytes():
+    """Asks the device, because /proc counts a whole folio for one dirty page."""
     source = run("findmnt", "-nvo", "SOURCE", "--target", CACHE).split()[-1]
     path = Path("/sys/class/block", Path(source).resolve().name, "stat")
     if not path.exists():
         raise BenchError(f"{CACHE} is not on a block device; link it to a folder that is")
-    return [int(field) for field in path.read_text().split()]
+    return int(path.read_text().split()[6]) * 512
 
 
 def counters():
-    disk = disk_counters()
     cpu = [int(n) / os.sysconf("SC_CLK_TCK") for n in Path("/proc/stat").read_text().split()[1:9]]
     user, nice, system, _idle, _iowait, irq, softirq, steal = cpu
     return {"cpu_seconds": user + nice + system + irq + softirq, "stolen_seconds": steal,
-            "disk_read_bytes": disk[2] * 512, "disk_written_bytes": disk[6] * 512}
+            "disk_read_bytes": disk_read_bytes(), "disk_written_bytes": disk_written_bytes()}
 
 
 def since(before):
@@ -135,11 +141,20 @@ def transfer(options, rw, io_kib, depth, total_mib):
     generate(options, f"--rw {rw} --bs {io_kib}k --iodepth {depth} --number-ios {ios} --runtime 1d")
 
 
+def warm_up(options):
+    """One pass may not be enough: a new leader has a cold cache. render.py reports what is left."""
+    for _ in range(5):
+        before = disk_read_bytes()
+        transfer(options, "read", 1024, 16, options.size_mib)
+        if disk_read_bytes() - before < (options.size_mib << 20) / 100:
+            return
+
+
 def measure(options, system, name):
     load = LOADS[name]
     with contextlib.ExitStack() as conditions:
         if load.cache == "warm":
-            transfer(options, "read", 1024, 16, 2 * options.size_mib)
+            warm_up(options)
         if load.cache == "cold":
             conditions.enter_context(system.uncached())
         if load.delayed:

@@ -70,7 +70,7 @@ def summary(loads):
     for load in loads:
         ours, our_text = rate(load["variants"]["ogee"])
         theirs, their_text = rate(load["variants"]["ceph"])
-        rows.append([load["title"], our_text, their_text, f"{ours / theirs:.1f}"])
+        rows.append([load["title"], our_text, their_text, f"{ours / theirs:.2f}"])
     return table(["load", "Ogee", "Ceph", "Ogee ÷ Ceph"], rows)
 
 
@@ -108,7 +108,7 @@ def cache_warnings(loads):
         for variant, row in load["variants"].items():
             share, text = per_byte("disk_read_bytes")(row)
             if {"warm": share > 0.1, "cold": share < 0.9}.get(load["cache"]):
-                yield wrap(f"**The caches were not alike** in \"{load['title']}\": "
+                yield wrap(f"**A cache was not in the intended state** in \"{load['title']}\": "
                            f"{NAMES[variant]} read {text} bytes per byte from the disk.")
 
 

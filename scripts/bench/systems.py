@@ -14,10 +14,10 @@ from hosts import (CLIENT, HERE, IN_CHROOT, LOGS, STORAGE_HOSTS, SUBNET, WORK, B
                    eventually, on, run)
 
 SOCKET = WORK / "vhost.sock"
-# A cache that tunes itself gives data too little room for the cached loads.
+# Each shard of the cache must hold its uneven share of the volume. Most of it stays unused.
 OSD_CONF = """osd_op_queue = wpq
 bluestore_cache_autotune = false
-bluestore_cache_size = 3G
+bluestore_cache_size = 8G
 bluestore_cache_meta_ratio = 0.2
 bluestore_cache_kv_ratio = 0.16
 bluestore_cache_kv_onode_ratio = 0.04"""
@@ -110,7 +110,7 @@ class Ceph:
         home = WORK / "ceph"
         self.conf = home / "ceph.conf"
         script = [*on(CLIENT), *IN_CHROOT, f"OGEE_BENCH_SUBNET={SUBNET}",
-                  f"OGEE_BENCH_OSD_GIB={2 + options.size_mib * 3 // 2048}",
+                  f"OGEE_BENCH_OSD_GIB={2 + options.size_mib // 512}",
                   f"OGEE_BENCH_OSD_CONF={OSD_CONF}", shutil.copy(HERE / "ceph.sh", WORK)]
         cleanup.callback(run, *script, "purge", home)
         cleanup.callback(shutil.copytree, home / "log", LOGS / "ceph")
