@@ -16,12 +16,13 @@ use openraft::errors::{ClientWriteError, InitializeError as NotInitialized};
 use openraft::{ChangeMembers, ServerState};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
 use std::time::Duration;
 use tokio::sync::watch;
 
 /// Longer than an election, so that a change of leader does not show as an outage.
 const CONTACT_WINDOW: Duration = Duration::from_secs(3);
+/// See [`RaftGroup::watch_disk_read`].
+const READ_SUSPECT_AFTER: Duration = Duration::from_millis(500);
 
 /// One replica of one group. Clones are the same replica.
 #[derive(Clone)]
@@ -91,6 +92,19 @@ impl RaftGroup {
                 LeaseRead::Granted(term) => Ok(term),
                 LeaseRead::Refused(error) => Err(error),
                 LeaseRead::Ask => Box::pin(async move { replica.confirmed_read().await }).await,
+            }
+        }
+    }
+
+    /// Waits for a read of the state machine from the disk. If that takes long, the log writes an
+    /// empty record. Otherwise nobody would notice a disk that hangs while clients only read.
+    pub async fn watch_disk_read<F: Future + Unpin>(&self, mut read: F) -> F::Output {
+        loop {
+            if let Ok(output) = tokio::time::timeout(READ_SUSPECT_AFTER, &mut read).await {
+                return output;
+            }
+            if self.0.is_running() {
+                self.0.wal.probe(self.0.group);
             }
         }
     }
@@ -238,9 +252,7 @@ impl RaftGroup {
         if let Some(term) = term
             && to != self.0.id
         {
-            // Give up the lease first: followers vote for the new leader despite it.
-            self.0.handed_over.store(term, Ordering::Release);
-            self.0.keep_in_step();
+            self.0.give_up_lease(term);
             // An error means that the replica has stopped, so it no longer leads anyway.
             let _ = self.0.raft.trigger().transfer_leader(to.0).await;
         }

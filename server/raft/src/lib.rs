@@ -27,6 +27,7 @@ mod election;
 pub mod fuzzing;
 mod group;
 mod heartbeat;
+mod hung_disk;
 mod inbound;
 mod invariant;
 mod poll_once;

@@ -10,6 +10,7 @@ use crate::election::heartbeat_count::HeartbeatCount;
 use crate::election::timer::{ElectionTimer, ReplicaStart};
 use crate::group::RaftGroup;
 use crate::heartbeat;
+use crate::hung_disk::DiskHealth;
 use crate::inbound;
 use crate::poll_once;
 use crate::propose;
@@ -94,6 +95,7 @@ impl OpenError {
 /// The Raft layer of one process.
 pub struct RaftProcess {
     wal: Wal,
+    disk: Arc<DiskHealth>,
     links: Arc<Links>,
     tuning: RaftTuning,
     groups: Replicas,
@@ -126,6 +128,7 @@ impl RaftProcess {
             let links = Links::new(identity, book, events);
             Self {
                 wal,
+                disk: Arc::default(),
                 links,
                 tuning: tuning.clone(),
                 groups: Replicas::default(),
@@ -251,6 +254,7 @@ impl RaftProcess {
             bypass: net.bypass,
             links: net.links,
             wal: self.wal.clone(),
+            disk: self.disk.clone(),
             timer: net.timer,
             tuning: self.tuning.clone(),
             lease: net.lease,
@@ -449,6 +453,7 @@ async fn run_ticker(process: Weak<RaftProcess>, tuning: RaftTuning) {
     loop {
         ticks.tick().await;
         let Some(process) = process.upgrade() else { return };
+        process.disk.observe(process.wal.disk_wait());
         let activity = process.appends.load(Ordering::Relaxed) + process.wal.stats().entries;
         let has_lost_peer = process.has_lost_peer.swap(false, Ordering::AcqRel);
         ticker.tick(&process.groups, &process.links, activity, has_lost_peer);

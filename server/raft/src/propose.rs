@@ -40,6 +40,7 @@ pub(crate) fn queue(
         WalErrorKind::NoSpace => RaftError::NoSpace,
         _ => RaftError::Stopped,
     })?;
+    replica.check_disk()?;
     let permit = replica.budget.take(command.len()).ok_or(RaftError::Overloaded)?;
     replica.lazy.proposed(command.len());
     if let Some(proposals) = &replica.proposals {

@@ -11,6 +11,7 @@ use crate::election::grants::{Arrival, LeaseGrants, PendingVote};
 use crate::election::heartbeat_count::HeartbeatCount;
 use crate::election::lease::LeaseClock;
 use crate::election::timer::{ElectionTimer, Tick};
+use crate::hung_disk::DiskHealth;
 use crate::poll_once;
 use crate::state::{FailureCause, GroupFailure, GroupState, GroupStatus};
 use crate::steady::deferred::DeferredAppends;
@@ -20,7 +21,7 @@ use crate::storage::machine::{MachineAdapter, SharedMachine};
 use crate::transport::links::Links;
 use crate::transport::log_reversion::LogReversions;
 use crate::tuning::RaftTuning;
-use crate::types::{LogId, MetricsWatch, TypeConfig, Vote};
+use crate::types::{LogId, MetricsWatch, TypeConfig, Vote, matching};
 use ogee_common::clock::{self, Instant};
 use ogee_common::id::{ReplicaId, Term};
 use ogee_common::sim::{self, InjectedBug};
@@ -31,7 +32,7 @@ use openraft::errors::RaftError::{APIError, Fatal};
 use openraft::errors::{ForwardReason, ForwardToLeader};
 use openraft::{Raft, ServerState};
 use parking_lot::{Mutex, RwLock};
-use std::collections::HashMap;
+use std::collections::{BTreeSet, HashMap};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
@@ -64,6 +65,7 @@ pub(crate) struct Replica {
     pub(crate) bypass: Option<Arc<dyn WalBypass>>,
     pub(crate) links: Arc<Links>,
     pub(crate) wal: Wal,
+    pub(crate) disk: Arc<DiskHealth>,
     pub(crate) tuning: RaftTuning,
     pub(crate) metrics: MetricsWatch,
     pub(crate) state: watch::Sender<GroupState>,
@@ -192,7 +194,12 @@ impl Replica {
     /// leader while no client reaches it. So a replica neither follows nor elects a process that it
     /// cannot reach itself, unless it has no majority otherwise (ADR 0026). The processes that it
     /// does reach may have no working replica, so it gives in for a while if no leader emerges.
+    ///
+    /// On a hung disk it ignores everybody ([`crate::hung_disk`]).
     pub(crate) fn ignores(&self, process: u32) -> bool {
+        if self.disk.is_hung() {
+            return true;
+        }
         let unreachable = self.links.unreachable.lock();
         if !unreachable.contains(&process) {
             return false;
@@ -294,13 +301,16 @@ impl Replica {
                 if self.leads_surely(tick.now) {
                     *self.quorum_seen.lock() = Some(tick.now);
                 }
+                if self.disk.is_hung() {
+                    self.hand_over();
+                }
                 if self.wants_heartbeat() {
                     // If the core's queue is full, it is busy enough not to need a heartbeat.
                     let _ = poll_once::ready(self.raft.trigger().heartbeat());
                 }
             }
             ServerState::Follower | ServerState::Candidate
-                if !tick.has_stalled && self.timer.due(tick.now) =>
+                if !tick.has_stalled && !self.disk.is_hung() && self.timer.due(tick.now) =>
             {
                 // Hold the pending vote until the request is in the core's queue.
                 if let Some(_pending_vote) = self.admit_vote(tick.now) {
@@ -309,6 +319,49 @@ impl Replica {
             }
             _ => {}
         }
+    }
+
+    /// Call this before a leadership transfer: followers vote for the new leader despite the lease.
+    pub(crate) fn give_up_lease(&self, term: u64) {
+        self.handed_over.store(term, Ordering::Release);
+        self.keep_in_step();
+    }
+
+    /// Makes a leader hand over, if the other voters are a majority. Otherwise it stays, and
+    /// serves what it can from memory.
+    fn hand_over(&self) {
+        let Some((term, successor)) = self.successor() else { return };
+        self.give_up_lease(term);
+        // If the core is blocked, it sends no heartbeats either, and the followers time out.
+        let _ = poll_once::ready(self.raft.trigger().transfer_leader(successor));
+    }
+
+    /// The term in which this replica leads, and the most up-to-date voter that answers it.
+    fn successor(&self) -> Option<(u64, u64)> {
+        let metrics = self.metrics.borrow_watched();
+        let term = metrics.current_term;
+        if metrics.state != ServerState::Leader || self.handed_over.load(Ordering::Acquire) == term
+        {
+            return None;
+        }
+        let answering = self.lease.answering(term, self.tuning.lease());
+        let configs = metrics.membership_config.get_joint_config();
+        let has_majority = |voters: &BTreeSet<u64>| {
+            2 * answering.iter().filter(|id| voters.contains(id)).count() > voters.len()
+        };
+        let eligible =
+            answering.iter().filter(|id| configs.iter().all(|voters| voters.contains(id)));
+        let best = eligible.max_by_key(|id| matching(&metrics, **id))?;
+        configs.iter().all(has_majority).then_some((term, *best))
+    }
+
+    /// Sends clients away from a hung disk, unless this replica still leads. Its core may be
+    /// waiting for the disk, and would then neither answer nor learn who leads.
+    pub(crate) fn check_disk(&self) -> Result<(), RaftError> {
+        if self.disk.is_hung() && !self.leads_surely(clock::now()) {
+            return Err(RaftError::NotLeader(LeaderHint { process: 0, ..self.leader() }));
+        }
+        Ok(())
     }
 
     /// Handles a disconnect of `process`. If it hosts the leader, schedules an election for the end
@@ -353,6 +406,9 @@ impl Replica {
     /// Checks the read lease using the latest metrics, without involving the core or another task.
     /// The metrics may be stale, but the lease is current and proves that no other leader exists.
     pub(crate) fn lease_read(&self) -> LeaseRead {
+        if let Err(error) = self.check_disk() {
+            return LeaseRead::Refused(error);
+        }
         let metrics = self.metrics.borrow_watched();
         if metrics.running_state.is_err() || self.state.borrow().status != GroupStatus::Running {
             return LeaseRead::Refused(RaftError::Stopped);

@@ -18,6 +18,7 @@ use super::group::{GroupLog, Location, Releases, RemovedEntries, Slot};
 use super::replay::note_logged;
 use super::{Completion, LogEntry};
 use bytes::Bytes;
+use ogee_common::clock::{self, Instant};
 use ogee_common::limits::{WAL_BATCH_BYTES_MAX, WAL_GROUPS_MAX};
 use ogee_common::sim;
 use ogee_disk::{ALIGN, AlignedBuf, LogFile};
@@ -116,6 +117,8 @@ pub(super) struct WalCore {
     pub(super) stamp: u64,
     pub(super) durable_stamp: u64,
     pub(super) cache: PayloadCache,
+    /// Since when records have waited without progress. `None` if all are durable.
+    pub(super) waits_since: Option<Instant>,
     /// The disk was full when the log last tried to grow.
     pub(super) no_space: bool,
     pub(super) has_plenty_of_space: bool,
@@ -161,6 +164,7 @@ impl WalCore {
     }
 
     fn push(&mut self, item: QueuedRecord) {
+        self.waits_since.get_or_insert_with(clock::now);
         match self.waiting.get_mut(&item.group) {
             Some(waiting) => waiting.push_back(item),
             None if item.held => drop(self.waiting.insert(item.group, VecDeque::from([item]))),
@@ -306,6 +310,11 @@ impl WalCore {
         Ok(())
     }
 
+    /// The disk has completed what the writer waited for.
+    pub(super) fn note_progress(&mut self) {
+        self.waits_since = (self.has_work() || self.is_waiting()).then(clock::now);
+    }
+
     pub(super) fn has_work(&self) -> bool {
         !self.queue.is_empty()
     }
@@ -431,6 +440,7 @@ impl WalCore {
 
     /// Finishes a durable batch: applies its releases, frees segments and returns its callbacks.
     pub(super) fn completed(&mut self, flight: InFlightBatch) -> Vec<Completion> {
+        self.note_progress();
         self.durable_stamp = flight.stamp;
         // One write is in flight at a time, so it was the last batch that was encoded.
         self.durable_sequence = self.sequence;

@@ -44,6 +44,7 @@ use ogee_disk::{ALIGN, DataDir};
 use parking_lot::{Mutex, MutexGuard};
 use std::ops::Range;
 use std::sync::Arc;
+use std::time::Duration;
 use tokio::sync::{Notify, watch};
 use tokio::task::JoinHandle;
 
@@ -452,6 +453,26 @@ impl Wal {
             cached_bytes: core.cache.bytes(),
             no_space: core.no_space,
         }
+    }
+
+    /// For how long the log has had records to write without completing any. Waiting for space on
+    /// a full disk does not count.
+    pub fn disk_wait(&self) -> Duration {
+        let core = self.shared().lock();
+        let can_write = matches!(core.phase, WalPhase::Open) && (!core.no_space || core.fits());
+        core.waits_since.filter(|_| can_write).map_or(Duration::ZERO, |since| since.elapsed())
+    }
+
+    /// Gives an idle log an empty record of `group` to write, so that [`Wal::disk_wait`] shows
+    /// whether the disk works. On a full disk it spares the reserve.
+    pub fn probe(&self, group: u64) {
+        // The owner hears of a failed log through `ended`.
+        let _ = self.change(|core| {
+            if core.waits_since.is_none() && !core.no_space && core.groups.contains_key(&group) {
+                core.append(group, vec![], &[], Box::new(drop))?;
+            }
+            Ok(())
+        });
     }
 
     /// Counters since the log was opened.

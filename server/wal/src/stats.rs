@@ -6,8 +6,6 @@ use std::sync::atomic::{AtomicU64, Ordering};
 pub(super) struct WalCounters {
     pub(super) flushes: AtomicU64,
     pub(super) flush_micros: AtomicU64,
-    /// When the write in progress began.
-    pub(super) flush_began: parking_lot::Mutex<Option<ogee_common::clock::Instant>>,
     pub(super) bytes: AtomicU64,
     pub(super) records: AtomicU64,
     pub(super) entries: AtomicU64,
@@ -24,8 +22,6 @@ pub struct WalStats {
     pub flushes: u64,
     /// Microseconds that those writes took.
     pub flush_micros: u64,
-    /// Microseconds that the write in progress has taken so far; 0 if there is none.
-    pub flush_wait_micros: u64,
     /// Bytes written to segments, padding included.
     pub bytes: u64,
     /// Records in durable batches, heads of segments not counted.
@@ -52,10 +48,6 @@ impl WalCounters {
         WalStats {
             flushes: get(&self.flushes),
             flush_micros: get(&self.flush_micros),
-            flush_wait_micros: self
-                .flush_began
-                .lock()
-                .map_or(0, |at| ogee_common::clock::micros(at.elapsed())),
             bytes: get(&self.bytes),
             records: get(&self.records),
             entries: get(&self.entries),

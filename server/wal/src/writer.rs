@@ -68,11 +68,9 @@ impl WalWriter {
         let buf = std::mem::take(&mut self.buf);
         let bytes = buf.len() as u64;
         let began = clock::now();
-        *shared.counters.flush_began.lock() = Some(began);
         // Durable when this returns (`RWF_DSYNC`, or `fdatasync`). `complete` then runs the
         // callbacks.
         let (result, buf) = self.io.write(&file, offset, buf).await;
-        *shared.counters.flush_began.lock() = None;
         WalCounters::add(&shared.counters.flush_micros, clock::micros(began.elapsed()));
         self.buf = buf;
         let end = [shared.lock().sequence, self.next_number - 1, file.bytes()];
@@ -320,6 +318,9 @@ impl WalWriter {
                 WalCounters::add(if reused { segments_reused } else { segments_created }, 1);
                 let mut core = shared.lock();
                 core.prepared_bytes = file.bytes();
+                if !core.fits() {
+                    core.note_progress();
+                }
                 core.no_space = false;
                 self.ready = Some(file);
                 Ok(())

@@ -71,6 +71,12 @@ fn guests_go_on_over_half_broken_links() -> Result<()> {
 }
 
 #[test]
+#[ignore = "needs root, loop devices and qemu-io"]
+fn guests_go_on_while_a_disk_hangs() -> Result<()> {
+    scenario("hung_disk")
+}
+
+#[test]
 #[ignore = "needs root, fio and Prometheus"]
 fn alerts_fire_after_their_faults_and_at_no_other_time() -> Result<()> {
     scenario("alerts")

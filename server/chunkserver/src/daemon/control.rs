@@ -275,7 +275,7 @@ impl Control {
             withdrawals_through: self.withdrawals.through(),
             broken_links: self.mds.network.broken_links(),
             unix_ms: ogee_common::clock::unix_ms(),
-            flush_wait_micros: self.load.wal.stats().flush_wait_micros,
+            flush_wait_micros: ogee_common::clock::micros(self.load.wal.disk_wait()),
             load: Some(self.load.report(&self.store)),
         }
     }

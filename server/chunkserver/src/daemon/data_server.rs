@@ -24,6 +24,7 @@ use ogee_proto::data::{
 use ogee_proto::link::{Handler, Responder};
 use ogee_proto::net::Peer;
 use ogee_raft::{LeaderHint, PeerConnection, Proposed, RaftError, RaftProcess};
+use std::pin::pin;
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 
@@ -350,7 +351,8 @@ async fn read(hosted: HostedReplica, header: ReadHeader, mut responder: Responde
         return;
     }
     let began = clock::now();
-    let outcome = match hosted.store.read(&header).await {
+    let outcome = hosted.group.watch_disk_read(pin!(hosted.store.read(&header))).await;
+    let outcome = match outcome {
         // Box this rare path to keep the future of a normal read small.
         Err(ReadError::Corrupt { .. }) => {
             Box::pin(hosted.store.read_or_repair(&header, &hosted.group.others())).await

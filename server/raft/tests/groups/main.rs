@@ -5,6 +5,7 @@ mod failover;
 mod fast_path;
 mod frames;
 mod harness;
+mod hung_disk;
 mod many_groups;
 mod reads;
 mod recovery;

@@ -1,0 +1,44 @@
+//! A disk that hangs while its process runs: a dying drive, or a controller that resets.
+//!
+//! Raft alone does not get over that. The leader still sends heartbeats, so nobody replaces it,
+//! but its reads and large writes never end. So a process whose log makes no progress leaves its
+//! groups for as long as that lasts. Its leaders hand over, and its replicas refuse all Raft
+//! requests, which would otherwise pile up in memory.
+//!
+//! Invariant: a wrong verdict costs an election, never data. Raft allows a leadership transfer and
+//! the loss of a request at any time.
+
+use std::sync::atomic::{AtomicU32, Ordering};
+use std::time::Duration;
+
+/// A log that has work and completes none of it for this long is on a hung disk.
+const HUNG_AFTER: Duration = Duration::from_secs(2);
+/// This many ticks in a row must agree. A process that was stopped needs a moment to see that its
+/// write has long been complete.
+const TICKS_TO_CONFIRM: u32 = 4;
+
+/// Whether the disk of this process hangs.
+#[derive(Debug, Default)]
+pub(crate) struct DiskHealth {
+    late_ticks: AtomicU32,
+}
+
+impl DiskHealth {
+    pub(crate) fn is_hung(&self) -> bool {
+        self.late_ticks.load(Ordering::Relaxed) >= TICKS_TO_CONFIRM
+    }
+
+    /// Takes, on each tick, the time for which the log has waited for the disk.
+    pub(crate) fn observe(&self, waited: Duration) {
+        let was_hung = self.is_hung();
+        let late_ticks = self.late_ticks.load(Ordering::Relaxed).saturating_add(1);
+        self.late_ticks.store(if waited < HUNG_AFTER { 0 } else { late_ticks }, Ordering::Relaxed);
+        match (was_hung, self.is_hung()) {
+            (false, true) => {
+                tracing::warn!(target: "controlpath", "the disk hangs; its replicas pause");
+            }
+            (true, false) => tracing::info!(target: "controlpath", "the disk works again"),
+            _ => {}
+        }
+    }
+}
