@@ -64,6 +64,10 @@ fn text(report: &SetupReport) -> String {
         lines.push("one more host can join within an hour; keep this line secret:".to_owned());
         lines.push(how_to_join(ogee_proto::access::Role::Storage, token));
     }
+    if !report.for_other_hosts.is_empty() {
+        lines.push("tell the other hosts of this one; type on each its own line:".to_owned());
+        lines.extend(report.for_other_hosts.iter().map(|command| format!("  {command}")));
+    }
     let units = report.units.join(" ");
     lines.push(match (report.started, report.new_units) {
         (true, _) => format!("running: {units}"),

@@ -70,6 +70,9 @@ pub struct SetupReport {
     pub secure: bool,
     /// After a host's first run: a token with which one more storage host can join.
     pub token: Option<String>,
+    /// After a host has joined: a command for each earlier host, which adds this one to its files.
+    /// Without it, a program that starts there while the MDS nodes in them are down finds no other.
+    pub for_other_hosts: Vec<String>,
 }
 
 /// The command line that starts these units, now and at each boot.
@@ -124,7 +127,13 @@ pub async fn set_up(args: HostOptions<'_>) -> Result<SetupReport> {
         // Start sequentially, so that chunkserver ids follow the order of the disks.
         units.iter().try_for_each(|unit| start(unit))?;
     }
+    let is_new_host = files.mds_config()?.is_none();
+    let others = nodes.iter().filter(|node| is_new_host && **node != request.address);
+    let for_other_hosts = others
+        .map(|other| format!("ogee setup {} --join {}", other.host(), request.address.host()))
+        .collect();
     Ok(SetupReport {
+        for_other_hosts,
         written,
         units,
         new_units,
