@@ -11,11 +11,13 @@
 
 use crate::error::{RepoError, RepoErrorKind, Result, if_found};
 use crate::layout::{BLOCKS, REPOSITORY};
+use nix::unistd::{Gid, Uid, setfsgid, setfsuid};
 use ogee_common::{clock, rng};
 use rustix::fs::{Advice, fadvise, syncfs};
 use rustix::io::Errno;
 use std::fs::{self, File};
 use std::io::{self, ErrorKind, Read, Write};
+use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, OnceLock};
 use std::time::{Duration, UNIX_EPOCH};
@@ -67,6 +69,7 @@ impl DirBackend {
             self.check_mounted()?;
         }
         self.work(move |root| {
+            let _owner = AsOwner::of(root);
             let (path, temporary) = write_temporary(root, &key, &object)?;
             if !key.starts_with(BLOCKS) {
                 // After a power cut, a torn index or record could be neither read nor recreated.
@@ -87,6 +90,7 @@ impl DirBackend {
     pub(crate) async fn replace(&self, key: &str, object: Vec<u8>) -> Result<()> {
         let key = key.to_owned();
         self.work(move |root| {
+            let _owner = AsOwner::of(root);
             let (path, temporary) = write_temporary(root, &key, &object)?;
             let renamed = flush(&temporary).and_then(|()| fs::rename(&temporary, &path));
             renamed.map_err(|e| RepoError::file("write", key, e))
@@ -201,6 +205,29 @@ impl DirBackend {
             Ok(swept)
         })
         .await
+    }
+}
+
+/// While it lives, a thread of root accesses files as the owner of the repository. Otherwise one
+/// command of root would leave folders in which snapclone can neither write nor delete.
+struct AsOwner {
+    previous: (Uid, Gid),
+}
+
+impl AsOwner {
+    /// `None` for other users than root, and if the owner cannot reach the folder.
+    fn of(root: &Path) -> Option<Self> {
+        let folder = Uid::effective().is_root().then(|| fs::metadata(root).ok())??;
+        let owner =
+            Self { previous: (setfsuid(folder.uid().into()), setfsgid(folder.gid().into())) };
+        root.exists().then_some(owner)
+    }
+}
+
+impl Drop for AsOwner {
+    fn drop(&mut self) {
+        setfsuid(self.previous.0);
+        setfsgid(self.previous.1);
     }
 }
 

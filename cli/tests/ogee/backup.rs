@@ -7,14 +7,15 @@ use crate::support::{self, Cli, count_files, noise};
 use bytes::Bytes;
 use ogee_client::{BlockDevice, Cluster as Sdk, ClusterConfig, OpenMode, Volume};
 use ogee_common::name::VolumeRef;
-use ogee_testkit::cluster::Cluster;
-use ogee_testkit::process::wait_gone;
+use ogee_testkit::cluster::{Cluster, binary};
+use ogee_testkit::process::{run, tied, wait_gone};
 use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
 use rustix::process::Signal;
 use serde_json::Value;
 use std::collections::BTreeSet;
-use std::os::unix::fs::PermissionsExt;
+use std::error::Error;
+use std::os::unix::fs::{MetadataExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 
 /// Bytes of a block of the repository.
@@ -388,4 +389,21 @@ fn restored(cluster: &Cluster, repo: &str) {
     cluster.fails(&["volume", "info", "bad"], 3);
     cluster.fails(&["volume", "info", "bad.restoring"], 3);
     std::fs::write(&block, &object).expect("mended");
+}
+
+/// In folders of root, snapclone could neither release a pin nor store a block.
+#[test]
+#[ignore = "needs root"]
+fn what_root_writes_into_a_repository_belongs_to_its_owner() -> Result<(), Box<dyn Error>> {
+    let folder = tempfile::tempdir()?;
+    std::os::unix::fs::chown(&folder, Some(4711), Some(4712))?;
+    let repo = format!("file://{}", folder.path().display());
+    let mut init = tied(binary()?);
+    init.args(["backup", "init", "--repo", &repo]);
+    run(init, "make the repository")?;
+    for name in ["repository.json", "tmp"] {
+        let found = folder.path().join(name).metadata()?;
+        assert_eq!((found.uid(), found.gid()), (4711, 4712), "{name}");
+    }
+    Ok(())
 }
