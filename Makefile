@@ -189,6 +189,12 @@ torture: deps quick ## real processes under random faults, then the other long s
 	OGEE_SEED=$$(date +%s) cargo test $(QUICK) --test process -- --include-ignored upgrade::
 	OGEE_FUZZ_ROUNDS=20 cargo test $(QUICK) --test corpus
 
+# PACKAGE=file tests that package, and nothing is compiled. SOAK_ARGS='--minutes 10 --hold'
+soak: $(if $(PACKAGE),,deb) ## the package on three hosts for two hours, a fault each minute (root)
+	@.ci/install-deps.sh soak
+	python3 -B -m doctest testing/soak/record.py
+	$(SUDO) testing/soak/soak.py $(or $(PACKAGE),"$(CARGO_TARGET_DIR)"/deb/ogee_*.deb) $(SOAK_ARGS)
+
 # make operator SEED=7 STEPS=2000; the same seed types the same commands.
 STEPS ?= 2000
 operator: quick ## random volume commands under kills, compared with a model

@@ -4,6 +4,7 @@
 #
 #   .ci/install-deps.sh build   compilers
 #   .ci/install-deps.sh demo    also QEMU and the tools that make a guest image
+#   .ci/install-deps.sh soak    what `make soak` needs
 #   .ci/install-deps.sh         everything that `make test` needs
 #
 # When nothing is missing it touches neither the network nor apt's locks. It does not install Rust.
@@ -42,11 +43,14 @@ tests=(
     # The S3 server and the console's browser.
     python3-venv: chromium:chromium curl:curl ca-certificates:
 )
+soak=(debootstrap:debootstrap systemd-container:systemd-nspawn iproute2:ip nftables:nft
+    procps:pgrep xfsprogs:mkfs.xfs python3-libnbd:nbdsh python3-matplotlib:)
 case ${1:-test} in
     build) needed=("${build[@]}") ;;
     demo) needed=("${build[@]}" "${demo[@]}") ;;
+    soak) needed=("${demo[@]}" "${soak[@]}") ;;
     test) needed=("${build[@]}" "${demo[@]}" "${tests[@]}") ;;
-    *) die "unknown job $1; type build, demo or test" ;;
+    *) die "unknown job $1; type build, demo, soak or test" ;;
 esac
 
 command -v cargo >/dev/null || die "cargo is missing; install Rust 1.95 or later with rustup"

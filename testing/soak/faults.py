@@ -1,0 +1,91 @@
+"""The faults of the soak test. Each lasts as long as its `with` block, and yields its victim.
+
+No process of the first host is ever restarted, because a restart would hide a leak.
+"""
+
+import os
+import signal
+from contextlib import contextmanager
+
+from systems import sh
+
+
+def server_of(host, rng):
+    return rng.choice(["ogee-mds", *(disk.unit for disk in host.disks)])
+
+
+@contextmanager
+def killed_server(hosts, rng):
+    host = rng.choice(hosts[1:])
+    unit = server_of(host, rng)
+    host.run(f"systemctl kill --signal KILL {unit}")
+    yield f"{host.name} {unit}"
+
+
+@contextmanager
+def killed_vhost_daemon(hosts, _rng):
+    hosts[1].run("systemctl kill --signal KILL ogee-vhost-blk")
+    yield hosts[1].name
+
+
+@contextmanager
+def stopped_server(hosts, rng):
+    host = rng.choice(hosts[1:])
+    unit = server_of(host, rng)
+    host.run(f"systemctl stop {unit}")
+    yield f"{host.name} {unit}"
+    host.run(f"systemctl start {unit}")
+
+
+@contextmanager
+def hung_server(hosts, rng):
+    host = rng.choice(hosts)
+    unit = server_of(host, rng)
+    host.run(f"systemctl kill --signal STOP {unit}")
+    yield f"{host.name} {unit}"
+    host.run(f"systemctl kill --signal CONT {unit}")
+
+
+@contextmanager
+def crashed_host(hosts, _rng):
+    """The page cache survives. `make power-cuts` covers its loss."""
+    host = hosts[2]
+    os.kill(host.pid, signal.SIGKILL)
+    host.container.wait()
+    yield host.name
+    host.boot()
+
+
+@contextmanager
+def hung_disk(hosts, rng):
+    disk = rng.choice([disk for host in hosts for disk in host.disks])
+    sh(f"fsfreeze --freeze {disk.drive}")
+    yield disk.path.name
+    sh(f"fsfreeze --unfreeze {disk.drive}")
+
+
+@contextmanager
+def dropped(host, packets):
+    nft = f"nsenter --target {host.pid} --net nft"
+    sh(f"""{nft} add table ip fault
+        {nft} 'add chain ip fault in {{ type filter hook input priority 0; }}'
+        {nft} 'add rule ip fault in iifname host0 {packets} drop'""")
+    yield f"{host.name} {packets}"
+    sh(f"{nft} delete table ip fault")
+
+
+def isolated_host(hosts, rng):
+    return dropped(rng.choice(hosts[1:]), "")
+
+
+def cut_link(hosts, rng):
+    host, peer = rng.sample(hosts, 2)
+    return dropped(host, f"ip saddr {peer.ip}")
+
+
+def wrong_mtu(hosts, _rng):
+    return dropped(hosts[2], "ip length > 1400")
+
+
+ALL = [killed_server, killed_vhost_daemon, stopped_server, hung_server, crashed_host, hung_disk,
+       isolated_host, cut_link, wrong_mtu]

@@ -1,0 +1,113 @@
+"""Samples what could grow, plots it, and judges it.
+
+`record.py samples.csv plot.svg` plots and judges the samples of an earlier or a running test.
+"""
+
+import csv
+import os
+import re
+import shutil
+import statistics
+import sys
+from collections import defaultdict
+from pathlib import Path
+
+MIB = 1 << 20
+MEMORY, DESCRIPTORS, THREADS = "memory (MiB)", "descriptors", "threads"
+DISK, LATENCY = "disk use (MiB)", "latency (ms)"
+# Growth from the second quarter of a run to its last that counts as noise.
+TOLERANCE = {MEMORY: 16, DESCRIPTORS: 8, THREADS: 4, DISK: 128}
+# In a shorter run, logs and caches are still filling in the second quarter.
+JUDGED_FROM_SECONDS = 7000
+
+
+def daemons_of(host):
+    """Yields the name and the folder in /proc of each daemon."""
+    for unit in ("ogee-mds", host.disks[0].unit, "ogee-vhost-blk", "ogee-snapclone"):
+        pid = int(host.run(f"systemctl show --value -p MainPID {unit}"))
+        yield unit.removeprefix("ogee-").split("@")[0], host.path(f"/proc/{pid}")
+
+
+def folder_mib(folder):
+    def blocks(path):
+        try:
+            return os.stat(path).st_blocks
+        except FileNotFoundError:
+            return 0
+
+    return sum(blocks(Path(at, name)) for at, _, names in os.walk(folder) for name in names) / 2048
+
+
+def measure(hosts, daemons, latencies):
+    """Yields (quantity, subject, value). Fails if one of `daemons` has ended."""
+    for name, process in daemons:
+        status = dict(re.findall(r"(\w+):\s+(\d+)", (process / "status").read_text()))
+        yield MEMORY, name, (int(status["RssAnon"]) + int(status["VmSwap"])) / 1024
+        yield THREADS, name, int(status["Threads"])
+        yield DESCRIPTORS, name, len(os.listdir(process / "fd"))
+    for host in hosts:
+        yield DISK, host.name, sum(shutil.disk_usage(disk.path).used for disk in host.disks) / MIB
+    yield DISK, "mds", folder_mib(hosts[0].path("/var/lib/ogee/mds"))
+    yield DISK, "backups", folder_mib(hosts[0].path("/srv/backup"))
+    for wanted in ("read", "write"):
+        if times := [seconds for kind, seconds in latencies if kind == wanted]:
+            yield LATENCY, f"median {wanted}", 1000 * statistics.median(times)
+    if latencies:
+        yield LATENCY, "longest", 1000 * max(seconds for _, seconds in latencies)
+
+
+def read(path):
+    """Returns {(quantity, subject): [(second, value)]}."""
+    series = defaultdict(list)
+    with open(path) as file:
+        for second, quantity, subject, value in csv.reader(file):
+            series[quantity, subject].append((int(second), float(value)))
+    return series
+
+
+def quarters(values):
+    count = len(values)
+    return [statistics.median(values[count * n // 4:count * (n + 1) // 4]) for n in range(4)]
+
+
+def keeps_growing(values, tolerance):
+    """Whether values rise in both of the last quarters. One step, or a cache that fills, does not.
+
+    >>> keeps_growing(list(range(100)), 16)
+    True
+    >>> keeps_growing([n + n % 10 * 30 for n in range(200)], 16)
+    True
+    >>> keeps_growing([min(n, 60) for n in range(100)], 16)
+    False
+    >>> keeps_growing([0] * 75 + [50] * 25, 16)
+    False
+    """
+    _, second, third, last = quarters(values)
+    return last - second > tolerance and min(third - second, last - third) > tolerance / 4
+
+
+def report(samples, picture):
+    """Prints a table and draws the plots. Returns what keeps growing."""
+    from matplotlib.figure import Figure
+
+    figure = Figure(figsize=(9, 11), layout="constrained")
+    plots = dict(zip([*TOLERANCE, LATENCY], figure.subplots(5, sharex=True)))
+    growing = []
+    print("The median of each quarter, and the maximum:")
+    for (quantity, subject), points in sorted(read(samples).items()):
+        seconds, values = zip(*points)
+        plots[quantity].plot([s / 60 for s in seconds], values, label=subject, linewidth=0.8)
+        print(f"{quantity:15}{subject:13}", *(f"{v:8.1f}" for v in [*quarters(values), max(values)]))
+        if quantity in TOLERANCE and keeps_growing(values, TOLERANCE[quantity]):
+            growing.append(f"{quantity} of {subject}")
+    for quantity, plot in plots.items():
+        plot.set_ylabel(quantity)
+        plot.set_yscale("log") if quantity == LATENCY else plot.set_ylim(bottom=0)
+        plot.legend(loc="upper left", bbox_to_anchor=(1, 1), frameon=False)
+    plots[LATENCY].set_xlabel("minutes")
+    figure.savefig(picture)
+    return growing
+
+
+if __name__ == "__main__":
+    print("still growing:", report(*sys.argv[1:]))
