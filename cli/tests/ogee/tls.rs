@@ -114,7 +114,12 @@ fn hosts_join(cluster: &Cluster) {
             "access ls --tls-dir {}/etc/ogee/tls/admin",
             root.path().display()
         )));
-        token = serde_json::from_slice::<Value>(&done.stdout).expect("JSON")["token"].take();
+        let mut report: Value = serde_json::from_slice(&done.stdout).expect("JSON");
+        assert_eq!(
+            report["for_other_hosts"][0].as_str().map(words).expect("a line")[3..],
+            ["--join", address]
+        );
+        token = report["token"].take();
     }
 }
 
