@@ -424,7 +424,7 @@ async fn flatten(client: &Client, out: Output, args: &FlattenArgs) -> Result<()>
     let text = match (volume.flatten_total, args.cancel, volume.depth) {
         (1.., _, _) => format!("{path} is being flattened; see: ogee volume info {path}"),
         (0, true, _) => format!("{path} is not being flattened"),
-        (0, false, 0) => format!("{path} has no parent"),
+        (0, false, 0) => format!("{path} is flat: it holds all its data itself"),
         (0, false, _) => format!("{path} is no longer being flattened"),
     };
     out.result(&volume, |_| text)

@@ -63,9 +63,13 @@ class Activities:
 
 def wait_until_whole(host):
     """Waits until the cluster says that it would survive the next fault."""
-    for name in ("node-1", "node-2", "node-3"):
-        line = f"ogee cluster ok-to-stop --host {name}"
-        wait_for(line, lambda: host.attempt(line).returncode == 0)
+    def is_whole():
+        asked = host.attempt("for n in 1 2 3; do ogee cluster ok-to-stop --host node-$n; done")
+        with open("ok-to-stop.log", "a") as log:
+            print(time.strftime("%H:%M:%S"), asked.stderr.strip() or "ok", file=log)
+        return asked.returncode == 0
+
+    wait_for("a whole cluster; see ok-to-stop.log", is_whole)
 
 
 def soak(args, hosts):

@@ -10,7 +10,6 @@ use crate::wait::{Watchdog, watched};
 use anyhow::{Context, Result, bail, ensure};
 use bytes::Bytes;
 use ogee_client::BlockDevice;
-use ogee_common::clock;
 use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -62,7 +61,6 @@ pub struct Load {
 pub struct Running {
     stop: Arc<AtomicBool>,
     workers: Vec<tokio::task::JoinHandle<Result<()>>>,
-    longest: Arc<Mutex<Duration>>,
 }
 
 /// Fills `out` with the content of `sector` after write number `write`.
@@ -135,7 +133,6 @@ impl Load {
     /// Starts a worker for each region.
     pub fn start<D: BlockDevice>(&self, device: &D, round: u64) -> Running {
         let stop = Arc::new(AtomicBool::new(false));
-        let longest = Arc::new(Mutex::new(Duration::ZERO));
         let workers = self.regions.iter().enumerate().map(|(w, region)| {
             let worker = LoadWorker {
                 region: region.clone(),
@@ -143,12 +140,11 @@ impl Load {
                 rng: StdRng::seed_from_u64(self.seed ^ (round << 8) ^ w as u64),
                 next_write: self.next_write.clone(),
                 operations: self.operations.clone(),
-                longest: longest.clone(),
                 large: self.large,
             };
             tokio::spawn(worker.run(stop.clone()))
         });
-        Running { workers: workers.collect(), stop, longest }
+        Running { workers: workers.collect(), stop }
     }
 
     /// Waits for `count` more operations. Fails if any operation has failed.
@@ -212,12 +208,6 @@ impl Running {
         Ok(())
     }
 
-    /// The longest operation since the last call.
-    #[must_use]
-    pub fn take_longest(&self) -> Duration {
-        std::mem::take(&mut self.longest.lock().unwrap_or_else(PoisonError::into_inner))
-    }
-
     /// Whether a worker has exited, which only happens on an error.
     #[must_use]
     pub fn has_failed(&self) -> bool {
@@ -231,7 +221,6 @@ struct LoadWorker<D> {
     rng: StdRng,
     next_write: Arc<AtomicU64>,
     operations: Arc<AtomicU64>,
-    longest: Arc<Mutex<Duration>>,
     large: bool,
 }
 
@@ -247,7 +236,6 @@ impl<D: BlockDevice> LoadWorker<D> {
             if take == 8 {
                 from -= from % 8;
             }
-            let start = clock::now();
             if self.large && self.rng.random_range(0..8) == 0 {
                 let take = 8 * self.rng.random_range(1..=LARGE_PAGES.min(count / 8));
                 let from = self.rng.random_range(0..=(count - take) / 8) * 8;
@@ -258,10 +246,6 @@ impl<D: BlockDevice> LoadWorker<D> {
                 6 => self.zero(from, take).await?,
                 _ => self.read(from, take).await?,
             }
-            let took = start.elapsed();
-            let mut longest = self.longest.lock().unwrap_or_else(PoisonError::into_inner);
-            *longest = took.max(*longest);
-            drop(longest);
             self.operations.fetch_add(1, Ordering::Relaxed);
         }
         Ok(())
