@@ -83,8 +83,12 @@ pub const CONNECTION_REQUESTS_MAX: usize = 64 * INFLIGHT_REQUESTS_MAX;
 /// wait. This is what one SDK handle may have in flight.
 pub const CONNECTION_REPLY_BYTES_MAX: usize = INFLIGHT_BYTES_MAX;
 
-/// Timeout for one attempt of a data request. The SDK then retries, possibly on another replica.
+/// Timeout for the first attempt of a data request. The SDK then retries, possibly on another
+/// replica.
 pub const ATTEMPT_TIMEOUT: Duration = Duration::from_millis(1500);
+/// Each attempt that times out doubles the timeout of the next, up to this: more than the 30 s
+/// after which Linux resets a disk that does not answer.
+pub const ATTEMPT_TIMEOUT_MAX: Duration = Duration::from_secs(48);
 /// Pause before the first retry.
 pub const RETRY_BACKOFF_MIN: Duration = Duration::from_millis(5);
 /// Longest pause between retries.

@@ -1,9 +1,13 @@
 //! Sends one request to one copyset and retries it until the outcome is final.
 //!
 //! `io.rs` calls `run`. Each attempt raises the fence if needed, finds the leader, sends, and acts
-//! on the reply. An attempt without a reply ends after 1.5 s. The loop goes on until the IO's
-//! timeout, and a guest has none by default. Only checksum mismatches have a retry limit, because
-//! endless retries cannot fix them. Invariants:
+//! on the reply. The loop goes on until the IO's timeout, and a guest has none by default. Only
+//! checksum mismatches have a retry limit, because endless retries cannot fix them.
+//!
+//! The first attempt without a reply ends after 1.5 s. Each further one may take twice as long, or
+//! a slow leader could never complete the request. It ends early if the route changes.
+//!
+//! Invariants:
 //! - No request precedes the fence, which shuts out earlier writers (`fence.rs`).
 //! - An attempt without a reply is applied before its retry or never. It names the leader's term,
 //!   and a chunkserver drops what is left on an older connection (proof: `session.rs`).
@@ -18,18 +22,19 @@ use crate::block_device::{IoError, IoErrorKind};
 use crate::path::admission::UnsettledAttempts;
 use crate::path::layout::LayoutQuery;
 use crate::path::request::{CopysetAction, Request, RequestOutcome, verified};
-use crate::path::resolve::resolve;
+use crate::path::resolve::{resolve, route_changed};
 use crate::path::routing::{HintSource, LeaderTarget};
 use crate::path::session::{ClientSession, Connection};
 use crate::path::verdict::{AttemptVerdict, classify, settle};
 use crate::stats::bump;
+use futures_util::FutureExt as _;
 use futures_util::future::BoxFuture;
 use ogee_common::checksum::fragment_crcs;
 use ogee_common::clock::{self, Instant};
 use ogee_common::geometry::ChunkSpan;
 use ogee_common::id::{ChunkserverId, CopysetId, VolumeSeq};
 use ogee_common::limits::{
-    ATTEMPT_TIMEOUT, CORRUPT_RETRIES_MAX, RETRY_BACKOFF_MAX, RETRY_BACKOFF_MIN,
+    ATTEMPT_TIMEOUT, ATTEMPT_TIMEOUT_MAX, CORRUPT_RETRIES_MAX, RETRY_BACKOFF_MAX, RETRY_BACKOFF_MIN,
 };
 use ogee_common::rng;
 use ogee_proto::data::{Frame, Opcode, Status};
@@ -66,6 +71,7 @@ impl<'a> DataPath<'a> {
         mut account: Option<&mut UnsettledAttempts<'_>>,
     ) -> Result<RequestOutcome> {
         let mut pauses = RetryBackoff::new();
+        let mut timeout = ATTEMPT_TIMEOUT;
         let began = clock::now();
         loop {
             self.at.admission.check()?;
@@ -89,7 +95,10 @@ impl<'a> DataPath<'a> {
             // `account` notes that this write may land, which a snapshot must know.
             let before = account.as_mut().map(|a| a.sending(seq));
             let sent_at = clock::now();
-            let answer = self.send(request, &target, seq, &connection).await;
+            let answer = self.send(request, &target, seq, &connection, timeout).await;
+            if answer.is_none() && sent_at.elapsed() >= timeout {
+                timeout = (timeout * 2).min(ATTEMPT_TIMEOUT_MAX);
+            }
             let sent = SentAttempt { target, seq, round, answer };
             // 4. Return if the status is `Ok`. Otherwise fail for good, or try again.
             let next = match &sent.answer {
@@ -118,26 +127,42 @@ impl<'a> DataPath<'a> {
         target: &LeaderTarget,
         seq: VolumeSeq,
         connection: &'b Connection,
+        timeout: Duration,
     ) -> impl Future<Output = Option<Frame>> + Send + use<'a, 'b> {
         let (opcode, header, payload) = request.encode(self.at, target, seq);
         let reply = connection.link.call(opcode, &header, payload);
         let at = self.at;
         let session = self.session;
         let chunkserver = target.chunkserver;
-        async move {
-            match tokio::time::timeout(ATTEMPT_TIMEOUT, reply).await {
-                Ok(Ok(frame)) => return Some(frame),
-                Ok(Err(error)) => {
+        let answer = tokio::time::timeout(timeout, reply).map(Result::ok);
+        let answer = if timeout == ATTEMPT_TIMEOUT {
+            answer.left_future()
+        } else {
+            let changed = route_changed(*self, request.copyset, *target, connection);
+            let first = async move {
+                tokio::select! {
+                    biased;
+                    answer = answer => answer,
+                    () = changed => None,
+                }
+            };
+            // Boxed to keep an IO's future small.
+            Box::pin(first).right_future()
+        };
+        answer.map(move |answer| {
+            match answer {
+                Some(Ok(frame)) => return Some(frame),
+                Some(Err(error)) => {
                     tracing::debug!(target: "datapath", %chunkserver, %error, "attempt")
                 }
-                Err(_) => {
+                None => {
                     tracing::debug!(target: "datapath", %chunkserver, "attempt: no answer in time");
                     session.retire(chunkserver, connection);
                 }
             }
             bump(&at.stats.unknown_outcomes);
             None
-        }
+        })
     }
 
     /// Records where the time of a successful request went. `retries` ends with its last attempt.

@@ -6,13 +6,14 @@
 //! MDS does not delay a round if the replicas are already known.
 
 use crate::cluster::ClusterInner;
+use crate::path::attempt::DataPath;
 use crate::path::routing::{HintSource, LeaderTarget, ReplicaAddr};
-use crate::path::session::ClientSession;
+use crate::path::session::{ClientSession, Connection};
 use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
 use ogee_common::clock;
 use ogee_common::id::{ChunkserverId, CopysetId};
-use ogee_common::limits::{REPLICAS_INTERVAL, STATUS_TIMEOUT};
+use ogee_common::limits::{ATTEMPT_TIMEOUT, REPLICAS_INTERVAL, STATUS_TIMEOUT};
 use ogee_common::rng;
 use ogee_proto::data::{Opcode, Status, StatusHeader, StatusReply};
 use ogee_proto::mds::GetCopysetsRequest;
@@ -65,6 +66,41 @@ pub(crate) async fn resolve(
         None => (last.extra_grace + STRAGGLER_GRACE_STEP).min(STATUS_TIMEOUT),
     };
     target
+}
+
+/// Returns when a request should stop waiting for `target`: its term is over, its replica is gone,
+/// the link to it has changed, or the attach has ended. Slowness is no reason.
+pub(crate) async fn route_changed(
+    path: DataPath<'_>,
+    copyset: CopysetId,
+    target: LeaderTarget,
+    connection: &Connection,
+) {
+    let link = path.session.probe_link(target.addr);
+    loop {
+        tokio::time::sleep(ATTEMPT_TIMEOUT).await;
+        let replicas = path.at.cluster.routes.replicas(copyset);
+        if path.at.admission.check().is_err()
+            || !replicas.contains(&target.replica())
+            || path.session.probe_link(target.addr) != link
+        {
+            return;
+        }
+        // A host that has rebooted resets the connection only when something arrives on it.
+        let header = StatusHeader { copyset }.encode();
+        drop(connection.link.call(Opcode::Status, &header, SmallVec::new()));
+        let mut answers = FuturesUnordered::new();
+        for replica in replicas {
+            if replica != target.replica() {
+                answers.push(ask(path.session, copyset, replica));
+            }
+        }
+        while let Some(answer) = answers.next().await {
+            if answer.is_some_and(|(_, reply)| reply.at.term > target.term) {
+                return;
+            }
+        }
+    }
 }
 
 /// Refreshes the replicas of all known copysets periodically, so that IO does not need the MDS.

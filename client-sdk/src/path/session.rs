@@ -339,6 +339,18 @@ impl ClientSession {
         Ok(Connection { link, generation })
     }
 
+    /// Has the link to `addr` probed, and returns the last verdict. That is `None` if the link
+    /// works, or else its relay, which is empty if there is none.
+    pub(crate) fn probe_link(&self, addr: SocketAddr) -> Option<String> {
+        let addr = addr.to_string();
+        self.network.suspect(&addr);
+        self.network
+            .broken_links()
+            .into_iter()
+            .find(|link| link.addr == addr)
+            .map(|link| link.relay)
+    }
+
     /// Drops a connection that is open but presumed dead. The next request reconnects.
     pub(crate) fn retire(&self, chunkserver: ChunkserverId, connection: &Connection) {
         self.network.suspect(&connection.link.addr().to_string());

@@ -2,7 +2,7 @@
 
 use crate::abandoned::cancel_write;
 use crate::chunkserver::Reaction;
-use crate::{Fixture, pattern, time_of, within, write};
+use crate::{Fixture, pattern, read, time_of, within, write};
 use ogee_client::{BlockDevice, IoErrorKind};
 use ogee_common::clock;
 use ogee_common::limits::{
@@ -31,6 +31,39 @@ async fn a_new_leader_or_a_closed_connection_costs_no_time_and_a_lost_reply_one_
 }
 
 #[tokio::test(start_paused = true)]
+async fn io_completes_on_a_leader_that_is_always_slower_than_the_first_timeout() {
+    let f = Fixture::new().await;
+    let v = f.open().await;
+    let delay = ATTEMPT_TIMEOUT * 3;
+    for opcode in [Opcode::OpenLayer, Opcode::Write, Opcode::Read] {
+        f.data.script(opcode, usize::MAX, Reaction::Delay(delay));
+    }
+    write(&v, 0, pattern(1, 4096)).await;
+    assert_eq!(f.data.arrived(Opcode::Write), 3);
+    let began = clock::now();
+    assert_eq!(read(&v, 0, 4096).await, pattern(1, 4096));
+    assert_eq!(began.elapsed(), ATTEMPT_TIMEOUT * (1 + 2) + delay);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_write_that_has_waited_for_long_still_finds_a_new_leader_within_one_timeout() {
+    let f = Fixture::new().await;
+    let v = f.open().await;
+    let hang = Duration::from_secs(25);
+    f.data.script(Opcode::Write, usize::MAX, Reaction::Stall);
+    let elect = async {
+        sleep(hang).await;
+        f.data.clear_rules();
+        f.data.move_leaders();
+    };
+    let (took, ()) = tokio::join!(time_of(write(&v, 0, pattern(1, 4096))), elect);
+    assert!((hang..=hang + ATTEMPT_TIMEOUT).contains(&took), "{took:?}");
+    write(&v, 0, pattern(2, 4096)).await;
+    f.data.release_stalls();
+    assert_eq!(read(&v, 0, 4096).await, pattern(2, 4096));
+}
+
+#[tokio::test(start_paused = true)]
 async fn a_write_resumes_within_one_backoff_after_a_long_outage() {
     let f = Fixture::new().await;
     let v = f.open().await;
@@ -46,7 +79,7 @@ async fn a_write_resumes_within_one_backoff_after_a_long_outage() {
 
 #[tokio::test(start_paused = true)]
 async fn the_io_timeout_covers_all_attempts() {
-    let limit = ATTEMPT_TIMEOUT * 5 / 2;
+    let limit = ATTEMPT_TIMEOUT * 7 / 2;
     let f = Fixture::with(|config| config.io_timeout = Some(limit)).await;
     let v = f.open().await;
     f.data.script(Opcode::Write, usize::MAX, Reaction::Stall);
