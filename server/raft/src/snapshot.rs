@@ -171,6 +171,11 @@ pub(crate) async fn receive(replica: Arc<Replica>, part: SnapshotPart, responder
     drop(installing);
     match result {
         Ok(vote) => responder.send(Status::Ok, &vote, Bytes::new()),
+        Err(error) if error.is_change_of_leader() => {
+            let from = head.sender_process;
+            tracing::info!(target: "controlpath", group, from, "raft snapshot given up: its sender no longer leads");
+            responder.status(Status::NotReady);
+        }
         Err(error) => {
             tracing::warn!(
                 target: "controlpath",
@@ -195,6 +200,14 @@ enum InstallError {
     Contradiction,
     #[error("the snapshot has no position")]
     Empty,
+}
+
+impl InstallError {
+    /// This also happens in a healthy cluster, whose MDS moves leaders.
+    fn is_change_of_leader(&self) -> bool {
+        std::iter::successors(std::error::Error::source(self), |&cause| cause.source())
+            .any(|cause| matches!(cause.downcast_ref(), Some(FetchError::Deposed)))
+    }
 }
 
 async fn install(

@@ -228,6 +228,10 @@ fn a_leader_that_steps_down_finishes_the_snapshot_it_has_begun() {
 /// up once there is another leader.
 #[test]
 fn a_deposed_leader_is_not_asked_for_the_rest_of_its_snapshot() {
+    let log = tempfile::NamedTempFile::new().expect("a file");
+    let subscriber = tracing_subscriber::fmt().with_writer(log.reopen().expect("open"));
+    let _logging =
+        tracing::subscriber::set_default(subscriber.with_env_filter("controlpath=info").finish());
     let mut cluster = RaftHarness::start(short_tail());
     let (leader, behind) = leave_behind(&mut cluster);
     let successor =
@@ -254,10 +258,35 @@ fn a_deposed_leader_is_not_asked_for_the_rest_of_its_snapshot() {
         took < ogee_common::limits::RAFT_FETCH_TIMEOUT * 3 / 4,
         "the fetch was waited for: {took:?}"
     );
+    let log = std::fs::read_to_string(log).expect("text");
+    let line = log.lines().find(|line| line.contains("sender no longer leads"));
+    assert!(line.is_some_and(|line| line.contains("INFO")), "it is a normal event: {log}");
     cluster.net.heal();
     watched.slow.send_replace(false);
     let expected = cluster.node(successor).commands(1);
     cluster.converged(1, &expected);
+}
+
+/// This is why a failover can take much longer than an election.
+#[test]
+fn after_a_leader_hangs_commits_wait_until_the_last_follower_has_caught_up() {
+    let mut cluster = RaftHarness::start(short_tail());
+    let (leader, behind) = leave_behind(&mut cluster);
+    let successor =
+        cluster.all().into_iter().find(|p| *p != leader && *p != behind).expect("three");
+    let watched = cluster.node(successor).watched[&1].clone();
+    watched.slow.send_replace(true);
+    let _hung = cluster.node(leader).hang();
+    cluster.boot(behind);
+    wait("the new leader's snapshot", || watched.fetches.load(Ordering::Relaxed) > 0);
+    let node = cluster.node(successor);
+    node.submit(1, Bytes::from_static(b"early"));
+    crate::harness::advance(std::time::Duration::from_secs(3));
+    assert_eq!(node.commands(1).len(), 200);
+    watched.slow.send_replace(false);
+    let start = crate::harness::now();
+    wait("a commit", || node.propose(1, b"late", None).is_ok());
+    assert!(start.elapsed() < cluster.setup.tuning.election_min, "{:?}", start.elapsed());
 }
 
 #[test]
