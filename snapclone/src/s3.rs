@@ -74,6 +74,8 @@ pub(crate) struct S3Backend {
     is_sound: Arc<OnceCell<()>>,
 }
 
+/// A server that says this is the right one, and worth waiting for.
+const BUSY: &str = "the server is busy, after all retries";
 const IGNORES: &str = "the S3 server ignores If-None-Match and overwrites objects, so backups would get lost; nothing was changed. \
     Use another server or a folder; existing backups can be copied to it";
 const REFUSES: &str = "the S3 server does not support If-None-Match on PUT, \
@@ -361,8 +363,9 @@ where
             "the server finds neither it nor the bucket; check the bucket's name and --endpoint",
         ),
         (_, Some(501)) => (K::Unusable, "the server does not support conditional writes"),
+        (_, Some(429 | 503)) => (K::Unavailable, BUSY),
         // 409: another conditional write of the key is under way.
-        (_, Some(409 | 429 | 500..=599)) => {
+        (_, Some(409 | 500..=599)) => {
             (K::Unavailable, "the server is overloaded or broken, after all retries")
         }
         (_, Some(200..=299)) => (K::Unavailable, "invalid response, after all retries"),
@@ -439,7 +442,7 @@ fn profile_keys(text: &str, profile: &str) -> Option<Credentials> {
 ///
 /// Invariants: each call has bounded attempts and time, independent of other calls. Backoff is
 /// exponential, with jitter. Permanent errors are not retried. Retries outlast an outage of 30 s if
-/// the server has answered before, and take only a few seconds if it never has.
+/// the server has answered before or says that it is busy. Otherwise they take a few seconds.
 #[derive(Debug, Clone, Default)]
 struct RetryPolicy {
     has_answered: Arc<AtomicBool>,
@@ -472,6 +475,7 @@ impl RetryPolicy {
                     return Err(RepoError { source: before, ..error });
                 }
             };
+            self.has_answered.fetch_or(error.why == BUSY, Relaxed);
             attempts += 1;
             let most =
                 if self.has_answered.load(Relaxed) { S3_ATTEMPTS } else { S3_FIRST_ATTEMPTS };
@@ -572,5 +576,20 @@ mod tests {
             "{:?}",
             start.elapsed()
         );
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_server_that_is_busy_from_the_start_is_waited_for() {
+        for status in [429_u16, 503] {
+            let start = clock::now();
+            let attempt = || async {
+                if start.elapsed() >= Duration::from_secs(30) {
+                    return Ok(());
+                }
+                let response = HttpResponse::new(status.try_into().expect("a status"), "".into());
+                Err(failed::<PutObjectError>("write", "x", SdkError::response_error("", response)))
+            };
+            RetryPolicy::default().call("write", "x", attempt).await.expect("waited out");
+        }
     }
 }

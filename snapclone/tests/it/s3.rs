@@ -266,7 +266,7 @@ async fn what_servers_refuse_is_reported_and_retries_are_bounded() {
         ),
         (Play::Answer("403 Forbidden", "QuotaExceeded"), RepoErrorKind::NoSpace, "full", 1),
         (
-            Play::Answer("503 Service Unavailable", "SlowDown"),
+            Play::Answer("500 Internal Server Error", "InternalError"),
             RepoErrorKind::Unavailable,
             "overloaded",
             6,

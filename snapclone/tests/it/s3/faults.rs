@@ -158,7 +158,7 @@ async fn storms(real: &Server, folder: &Path) {
 /// budget.
 async fn lasting_failures(real: &Server, folder: &Path) {
     let at = Setting::new(real, folder, "budget").await;
-    at.server.does(|_| Fault::refusal("503 Slow Down", "SlowDown"));
+    at.server.does(|_| Fault::refusal("500 Internal Server Error", "InternalError"));
     let opens = (0..40).map(|_| Repository::open(backend(folder, &at.server.addr, "budget"), None));
     for opened in join_all(opens.map(Box::pin)).await {
         assert_eq!(opened.map(drop).expect_err("refused").kind, RepoErrorKind::Unavailable);
