@@ -38,7 +38,7 @@ pub(crate) struct DrillArgs {
     /// Check every Nth block only
     #[arg(long, default_value_t = 1, value_parser = clap::value_parser!(u64).range(1..), value_name = "N")]
     sample: u64,
-    /// Write the report to this file as JSON, even if the drill fails
+    /// Write the report to this file as JSON; its result is "unfinished", then "passed" or "failed"
     #[arg(long, value_name = "FILE")]
     report: Option<PathBuf>,
     /// The pool of chunkservers for the temporary volume
@@ -57,7 +57,7 @@ pub(crate) struct DrillArgs {
 /// The fields about the backup stay empty if the drill fails before it finds one.
 #[derive(Debug, Default, Serialize)]
 struct DrillReport {
-    /// `passed` or `failed`.
+    /// `passed` or `failed`; `unfinished` while the drill runs, and after it was killed.
     result: &'static str,
     #[serde(skip_serializing_if = "Option::is_none")]
     error: Option<String>,
@@ -121,23 +121,27 @@ async fn drill_and_report(context: &Context, args: &DrillArgs) -> Result<()> {
     let began_unix_ms = clock::unix_ms();
     let repository = args.repo.repo.clone();
     let mut report =
-        DrillReport { result: "failed", began_unix_ms, repository, ..Default::default() };
+        DrillReport { result: "unfinished", began_unix_ms, repository, ..Default::default() };
+    // A drill that is killed must not leave the verdict of an earlier one.
+    write_report(args, &report)?;
     let done = drill(context, args, &mut report).await;
     report.seconds = elapsed_seconds(start);
     match &done {
         Ok(()) => report.result = "passed",
-        Err(e) => report.error = Some(e.chain()),
-    }
-    if let Some(file) = &args.report {
-        let json = serde_json::to_string_pretty(&report).or_failure("write the report as JSON")?;
-        let written = ogee_cli_support::replace_file(file, &format!("{json}\n"), None);
-        // The drill's own error takes precedence.
-        if done.is_ok() {
-            written?;
+        Err(e) => {
+            report.result = "failed";
+            report.error = Some(e.chain());
         }
     }
-    done?;
+    // The drill's own error takes precedence.
+    done.and(write_report(args, &report))?;
     context.out.result(&report, |r| r.text(&args.boot.expect))
+}
+
+fn write_report(args: &DrillArgs, report: &DrillReport) -> Result<()> {
+    let Some(file) = &args.report else { return Ok(()) };
+    let json = serde_json::to_string_pretty(report).or_failure("write the report as JSON")?;
+    ogee_cli_support::replace_file(file, &format!("{json}\n"), None)
 }
 
 async fn drill(context: &Context, args: &DrillArgs, report: &mut DrillReport) -> Result<()> {

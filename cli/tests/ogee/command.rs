@@ -160,3 +160,22 @@ fn a_drill_that_cannot_begin_replaces_the_last_report() {
     let report: Value = serde_json::from_slice(&std::fs::read(&file).expect("read")).expect("JSON");
     assert!(report["result"] == "failed" && report["error"].is_string(), "{said}: {report}");
 }
+
+#[test]
+fn a_killed_drill_does_not_leave_the_last_report() {
+    let dir = tempfile::tempdir().expect("a folder");
+    let file = dir.path().join("drill.json");
+    std::fs::write(&file, r#"{"result":"passed"}"#).expect("written");
+    let server = TcpListener::bind("127.0.0.1:0").expect("a port");
+    server.set_nonblocking(true).expect("set");
+    let endpoint = format!("--endpoint=http://{}", server.local_addr().expect("an address"));
+    let args = ["backup", "drill", "vm", "--repo=s3://bucket", &endpoint, "--report=drill.json"];
+    let keys = [("AWS_ACCESS_KEY_ID", "a"), ("AWS_SECRET_ACCESS_KEY", "b")];
+    let mut drill = ogee(dir.path(), &args).envs(keys).spawn().expect("ogee runs");
+    let request = ogee_testkit::wait::for_value("a request", || Ok(server.accept().ok()));
+    drill.kill().expect("killed");
+    drill.wait().expect("ended");
+    request.expect("the drill had begun");
+    let report: Value = serde_json::from_slice(&std::fs::read(&file).expect("read")).expect("JSON");
+    assert_eq!(report["result"], "unfinished");
+}
