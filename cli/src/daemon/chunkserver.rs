@@ -4,6 +4,7 @@ use super::check::{self, CheckArgs};
 use super::{DaemonArgs, allow_many_files, on_one_thread};
 use crate::{Context, Result};
 use clap::{Args, Subcommand};
+use ogee_chunkserver::daemon::{DaemonError, DaemonErrorKind};
 use ogee_chunkserver::{ChunkserverConfig, StartOptions};
 use ogee_cli_support::fail::{self, OrError};
 use ogee_cli_support::process::detach_if_asked;
@@ -73,7 +74,8 @@ fn run_daemon(args: &ChunkserverArgs) -> Result<()> {
     let flags: String = flags.iter().filter(|(is_set, _)| *is_set).map(|(_, flag)| *flag).collect();
     let command = format!("ogee chunkserver --config {}{flags}", file.display());
     refuse_root_on(&config.data_dir, &command)?;
-    on_one_thread(action, async |mut signals| {
+    let is_final = |error: &DaemonError| error.kind == DaemonErrorKind::DeclaredLost;
+    on_one_thread(action, is_final, async |mut signals| {
         ogee_chunkserver::run_with(config, options, async move { signals.wait().await }).await
     })
 }

@@ -9,7 +9,7 @@ use crate::{Result, logging};
 use clap::Args;
 use ogee_cli_support::fail::OrError;
 use ogee_cli_support::process::detach_if_asked;
-use ogee_mds::MdsConfig;
+use ogee_mds::{MdsConfig, MdsError};
 use ogee_proto::net::TlsConfig;
 use ogee_setup::refuse_root_on;
 use ogee_snapclone::service::{self, SnapcloneConfig};
@@ -30,7 +30,8 @@ pub(crate) fn run_mds(args: &DaemonArgs) -> Result<()> {
     let action = format!("mds {}", args.config.display());
     let config = MdsConfig::load(&args.config).or_usage(&action)?;
     refuse_root_on(&config.data_dir, &format!("ogee mds --config {}", args.config.display()))?;
-    on_one_thread(action, async |mut signals| {
+    let is_final = |error: &MdsError| matches!(error, MdsError::Removed { .. });
+    on_one_thread(action, is_final, async |mut signals| {
         ogee_mds::run(config, async move { signals.wait().await }).await
     })
 }
@@ -63,13 +64,20 @@ pub(crate) fn allow_many_files() {
     let _ = setrlimit(Resource::Nofile, Rlimit { current: limit.maximum, maximum: limit.maximum });
 }
 
-/// Runs a daemon on a single-threaded runtime. `run` must end when its signals come.
+/// Runs a daemon on a single-threaded runtime. `run` must end when its signals come. An error
+/// that `is_final` gets the exit code of a wrong configuration, so systemd does not restart it.
 fn on_one_thread<E: Error + Send + 'static>(
     action: String,
+    is_final: fn(&E) -> bool,
     run: impl AsyncFnOnce(StopSignals) -> Result<(), E>,
 ) -> Result<()> {
     logging::start_for_daemon();
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
     let runtime = runtime.or_failure("start the runtime")?;
-    runtime.block_on(async { run(StopSignals::listen()?).await.or_failure(action) })
+    runtime.block_on(async {
+        match run(StopSignals::listen()?).await {
+            Err(error) if is_final(&error) => Err(error).or_usage(action),
+            ended => ended.or_failure(action),
+        }
+    })
 }

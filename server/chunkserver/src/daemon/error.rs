@@ -23,6 +23,8 @@ pub enum DaemonErrorKind {
     Listen,
     /// The MDS refuses this disk.
     Identity,
+    /// An operator has declared this disk lost, so it can never serve again.
+    DeclaredLost,
     /// The disk failed, and the process must exit.
     Disk,
 }

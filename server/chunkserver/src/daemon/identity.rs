@@ -166,7 +166,8 @@ impl Registration {
 
     fn declared_lost(&self) -> DaemonError {
         let command = self.options.command.clone();
-        self.fail("use data directory", RegistrationRefusal::DeclaredLost { command })
+        let why = RegistrationRefusal::DeclaredLost { command };
+        DaemonErrorKind::DeclaredLost.error("use data directory", &self.config.data_dir, why)
     }
 
     async fn ask(&self, request: Request) -> Result<RegistrationReply, tonic::Status> {

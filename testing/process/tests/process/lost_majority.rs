@@ -127,7 +127,9 @@ async fn a_survivor_that_lags_goes_on_and_the_lost_disks_stay_out() -> Result<()
     fill(&guest, 4).await?;
     cluster.resume("mds-1")?;
     for (disk, n) in back.into_iter().zip([2, 3]) {
-        ensure!(refusal(disk)?.contains("was declared lost"));
+        let (status, said) = disk.wait_exit()?;
+        ensure!(said.contains("was declared lost"), "{said}");
+        ensure!(status.code() == Some(2), "systemd would restart it: {status}");
         cluster.ok(&["cluster", "rm", &id_of(&cluster, n)?.to_string()])?;
         ensure!(refusal(start(&cluster, &config_of(&cluster, n), &[])?)?.contains("--new-disk"));
         std::fs::remove_dir_all(data(&cluster, n))?;
