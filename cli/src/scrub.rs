@@ -6,6 +6,7 @@ use crate::output::{Progress, counted, joined, table};
 use clap::{Args, Subcommand};
 use ogee_cli_support::fail::{self, ErrorContext};
 use ogee_common::clock;
+use ogee_common::limits::HEARTBEAT_DOWN_AFTER;
 use ogee_proto::mds as m;
 use serde::Serialize;
 use std::time::Duration;
@@ -14,6 +15,8 @@ use std::time::Duration;
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// How long to wait for a chunkserver to start. It normally starts at its next heartbeat.
 pub(crate) const BEGIN_LIMIT: Duration = Duration::from_secs(30);
+/// How long to wait for a silent chunkserver. If it only restarts, it resumes its scrub.
+const SILENCE_LIMIT: Duration = Duration::from_secs(30);
 
 #[derive(Debug, Clone, Subcommand)]
 pub(crate) enum ScrubCommand {
@@ -34,7 +37,7 @@ pub(crate) enum ScrubCommand {
     /// Show each chunkserver's scrub progress and latest results
     #[command(after_help = "Examples:\n  ogee scrub status\n  ogee scrub status --json")]
     Status {
-        /// Wait until no scrub is running
+        /// Wait until no scrub is running; fails if a chunkserver stays down in the middle of one
         #[arg(long)]
         watch: bool,
     },
@@ -57,8 +60,11 @@ pub(crate) struct WhichArgs {
 #[derive(Debug, Clone, Serialize)]
 pub(crate) struct ScrubView {
     pub(crate) chunkserver: u32,
-    /// `ordered`, `running`, `done`, `stopped`, `never` or `unknown` (no report).
+    /// `ordered`, `running`, `done`, `stopped`, `never`, `down` or `unknown` (no report).
     pub(crate) state: &'static str,
+    /// If its last report says that it runs: the age of that report.
+    #[serde(skip)]
+    seen_running: Option<Duration>,
     done_rows: u64,
     total_rows: u64,
     pages: u64,
@@ -75,10 +81,17 @@ pub(crate) struct ScrubView {
 impl From<m::Scrub> for ScrubView {
     fn from(s: m::Scrub) -> Self {
         let known = s.report.is_some();
+        // The figures of an earlier scrub say nothing about the one that is ordered.
         let r = s.report.unwrap_or_default();
+        let r = match s.ordered {
+            0 => r,
+            _ => m::ScrubReport { finished_unix_ms: r.finished_unix_ms, ..Default::default() },
+        };
+        let silent = Duration::from_secs(s.silent_seconds);
         let state = match (known, s.ordered > 0, r.running) {
             (_, true, _) => "ordered",
             (false, ..) => "unknown",
+            _ if silent >= HEARTBEAT_DOWN_AFTER => "down",
             (.., true) => "running",
             _ if r.finished_unix_ms > 0 && r.finished_unix_ms >= r.started_unix_ms => "done",
             _ if r.finished_unix_ms == 0 && r.done_rows + r.order == 0 => "never",
@@ -87,6 +100,7 @@ impl From<m::Scrub> for ScrubView {
         Self {
             chunkserver: s.chunkserver,
             state,
+            seen_running: r.running.then_some(silent),
             done_rows: r.done_rows,
             total_rows: r.total_rows,
             pages: r.pages,
@@ -103,6 +117,11 @@ impl From<m::Scrub> for ScrubView {
 }
 
 impl ScrubView {
+    /// Whether it runs, or may soon go on.
+    pub(crate) fn is_under_way(&self) -> bool {
+        self.seen_running.is_some_and(|silent| silent < SILENCE_LIMIT)
+    }
+
     fn percent(&self) -> String {
         match self.total_rows {
             _ if self.state == "done" => "100%".to_owned(),
@@ -189,7 +208,7 @@ async fn watch(context: &Context, mds: &Mds, ids: &[u32]) -> Result<Vec<ScrubVie
         let own: Vec<ScrubView> =
             all.into_iter().filter(|s| ids.is_empty() || ids.contains(&s.chunkserver)).collect();
         let may_begin = began.elapsed() < BEGIN_LIMIT;
-        if !own.iter().any(|s| s.state == "running" || (s.state == "ordered" && may_begin)) {
+        if !own.iter().any(|s| s.is_under_way() || (s.state == "ordered" && may_begin)) {
             return Ok(own);
         }
         if own.iter().all(|s| s.state != "ordered") {
@@ -232,7 +251,14 @@ pub(crate) async fn run(context: &Context, command: ScrubCommand) -> Result<()> 
         }
         ScrubCommand::Status { watch: waits } => {
             let views = if waits { watch(context, &mds, &[]).await? } else { list(&mds).await? };
-            context.out.result(&views, |views| text(views))
+            context.out.result(&views, |views| text(views))?;
+            match views.iter().find(|s| waits && s.seen_running.is_some()) {
+                None => Ok(()),
+                Some(ScrubView { chunkserver, .. }) => Err(fail::failure(format!(
+                    "scrub: chunkserver {chunkserver} is down, and resumes its scrub when it is \
+                     back; see: ogee cluster chunkservers"
+                ))),
+            }
         }
         ScrubCommand::Cancel(which) => {
             let view = order(&mds, which, true).await?;

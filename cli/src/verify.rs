@@ -120,7 +120,7 @@ async fn watch(
             ScrubView::from(m::Scrub { report: s.verify, ordered, ..s })
         };
         let views: Vec<ScrubView> = own.into_iter().map(view).collect();
-        if !views.iter().any(|v| v.state == "running") && (!waits || is_late) {
+        if !views.iter().any(ScrubView::is_under_way) && (!waits || is_late) {
             return Ok(views);
         }
         if !waits {

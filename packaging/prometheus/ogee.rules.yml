@@ -42,7 +42,8 @@ groups:
       - alert: OgeeNeedsAttention
         expr: >-
           max by (kind) (ogee_mds_problems{
-            kind=~"link-broken|client-silent|guest-refused|shared-failure-domain|clock-skew"}) > 0
+            kind=~"link-broken|client-silent|guest-refused|shared-failure-domain|clock-skew"}
+            or ogee_mds_problems{kind="replicas-differ"}) > 0
         for: 5m
         labels: {severity: ticket}
         annotations:

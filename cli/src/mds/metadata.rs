@@ -19,6 +19,8 @@ use std::time::Duration;
 
 /// Chunkservers poll twice per second, so a live one reports well within this time.
 const REPORT_TIMEOUT: Duration = Duration::from_secs(60);
+/// How long to wait for their first heartbeats.
+const HEARTBEAT_TIMEOUT: Duration = Duration::from_secs(15);
 const NO_COPY: &str = "nothing was changed: no chunkserver has a copy of the metadata, so no volume would be recovered. Name a copy that \
     `ogee mds backup` wrote: ogee mds recover --from FILE";
 const VOLUMES_NAMED_MAX: usize = 10;
@@ -70,9 +72,9 @@ impl RecoverArgs {
             return Ok(());
         }
         Err(fail::conflict(format!(
-            "nothing was changed: most replicas of a copyset have not reported, so new data may \
-             read as zeros in {} (--dry-run lists all); start their chunkservers, or if they are \
-             lost, add --accept-zeros",
+            "nothing was changed: most replicas of a copyset have not reported or cannot reach \
+             each other, so new data may read as zeros in {} (--dry-run lists all); start and \
+             connect their chunkservers, or if they are lost, add --accept-zeros",
             named.join(", ")
         )))
     }
@@ -175,8 +177,7 @@ impl RecoveryView {
 pub(super) async fn recover(context: &Context, args: RecoverArgs) -> Result<()> {
     let mds = context.mds()?;
     let action = "recover the metadata";
-    let state =
-        mds.gather_recovery(m::GatherRecoveryRequest { recovery: 0 }).await.context(action)?;
+    let state = begin(&mds).await.context(action)?;
     if !state.outdated {
         let text = "the metadata is up to date: there is nothing to recover";
         return context.out.result(&serde_json::json!({"outdated": false}), |_| text.to_owned());
@@ -204,6 +205,26 @@ pub(super) async fn recover(context: &Context, args: RecoverArgs) -> Result<()> 
         unknown: done.unknown,
     };
     context.out.result(&view, RecoveryView::text)
+}
+
+/// Waits until the chunkservers have shown whether the metadata is outdated. An MDS cannot know
+/// that by itself, even if it is empty.
+async fn begin(mds: &Mds) -> Result<m::RecoveryState> {
+    let began = clock::now();
+    loop {
+        let state = mds.gather_recovery(m::GatherRecoveryRequest { recovery: 0 }).await;
+        let state = state.context("ask the MDS")?;
+        if state.outdated || state.confirmed {
+            return Ok(state);
+        }
+        if began.elapsed() > HEARTBEAT_TIMEOUT {
+            return Err(fail::unavailable(
+                "nothing was changed: too few chunkservers report to tell whether it is up to \
+                 date; start them, check that their configurations name this MDS, and try again",
+            ));
+        }
+        tokio::time::sleep(POLL_INTERVAL).await;
+    }
 }
 
 async fn offer(mds: &Mds, recovery: u64, file: &Path) -> Result<()> {
@@ -242,7 +263,7 @@ async fn gather(
             progress.get_or_insert_with(|| Progress::items("chunkservers", all, context.out.json));
         bar.reach(all - silent.len() as u64);
         // Nobody reports any more if another operator has finished the recovery.
-        if !state.outdated || (silent.is_empty() && !state.members.is_empty()) {
+        if !state.outdated || (silent.is_empty() && state.members.iter().any(|c| c.reported)) {
             bar.finish();
             return Ok(state);
         }
@@ -259,7 +280,7 @@ fn no_report(
     state: &m::RecoveryState,
     args: &RecoverArgs,
 ) -> CliError {
-    if silent.is_empty() {
+    if state.members.iter().all(|c| !c.reported) {
         let text = "no chunkserver reports; are they running, and do their configurations name these metadata servers?";
         return fail::unavailable(text);
     }

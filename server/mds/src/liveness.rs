@@ -45,6 +45,8 @@ pub(crate) struct Vitals {
     pub(crate) scrub: ScrubReport,
     /// Progress of its single-volume verification.
     pub(crate) verify: ScrubReport,
+    /// Records that its scrubs found to differ from those of other replicas.
+    pub(crate) different_records: u64,
     /// Newest data protocol version that it supports; 0 if not reported.
     pub(crate) protocol: u32,
     pub(crate) protocol_min: u32,
@@ -268,6 +270,7 @@ impl Liveness {
             ordered: number(state.scrubs.get(&id)),
             verify: vitals.map(|v| v.verify),
             verify_ordered: number(state.verifications.get(&id)),
+            silent_seconds: state.seen.get(&id).map_or(0, |(at, _)| at.elapsed().as_secs()),
         }
     }
 
@@ -355,6 +358,7 @@ impl Liveness {
             } else {
                 scrub.bad.saturating_sub(scrub.repaired)
             },
+            different_records: vitals.different_records,
             error: vitals.disk_error,
             damaged: vitals.failed.into_iter().collect(),
             replicas: state.replicas.get(&id).cloned().unwrap_or_default(),
@@ -534,6 +538,7 @@ mod tests {
             failed: vec![],
             scrub: ScrubReport::default(),
             verify: ScrubReport::default(),
+            different_records: 0,
             protocol: 3,
             version: String::new(),
             level: 1,

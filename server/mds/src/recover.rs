@@ -47,6 +47,8 @@ pub(crate) struct Replica {
     pub(crate) replica: ReplicaId,
     /// Leader flag, term and applied index. The report with the highest tuple wins.
     pub(crate) rank: (bool, u64, u64),
+    /// It could not apply its log. It may have chunks that it does not report, like a silent one.
+    pub(crate) is_behind: bool,
     /// The committed voters and their hosts.
     pub(crate) voters: BTreeMap<ReplicaId, ChunkserverId>,
 }
@@ -162,7 +164,8 @@ fn volumes_in_doubt(
     facts: &[ChunkserverFacts],
     found: &mut RecoveryFindings,
 ) -> Step<()> {
-    let reported: BTreeSet<_> = facts.iter().flat_map(|f| &f.replicas).map(|r| r.replica).collect();
+    let current = facts.iter().flat_map(|f| &f.replicas).filter(|r| !r.is_behind);
+    let reported: BTreeSet<_> = current.map(|r| r.replica).collect();
     let mut pools = BTreeSet::new();
     for (_, row) in tx.all::<CopysetRow>()? {
         let silent = row.replicas.iter().filter(|r| !reported.contains(&r.replica));
@@ -206,13 +209,14 @@ fn chunkserver(
 }
 
 /// Updates the copyset rows to the memberships that the groups have committed. Returns the copysets
-/// that nobody reported.
+/// that nobody reported in full.
 fn copysets(
     tx: &mut Tx<'_>,
     facts: &[ChunkserverFacts],
     found: &mut RecoveryFindings,
 ) -> Step<BTreeSet<CopysetId>> {
     let mut best: BTreeMap<CopysetId, &Replica> = BTreeMap::new();
+    let mut current = BTreeSet::new();
     let pools: BTreeMap<ChunkserverId, &str> =
         facts.iter().map(|f| (f.host.id, &f.host.pool[..])).collect();
     for replica in facts.iter().flat_map(|f| &f.replicas).filter(|r| !r.voters.is_empty()) {
@@ -224,17 +228,24 @@ fn copysets(
         if salvage::is_given_up(tx, replica.copyset, replica.replica)? {
             continue;
         }
+        if !replica.is_behind {
+            current.insert(replica.copyset);
+        }
         let known = best.entry(replica.copyset).or_insert(replica);
         if replica.rank > known.rank {
             *known = replica;
         }
     }
     let of_copy = tx.all::<CopysetRow>()?.into_iter().map(|(id, _)| id);
-    let silent: BTreeSet<_> = of_copy.filter(|id| !best.contains_key(id)).collect();
+    let mut silent: BTreeSet<_> = of_copy.filter(|id| !best.contains_key(id)).collect();
     for id in &silent {
         found.unknown.push(format!("{id}: no replica has reported"));
     }
     for (id, report) in best {
+        if !current.contains(&id) {
+            found.unknown.push(format!("{id}: it has no majority, so its last writes are unknown"));
+            silent.insert(id);
+        }
         let old = tx.get::<CopysetRow>(&id)?;
         let name = report.voters.values().find_map(|host| pools.get(host)).unwrap_or(&"default");
         let pool = match &old {

@@ -11,7 +11,7 @@ use super::load::LoadMeter;
 use super::mds_channel::MdsChannel;
 use super::metadata_witness::MetadataWitness;
 use super::moves::Moves;
-use super::scrub::Scrub;
+use super::scrub::{Scrub, different_records};
 use super::space::Space;
 use super::tickets::Withdrawals;
 use super::tombstones::TombstoneMerger;
@@ -97,6 +97,7 @@ pub(super) struct Control {
     /// A report to a metadata recovery is running.
     pub(super) reporting: AtomicBool,
     pub(super) scrub: Arc<Scrub>,
+    pub(super) compare: Arc<Scrub>,
     pub(super) verify: Arc<Scrub>,
     pub(super) copying: Arc<Copying>,
     pub(super) load: Arc<LoadMeter>,
@@ -258,6 +259,10 @@ impl Control {
             failed: self.copysets.damaged(),
             scrub: Some(self.scrub.report()),
             verify: Some(self.verify.report()),
+            different_records: different_records(
+                [self.scrub.report(), self.compare.report()],
+                self.verify.report(),
+            ),
             protocol: u32::from(PROTOCOL_MAX),
             full: self.refresh_space() == SpaceState::Full,
             low_space: self.store.space_state() >= SpaceState::Low,

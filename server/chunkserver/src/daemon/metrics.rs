@@ -4,7 +4,6 @@
 //! stall the daemon's event loop.
 
 use super::control::Control;
-use super::scrub::Scrub;
 use super::sessions::Sessions;
 use crate::store::SpaceState;
 use ogee_common::limits::WAL_SEGMENT_BYTES;
@@ -21,7 +20,6 @@ pub(super) struct Metrics {
     pub(super) wal: Wal,
     pub(super) meta: Arc<dyn MetaStore>,
     pub(super) sessions: Arc<Sessions>,
-    pub(super) compare: Arc<Scrub>,
 }
 
 /// Starts the endpoint. A failure is only logged, and the chunkserver still serves data.
@@ -140,7 +138,7 @@ impl Metrics {
         page.counter("scrub_bad_pages", meaning, get(&c.scrub_bad_pages))?;
         let meaning = "Of these, those repaired from another replica";
         page.counter("scrub_repaired_pages", meaning, get(&c.scrub_repaired_pages))?;
-        let daily = self.compare.report();
+        let daily = self.control.compare.report();
         let of = "Records of pages that the deep scrub (or the daily comparison) that runs, or ran last, compared with another replica's";
         page.gauge("scrub_compared_records", of, now.compared)?;
         page.gauge("compare_compared_records", of, daily.compared)?;

@@ -6,7 +6,7 @@ use super::control::Control;
 use super::copysets::HostedReplica;
 use crate::store::LayerInventory;
 use ogee_common::clock;
-use ogee_common::id::LayerId;
+use ogee_common::id::{CopysetId, LayerId};
 use ogee_proto::mds;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -41,7 +41,7 @@ impl Control {
 
     async fn report(&self, recovery: u64) -> Result<(), Status> {
         self.offer_copy(recovery).await?;
-        self.catch_up().await;
+        let behind = self.catch_up().await;
         let mut parts = vec![mds::RecoveryFacts {
             recovery,
             identity: Some(self.identity.request()),
@@ -63,7 +63,7 @@ impl Control {
                     bytes = 0;
                 }
             }
-            parts.last_mut().expect("there is one").replicas.push(replica(&hosted));
+            parts.last_mut().expect("there is one").replicas.push(replica(&hosted, &behind));
         }
         parts.last_mut().expect("there is one").last = true;
         for part in &parts {
@@ -77,7 +77,9 @@ impl Control {
     /// Waits until each replica has applied its present log. After a restart, acknowledged writes
     /// are only there until an election, and a segment that no report names would read as zeros.
     /// Gives up only after it has seen no quorum for [`QUORUM_TIMEOUT`], however slow the replay.
-    async fn catch_up(&self) {
+    /// Returns the copysets that it gave up on.
+    async fn catch_up(&self) -> Vec<CopysetId> {
+        let mut behind = vec![];
         let mut quorum_seen = clock::now();
         for hosted in self.copysets.all() {
             let log_end = || hosted.group.log_end().map_or(0, |end| end.index);
@@ -89,11 +91,13 @@ impl Control {
                 } else if quorum_seen.elapsed() > QUORUM_TIMEOUT {
                     let copyset = hosted.copyset.0;
                     tracing::warn!(copyset, "no quorum; the report may lack the last writes");
+                    behind.push(hosted.copyset);
                     break;
                 }
                 tokio::time::sleep(CATCH_UP_POLL).await;
             }
         }
+        behind
     }
 
     async fn offer_copy(&self, recovery: u64) -> Result<(), Status> {
@@ -116,7 +120,7 @@ impl Control {
     }
 }
 
-fn replica(hosted: &HostedReplica) -> mds::ReplicaFacts {
+fn replica(hosted: &HostedReplica, behind: &[CopysetId]) -> mds::ReplicaFacts {
     let voters = hosted.group.settled_members().map(|(voters, _)| voters).unwrap_or_default();
     let voters =
         voters.iter().map(|(id, host)| mds::GroupMember { replica: id.0, chunkserver: *host });
@@ -127,6 +131,7 @@ fn replica(hosted: &HostedReplica) -> mds::ReplicaFacts {
         applied: hosted.group.applied_index(),
         leads: hosted.group.is_leader(),
         voters: voters.collect(),
+        is_behind: behind.contains(&hosted.copyset),
     }
 }
 

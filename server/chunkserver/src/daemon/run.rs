@@ -91,7 +91,6 @@ struct Process {
     server: Arc<DataServer>,
     control: Arc<Control>,
     maintenance: Maintenance,
-    compare: Arc<Scrub>,
     wal: Wal,
     ballast: Option<Ballast>,
     _metrics: Option<MetricsServer>,
@@ -158,6 +157,7 @@ impl Process {
             addresses,
             witness,
             scrub,
+            compare,
             verify,
             copying: Arc::new(Copying::of_config(config)),
             load: LoadMeter::new(wal.clone()),
@@ -174,7 +174,6 @@ impl Process {
             wal: wal.clone(),
             meta: meta.clone(),
             sessions: server.sessions.clone(),
-            compare: compare.clone(),
         };
         let maintenance = Maintenance { control: control.clone(), meta, wal: wal.clone(), raft };
         tracing::info!(chunkserver = %superblock.id, listen = %config.listen, zone = config.zone, "chunkserver serves");
@@ -187,7 +186,6 @@ impl Process {
             server,
             control,
             maintenance,
-            compare,
             wal,
             ballast,
             _metrics,
@@ -219,7 +217,7 @@ impl Process {
         }
         tasks.spawn(self.maintenance.run());
         tasks.spawn(control.scrub.clone().run());
-        tasks.spawn(self.compare.run());
+        tasks.spawn(control.compare.clone().run());
         tasks.spawn(control.verify.clone().run());
         tasks.spawn(repair_worker::run(copysets.clone()));
         tasks.spawn(self.network.clone().keep_tending());

@@ -443,6 +443,20 @@ impl Scrub {
     }
 }
 
+/// The most differences that one of these scrubs has found. A finding stands until a later scrub of
+/// the `whole` disk has compared everything.
+pub(super) fn different_records(whole: [mds::ScrubReport; 2], volume: mds::ScrubReport) -> u64 {
+    let complete = whole.iter().filter(|scrub| {
+        let has_ended = !scrub.running && scrub.finished_unix_ms >= scrub.started_unix_ms;
+        has_ended && scrub.skipped + scrub.uncompared == 0
+    });
+    let since = complete.map(|scrub| scrub.started_unix_ms).max().unwrap_or(0);
+    let standing = whole.iter().chain([&volume]).filter(|scrub| {
+        scrub.running || scrub.started_unix_ms.max(scrub.finished_unix_ms) >= since
+    });
+    standing.map(|scrub| scrub.different).max().unwrap_or(0)
+}
+
 fn next(copyset: CopysetId) -> u32 {
     copyset.0.saturating_add(1)
 }
@@ -482,5 +496,20 @@ mod tests {
         assert_eq!((decode(&bytes), decode(&[])), (None, None));
         let row = row_at(progress.after.expect("a row"));
         assert_eq!(position_of(row), (1, 2, 3, 4));
+    }
+
+    #[test]
+    fn a_difference_stands_until_the_whole_disk_was_compared_again() {
+        let clean = |at| mds::ScrubReport {
+            started_unix_ms: at,
+            finished_unix_ms: at + 1,
+            ..Default::default()
+        };
+        let found = mds::ScrubReport { different: 3, ..clean(20) };
+        let beside = |other| different_records([other, found], clean(40));
+        assert_eq!(beside(clean(10)), 3);
+        assert_eq!(beside(clean(30)), 0);
+        assert_eq!(beside(mds::ScrubReport { uncompared: 1, ..clean(30) }), 3);
+        assert_eq!(beside(mds::ScrubReport { finished_unix_ms: 11, ..clean(30) }), 3, "cancelled");
     }
 }

@@ -99,6 +99,8 @@ pub(crate) struct DiskFacts {
     pub(crate) is_slow: bool,
     /// Pages that its last scrub found damaged and could not repair.
     pub(crate) unrepaired_pages: u64,
+    /// Records that its scrubs found to differ from those of other replicas.
+    pub(crate) different_records: u64,
     pub(crate) damaged: BTreeSet<ReplicaId>,
     /// The replicas in its last heartbeat.
     pub(crate) replicas: BTreeMap<ReplicaId, ReplicaFacts>,

@@ -82,6 +82,7 @@ kinds! {
     CopysetsAtRisk "copysets-at-risk" AtRisk,
     ReplicasStuck "replicas-stuck" AtRisk,
     PagesDamaged "pages-damaged" AtRisk,
+    ReplicasDiffer "replicas-differ" AtRisk,
     NoCopysets "no-copysets" AtRisk,
     TooFewReplicas "too-few-replicas" AtRisk,
     SharedFailureDomain "shared-failure-domain" AtRisk,
@@ -231,6 +232,7 @@ impl HealthFacts {
             }
             let next = match kind {
                 ProblemKind::PagesDamaged => "ogee scrub status",
+                ProblemKind::ReplicasDiffer => "compare again: ogee scrub start --watch",
                 ProblemKind::DiskFull => "add a disk, or delete volumes or snapshots with --now",
                 ProblemKind::DiskLow => "add a disk, or see what the trash holds: ogee trash ls",
                 _ => "ogee cluster chunkservers",
@@ -248,6 +250,9 @@ impl HealthFacts {
         });
         check(ProblemKind::PagesDamaged, "damaged pages that a scrub could not repair", |disk| {
             disk.unrepaired_pages > 0
+        });
+        check(ProblemKind::ReplicasDiffer, "a scrub found that replicas differ", |disk| {
+            disk.different_records > 0
         });
         let what = "low on space, imports and restores fail, flattens and lazy restores pause";
         check(ProblemKind::DiskLow, what, |disk| disk.is_low && !disk.is_full);

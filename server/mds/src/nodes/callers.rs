@@ -55,11 +55,21 @@ impl Callers {
     }
 
     pub(crate) async fn meet(&self, addr: Address, own: &OwnNode) -> ProbeResult {
+        self.probe(addr, own, false).await
+    }
+
+    /// Also tells the node that the leader still counts it as a member.
+    pub(crate) async fn meet_as_leader(&self, addr: Address, own: &OwnNode) -> ProbeResult {
+        self.probe(addr, own, true).await
+    }
+
+    async fn probe(&self, addr: Address, own: &OwnNode, leads: bool) -> ProbeResult {
         let Some(mut client) = self.client(&addr) else { return ProbeResult::Silent };
         let request = MeetMdsRequest {
             cluster: own.cluster.clone(),
             from: Some(own.message()),
             member: own.number != 0,
+            leads,
         };
         match tokio::time::timeout(MEET_TIMEOUT, client.meet_mds(request)).await {
             Ok(Ok(reply)) => ProbeResult::Met(Box::new(reply.into_inner())),

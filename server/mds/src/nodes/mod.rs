@@ -40,7 +40,7 @@ use tokio::task::JoinHandle;
 
 /// How often each node checks the rows and the leader probes the nodes.
 const ROUND: Duration = Duration::from_millis(500);
-/// A node that is not probed for this long asks its peers whether it is still a member.
+/// A node that no leader probes for this long asks its peers whether it is still a member.
 const ALONE: Duration = Duration::from_secs(3);
 /// A node at most this many entries behind may become a voter: it catches up quickly.
 const CAUGHT_UP_ENTRIES: u64 = 256;
@@ -194,7 +194,7 @@ impl Core {
     async fn ask_node(&self, node: u32) {
         let roster_store = &self.nodes;
         let Some(addr) = roster_store.addr(node) else { return };
-        match roster_store.callers.meet(addr.into(), &roster_store.own).await {
+        match roster_store.callers.meet_as_leader(addr.into(), &roster_store.own).await {
             ProbeResult::Met(reply) => {
                 let known = roster_store.known();
                 let row = known.nodes.get(&node);

@@ -146,7 +146,7 @@ struct RosterState {
     heard: Roster,
     /// Removed nodes that have left the Raft group. No node connects to them any more.
     gone: BTreeSet<u32>,
-    /// When a peer last probed this node, or this node last confirmed its leadership.
+    /// When a leader last probed this node, or this node last confirmed its leadership.
     met: Option<Instant>,
     /// An unknown caller that is a member of a cluster with the same name.
     stranger: Option<mds::MdsNode>,
@@ -275,7 +275,10 @@ impl RosterStore {
                 self.state.write().stranger = Some(from.clone());
             }
         }
-        self.belongs();
+        // Other callers also probe removed nodes, which would then never ask about themselves.
+        if r.leads {
+            self.belongs();
+        }
         let state = self.state.read();
         mds::MeetMdsReply {
             own: Some(self.own.message()),
@@ -312,7 +315,7 @@ impl RosterStore {
         self.state.write().met = Some(clock::now());
     }
 
-    /// Whether a peer probed this node, or this node led, within `limit`.
+    /// Whether a leader probed this node, or this node led, within `limit`.
     pub(crate) fn was_met(&self, limit: Duration) -> bool {
         self.state.read().met.is_some_and(|at| at.elapsed() < limit)
     }
@@ -409,6 +412,7 @@ pub(crate) mod tests {
     #[test]
     fn a_lone_node_notices_the_cluster_that_it_belonged_to() {
         let asks = |from: u8, member| mds::MeetMdsRequest {
+            leads: false,
             cluster: "dev".into(),
             from: Some(roster_store(from, &[]).own.message()),
             member,
@@ -433,6 +437,7 @@ pub(crate) mod tests {
             ..Default::default()
         };
         roster_store.meet(&mds::MeetMdsRequest {
+            leads: false,
             cluster: "dev".into(),
             from: Some(self::roster_store(4, &[]).own.message()),
             member: true,

@@ -141,6 +141,8 @@ impl Core {
         self.lead_even_if_outdated().await?;
         let own = self.read(members_of)?;
         let outdated = self.row::<OutdatedRow>(&())?.is_some();
+        let heard = own.keys().filter(|id| self.live.heard_of(**id)).count();
+        let confirmed = !outdated && 2 * heard > own.len();
         let met = self.recovery.met.lock().clone();
         let mut gathering = self.recovery.gathering.lock();
         // Reports from an earlier attempt may be stale. Current metadata needs no recovery, and
@@ -162,6 +164,7 @@ impl Core {
             copy_unix_ms: gathering.copy.as_ref().map_or(0, |copy| copy.taken_unix_ms),
             copy_from: gathering.copy.as_ref().map_or(0, |copy| copy.from),
             outdated,
+            confirmed,
         })
     }
 
@@ -364,6 +367,7 @@ fn facts(parts: &[mds::RecoveryFacts]) -> Option<ChunkserverFacts> {
         copyset: CopysetId(r.copyset),
         replica: ReplicaId(r.replica),
         rank: (r.leads, r.term, r.applied),
+        is_behind: r.is_behind,
         voters: r.voters.iter().map(voter).collect(),
     };
     let layer = |l: &mds::LayerFacts| Layer {

@@ -92,6 +92,7 @@ impl Core {
             failed: r.failed.iter().map(|f| ReplicaId(f.replica)).collect(),
             scrub: r.scrub.unwrap_or_default(),
             verify: r.verify.unwrap_or_default(),
+            different_records: r.different_records,
             protocol: r.protocol,
             protocol_min: r.protocol_min,
             copied: copied.map(|c| (CopysetId(c.copyset), c.copied_bytes)).collect(),

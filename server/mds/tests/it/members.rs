@@ -422,3 +422,27 @@ fn a_node_with_an_older_disk_is_named_and_replaced_as_the_list_says() {
         assert_eq!(until(&cluster, 3, 0).await.may_fail, 1);
     });
 }
+
+/// A removed node probes all former peers at each start.
+#[test]
+fn a_removed_standby_ends_while_another_removed_node_keeps_restarting() {
+    simulate(async {
+        let mut cluster = MdsGroup::start(1);
+        let _fleet = FakeChunkservers::start(&cluster, 1).await;
+        let restarting = cluster.join();
+        let standby = cluster.join();
+        until(&cluster, 3, 0).await;
+        remove(&cluster, number(&cluster, restarting).await).await;
+        cluster.nodes[restarting].exit().await.expect_err("removed");
+        until(&cluster, 1, 1).await;
+        remove(&cluster, number(&cluster, standby).await).await;
+        for _ in 0..10 {
+            cluster.restart(restarting);
+            cluster.nodes[restarting].exit().await.expect_err("removed");
+            tokio::time::sleep(Duration::from_secs(1)).await;
+        }
+        let ended =
+            tokio::time::timeout(Duration::from_millis(1), cluster.nodes[standby].exit()).await;
+        assert!(matches!(ended, Ok(Err(MdsError::Removed { .. }))), "{ended:?}");
+    });
+}

@@ -357,3 +357,21 @@ fn an_mds_node_that_was_down_during_the_recovery_does_not_undo_it() -> Result<()
     drop(running);
     cluster.shut_down()
 }
+
+#[test]
+#[ignore = "system test"]
+fn a_recovery_that_no_chunkserver_answers_fails() -> Result<()> {
+    let cluster = Cluster::start_with("nobody-answers", 3, 1, &["--copysets", "1"])?;
+    ensure!(cluster.ok(&["mds", "recover"])?.contains("up to date"));
+    for daemon in ["cs-1", "cs-2", "cs-3"] {
+        cluster.kill(daemon)?;
+    }
+    cluster.stop("mds-1")?;
+    let config = metadata(&cluster)?.with_file_name("mds.toml");
+    let mds = cluster.spawn(&["mds", "--config", &config.to_string_lossy()])?;
+    mds.wait_output("the MDS node serves")?;
+    let refused = cluster.refused(&["mds", "recover"])?;
+    ensure!(refused.contains("too few chunkservers report"), "{refused}");
+    drop(mds);
+    cluster.shut_down()
+}

@@ -8,6 +8,7 @@ use ogee_disk::{Batch, Durability, MetaStore, RocksStore};
 use ogee_testkit::cluster::Cluster;
 use ogee_testkit::corrupt::data;
 use ogee_testkit::load::Load;
+use ogee_testkit::wait;
 
 /// A cluster with one copyset, and a volume whose first row holds data.
 pub(super) async fn with_one_row(name: &str) -> Result<Cluster> {
@@ -53,6 +54,12 @@ async fn a_difference_in_the_first_row_of_a_volume_is_found() -> Result<()> {
     cluster.revive()?;
     let said = cluster.refused(&["verify", "volume", "disk"])?;
     ensure!(said.contains("records differ"), "{said}");
+    let is_shown = || anyhow::Ok(cluster.ogee(&["status"])?.stdout.contains("replicas differ"));
+    ensure!(is_shown()?);
+    wait::for_value("a clean scrub after the rebuild", || {
+        Ok(cluster.ok(&["scrub", "start", "--watch"]).ok())
+    })?;
+    ensure!(!is_shown()?);
     cluster.shut_down()
 }
 
@@ -64,5 +71,33 @@ async fn a_scrub_that_cannot_reach_a_replica_says_what_it_did_not_compare() -> R
     cluster.kill("cs-3")?;
     let said = cluster.refused(&["scrub", "start", "--watch"])?;
     ensure!(said.contains("were not compared"), "{said}");
+    cluster.shut_down()
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "system test"]
+async fn nobody_waits_for_ever_for_a_chunkserver_that_dies_during_its_scrub() -> Result<()> {
+    let cluster = with_one_row("verify-dies").await?;
+    wait::for_value("all replicas to have applied the write", || {
+        let views = cluster.json(&["verify", "volume", "disk"])?;
+        Ok((0..3).all(|n| views[n]["pages"] == 1).then_some(()))
+    })?;
+    // The scrubs of the others now wait for this replica.
+    cluster.kill("cs-3")?;
+    let verify = cluster.spawn(&["verify", "volume", "disk"])?;
+    cluster.ok(&["scrub", "start"])?;
+    let sdk = cluster.connect().await?;
+    wait::for_value_async("both kinds of scrub on two chunkservers", || async {
+        let scrubs = sdk.mds().list_scrubs().await.ok()?.scrubs;
+        let reports = scrubs.iter().flat_map(|scrub| [scrub.report, scrub.verify]).flatten();
+        (reports.filter(|report| report.running).count() == 4).then_some(())
+    })
+    .await;
+    cluster.kill("cs-2")?;
+    cluster.kill("cs-1")?;
+    let (status, said) = cluster.spawn(&["scrub", "status", "--watch"])?.wait_exit()?;
+    ensure!(status.code() == Some(1) && said.contains("is down"), "{said}");
+    let (status, said) = verify.wait_exit()?;
+    ensure!(status.code() == Some(1) && said.contains("were not verified"), "{said}");
     cluster.shut_down()
 }

@@ -48,6 +48,7 @@ fn reports(members: &[(u64, u32)], layers: &[Layer]) -> Vec<ChunkserverFacts> {
             copyset: CopysetId(1),
             replica: ReplicaId(*replica),
             rank: (*id == members[0].1, 5, 100),
+            is_behind: false,
             voters: voters.clone(),
         }],
         layers: layers.to_vec(),
@@ -435,6 +436,16 @@ fn thin_volumes_are_named_if_a_majority_that_may_know_more_segments_is_silent() 
         let named = found.unknown.iter().filter_map(|l| l.strip_suffix(crate::MAY_READ_ZEROS));
         assert_eq!(named.collect::<String>(), if reporting < 2 { "thin" } else { "" });
     }
+}
+
+#[test]
+fn replicas_that_could_not_apply_their_logs_count_as_silent() {
+    let mut bench = Bench::with_pool(1);
+    bench.create("a", GIB).expect("a volume");
+    let mut facts = reports(&MEMBERS, &[]);
+    facts.iter_mut().for_each(|facts| facts.replicas[0].is_behind = true);
+    let silent = "copyset-1: it has no majority, so its last writes are unknown".to_owned();
+    assert_eq!(corrected(&bench, &facts).unknown, [silent, format!("a{}", crate::MAY_READ_ZEROS)]);
 }
 
 #[test]
