@@ -62,14 +62,15 @@ class Activities:
 
 
 def wait_until_whole(host):
-    """Waits until the cluster says that it would survive the next fault."""
+    """Waits until the last fault has healed. Moves may run: the next fault should meet them."""
     def is_whole():
-        asked = host.attempt("for n in 1 2 3; do ogee cluster ok-to-stop --host node-$n; done")
-        with open("ok-to-stop.log", "a") as log:
-            print(time.strftime("%H:%M:%S"), asked.stderr.strip() or "ok", file=log)
-        return asked.returncode == 0
+        # On a busy machine a disk may really be slow.
+        problems = [p for p in host.ogee("status")["problems"] if p["kind"] != "disk-slow"]
+        with open("problems.log", "a") as log:
+            print(time.strftime("%H:%M:%S"), problems, file=log)
+        return not problems
 
-    wait_for("a whole cluster; see ok-to-stop.log", is_whole)
+    wait_for("a whole cluster; see problems.log", is_whole)
 
 
 def soak(args, hosts):
