@@ -27,6 +27,7 @@ pub(crate) struct DaemonArgs {
 /// Runs an MDS until SIGINT or SIGTERM, on a single-threaded runtime.
 pub(crate) fn run_mds(args: &DaemonArgs) -> Result<()> {
     detach_if_asked();
+    allow_many_files();
     let action = format!("mds {}", args.config.display());
     let config = MdsConfig::load(&args.config).or_usage(&action)?;
     refuse_root_on(&config.data_dir, &format!("ogee mds --config {}", args.config.display()))?;

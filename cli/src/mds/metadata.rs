@@ -90,11 +90,10 @@ struct BackupView {
 pub(super) async fn backup(context: &Context, file: &Path) -> Result<()> {
     let action = "copy the metadata";
     let mds = context.mds()?;
-    let first =
-        mds.copy_metadata(m::CopyMetadataRequest { copy: 0, page: 0 }).await.context(action)?;
+    let first = mds.copy_metadata(m::CopyMetadataRequest::default()).await.context(action)?;
     let mut pages = vec![first.page];
     for page in 1..first.pages {
-        let request = m::CopyMetadataRequest { copy: first.copy, page };
+        let request = m::CopyMetadataRequest { copy: first.copy, page, may_lag: false };
         pages.push(mds.copy_metadata(request).await.context(action)?.page);
     }
     let cluster = first.cluster[..].try_into().unwrap_or_default();

@@ -14,6 +14,7 @@ use crate::service::status::CallError;
 use ogee_proto::feature_level;
 use std::sync::Arc;
 use std::time::Duration;
+use tokio::task::yield_now;
 
 const INTERVAL: Duration = Duration::from_secs(1);
 
@@ -55,12 +56,17 @@ async fn run_once(core: &Core) -> Result<(), CallError> {
     core.lead().await?;
     core.restore_revocations().await?;
     let health = core.health_facts()?;
+    // In a large cluster each of these takes milliseconds, and Raft shares the loop.
+    yield_now().await;
     core.balance_leads(&health);
+    yield_now().await;
     core.record_events(&health).await?;
     core.save_high_water_marks().await?;
+    yield_now().await;
     core.manage_replicas().await?;
     core.settle_snapshots().await?;
     core.shorten_long_chains().await?;
     core.empty_trash().await?;
-    core.run_schedules().await
+    core.run_schedules().await?;
+    core.survey_space()
 }

@@ -467,9 +467,19 @@ impl Liveness {
         self.0.lock().leaders.get(&copyset).copied().unwrap_or_default()
     }
 
-    /// Copysets that a chunkserver leads, as last reported.
-    pub(crate) fn led_by(&self, id: ChunkserverId) -> usize {
-        self.0.lock().leaders.values().filter(|l| l.chunkserver == id).count()
+    /// How many copysets each chunkserver leads, as last reported.
+    pub(crate) fn lead_counts(&self) -> impl Fn(ChunkserverId) -> usize {
+        let mut counts: HashMap<ChunkserverId, usize> = HashMap::new();
+        for leader in self.0.lock().leaders.values() {
+            *counts.entry(leader.chunkserver).or_default() += 1;
+        }
+        move |id| counts.get(&id).copied().unwrap_or(0)
+    }
+
+    /// Whether a chunkserver is up, and its last heartbeat passes a test.
+    pub(crate) fn is_up_with(&self, id: ChunkserverId, holds: fn(&Vitals) -> bool) -> bool {
+        let holds = self.0.lock().seen.get(&id).is_some_and(|(_, vitals)| holds(vitals));
+        holds && self.is_up(id)
     }
 
     pub(crate) fn is_up(&self, id: ChunkserverId) -> bool {
@@ -648,7 +658,11 @@ mod tests {
         assert_eq!(live.leader(c), leader(1, 5));
         live.leads(c, leader(2, 6));
         assert_eq!(
-            (live.leader(c), live.led_by(ChunkserverId(2)), live.led_by(ChunkserverId(1))),
+            (
+                live.leader(c),
+                live.lead_counts()(ChunkserverId(2)),
+                live.lead_counts()(ChunkserverId(1))
+            ),
             (leader(2, 6), 1, 0)
         );
     }

@@ -3,9 +3,7 @@
 //! Invariant: a scrape never blocks commands. Only the leader exports cluster health.
 
 use crate::health::{ProblemKind, Severity};
-use crate::machine::row::{
-    ChunkserverRow, CopysetRow, DeletedVolumeRow, PurgedVolumeRow, SnapshotRow, TaskRow, VolumeRow,
-};
+use crate::machine::row::{ChunkserverRow, CopysetRow, SnapshotRow, TaskRow};
 use crate::rebuild::{CandidateDisk, ClusterScene};
 use crate::service::Core;
 use crate::service::convert::count_of;
@@ -49,11 +47,7 @@ impl MetricSource for Metrics {
         page.counter("wal_written_bytes", "Bytes written to the log, padding included", log.bytes)?;
         page.counter("wal_entries", "Raft entries in durable batches", log.entries)?;
         let shared = &self.core.shared;
-        let volumes = shared.count::<VolumeRow>().and_then(|all| {
-            let deleted =
-                shared.count::<DeletedVolumeRow>()? + shared.count::<PurgedVolumeRow>()?;
-            Ok(all.saturating_sub(deleted))
-        });
+        let volumes = Ok(shared.volume_totals(|totals| totals.count as u64));
         let rows = [
             ("mds_volumes", "Volumes", volumes),
             ("mds_snapshots", "Volume snapshots", shared.count::<SnapshotRow>()),
@@ -146,7 +140,8 @@ impl Metrics {
         })?;
         gauge("disk_capacity_bytes", "Its size", &|_, disk| Some(disk.room?.capacity_bytes))?;
         gauge("disk_free_bytes", "Free on it", &|_, disk| Some(disk.room?.free_bytes))?;
-        gauge("disk_leaders", "Copysets that it leads", &|id, _| Some(live.led_by(id) as u64))?;
+        let leads = live.lead_counts();
+        gauge("disk_leaders", "Copysets that it leads", &|id, _| Some(leads(id) as u64))?;
         let loads: Vec<_> = disks
             .iter()
             .filter_map(|(name, id, _)| Some(([&name[..]], live.load(*id)?.total)))

@@ -219,7 +219,14 @@ impl ClusterScene {
         // A disk that receives a replica looks fuller than it is: the copied part counts twice.
         let receives = |id| self.moves.values().any(|moving| moving.target() == Some(id));
         for source in disks.iter().rev().filter(|disk| !receives(disk.id)) {
-            for target in disks.iter().filter(|target| target.pool == source.pool) {
+            // The disks are sorted, so a balanced pool needs no look at every pair.
+            let emptier = disks.iter().take_while(|target| {
+                source.room.is_nearly_full()
+                    || target
+                        .cmp(target.replicas, source, source.replicas.saturating_sub(1))
+                        .is_lt()
+            });
+            for target in emptier.filter(|target| target.pool == source.pool) {
                 // No replica fits if the smallest possible one does not.
                 let holds_most = target.replicas >= u64::from(self.copysets_max);
                 if holds_most || !source.should_give(1, target) {

@@ -19,6 +19,8 @@ const FACTOR: u64 = 5;
 const MARGIN_MICROS: u64 = 10_000;
 /// Fewer operations in a window say nothing, unless they took a third of it.
 const OPERATIONS_MIN: u64 = 5;
+/// In a larger pool, the median is that of an arbitrary sample of this size.
+const PEERS_MAX: usize = 64;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Symptom {
@@ -125,12 +127,18 @@ impl LoadHistories {
                 if own.copy_rate < rate / 4 { rate } else { (3 * own.copy_rate + rate) / 4 };
             let before = own.slow().is_some();
             for (symptom, verdict) in Symptom::ALL.into_iter().zip(&mut own.verdicts) {
+                let Some(mean) = symptom.mean_micros(&window) else {
+                    verdict.update(symptom, None);
+                    continue;
+                };
                 let peers = self.0.iter().filter(|(id, peer)| peer.pool == pool && up(**id));
-                let mut means: Vec<u64> =
-                    peers.filter_map(|(_, peer)| symptom.mean_micros(&peer.window?)).collect();
+                let mut means: Vec<u64> = peers
+                    .filter_map(|(_, peer)| symptom.mean_micros(&peer.window?))
+                    .take(PEERS_MAX)
+                    .collect();
                 means.sort_unstable();
                 let median = means.get(means.len() / 2).copied();
-                verdict.update(symptom, symptom.mean_micros(&window).zip(median));
+                verdict.update(symptom, median.map(|median| (mean, median)));
             }
             if let Some(why) = own.slow().filter(|_| !before) {
                 tracing::warn!(target: "controlpath", %id, why, "a chunkserver is slow");
@@ -156,6 +164,23 @@ mod tests {
             }
         }
         (1..=3).filter(|id| loads.0[&ChunkserverId(*id)].slow().is_some()).collect()
+    }
+
+    #[test]
+    fn a_disk_of_a_large_pool_is_compared_with_a_sample() {
+        let mut loads = LoadHistories::default();
+        let asked = std::cell::Cell::new(0);
+        let busy = DiskLoad { micros: WINDOW_MICROS, reads: 10, ..DiskLoad::default() };
+        for id in (1..=300).map(ChunkserverId) {
+            asked.set(0);
+            for total in [DiskLoad::default(), busy] {
+                loads.note(id, "default", total, |_| {
+                    asked.set(asked.get() + 1);
+                    true
+                });
+            }
+        }
+        assert_eq!(asked.get(), PEERS_MAX);
     }
 
     #[test]

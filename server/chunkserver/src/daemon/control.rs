@@ -33,28 +33,33 @@ use tokio::sync::Notify;
 
 /// Addresses of the other chunkservers, as last reported by the MDS.
 #[derive(Debug, Default)]
-pub(super) struct PeerAddresses(RwLock<HashMap<u32, SocketAddr>>);
+pub(super) struct PeerAddresses {
+    by_id: RwLock<HashMap<u32, SocketAddr>>,
+    /// Tells the MDS which list this is, so that it sends only a different one.
+    digest: Mutex<u64>,
+}
 
 impl AddressBook for PeerAddresses {
     fn addr(&self, process: u32) -> Option<SocketAddr> {
-        self.0.read().get(&process).copied()
+        self.by_id.read().get(&process).copied()
     }
 }
 
 impl PeerAddresses {
-    fn replace(&self, peers: &[mds::Peer]) {
+    fn replace(&self, peers: &[mds::Peer], digest: u64) {
+        *self.digest.lock() = digest;
         self.restore(peers.iter().filter_map(|p| Some((p.chunkserver, p.addr.parse().ok()?))));
     }
 
     /// All addresses, sorted. They are saved so that a restart works without the MDS.
     pub(super) fn all(&self) -> Vec<(u32, SocketAddr)> {
-        let mut all: Vec<_> = self.0.read().iter().map(|(k, v)| (*k, *v)).collect();
+        let mut all: Vec<_> = self.by_id.read().iter().map(|(k, v)| (*k, *v)).collect();
         all.sort_unstable();
         all
     }
 
     pub(super) fn restore(&self, peers: impl IntoIterator<Item = (u32, SocketAddr)>) {
-        *self.0.write() = peers.into_iter().collect();
+        *self.by_id.write() = peers.into_iter().collect();
     }
 }
 
@@ -158,7 +163,9 @@ impl Control {
             return Ok(());
         }
         self.identity.is_known().await;
-        self.addresses.replace(&reply.peers);
+        if !reply.peers.is_empty() {
+            self.addresses.replace(&reply.peers, reply.peers_digest);
+        }
         self.mds.learn(&reply.mds).await;
         self.copysets.note_space(&reply.full, &reply.low_space);
         if let Err(error) = self.copysets.follow_salvages(&reply.salvages) {
@@ -279,6 +286,7 @@ impl Control {
             certificate: self.mds.network.certificate().map(|own| own.life),
             withdrawals_through: self.withdrawals.through(),
             broken_links: self.mds.network.broken_links(),
+            peers_digest: *self.addresses.digest.lock(),
             unix_ms: ogee_common::clock::unix_ms(),
             flush_wait_micros: ogee_common::clock::micros(self.load.wal.disk_wait()),
             load: Some(self.load.report(&self.store)),

@@ -27,6 +27,7 @@
 //! | `identity` | which process holds a chunkserver identity, and its disk's high-water mark |
 //! | `access`, `tenants` | members, assignments, withdrawals; quotas |
 //! | `nodes` | MDS membership |
+//! | `resident` | what readers find in memory |
 
 pub(crate) mod access;
 pub(crate) mod apply;
@@ -50,6 +51,7 @@ pub(crate) mod nodes;
 pub(crate) mod options;
 pub(crate) mod pools;
 pub(crate) mod recovery;
+pub(crate) mod resident;
 pub(crate) mod row;
 pub(crate) mod salvage;
 pub(crate) mod schedules;
@@ -66,6 +68,7 @@ pub(crate) mod tx;
 pub(crate) mod version;
 
 use self::command::{CommandOutcome, Envelope, encode_answer};
+use self::resident::{ChunkserverAddresses, Resident, ResidentUpdate, VolumeTotals};
 use self::row::{
     AppliedRow, ClusterRow, CounterRow, LeadRow, LevelRow, MetadataVersion, Row, VersionRow,
 };
@@ -83,6 +86,9 @@ use ogee_raft::{
 };
 use parking_lot::RwLock;
 use std::sync::Arc;
+
+/// Entries applied between two yields, so that a long batch does not hold up Raft's heartbeats.
+const ENTRIES_AT_ONCE: usize = 32;
 
 /// Why a command stopped early.
 #[derive(Debug)]
@@ -122,18 +128,33 @@ pub(crate) fn unless_refused<T>(step: Step<T>) -> Result<Option<T>, RowError> {
 pub(crate) struct SharedRows {
     store: Arc<dyn MetaStore>,
     /// Held for writing while a command changes the store.
-    lock: RwLock<()>,
+    resident: RwLock<Resident>,
 }
 
 impl SharedRows {
     pub(crate) fn new(store: Arc<dyn MetaStore>) -> Arc<Self> {
-        Arc::new(Self { store, lock: RwLock::new(()) })
+        Arc::new(Self { store, resident: RwLock::default() })
     }
 
     /// Reads rows as they are between two commands. `read` must not block or wait.
     pub(crate) fn read<T>(&self, read: impl FnOnce(&Tx<'_>) -> T) -> T {
-        let _guard = self.lock.read();
-        read(&Tx::new(&*self.store))
+        read(&Tx::for_reader(&*self.store, &self.resident.read()))
+    }
+
+    /// Like [`SharedRows::read`]. The two must not be nested.
+    pub(crate) fn volume_totals<T>(&self, read: impl FnOnce(&VolumeTotals) -> T) -> T {
+        read(&self.resident.read().volumes)
+    }
+
+    /// Must not be called inside [`SharedRows::read`].
+    pub(crate) fn addresses(&self) -> Result<Arc<ChunkserverAddresses>, RowError> {
+        let resident = self.resident.read();
+        resident.addresses(&Tx::for_reader(&*self.store, &resident))
+    }
+
+    fn load_resident(&self) -> Result<(), RowError> {
+        *self.resident.write() = Resident::load(&*self.store)?;
+        Ok(())
     }
 
     /// Takes a Raft snapshot. With many volumes this takes a second, but does not block commands.
@@ -256,10 +277,12 @@ impl MdsMachine {
             }
         }
         tx.put(&(), &applied);
+        let update = ResidentUpdate::of(&tx)?;
         let batch = tx.into_batch();
         {
-            let _guard = shared.lock.write();
+            let mut resident = shared.resident.write();
             shared.store.write(batch, Durability::Deferred)?;
+            resident.update(update);
         }
         self.applied = applied;
         Ok(reply)
@@ -284,6 +307,7 @@ impl StateMachine for MdsMachine {
             shared.store.sync()?;
             let tx = Tx::new(&*shared.store);
             level::check(level::of(&tx)?)?;
+            shared.load_resident()?;
             tx.get::<AppliedRow>(&())
         });
         if let Some(row) = row.await? {
@@ -293,10 +317,15 @@ impl StateMachine for MdsMachine {
     }
 
     async fn apply(&mut self, entries: Vec<ApplyEntry>) -> Result<Vec<Bytes>, StateMachineError> {
-        entries
-            .iter()
-            .map(|e| self.apply_entry(e).map_err(|e| failed("apply a metadata command", e)))
-            .collect()
+        let mut replies = Vec::with_capacity(entries.len());
+        for entry in &entries {
+            let reply = self.apply_entry(entry);
+            replies.push(reply.map_err(|e| failed("apply a metadata command", e))?);
+            if replies.len().is_multiple_of(ENTRIES_AT_ONCE) {
+                tokio::task::yield_now().await;
+            }
+        }
+        Ok(replies)
     }
 
     async fn checkpoint(&mut self) -> Result<Applied, StateMachineError> {
@@ -329,8 +358,11 @@ impl StateMachine for MdsMachine {
             if let Some(row) = rows.iter().find(|row| row.table == LevelRow::TABLE.number) {
                 level::check(decode_row::<LevelRow>(&row.value)?.0)?;
             }
-            let _guard = shared.lock.write();
+            let mut resident = shared.resident.write();
             shared.store.replace_all(row::TABLES, rows)?;
+            // If loading fails, readers must go to the store and not see the old rows.
+            *resident = Resident::default();
+            *resident = Resident::load(&*shared.store)?;
             Tx::new(&*shared.store).expect::<AppliedRow>(&())
         });
         self.applied = row.await?;

@@ -123,7 +123,22 @@ pub(crate) fn recount(tx: &mut Tx<'_>) -> Step<()> {
 pub(crate) fn set(tx: &mut Tx<'_>, name: &String, quota: Amounts<Option<u64>>) -> Step<()> {
     let known = tx.get::<TenantRow>(name)?;
     tx.put(name, &TenantRow { quota, ..known.clone().unwrap_or_default() });
-    if known.is_none() { recount(tx) } else { Ok(()) }
+    if known.is_some() {
+        return Ok(());
+    }
+    // All volumes of a folder have the same tenant, so most need no further read.
+    let mut other_folders = BTreeSet::new();
+    for (id, row) in tx.all::<VolumeRow>()? {
+        let folder = (!row.is_deleted()).then_some(row.directory);
+        if folder.is_some_and(|folder| other_folders.contains(&folder)) {
+            continue;
+        }
+        match share(tx, id)?.filter(|(tenant, _)| tenant == name) {
+            Some((_, amounts)) => add(tx, name, amounts, u64::saturating_add)?,
+            None => other_folders.extend(folder),
+        }
+    }
+    Ok(())
 }
 
 /// Fails with `InUse` or `NotFound`.

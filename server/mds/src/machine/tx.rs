@@ -7,6 +7,7 @@
 //! readers from commands.
 
 use super::key::KeyPart;
+use super::resident::{EncodedRows, Resident};
 use super::row::{Counter, CounterRow, Row};
 use ogee_disk::meta::{Batch, KeyValue, MetaStore, StoreError, Table, prefix_end};
 use ogee_proto::feature_level;
@@ -51,6 +52,8 @@ type Scan<R> = Result<Vec<(<R as Row>::Key, R)>, RowError>;
 /// The rows as one command sees and changes them.
 pub(crate) struct Tx<'a> {
     store: &'a dyn MetaStore,
+    /// Only readers have it.
+    resident: Option<&'a Resident>,
     changes: BTreeMap<(Table, Vec<u8>), Option<Vec<u8>>>,
 }
 
@@ -59,7 +62,15 @@ pub(crate) fn encode_row<R: Row>(row: &R) -> Vec<u8> {
     postcard::to_extend(row, value).expect("rows are plain data, which always encodes")
 }
 
+#[cfg(test)]
+thread_local! {
+    /// Lets tests count work instead of timing it.
+    pub(crate) static ROWS_DECODED: std::cell::Cell<u64> = const { std::cell::Cell::new(0) };
+}
+
 pub(crate) fn decode_row<R: Row>(value: &[u8]) -> Result<R, RowError> {
+    #[cfg(test)]
+    ROWS_DECODED.set(ROWS_DECODED.get() + 1);
     let table = R::TABLE.name;
     let (version, body) = value.split_first().ok_or(RowError::Malformed { table })?;
     if *version != R::VERSION {
@@ -80,16 +91,25 @@ fn decode_rows<R: Row>(rows: Vec<KeyValue>) -> Scan<R> {
 
 impl<'a> Tx<'a> {
     pub(crate) fn new(store: &'a dyn MetaStore) -> Self {
-        Self { store, changes: BTreeMap::new() }
+        Self { store, resident: None, changes: BTreeMap::new() }
+    }
+
+    pub(super) fn for_reader(store: &'a dyn MetaStore, resident: &'a Resident) -> Self {
+        Self { resident: Some(resident), ..Self::new(store) }
+    }
+
+    fn in_memory(&self, table: Table) -> Option<&EncodedRows> {
+        self.resident?.tables.get(&table.number)
     }
 
     pub(crate) fn get<R: Row>(&self, key: &R::Key) -> Result<Option<R>, RowError> {
-        let key = key.to_key();
+        let row = (R::TABLE, key.to_key());
         let stored;
-        let value = match self.changes.get(&(R::TABLE, key.clone())) {
-            Some(change) => change.as_deref(),
-            None => {
-                stored = self.store.get(R::TABLE, &key)?;
+        let value = match (self.changes.get(&row), self.in_memory(R::TABLE)) {
+            (Some(change), _) => change.as_deref(),
+            (None, Some(rows)) => rows.get(&row.1).map(Vec::as_slice),
+            (None, None) => {
+                stored = self.store.get(R::TABLE, &row.1)?;
                 stored.as_deref()
             }
         };
@@ -190,7 +210,16 @@ impl<'a> Tx<'a> {
             .take_while(|(key, _)| inside(key))
             .collect();
         // At most one stored row is hidden per change, so this many stored rows are always enough.
-        let stored = self.store.scan(table, from, to, limit.saturating_add(changes.len()))?;
+        let enough = limit.saturating_add(changes.len());
+        let stored = match self.in_memory(table) {
+            Some(rows) => rows
+                .range::<[u8], _>((from, Bound::Unbounded))
+                .take_while(|(key, _)| to.is_none_or(|to| key[..] < *to))
+                .take(enough)
+                .map(|(key, value)| (key.clone(), value.clone()))
+                .collect(),
+            None => self.store.scan(table, from, to, enough)?,
+        };
         if changes.is_empty() {
             return Ok(stored);
         }
@@ -233,6 +262,11 @@ impl<'a> Tx<'a> {
         of_table.filter_map(|(_, key)| R::Key::from_key(key))
     }
 
+    /// The table, key and new value of each changed row.
+    pub(super) fn changes(&self) -> impl Iterator<Item = (Table, &[u8], Option<&[u8]>)> {
+        self.changes.iter().map(|((table, key), value)| (*table, &key[..], value.as_deref()))
+    }
+
     /// Rows changed so far.
     pub(crate) fn changed(&self) -> usize {
         self.changes.len()
@@ -241,7 +275,7 @@ impl<'a> Tx<'a> {
     /// The changes, to be written together.
     pub(crate) fn into_batch(self) -> Batch {
         let mut batch = Batch::new();
-        for (&(table, ref key), change) in &self.changes {
+        for (table, key, change) in self.changes() {
             match change {
                 Some(value) => batch.put(table, key, value),
                 None => batch.delete(table, key),

@@ -12,11 +12,15 @@ use crate::machine::tx::Tx;
 use crate::machine::{layers, options};
 use crate::refusal::CommandRefusal;
 use crate::segments::{self, CandidateCopyset};
+use ogee_common::clock::{self, Instant};
 use ogee_common::id::{AttachEpoch, CopysetId, LayerId, PoolId, SegmentIndex, VolumeId, VolumeSeq};
-use ogee_common::limits::{SEGMENT_BYTES, VOLUME_BYTES_MAX, space_reserve_bytes};
+use ogee_common::limits::{
+    HEARTBEAT_INTERVAL, SEGMENT_BYTES, VOLUME_BYTES_MAX, space_reserve_bytes,
+};
 use ogee_common::name::id_text;
 use ogee_common::rng;
 use ogee_proto::mds;
+use parking_lot::Mutex;
 use std::collections::HashMap;
 use std::time::Duration;
 
@@ -27,6 +31,11 @@ pub(crate) const LAYOUT_SEGMENTS_MAX: usize = 4096;
 const SEAL_TIMEOUT: Duration = Duration::from_millis(1500);
 /// Maximum attempts for an attach that races with other attaches.
 const ATTEMPTS: usize = 4;
+/// From this many candidates on, a pool's list is reused until the next heartbeats have come.
+const CACHED_CANDIDATES_MIN: usize = 256;
+
+/// The candidates of each large pool, and when they were listed.
+pub(super) type CandidateCache = Mutex<HashMap<PoolId, (Instant, Vec<CandidateCopyset>)>>;
 
 const _: () = assert!(VOLUME_BYTES_MAX / SEGMENT_BYTES <= u32::MAX as u64);
 const _: () =
@@ -289,6 +298,11 @@ impl Core {
     /// The copysets of a pool that can serve clients, each weighted by the room for new data on
     /// its fullest disk. Fails with `Unavailable` if there is none.
     pub(super) fn candidates(&self, pool: PoolId) -> Result<Vec<CandidateCopyset>> {
+        if let Some((at, known)) = self.candidates.lock().get(&pool)
+            && at.elapsed() < HEARTBEAT_INTERVAL
+        {
+            return Ok(known.clone());
+        }
         let rows = self.rows::<CopysetRow>()?;
         let mut disks = HashMap::new();
         for (id, row) in self.rows::<ChunkserverRow>()? {
@@ -315,6 +329,9 @@ impl Core {
                 let is_low = row.replicas.iter().any(|r| low.contains(&r.chunkserver));
                 reachable.push(CandidateCopyset { id, weight, is_low });
             }
+        }
+        if reachable.len() >= CACHED_CANDIDATES_MIN {
+            self.candidates.lock().insert(pool, (clock::now(), reachable.clone()));
         }
         if reachable.is_empty() { Err(CallError::NoCopyset) } else { Ok(reachable) }
     }

@@ -2,7 +2,7 @@
 //!
 //! Invariants: a copy is a point-in-time view. The MDS serves copies only while its metadata is
 //! current, so a chunkserver's copy never goes back in time. Copying takes at most a few percent of
-//! the leader's time, however many volumes there are.
+//! the leader's time, however many volumes and chunkservers there are.
 
 use super::convert::count_of;
 use super::{CallError, Core, Result, freshness};
@@ -25,6 +25,8 @@ const SHARE: u32 = 50;
 const PRIMARY_HOLDERS: usize = 5;
 /// The other chunkservers get a copy this many times less often.
 const OTHERS_SLOWER: u32 = 20;
+/// All of the others together get one page in this time: 7 MiB a second.
+const PAGE_INTERVAL: Duration = Duration::from_millis(250);
 
 #[derive(Debug)]
 pub(crate) struct Copy {
@@ -39,12 +41,25 @@ pub(crate) struct Copy {
 struct CopiesState {
     last: Option<Arc<Copy>>,
     took: Duration,
+    finished: Option<Instant>,
+    /// When the next chunkserver that is not a primary holder may fetch a copy.
+    next_other: Option<Instant>,
     given: HashMap<ChunkserverId, Instant>,
+}
+
+impl CopiesState {
+    fn interval(&self) -> Duration {
+        INTERVAL_MIN.max(self.took * SHARE)
+    }
 }
 
 /// The latest copy, and when each chunkserver was last told to fetch one.
 #[derive(Debug, Default)]
-pub(crate) struct Copies(Mutex<CopiesState>);
+pub(crate) struct Copies {
+    state: Mutex<CopiesState>,
+    /// Held while a copy is made.
+    making: Arc<tokio::sync::Mutex<()>>,
+}
 
 impl Copies {
     /// Whether a chunkserver should fetch a copy now. `rank` is its position in its pool, by id.
@@ -55,27 +70,44 @@ impl Copies {
         has: MetadataVersion,
         now: MetadataVersion,
     ) -> bool {
-        let mut state = self.0.lock();
+        let mut state = self.state.lock();
         let slower = if rank < PRIMARY_HOLDERS { 1 } else { OTHERS_SLOWER };
-        let interval = INTERVAL_MIN.max(state.took * SHARE) * slower;
+        let interval = state.interval() * slower;
         if has == now || state.given.get(&id).is_some_and(|at| at.elapsed() < interval) {
             return false;
         }
+        if rank >= PRIMARY_HOLDERS {
+            if state.next_other.is_some_and(|at| clock::now() < at) {
+                return false;
+            }
+            let pages = state.last.as_ref().map_or(1, |copy| count_of(copy.pages.len()));
+            state.next_other = Some(clock::now() + PAGE_INTERVAL * pages);
+        }
         state.given.insert(id, clock::now());
         true
+    }
+
+    /// The last copy, if it will do for a caller that came at version `now`.
+    fn reusable(&self, now: MetadataVersion, may_lag: bool) -> Option<Arc<Copy>> {
+        let state = self.state.lock();
+        // Another leader may have given out newer copies than those from before this lead.
+        let copy = state.last.clone().filter(|copy| copy.version.tag == now.tag)?;
+        // A new copy would also break the fetches that are between two pages of this one.
+        let is_too_soon = copy.pages.len() > 1 && state.finished?.elapsed() < state.interval();
+        (copy.version.revision >= now.revision || (may_lag && is_too_soon)).then_some(copy)
     }
 }
 
 impl Core {
     pub(crate) async fn copy_metadata(
-        &self,
+        self: &Arc<Self>,
         r: mds::CopyMetadataRequest,
     ) -> Result<mds::CopyMetadataReply> {
         self.lead().await?;
         let copy = match r.copy {
-            0 => self.newest_copy().await?,
+            0 => self.newest_copy(r.may_lag).await?,
             id => {
-                let last = self.copies.0.lock().last.clone();
+                let last = self.copies.state.lock().last.clone();
                 last.filter(|copy| copy.id == id).ok_or(CallError::CopyGone)?
             }
         };
@@ -90,12 +122,24 @@ impl Core {
         })
     }
 
-    /// A copy of the metadata as it is now. Fails with `Unavailable`.
-    pub(super) async fn newest_copy(&self) -> Result<Arc<Copy>> {
+    /// A copy of the metadata as it is now, or with `may_lag` a recent one. Fails with
+    /// `Unavailable`.
+    async fn newest_copy(self: &Arc<Self>, may_lag: bool) -> Result<Arc<Copy>> {
         let now = self.read(crate::machine::version::current)?;
-        if let Some(copy) = self.copies.0.lock().last.clone().filter(|copy| copy.version == now) {
+        let making = self.copies.making.clone().lock_owned().await;
+        if let Some(copy) = self.copies.reusable(now, may_lag) {
             return Ok(copy);
         }
+        // A large copy may outlast the call. The retry then finds it.
+        let core = self.clone();
+        let task = tokio::spawn(async move {
+            let _making = making;
+            core.make_copy().await
+        });
+        task.await.map_err(|_| CallError::Ending)?
+    }
+
+    async fn make_copy(&self) -> Result<Arc<Copy>> {
         let began = clock::now();
         let (cluster, version, pages) =
             self.shared.clone().copy().await.map_err(CallError::Copy)?;
@@ -107,8 +151,9 @@ impl Core {
             pages,
         };
         let copy = Arc::new(copy);
-        let mut state = self.copies.0.lock();
+        let mut state = self.copies.state.lock();
         state.took = began.elapsed();
+        state.finished = Some(clock::now());
         state.last = Some(copy.clone());
         Ok(copy)
     }

@@ -7,6 +7,7 @@
 //! Invariants: the leader serves only chunkservers until a majority of them has reported or the
 //! silent ones count as down. It gives no orders to a chunkserver that has seen newer metadata.
 
+use super::admission::Priority;
 use super::{CallError, Core, Result, names};
 use crate::identity::random_id;
 use crate::machine::command::Command;
@@ -128,9 +129,11 @@ impl Core {
         };
         let left = HEARTBEAT_DOWN_AFTER.saturating_sub(led_for);
         let mut confirmed = self.freshness.confirmed.subscribe();
-        let heard =
-            tokio::time::timeout(left.min(WAIT), confirmed.wait_for(|known| *known >= term)).await;
-        if heard.is_err() {
+        let is_unheard =
+            tokio::time::timeout(left.min(WAIT), confirmed.wait_for(|known| *known >= term))
+                .await
+                .is_err();
+        if is_unheard {
             if left > WAIT {
                 return Err(CallError::FreshnessUnknown);
             }
@@ -140,14 +143,13 @@ impl Core {
             );
             self.freshness.confirm();
         }
+        self.admission.turn(Priority::Ordinary).await;
         self.read(version::refuse_outdated)
     }
 
     /// Number of chunkservers that are not out.
     fn in_use(&self) -> Result<usize> {
-        self.read(|tx| {
-            Ok(tx.all::<ChunkserverRow>()?.len().saturating_sub(tx.all::<OutRow>()?.len()))
-        })
+        Ok(self.shared.addresses()?.all.len().saturating_sub(self.rows::<OutRow>()?.len()))
     }
 
     /// Checks a chunkserver's version against the metadata. Returns whether it may get orders.

@@ -32,15 +32,11 @@ const REPORTED_MAX: usize = 1024;
 /// The longest host name, with a port.
 const ADDR_BYTES_MAX: usize = 260;
 
-/// The result of a scan of all volumes.
+/// The result of a scan of all volumes, which is needed only if a copyset is lost.
 #[derive(Debug, Default)]
 struct VolumeCensus {
     /// The position in the log for which it holds.
     applied: u64,
-    volumes: usize,
-    provisioned_bytes: u64,
-    /// The clients that have a volume attached for writing.
-    writers: BTreeMap<u64, ClientFacts>,
     /// Volumes with chunks in lost copysets.
     with_losses: Vec<u64>,
     lost: BTreeSet<CopysetId>,
@@ -50,33 +46,21 @@ struct VolumeCensus {
 
 impl VolumeCensus {
     fn renewed(&self, tx: &Tx<'_>, applied: u64) -> Step<Self> {
-        let pools: HashMap<_, _> = tx.all::<PoolRow>()?.into_iter().collect();
         let lost = tx.all::<LostCopysetRow>()?.into_iter().map(|(id, _)| id).collect();
         let mut census = Self { applied, lost, ..Self::default() };
+        if census.lost.is_empty() {
+            return Ok(census);
+        }
         for (id, volume) in tx.all::<VolumeRow>()? {
             if volume.is_deleted() {
                 continue;
             }
-            let replicas = u64::from(pools.get(&volume.pool).map_or(1, |pool| pool.replicas));
-            census.volumes += 1;
-            census.provisioned_bytes =
-                census.provisioned_bytes.saturating_add(volume.size_bytes * replicas);
-            // Recovered metadata does not know the clients of its attaches.
-            if let Some(attach) = volume.attached.filter(|attach| attach.client != 0) {
-                let writer = census.writers.entry(attach.client).or_default();
-                writer.description = attach.description;
-                writer.volumes.push(id.0);
-            }
-            if !census.lost.is_empty() {
-                let is_hit = match self.is_hit.get(&volume.layer) {
-                    Some(known) if self.lost == census.lost => *known,
-                    _ => {
-                        salvage::bytes_in(tx, volume.layer, volume.size_bytes, &census.lost, 1)? > 0
-                    }
-                };
-                census.is_hit.insert(volume.layer, is_hit);
-                census.with_losses.extend(is_hit.then_some(id.0));
-            }
+            let is_hit = match self.is_hit.get(&volume.layer) {
+                Some(known) if self.lost == census.lost => *known,
+                _ => salvage::bytes_in(tx, volume.layer, volume.size_bytes, &census.lost, 1)? > 0,
+            };
+            census.is_hit.insert(volume.layer, is_hit);
+            census.with_losses.extend(is_hit.then_some(id.0));
         }
         Ok(census)
     }
@@ -176,8 +160,15 @@ impl Core {
 
     fn client_facts(&self) -> Result<Vec<ClientFacts>> {
         let (reports, without_report) = self.live.client_reports();
-        let mut clients = self.census()?.writers.clone();
-        clients.values_mut().for_each(|client| client.presence = without_report);
+        let mut clients: BTreeMap<u64, ClientFacts> = BTreeMap::new();
+        self.shared.volume_totals(|totals| {
+            for ((client, volume), description) in &totals.attaches {
+                let writer = clients.entry(*client).or_default();
+                writer.description.clone_from(description);
+                writer.presence = without_report;
+                writer.volumes.push(volume.0);
+            }
+        });
         for heard in reports {
             let is_steady = heard.is_steady();
             let report = heard.report;
@@ -236,7 +227,10 @@ impl Core {
         let term = self.log.lead().borrow().term;
         let (mut nodes, mds_may_fail) = self.mds_nodes()?;
         nodes.retain(|node| node.role != "removed");
-        let census = self.census()?;
+        let provisioned_bytes: u128 = self.shared.volume_totals(|totals| {
+            let replicas = |pool| scene.pools.get(pool).map_or(1, |row| row.replicas);
+            totals.bytes.iter().map(|(pool, bytes)| bytes * u128::from(replicas(pool))).sum()
+        });
         let facts = self.facts_of(scene)?;
         let health = facts.copyset_health();
         let problems = facts.problems(&health);
@@ -259,8 +253,8 @@ impl Core {
             mds_may_fail,
             applied: self.log.applied(),
             term: term.0,
-            volumes: count_of(census.volumes),
-            provisioned_bytes: census.provisioned_bytes,
+            volumes: count_of(self.shared.volume_totals(|totals| totals.count)),
+            provisioned_bytes: u64::try_from(provisioned_bytes).unwrap_or(u64::MAX),
             tasks: count_of(self.rows::<TaskRow>()?.len()),
             outdated_by: facts.outdated_by.map_or(0, |id| id.0),
             copysets: count_of(health.len()),

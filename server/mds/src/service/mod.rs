@@ -9,6 +9,7 @@
 mod access;
 #[cfg(test)]
 mod access_tests;
+mod admission;
 pub(crate) mod attach;
 mod backups;
 pub(crate) mod caller;
@@ -31,6 +32,8 @@ mod registration;
 pub(crate) mod rpc;
 pub(crate) mod salvage;
 mod samples;
+#[cfg(test)]
+mod scale_tests;
 pub(crate) mod schedules;
 mod scrubs;
 pub(crate) mod service_tasks;
@@ -65,7 +68,7 @@ use crate::machine::tx::Tx;
 use crate::machine::{SharedRows, Step, level, namespace, options};
 use crate::nodes::roster_store::RosterStore;
 use crate::nodes::watch::NodeWatch;
-use futures_util::future::BoxFuture;
+use futures_util::future::{BoxFuture, FutureExt as _};
 use ogee_common::clock;
 use ogee_common::failpoint;
 use ogee_common::id::{CopysetId, LayerId, ReplicaId, VolumeId};
@@ -92,6 +95,8 @@ pub(crate) struct Core {
     pub(crate) watch: NodeWatch,
     pub(crate) clients: Arc<ClientRegistry>,
     pub(crate) live: Liveness,
+    admission: admission::Admission,
+    candidates: attach::CandidateCache,
     health: health::HealthMemory,
     access: access::AccessReports,
     /// Which process holds each chunkserver identity.
@@ -143,6 +148,8 @@ impl Core {
             live: Liveness::default(),
             health: health::HealthMemory::default(),
             access: access::AccessReports::default(),
+            admission: admission::Admission::new(),
+            candidates: Mutex::default(),
             claims: Claims::default(),
             ops: VolumeOps::default(),
             leases: Leases::default(),
@@ -172,7 +179,15 @@ impl Core {
     /// Like [`Core::lead`], but accepts outdated metadata. For chunkservers and status calls. Fails
     /// with `NotLeader` or `Unavailable`.
     pub(crate) async fn lead_even_if_outdated(&self) -> Result<()> {
-        let term = self.in_time("the check who leads", self.log.read_barrier()).await?;
+        let mut barrier = self.log.read_barrier();
+        let term = match (&mut barrier).now_or_never() {
+            Some(decided) => decided.map_err(|error| self.raft_error(error))?,
+            None => {
+                let term = self.in_time("the check who leads", barrier).await?;
+                self.admission.turn(admission::Priority::SignOfLife).await;
+                term
+            }
+        };
         self.clients.enter(term);
         self.live.enter(term);
         self.claims.enter(term);

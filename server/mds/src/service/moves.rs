@@ -26,6 +26,7 @@ use ogee_common::limits::MOVE_BYTES_PER_SECOND_MIN;
 use ogee_common::{clock, sim};
 use ogee_proto::mds::{self, Empty};
 use std::collections::{BTreeSet, HashMap};
+use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 impl Core {
@@ -92,11 +93,16 @@ impl Core {
                 known.out = reason.is_some();
             }
         }
-        let mut actions = scene.plan();
-        if actions.is_empty() {
-            actions.extend(scene.rebalance());
-        }
-        let growth = if actions.is_empty() { scene.growth() } else { None };
+        // After the loss of a zone, planning tries every disk for every copyset.
+        let planning = sim::spawn_blocking(move || {
+            let mut actions = scene.plan();
+            if actions.is_empty() {
+                actions.extend(scene.rebalance());
+            }
+            let growth = if actions.is_empty() { scene.growth() } else { None };
+            (scene, actions, growth)
+        });
+        let (scene, actions, growth) = planning.await.map_err(|_| CallError::Ending)?;
         let limit = self.row::<RebalanceLimitRow>(&())?;
         // Lift it for all moves, because rebuilds may wait for their slots.
         let limit = limit.filter(|_| !scene.lacks_replicas()).map_or(0, |row| row.0);
@@ -352,9 +358,11 @@ impl Core {
         })
     }
 
-    pub(crate) async fn list_moves(&self) -> Result<mds::MoveList> {
+    pub(crate) async fn list_moves(self: &Arc<Self>) -> Result<mds::MoveList> {
         self.lead_even_if_outdated().await?;
-        Ok(self.moves_of(&self.scene()?))
+        let scene = self.scene()?;
+        let core = self.clone();
+        sim::spawn_blocking(move || core.moves_of(&scene)).await.map_err(|_| CallError::Ending)
     }
 
     pub(crate) fn moves_of(&self, scene: &ClusterScene) -> mds::MoveList {

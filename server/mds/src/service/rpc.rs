@@ -4,6 +4,7 @@
 //! Each line names who may call, and how the request is checked against the caller's scope. So a
 //! call without a rule does not compile. `docs/internals/access-table.md` shows the outcome.
 
+use super::admission::Priority;
 use super::caller::{Caller, ScopeCheck};
 use super::{Core, Result, names, nodes};
 use crate::audit::AuditLine;
@@ -45,10 +46,15 @@ struct Rule {
     in_person: bool,
     /// It is in the audit log even if it is allowed. Calls of storage daemons never are.
     is_audited: bool,
+    priority: Priority,
 }
 
-const LOOK: Rule =
-    Rule { roles: &[Admin, Service, Operator, Host, Viewer], in_person: false, is_audited: false };
+const LOOK: Rule = Rule {
+    roles: &[Admin, Service, Operator, Host, Viewer],
+    in_person: false,
+    is_audited: false,
+    priority: Priority::Ordinary,
+};
 const MANAGE: Rule = Rule { roles: &[Admin, Service, Operator], is_audited: true, ..LOOK };
 const ADMIN: Rule = Rule { roles: &[Admin, Service], ..MANAGE };
 const USE: Rule = Rule { roles: &[Admin, Service, Operator, Host], in_person: true, ..LOOK };
@@ -58,7 +64,8 @@ const INVITED: Rule = Rule { roles: &[], ..ATTACH };
 const MEMBER: Rule = Rule { roles: &Role::ALL, ..ATTACH };
 const METADATA: Rule = Rule { roles: &[Admin, Storage], ..ATTACH };
 const WORKER: Rule = Rule { roles: &[Admin, Service], ..USE };
-const STORAGE: Rule = Rule { roles: &[Storage], ..USE };
+const REPORT: Rule = Rule { priority: Priority::SignOfLife, ..USE };
+const STORAGE: Rule = Rule { roles: &[Storage], ..REPORT };
 
 /// Checks a request against the caller's scope, and may narrow it. `None`: it names nothing that
 /// belongs to somebody, or only roles without a scope get this far.
@@ -124,6 +131,9 @@ impl MdsService {
         check: Check<R>,
         call: &mut Request<R>,
     ) -> Result<(Arc<Caller>, Option<AuditLine>)> {
+        if let Some(core) = &self.core {
+            core.admission.turn(rule.priority).await;
+        }
         let caller = Caller::of(call, rule.is_audited)?;
         let is_daemon = rule.roles.contains(&Storage)
             && caller.principal().is_none_or(|who| who.role == Storage);
@@ -224,7 +234,7 @@ calls! {
     plain watch_attach(WatchAttachRequest) -> EventStream: USE, Some(|c, r| c.id(r.volume));
     plain ack_quiesce(AckQuiesceRequest) -> Empty: USE, Some(|c, r| c.id(r.volume));
     plain allocate_segment(AllocateSegmentRequest) -> Layout: USE, Some(|c, r| c.id(r.volume));
-    plain report_client(ClientReport) -> ClientReportReply: USE, None;
+    plain report_client(ClientReport) -> ClientReportReply: REPORT, None;
     plain report_io(ClientSample) -> Empty: USE, None;
 
     // Looking at volumes.

@@ -215,13 +215,6 @@ pub(crate) fn plan_loss(
     Ok(plan)
 }
 
-/// The chunkservers that others may connect and relay to: all that are not lost.
-pub(crate) fn peers(tx: &Tx<'_>, addrs: &HashMap<ChunkserverId, String>) -> Step<Vec<mds::Peer>> {
-    let lost: HashMap<_, _> = tx.all::<LostChunkserverRow>()?.into_iter().collect();
-    let left = addrs.iter().filter(|(id, _)| !lost.contains_key(*id));
-    Ok(left.map(|(id, addr)| mds::Peer { chunkserver: id.0, addr: addr.clone() }).collect())
-}
-
 /// The salvages among a chunkserver's copysets.
 pub(super) fn orders(tx: &Tx<'_>, hosted: &[(CopysetId, CopysetRow)]) -> Step<Vec<mds::Salvage>> {
     let mut orders = vec![];

@@ -3,12 +3,13 @@
 //! Chunkservers count bytes per layer ([`mds::SpaceReport`]), and the rows say who owns each layer.
 //! The counts are in memory only; a new leader has them after a few heartbeats. Invariant: every
 //! counted byte appears in exactly one total.
+//!
+//! Most disks hold a part of most layers, so the reports of 1,000 disks on 100,000 volumes have
+//! nearly 100 million entries. Nothing here may walk through all of them.
 
 use super::convert::count_of;
 use super::{Core, Result, names};
-use crate::machine::row::{
-    ChunkserverRow, LayerRow, LayerSnapshotRow, ParentRef, SnapshotRow, VolumeRow,
-};
+use crate::machine::row::{LayerRow, LayerSnapshotRow, ParentRef, SnapshotRow, VolumeRow};
 use crate::machine::trash::{has_clones, has_snapshot, has_volume};
 use crate::machine::tx::Tx;
 use crate::machine::{Step, layers};
@@ -20,11 +21,82 @@ use std::collections::{BTreeMap, HashMap};
 
 /// Layers looked up between two yields. The leader does nothing else during a batch.
 const LAYERS_AT_ONCE: usize = 100;
+/// With more layers, a call gets the result of the leader's last survey and does not count itself.
+const LAYERS_PER_CALL_MAX: usize = 5000;
+/// Layers in one step of that survey, or of a scan.
+const LAYERS_PER_STEP: usize = 1000;
+
+/// The newest, older and unread bytes of a layer.
+type LayerBytes = [u64; 3];
+
+/// The last whole report of one chunkserver.
+#[derive(Debug)]
+struct DiskSpace {
+    /// Without its layers.
+    report: mds::SpaceReport,
+    data_bytes: u64,
+    /// For each layer, the distance from the previous id and its [`LayerBytes`], in postcard. That
+    /// takes about 7 bytes instead of 32.
+    layers: Box<[u8]>,
+}
+
+#[derive(Debug, Default)]
+struct WholeReports {
+    disks: BTreeMap<ChunkserverId, DiskSpace>,
+    /// The sums over `disks`, unless they are zero.
+    layers: BTreeMap<LayerId, LayerBytes>,
+}
+
+impl WholeReports {
+    fn insert(&mut self, id: ChunkserverId, mut report: mds::SpaceReport) {
+        let mut packed = vec![];
+        let mut previous = 0;
+        let mut data_bytes = 0;
+        for space in std::mem::take(&mut report.layers) {
+            let bytes = [space.newest_bytes, space.older_bytes, space.unread_bytes];
+            self.book(LayerId(space.layer), bytes, u64::wrapping_add);
+            data_bytes = bytes.into_iter().fold(data_bytes, u64::saturating_add);
+            let entry = (space.layer.wrapping_sub(previous), bytes);
+            packed = postcard::to_extend(&entry, packed).expect("numbers always encode");
+            previous = space.layer;
+        }
+        self.remove(id);
+        self.disks.insert(id, DiskSpace { report, data_bytes, layers: packed[..].into() });
+    }
+
+    fn remove(&mut self, id: ChunkserverId) {
+        let Some(disk) = self.disks.remove(&id) else { return };
+        let mut packed = &disk.layers[..];
+        let mut layer = 0_u64;
+        while let Ok(((distance, bytes), rest)) = postcard::take_from_bytes(packed) {
+            layer = layer.wrapping_add(distance);
+            self.book(LayerId(layer), bytes, u64::wrapping_sub);
+            packed = rest;
+        }
+    }
+
+    fn book(&mut self, layer: LayerId, bytes: LayerBytes, op: fn(u64, u64) -> u64) {
+        let sum = self.layers.entry(layer).or_default();
+        *sum = std::array::from_fn(|kind| op(sum[kind], bytes[kind]));
+        if *sum == [0; 3] {
+            self.layers.remove(&layer);
+        }
+    }
+}
+
+/// The leader's slow pass over the layers of a large cluster.
+#[derive(Debug, Default)]
+struct SpaceSurvey {
+    running: Option<SpaceAccounts>,
+    sums: mds::Space,
+    trash: BTreeMap<TrashEntry, u64>,
+}
 
 /// The last space report of each chunkserver.
 #[derive(Debug, Default)]
 pub(crate) struct Spaces {
-    whole: Mutex<BTreeMap<ChunkserverId, mds::SpaceReport>>,
+    whole: Mutex<WholeReports>,
+    survey: Mutex<SpaceSurvey>,
     /// Reports whose last part has yet to come.
     partial: Mutex<BTreeMap<ChunkserverId, mds::SpaceReport>>,
 }
@@ -37,8 +109,8 @@ impl Spaces {
     ) -> HashMap<CopysetId, u64> {
         let reports = self.whole.lock();
         let mut sizes = HashMap::new();
-        for (_, report) in reports.iter().filter(|(id, _)| on(**id)) {
-            for (copyset, bytes) in &report.copyset_bytes {
+        for (_, disk) in reports.disks.iter().filter(|(id, _)| on(**id)) {
+            for (copyset, bytes) in &disk.report.copyset_bytes {
                 let size = sizes.entry(CopysetId(*copyset)).or_insert(0);
                 *size = *bytes.max(size);
             }
@@ -61,37 +133,37 @@ impl Spaces {
             None if part.layers_before == 0 => part.clone(),
             None => return,
         };
-        let reports = if part.layers_after == 0 { &self.whole } else { &self.partial };
-        reports.lock().insert(id, report);
+        if part.layers_after == 0 {
+            self.whole.lock().insert(id, report);
+        } else {
+            self.partial.lock().insert(id, report);
+        }
     }
 
     /// Bytes of all chunks on a chunkserver, if it has counted them.
     pub(super) fn data_bytes(&self, id: ChunkserverId) -> Option<u64> {
-        let reports = self.whole.lock();
-        let layers = &reports.get(&id)?.layers;
-        Some(layers.iter().map(|l| l.newest_bytes + l.older_bytes + l.unread_bytes).sum())
+        Some(self.whole.lock().disks.get(&id)?.data_bytes)
     }
 
-    /// Sums the reports of these chunkservers, overall and per layer.
-    fn of(&self, ids: &[ChunkserverId]) -> (mds::Space, BTreeMap<LayerId, mds::LayerSpace>) {
-        let mut reports = self.whole.lock();
-        reports.retain(|id, _| ids.contains(id));
-        let mut layers: BTreeMap<LayerId, mds::LayerSpace> = BTreeMap::new();
-        for space in reports.values().flat_map(|report| &report.layers) {
-            let sum = layers.entry(LayerId(space.layer)).or_default();
-            sum.newest_bytes += space.newest_bytes;
-            sum.older_bytes += space.older_bytes;
-            sum.unread_bytes += space.unread_bytes;
-        }
-        let all = mds::Space {
-            log_bytes: reports.values().map(|r| r.log_bytes).sum(),
-            metadata_bytes: reports.values().map(|r| r.metadata_bytes).sum(),
-            counted_unix_ms: reports.values().map(|r| r.counted_unix_ms).min().unwrap_or(0),
-            counted: count_of(reports.len()),
-            chunkservers: count_of(ids.len()),
+    fn needs_survey(&self) -> bool {
+        self.whole.lock().layers.len() > LAYERS_PER_CALL_MAX
+    }
+
+    /// Sums what belongs to no layer on these chunkservers, and forgets all others.
+    fn of(&self, known: &HashMap<ChunkserverId, String>) -> mds::Space {
+        let mut whole = self.whole.lock();
+        let gone: Vec<_> =
+            whole.disks.keys().copied().filter(|id| !known.contains_key(id)).collect();
+        gone.into_iter().for_each(|id| whole.remove(id));
+        let reports = || whole.disks.values().map(|disk| &disk.report);
+        mds::Space {
+            log_bytes: reports().map(|r| r.log_bytes).sum(),
+            metadata_bytes: reports().map(|r| r.metadata_bytes).sum(),
+            counted_unix_ms: reports().map(|r| r.counted_unix_ms).min().unwrap_or(0),
+            counted: count_of(whole.disks.len()),
+            chunkservers: count_of(known.len()),
             ..mds::Space::default()
-        };
-        (all, layers)
+        }
     }
 }
 
@@ -111,9 +183,10 @@ enum SpaceOwner {
 }
 
 /// Attributes bytes to volumes, snapshots and the trash.
+#[derive(Debug, Default)]
 struct SpaceAccounts {
-    /// If set, count only this volume.
-    of: Option<VolumeId>,
+    /// Where a pass over all layers goes on.
+    next: LayerId,
     /// Cached ancestry of each volume; `None` if the volume is in the trash.
     chains: HashMap<VolumeId, Option<Vec<ParentRef>>>,
     sums: mds::Space,
@@ -148,14 +221,12 @@ impl SpaceAccounts {
 
     /// Adds a layer's usage. Data visible at the newest seq is charged to that seq's reader, older
     /// data to the strongest other claim.
-    fn add(&mut self, tx: &Tx<'_>, layer: LayerId, space: &mds::LayerSpace) -> Step<()> {
+    fn add(&mut self, tx: &Tx<'_>, layer: LayerId, bytes: LayerBytes) -> Step<()> {
+        let [newest_bytes, older_bytes, unread_bytes] = bytes;
         let row = tx.get::<LayerRow>(&layer)?;
-        if self.of.is_some_and(|volume| row.as_ref().is_none_or(|row| row.volume != volume)) {
-            return Ok(());
-        }
-        self.charge(None, space.unread_bytes);
+        self.charge(None, unread_bytes);
         let Some(row) = row.filter(|row| !row.dropping) else {
-            self.charge(None, space.newest_bytes + space.older_bytes);
+            self.charge(None, newest_bytes + older_bytes);
             return Ok(());
         };
         let mut needs = vec![];
@@ -167,8 +238,8 @@ impl SpaceAccounts {
             true => Some(SpaceOwner::Trash(TrashEntry::Volume(row.volume))),
             false => needs.pop(),
         };
-        self.charge(newest, space.newest_bytes);
-        self.charge(needs.into_iter().max(), space.older_bytes);
+        self.charge(newest, newest_bytes);
+        self.charge(needs.into_iter().max(), older_bytes);
         Ok(())
     }
 
@@ -189,36 +260,82 @@ impl SpaceAccounts {
 impl Core {
     pub(crate) async fn get_space(&self, r: mds::GetSpaceRequest) -> Result<mds::Space> {
         self.lead().await?;
-        let of = match r.path.as_str() {
-            "" => None,
-            path => Some(self.volume_at(&names::path("path", path)?)?),
-        };
-        Ok(self.accounts(of).await?.sums)
+        match r.path.as_str() {
+            "" => Ok(self.accounts().await?.sums),
+            path => self.space_of(self.volume_at(&names::path("path", path)?)?).await,
+        }
     }
 
     /// Bytes on all disks that only the trash needs; `None` until a disk has reported.
     pub(super) async fn held_by_trash(&self) -> Result<Option<BTreeMap<TrashEntry, u64>>> {
-        let accounts = self.accounts(None).await?;
+        let accounts = self.accounts().await?;
         Ok((accounts.sums.counted > 0).then_some(accounts.trash))
     }
 
-    async fn accounts(&self, of: Option<VolumeId>) -> Result<SpaceAccounts> {
-        let ids: Vec<_> = self.rows::<ChunkserverRow>()?.into_iter().map(|(id, _)| id).collect();
-        let (mut sums, layers) = self.spaces.of(&ids);
-        if of.is_some() {
-            sums.log_bytes = 0;
-            sums.metadata_bytes = 0;
+    fn open_accounts(&self) -> Result<SpaceAccounts> {
+        let sums = self.spaces.of(&self.shared.addresses()?.all);
+        Ok(SpaceAccounts { sums, ..SpaceAccounts::default() })
+    }
+
+    /// Adds the next `count` layers. Returns whether more may follow.
+    fn add_layers(&self, accounts: &mut SpaceAccounts, count: usize) -> Result<bool> {
+        let page: Vec<_> = {
+            let whole = self.spaces.whole.lock();
+            whole.layers.range(accounts.next..).take(count).map(|(id, sum)| (*id, *sum)).collect()
+        };
+        for (layer, bytes) in &page {
+            self.read(|tx| accounts.add(tx, *layer, *bytes))?;
+            accounts.next = LayerId(layer.0.saturating_add(1));
         }
-        let mut accounts =
-            SpaceAccounts { of, chains: HashMap::new(), sums, trash: BTreeMap::new() };
-        let layers: Vec<_> = layers.into_iter().collect();
-        for some in layers.chunks(LAYERS_AT_ONCE) {
-            self.read(|tx| {
-                some.iter().try_for_each(|(layer, space)| accounts.add(tx, *layer, space))
-            })?;
+        Ok(page.len() == count)
+    }
+
+    async fn accounts(&self) -> Result<SpaceAccounts> {
+        if self.spaces.needs_survey() {
+            let SpaceSurvey { sums, trash, .. } = &*self.spaces.survey.lock();
+            return Ok(SpaceAccounts { sums: *sums, trash: trash.clone(), ..Default::default() });
+        }
+        let mut accounts = self.open_accounts()?;
+        while self.add_layers(&mut accounts, LAYERS_AT_ONCE)? {
             tokio::task::yield_now().await;
         }
         Ok(accounts)
+    }
+
+    /// Takes one step of the survey, if the cluster needs one. Call it once a second.
+    pub(crate) fn survey_space(&self) -> Result<()> {
+        let mut survey = self.spaces.survey.lock();
+        if !self.spaces.needs_survey() {
+            *survey = SpaceSurvey::default();
+            return Ok(());
+        }
+        let mut accounts = survey.running.take().map_or_else(|| self.open_accounts(), Ok)?;
+        accounts.chains.clear();
+        if self.add_layers(&mut accounts, LAYERS_PER_STEP)? {
+            survey.running = Some(accounts);
+        } else {
+            survey.sums = accounts.sums;
+            survey.trash = accounts.trash;
+        }
+        Ok(())
+    }
+
+    async fn space_of(&self, volume: VolumeId) -> Result<mds::Space> {
+        let mut accounts = self.open_accounts()?;
+        let mut after = None;
+        loop {
+            let page =
+                self.read(|tx| Ok(tx.scan::<LayerRow>(&(), after.as_ref(), LAYERS_PER_STEP)?))?;
+            for (layer, _) in page.iter().filter(|(_, row)| row.volume == volume) {
+                let bytes = self.spaces.whole.lock().layers.get(layer).copied();
+                self.read(|tx| accounts.add(tx, *layer, bytes.unwrap_or_default()))?;
+            }
+            let Some((last, _)) = page.get(LAYERS_PER_STEP - 1) else {
+                return Ok(mds::Space { log_bytes: 0, metadata_bytes: 0, ..accounts.sums });
+            };
+            after = Some(*last);
+            tokio::task::yield_now().await;
+        }
     }
 }
 

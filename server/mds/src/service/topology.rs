@@ -12,11 +12,12 @@ use crate::machine::row::{
 };
 use crate::machine::tx::Tx;
 use crate::machine::{Step, access, layers, tasks, topology};
+use crate::refusal::CommandRefusal;
 use ogee_common::id::{ChunkserverId, CopysetId, LayerId, ReplicaId};
 use ogee_common::limits::COPYSETS_PER_CHUNKSERVER_LIMIT;
 use ogee_proto::mds::{self, layer_task::Kind};
 use std::collections::btree_map::Entry;
-use std::collections::{BTreeMap, HashMap, HashSet};
+use std::collections::{BTreeMap, HashMap};
 
 /// Maximum copysets per call: enough for many segments.
 const COPYSETS_ASKED_MAX: usize = 4096;
@@ -166,11 +167,13 @@ impl Core {
         row: &ChunkserverRow,
         r: &mds::HeartbeatRequest,
     ) -> Result<mds::HeartbeatReply> {
+        let addresses = self.shared.addresses()?;
+        let addrs = &addresses.all;
+        let peers =
+            addresses.by_pool.get(&row.pool).ok_or(CommandRefusal::NoSuchChunkserver(id))?;
+        let new_peers = if r.peers_digest == peers.digest { &[] } else { &peers.list[..] };
         self.read(|tx| {
             let hosted = topology::hosted(tx, id)?;
-            let of_pool = topology::chunkservers_of(tx, &row.pool)?;
-            let addrs: HashMap<ChunkserverId, String> =
-                of_pool.into_iter().map(|(id, row)| (id, row.addr)).collect();
             let mut work: BTreeMap<u64, mds::LayerTask> = BTreeMap::new();
             for report in r.copysets.iter().filter(|c| c.leader == id.0) {
                 for (task, row) in tasks::of_copyset(tx, CopysetId(report.copyset))? {
@@ -187,14 +190,15 @@ impl Core {
                 .filter(|replica| replica.chunkserver == id && !replica.created)
                 .map(|replica| replica.replica.0)
                 .collect();
-            let orders = self.move_orders(tx, id, &hosted, r, &addrs)?;
+            let orders = self.move_orders(tx, id, &hosted, r, addrs)?;
             let hand_overs = self.live.hand_overs_of(id).into_iter();
             let version = crate::machine::version::current(tx)?;
-            let rank = addrs.keys().filter(|other| **other < id).count();
+            let rank = peers.list.partition_point(|(other, _)| *other < id);
             let is_own = |row: &CopysetRow| row.replicas.iter().any(|r| r.chunkserver == id);
-            let hosted_on = |disks: HashSet<ChunkserverId>| -> Vec<u32> {
-                let is_on =
-                    |row: &CopysetRow| row.replicas.iter().any(|r| disks.contains(&r.chunkserver));
+            let hosted_on = |holds: fn(&Vitals) -> bool| -> Vec<u32> {
+                let is_on = |row: &CopysetRow| {
+                    row.replicas.iter().any(|r| self.live.is_up_with(r.chunkserver, holds))
+                };
                 hosted.iter().filter(|(_, row)| is_on(row)).map(|(id, _)| id.0).collect()
             };
             let own = hosted.iter().filter(|(_, row)| is_own(row));
@@ -214,14 +218,18 @@ impl Core {
                 scrub: self.live.scrub_order(id),
                 verify: self.live.verify_order(id),
                 salvages: salvage::orders(tx, &hosted)?,
-                host: own.map(|(id, row)| self.copyset(*id, row, &addrs)).collect(),
+                host: own.map(|(id, row)| self.copyset(*id, row, addrs)).collect(),
                 create,
                 withdrawals: access::withdrawals(tx, r.withdrawals_through)?,
                 tasks: work.into_values().collect(),
                 deleted: r.deleted_from.map(|from| deleted_layers(tx, from)).transpose()?,
-                peers: salvage::peers(tx, &addrs)?,
-                full: hosted_on(self.live.full()),
-                low_space: hosted_on(self.live.low_on_space()),
+                peers: new_peers
+                    .iter()
+                    .map(|(id, addr)| mds::Peer { chunkserver: id.0, addr: addr.clone() })
+                    .collect(),
+                peers_digest: peers.digest,
+                full: hosted_on(|vitals| vitals.full),
+                low_space: hosted_on(|vitals| vitals.low_space),
                 ..orders
             })
         })
@@ -247,9 +255,8 @@ impl Core {
     }
 
     fn copysets(&self, rows: &[(CopysetId, CopysetRow)]) -> Result<mds::CopysetList> {
-        let servers = self.rows::<ChunkserverRow>()?;
-        let addrs = servers.into_iter().map(|(id, row)| (id, row.addr)).collect();
-        let copysets = rows.iter().map(|(id, row)| self.copyset(*id, row, &addrs)).collect();
+        let addrs = self.shared.addresses()?;
+        let copysets = rows.iter().map(|(id, row)| self.copyset(*id, row, &addrs.all)).collect();
         Ok(mds::CopysetList { copysets })
     }
 
@@ -308,6 +315,7 @@ impl Core {
             Ok(rows)
         })?;
         let full = self.live.full();
+        let leads = self.live.lead_counts();
         let show = |(id, row, copysets, out): (ChunkserverId, ChunkserverRow, usize, String)| {
             let (vitals, silent) = self.live.vitals(id);
             mds::Chunkserver {
@@ -320,7 +328,7 @@ impl Core {
                 free_bytes: vitals.as_ref().map_or(0, |v| v.free_bytes),
                 state: self.live.health(id).as_str().to_owned(),
                 copysets: count_of(copysets),
-                leaders: count_of(self.live.led_by(id)),
+                leaders: count_of(leads(id)),
                 silent_ms: u64::try_from(silent.as_millis()).unwrap_or(u64::MAX),
                 disk_error: vitals.map_or_else(String::new, |v| v.trouble()),
                 out,

@@ -62,6 +62,7 @@ impl Bench {
     pub(crate) fn empty() -> Self {
         let store = Arc::new(MemStore::new());
         let shared = SharedRows::new(store.clone());
+        shared.load_resident().expect("load");
         let machine = MdsMachine::new(shared.clone());
         Self { store, shared, machine, log: vec![] }
     }
@@ -242,6 +243,10 @@ impl Bench {
             true
         };
         self.store.dump(TABLES, keep).expect("dump");
+        // Every test that compares rows also checks what readers find in memory.
+        let loaded = super::Resident::load(&*self.store).expect("load");
+        let kept = self.shared.resident.read();
+        assert_eq!((&kept.tables, &kept.volumes), (&loaded.tables, &loaded.volumes));
         rows
     }
 

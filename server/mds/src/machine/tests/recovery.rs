@@ -60,6 +60,7 @@ fn corrected(bench: &Bench, facts: &[ChunkserverFacts]) -> RecoveryFindings {
     let mut tx = Tx::new(&*bench.store);
     let found = reconcile(&mut tx, facts, 5000).expect("the copy is whole");
     bench.store.write(tx.into_batch(), Durability::Deferred).expect("write");
+    bench.shared.load_resident().expect("load");
     found
 }
 

@@ -229,9 +229,12 @@ fn the_loss_of_one_of_two_voters_fences_nobody() {
 
 #[test]
 fn no_relay_leads_to_a_lost_chunkserver() {
+    let peers = |b: &Bench| -> Vec<u32> {
+        b.shared.addresses().expect("rows").by_pool["p"].list.iter().map(|(id, _)| id.0).collect()
+    };
     let mut b = bench();
+    let mut left = peers(&b);
+    left.retain(|id| ![2, 3].contains(id));
     b.run(declare(Some(ReplicaId(1)))).expect("declared");
-    let addrs = (1..=3).map(|id| (ChunkserverId(id), String::new())).collect();
-    let left = mds::Peer { chunkserver: 1, addr: String::new() };
-    assert_eq!(b.read(|tx| calls::peers(tx, &addrs)), [left]);
+    assert_eq!(peers(&b), left);
 }
