@@ -200,6 +200,10 @@ STEPS ?= 2000
 operator: quick ## random volume commands under kills, compared with a model
 	"$(QUICK_DIR)/operator" $(or $(SEED),1) $(STEPS)
 
+# make mds-load MDS_LOAD_ARGS='--chunkservers 120 --volumes 12000'. OGEE_BIN names another build.
+mds-load: quick ## a real MDS under 1,000 simulated chunkservers and 100,000 volumes
+	"$(QUICK_DIR)/mds-load" $(MDS_LOAD_ARGS)
+
 clone-cycles: rocksdb ## 500,000 clones come and go; memory, disk and rebuilds must not grow
 	OGEE_CLONE_CYCLES=$(or $(CYCLES),500000) cargo test $(ALL) --lib --test it -- \
 		--nocapture clone_cycles
