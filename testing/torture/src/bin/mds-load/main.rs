@@ -41,7 +41,7 @@ struct Args {
     /// Each host is a zone, and runs one client
     #[arg(long, default_value_t = 4, value_parser = clap::value_parser!(u32).range(1..=100))]
     disks_per_host: u32,
-    /// One in ten stays attached
+    /// One in ten stays attached. The disks have room for 100 for each chunkserver
     #[arg(long, default_value_t = 100_000, value_parser = clap::value_parser!(u32).range(1..))]
     volumes: u32,
     /// The length of the idle phase; the overload takes a third of it
