@@ -392,7 +392,7 @@ mod tests {
         let addresses = PeerAddresses::default();
         let good = mds::Peer { chunkserver: 2, addr: "127.0.0.1:7".to_owned() };
         let bad = mds::Peer { chunkserver: 3, addr: "nonsense".to_owned() };
-        addresses.replace(&[good, bad]);
+        addresses.replace(&[good, bad], 1);
         assert_eq!(addresses.addr(2), "127.0.0.1:7".parse().ok());
         assert_eq!(addresses.addr(3), None);
     }
