@@ -444,3 +444,35 @@ fn a_volume_is_backed_by_a_backup_in_a_folder() {
 fn a_volume_is_backed_by_a_backup_in_a_bucket() {
     restore_from(&Repository::in_bucket(), "lazy-bucket");
 }
+
+#[test]
+#[ignore = "system test"]
+fn hydrations_outwait_a_dead_replica_and_let_other_tasks_run() {
+    let repository = Repository::in_folder();
+    let mut cluster = repository.start_cluster("lazy-degraded");
+    let image = noise(1 << 20, 7);
+    std::fs::write(cluster.path("disk.raw"), &image).expect("written");
+    cluster.answer(&["image", "import", "disk.raw", "golden", "--format", "raw"]);
+    for args in [&["backup", "init"][..], &["backup", "create", "golden"]] {
+        let done = repository.run(&cluster, args);
+        assert!(done.status.success(), "{done:?}");
+    }
+    cluster.kill("cs-1").expect("killed");
+    // As many as the service runs at once.
+    let tasks = ["a", "b", "c", "d"].map(|volume| {
+        restore_lazily(&cluster, volume);
+        hydrate(&cluster, volume, &[])
+    });
+    let service = cluster.snapclone();
+    let backup = cluster.answer(&["backup", "create", "golden", "--repo", "main", "--detach"]);
+    assert_eq!(cluster.ended(&backup["task"].to_string())["state"], "done");
+    assert_ne!(cluster.answer(&["volume", "info", "a"])["backup"], "");
+    cluster.revive().expect("restarted");
+    for task in tasks {
+        let done = cluster.ended(&task);
+        assert_eq!(done["state"], "done", "{done}");
+    }
+    assert_eq!(cluster.answer(&["checksum", "a"])["sha256"], sha256(&image));
+    drop(service);
+    cluster.shut_down().expect("a clean shutdown");
+}

@@ -8,7 +8,7 @@
 //!                   ├─ shutdown ────────────────────────> end "released": another instance takes it at once
 //!                   └─ lost ──> nothing: it is another's now
 //! ```
-//! Invariants: all work on a task is dropped as soon as its lease is lost. No more tasks run
+//! Invariants: all work on a task is dropped as soon as its lease is lost. No more tasks work
 //! concurrently than configured. An instance holds no state that a successor needs. Work runs on
 //! one thread and lease renewals on others, so work never delays a renewal.
 
@@ -35,12 +35,13 @@ use ogee_common::rng;
 use ogee_proto::mds as m;
 use ogee_proto::service_manager::notify_ready;
 use serde_json::Value;
+use std::cell::Cell;
 use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
-use tokio::sync::watch;
+use tokio::sync::{OwnedSemaphorePermit, Semaphore, watch};
 use tokio::task::{JoinSet, LocalSet};
 
 /// An IO timeout is a transient failure, which the task retries.
@@ -155,20 +156,24 @@ impl Daemon {
     async fn serve(self: Rc<Self>, limit: usize, shutdown: impl Future<Output = ()>) {
         let stop = watch::Sender::new(false);
         let mut tasks = JoinSet::new();
+        let slots = Arc::new(Semaphore::new(limit));
         let mut shutdown = std::pin::pin!(shutdown);
         loop {
             while let Some(ended) = tasks.try_join_next() {
                 report(ended);
             }
-            let find = async { if tasks.len() < limit { self.take().await } else { None } };
+            let find = async {
+                let slot = slots.clone().try_acquire_owned().ok()?;
+                Some((self.take().await?, slot))
+            };
             let found = tokio::select! {
                 // If this interrupts a take, the task is free again when its lease expires.
                 () = &mut shutdown => break,
                 found = find => found,
             };
             match found {
-                Some((task, asked)) => {
-                    tasks.spawn_local(self.clone().attend(task, asked, stop.subscribe()));
+                Some(((task, asked), slot)) => {
+                    tasks.spawn_local(self.clone().attend(task, asked, slot, stop.subscribe()));
                 }
                 None => tokio::select! {
                     () = &mut shutdown => break,
@@ -202,6 +207,7 @@ impl Daemon {
         self: Rc<Self>,
         task: m::ServiceTask,
         asked: Instant,
+        slot: OwnedSemaphorePermit,
         stop: watch::Receiver<bool>,
     ) {
         tracing::info!(target: "controlpath", task = task.id, kind = task.kind, fence = task.fence, "task taken");
@@ -223,7 +229,8 @@ impl Daemon {
         let _running = self.metrics.begin(work.kind());
         let cluster = &self.cluster;
         let repository = &task.repository;
-        let job = Job { daemon: &self, cluster, repository, lease: &lease, work: &work };
+        let slot = Cell::new(Some(slot));
+        let job = Job { daemon: &self, cluster, repository, lease: &lease, work: &work, slot };
         let outcome = Box::pin(job.outcome(stop)).await;
         tokio::select! {
             () = lease.until(LeaseState::Lost) => tracing::warn!(target: "controlpath", task = task.id, "task lost"),
@@ -281,9 +288,16 @@ pub(super) struct Job<'a> {
     pub(super) repository: &'a str,
     pub(super) lease: &'a Lease,
     work: &'a Work,
+    /// Counts against the configured number of tasks.
+    slot: Cell<Option<OwnedSemaphorePermit>>,
 }
 
 impl Job<'_> {
+    /// Lets another task run while this one only waits. Returns `false` if that was done before.
+    pub(super) fn release_slot(&self) -> bool {
+        self.slot.take().is_some()
+    }
+
     /// Opens the task's repository.
     pub(super) async fn open(&self) -> Result<Repository> {
         let opened = self.location_of(self.repository)?.open().await;

@@ -9,7 +9,8 @@
 //! - The layer is marked complete only after a full pass finds all pages of every data block
 //!   present, for all current and future readers (`ogee_client::BackupLayer`).
 //! - The layer itself is the only record of progress, so a later or concurrent owner can resume.
-//! - The task waits for an unreachable repository as long as it has the lease. Damage fails it.
+//! - The task waits for an unreachable repository or replica as long as it has the lease. Damage
+//!   fails it.
 //!
 //! The volume may be attached, cloned, rolled back or deleted meanwhile; a layer that no longer
 //! depends on a backup needs no work. Guests have priority: the hydrator backs off when latency
@@ -118,9 +119,7 @@ async fn fill_layer(job: &Job<'_>, task: &HydrateTask) -> Result<Value> {
             Ok(copied_up) => copied_up,
         };
         failpoint::hit("hydrate-pass");
-        // A salvage may have taken pages away behind the pass.
-        if copied_up == 0 && salvages(job).await? == before {
-            complete(job, task).await?;
+        if copied_up == 0 && complete(job, task, &before).await? {
             failpoint::hit("hydrate-completed");
             return done();
         }
@@ -139,19 +138,28 @@ async fn salvages(job: &Job<'_>) -> Result<Vec<(u32, u64)>> {
     Ok(leaps.filter(|(_, leaps)| *leaps > 0).collect())
 }
 
-/// Does not outwait a replica that is down: that would keep backups from running.
-async fn complete(job: &Job<'_>, task: &HydrateTask) -> Result<()> {
-    job.lease.check().await?;
-    let request = m::CompleteBackupParentRequest { layer: task.layer };
+/// Marks the layer as complete once all replicas have its pages. Returns `false` after a new
+/// salvage, which may have taken pages away behind the pass.
+async fn complete(job: &Job<'_>, task: &HydrateTask, before: &[(u32, u64)]) -> Result<bool> {
     let volume = &task.volume;
-    match job.cluster.mds().complete_backup_parent(request).await {
-        Ok(_) => Ok(()),
-        Err(e) if e.kind == ogee_proto::MdsErrorKind::InUse => Err(TaskFailure::Passing(format!(
-            "{}; when all replicas are back: ogee volume hydrate {volume}",
-            e.message
-        ))),
-        Err(e) => Err(TaskFailure::call(&format!("mark volume {volume} as complete"), &e)),
+    while salvages(job).await? == before {
+        job.lease.check().await?;
+        let request = m::CompleteBackupParentRequest { layer: task.layer };
+        match job.cluster.mds().complete_backup_parent(request).await {
+            Ok(_) => return Ok(true),
+            // A replica may stay down for days, and backups must run meanwhile.
+            Err(e) if e.kind == ogee_proto::MdsErrorKind::InUse => {
+                if job.release_slot() {
+                    tracing::info!(target: "controlpath", volume, "a lazy restore waits for a replica");
+                }
+            }
+            Err(e) => {
+                return Err(TaskFailure::call(&format!("mark volume {volume} as complete"), &e));
+            }
+        }
+        tokio::time::sleep(rng::jitter(LAZY_RETRY_MAX)).await;
     }
+    Ok(false)
 }
 
 fn result(task: &HydrateTask, read_bytes: u64) -> Value {
