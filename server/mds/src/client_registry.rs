@@ -86,6 +86,23 @@ pub(crate) struct ClientRegistry {
     opened: Notify,
     /// Addresses of the MDS nodes, included in every state event.
     nodes: Mutex<Vec<String>>,
+    /// The client of each [`PendingAttach`].
+    attaching: Mutex<Vec<u64>>,
+}
+
+/// Covers the time in which the rows may show an attach that has no session yet.
+pub(crate) struct PendingAttach<'r> {
+    registry: &'r ClientRegistry,
+    client: u64,
+}
+
+impl Drop for PendingAttach<'_> {
+    fn drop(&mut self) {
+        let mut attaching = self.registry.attaching.lock();
+        if let Some(at) = attaching.iter().position(|client| *client == self.client) {
+            attaching.swap_remove(at);
+        }
+    }
 }
 
 /// The state of an attach, as sent to its client.
@@ -143,6 +160,16 @@ impl ClientRegistry {
         let mut state = self.state.lock();
         state.sessions.clear();
         state.since = state.since.map(|_| clock::now());
+    }
+
+    /// Hold the result from before an attach is proposed until [`Self::attached`].
+    pub(crate) fn begin_attach(&self, client: u64) -> PendingAttach<'_> {
+        self.attaching.lock().push(client);
+        PendingAttach { registry: self, client }
+    }
+
+    pub(crate) fn is_attaching(&self, client: u64) -> bool {
+        self.attaching.lock().contains(&client)
     }
 
     /// Records a new attach and tells the volume's previous client that it is detached.

@@ -85,6 +85,7 @@ impl Core {
         }
         let client = names::id("client", r.client)?;
         let after_epoch = r.after_epoch.map(AttachEpoch);
+        let _pending = self.clients.begin_attach(client);
         let mut attempts = ATTEMPTS;
         loop {
             let takes_over =
@@ -184,7 +185,9 @@ impl Core {
         attached: AttachRow,
         force: bool,
     ) -> Result<AttachEpoch> {
-        if force || !self.clients.is_alive(volume, attached.epoch) {
+        let is_alive = self.clients.is_attaching(attached.client)
+            || self.clients.is_alive(volume, attached.epoch);
+        if force || !is_alive {
             return Ok(attached.epoch);
         }
         if self.clients.is_connected(volume, attached.epoch) {

@@ -21,7 +21,8 @@ use ogee_disk::meta::MemStore;
 use ogee_proto::MdsErrorKind;
 use ogee_proto::mds::mds_server::Mds as _;
 use ogee_proto::mds::{
-    CreateSnapshotGroupRequest, CreateSnapshotRequest, RollbackVolumeRequest, StatVolumeRequest,
+    AttachVolumeRequest, CreateSnapshotGroupRequest, CreateSnapshotRequest, RollbackVolumeRequest,
+    StatVolumeRequest,
 };
 use ogee_proto::net::Network;
 use ogee_raft::{ApplyEntry, EntryKind, LeaderHint, LogPos, RaftError, StateMachine as _};
@@ -56,6 +57,8 @@ impl ReplicatedLog for LocalLog {
             let pos = LogPos { term: Term(1), index };
             let entry = ApplyEntry { pos, kind: EntryKind::Command(command) };
             let mut replies = machine.lock().await.apply(vec![entry]).await.expect("apply");
+            // As in Raft, others can see the rows before the proposer has its answer.
+            tokio::task::yield_now().await;
             Ok(replies.remove(0))
         }
         .boxed()
@@ -124,6 +127,22 @@ async fn round(core: &Arc<Core>) {
 fn states(core: &Core) -> Vec<(String, SnapshotState)> {
     let rows = core.read(|tx| Ok(tx.scan::<SnapshotRow>(&(), None, 9)?)).expect("rows");
     rows.into_iter().map(|(_, row)| (row.name, row.state)).collect()
+}
+
+#[tokio::test(start_paused = true)]
+async fn of_two_attaches_at_once_only_one_is_granted() {
+    let mut bench = Bench::with_pool(1);
+    bench.create("a", GIB).expect("create");
+    let (core, _) = service(bench);
+    core.lead().await.expect("leads");
+    tokio::time::advance(crate::client_registry::ATTACH_GRACE).await;
+    let attach = |client| {
+        core.attach_volume(AttachVolumeRequest { path: "a".into(), client, ..Default::default() })
+    };
+    let (first, second) = tokio::join!(attach(1), attach(2));
+    assert!(first.is_ok() && second.is_err(), "{first:?}, {second:?}");
+    tokio::time::advance(crate::client_registry::ATTACH_GRACE).await;
+    attach(2).await.expect("the first client never opened its stream");
 }
 
 #[tokio::test(start_paused = true)]
