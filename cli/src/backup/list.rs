@@ -192,10 +192,9 @@ pub(crate) async fn gc(context: &Context, args: &GcArgs) -> Result<()> {
         "blocks_deleted": report.blocks, "blocks_kept": report.kept_blocks, "backups_deleted": report.backups,
         "runs_given_up": report.runs_given_up, "removals_given_up": report.removals_given_up, "temporary_deleted": report.temporary,
     });
-    let blocks = report.blocks;
+    let blocks = counted(report.blocks, "block");
     let kept = report.kept_blocks;
-    let runs = report.runs_given_up;
-    let text =
-        format!("{blocks} blocks deleted, {kept} kept; {runs} interrupted backups abandoned");
+    let runs = counted(report.runs_given_up, "interrupted backup");
+    let text = format!("{blocks} deleted, {kept} kept; {runs} abandoned");
     context.out.result(&result, |_| text)
 }

@@ -332,7 +332,7 @@ impl<'a> DataPath<'a> {
                 }
                 pauses.quick().await;
             }
-            AttemptVerdict::NoSpace => return Err(failure(request, sent, IoErrorKind::NoSpace)),
+            AttemptVerdict::NoSpace => return Err(IoErrorKind::NoSpace.into()),
             AttemptVerdict::Never(kind) => {
                 return Err(failure(request, sent, end_by(at, request, kind)));
             }

@@ -328,7 +328,7 @@ impl Attachment {
     pub(crate) fn judge_mds(&self, error: MdsCallError) -> Result<()> {
         let kind = match error.kind {
             kind if kind.passes() => return Ok(()),
-            MdsErrorKind::NoSpace => IoErrorKind::NoSpace,
+            MdsErrorKind::NoSpace => return Err(IoErrorKind::NoSpace.into()),
             MdsErrorKind::Fenced | MdsErrorKind::Attached => {
                 self.end(true);
                 IoErrorKind::Fenced
