@@ -90,10 +90,11 @@ struct BackupView {
 pub(super) async fn backup(context: &Context, file: &Path) -> Result<()> {
     let action = "copy the metadata";
     let mds = context.mds()?;
-    let first = mds.copy_metadata(m::CopyMetadataRequest::default()).await.context(action)?;
+    let request = m::CopyMetadataRequest { copy: ogee_common::rng::nonzero_u64(), page: 0 };
+    let first = mds.copy_metadata(request).await.context(action)?;
     let mut pages = vec![first.page];
     for page in 1..first.pages {
-        let request = m::CopyMetadataRequest { copy: first.copy, page, may_lag: false };
+        let request = m::CopyMetadataRequest { copy: first.copy, page };
         pages.push(mds.copy_metadata(request).await.context(action)?.page);
     }
     let cluster = first.cluster[..].try_into().unwrap_or_default();

@@ -154,7 +154,7 @@ impl MetadataWitness {
 
     async fn try_fetch(&self, mds: &MdsChannel) -> Result<Option<mds::MetadataVersion>, Status> {
         let ask = |copy, page| async move {
-            let request = mds::CopyMetadataRequest { copy, page, may_lag: true };
+            let request = mds::CopyMetadataRequest { copy, page };
             mds.call(&request, |mut mds, r| async move { mds.copy_metadata(r).await }).await
         };
         let first = ask(0, 0).await?;

@@ -88,13 +88,14 @@ impl Copies {
     }
 
     /// The last copy, if it will do for a caller that came at version `now`.
-    fn reusable(&self, now: MetadataVersion, may_lag: bool) -> Option<Arc<Copy>> {
+    fn reusable(&self, now: MetadataVersion, wanted: u64) -> Option<Arc<Copy>> {
         let state = self.state.lock();
         // Another leader may have given out newer copies than those from before this lead.
         let copy = state.last.clone().filter(|copy| copy.version.tag == now.tag)?;
         // A new copy would also break the fetches that are between two pages of this one.
         let is_too_soon = copy.pages.len() > 1 && state.finished?.elapsed() < state.interval();
-        (copy.version.revision >= now.revision || (may_lag && is_too_soon)).then_some(copy)
+        let may_lag = copy.id == wanted || (wanted == 0 && is_too_soon);
+        (copy.version.revision >= now.revision || may_lag).then_some(copy)
     }
 }
 
@@ -104,11 +105,11 @@ impl Core {
         r: mds::CopyMetadataRequest,
     ) -> Result<mds::CopyMetadataReply> {
         self.lead().await?;
-        let copy = match r.copy {
-            0 => self.newest_copy(r.may_lag).await?,
-            id => {
+        let copy = match r.page {
+            0 => self.newest_copy(r.copy).await?,
+            _ => {
                 let last = self.copies.state.lock().last.clone();
-                last.filter(|copy| copy.id == id).ok_or(CallError::CopyGone)?
+                last.filter(|copy| copy.id == r.copy).ok_or(CallError::CopyGone)?
             }
         };
         let page = copy.pages.get(r.page as usize).cloned().ok_or(CallError::CopyGone)?;
@@ -122,34 +123,28 @@ impl Core {
         })
     }
 
-    /// A copy of the metadata as it is now, or with `may_lag` a recent one. Fails with
-    /// `Unavailable`.
-    async fn newest_copy(self: &Arc<Self>, may_lag: bool) -> Result<Arc<Copy>> {
+    /// A copy of the metadata as it was when `wanted` was first asked for, or for 0 a recent one.
+    /// Fails with `Unavailable`.
+    async fn newest_copy(self: &Arc<Self>, wanted: u64) -> Result<Arc<Copy>> {
         let now = self.read(crate::machine::version::current)?;
         let making = self.copies.making.clone().lock_owned().await;
-        if let Some(copy) = self.copies.reusable(now, may_lag) {
+        if let Some(copy) = self.copies.reusable(now, wanted) {
             return Ok(copy);
         }
         // A large copy may outlast the call. The retry then finds it.
         let core = self.clone();
         let task = tokio::spawn(async move {
             let _making = making;
-            core.make_copy().await
+            core.make_copy(if wanted == 0 { rng::nonzero_u64() } else { wanted }).await
         });
         task.await.map_err(|_| CallError::Ending)?
     }
 
-    async fn make_copy(&self) -> Result<Arc<Copy>> {
+    async fn make_copy(&self, id: u64) -> Result<Arc<Copy>> {
         let began = clock::now();
         let (cluster, version, pages) =
             self.shared.clone().copy().await.map_err(CallError::Copy)?;
-        let copy = Copy {
-            id: rng::nonzero_u64(),
-            cluster,
-            version,
-            taken_unix_ms: clock::unix_ms(),
-            pages,
-        };
+        let copy = Copy { id, cluster, version, taken_unix_ms: clock::unix_ms(), pages };
         let copy = Arc::new(copy);
         let mut state = self.copies.state.lock();
         state.took = began.elapsed();

@@ -127,8 +127,18 @@ async fn a_new_leader_hands_out_one_copy_of_the_metadata_to_a_few_at_a_time() {
     let fetch = async || core.copy_metadata(Default::default()).await.unwrap().copy;
     let copies = join_all((0..6).map(|_| fetch())).await;
     assert_eq!(copies, [copies[0]; 6]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_backup_has_every_change_but_its_retry_does_not_copy_again() {
+    let core = cluster(3, 1, 0).await;
+    let back_up = async |copy| {
+        core.copy_metadata(mds::CopyMetadataRequest { copy, page: 0 }).await.unwrap().version
+    };
+    let first = back_up(7).await;
     core.propose(Command::PauseRebalance { paused: true }).await.unwrap();
-    assert_ne!(fetch().await, copies[0], "a backup has every change");
+    assert_eq!(back_up(7).await, first);
+    assert_ne!(back_up(8).await, first);
 }
 
 #[tokio::test(start_paused = true)]

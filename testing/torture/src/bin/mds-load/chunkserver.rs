@@ -103,7 +103,7 @@ pub(crate) async fn run(world: Arc<World>, number: u32) -> Result<()> {
 }
 
 async fn fetch_copy(link: Arc<Link>) -> Result<Option<mds::MetadataVersion>> {
-    let request = |copy, page| mds::CopyMetadataRequest { copy, page, may_lag: true };
+    let request = |copy, page| mds::CopyMetadataRequest { copy, page };
     let first = call!(link.copy_metadata(request(0, 0))).await?;
     for page in 1..first.pages {
         call!(link.copy_metadata(request(first.copy, page))).await?;
