@@ -34,8 +34,8 @@ use ogee_common::limits::{
 use ogee_common::rng;
 use ogee_proto::mds as m;
 use ogee_proto::service_manager::notify_ready;
+use parking_lot::Mutex;
 use serde_json::Value;
-use std::cell::Cell;
 use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::rc::Rc;
@@ -229,7 +229,7 @@ impl Daemon {
         let _running = self.metrics.begin(work.kind());
         let cluster = &self.cluster;
         let repository = &task.repository;
-        let slot = Cell::new(Some(slot));
+        let slot = Mutex::new(Some(slot));
         let job = Job { daemon: &self, cluster, repository, lease: &lease, work: &work, slot };
         let outcome = Box::pin(job.outcome(stop)).await;
         tokio::select! {
@@ -289,13 +289,13 @@ pub(super) struct Job<'a> {
     pub(super) lease: &'a Lease,
     work: &'a Work,
     /// Counts against the configured number of tasks.
-    slot: Cell<Option<OwnedSemaphorePermit>>,
+    slot: Mutex<Option<OwnedSemaphorePermit>>,
 }
 
 impl Job<'_> {
     /// Lets another task run while this one only waits. Returns `false` if that was done before.
     pub(super) fn release_slot(&self) -> bool {
-        self.slot.take().is_some()
+        self.slot.lock().take().is_some()
     }
 
     /// Opens the task's repository.
