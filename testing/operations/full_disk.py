@@ -35,9 +35,25 @@ def story():
     wait_for_balance()
     ogee(write)
 
+    # Both new hosts may have got the same copysets. Then only an old one can take a replica.
+    for host in hosts[:3]:
+        for foreign in host.disk.data.glob("foreign*"):
+            foreign.unlink()
+    wait_for_balance([4, 5, 5, 5, 5])
+
     before = hosts[3].listed()["copysets"]
-    hosts[3].fill(88)
-    wait_for("a replica to move away", lambda: hosts[3].listed()["copysets"] < before)
+    percents = iter(range(85, 98))
+
+    def has_given_away():
+        disk = hosts[3].listed()
+        if disk["copysets"] < before:
+            return True
+        # The blocks of a replica that has just left are free, but the file system does not know.
+        if disk["free_bytes"] > 0.14 * disk["capacity_bytes"]:
+            hosts[3].fill(next(percents, 97))
+        return False
+
+    wait_for("a replica to move away", has_given_away)
     say(text("cluster rebalance --watch"))
     assert ogee("checksum data")["sha256"] == content
 
