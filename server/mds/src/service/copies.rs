@@ -40,6 +40,9 @@ pub(crate) struct Copy {
 #[derive(Debug, Default)]
 struct CopiesState {
     last: Option<Arc<Copy>>,
+    /// The caller's number for `last`. It cannot serve as the id: a retry may make another copy,
+    /// and their pages must never be mixed.
+    made_for: u64,
     took: Duration,
     finished: Option<Instant>,
     /// When the next chunkserver that is not a primary holder may fetch a copy.
@@ -94,7 +97,7 @@ impl Copies {
         let copy = state.last.clone().filter(|copy| copy.version.tag == now.tag)?;
         // A new copy would also break the fetches that are between two pages of this one.
         let is_too_soon = copy.pages.len() > 1 && state.finished?.elapsed() < state.interval();
-        let may_lag = copy.id == wanted || (wanted == 0 && is_too_soon);
+        let may_lag = if wanted == 0 { is_too_soon } else { state.made_for == wanted };
         (copy.version.revision >= now.revision || may_lag).then_some(copy)
     }
 }
@@ -135,18 +138,20 @@ impl Core {
         let core = self.clone();
         let task = tokio::spawn(async move {
             let _making = making;
-            core.make_copy(if wanted == 0 { rng::nonzero_u64() } else { wanted }).await
+            core.make_copy(wanted).await
         });
         task.await.map_err(|_| CallError::Ending)?
     }
 
-    async fn make_copy(&self, id: u64) -> Result<Arc<Copy>> {
+    async fn make_copy(&self, wanted: u64) -> Result<Arc<Copy>> {
         let began = clock::now();
         let (cluster, version, pages) =
             self.shared.clone().copy().await.map_err(CallError::Copy)?;
+        let id = rng::nonzero_u64();
         let copy = Copy { id, cluster, version, taken_unix_ms: clock::unix_ms(), pages };
         let copy = Arc::new(copy);
         let mut state = self.copies.state.lock();
+        state.made_for = wanted;
         state.took = began.elapsed();
         state.finished = Some(clock::now());
         state.last = Some(copy.clone());

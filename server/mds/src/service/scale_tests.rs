@@ -142,6 +142,15 @@ async fn a_backup_has_every_change_but_its_retry_does_not_copy_again() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn copies_that_are_made_for_one_backup_have_different_ids() {
+    let id_from_a_new_leader = async || {
+        let request = mds::CopyMetadataRequest { copy: 7, page: 0 };
+        cluster(3, 1, 0).await.copy_metadata(request).await.unwrap().copy
+    };
+    assert_ne!(id_from_a_new_leader().await, id_from_a_new_leader().await);
+}
+
+#[tokio::test(start_paused = true)]
 async fn a_burst_of_calls_holds_up_neither_other_tasks_nor_a_heartbeat() {
     let core = cluster(3, 1, 0).await;
     let service = MdsService { nodes: core.nodes.clone(), core: Some(core) };
