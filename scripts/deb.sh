@@ -39,7 +39,7 @@ env -u MAKEFLAGS -u MAKELEVEL make -s install-units DESTDIR="$root" PREFIX=/usr 
 install -D -m 644 -t "$root/etc/ogee" packaging/etc/*
 install -D -m 644 -t "$doc/examples" packaging/examples/* packaging/apparmor/libvirt-qemu
 install -m 644 packaging/debian/copyright "$doc/copyright"
-install -m 644 -t "$doc" docs/guide/*.md
+install -m 644 -t "$doc" docs/guide/*.md docs/guide/*.png
 gzip -9n <CHANGELOG.md >"$doc/NEWS.gz"
 printf 'ogee (%s) unstable; urgency=medium\n\n  * See NEWS.gz.\n\n -- %s  %s\n' \
 	"$version" "$maintainer" "$(date -uRd "@$SOURCE_DATE_EPOCH")" | gzip -9n >"$doc/changelog.gz"

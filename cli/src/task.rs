@@ -83,6 +83,23 @@ fn state(task: &TaskView) -> String {
     }
 }
 
+/// A result with one line for each field, and sizes in readable units.
+fn result_lines(result: &Value) -> String {
+    let fields = || result.as_object().into_iter().flatten();
+    let label = |name: &str| name.trim_end_matches("_bytes").replace('_', " ");
+    let width = fields().map(|(name, _)| label(name).len()).max().unwrap_or(0);
+    let mut lines = String::new();
+    for (name, value) in fields() {
+        let shown = match (value.as_str(), value.as_u64()) {
+            (Some(text), _) => text.to_owned(),
+            (_, Some(bytes)) if name.ends_with("bytes") => ByteLen(bytes).to_string(),
+            _ => value.to_string(),
+        };
+        lines += &format!("\n  {:width$}  {shown}", label(name));
+    }
+    lines
+}
+
 fn text(task: &TaskView) -> String {
     let result = match &task.result {
         Value::String(text) => text.clone(),
@@ -200,8 +217,22 @@ async fn watch(context: &Context, mds: &Mds, id: u64) -> Result<()> {
     }
     drop(bar);
     match view.state.as_str() {
-        "done" => context.out.result(&view, |v| format!("task {} is done: {}", v.task, v.result)),
+        "done" => {
+            context.out.result(&view, |v| format!("task {id} is done{}", result_lines(&v.result)))
+        }
         "cancelled" => Err(fail::conflict(format!("task {id} was cancelled"))),
         _ => Err(fail::failure(format!("task {id} failed: {}", why(&view)))),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_result_is_shown_as_aligned_fields_with_units() {
+        let result = serde_json::json!({"backup": "29", "blocks_kept": 2048, "size_bytes": 2048});
+        let lines = "\n  backup       29\n  blocks kept  2048\n  size         2 KiB";
+        assert_eq!(result_lines(&result), lines);
     }
 }

@@ -128,8 +128,10 @@ pub(super) async fn check(job: &Job<'_>, task: &VerifyTask) -> Result<Value> {
         let id = &index.id;
         let count = report.damaged;
         let first = chain(first);
-        let why =
-            format!("backup {id} is damaged: {count} objects are missing or damaged: {first}");
+        let why = format!(
+            "backup {id} is damaged: {count} objects are missing or damaged: {first}; \
+             make a new one: ogee backup create VOLUME --full"
+        );
         return Err(TaskFailure::Final(why));
     }
     Ok(json!({"backup": index.id, "damaged": 0, "blocks": report.blocks, "bytes": report.bytes}))
