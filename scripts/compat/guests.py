@@ -59,7 +59,8 @@ MACHINES = {
         "x86 `q35`, OVMF", "amd64", "qemu-system-x86_64", "-M q35" + OVMF, [*PC, "ovmf"]),
     # Without KVM its kernel finds no clock to measure the processor by.
     "microvm": Machine(
-        "x86 `microvm`, virtio-mmio", "amd64", "qemu-system-x86_64", "-M microvm", PC, MMIO,
+        "x86 `microvm`, qboot, virtio-mmio", "amd64", "qemu-system-x86_64",
+        "-M microvm -bios qboot.rom", PC, MMIO,
         "console=ttyS0 quiet panic=-1 tsc=reliable no_timer_check tsc_early_khz=2000000"),
     "arm64": Machine(
         "arm64 `virt`, UEFI", "arm64", "qemu-system-aarch64",

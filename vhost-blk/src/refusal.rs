@@ -100,7 +100,7 @@ impl FrontEndRefusal {
         Some(match self {
             Self::Unshared | Self::Ring(RingError::NoStatus(_)) | Self::MemoryMap(_) => {
                 "share all guest memory, DIMMs too (QEMU: memory-backend-memfd or \
-                 memory-backend-file with share=on)"
+                 memory-backend-file with share=on; for microvm also -bios qboot.rom)"
             }
             Self::MemoryLost | Self::MemoryShort { .. } => {
                 "see that nothing truncates the file, and that there is enough space or huge pages \
