@@ -375,7 +375,11 @@ where
         }
         (_, None) => (K::Unavailable, "the server does not answer; check --endpoint"),
     };
-    RepoError::new(kind, verb, key, why).because(error)
+    let failure = RepoError::new(kind, verb, key, why);
+    // The SDK would print most of the server's answers as a debug dump.
+    let Some(code) = code(&error) else { return failure.because(error) };
+    let message = error.message().map(|text| format!(" {text:?}")).unwrap_or_default();
+    failure.because(std::io::Error::other(format!("the server says {code:?}{message}")))
 }
 
 fn http_client(options: &S3Options) -> Result<aws_sdk_s3::config::SharedHttpClient> {

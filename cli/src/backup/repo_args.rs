@@ -114,7 +114,8 @@ impl RepoArgs {
         let plain = RepoLocation { url: self.repo.clone(), ..RepoLocation::default() };
         if !is_url(&self.repo) && self.given() != plain {
             let text = format!(
-                "--repo {} is a name in snapclone's configuration; omit the other repository options",
+                "--repo {} is a name in snapclone's configuration; omit the other repository \
+                 options, and unset OGEE_S3_ENDPOINT, OGEE_S3_CA and OGEE_REPO_KEY_FILE",
                 self.repo
             );
             return Err(fail::usage(text));

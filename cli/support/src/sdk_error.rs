@@ -51,7 +51,8 @@ fn advice(kind: MdsErrorKind, message: &str) -> (ErrorKind, &'static str) {
         MdsErrorKind::Unavailable if message.contains(": TLS: ") => (ErrorKind::Denied, ""),
         MdsErrorKind::NotLeader | MdsErrorKind::Unavailable => (
             ErrorKind::Unavailable,
-            " (is the cluster running? see: systemctl status ogee-mds, or ogee dev status)",
+            " (is the cluster running? see: systemctl status ogee-mds; a cluster in ./ogee-dev \
+             is chosen before the host's: ogee dev status)",
         ),
         MdsErrorKind::Outdated => (ErrorKind::Unavailable, ""),
         MdsErrorKind::WrongCluster => (ErrorKind::Failure, ""),

@@ -151,8 +151,8 @@ pub(crate) enum CommandRefusal {
     )]
     Hydrating { repository: String, backup: u64 },
     #[error(
-        "it has a backing backup in repository {repository:?}, and this client cannot read backups: name the repository's configuration \
-         (--repo-config FILE, or OGEE_REPO_CONFIG), or use a newer ogee"
+        "it has a backing backup in repository {repository:?}, and this client cannot read backups: \
+         add --repo-config FILE; if a daemon serves the volume, restart that daemon with it"
     )]
     NeedsBackup { repository: String },
     #[error(

@@ -259,6 +259,7 @@ async fn refusals(real: &Server, folder: &Path) {
                         error.kind == kind && text.contains(words),
                         "{name}, {what:?}, request {from}: {error:?}"
                     );
+                    assert!(!text.contains("{ code:"), "a debug dump: {text}");
                     if what == Operation::Collect {
                         assert_eq!(
                             verify(&at.repo, &index, 1, |_| ()).await.expect("read").damaged,
