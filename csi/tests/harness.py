@@ -126,7 +126,9 @@ class Node:
             f"mem={memory} rootfstype=hostfs ro con=null con0=fd:0,fd:1 eth0=tuntap,{tap} "
             f"uml_dir=$PWD init=$PWD/bin/node-init NUMBER={number} FOLDER=$PWD", subprocess.PIPE)
         until(f"{self.name} boots", lambda: succeeds(f"socat /dev/null TCP:{self.address}:1"))
-        self.run(f"mkdir /run/logs; mount -t hostfs -o {os.getcwd()}/logs logs /run/logs")
+        # Debian 12 and 13 name the folder of a hostfs by different options, so we bind it.
+        self.run("mkdir /run/logs /run/outside; mount -t hostfs none /run/outside; "
+                 f"mount --bind /run/outside{os.getcwd()}/logs /run/logs; umount /run/outside")
         Node.booted.append(self)
 
     def connect_to_plugin(self):
