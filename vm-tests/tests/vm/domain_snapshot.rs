@@ -217,7 +217,8 @@ fn thaws_after_a_slow_freeze(host: &mut Host<'_>) -> Result<()> {
     wait::for_count("libvirt's timeouts", failures()? + 2, failures)?;
     host.libvirt.virsh(&["guest-agent-timeout", "vm1", "--timeout", "-2"])?;
     host.guest.run_ok("rm /tmp/gate")?;
-    exits(command, 1, "is not responding")?;
+    // libvirt 9.0 says "is not responding", and 11.3 "didn't respond to command".
+    exits(command, 1, "t respond")?;
     ensure!(!host.is_frozen()?);
     Ok(())
 }

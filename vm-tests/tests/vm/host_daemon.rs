@@ -116,8 +116,14 @@ fn saved_over_a_rollback(host: &mut Host<'_>, daemon: VhostBackend) -> Result<Vh
     daemon.stop()?;
     host.cluster.ok(&["rollback", "vm1@good"])?;
     let daemon = host.daemon()?;
-    let refused = libvirt.virsh(&["start", "other"]).err().context("restored over a rollback")?;
-    ensure!(format!("{refused:#}").contains("virsh start other --force-boot"), "{refused:#}");
+    // libvirt 11.3 starts nothing either, but reports success and only logs the hook's refusal.
+    let refusal = match libvirt.virsh(&["start", "other"]) {
+        Err(error) => format!("{error:#}"),
+        Ok(_) => std::fs::read_to_string(libvirt.folder().join("home/libvirtd.log"))?,
+    };
+    ensure!(refusal.contains("virsh start other --force-boot"), "{refusal}");
+    let state = libvirt.virsh(&["domstate", "other"])?;
+    ensure!(state.trim() == "shut off", "restored over a rollback: {state}");
     ensure!(!host.is_attached("vm1")?, "a refused restore attached the volume");
     libvirt.start_domain("other")?;
     Ok(daemon)
