@@ -324,7 +324,8 @@ pub const MDS_CALL_TIMEOUT: Duration = Duration::from_secs(15);
 pub const IO_SAMPLE_MAX: Duration = Duration::from_secs(5);
 /// The lowest limit for moves of replicas. Below it, a move may never catch up with guests' writes.
 pub const MOVE_BYTES_PER_SECOND_MIN: u64 = 1 << 20;
-/// A recovery of the metadata skips this many ids and attach epochs, which may have been in use.
+/// A recovery of the metadata skips a multiple of this many ids and attach epochs, which may have
+/// been in use.
 pub const RECOVERY_IDS_SKIPPED: u64 = 1 << 20;
 /// Maximum number of current MDS nodes, and of MDS addresses in a client or configuration.
 pub const MDS_NODES_MAX: usize = 16;

@@ -8,6 +8,8 @@
 //! - No id is reused: every counter is raised far above any reported value.
 //! - No seq is reused: the next attach or snapshot calls [`layers::skip_lost_seqs`].
 //! - No attached client shares its epoch with a later client.
+//! - These three hold even if an earlier recovery began with the same copy, and nothing that it
+//!   issued has left a trace: each recovery since the copy adds to the skipped range.
 //! - Each chunk with data maps to its copyset, or [`RecoveryFindings::unknown`] names its volume.
 //! - Nothing is deleted: layers and replicas that are not in the copy are kept and reported.
 
@@ -111,10 +113,12 @@ impl LayerSummary {
     }
 }
 
-/// Updates the rows of a copy from the chunkservers' reports. Fails only if the copy is damaged.
+/// Updates the rows of a copy from the chunkservers' reports. `recoveries` counts those since the
+/// copy was made, including this one. Fails only if the copy is damaged.
 pub(crate) fn reconcile(
     tx: &mut Tx<'_>,
     facts: &[ChunkserverFacts],
+    recoveries: u64,
     now_unix_ms: u64,
 ) -> Step<RecoveryFindings> {
     let mut found = RecoveryFindings::default();
@@ -127,7 +131,7 @@ pub(crate) fn reconcile(
     // Skip first: the steps below create layers, snapshots and tasks.
     let reports = facts.iter().flat_map(|f| &f.layers);
     let highest = reports.map(|l| l.deleted_through.unwrap_or(l.layer).0).max().unwrap_or(0);
-    skip_numbers(tx, highest)?;
+    skip_numbers(tx, highest, recoveries)?;
     // Volumes whose clients may have cached placements that are lost. They must attach again.
     let mut ended = BTreeSet::new();
     for (id, known) in &known {
@@ -146,12 +150,13 @@ pub(crate) fn reconcile(
     deleted_snapshots(tx, &known, &mut found)?;
     heads_left_behind(tx, &known, &mut found)?;
     trash(tx, &known, &mut found)?;
-    attaches(tx, &known, &ended, &mut found)?;
+    let skipped = recoveries * RECOVERY_IDS_SKIPPED;
+    attaches(tx, &known, &ended, skipped, &mut found)?;
     volumes_in_doubt(tx, facts, &mut found)?;
     // The copy may not know of a salvage, so no backup may build on an earlier snapshot. That
     // includes snapshots that left no trace, because nothing was written after them.
     for (id, row) in tx.all::<LayerRow>()? {
-        let salvaged_at = VolumeSeq(row.seq.max(row.salvaged_at).0 + RECOVERY_IDS_SKIPPED);
+        let salvaged_at = VolumeSeq(row.seq.max(row.salvaged_at).0 + skipped);
         tx.put(&id, &LayerRow { salvaged_at, ..row });
     }
     Ok(found)
@@ -667,6 +672,7 @@ fn attaches(
     tx: &mut Tx<'_>,
     known: &Layers,
     ended: &BTreeSet<VolumeId>,
+    epochs_skipped: u64,
     found: &mut RecoveryFindings,
 ) -> Step<()> {
     for (id, mut row) in tx.all::<VolumeRow>()? {
@@ -683,13 +689,13 @@ fn attaches(
             row.tenure = fence;
             found.changes.push(format!("{}: a newer client has it attached", path(tx, id)?));
         }
-        row.epoch = AttachEpoch(row.epoch.max(fence).0 + RECOVERY_IDS_SKIPPED);
+        row.epoch = AttachEpoch(row.epoch.max(fence).0 + epochs_skipped);
         tx.put(&id, &row);
     }
     Ok(())
 }
 
-fn skip_numbers(tx: &mut Tx<'_>, highest_layer: u64) -> Step<()> {
+fn skip_numbers(tx: &mut Tx<'_>, highest_layer: u64, recoveries: u64) -> Step<()> {
     skip(tx, Counter::Layer, highest_layer)?;
     let long = [
         Counter::Directory,
@@ -706,7 +712,7 @@ fn skip_numbers(tx: &mut Tx<'_>, highest_layer: u64) -> Step<()> {
     {
         for counter in counters {
             let last = tx.next_id(*counter)?;
-            skip(tx, *counter, last + skipped)?;
+            skip(tx, *counter, last + recoveries * skipped)?;
         }
     }
     Ok(())

@@ -36,9 +36,10 @@ use std::time::Duration;
 const COPY_BYTES_MAX: u64 = 16 << 30;
 /// An unfinished copy gives way to another after its sender was silent this long.
 const UPLOAD_IDLE_MAX: Duration = Duration::from_secs(5);
-/// How many leads to skip, because a chunkserver that did not report may have seen later ones.
-const LEADS_SKIPPED: u64 = 1000;
-/// How many revisions to skip, for the same reason.
+/// A recovery raises the lead to the next multiple of this. That skips the leads which only a
+/// silent chunkserver has seen, and lets a lead tell how many recoveries came before it.
+const LEADS_PER_RECOVERY: u64 = 1 << 32;
+/// How many revisions to skip, because a chunkserver that did not report may have seen later ones.
 const REVISIONS_SKIPPED: u64 = 1 << 32;
 
 /// The newest copy that was offered.
@@ -252,12 +253,12 @@ impl Core {
         let (lead, revision) =
             versions.fold((0, 0), |(l, v), m| (m.lead.max(l), m.revision.max(v)));
         let now = clock::unix_ms();
-        let built = sim::spawn_blocking(move || build(base, &reports, now)).await;
+        let (lead, recoveries) = next_lead(copy.map_or(own, |copy| copy.version).lead, lead);
+        let built = sim::spawn_blocking(move || build(base, &reports, recoveries, now)).await;
         let (pages, result) = built.map_err(|_| CallError::Ending)??;
         if !r.dry_run {
             self.retire_absent_nodes().await?;
-            self.install(r.recovery, pages, lead + LEADS_SKIPPED, revision + REVISIONS_SKIPPED)
-                .await?;
+            self.install(r.recovery, pages, lead, revision + REVISIONS_SKIPPED).await?;
             let finished = Some((r.recovery, result.clone()));
             *self.recovery.gathering.lock() =
                 RecoveryReports { finished, ..RecoveryReports::default() };
@@ -288,6 +289,13 @@ impl Core {
         self.clients.begin_again();
         Ok(())
     }
+}
+
+/// The first lead after a recovery, and the number of recoveries since the copy, including this
+/// one. `newest` is the highest lead that anybody knows.
+const fn next_lead(of_copy: u64, newest: u64) -> (u64, u64) {
+    let in_all = newest / LEADS_PER_RECOVERY + 1;
+    (in_all * LEADS_PER_RECOVERY, in_all - of_copy / LEADS_PER_RECOVERY)
 }
 
 fn read_pages(pages: &[Bytes]) -> Result<Vec<Row>> {
@@ -329,12 +337,14 @@ fn store_of(rows: Vec<Row>) -> Result<MemStore> {
 fn build(
     base: Vec<Row>,
     reports: &[Vec<mds::RecoveryFacts>],
+    recoveries: u64,
     now_unix_ms: u64,
 ) -> Result<(Vec<Bytes>, mds::RecoveryResult)> {
     let store = store_of(base)?;
     let facts: Vec<ChunkserverFacts> = reports.iter().filter_map(|parts| facts(parts)).collect();
     let mut tx = Tx::new(&store);
-    let RecoveryFindings { changes, unknown } = recover::reconcile(&mut tx, &facts, now_unix_ms)?;
+    let RecoveryFindings { changes, unknown } =
+        recover::reconcile(&mut tx, &facts, recoveries, now_unix_ms)?;
     store.write(tx.into_batch(), Durability::Deferred).map_err(RowError::from)?;
     let tx = Tx::new(&store);
     let result = mds::RecoveryResult {

@@ -10,19 +10,22 @@ use crate::log::{Lead, ReplicatedLog};
 use crate::machine::command::RollbackPart;
 use crate::machine::command::{Command, CommandOutcome, Envelope};
 use crate::machine::namespace::VolumeSelector;
-use crate::machine::row::{ClusterRow, Consistency, SnapshotRow, SnapshotState};
+use crate::machine::row::{
+    ClusterRow, Consistency, Counter, MetadataVersion, SnapshotRow, SnapshotState,
+};
 use crate::machine::tests::{Bench, GIB};
-use crate::machine::{MdsMachine, SharedRows, attach, namespace};
+use crate::machine::{MdsMachine, SharedRows, attach, namespace, version};
 use bytes::Bytes;
 use futures_util::FutureExt;
 use futures_util::future::BoxFuture;
 use ogee_common::id::{ChunkserverId, CopysetId, Term};
+use ogee_common::limits::RECOVERY_IDS_SKIPPED;
 use ogee_disk::meta::MemStore;
 use ogee_proto::MdsErrorKind;
 use ogee_proto::mds::mds_server::Mds as _;
 use ogee_proto::mds::{
-    AttachVolumeRequest, CreateSnapshotGroupRequest, CreateSnapshotRequest, RollbackVolumeRequest,
-    StatVolumeRequest,
+    AttachVolumeRequest, CreateSnapshotGroupRequest, CreateSnapshotRequest, FinishRecoveryRequest,
+    RollbackVolumeRequest, StatVolumeRequest,
 };
 use ogee_proto::net::Network;
 use ogee_raft::{ApplyEntry, EntryKind, LeaderHint, LogPos, RaftError, StateMachine as _};
@@ -143,6 +146,29 @@ async fn of_two_attaches_at_once_only_one_is_granted() {
     assert!(first.is_ok() && second.is_err(), "{first:?}, {second:?}");
     tokio::time::advance(crate::client_registry::ATTACH_GRACE).await;
     attach(2).await.expect("the first client never opened its stream");
+}
+
+/// Nothing that the first recovery issues reaches a chunkserver, but an idle client or a backup may
+/// hold it.
+#[tokio::test(start_paused = true)]
+async fn two_recoveries_from_one_copy_issue_no_number_twice() {
+    let recover = async |seen| {
+        let mut bench = Bench::with_pool(1);
+        bench.create("a", GIB).expect("create");
+        bench.run(Command::NoteOutdated { chunkserver: ChunkserverId(1), seen }).expect("noted");
+        let (core, _) = service(bench);
+        let recovery = core.gather_recovery(Default::default()).await.expect("gather").recovery;
+        let finish = FinishRecoveryRequest { recovery, ..Default::default() };
+        core.finish_recovery(finish).await.expect("finish");
+        let attach = AttachVolumeRequest { path: "a".into(), client: 7, ..Default::default() };
+        let grant = core.attach_volume(attach).await.expect("attach");
+        let next_id = |counter| core.read(|tx| Ok(tx.last_id(counter)? + 1)).expect("a counter");
+        let numbers = [grant.epoch, grant.seq, next_id(Counter::Layer), next_id(Counter::Snapshot)];
+        (numbers, core.read(version::current).expect("a version"))
+    };
+    let (first, seen) = recover(MetadataVersion { lead: 5, ..Default::default() }).await;
+    let (second, _) = recover(seen).await;
+    assert_eq!(second, first.map(|number| number + RECOVERY_IDS_SKIPPED));
 }
 
 #[tokio::test(start_paused = true)]

@@ -58,7 +58,7 @@ fn reports(members: &[(u64, u32)], layers: &[Layer]) -> Vec<ChunkserverFacts> {
 
 fn corrected(bench: &Bench, facts: &[ChunkserverFacts]) -> RecoveryFindings {
     let mut tx = Tx::new(&*bench.store);
-    let found = reconcile(&mut tx, facts, 5000).expect("the copy is whole");
+    let found = reconcile(&mut tx, facts, 1, 5000).expect("the copy is whole");
     bench.store.write(tx.into_batch(), Durability::Deferred).expect("write");
     bench.shared.load_resident().expect("load");
     found
