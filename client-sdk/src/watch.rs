@@ -177,7 +177,7 @@ impl AttachWatcher {
                 });
             }
             Event::Detached(_) => {
-                end_by_mds(&at, "the volume was taken by another attach");
+                end_by_mds(&at, "the volume was taken by another attach, or by an operator");
                 return Break(());
             }
         }

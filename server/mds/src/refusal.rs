@@ -152,7 +152,8 @@ pub(crate) enum CommandRefusal {
     Hydrating { repository: String, backup: u64 },
     #[error(
         "it has a backing backup in repository {repository:?}, and this client cannot read backups: \
-         add --repo-config FILE; if a daemon serves the volume, restart that daemon with it"
+         add --repo-config FILE; if a daemon serves the volume, shut down those of its guests that \
+         cannot reconnect (QEMU can, with reconnect-ms), and restart it with that option"
     )]
     NeedsBackup { repository: String },
     #[error(
