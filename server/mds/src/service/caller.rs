@@ -11,6 +11,7 @@ use crate::machine::tenants::TenantRow;
 use crate::machine::tx::Tx;
 use crate::machine::{Step, namespace, service_tasks, snapshots, unless_refused};
 use crate::refusal::CommandRefusal;
+use ogee_common::clock::{self, Instant};
 use ogee_common::id::{LayerId, ServiceTaskId, VolumeId, VolumeSeq, VolumeSnapshotId};
 use ogee_common::name::{id_text, parse_id};
 use ogee_proto::access::{Principal, Role, Scope};
@@ -32,6 +33,8 @@ pub(crate) struct Caller {
     pub(crate) on_behalf_of: Option<Principal>,
     /// The commands of this call carry its principal, so that every node logs them.
     pub(super) is_audited: bool,
+    /// When the call began to wait for its turn.
+    pub(super) arrived: Option<Instant>,
 }
 
 impl Caller {
@@ -42,7 +45,7 @@ impl Caller {
         let peer = call.extensions().get::<Peer>().cloned().unwrap_or_default();
         // A tenant's own console calls on behalf of itself.
         let on_behalf_of = on_behalf_of.filter(|who| Some(who) != peer.member());
-        Ok(Arc::new(Self { peer, on_behalf_of, is_audited }))
+        Ok(Arc::new(Self { peer, on_behalf_of, is_audited, arrived: Some(clock::now()) }))
     }
 
     /// The caller whose handler is running.

@@ -25,6 +25,7 @@ pub(crate) mod names;
 pub(crate) mod nodes;
 mod observed_replicas;
 pub(crate) mod ops;
+mod pacing;
 mod pools;
 pub(crate) mod quiesce;
 mod recovery;

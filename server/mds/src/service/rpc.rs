@@ -131,10 +131,10 @@ impl MdsService {
         check: Check<R>,
         call: &mut Request<R>,
     ) -> Result<(Arc<Caller>, Option<AuditLine>)> {
+        let caller = Caller::of(call, rule.is_audited)?;
         if let Some(core) = &self.core {
             core.admission.turn(rule.priority).await;
         }
-        let caller = Caller::of(call, rule.is_audited)?;
         let is_daemon = rule.roles.contains(&Storage)
             && caller.principal().is_none_or(|who| who.role == Storage);
         let line = (rule.is_audited && !is_daemon)

@@ -7,7 +7,9 @@ use crate::machine::command::{Command, Registration};
 use crate::machine::row::MetadataVersion;
 use crate::machine::tests::{Bench, CLUSTER, GIB, register, registration};
 use crate::machine::tx::ROWS_DECODED;
+use futures_util::FutureExt as _;
 use futures_util::future::join_all;
+use ogee_common::clock;
 use ogee_common::id::{ChunkserverId, PoolId};
 use ogee_common::limits::HEARTBEAT_INTERVAL;
 use ogee_proto::mds::{self, mds_server::Mds as _};
@@ -15,10 +17,12 @@ use std::sync::Arc;
 use std::time::Duration;
 use tonic::Request;
 
-async fn cluster(chunkservers: u8, copysets: u32, volumes: u32) -> Arc<Core> {
+async fn cluster(chunkservers: u16, copysets: u32, volumes: u32) -> Arc<Core> {
     let mut bench = Bench::with_pool(copysets);
     for n in 4..=chunkservers {
-        bench.run(register(registration(n))).unwrap();
+        let uuid = u128::from(n).to_be_bytes();
+        let addr = format!("127.0.0.1:{}", 9000 + n);
+        bench.run(register(Registration { uuid, addr, ..registration(4) })).unwrap();
     }
     for n in 1..=volumes {
         bench.create(&format!("v{n}"), GIB).unwrap();
@@ -56,6 +60,23 @@ async fn heartbeats_and_lookups_read_no_more_rows_among_many_chunkservers() {
         [rows_read(core.heartbeat(heartbeat(0))).await, rows_read(lookup).await]
     };
     assert_eq!(work(100).await, work(3).await);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_large_cluster_holds_replies_to_heartbeats_back_unless_they_carry_a_task() {
+    let held_ms = async |core: &Core, request| {
+        let began = clock::now();
+        core.heartbeat(request).await.unwrap();
+        began.elapsed().as_millis()
+    };
+    assert_eq!(held_ms(&*cluster(250, 1, 0).await, heartbeat(0)).await, 0);
+    assert_eq!(held_ms(&*cluster(500, 1, 0).await, heartbeat(0)).await, 500);
+    let core = cluster(700, 1, 0).await;
+    assert_eq!(held_ms(&core, heartbeat(0)).await, 750);
+
+    let tasks = vec![mds::LayerTask::default()];
+    let with_task = mds::HeartbeatReply { tasks, ..Default::default() };
+    assert!(core.pace(&with_task).now_or_never().is_some());
 }
 
 #[tokio::test(start_paused = true)]

@@ -117,7 +117,9 @@ impl Core {
             std::time::Duration::from_micros(r.flush_wait_micros),
         );
         self.take_reports(id, &r).await?;
-        self.orders(id, &row, &r)
+        let reply = self.orders(id, &row, &r)?;
+        self.pace(&reply).await?;
+        Ok(reply)
     }
 
     /// Commits the news in a heartbeat: created replicas, finished moves and finished tasks.
