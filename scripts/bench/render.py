@@ -102,14 +102,18 @@ def losses(loads, figures):
     return "\n".join(lines) or "No other system was better in this run."
 
 
-def cache_warnings(loads):
-    """Says so if a cache was not in the state that the load's title claims."""
+def warnings(loads):
+    """Says so if a cache or the delay was not what the load's title claims."""
     for load in loads:
         for variant, row in load["variants"].items():
             share, text = per_byte("disk_read_bytes")(row)
             if {"warm": share > 0.1, "cold": share < 0.9}.get(load["cache"]):
                 yield wrap(f"**A cache was not in the intended state** in \"{load['title']}\": "
                            f"{NAMES[variant]} read {text} bytes per byte from the disk.")
+            if load["delayed"] and row["round_trip_ms"] > 1.5:
+                yield wrap(f"**The delay may have been too long** for {NAMES[variant]} in "
+                           f"\"{load['title']}\": a ping just before that load took "
+                           f"{number(row['round_trip_ms'])} ms.")
 
 
 def plot(name, title, loads, figure):
@@ -167,7 +171,7 @@ def results(run, loads, probes):
         "### Throughput",
         plot("throughput", "Throughput: longer is better", loads, rate),
         summary(loads),
-        *cache_warnings(loads),
+        *warnings(loads),
         "### Where others are better",
         losses(loads, {"throughput": rate, **LATENCIES, "CPU per IO": cpu, **WRITTEN}),
         "### Latency",
@@ -186,7 +190,7 @@ def speed(run, loads):
              "{seconds} s per load. All hosts share one machine with {cores} cores and one disk, "
              "which favours the system that needs less CPU.".format(**run)),
         summary(loads),
-        *cache_warnings(loads),
+        *warnings(loads),
         "**Where others are better**",
         losses(loads, {"throughput": rate, "median latency": latency("p50_us")}),
         "[BENCHMARKS.md](BENCHMARKS.md) has the method, plots, tail latencies and costs.",
