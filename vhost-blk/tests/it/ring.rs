@@ -176,15 +176,17 @@ fn the_huge_requests_of_all_queues_take_turns() {
             for _ in 0..2 {
                 sent.push(ring.submit(kind, 0, &[(data, 3 << 20, flags); 3], false));
             }
-            // This needs no device, so its answer shows that the queue has seen the others.
-            sent.push(ring.submit(GET_ID, 0, &[(data, 20, WRITE)], false));
-            ring.kick();
-            ring.wait_used();
+            // This needs no device. The first answer shows that the queue has seen the others. A
+            // write that got a permit starts in the next turn, which the second answer shows.
+            for _ in 0..2 {
+                assert_eq!(ring.call(GET_ID, 0, &[(data, 20, WRITE)], false).0, OK);
+            }
         }
+        wait::until("two requests at the device", || device.started() >= 2);
         assert_eq!(device.started(), 2);
         device.hold(false);
         for index in (0..4).rev() {
-            assert_eq!(front.get_vring_base(index).unwrap(), 3);
+            assert_eq!(front.get_vring_base(index).unwrap(), 4);
         }
         assert_eq!(device.started(), 8);
         assert!(sent.iter().all(|(status, _)| guest.get::<u8>(*status) == OK));

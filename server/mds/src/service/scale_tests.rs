@@ -1,6 +1,7 @@
 //! The work of a call must not grow with the cluster. These tests count it, and do not time it.
 
 use super::Core;
+use super::caller::Caller;
 use super::rpc::MdsService;
 use super::tests::service_on;
 use crate::machine::command::{Command, Registration};
@@ -77,6 +78,19 @@ async fn a_large_cluster_holds_replies_to_heartbeats_back_unless_they_carry_a_ta
     let tasks = vec![mds::LayerTask::default()];
     let with_task = mds::HeartbeatReply { tasks, ..Default::default() };
     assert!(core.pace(&with_task).now_or_never().is_some());
+}
+
+/// Otherwise a busy leader would answer so late that the chunkserver gives up on it.
+#[tokio::test(start_paused = true)]
+async fn the_time_that_a_heartbeat_waited_for_its_turn_shortens_its_hold() {
+    let core = cluster(700, 1, 0).await;
+    for (waited_ms, held_ms) in [(300, 450), (900, 0)] {
+        let caller = Caller::of(&Request::new(()), false).unwrap();
+        tokio::time::sleep(Duration::from_millis(waited_ms)).await;
+        let began = clock::now();
+        caller.runs(core.pace(&mds::HeartbeatReply::default())).await.unwrap();
+        assert_eq!(began.elapsed().as_millis(), held_ms);
+    }
 }
 
 #[tokio::test(start_paused = true)]
