@@ -3,6 +3,8 @@
 #include <errno.h>
 #include <ogee.h>
 #include <poll.h>
+#include <signal.h>
+#include <stdio.h>
 #include <stdlib.h>
 #include <string.h>
 
@@ -10,7 +12,14 @@ static int is_named(const ogee_info *info, void *name) {
     return strcmp(info->name, name) == 0 && strcmp(info->labels[0], "k=v") == 0 && !info->labels[1];
 }
 
+// A failed assertion does not say why the call has failed.
+static void print_last_error(int number) {
+    (void)number;
+    fprintf(stderr, "last error: %s\n", ogee_last_error());
+}
+
 int main(void) {
+    signal(SIGABRT, print_last_error);
     ogee_client *client;
     ogee_volume *disk, *second;
     ogee_queue *queue;
