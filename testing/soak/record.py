@@ -14,7 +14,8 @@ from pathlib import Path
 
 MIB = 1 << 20
 MEMORY, DESCRIPTORS, THREADS = "memory (MiB)", "descriptors", "threads"
-DISK, LATENCY = "disk use (MiB)", "latency (ms)"
+# What `df` shows of a host's disks includes the free blocks of their block pools. DISK does not.
+DISK, DF, LATENCY = "disk use (MiB)", "df (MiB)", "latency (ms)"
 # Growth from the second quarter of a run to its last that counts as noise.
 TOLERANCE = {MEMORY: 16, DESCRIPTORS: 8, THREADS: 4, DISK: 128}
 # In a shorter run, logs and caches are still filling in the second quarter.
@@ -45,8 +46,11 @@ def measure(hosts, daemons, latencies):
         yield MEMORY, name, (int(status["RssAnon"]) + int(status["VmSwap"])) / 1024
         yield THREADS, name, int(status["Threads"])
         yield DESCRIPTORS, name, len(os.listdir(process / "fd"))
+    chunkservers = hosts[0].ogee("cluster chunkservers")
     for host in hosts:
-        yield DISK, host.name, sum(shutil.disk_usage(disk.path).used for disk in host.disks) / MIB
+        own = [c for c in chunkservers if c["host"] == host.name]
+        yield DISK, host.name, sum(c["capacity_bytes"] - c["free_bytes"] for c in own) / MIB
+        yield DF, host.name, sum(shutil.disk_usage(disk.path).used for disk in host.disks) / MIB
     yield DISK, "mds", folder_mib(hosts[0].path("/var/lib/ogee/mds"))
     yield DISK, "backups", folder_mib(hosts[0].path("/srv/backup"))
     for wanted in ("read", "write"):
@@ -66,39 +70,64 @@ def read(path):
 
 
 def quarters(values):
+    """The floor of each quarter: its lowest decile.
+
+    A leak raises the floor. Buffers that come and go raise only the median.
+    """
     count = len(values)
-    return [statistics.median(values[count * n // 4:count * (n + 1) // 4]) for n in range(4)]
+    parts = [sorted(values[count * n // 4:count * (n + 1) // 4]) for n in range(4)]
+    return [part[len(part) // 10] for part in parts]
 
 
 def keeps_growing(values, tolerance):
-    """Whether values rise in both of the last quarters. One step, or a cache that fills, does not.
+    """Whether the floor rises in both of the last quarters.
+
+    One step does not count, nor a cache that is full at half time, nor memory that is given back.
 
     >>> keeps_growing(list(range(100)), 16)
     True
     >>> keeps_growing([n + n % 10 * 30 for n in range(200)], 16)
     True
-    >>> keeps_growing([min(n, 60) for n in range(100)], 16)
+    >>> keeps_growing([min(n, 50) for n in range(100)], 16)
     False
     >>> keeps_growing([0] * 75 + [50] * 25, 16)
+    False
+    >>> keeps_growing([0] * 60 + [20] * 15 + [40] * 15 + [0] * 10, 16)
     False
     """
     _, second, third, last = quarters(values)
     return last - second > tolerance and min(third - second, last - third) > tolerance / 4
 
 
+def exceeds_block_pool(df, used):
+    """Whether `df` shows more than the block pool may take: twice the most that was in use.
+
+    The pool approaches this bound for an hour or more, so its trend says nothing.
+
+    >>> exceeds_block_pool([110, 150, 190], [90, 100, 90])
+    False
+    >>> exceeds_block_pool([110, 160, 210], [90, 100, 90])
+    True
+    """
+    return max(df) > 2 * max(used)
+
+
 def report(samples, picture):
     """Prints a table and draws the plots. Returns what keeps growing."""
     from matplotlib.figure import Figure
 
-    figure = Figure(figsize=(9, 11), layout="constrained")
-    plots = dict(zip([*TOLERANCE, LATENCY], figure.subplots(5, sharex=True)))
+    figure = Figure(figsize=(9, 13), layout="constrained")
+    plots = dict(zip([*TOLERANCE, DF, LATENCY], figure.subplots(6, sharex=True)))
     growing = []
-    print("The median of each quarter, and the maximum:")
-    for (quantity, subject), points in sorted(read(samples).items()):
+    series = read(samples)
+    print("The lowest decile of each quarter, and the maximum:")
+    for (quantity, subject), points in sorted(series.items()):
         seconds, values = zip(*points)
         plots[quantity].plot([s / 60 for s in seconds], values, label=subject, linewidth=0.8)
         print(f"{quantity:15}{subject:13}", *(f"{v:8.1f}" for v in [*quarters(values), max(values)]))
         if quantity in TOLERANCE and keeps_growing(values, TOLERANCE[quantity]):
+            growing.append(f"{quantity} of {subject}")
+        if quantity == DF and exceeds_block_pool(values, [v for _, v in series[DISK, subject]]):
             growing.append(f"{quantity} of {subject}")
     for quantity, plot in plots.items():
         plot.set_ylabel(quantity)
