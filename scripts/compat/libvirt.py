@@ -84,7 +84,9 @@ def install(row, chroot, cluster):
 def define(row, chroot):
     """Makes and starts the domain as `ogee libvirt-xml` prints it."""
     xml = [OGEE, "libvirt-xml", row.name, "--domain", "--memory", "512M", "--virt-type", "qemu"]
-    said = chroot.run(xml).stdout
+    # The other rows run all CPUs in one thread of TCG, which libvirt cannot ask for. With two
+    # threads of QEMU 10.0.13 on a busy host, a guest's first CPU once lost its timer while booting.
+    said = chroot.run([*xml, "--vcpus", "1"]).stdout
     console = f"<serial type='file'><source path='{INSIDE}/{row.name}.console'/></serial>"
     if "<serial type='pty'/>" not in said:
         raise Failure(f"`ogee libvirt-xml` prints no console: {said[-300:]}")
