@@ -49,7 +49,10 @@ def measure(hosts, daemons, latencies):
     chunkservers = hosts[0].ogee("cluster chunkservers")
     for host in hosts:
         own = [c for c in chunkservers if c["host"] == host.name]
-        yield DISK, host.name, sum(c["capacity_bytes"] - c["free_bytes"] for c in own) / MIB
+        # A new MDS leader shows no free space on a disk that has not reported to it. One such
+        # sample would lift the bound of `exceeds_block_pool` above the disk's size.
+        if all(c["free_bytes"] for c in own):
+            yield DISK, host.name, sum(c["capacity_bytes"] - c["free_bytes"] for c in own) / MIB
         yield DF, host.name, sum(shutil.disk_usage(disk.path).used for disk in host.disks) / MIB
     yield DISK, "mds", folder_mib(hosts[0].path("/var/lib/ogee/mds"))
     yield DISK, "backups", folder_mib(hosts[0].path("/srv/backup"))
