@@ -102,8 +102,23 @@ def losses(loads, figures):
     return "\n".join(lines) or "No other system was better in this run."
 
 
-def warnings(loads):
-    """Says so if a cache or the delay was not what the load's title claims."""
+def stolen_time(run, loads):
+    """Lists the loads during which the machine's own hypervisor took over 5 % of its CPU time."""
+    found = []
+    for load in loads:
+        shares = {variant: row["stolen_seconds"] / row["seconds"] / run["cores"]
+                  for variant, row in load["variants"].items()}
+        if max(shares.values()) > 0.05:
+            each = "; ".join(f"{NAMES[v]} {100 * share:.0f} %" for v, share in shares.items())
+            found.append(wrap(f"- {load['title']}: {each}.", "  "))
+    if found:
+        yield wrap("**The machine's own hypervisor took CPU time** during these loads. The system "
+                   "that lost more looks worse than it is.")
+        yield "\n".join(found)
+
+
+def warnings(run, loads):
+    """Says so if a cache, the delay or the CPU was not what the page claims."""
     for load in loads:
         for variant, row in load["variants"].items():
             share, text = per_byte("disk_read_bytes")(row)
@@ -114,6 +129,7 @@ def warnings(loads):
                 yield wrap(f"**The delay may have been too long** for {NAMES[variant]} in "
                            f"\"{load['title']}\": a ping just before that load took "
                            f"{number(row['round_trip_ms'])} ms.")
+    yield from stolen_time(run, loads)
 
 
 def plot(name, title, loads, figure):
@@ -171,7 +187,7 @@ def results(run, loads, probes):
         "### Throughput",
         plot("throughput", "Throughput: longer is better", loads, rate),
         summary(loads),
-        *warnings(loads),
+        *warnings(run, loads),
         "### Where others are better",
         losses(loads, {"throughput": rate, **LATENCIES, "CPU per IO": cpu, **WRITTEN}),
         "### Latency",
@@ -190,7 +206,7 @@ def speed(run, loads):
              "{seconds} s per load. All hosts share one machine with {cores} cores and one disk, "
              "which favours the system that needs less CPU.".format(**run)),
         summary(loads),
-        *warnings(loads),
+        *warnings(run, loads),
         "**Where others are better**",
         losses(loads, {"throughput": rate, "median latency": latency("p50_us")}),
         "[BENCHMARKS.md](BENCHMARKS.md) has the method, plots, tail latencies and costs.",
