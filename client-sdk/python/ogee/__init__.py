@@ -11,6 +11,7 @@ from __future__ import annotations
 
 import errno
 import json
+import operator
 import os
 import weakref
 from collections.abc import Iterable, Iterator, Mapping
@@ -161,7 +162,7 @@ class Volume:
 
     def read(self, length: int, offset: int) -> bytes:
         """Reads exactly so many bytes. The arguments are in the order of os.pread()."""
-        buffer = bytearray(length)
+        buffer = bytearray(operator.index(length))
         self.readinto(buffer, offset)
         return bytes(buffer)
 
@@ -304,6 +305,8 @@ class Client:
         self, volumes: Iterable[str | VolumeInfo], name: str
     ) -> list[SnapshotInfo]:
         """Takes snapshots of several volumes at one moment: all or none."""
+        if isinstance(volumes, str):
+            raise TypeError(f"volumes must be a list, such as [{volumes!r}]")
         names = [f"{_select(volume)}@{name}" for volume in volumes]
         return list(map(SnapshotInfo._of, self._call("create_snapshot_group", names)))
 

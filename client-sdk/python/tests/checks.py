@@ -16,6 +16,13 @@ def kind_of(call, *arguments, **options):
         return error.kind
 
 
+def is_type_error(call, *arguments):
+    try:
+        call(*arguments)
+    except TypeError:
+        return True
+
+
 def in_a_child(name):
     assert kind_of(disk.read, 512, 0) == kind_of(client.volume, "p") == "forked"
     # Children that drew the same random numbers would get each other's answers.
@@ -43,6 +50,8 @@ disk.readinto(copy, 512)
 assert copy == numbers
 assert kind_of(disk.write, b"x", 0) == "misaligned"
 assert kind_of(client.delete_volume, volume) == "attached"
+assert is_type_error(disk.read, bytes(512), 0)
+assert is_type_error(client.create_snapshot_group, "p", "letters")
 del disk
 while client.volume(volume).attached:
     time.sleep(0.1)
