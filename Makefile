@@ -86,7 +86,7 @@ install-units: ## put the systemd units, their user, the folder of sockets and t
 	install -D -m 644 packaging/sysusers.d/ogee.conf "$(SYSTEM)/sysusers.d/ogee.conf"
 	install -m 644 packaging/sysusers.d/$(DISTRO).conf "$(SYSTEM)/sysusers.d/ogee-qemu.conf"
 	install -D -m 644 packaging/tmpfiles.d/ogee.conf "$(SYSTEM)/tmpfiles.d/ogee.conf"
-	$(OF_PREFIX) packaging/libvirt/ogee >"$(DESTDIR)/etc/libvirt/hooks/qemu.d/ogee"
+	$(OF_PREFIX) integrations/libvirt/hook >"$(DESTDIR)/etc/libvirt/hooks/qemu.d/ogee"
 	chmod 755 "$(DESTDIR)/etc/libvirt/hooks/qemu.d/ogee"
 
 # OGEE_BINARY=path packages that binary and the libogee.so beside it, and nothing is compiled.
@@ -150,7 +150,7 @@ power-cuts: deps quick ## 300 power cuts under load, on ext4 and XFS (root)
 
 # In a folder of a real disk: the OSDs use direct IO.
 test-radosgw: deps rocksdb ## the tests of S3 against Ceph's radosgw
-	@scripts/bench/install-deps.sh --radosgw
+	@testing/bench/install-deps.sh --radosgw
 	cargo test $(ALL) --test it --no-run
 	scripts/radosgw.sh run "$(CARGO_TARGET_DIR)/radosgw" \
 		cargo test $(ALL) --test it -- --include-ignored s3:: --test-threads 1
@@ -167,7 +167,7 @@ test-migration: deps quick ## 50 live migrations over NBD, with cancels and kill
 
 # OGEE_BINARY=path tests that binary, and nothing is compiled.
 test-csi: $(if $(OGEE_BINARY),,deps quick) ## the CSI plugin under Kubernetes and Nomad (root)
-	csi/tests/platforms.sh "$(HOME)/.cache/ogee-csi" "$(or $(OGEE_BINARY),$(QUICK_DIR)/ogee)"
+	integrations/csi/tests/platforms.sh "$(HOME)/.cache/ogee-csi" "$(or $(OGEE_BINARY),$(QUICK_DIR)/ogee)"
 
 test-rest: quick ## generated requests against the REST API and its OpenAPI file
 	scripts/schemathesis.sh "$(QUICK_DIR)/ogee"
@@ -178,7 +178,7 @@ test-postgres: deps quick ## PostgreSQL on a mounted volume through kills (root;
 # Updates docs/guide/compatibility.md. ROWS='qemu-sid nbd' selects rows. OGEE_BINARY=path tests that
 # binary, and nothing is compiled.
 compat: $(if $(OGEE_BINARY),,deps quick) ## QEMU, libvirt and NBD of three Debian releases (root)
-	$(SUDO) scripts/compat/compat.py --ogee "$(or $(OGEE_BINARY),$(QUICK_DIR)/ogee)" $(ROWS)
+	$(SUDO) testing/compat/compat.py --ogee "$(or $(OGEE_BINARY),$(QUICK_DIR)/ogee)" $(ROWS)
 
 # make torture TORTURE_ARGS='--seconds 90 --runs 20 --seed 7'
 TORTURE_ARGS ?= --minutes 20
@@ -225,7 +225,7 @@ fuzz: rocksdb ## libFuzzer on each decoder for a minute (CI replays what it foun
 # BENCH_ARGS='--only write-4k --seconds 5' makes a trial, which changes no page.
 BENCH_BUILD ?= $(if $(OGEE_BINARY),,$(shell git describe --always --dirty), make dist)
 bench: $(if $(OGEE_BINARY),,dist) ## Ogee beside Ceph; writes BENCHMARKS.md (root, idle machine)
-	@scripts/bench/install-deps.sh
-	$(SUDO) python3 -B scripts/bench/bench.py --build "$(BENCH_BUILD)" \
+	@testing/bench/install-deps.sh
+	$(SUDO) python3 -B testing/bench/bench.py --build "$(BENCH_BUILD)" \
 		--ogee "$(or $(OGEE_BINARY),$(CARGO_TARGET_DIR)/dist/ogee)" $(BENCH_ARGS)
-	python3 -B scripts/bench/render.py
+	python3 -B testing/bench/render.py

@@ -14,7 +14,7 @@ maintainer="${DEBFULLNAME:-Ogee maintainers} <${DEBEMAIL:-root@$(hostname)}>"
 work=$(mktemp -d)
 trap 'rm -rf "$work"' EXIT
 root=$work/root
-from=packaging/proxmox
+from=integrations/proxmox
 
 install -D -m 644 -t "$root/usr/share/perl5/PVE/Storage/Custom" $from/OgeePlugin.pm
 for unit in vhost-blk mds chunkserver@; do

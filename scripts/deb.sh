@@ -37,7 +37,7 @@ DESTDIR=$root client-sdk/c/install.sh "$library" /usr
 strip --strip-unneeded "$root/usr/bin/ogee" "$root/usr/lib/libogee.so.0"
 env -u MAKEFLAGS -u MAKELEVEL make -s install-units DESTDIR="$root" PREFIX=/usr DISTRO=debian
 install -D -m 644 -t "$root/etc/ogee" packaging/etc/*
-install -D -m 644 -t "$doc/examples" packaging/examples/* packaging/apparmor/libvirt-qemu
+install -D -m 644 -t "$doc/examples" packaging/examples/* integrations/libvirt/apparmor/libvirt-qemu
 install -m 644 packaging/debian/copyright "$doc/copyright"
 install -m 644 -t "$doc" docs/guide/*.md docs/guide/*.png
 gzip -9n <CHANGELOG.md >"$doc/NEWS.gz"

@@ -1,11 +1,11 @@
 #!/bin/bash
-# Ceph's S3 gateway on loopback, from Debian's packages, over the small cluster that scripts/bench/ceph.sh makes. For `make test-radosgw`.
+# Ceph's S3 gateway on loopback, from Debian's packages, over the small cluster that testing/bench/ceph.sh makes. For `make test-radosgw`.
 #
 #   radosgw.sh run DIR COMMAND...   start it, run the command with OGEE_TEST_S3=HOST:PORT and OGEE_TEST_S3_KEYS=ID:SECRET, remove it all
 #   radosgw.sh up DIR               start it and leave it running; prints the two variables
 #   radosgw.sh down DIR             stop it and remove DIR
 #
-# It has one user and one bucket, named `bucket`. Packages: scripts/bench/install-deps.sh --radosgw.
+# It has one user and one bucket, named `bucket`. Packages: testing/bench/install-deps.sh --radosgw.
 set -euo pipefail
 
 ceph_sh=$(cd "$(dirname "$0")" && pwd -P)/bench/ceph.sh

@@ -100,7 +100,7 @@ fn unsafe_code_is_contained() {
         // The border to C.
         "client-sdk/c/src/lib.rs",
         // Confines a child between fork and exec.
-        "image/src/import/sandbox.rs",
+        "cli/image/src/import/sandbox.rs",
         "server/disk/src/io.rs",
         "server/disk/src/cold_reads.rs",
         "vhost-blk/src/handover/exchange.rs",

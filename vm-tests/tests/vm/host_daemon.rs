@@ -10,7 +10,7 @@ use ogee_vm_tests::libvirt::{DOMAIN, Libvirt};
 use std::path::Path;
 
 /// As it is installed.
-const HOOK: &str = include_str!("../../../packaging/libvirt/ogee");
+const HOOK: &str = include_str!("../../../integrations/libvirt/hook");
 
 struct Host<'a> {
     name: &'a str,

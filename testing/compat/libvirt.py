@@ -41,7 +41,7 @@ def set_up(chroot, cluster):
         chroot.run(["useradd", "--system", "--user-group", "--no-create-home", "libvirt-qemu"])
     hook = chroot.root / "etc/libvirt/hooks/qemu.d/ogee"
     hook.parent.mkdir(parents=True, exist_ok=True)
-    hook.write_text((cluster.source / "packaging/libvirt/ogee").read_text())
+    hook.write_text((cluster.source / "integrations/libvirt/hook").read_text())
     hook.chmod(0o755)
     (chroot.root / "etc/libvirt/qemu.conf").write_text(SETTINGS)
     (chroot.run_dir / "libvirtd.conf").write_text(

@@ -76,7 +76,7 @@ def make_images():
         mkdir -p layer/opt/ogee layer/tmp image
         ln -s usr/bin usr/sbin usr/lib usr/lib64 layer
         ln -s /usr/local/bin/ogee layer/opt/ogee
-        cp '{ROOT}/packaging/csi/ogee-on-host' layer/opt/ogee
+        cp '{ROOT}/integrations/csi/deploy/ogee-on-host' layer/opt/ogee
         cp --parents /etc/mke2fs.conf layer
         echo 'int pause(); int main() {{ pause(); }}' | cc -static -x c -o layer/pause -
         tar -cf image/layer.tar -C layer .""")
@@ -106,8 +106,8 @@ def adapt(pod, image):
 
 def install():
     run("kubectl create namespace ogee-csi")
-    run(f"kubectl apply --dry-run=server -k '{ROOT}/packaging/csi'")
-    objects = list(yaml.safe_load_all(run(f"kubectl kustomize '{ROOT}/packaging/csi'")))
+    run(f"kubectl apply --dry-run=server -k '{ROOT}/integrations/csi/deploy'")
+    objects = list(yaml.safe_load_all(run(f"kubectl kustomize '{ROOT}/integrations/csi/deploy'")))
     for one in objects:
         if one["kind"] == "ConfigMap":
             one["data"]["OGEE_MDS"] = mds()

@@ -1,4 +1,4 @@
-# Set the addresses and the images, then: kubectl apply -k packaging/csi
+# Set the addresses and the images, then: kubectl apply -k integrations/csi/deploy
 apiVersion: kustomize.config.k8s.io/v1beta1
 kind: Kustomization
 namespace: ogee-csi

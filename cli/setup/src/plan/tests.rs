@@ -193,12 +193,12 @@ fn complete(example: &str) -> String {
 
 #[test]
 fn the_packaged_examples_name_every_setting_and_its_default() {
-    let mds = include_str!("../../../packaging/examples/mds.toml");
+    let mds = include_str!("../../../../packaging/examples/mds.toml");
     let short = read_mds(mds).expect("valid");
     let whole = read_mds(&complete(mds)).expect("valid");
     assert!(whole.metrics.is_some() && whole.tls.is_some());
     assert_eq!(MdsConfig { metrics: None, tls: None, ..whole }, short);
-    let disk = include_str!("../../../packaging/examples/chunkserver.toml");
+    let disk = include_str!("../../../../packaging/examples/chunkserver.toml");
     let read = |text: &str| read_chunkserver("chunkserver.toml", text).expect("valid");
     let short = read(disk);
     let whole = read(&complete(disk));

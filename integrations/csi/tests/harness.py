@@ -20,7 +20,7 @@ from pathlib import Path
 import grpc
 
 HERE = Path(__file__).resolve().parent
-ROOT = HERE.parent.parent
+ROOT = HERE.parents[2]
 WATCHDOG = 300  # seconds; it only turns a hang into an error
 MIB = 1 << 20
 EXT4 = {"mount": {"fs_type": "ext4", "flags": ["noatime"]}, "mode": {"code": 1}}
