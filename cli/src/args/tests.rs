@@ -109,7 +109,7 @@ fn documented_commands_parse() {
 
 #[test]
 fn status_advises_only_commands_that_exist() {
-    let source = include_str!("../../../server/mds/src/health/problems.rs");
+    let source = include_str!("../../../server/mds/planners/src/health/problems.rs");
     let root = Cli::command();
     for advice in source.split("ogee ").skip(1) {
         let mut words = advice.split([' ', ')', '"', '\\', '\n']).filter(|word| !word.is_empty());

@@ -6,29 +6,10 @@
 
 use crate::service::caller::Caller;
 use crate::service::status::CallError;
+use ogee_mds_machine::audit::brief;
 use ogee_proto::MdsErrorKind;
-use std::fmt::{self, Debug, Write};
+use std::fmt::Debug;
 use std::sync::Arc;
-
-/// Enough for a group of 64 volumes with ordinary names.
-const OBJECT_BYTES_MAX: usize = 8192;
-
-struct Bounded(String);
-
-impl Write for Bounded {
-    fn write_str(&mut self, text: &str) -> fmt::Result {
-        let fits = text.floor_char_boundary(OBJECT_BYTES_MAX - self.0.len());
-        self.0 += &text[..fits];
-        if fits == text.len() { Ok(()) } else { Err(fmt::Error) }
-    }
-}
-
-/// The beginning of a value's debug form, in which control characters are escaped.
-pub(crate) fn brief(value: &impl Debug) -> String {
-    let mut text = Bounded(String::new());
-    let is_whole = write!(text, "{value:?}").is_ok();
-    text.0 + if is_whole { "" } else { "..." }
-}
 
 /// The line of one call. It is written when this is dropped.
 pub(crate) struct AuditLine {

@@ -7,10 +7,10 @@
 
 use crate::identity::random_id;
 use crate::log::Lead;
-use crate::machine::command::Command;
-use crate::machine::row::ClusterRow;
 use crate::service::Core;
 use crate::service::status::CallError;
+use ogee_mds_machine::command::Command;
+use ogee_mds_machine::row::ClusterRow;
 use ogee_proto::feature_level;
 use std::sync::Arc;
 use std::time::Duration;

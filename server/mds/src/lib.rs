@@ -15,34 +15,20 @@
 
 mod acceptor;
 mod audit;
-mod balance;
 mod claims;
 mod client_registry;
 mod config;
 mod error;
-#[doc(hidden)]
-pub mod fuzzing;
-mod growth;
-mod health;
 mod identity;
 mod leader_tasks;
 mod liveness;
 mod log;
-mod machine;
 mod metrics;
 mod nodes;
-mod placement;
-mod rebalance;
-mod rebuild;
-mod recover;
-mod refusal;
 mod run;
-mod segments;
 mod service;
-mod slow;
-mod survivor;
 
 pub use config::{ConfigError, ConfigProblem, MdsConfig, PeerConfig};
 pub use error::{MdsError, MdsErrorStage};
-pub use recover::MAY_READ_ZEROS;
+pub use ogee_mds_planners::recovery::metadata::MAY_READ_ZEROS;
 pub use run::run;

@@ -5,14 +5,14 @@
 //! it has had time to report. The report with the highest term decides who leads a copyset. Memory
 //! is bounded by the number of chunkservers, copysets and clients.
 
-use crate::balance::HandOver;
-use crate::health::{
-    CLIENT_SILENT_AFTER, DaemonFacts, DiskFacts, OBSERVATION, Presence, ReplicaFacts, SILENCE_MAX,
-};
-use crate::slow::{LoadHistories, LoadHistory};
 use ogee_common::clock::{self, Instant};
 use ogee_common::id::{ChunkserverId, CopysetId, ReplicaId, Term};
 use ogee_common::limits::HEARTBEAT_DOWN_AFTER;
+use ogee_mds_planners::balance::HandOver;
+use ogee_mds_planners::health::{
+    CLIENT_SILENT_AFTER, DaemonFacts, DiskFacts, OBSERVATION, Presence, ReplicaFacts, SILENCE_MAX,
+};
+use ogee_mds_planners::slow::{LoadHistories, LoadHistory};
 use ogee_proto::mds::{
     BrokenLink, ClientReport, CopysetReport, DiskLoad, Scrub, ScrubOrder, ScrubReport,
 };

@@ -2,12 +2,13 @@
 //!
 //! Invariant: a scrape never blocks commands. Only the leader exports cluster health.
 
-use crate::health::{ProblemKind, Severity};
-use crate::machine::row::{ChunkserverRow, CopysetRow, SnapshotRow, TaskRow};
-use crate::rebuild::{CandidateDisk, ClusterScene};
 use crate::service::Core;
 use crate::service::convert::count_of;
 use ogee_common::id::ChunkserverId;
+use ogee_mds_machine::events::Severity;
+use ogee_mds_machine::row::{ChunkserverRow, CopysetRow, SnapshotRow, TaskRow};
+use ogee_mds_planners::health::ProblemKind;
+use ogee_mds_planners::rebuild::{CandidateDisk, ClusterScene};
 use ogee_metrics::{MetricSource, MetricsServer, Page};
 use ogee_proto::mds::DiskLoad;
 use ogee_raft::{RaftGroup, Wal};

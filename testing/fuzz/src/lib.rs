@@ -34,7 +34,7 @@ pub const TARGETS: [Target; 12] = [
     target("superblock", ogee_chunkserver::fuzzing::superblock),
     target("checkpoint_rows", ogee_chunkserver::fuzzing::checkpoint_rows),
     target("manifests", ogee_chunkserver::fuzzing::manifests),
-    target("mds_records", ogee_mds::fuzzing::mds_records),
+    target("mds_records", ogee_mds_machine::fuzzing::mds_records),
     target("virtio_request", request::run),
     target("nbd", nbd::run),
     target("config", config::run),

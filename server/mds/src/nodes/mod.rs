@@ -5,31 +5,29 @@
 //! | `bootstrap` | bootstrapping an empty data directory |
 //! | `roster_store` | the durable roster and node addresses |
 //! | `callers` | calls between nodes |
-//! | `plan` | choosing the voters (pure) |
 //! | `watch` | the leader's view of node liveness |
 //!
-//! The rows (`crate::machine::nodes`) define the membership. On the leader, [`run`] reconciles the
+//! The rows (`ogee_mds_machine::nodes`) define the membership. On the leader, [`run`] reconciles the
 //! Raft group with them, one step at a time. Invariants: a number belongs to one data directory
 //! (INV: a wiped node cannot vote under its old number). A removed node serves until it has
 //! left the group, and then exits.
 
 pub(crate) mod bootstrap;
 pub(crate) mod callers;
-pub(crate) mod plan;
 pub(crate) mod roster_store;
 pub(crate) mod watch;
 
 use self::callers::ProbeResult;
-use self::plan::{MembershipStep, NodeHealth, NodeScene};
 use crate::error::{MdsError, MdsErrorStage};
-use crate::machine::command::Command;
-use crate::machine::nodes::{NodeCommand, Roster, roster};
-use crate::machine::row::ChunkserverRow;
 use crate::service::Core;
 use crate::service::status::CallError;
 use futures_util::future::join_all;
 use ogee_common::id::ReplicaId;
 use ogee_common::sim::{self, InjectedBug};
+use ogee_mds_machine::command::Command;
+use ogee_mds_machine::nodes::{NodeCommand, Roster, roster};
+use ogee_mds_machine::row::ChunkserverRow;
+use ogee_mds_planners::voters::{self, MembershipStep, NodeHealth, NodeScene};
 use ogee_proto::mds::{DaemonVersion, JoinMdsRequest, MdsNode};
 use ogee_raft::{AddressBook as _, Members, MembershipError, RaftGroup};
 use std::collections::BTreeSet;
@@ -157,7 +155,7 @@ async fn lead(core: &Arc<Core>, group: &RaftGroup) -> Result<MembershipStep, Cal
     core.watch.enter(core.log.lead().borrow().term);
     join_all(others.iter().map(|node| core.ask_node(*node))).await;
     if !rows.is_empty() {
-        return Ok(plan::plan(&core.node_scene(group, &rows)));
+        return Ok(voters::plan(&core.node_scene(group, &rows)));
     }
     let nodes: Vec<_> = known.into_iter().collect();
     tracing::info!(target: "controlpath", nodes = ?nodes.iter().map(|n| n.0).collect::<Vec<_>>(), "the cluster lists its MDS nodes");

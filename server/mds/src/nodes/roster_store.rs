@@ -7,12 +7,12 @@
 //! intended data directory or fails.
 
 use super::callers::Callers;
-use crate::machine::nodes::Roster;
-use crate::machine::row::MdsNodeRow;
 use ogee_common::checksum::crc32c;
 use ogee_common::clock::{self, Instant};
 use ogee_common::sim::{self, InjectedBug};
 use ogee_disk::{DataDir, DiskError};
+use ogee_mds_machine::nodes::Roster;
+use ogee_mds_machine::row::MdsNodeRow;
 use ogee_proto::data::{PROTOCOL_MAX, PROTOCOL_MIN};
 use ogee_proto::net::Address;
 use ogee_proto::{BUILD_VERSION, feature_level, mds};

@@ -3,11 +3,11 @@
 //! Invariant: safety does not depend on this state. A new leader starts empty and counts a node as
 //! up until it has had time to answer.
 
-use crate::health::{DaemonFacts, Presence};
 use crate::liveness::clock_skew_ms;
-use crate::machine::nodes::Roster;
 use ogee_common::clock::{self, Instant};
 use ogee_common::id::Term;
+use ogee_mds_machine::nodes::Roster;
+use ogee_mds_planners::health::{DaemonFacts, Presence};
 use ogee_proto::mds::{BrokenLink, DaemonVersion};
 use parking_lot::Mutex;
 use std::collections::BTreeMap;

@@ -5,16 +5,16 @@
 
 use super::caller::{Caller, is_shared};
 use super::{CallError, Core, RequestId, Result, names, quiesce};
-use crate::machine::access::{self, AccessCommand, MemberRow};
-use crate::machine::command::{Command, Grant};
-use crate::machine::row::{BackupRow, ChunkserverRow, ClusterRow, Counter, LayerRow};
-use crate::machine::tenants::TenantRow;
-use crate::refusal::CommandRefusal;
 use bytes::Bytes;
 use ogee_common::clock::{self, Instant};
 use ogee_common::id::{AttachEpoch, ChunkserverId, LayerId, VolumeSeq};
 use ogee_common::limits::{HEARTBEAT_INTERVAL, HOSTS_PER_VOLUME_MAX};
 use ogee_common::name::check_name;
+use ogee_mds_machine::access::{self, AccessCommand, MemberRow};
+use ogee_mds_machine::command::{Command, Grant};
+use ogee_mds_machine::refusal::CommandRefusal;
+use ogee_mds_machine::row::{BackupRow, ChunkserverRow, ClusterRow, Counter, LayerRow};
+use ogee_mds_machine::tenants::TenantRow;
 use ogee_proto::access::{
     Authority, Certificate, CopyUpRight, Holder, Invitation, Principal, Role, Scope, Ticket,
 };

@@ -3,19 +3,19 @@
 
 use super::rpc::{CALLS, MdsService};
 use super::tests::{rpc, service_on};
-use crate::machine::access::{self, AccessCommand, MemberRow};
-use crate::machine::command::Command;
-use crate::machine::row::{ClusterRow, Consistency};
-use crate::machine::schedules::ScheduleCommand;
-use crate::machine::service_tasks::ServiceTaskCommand;
-use crate::machine::tenants::{self, TenantRow};
-use crate::machine::tests::{Bench, GIB};
-use crate::machine::trash::TrashCommand;
-use crate::refusal::CommandRefusal;
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use ogee_common::id::{AttachEpoch, VolumeSeq};
 use ogee_common::name::id_text;
+use ogee_mds_machine::access::{self, AccessCommand, MemberRow};
+use ogee_mds_machine::bench::{Bench, GIB};
+use ogee_mds_machine::command::Command;
+use ogee_mds_machine::refusal::CommandRefusal;
+use ogee_mds_machine::row::{ClusterRow, Consistency};
+use ogee_mds_machine::schedules::ScheduleCommand;
+use ogee_mds_machine::service_tasks::ServiceTaskCommand;
+use ogee_mds_machine::tenants::{self, TenantRow};
+use ogee_mds_machine::trash::TrashCommand;
 use ogee_proto::PRINCIPAL_METADATA;
 use ogee_proto::access::{Authority, CERTIFICATE_LIFE, Certificate, CopyUpRight, Holder, Ticket};
 use ogee_proto::mds::mds_server::Mds;

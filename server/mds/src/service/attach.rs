@@ -2,16 +2,6 @@
 
 use super::{CallError, Core, Result, convert, names};
 use crate::client_registry::EventStream;
-use crate::machine::attach::{self, WantedSegment};
-use crate::machine::command::{Command, CommandOutcome, Grant};
-use crate::machine::namespace::VolumeSelector;
-use crate::machine::row::{
-    AttachRow, ChunkserverRow, CopysetRow, LayerRow, ParentRef, ReplicaRow, SalvageRow, VolumeRow,
-};
-use crate::machine::tx::Tx;
-use crate::machine::{layers, options};
-use crate::refusal::CommandRefusal;
-use crate::segments::{self, CandidateCopyset};
 use ogee_common::clock::{self, Instant};
 use ogee_common::id::{AttachEpoch, CopysetId, LayerId, PoolId, SegmentIndex, VolumeId, VolumeSeq};
 use ogee_common::limits::{
@@ -19,6 +9,16 @@ use ogee_common::limits::{
 };
 use ogee_common::name::id_text;
 use ogee_common::rng;
+use ogee_mds_machine::attach::{self, WantedSegment};
+use ogee_mds_machine::command::{Command, CommandOutcome, Grant};
+use ogee_mds_machine::namespace::VolumeSelector;
+use ogee_mds_machine::refusal::CommandRefusal;
+use ogee_mds_machine::row::{
+    AttachRow, ChunkserverRow, CopysetRow, LayerRow, ParentRef, ReplicaRow, SalvageRow, VolumeRow,
+};
+use ogee_mds_machine::tx::Tx;
+use ogee_mds_machine::{layers, options};
+use ogee_mds_planners::segments::{self, CandidateCopyset};
 use ogee_proto::mds;
 use parking_lot::Mutex;
 use std::collections::HashMap;

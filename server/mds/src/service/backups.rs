@@ -2,22 +2,22 @@
 
 use super::caller::Caller;
 use super::{CallError, Core, RequestId, Result, names};
-use crate::machine::backups::{self, ListedBackup, PLACEMENTS_MAX};
-use crate::machine::command::{Command, CommandOutcome};
-use crate::machine::info::page;
-use crate::machine::row::{
-    BackupRow, ClusterRow, CopysetRow, LostChunkserverRow, ReplicaRow, SalvageRow, VolumeRow,
-};
-use crate::machine::tx::Tx;
-use crate::machine::{Step, layers, namespace};
-use crate::refusal::CommandRefusal;
-use crate::segments;
 use ogee_common::id::LayerId;
 use ogee_common::limits::{
     BACKUP_BLOCK_BYTES_MAX, BACKUP_BLOCK_BYTES_MIN, HEARTBEAT_INTERVAL, SEGMENT_BYTES,
     VOLUME_BYTES_MAX,
 };
 use ogee_common::{clock, rng};
+use ogee_mds_machine::backups::{self, ListedBackup, PLACEMENTS_MAX};
+use ogee_mds_machine::command::{Command, CommandOutcome};
+use ogee_mds_machine::info::page;
+use ogee_mds_machine::refusal::CommandRefusal;
+use ogee_mds_machine::row::{
+    BackupRow, ClusterRow, CopysetRow, LostChunkserverRow, ReplicaRow, SalvageRow, VolumeRow,
+};
+use ogee_mds_machine::tx::Tx;
+use ogee_mds_machine::{Step, layers, namespace};
+use ogee_mds_planners::segments;
 use ogee_proto::mds;
 use std::time::Duration;
 

@@ -5,15 +5,15 @@
 //! is refused here, because it may be somebody else's by the time the command is applied.
 
 use super::{Core, Result, names};
-use crate::machine::access::{self, SharedRow};
-use crate::machine::row::{LayerRow, LayerSnapshotRow, SnapshotNameRow, SnapshotRow};
-use crate::machine::tenants::TenantRow;
-use crate::machine::tx::Tx;
-use crate::machine::{Step, namespace, service_tasks, snapshots, unless_refused};
-use crate::refusal::CommandRefusal;
 use ogee_common::clock::{self, Instant};
 use ogee_common::id::{LayerId, ServiceTaskId, VolumeId, VolumeSeq, VolumeSnapshotId};
 use ogee_common::name::{id_text, parse_id};
+use ogee_mds_machine::access::{self, SharedRow};
+use ogee_mds_machine::refusal::CommandRefusal;
+use ogee_mds_machine::row::{LayerRow, LayerSnapshotRow, SnapshotNameRow, SnapshotRow};
+use ogee_mds_machine::tenants::TenantRow;
+use ogee_mds_machine::tx::Tx;
+use ogee_mds_machine::{Step, namespace, service_tasks, snapshots, unless_refused};
 use ogee_proto::access::{Principal, Role, Scope};
 use ogee_proto::net::Peer;
 use ogee_proto::{PRINCIPAL_METADATA, mds};

@@ -5,9 +5,9 @@
 //! Invariant: a leader crash loses no work, because the next leader scans all layers again.
 
 use super::{Core, Result};
-use crate::machine::command::Command;
-use crate::machine::flatten;
-use crate::machine::row::LayerRow;
+use ogee_mds_machine::command::Command;
+use ogee_mds_machine::flatten;
+use ogee_mds_machine::row::LayerRow;
 
 /// Layers scanned per call. With 100,000 snapshots a full pass takes a few minutes.
 const LAYERS_PER_ROUND: usize = 512;

@@ -1,10 +1,10 @@
 //! Converts state machine types to `mds.proto` messages. Pure.
 
 use super::backups::message;
-use crate::machine::command::{Grant, SnapshotInfo, VolumeInfo};
-use crate::machine::info::ListingEntry;
-use crate::machine::row::{Consistency, ReplicaRow, VolumeOptionsRow};
 use ogee_common::id::{ChunkserverId, CopysetId, LayerId, SegmentIndex, VolumeSeq};
+use ogee_mds_machine::command::{Grant, SnapshotInfo, VolumeInfo};
+use ogee_mds_machine::info::ListingEntry;
+use ogee_mds_machine::row::{Consistency, ReplicaRow, VolumeOptionsRow};
 use ogee_proto::mds;
 use std::collections::HashMap;
 

@@ -6,11 +6,11 @@
 
 use super::convert::count_of;
 use super::{CallError, Core, Result, freshness};
-use crate::machine::row::MetadataVersion;
 use bytes::Bytes;
 use ogee_common::clock::{self, Instant};
 use ogee_common::id::ChunkserverId;
 use ogee_common::rng;
+use ogee_mds_machine::row::MetadataVersion;
 use ogee_proto::mds;
 use parking_lot::Mutex;
 use std::collections::HashMap;
@@ -129,7 +129,7 @@ impl Core {
     /// A copy of the metadata as it was when `wanted` was first asked for, or for 0 a recent one.
     /// Fails with `Unavailable`.
     async fn newest_copy(self: &Arc<Self>, wanted: u64) -> Result<Arc<Copy>> {
-        let now = self.read(crate::machine::version::current)?;
+        let now = self.read(ogee_mds_machine::version::current)?;
         let making = self.copies.making.clone().lock_owned().await;
         if let Some(copy) = self.copies.reusable(now, wanted) {
             return Ok(copy);

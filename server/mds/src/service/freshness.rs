@@ -1,4 +1,4 @@
-//! The leader's side of [`crate::machine::version`]: checks that the metadata is current.
+//! The leader's side of [`ogee_mds_machine::version`]: checks that the metadata is current.
 //!
 //! ```text
 //!   a node leads ──> BeginLead ──> chunkservers report what they have seen ──> a majority knows nothing newer: it answers
@@ -10,16 +10,16 @@
 use super::admission::Priority;
 use super::{CallError, Core, Result, names};
 use crate::identity::random_id;
-use crate::machine::command::Command;
-use crate::machine::row::{
-    ChunkserverRow, ClusterRow, MetadataVersion, OutRow, OutdatedRow, VolumeRow,
-};
-use crate::machine::version;
-use crate::refusal::CommandRefusal;
 use ogee_common::clock::{self, Instant};
 use ogee_common::id::{ChunkserverId, Term};
 use ogee_common::limits::HEARTBEAT_DOWN_AFTER;
 use ogee_common::sim::{self, InjectedBug};
+use ogee_mds_machine::command::Command;
+use ogee_mds_machine::refusal::CommandRefusal;
+use ogee_mds_machine::row::{
+    ChunkserverRow, ClusterRow, MetadataVersion, OutRow, OutdatedRow, VolumeRow,
+};
+use ogee_mds_machine::version;
 use ogee_proto::mds;
 use parking_lot::Mutex;
 use std::collections::BTreeSet;

@@ -8,7 +8,7 @@
 //!   a quiesce broke, or a volume changed, before the end ──────────> release ─> DropGroup, retry
 //! ```
 //!
-//! [`crate::machine::groups`] explains why the group snapshot is exact. Invariants:
+//! [`ogee_mds_machine::groups`] explains why the group snapshot is exact. Invariants:
 //! - Quiesces last until the commit and, if a client was bypassed, until its seal is done. The
 //!   group is confirmed only if no quiesce broke before then. All clients are released, even on
 //!   failure.
@@ -21,15 +21,15 @@ use super::ops::VolumeOpGuard;
 use super::quiesce::{ATTEMPTS, Quiesced};
 use super::snapshots::{detached, refuse_twice};
 use super::{CallError, Core, RequestId, Result, names};
-use crate::machine::command::{Command, CommandOutcome, GroupPart, SnapshotInfo};
-use crate::machine::row::{Consistency, LayerRow, SnapshotRow, UnsettledRow, VolumeRow};
-use crate::machine::tx::Tx;
-use crate::machine::{attach, groups};
-use crate::refusal::CommandRefusal;
 use futures_util::future::join_all;
 use ogee_common::clock::{self, Instant};
 use ogee_common::id::{SnapshotGroupId, VolumeId};
 use ogee_common::limits::{QUIESCE_RELEASE_AFTER, QUIESCE_TIMEOUT};
+use ogee_mds_machine::command::{Command, CommandOutcome, GroupPart, SnapshotInfo};
+use ogee_mds_machine::refusal::CommandRefusal;
+use ogee_mds_machine::row::{Consistency, LayerRow, SnapshotRow, UnsettledRow, VolumeRow};
+use ogee_mds_machine::tx::Tx;
+use ogee_mds_machine::{attach, groups};
 use ogee_proto::mds;
 use std::collections::BTreeSet;
 use std::sync::Arc;

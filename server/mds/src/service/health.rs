@@ -1,25 +1,25 @@
-//! The shell around [`crate::health`]: collects its facts, and serves its verdicts as status,
+//! The shell around [`ogee_mds_planners::health`]: collects its facts, and serves its verdicts as status,
 //! `ok-to-stop` and events.
 
 use super::caller::Caller;
 use super::convert::count_of;
 use super::{CallError, Core, Result, names};
-use crate::health::{
-    ClientFacts, CopysetFacts, CopysetHealth, CopysetState, DiskFacts, HealthFacts, OBSERVATION,
-    Presence, Problem, ProblemKind, ReplicaState, Severity,
-};
-use crate::machine::command::Command;
-use crate::machine::events::{EventRow, OpenProblemsRow, RecordedProblem};
-use crate::machine::row::{
+use ogee_common::id::{ChunkserverId, CopysetId, LayerId, VolumeId};
+use ogee_common::rng;
+use ogee_mds_machine::command::Command;
+use ogee_mds_machine::events::{EventRow, OpenProblemsRow, RecordedProblem};
+use ogee_mds_machine::refusal::CommandRefusal;
+use ogee_mds_machine::row::{
     ChunkserverRow, ClusterRow, LostChunkserverRow, LostCopysetRow, OutdatedRow, PoolRow,
     SalvageRow, TaskRow, VolumeRow,
 };
-use crate::machine::tx::Tx;
-use crate::machine::{Step, info, namespace, salvage};
-use crate::rebuild::ClusterScene;
-use crate::refusal::CommandRefusal;
-use ogee_common::id::{ChunkserverId, CopysetId, LayerId, VolumeId};
-use ogee_common::rng;
+use ogee_mds_machine::tx::Tx;
+use ogee_mds_machine::{Step, info, namespace, salvage};
+use ogee_mds_planners::health::{
+    ClientFacts, CopysetFacts, CopysetHealth, CopysetState, DiskFacts, HealthFacts, OBSERVATION,
+    Presence, Problem, ProblemKind, ReplicaState, worst_severity,
+};
+use ogee_mds_planners::rebuild::ClusterScene;
 use ogee_proto::{feature_level, mds};
 use parking_lot::Mutex;
 use std::collections::{BTreeMap, BTreeSet, HashMap};
@@ -241,7 +241,7 @@ impl Core {
         let encrypted =
             scene.chunkservers.keys().filter(|id| self.live.encrypted(**id) == Some(true));
         Ok(mds::ClusterStatusReply {
-            health: Severity::of(&problems).as_str().into(),
+            health: worst_severity(&problems).as_str().into(),
             problems: problems.into_iter().map(|p| message(p.clone().into(), p.volumes)).collect(),
             cluster: cluster.cluster.to_vec().into(),
             certificate_seconds_left: self

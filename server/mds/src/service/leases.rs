@@ -1,6 +1,6 @@
 //! The leader's in-memory leases on service tasks: each owner's last renewal and progress.
 //!
-//! Invariants: the fence provides safety ([`crate::machine::service_tasks`]), so leases are not
+//! Invariants: the fence provides safety ([`ogee_mds_machine::service_tasks`]), so leases are not
 //! replicated, use no wall clock, and start empty on a new leader. An owner counts as alive until
 //! it has had time to renew. So a leader change revokes no task and delays a takeover by at most
 //! one lease. Memory is bounded by the number of open tasks.

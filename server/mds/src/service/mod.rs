@@ -62,17 +62,17 @@ use crate::claims::Claims;
 use crate::client_registry::{ClientRegistry, CurrentAttach};
 use crate::liveness::Liveness;
 use crate::log::ReplicatedLog;
-use crate::machine::backups::below;
-use crate::machine::command::{Command, CommandOutcome, Envelope, decode_answer};
-use crate::machine::row::{AttachRow, RequestRow, Row, VolumeRow};
-use crate::machine::tx::Tx;
-use crate::machine::{SharedRows, Step, level, namespace, options};
 use crate::nodes::roster_store::RosterStore;
 use crate::nodes::watch::NodeWatch;
 use futures_util::future::{BoxFuture, FutureExt as _};
 use ogee_common::clock;
 use ogee_common::failpoint;
 use ogee_common::id::{CopysetId, LayerId, ReplicaId, VolumeId};
+use ogee_mds_machine::backups::below;
+use ogee_mds_machine::command::{Command, CommandOutcome, Envelope, decode_answer};
+use ogee_mds_machine::row::{AttachRow, RequestRow, Row, VolumeRow};
+use ogee_mds_machine::tx::Tx;
+use ogee_mds_machine::{SharedRows, Step, level, namespace, options};
 use ogee_raft::{AddressBook as _, RaftError};
 use parking_lot::Mutex;
 use std::collections::HashMap;
@@ -245,7 +245,7 @@ impl Core {
 
     /// Like [`Core::propose`], but a retry of the request gets the original answer.
     async fn propose_once(&self, request: RequestId, command: Command) -> Result<CommandOutcome> {
-        if crate::machine::version::is_of_client(&command) {
+        if ogee_mds_machine::version::is_of_client(&command) {
             self.lead().await?;
         }
         if self.level()? < level::needed(&command) {

@@ -1,6 +1,6 @@
 //! Marks lost chunkservers out and drives replica moves.
 //!
-//! The leader plans once a second ([`Core::manage_replicas`], [`crate::rebuild`]); the rest
+//! The leader plans once a second ([`Core::manage_replicas`], [`ogee_mds_planners::rebuild`]); the rest
 //! happens in heartbeats. The MDS tells the target to create a replica, and the copyset's leader to
 //! add it and remove the old one. It then adopts the membership that this leader reports as
 //! committed. Any step may be repeated or lost. Invariant: the MDS orders a replica deleted only if
@@ -8,22 +8,22 @@
 
 use super::convert::count_of;
 use super::{CallError, Core, Result, convert, names};
-use crate::balance;
-use crate::health::HealthFacts;
 use crate::liveness::STEADY_FOR;
-use crate::machine::Step;
-use crate::machine::command::Command;
-use crate::machine::moves::{ReplicaStatus, replica_status};
-use crate::machine::row::{
-    ChunkserverRow, CopysetRow, FallbackRow, MoveRow, MoveState, OutReason, OutRow, PoolNameRow,
-    PoolRow, RebalanceLimitRow, RebalancePausedRow, ReplicaRow,
-};
-use crate::machine::tx::Tx;
-use crate::rebalance::{DiskRoom, Transfer};
-use crate::rebuild::{CandidateDisk, ClusterScene, MoveAction};
 use ogee_common::id::{ChunkserverId, CopysetId, ReplicaId};
 use ogee_common::limits::MOVE_BYTES_PER_SECOND_MIN;
 use ogee_common::{clock, sim};
+use ogee_mds_machine::Step;
+use ogee_mds_machine::command::Command;
+use ogee_mds_machine::moves::{ReplicaStatus, replica_status};
+use ogee_mds_machine::row::{
+    ChunkserverRow, CopysetRow, FallbackRow, MoveRow, MoveState, OutReason, OutRow, PoolNameRow,
+    PoolRow, RebalanceLimitRow, RebalancePausedRow, ReplicaRow,
+};
+use ogee_mds_machine::tx::Tx;
+use ogee_mds_planners::balance;
+use ogee_mds_planners::health::HealthFacts;
+use ogee_mds_planners::rebalance::{DiskRoom, Transfer};
+use ogee_mds_planners::rebuild::{CandidateDisk, ClusterScene, MoveAction};
 use ogee_proto::mds::{self, Empty};
 use std::collections::{BTreeSet, HashMap};
 use std::sync::Arc;

@@ -2,12 +2,12 @@
 //! `InvalidArgument`. The rest of the MDS relies on these checks.
 
 use super::status::{CallError, Result};
-use crate::machine::row::VolumeOptionsRow;
 use ogee_common::limits::{
     LABELS_MAX, NAME_BYTES_MAX, PAGE_BYTES, SECTOR_BYTES, SNAPSHOT_GROUP_VOLUMES_MAX,
 };
 use ogee_common::name::{Labels, VolumePath, check_name, parse_id};
 use ogee_common::qos::{LimitChanges, VolumeLimits};
+use ogee_mds_machine::row::VolumeOptionsRow;
 use ogee_proto::{REQUEST_METADATA, mds};
 use std::collections::BTreeSet;
 

@@ -5,15 +5,15 @@
 
 use super::convert::count_of;
 use super::{CallError, Core, Result, names};
-use crate::health::{DaemonFacts, MdsFacts, Presence};
-use crate::machine::command::{Command, CommandOutcome};
-use crate::machine::nodes::{NodeCommand, Roster, roster};
-use crate::machine::row::MdsNodeRow;
 use crate::nodes::callers::ProbeResult;
-use crate::nodes::plan::{self, NodeScene};
 use crate::nodes::replica;
 use crate::nodes::roster_store::{RosterStore, messages};
 use ogee_common::clock;
+use ogee_mds_machine::command::{Command, CommandOutcome};
+use ogee_mds_machine::nodes::{NodeCommand, Roster, roster};
+use ogee_mds_machine::row::MdsNodeRow;
+use ogee_mds_planners::health::{DaemonFacts, MdsFacts, Presence};
+use ogee_mds_planners::voters::{self, NodeScene};
 use ogee_proto::mds;
 use ogee_raft::{AddressBook as _, RaftGroup};
 use std::time::Duration;
@@ -173,7 +173,7 @@ impl Core {
         let rows = rows_of(self)?;
         let stays = rows.get(&node).is_some_and(|row| !row.removed);
         if let Some(scene) = self.scene_of_nodes(&rows).filter(|s| stays && s.nodes.len() > 1) {
-            let needed = plan::needed_to_remove(&scene, node);
+            let needed = voters::needed_to_remove(&scene, node);
             if !needed.is_empty() {
                 return Err(CallError::NeedsMdsNode { node, missing: needed });
             }
@@ -216,7 +216,7 @@ impl Core {
         loop {
             let rows = rows_of(self)?;
             let scene = self.scene_of_nodes(&rows);
-            if scene.is_none_or(|scene| rows.is_empty() || plan::is_settled(&scene, all_follow)) {
+            if scene.is_none_or(|scene| rows.is_empty() || voters::is_settled(&scene, all_follow)) {
                 return Ok(());
             }
             if clock::now() >= deadline {

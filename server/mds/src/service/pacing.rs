@@ -8,8 +8,8 @@
 use super::caller::Caller;
 use super::convert::count_of;
 use super::{Core, Result};
-use crate::health::SILENCE_MAX;
 use ogee_common::limits::{HEARTBEAT_INTERVAL, MDS_ATTEMPT_TIMEOUT};
+use ogee_mds_planners::health::SILENCE_MAX;
 use ogee_proto::mds;
 use std::time::Duration;
 

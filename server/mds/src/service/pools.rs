@@ -4,15 +4,15 @@
 
 use super::convert::count_of;
 use super::{CallError, Core, RequestId, Result, names};
-use crate::growth::RoomForReplicas;
-use crate::machine::command::Command;
-use crate::machine::pools::PoolCommand;
-use crate::machine::row::{CopysetRow, OutRow, PoolNameRow, PoolRow};
-use crate::machine::{namespace, topology};
-use crate::placement::{self, Disk, PlacementError};
-use crate::refusal::CommandRefusal;
 use ogee_common::id::{ChunkserverId, PoolId};
 use ogee_common::rng;
+use ogee_mds_machine::command::Command;
+use ogee_mds_machine::pools::PoolCommand;
+use ogee_mds_machine::refusal::CommandRefusal;
+use ogee_mds_machine::row::{CopysetRow, OutRow, PoolNameRow, PoolRow};
+use ogee_mds_machine::{namespace, topology};
+use ogee_mds_planners::growth::RoomForReplicas;
+use ogee_mds_planners::placement::{self, Disk, PlacementError};
 use ogee_proto::mds;
 use std::collections::BTreeSet;
 

@@ -19,13 +19,13 @@
 
 use super::ops::VolumeOpGuard;
 use super::{CallError, Core, RequestId, Result};
-use crate::machine::attach;
-use crate::machine::command::{Command, CommandOutcome, ExpectedHead, SnapshotInfo};
-use crate::machine::row::Consistency;
-use crate::refusal::CommandRefusal;
 use ogee_common::clock::{self, Instant};
 use ogee_common::id::{AttachEpoch, VolumeId};
 use ogee_common::limits::{QUIESCE_RELEASE_AFTER, QUIESCE_TIMEOUT};
+use ogee_mds_machine::attach;
+use ogee_mds_machine::command::{Command, CommandOutcome, ExpectedHead, SnapshotInfo};
+use ogee_mds_machine::refusal::CommandRefusal;
+use ogee_mds_machine::row::Consistency;
 use std::time::Duration;
 
 /// Maximum attempts if the volume changes concurrently.

@@ -4,27 +4,29 @@
 //!   GatherRecovery ──> heartbeats ask every chunkserver ──> ReportToRecovery, OfferCopy ──> FinishRecovery
 //! ```
 //! The reports exist only in this leader's memory. Invariant: nothing changes before the last
-//! command of [`crate::machine::recovery`], so after any crash the operator can simply retry.
+//! command of [`ogee_mds_machine::recovery`], so after any crash the operator can simply retry.
 
 use super::convert::count_of;
 use super::{CallError, Core, Result, freshness, names};
 use crate::identity::random_id;
-use crate::machine::command::{Command, Registration};
-use crate::machine::recovery::{RecoveryCommand, is_taken};
-use crate::machine::row::{
-    ChunkserverRow, CopysetRow, CounterRow, MetadataVersion, OutRow, OutdatedRow, Row as _,
-    SnapshotRow, TABLES, VolumeRow,
-};
-use crate::machine::tx::{RowError, Tx};
-use crate::machine::{Step, dump};
-use crate::recover::{self, ChunkserverFacts, Layer, RecoveryFindings, Replica};
-use crate::refusal::CommandRefusal;
 use bytes::{Bytes, BytesMut};
 use ogee_common::id::{
     AttachEpoch, ChunkIndex, ChunkserverId, CopysetId, LayerId, ReplicaId, VolumeSeq,
 };
 use ogee_common::{clock, rng, sim};
 use ogee_disk::meta::{Durability, MemStore, MetaStore as _, Row, Table};
+use ogee_mds_machine::command::{Command, Registration};
+use ogee_mds_machine::recovery::{RecoveryCommand, is_taken};
+use ogee_mds_machine::refusal::CommandRefusal;
+use ogee_mds_machine::row::{
+    ChunkserverRow, CopysetRow, CounterRow, MetadataVersion, OutRow, OutdatedRow, Row as _,
+    SnapshotRow, TABLES, VolumeRow,
+};
+use ogee_mds_machine::tx::{RowError, Tx};
+use ogee_mds_machine::{Step, dump};
+use ogee_mds_planners::recovery::metadata::{
+    self, ChunkserverFacts, Layer, RecoveryFindings, Replica,
+};
 use ogee_proto::mds;
 use ogee_proto::metadata_copy::MetadataCopy;
 use parking_lot::Mutex;
@@ -234,8 +236,9 @@ impl Core {
             let done = gathering.reports.values().filter(|(_, done)| *done);
             (gathering.copy.clone(), done.map(|(parts, _)| parts.clone()).collect::<Vec<_>>())
         };
-        let (outdated, own) = self
-            .read(|tx| Ok((tx.get::<OutdatedRow>(&())?, crate::machine::version::current(tx)?)))?;
+        let (outdated, own) = self.read(|tx| {
+            Ok((tx.get::<OutdatedRow>(&())?, ogee_mds_machine::version::current(tx)?))
+        })?;
         // Current metadata is newer than any copy.
         let outdated = outdated.ok_or(CommandRefusal::NotOutdated)?;
         // Without a copy, start from this node's rows.
@@ -344,7 +347,7 @@ fn build(
     let facts: Vec<ChunkserverFacts> = reports.iter().filter_map(|parts| facts(parts)).collect();
     let mut tx = Tx::new(&store);
     let RecoveryFindings { changes, unknown } =
-        recover::reconcile(&mut tx, &facts, recoveries, now_unix_ms)?;
+        metadata::reconcile(&mut tx, &facts, recoveries, now_unix_ms)?;
     store.write(tx.into_batch(), Durability::Deferred).map_err(RowError::from)?;
     let tx = Tx::new(&store);
     let result = mds::RecoveryResult {

@@ -1,23 +1,23 @@
 //! Chunkserver registration, and identity checks on heartbeats.
 //!
-//! [`crate::claims`] decides which process may hold an identity; [`crate::machine::identity`]
+//! [`crate::claims`] decides which process may hold an identity; [`ogee_mds_machine::identity`]
 //! tracks its disk's high-water mark. If a process does not hold the identity, the MDS sends it no
 //! orders, ignores its reports, and gives its address to no other chunkserver.
 
 use super::freshness::{self, Witness};
 use super::{CallError, Core, Result, names};
-use crate::machine::command::{Command, CommandOutcome, Registration};
-use crate::machine::identity::{self, Claim, IdentityCommand};
-use crate::machine::row::{
-    ChunkserverRow, ChunkserverUuidRow, ClusterRow, CopysetRow, Counter, IdentityRow,
-    LostChunkserverRow, MetadataVersion, ReplicaRow,
-};
-use crate::machine::salvage::SalvageCommand;
-use crate::machine::topology;
-use crate::refusal::CommandRefusal;
 use ogee_common::id::{ChunkserverId, CopysetId};
 use ogee_common::limits::HEARTBEAT_INTERVAL;
 use ogee_common::sim::{self, InjectedBug};
+use ogee_mds_machine::command::{Command, CommandOutcome, Registration};
+use ogee_mds_machine::identity::{self, Claim, IdentityCommand};
+use ogee_mds_machine::refusal::CommandRefusal;
+use ogee_mds_machine::row::{
+    ChunkserverRow, ChunkserverUuidRow, ClusterRow, CopysetRow, Counter, IdentityRow,
+    LostChunkserverRow, MetadataVersion, ReplicaRow,
+};
+use ogee_mds_machine::salvage::SalvageCommand;
+use ogee_mds_machine::topology;
 use ogee_proto::mds::{
     self, RegisterChunkserverReply as Reply, RegisterChunkserverRequest as Request,
 };

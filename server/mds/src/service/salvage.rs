@@ -3,48 +3,23 @@
 //! Invariant: survivors are chosen only from heartbeats that arrived after the call began.
 
 use super::{CallError, Core, Result, names};
-use crate::machine::command::Command;
-use crate::machine::row::{
-    ChunkserverRow, CopysetRow, DeletedVolumeRow, FallbackRow, FlattenRow, FormerAncestryRow,
-    LayerRow, LayerSnapshotRow, LostChunkserverRow, LostCopysetRow, ReplicaRow, SalvageRow,
-    SnapshotNameRow, SnapshotRow, Survivor, TaskTodoRow, VolumeRow,
-};
-use crate::machine::salvage::{self, DeadCopyset, SalvageCommand};
-use crate::machine::tx::Tx;
-use crate::machine::{Step, layers, namespace};
-use crate::refusal::CommandRefusal;
-use crate::survivor::{self, CopysetFate, ReplicaState};
 use ogee_common::clock;
 use ogee_common::id::{ChunkserverId, CopysetId, LayerId, ReplicaId, VolumeId};
 use ogee_common::limits::{HEARTBEAT_DOWN_AFTER, HEARTBEAT_INTERVAL};
-use ogee_proto::data::{NOBODY_READS, SEALED_FOR_GOOD};
-use ogee_proto::mds::{self, layer_task::Kind};
+use ogee_mds_machine::command::Command;
+use ogee_mds_machine::refusal::CommandRefusal;
+use ogee_mds_machine::row::{
+    ChunkserverRow, FallbackRow, LostChunkserverRow, SalvageRow, VolumeRow,
+};
+use ogee_mds_machine::salvage::SalvageCommand;
+use ogee_mds_planners::recovery::salvage::{LossPlan, ReplicaReports, plan_loss, report, tasks};
+use ogee_mds_planners::recovery::survivor;
+use ogee_proto::mds;
 use parking_lot::Mutex;
 use std::collections::{BTreeSet, HashMap};
 
-const PAGE_VOLUMES: usize = 1024;
-/// A layer has up to one task for each of its snapshots, and a page must fit into a message.
-const PAGE_LAYERS: usize = 32;
-
 /// The logs in each chunkserver's last heartbeat.
 pub(super) type ReportedLogs = Mutex<HashMap<ChunkserverId, Vec<mds::ReplicaLog>>>;
-
-/// What the loss of some chunkservers means.
-#[derive(Default)]
-pub(crate) struct LossPlan {
-    pub(crate) dead: Vec<DeadCopyset>,
-    /// Living chunkservers that have an unusable replica of a copyset without a survivor.
-    remains_on: BTreeSet<u32>,
-    /// A chunkserver that is down and may have the best replica of this copyset.
-    waits_for: Option<(ChunkserverId, CopysetId)>,
-}
-
-/// What the running chunkservers say about their replicas.
-#[derive(Default)]
-pub(crate) struct ReplicaReports {
-    pub(crate) logs: HashMap<ChunkserverId, Vec<mds::ReplicaLog>>,
-    pub(crate) failed: BTreeSet<ReplicaId>,
-}
 
 impl Core {
     pub(crate) async fn declare_lost(
@@ -153,188 +128,4 @@ impl Core {
         self.lead().await?;
         self.read(|tx| tasks(tx, CopysetId(r.copyset), LayerId(r.after_layer)))
     }
-}
-
-/// Decides the fate of each copyset with a replica on the `named` chunkservers.
-pub(crate) fn plan_loss(
-    tx: &Tx<'_>,
-    named: &BTreeSet<ChunkserverId>,
-    reports: &ReplicaReports,
-) -> Step<LossPlan> {
-    let mut left = BTreeSet::new();
-    for (id, _) in tx.all::<ChunkserverRow>()? {
-        if !named.contains(&id) && !tx.has::<LostChunkserverRow>(&id)? {
-            left.insert(id);
-        }
-    }
-    let is_dead =
-        |r: &ReplicaRow| !left.contains(&r.chunkserver) || reports.failed.contains(&r.replica);
-    let is_well = |s: &Survivor| !is_dead(&s.new) && !reports.failed.contains(&s.old);
-    let log_of = |r: &ReplicaRow| {
-        reports.logs.get(&r.chunkserver)?.iter().find(|log| log.replica == r.replica.0)
-    };
-    let mut plan = LossPlan::default();
-    for (copyset, row) in tx.all::<CopysetRow>()? {
-        let replicas = salvage::replicas(tx, copyset)?;
-        if !replicas.iter().any(|r| named.contains(&r.chunkserver)) {
-            continue;
-        }
-        let chosen = tx.get::<SalvageRow>(&copyset)?.and_then(|row| row.survivor);
-        let state = |r: &ReplicaRow| {
-            // A survivor reports no log while it takes its new id.
-            let may_return = !reports.logs.contains_key(&r.chunkserver)
-                || chosen.is_some_and(|s| s.new.replica == r.replica && is_well(&s));
-            match log_of(r) {
-                _ if is_dead(r) => ReplicaState::Dead,
-                Some(log) => ReplicaState::Runs(log.clone()),
-                None if may_return => ReplicaState::Absent(r.chunkserver),
-                None => ReplicaState::Dead,
-            }
-        };
-        let states: Vec<_> = replicas.iter().map(state).collect();
-        let has_failed = chosen.is_some_and(|s| !is_well(&s));
-        let survivor = match survivor::fate(&states, row.replicas.len(), has_failed) {
-            CopysetFate::KeepsMajority => continue,
-            CopysetFate::DependsOn(id) => {
-                plan.waits_for = Some((id, copyset));
-                break;
-            }
-            CopysetFate::Survivor(replica) => Some(replica),
-            CopysetFate::Lost => {
-                let remains =
-                    replicas.iter().filter(|r| r.created && left.contains(&r.chunkserver));
-                plan.remains_on.extend(remains.map(|r| r.chunkserver.0));
-                None
-            }
-        };
-        let member = row.replicas.iter().find(|r| Some(r.replica) == survivor);
-        let may_lose_writes = !member.and_then(log_of).is_some_and(survivor::is_in_every_majority);
-        let conf_epoch = row.conf_epoch;
-        plan.dead.push(DeadCopyset { copyset, conf_epoch, survivor, may_lose_writes });
-    }
-    Ok(plan)
-}
-
-/// The salvages among a chunkserver's copysets.
-pub(super) fn orders(tx: &Tx<'_>, hosted: &[(CopysetId, CopysetRow)]) -> Step<Vec<mds::Salvage>> {
-    let mut orders = vec![];
-    for (copyset, row) in tx.all::<SalvageRow>()? {
-        if hosted.iter().any(|(own, _)| *own == copyset) {
-            let (survivor, successor) = row.survivor.map_or((0, 0), |s| (s.old.0, s.new.replica.0));
-            orders.push(mds::Salvage { copyset: copyset.0, task: row.task, survivor, successor });
-        }
-    }
-    Ok(orders)
-}
-
-/// One page of the volumes that `dead` hits, and that earlier calls for these chunkservers hit.
-pub(crate) fn report(
-    tx: &Tx<'_>,
-    named: &BTreeSet<ChunkserverId>,
-    dead: &[DeadCopyset],
-    after: VolumeId,
-) -> Step<mds::DeclareLostReply> {
-    let hit = dead.iter().filter(|dead| dead.may_lose_writes);
-    let mut all: BTreeSet<CopysetId> = hit.map(|dead| dead.copyset).collect();
-    let mut last_volume = VolumeId(if all.is_empty() { 0 } else { u64::MAX });
-    for id in named {
-        let row = tx.get::<LostChunkserverRow>(id)?.unwrap_or_default();
-        last_volume = last_volume.max(row.last_volume);
-        all.extend(row.copysets);
-    }
-    let mut gone: BTreeSet<_> = tx.all::<LostCopysetRow>()?.into_iter().map(|(id, _)| id).collect();
-    gone.extend(dead.iter().filter(|dead| dead.survivor.is_none()).map(|dead| dead.copyset));
-    let (lost, salvaged): (BTreeSet<CopysetId>, _) =
-        all.into_iter().partition(|id| gone.contains(id));
-    let page = tx.scan::<VolumeRow>(&(), Some(&after), PAGE_VOLUMES)?;
-    let mut reply = mds::DeclareLostReply {
-        salvaged: salvaged.iter().map(|id| id.0).collect(),
-        lost: lost.iter().map(|id| id.0).collect(),
-        next_after_volume: page.get(PAGE_VOLUMES - 1).map_or(0, |(id, _)| id.0),
-        ..Default::default()
-    };
-    for (id, volume) in page {
-        let mut contents = BTreeSet::from([(volume.layer, volume.size_bytes)]);
-        for (_, SnapshotNameRow(snapshot)) in tx.under::<SnapshotNameRow>(&id)? {
-            let snapshot: SnapshotRow = tx.expect(&snapshot)?;
-            contents.insert((snapshot.layer, snapshot.size_bytes));
-        }
-        let most_in = |copysets: &BTreeSet<CopysetId>| {
-            contents.iter().try_fold(0_u64, |most, (layer, size_bytes)| {
-                salvage::bytes_in(tx, *layer, *size_bytes, copysets, u64::MAX).map(|n| n.max(most))
-            })
-        };
-        let salvaged_bytes = if id <= last_volume { most_in(&salvaged)? } else { 0 };
-        let lost_bytes = most_in(&lost)?;
-        if salvaged_bytes + lost_bytes > 0 {
-            let deleted = tx.get::<DeletedVolumeRow>(&id)?;
-            reply.volumes.push(mds::VolumeLoss {
-                in_trash: deleted.is_some(),
-                path: deleted
-                    .map_or_else(|| namespace::selector_of(tx, id, &volume), |row| Ok(row.path))?,
-                attached_by: volume.attached.map(|a| a.description).unwrap_or_default(),
-                salvaged_bytes,
-                lost_bytes,
-            });
-        }
-    }
-    Ok(reply)
-}
-
-/// One page of the work that brings a copyset from any earlier state to that of the metadata.
-pub(crate) fn tasks(tx: &Tx<'_>, copyset: CopysetId, after: LayerId) -> Step<mds::SalvageTasks> {
-    let page = tx.scan::<LayerRow>(&(), Some(&after), PAGE_LAYERS)?;
-    let next_after_layer = page.get(PAGE_LAYERS - 1).map_or(0, |(id, _)| id.0);
-    let mut reply = mds::SalvageTasks { next_after_layer, ..Default::default() };
-    let mut from = LayerId(after.0.saturating_add(1));
-    while let Some(span) = layers::deleted(tx, from, 1)?.pop()
-        && (next_after_layer == 0 || span.start().0 < next_after_layer)
-    {
-        reply.deleted.push(mds::LayerSpan { first: span.start().0, last: span.end().0 });
-        from = LayerId(span.end().0 + 1);
-    }
-    for (id, layer) in &page {
-        if layer.dropping {
-            reply.deleted.push(mds::LayerSpan { first: id.0, last: id.0 });
-        } else if layers::copysets(tx, *id, layer)?.contains(&copyset) {
-            let task =
-                |kind| mds::LayerTask { layer: id.0, kind: Some(kind), ..Default::default() };
-            reply.tasks.extend(work_on(tx, copyset, *id, layer)?.into_iter().map(task));
-        }
-    }
-    Ok(reply)
-}
-
-fn work_on(tx: &Tx<'_>, copyset: CopysetId, id: LayerId, layer: &LayerRow) -> Step<Vec<Kind>> {
-    let ancestry = layers::ancestry(tx, layer)?;
-    let snapshots = tx.under::<LayerSnapshotRow>(&id)?;
-    let mut needed: Vec<u64> = snapshots.iter().map(|((_, seq), _)| seq.0).collect();
-    let mut work = vec![];
-    if layer.head {
-        let volume: VolumeRow = tx.expect(&layer.volume)?;
-        let epoch = volume.attached.map_or(volume.epoch, |attached| attached.epoch);
-        work.push(Kind::Fence(epoch.0));
-        work.extend((layer.min_seq.0 > 0).then_some(Kind::Seal(layer.min_seq.0)));
-        needed.push(layer.seq.0);
-    } else {
-        work.push(Kind::Seal(SEALED_FOR_GOOD.0));
-        needed.extend((!snapshots.is_empty()).then_some(NOBODY_READS.0));
-    }
-    let flattened = match tx.get::<FlattenRow>(&id)? {
-        Some(row) => (!tx.has::<TaskTodoRow>(&(copyset, row.task))?).then_some(ancestry),
-        None => tx.get::<FormerAncestryRow>(&id)?.map(|row| row.0),
-    };
-    if let (Some(chain), Some(&needed)) = (flattened, needed.first()) {
-        let chain = chain.iter().map(|p| mds::Ancestor { layer: p.layer.0, seq: p.seq.0 });
-        work.push(Kind::Flatten(mds::Flatten { needed, chain: chain.collect() }));
-    }
-    let mut after = 0;
-    for next in needed {
-        let seq = layer.seq.0.min(next - 1);
-        if seq > after {
-            work.push(Kind::DropVersion(mds::DropVersion { after, seq, next }));
-        }
-        after = next;
-    }
-    Ok(work)
 }

@@ -1,23 +1,23 @@
 //! Calls about schedules, and the leader task that creates the tasks that are due.
 //!
 //! Invariant: leaders need no coordination. Each proposes runs by its own clock, and the state
-//! machine creates one task per due time ([`crate::machine::schedules`]).
+//! machine creates one task per due time ([`ogee_mds_machine::schedules`]).
 
 use super::caller::Caller;
 use super::leases::Leases;
 use super::service_tasks::text;
 use super::{CallError, Core, Result, names};
-use crate::machine::command::Command;
-use crate::machine::info::page;
-use crate::machine::row::{ScheduleRow, ServiceTaskRow, ServiceTaskState};
-use crate::machine::schedules::{self, ScheduleCommand};
-use crate::refusal::CommandRefusal;
 use ogee_common::clock;
 use ogee_common::id::ServiceTaskId;
 use ogee_common::limits::{
     SCHEDULE_EVERY_MAX, SCHEDULE_EVERY_MIN, SCHEDULES_MAX, SERVICE_TASKS_KEPT_MAX,
     SERVICE_TASKS_LISTED_MAX,
 };
+use ogee_mds_machine::command::Command;
+use ogee_mds_machine::info::page;
+use ogee_mds_machine::refusal::CommandRefusal;
+use ogee_mds_machine::row::{ScheduleRow, ServiceTaskRow, ServiceTaskState};
+use ogee_mds_machine::schedules::{self, ScheduleCommand};
 use ogee_proto::mds::{self, Empty};
 use std::collections::HashMap;
 

@@ -7,11 +7,11 @@
 //! time or the highest known id plus one, whichever is greater.
 
 use super::{Core, Result, names};
-use crate::machine::row::{ChunkserverRow, CopysetRow};
-use crate::machine::{attach, layers};
-use crate::refusal::CommandRefusal;
 use ogee_common::clock;
 use ogee_common::id::ChunkserverId;
+use ogee_mds_machine::refusal::CommandRefusal;
+use ogee_mds_machine::row::{ChunkserverRow, CopysetRow};
+use ogee_mds_machine::{attach, layers};
 use ogee_proto::mds;
 use std::collections::BTreeSet;
 

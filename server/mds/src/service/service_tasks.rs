@@ -8,16 +8,16 @@
 use super::caller::Caller;
 use super::leases::TaskProgress;
 use super::{CallError, Core, Result, names};
-use crate::machine::command::{Command, CommandOutcome};
-use crate::machine::info::page;
-use crate::machine::row::{OpenServiceTaskRow, ServiceTaskRow, ServiceTaskState};
-use crate::machine::service_tasks::{self, ServiceTaskCommand, ServiceTaskHolder, TaskEnd};
-use crate::refusal::CommandRefusal;
 use ogee_common::id::ServiceTaskId;
 use ogee_common::limits::{
     SERVICE_TASK_CHOICES_MAX, SERVICE_TASK_TEXT_BYTES_MAX, SERVICE_TASKS_LISTED_MAX,
     SERVICE_TASKS_OPEN_MAX,
 };
+use ogee_mds_machine::command::{Command, CommandOutcome};
+use ogee_mds_machine::info::page;
+use ogee_mds_machine::refusal::CommandRefusal;
+use ogee_mds_machine::row::{OpenServiceTaskRow, ServiceTaskRow, ServiceTaskState};
+use ogee_mds_machine::service_tasks::{self, ServiceTaskCommand, ServiceTaskHolder, TaskEnd};
 use ogee_proto::mds;
 use std::collections::HashSet;
 

@@ -9,11 +9,11 @@
 
 use super::convert::count_of;
 use super::{Core, Result, names};
-use crate::machine::row::{LayerRow, LayerSnapshotRow, ParentRef, SnapshotRow, VolumeRow};
-use crate::machine::trash::{has_clones, has_snapshot, has_volume};
-use crate::machine::tx::Tx;
-use crate::machine::{Step, layers};
 use ogee_common::id::{ChunkserverId, CopysetId, LayerId, VolumeId, VolumeSnapshotId};
+use ogee_mds_machine::row::{LayerRow, LayerSnapshotRow, ParentRef, SnapshotRow, VolumeRow};
+use ogee_mds_machine::trash::{has_clones, has_snapshot, has_volume};
+use ogee_mds_machine::tx::Tx;
+use ogee_mds_machine::{Step, layers};
 use ogee_proto::mds;
 use parking_lot::Mutex;
 use std::collections::hash_map::Entry;

@@ -13,14 +13,14 @@
 //! Invariants: every error carries its machine-readable kind in [`ERROR_METADATA`]. A follower also
 //! sends the leader's address, empty if unknown. The message is the human-readable chain of causes.
 
-use crate::machine::Halt;
-use crate::machine::command::DecodeError;
-use crate::machine::tx::RowError;
-use crate::placement::PlacementError;
-use crate::refusal::{self, CommandRefusal, USERS_SHOWN_MAX};
 use ogee_common::id::{ChunkserverId, CopysetId};
 use ogee_common::name::NameError;
 use ogee_common::size::ByteLen;
+use ogee_mds_machine::Halt;
+use ogee_mds_machine::command::DecodeError;
+use ogee_mds_machine::refusal::{self, CommandRefusal, USERS_SHOWN_MAX};
+use ogee_mds_machine::tx::RowError;
+use ogee_mds_planners::placement::PlacementError;
 use ogee_proto::{ERROR_METADATA, LEADER_METADATA, MdsErrorKind};
 use ogee_raft::RaftError;
 use std::error::Error;
@@ -157,7 +157,7 @@ pub(crate) enum CallError {
     BadCopy(#[source] ogee_proto::metadata_copy::MetadataCopyError),
     /// A copy holds something that this build does not know.
     #[error("read a page of the copy of the metadata")]
-    BadPage(#[source] crate::machine::dump::DumpError),
+    BadPage(#[source] ogee_mds_machine::dump::DumpError),
     /// A task of this process ended early: it is shutting down.
     #[error("the MDS is shutting down")]
     Ending,

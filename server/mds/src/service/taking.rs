@@ -5,12 +5,12 @@
 //! the volume of a gone client unless the operator says so.
 
 use super::{CallError, Core, RequestId, Result, names, volumes};
-use crate::machine::command::{Command, VolumeInfo};
-use crate::machine::row::VolumeRow;
-use crate::machine::tx::Tx;
-use crate::machine::{access, namespace, taking};
-use crate::refusal::CommandRefusal;
 use ogee_common::id::VolumeId;
+use ogee_mds_machine::command::{Command, VolumeInfo};
+use ogee_mds_machine::refusal::CommandRefusal;
+use ogee_mds_machine::row::VolumeRow;
+use ogee_mds_machine::tx::Tx;
+use ogee_mds_machine::{access, namespace, taking};
 use ogee_proto::mds;
 use std::time::Duration;
 

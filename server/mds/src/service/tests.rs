@@ -7,20 +7,20 @@ use super::status::CallError;
 use crate::leader_tasks;
 use crate::liveness::Vitals;
 use crate::log::{Lead, ReplicatedLog};
-use crate::machine::command::RollbackPart;
-use crate::machine::command::{Command, CommandOutcome, Envelope};
-use crate::machine::namespace::VolumeSelector;
-use crate::machine::row::{
-    ClusterRow, Consistency, Counter, MetadataVersion, SnapshotRow, SnapshotState,
-};
-use crate::machine::tests::{Bench, GIB};
-use crate::machine::{MdsMachine, SharedRows, attach, namespace, version};
 use bytes::Bytes;
 use futures_util::FutureExt;
 use futures_util::future::BoxFuture;
 use ogee_common::id::{ChunkserverId, CopysetId, Term};
 use ogee_common::limits::RECOVERY_IDS_SKIPPED;
 use ogee_disk::meta::MemStore;
+use ogee_mds_machine::bench::{Bench, GIB};
+use ogee_mds_machine::command::RollbackPart;
+use ogee_mds_machine::command::{Command, CommandOutcome, Envelope};
+use ogee_mds_machine::namespace::VolumeSelector;
+use ogee_mds_machine::row::{
+    ClusterRow, Consistency, Counter, MetadataVersion, SnapshotRow, SnapshotState,
+};
+use ogee_mds_machine::{MdsMachine, SharedRows, attach, namespace, version};
 use ogee_proto::MdsErrorKind;
 use ogee_proto::mds::mds_server::Mds as _;
 use ogee_proto::mds::{
@@ -195,7 +195,7 @@ async fn a_leader_finishes_what_another_left_unfinished() {
     round(&core).await;
     assert!(matches!(states(&core)[..], [(_, SnapshotState::Sealing(_))]));
     assert!(
-        core.read(|tx| Ok(crate::machine::tasks::of_copyset(tx, CopysetId(1))?.len()))
+        core.read(|tx| Ok(ogee_mds_machine::tasks::of_copyset(tx, CopysetId(1))?.len()))
             .expect("tasks")
             == 1
     );
@@ -362,8 +362,8 @@ async fn a_snapshot_starts_again_when_the_volume_changes_under_it() {
 #[tokio::test(start_paused = true)]
 async fn a_full_disk_empties_the_trash_step_by_step() {
     use crate::liveness::Vitals;
-    use crate::machine::row::DeletedVolumeRow;
-    use crate::machine::trash::TrashCommand;
+    use ogee_mds_machine::row::DeletedVolumeRow;
+    use ogee_mds_machine::trash::TrashCommand;
     let mut bench = Bench::with_pool(1);
     for path in ["a", "b", "d"] {
         bench.create(path, GIB).expect("create");
@@ -528,7 +528,8 @@ async fn a_retried_rollback_waits_for_the_fence_and_leaves_the_next_writer_alone
     for _ in 0..2 {
         mds.rollback_volume(attempt(1, &request)).await.expect_err("the client can still write");
     }
-    let tasks = core.read(|tx| crate::machine::tasks::of_copyset(tx, CopysetId(1))).expect("tasks");
+    let tasks =
+        core.read(|tx| ogee_mds_machine::tasks::of_copyset(tx, CopysetId(1))).expect("tasks");
     let done = tasks.iter().map(|(task, _)| (*task, CopysetId(1))).collect();
     core.propose(Command::TasksDone { done }).await.expect("fenced");
     let next =
@@ -576,7 +577,7 @@ async fn a_resume_that_races_with_a_rollback_is_never_granted() {
 
 #[tokio::test(start_paused = true)]
 async fn the_trash_keeps_its_times_and_its_order_whatever_the_clocks_and_leaders() {
-    use crate::machine::trash::TrashCommand;
+    use ogee_mds_machine::trash::TrashCommand;
     const HOUR_MS: u64 = 3_600_000;
     let today = ogee_common::clock::unix_ms();
     let mut bench = Bench::with_pool(1);
@@ -628,7 +629,8 @@ async fn a_gone_client_is_shown_and_only_its_own_attach_is_taken() {
     for call in [1, 2] {
         assert!(mds.take_volume(attempt(call, &take)).await.expect("taken").get_ref().unfenced);
     }
-    let tasks = core.read(|tx| crate::machine::tasks::of_copyset(tx, CopysetId(1))).expect("tasks");
+    let tasks =
+        core.read(|tx| ogee_mds_machine::tasks::of_copyset(tx, CopysetId(1))).expect("tasks");
     let done = tasks.iter().map(|(task, _)| (*task, CopysetId(1))).collect();
     core.propose(Command::TasksDone { done }).await.expect("fenced");
     let next = m::AttachVolumeRequest { path: "a".into(), client: 2, ..Default::default() };
@@ -664,7 +666,7 @@ async fn a_plain_rollback_succeeds_only_when_the_volume_can_be_attached() {
     let mds = rpc(&core);
     let request = RollbackVolumeRequest { path: "a".into(), snapshot: "s".into(), detach: false };
     mds.rollback_volume(attempt(1, &request)).await.expect_err("the client can still write");
-    let tasks = || core.read(|tx| crate::machine::tasks::of_copyset(tx, CopysetId(1))).unwrap();
+    let tasks = || core.read(|tx| ogee_mds_machine::tasks::of_copyset(tx, CopysetId(1))).unwrap();
     while let Some((task, _)) = tasks().first() {
         core.propose(Command::TasksDone { done: vec![(*task, CopysetId(1))] }).await.expect("done");
     }

@@ -3,18 +3,19 @@
 
 use super::convert::count_of;
 use super::freshness::{self, Witness};
-use super::{Core, Result, convert, names, salvage};
+use super::{Core, Result, convert, names};
 use crate::liveness::{Vitals, clock_skew_ms};
-use crate::machine::command::Command;
-use crate::machine::row::{
+use ogee_common::id::{ChunkserverId, CopysetId, LayerId, ReplicaId};
+use ogee_common::limits::COPYSETS_PER_CHUNKSERVER_LIMIT;
+use ogee_mds_machine::command::Command;
+use ogee_mds_machine::refusal::CommandRefusal;
+use ogee_mds_machine::row::{
     ChunkserverRow, CopysetRow, LostChunkserverRow, LostCopysetRow, MoveRow, OutRow, TaskKind,
     TaskRow, TaskTodoRow,
 };
-use crate::machine::tx::Tx;
-use crate::machine::{Step, access, layers, tasks, topology};
-use crate::refusal::CommandRefusal;
-use ogee_common::id::{ChunkserverId, CopysetId, LayerId, ReplicaId};
-use ogee_common::limits::COPYSETS_PER_CHUNKSERVER_LIMIT;
+use ogee_mds_machine::tx::Tx;
+use ogee_mds_machine::{Step, access, layers, tasks, topology};
+use ogee_mds_planners::recovery::salvage;
 use ogee_proto::mds::{self, layer_task::Kind};
 use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, HashMap};
@@ -194,7 +195,7 @@ impl Core {
                 .collect();
             let orders = self.move_orders(tx, id, &hosted, r, addrs)?;
             let hand_overs = self.live.hand_overs_of(id).into_iter();
-            let version = crate::machine::version::current(tx)?;
+            let version = ogee_mds_machine::version::current(tx)?;
             let rank = peers.list.partition_point(|(other, _)| *other < id);
             let is_own = |row: &CopysetRow| row.replicas.iter().any(|r| r.chunkserver == id);
             let hosted_on = |holds: fn(&Vitals) -> bool| -> Vec<u32> {

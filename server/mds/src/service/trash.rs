@@ -1,21 +1,21 @@
 //! Calls about the trash, and the leader task that empties it.
 //!
 //! A wall clock can be wrong, and a purge is final. So items expire by the trash clock of
-//! [`crate::machine::trash`], and dates are only for display.
+//! [`ogee_mds_machine::trash`], and dates are only for display.
 
 use super::caller::Caller;
 use super::convert::count_of;
 use super::space::TrashEntry;
 use super::{CallError, Core, RequestId, Result, names};
-use crate::machine::command::{Command, CommandOutcome};
-use crate::machine::row::{
-    DeletedSnapshotRow, DeletedVolumeRow, DeletedWhy, Retention, SnapshotRow, VolumeRow,
-};
-use crate::machine::trash::{TICK_MS_MAX, TrashCommand, clock_ms, hours_of};
-use crate::machine::tx::Tx;
-use crate::machine::{Step, namespace};
 use ogee_common::clock::{self, Instant};
 use ogee_common::id::{VolumeId, VolumeSnapshotId};
+use ogee_mds_machine::command::{Command, CommandOutcome};
+use ogee_mds_machine::row::{
+    DeletedSnapshotRow, DeletedVolumeRow, DeletedWhy, Retention, SnapshotRow, VolumeRow,
+};
+use ogee_mds_machine::trash::{TICK_MS_MAX, TrashCommand, clock_ms, hours_of};
+use ogee_mds_machine::tx::Tx;
+use ogee_mds_machine::{Step, namespace};
 use ogee_proto::mds;
 use parking_lot::Mutex;
 use std::time::Duration;

@@ -11,9 +11,9 @@
 use super::caller::Caller;
 use super::{CallError, Core, Result};
 use crate::liveness::{Health, Vitals};
-use crate::machine::command::Command;
-use crate::machine::level;
-use crate::machine::row::{ChunkserverRow, VolumeRow};
+use ogee_mds_machine::command::Command;
+use ogee_mds_machine::level;
+use ogee_mds_machine::row::{ChunkserverRow, VolumeRow};
 use ogee_proto::data::{PROTOCOL_MAX, PROTOCOL_MIN};
 use ogee_proto::{BUILD_VERSION, feature_level, mds};
 use std::collections::BTreeMap;

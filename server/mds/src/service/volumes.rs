@@ -2,16 +2,16 @@
 
 use super::caller::Caller;
 use super::{CallError, Core, RequestId, Result, convert, names};
-use crate::machine::command::{Command, CommandOutcome, VolumeInfo};
-use crate::machine::info::Listing;
-use crate::machine::namespace::VolumeSelector;
-use crate::machine::row::VolumeRow;
-use crate::machine::trash::hours_of;
-use crate::machine::tx::Tx;
-use crate::machine::{Step, flatten, info, options};
 use ogee_common::id::VolumeId;
 use ogee_common::limits::LABELS_MAX;
 use ogee_common::name::id_text;
+use ogee_mds_machine::command::{Command, CommandOutcome, VolumeInfo};
+use ogee_mds_machine::info::Listing;
+use ogee_mds_machine::namespace::VolumeSelector;
+use ogee_mds_machine::row::VolumeRow;
+use ogee_mds_machine::trash::hours_of;
+use ogee_mds_machine::tx::Tx;
+use ogee_mds_machine::{Step, flatten, info, options};
 use ogee_proto::access::Scope;
 use ogee_proto::mds;
 

@@ -1,0 +1,202 @@
+//! Who has joined, which volumes a principal reaches, and which rights were withdrawn.
+//!
+//! Invariants: an invitation yields one key's certificate. A revoked name stays revoked. The
+//! command that takes a volume from a host also withdraws that host's tickets.
+
+use super::row::{Counter, SnapshotState, VersionRow, VolumeRow};
+use super::tenants::{self, Amounts};
+use super::{
+    CommandOutcome, CommandRefusal, Step, Tx, backups, info, namespace, recovery, snapshots,
+};
+use ogee_common::id::VolumeId;
+use ogee_common::limits::HOSTS_PER_VOLUME_MAX;
+use ogee_proto::access::{Principal, Scope};
+use ogee_proto::mds;
+use serde::{Deserialize, Serialize};
+use std::collections::BTreeSet;
+
+/// A used invitation is remembered far beyond its hour, because the nodes' clocks may differ.
+const INVITATION_KEPT_MS: u64 = 7 * 24 * 3_600_000;
+
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct VolumeAccessRow {
+    /// The names of the hosts to which it is assigned.
+    pub hosts: BTreeSet<String>,
+    /// The name that last got a ticket to write.
+    pub writer: Option<String>,
+}
+
+/// Marks a snapshot that every tenant may read and clone.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct SharedRow;
+
+/// The last certificate that the MDS issued to a principal, whose text is the key.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct MemberRow {
+    pub issued_unix_s: u64,
+    pub expires_unix_s: u64,
+}
+
+/// The key is the invitation's own public key, in hexadecimal.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct UsedInvitationRow {
+    /// Of the newcomer, who may ask again.
+    pub public_key: Vec<u8>,
+    pub used_unix_ms: u64,
+}
+
+/// The tickets that a name got before `revision` are void.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct WithdrawalRow {
+    pub revision: u64,
+    /// So are its certificates and tokens.
+    pub revoked: bool,
+}
+
+/// Add new variants at the end.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub enum AccessCommand {
+    UseInvitation { invitation: String, public_key: Vec<u8> },
+    NoteMember { principal: String, row: MemberRow },
+    Revoke { name: String },
+    Assign { path: String, add: Vec<String>, remove: Vec<String> },
+    Share { path: String, name: String, shared: bool },
+    SetTenant { name: String, quota: Amounts<Option<u64>> },
+    RemoveTenant { name: String },
+}
+
+pub fn run(tx: &mut Tx<'_>, command: &AccessCommand, now_unix_ms: u64) -> Step {
+    match command {
+        AccessCommand::UseInvitation { invitation, public_key } => {
+            use_invitation(tx, invitation, public_key, now_unix_ms)?
+        }
+        AccessCommand::NoteMember { principal, row } => tx.put(principal, row),
+        AccessCommand::Revoke { name } => withdraw(tx, name, true)?,
+        AccessCommand::Assign { path, add, remove } => assign(tx, path, add, remove)?,
+        AccessCommand::Share { path, name, shared } => return share(tx, path, name, *shared),
+        AccessCommand::SetTenant { name, quota } => tenants::set(tx, name, *quota)?,
+        AccessCommand::RemoveTenant { name } => tenants::remove(tx, name)?,
+    }
+    Ok(CommandOutcome::Done)
+}
+
+fn use_invitation(
+    tx: &mut Tx<'_>,
+    invitation: &String,
+    public_key: &[u8],
+    now_unix_ms: u64,
+) -> Step<()> {
+    for (known, row) in tx.all::<UsedInvitationRow>()? {
+        if known == *invitation && row.public_key != public_key {
+            let why = "was used already; make a new one: ogee access invite";
+            return Err(CommandRefusal::denied(&"this token", why).into());
+        }
+        if row.used_unix_ms.saturating_add(INVITATION_KEPT_MS) < now_unix_ms {
+            tx.delete::<UsedInvitationRow>(&known);
+        }
+    }
+    tx.put(
+        invitation,
+        &UsedInvitationRow { public_key: public_key.to_vec(), used_unix_ms: now_unix_ms },
+    );
+    Ok(())
+}
+
+pub fn of(tx: &Tx<'_>, volume: VolumeId) -> Step<VolumeAccessRow> {
+    Ok(tx.get(&volume)?.unwrap_or_default())
+}
+
+/// Whether a volume, which may be deleted, lies in a principal's scope. Fails with `NotFound`.
+pub fn reaches(tx: &Tx<'_>, who: &Principal, volume: VolumeId) -> Step<bool> {
+    let row = || -> Step<VolumeRow> { Ok(tx.get(&volume)?.ok_or(CommandRefusal::VolumeGone)?) };
+    Ok(match &who.scope {
+        Scope::All => true,
+        Scope::Tenant(own) => tenants::of(tx, &row()?)?.as_ref() == Some(own),
+        Scope::Assigned => row().and_then(|_| of(tx, volume))?.hosts.contains(&who.name),
+    })
+}
+
+/// The refusal of a volume outside the scope. It does not say whether there is such a volume.
+pub fn out_of_scope(who: &Principal) -> CommandRefusal {
+    let why = match who.tenant() {
+        Some(tenant) => format!("reaches only the volumes in {tenant}/, and shared snapshots"),
+        None => format!("reaches only assigned volumes: ogee volume assign VOLUME {}", who.name),
+    };
+    CommandRefusal::denied(who, &why)
+}
+
+/// Completes an attach. Names and assignments may have changed since the call was checked.
+pub(crate) fn note_writer(tx: &mut Tx<'_>, volume: VolumeId, who: &Principal) -> Step<()> {
+    if !reaches(tx, who, volume)? {
+        return Err(out_of_scope(who).into());
+    }
+    tx.put(&volume, &VolumeAccessRow { writer: Some(who.name.clone()), ..of(tx, volume)? });
+    Ok(())
+}
+
+fn assign(tx: &mut Tx<'_>, path: &str, add: &[String], remove: &[String]) -> Step<()> {
+    let (id, volume) = namespace::volume_even_if_deleted(tx, path)?;
+    let mut row = of(tx, id)?;
+    for host in remove.iter().filter(|host| row.hosts.remove(*host)) {
+        // A slip must not take the disk from a running guest.
+        if let Some(attached) =
+            volume.attached.clone().filter(|_| row.writer.as_ref() == Some(host))
+        {
+            return Err(attached.refusal().into());
+        }
+        withdraw(tx, host, false)?;
+    }
+    row.hosts.extend(add.iter().cloned());
+    if row.hosts.len() > HOSTS_PER_VOLUME_MAX {
+        return Err(CommandRefusal::TooManyHosts.into());
+    }
+    tx.put(&id, &row);
+    Ok(())
+}
+
+fn share(tx: &mut Tx<'_>, path: &str, name: &str, shared: bool) -> Step {
+    let (id, row) = snapshots::find(tx, path, name)?;
+    if !shared {
+        tx.clear::<SharedRow>(&id)?;
+    } else if row.state == SnapshotState::Ready {
+        // Every reader could fill its missing pages with anything.
+        backups::refuse_hydrating(tx, row.layer)?;
+        tx.put(&id, &SharedRow);
+    } else {
+        return Err(CommandRefusal::NotReady { name: row.name }.into());
+    }
+    Ok(CommandOutcome::Snapshot(Box::new(info::snapshot(tx, id, &row)?)))
+}
+
+/// The revision that a ticket gets now. A recovery raises it above all that chunkservers know.
+pub fn revision(tx: &Tx<'_>) -> Step<u64> {
+    Ok(tx.get::<VersionRow>(&())?.unwrap_or_default().revision)
+}
+
+/// Voids all tickets that a name has got so far.
+pub(crate) fn withdraw(tx: &mut Tx<'_>, name: &str, revokes: bool) -> Step<()> {
+    // This command raises the revision.
+    let revision = revision(tx)? + 1;
+    let revoked = revokes || is_revoked(tx, name)?;
+    tx.put(&name.to_owned(), &WithdrawalRow { revision, revoked });
+    recovery::skip(tx, Counter::Withdrawal, revision)
+}
+
+pub fn is_revoked(tx: &Tx<'_>, name: &str) -> Step<bool> {
+    Ok(tx.get::<WithdrawalRow>(&name.to_owned())?.is_some_and(|row| row.revoked))
+}
+
+/// The withdrawals after the revision `known`, if there are any.
+pub fn withdrawals(tx: &Tx<'_>, known: u64) -> Step<Option<mds::Withdrawals>> {
+    let through = tx.last_id(Counter::Withdrawal)?;
+    if through <= known {
+        return Ok(None);
+    }
+    let new = tx.all::<WithdrawalRow>()?.into_iter().filter(|(_, row)| row.revision > known);
+    let list = new.map(|(name, WithdrawalRow { revision, revoked })| mds::Withdrawal {
+        name,
+        revision,
+        revoked,
+    });
+    Ok(Some(mds::Withdrawals { list: list.collect(), through }))
+}

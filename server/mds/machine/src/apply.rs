@@ -1,0 +1,204 @@
+//! Applies one command and deduplicates retried requests.
+//!
+//! Invariants: the result depends only on the rows and the command. A refused command changes no
+//! row. A retry (same request id) gets the original answer and has no effect, as long as the
+//! original is among the last [`REQUESTS_KEPT_MAX`] requests. Refusals are not cached, so a retry
+//! may succeed.
+
+use super::attach::WantedSegment;
+use super::command::{Answer, Command, CommandOutcome, Envelope, decode_answer, encode_answer};
+use super::namespace::NewVolume;
+use super::row::{Counter, RebalanceLimitRow, RequestOrderRow, RequestRow};
+use super::snapshots::NewSnapshot;
+use super::tx::{RowError, Tx};
+use super::{
+    Halt, Step, access, attach, backups, clones, deletion, events, flatten, groups, identity,
+    level, moves, namespace, nodes, options, pools, recovery, salvage, schedules, service_tasks,
+    snapshots, taking, tasks, tenants, topology, trash, version,
+};
+use ogee_common::id::PoolId;
+use ogee_common::name::Labels;
+
+/// Number of answers cached for retries.
+pub(crate) const REQUESTS_KEPT_MAX: u64 = 4096;
+
+/// Applies a command to `tx`. After a refusal the caller must discard `tx`, which may hold partial
+/// changes. A [`RowError`] is fatal for this replica.
+pub fn apply(tx: &mut Tx<'_>, envelope: &Envelope) -> Result<Answer, RowError> {
+    if let Some(request) = envelope.request
+        && let Some(kept) = tx.get::<RequestRow>(&request)?
+    {
+        return Ok(decode_answer(&kept.reply)?);
+    }
+    match run_and_account(tx, envelope) {
+        Ok(outcome) => {
+            if tx.changed() > 0 {
+                version::advance(tx)?;
+            }
+            let answer = Ok(outcome);
+            if let Some(request) = envelope.request {
+                keep(tx, request, &answer)?;
+            }
+            Ok(answer)
+        }
+        Err(Halt::Refused(refusal)) => Ok(Err(*refusal)),
+        Err(Halt::Rows(error)) => Err(error),
+    }
+}
+
+fn run_and_account(tx: &mut Tx<'_>, envelope: &Envelope) -> Step {
+    let outcome = run(tx, &envelope.command, envelope.now_unix_ms)?;
+    if let (CommandOutcome::Attached(grant), Some(caller)) = (&outcome, &envelope.caller) {
+        access::note_writer(tx, grant.volume.id, caller)?;
+    }
+    match envelope.command {
+        // It replaces all rows, and no quota may stand in its way.
+        Command::Recovery(recovery::RecoveryCommand::Install { .. }) => tenants::recount(tx)?,
+        _ => {
+            tenants::account(tx, envelope.caller.as_ref().is_some_and(|who| who.role.is_trusted()))?
+        }
+    }
+    Ok(outcome)
+}
+
+fn keep(tx: &mut Tx<'_>, request: [u8; 16], answer: &Answer) -> Result<(), RowError> {
+    let order = tx.next_id(Counter::Request)?;
+    tx.put(&request, &RequestRow { reply: encode_answer(answer) });
+    tx.put(&order, &RequestOrderRow(request));
+    if let Some(old) = order.checked_sub(REQUESTS_KEPT_MAX)
+        && let Some(RequestOrderRow(request)) = tx.get(&old)?
+    {
+        tx.delete::<RequestOrderRow>(&old);
+        tx.delete::<RequestRow>(&request);
+    }
+    Ok(())
+}
+
+#[expect(clippy::too_many_lines, reason = "one arm for each command")]
+fn run(tx: &mut Tx<'_>, command: &Command, now_unix_ms: u64) -> Step {
+    level::check(level::needed(command))?;
+    version::admit(tx, command)?;
+    let empty_volume = |path, &size_bytes, &create_parents, options, labels: &Labels| NewVolume {
+        path,
+        create_parents,
+        size_bytes,
+        pool: PoolId(0),
+        labels: labels.clone(),
+        now_unix_ms,
+        options,
+    };
+    match command {
+        Command::FormCluster { cluster } => topology::form(tx, *cluster, now_unix_ms),
+        Command::CreateVolume { path, size_bytes, create_parents, pool, options, labels } => {
+            let new = empty_volume(path, size_bytes, create_parents, *options, labels);
+            namespace::create(tx, new, pool)
+        }
+        Command::CreateLazyVolume {
+            path,
+            size_bytes,
+            create_parents,
+            pool,
+            options,
+            labels,
+            backup,
+            placements,
+        } => {
+            let new = empty_volume(path, size_bytes, create_parents, *options, labels);
+            backups::create(tx, new, pool, backup, placements)
+        }
+        Command::CompleteBackup { layer } => backups::complete(tx, *layer),
+        Command::SetLimits { path, changes } => options::set_limits(tx, path, changes),
+        Command::SetLabels { path, snapshot, set, remove } => {
+            options::set_labels(tx, path, snapshot.as_deref(), set, remove)
+        }
+        Command::DeleteVolume { takes, path } => deletion::delete(tx, path, *takes, None),
+        Command::RenameVolume { path, new_path, create_parents, with_schedules } => {
+            let old_path = namespace::path_of(tx, &namespace::volume(tx, path)?.1)?;
+            let done = namespace::rename(tx, path, new_path, *create_parents)?;
+            if *with_schedules {
+                schedules::follow(tx, &old_path, new_path)?;
+            }
+            Ok(done)
+        }
+        Command::ExtendVolume { path, size_bytes } => namespace::extend(tx, path, *size_bytes),
+        &Command::CreateSnapshot { volume, ref name, expected, consistency } => {
+            let name = name.as_deref();
+            snapshots::create(tx, &NewSnapshot { volume, name, expected, consistency, now_unix_ms })
+        }
+        Command::CreateGroup { parts } => groups::create(tx, parts, now_unix_ms),
+        Command::ConfirmGroup { group } => groups::confirm(tx, *group),
+        Command::DropGroup { group } => groups::drop_group(tx, *group),
+        Command::ConfirmSnapshot { snapshot } => snapshots::confirm(tx, *snapshot),
+        Command::SealSnapshot { snapshot } => snapshots::seal(tx, *snapshot),
+        Command::DeleteSnapshot { path, name } => snapshots::delete(tx, path, name),
+        Command::ReapSnapshot { snapshot } => snapshots::reap(tx, *snapshot),
+        Command::CloneVolume { snapshot, new_path, create_parents, size_bytes, labels } => {
+            let new = empty_volume(new_path, &0, create_parents, Default::default(), labels);
+            clones::clone_volume(tx, *snapshot, new, *size_bytes)
+        }
+        Command::RollbackVolumes { parts } => clones::rollback_all(tx, parts, now_unix_ms),
+        Command::AttachVolume { volume, client, description, takes_over, after_epoch } => {
+            attach::attach(tx, volume.find(tx)?, *client, description, *takes_over, *after_epoch)
+        }
+        Command::ResumeAttach { volume, client, description, epoch } => {
+            attach::resume(tx, *volume, *client, description, *epoch)
+        }
+        Command::TakeVolume { volume, ends } => taking::take(tx, *volume, *ends),
+        Command::DetachVolume { volume, epoch, unclean } => {
+            attach::detach(tx, *volume, *epoch, *unclean)
+        }
+        &Command::AllocateSegment { volume, epoch, layer, index, ref copysets } => {
+            attach::allocate(tx, WantedSegment { volume, epoch, layer, index }, copysets)
+        }
+        Command::ReplicasCreated { replicas } => topology::created(tx, replicas),
+        Command::TasksDone { done } => {
+            for (task, copyset) in done {
+                tasks::done(tx, *task, *copyset)?;
+            }
+            Ok(CommandOutcome::Done)
+        }
+        Command::Access(command) => access::run(tx, command, now_unix_ms),
+        Command::Pool(command) => pools::run(tx, command),
+        Command::SetOut { chunkserver, reason } => {
+            moves::set_out(tx, *chunkserver, *reason, now_unix_ms)
+        }
+        &Command::StartMove { copyset, conf_epoch, removed, to } => {
+            moves::start(tx, copyset, conf_epoch, removed, to, now_unix_ms)
+        }
+        &Command::StartRemoval { copyset, conf_epoch, removed } => {
+            moves::start_removal(tx, copyset, conf_epoch, removed, now_unix_ms)
+        }
+        &Command::FinishRemoval { copyset, conf_epoch, removed } => {
+            moves::finish_removal(tx, copyset, conf_epoch, removed)
+        }
+        Command::CancelMove { copyset, added } => moves::cancel(tx, *copyset, *added),
+        Command::FinishMove { copyset, added } => moves::finish(tx, *copyset, *added),
+        Command::RemoveChunkserver { chunkserver } => moves::remove_chunkserver(tx, *chunkserver),
+        Command::FlattenVolume { path, cancels } => {
+            flatten::volume(tx, path, *cancels, now_unix_ms)
+        }
+        Command::Schedule(command) => schedules::run(tx, command, now_unix_ms),
+        Command::ServiceTask(command) => service_tasks::run(tx, command, now_unix_ms),
+        Command::EndMove { copyset, added } => moves::end_cancelled(tx, *copyset, *added),
+        Command::BeginLead { tag } => version::begin_lead(tx, *tag),
+        Command::NoteOutdated { chunkserver, seen } => {
+            version::note_outdated(tx, *chunkserver, *seen, now_unix_ms)
+        }
+        Command::DeleteOrphan { chunkserver, copyset, replica } => {
+            moves::delete_orphan(tx, *chunkserver, *copyset, *replica)
+        }
+        Command::Recovery(command) => recovery::run(tx, command),
+        Command::Salvage(command) => salvage::run(tx, command, now_unix_ms),
+        Command::Identity(command) => identity::run(tx, command, now_unix_ms),
+        Command::MdsNode(command) => nodes::run(tx, command),
+        Command::RaiseLevel { level } => level::raise(tx, *level),
+        Command::Trash(command) => trash::run(tx, command, now_unix_ms),
+        Command::PauseRebalance { paused } => moves::pause_rebalance(tx, *paused, now_unix_ms),
+        Command::LimitRebalance { bytes_per_second } => {
+            tx.put(&(), &RebalanceLimitRow(*bytes_per_second));
+            Ok(CommandOutcome::Done)
+        }
+        Command::RecordProblems { problems } => events::record(tx, problems, now_unix_ms),
+        Command::FlattenLayer { layer } => flatten::layer(tx, *layer, now_unix_ms),
+    }
+}

@@ -1,0 +1,108 @@
+//! Clones and rollbacks, which both create a layer on a snapshot. The cost does not depend on the
+//! volume's size, because a layer refers to its parent's placement (see [`super::layers`]).
+//!
+//! Invariants: a parent is a ready snapshot, so it never changes under its children; a rollback
+//! keeps every visible snapshot and only moves the volume's head; no layer has more than
+//! [`ANCESTRY_DEPTH_MAX`] ancestors.
+
+use super::command::{CommandOutcome, RollbackPart};
+use super::namespace::{self, NewVolume};
+use super::row::{Counter, LayerRow, SnapshotRow, SnapshotState, VolumeRow};
+use super::{CommandRefusal, Step, Tx, info, layers, options, snapshots, taking, trash};
+use ogee_common::id::{AttachEpoch, LayerId, VolumeId, VolumeSnapshotId};
+use ogee_common::limits::ANCESTRY_DEPTH_MAX;
+
+/// Builds the row of a new layer whose parent is `snapshot`.
+fn layer_on(tx: &Tx<'_>, volume: VolumeId, snapshot: &SnapshotRow) -> Step<LayerRow> {
+    if snapshot.state != SnapshotState::Ready {
+        return Err(CommandRefusal::NotReady { name: snapshot.name.clone() }.into());
+    }
+    let below: LayerRow = tx.expect(&snapshot.layer)?;
+    // The depth in the row is stale if an ancestor has been flattened, so count it.
+    let depth = layers::depth(tx, &below)? + 1;
+    if depth as usize > ANCESTRY_DEPTH_MAX {
+        return Err(CommandRefusal::TooDeep { depth }.into());
+    }
+    let parent = Some(snapshot.as_parent());
+    let inherited = snapshot.segments;
+    Ok(LayerRow { parent, depth, inherited, ..layers::first(volume, below.pool) })
+}
+
+/// Creates a volume from a snapshot. It inherits the pool and the sector size, and the
+/// size unless it is given. Fails with `NotFound`, `AlreadyExists`, `InvalidArgument` or
+/// `Limit`, or with `Unavailable` while the snapshot is not ready.
+pub fn clone_volume(
+    tx: &mut Tx<'_>,
+    id: VolumeSnapshotId,
+    mut new: NewVolume<'_>,
+    size_bytes: Option<u64>,
+) -> Step {
+    let snapshot: SnapshotRow = tx.get(&id)?.ok_or(CommandRefusal::SnapshotGone)?;
+    let source: VolumeRow = tx.expect(&snapshot.volume)?;
+    new.pool = source.pool;
+    new.options.sector_bytes = options::of(tx, snapshot.volume)?.sector_bytes;
+    new.size_bytes = size_bytes.unwrap_or(snapshot.size_bytes);
+    namespace::check_size(snapshot.size_bytes, new.size_bytes, new.options.sector_bytes)?;
+    let layer = layer_on(tx, VolumeId(0), &snapshot)?;
+    let (volume, child) = namespace::insert(tx, new, |volume| LayerRow { volume, ..layer })?;
+    layers::join_parent(tx, child, volume, snapshot.as_parent())?;
+    info::volume_now(tx, volume)
+}
+
+/// Rolls all these volumes back. Fails with the first refusal of [`rollback`].
+pub(crate) fn rollback_all(tx: &mut Tx<'_>, parts: &[RollbackPart], now_unix_ms: u64) -> Step {
+    let mut done = vec![];
+    for RollbackPart { path, snapshot, ends, keep_ms } in parts {
+        let keep = |keep_ms| trash::keep_head(tx, path, snapshot, now_unix_ms, keep_ms);
+        let undo = keep_ms.map(keep).transpose()?.flatten();
+        rollback(tx, path, snapshot, *ends)?;
+        let (id, row) = namespace::volume(tx, path)?;
+        done.push((info::volume(tx, id, &row)?, undo));
+    }
+    Ok(CommandOutcome::RolledBack(done))
+}
+
+/// Rolls a volume back to one of its snapshots. Refuses readers of the old head and frees its
+/// unreachable data. `ends` names the attach that the caller agreed to end. Fails with `NotFound`,
+/// `Attached` or `Limit`, or with `Unavailable` while the snapshot is not ready.
+pub fn rollback(tx: &mut Tx<'_>, path: &str, name: &str, ends: Option<AttachEpoch>) -> Step<()> {
+    let (volume_id, mut volume) = namespace::volume(tx, path)?;
+    let (_, snapshot) = snapshots::named(tx, volume_id, path, name)?;
+    if let Some(other) = volume.attached.take().filter(|attached| ends != Some(attached.epoch)) {
+        return Err(other.refusal().into());
+    }
+    // Even if the volume is detached, a guest with a stale page cache may be waiting for its
+    // daemon. The daemon detects the rollback by the new epoch.
+    volume.epoch = AttachEpoch(volume.epoch.0 + 1);
+    volume.tenure = volume.epoch;
+    let old = rebase_head(tx, (volume_id, volume), &snapshot)?;
+    let has_writer = ends.is_some() || taking::is_unfenced(tx, volume_id)?;
+    if has_writer {
+        layers::fence_head(tx, old)?;
+    }
+    layers::retire_head(tx, old)?;
+    // A writer's fence already refuses the readers.
+    if !has_writer {
+        layers::refuse_readers(tx, old)?;
+    }
+    layers::free_unread(tx, old)
+}
+
+/// Gives a detached volume a new head on one of its snapshots. Returns the old head, which the
+/// caller must retire. Fails with `Limit` or `Unavailable`.
+pub fn rebase_head(
+    tx: &mut Tx<'_>,
+    (id, mut volume): (VolumeId, VolumeRow),
+    snapshot: &SnapshotRow,
+) -> Step<LayerId> {
+    let layer = layer_on(tx, id, snapshot)?;
+    let child = LayerId(tx.next_id(Counter::Layer)?);
+    tx.put(&child, &layer);
+    let old = std::mem::replace(&mut volume.layer, child);
+    volume.size_bytes = snapshot.size_bytes;
+    tx.put(&id, &volume);
+    // Add the new child first. The old head may have the same parent snapshot, and retiring the
+    // last child could delete it.
+    layers::join_parent(tx, child, id, snapshot.as_parent())?;
+    Ok(old)
+}

@@ -1,0 +1,96 @@
+//! Deleting volumes. This is the only place that decides when one may be deleted.
+//!
+//! ```text
+//!   named ──> in the trash ──> purged, while snapshots remain ──> no row
+//!     └───────────────────────────^
+//! ```
+//!
+//! Neither snapshots nor clones stand in the way. A deleted volume loses its name at once, and its
+//! own data when it is purged. Its id still leads to its snapshots. Invariants: every snapshot has
+//! a volume row, and every volume row has a head; that of a purged volume is empty. A purged volume
+//! has at least one snapshot, which may be hidden.
+
+use super::row::{
+    Counter, DeletedSnapshotRow, DeletedVolumeRow, DirectoryRow, PurgedVolumeRow, Retention,
+    SnapshotNameRow, TrashTimeRow, VolumeOptionsRow, VolumeRow,
+};
+use super::{CommandOutcome, Step, Tx, info, layers, namespace, snapshots, taking};
+use ogee_common::id::{DirectoryId, LayerId, VolumeId};
+
+/// The folder of deleted volumes. No path resolves to it.
+const DELETED: DirectoryId = DirectoryId(0);
+/// That folder's name in messages.
+const DELETED_NAME: &str = "(deleted)";
+
+impl VolumeRow {
+    /// Whether the volume is in the trash or purged. Its `name` is then its last path.
+    pub fn is_deleted(&self) -> bool {
+        self.directory == DELETED
+    }
+}
+
+/// Deletes an empty folder, or a volume: into the trash if it has a `retention`, and with `takes`
+/// even if it is attached. Returns the volume's previous state. Fails with `NotFound`,
+/// `Attached` or `InUse`.
+pub fn delete(tx: &mut Tx<'_>, path: &str, takes: bool, retention: Option<Retention>) -> Step {
+    if namespace::delete_folder(tx, path)? {
+        return Ok(CommandOutcome::Done);
+    }
+    let (id, mut row) = namespace::volume(tx, path)?;
+    if let Some(attached) = row.attached.clone().filter(|_| !takes) {
+        return Err(attached.refusal().into());
+    }
+    let before = info::volume(tx, id, &row)?;
+    taking::end_attach(tx, &mut row)?;
+    namespace::forget_name(tx, &row);
+    tx.put(&DELETED, &DirectoryRow { parent: namespace::ROOT, name: DELETED_NAME.to_owned() });
+    tx.put(&id, &VolumeRow { directory: DELETED, name: before.path.clone(), ..row });
+    match retention {
+        Some(retention) => tx.put(&id, &DeletedVolumeRow { path: before.path.clone(), retention }),
+        None => purge(tx, id, u64::MAX)?,
+    }
+    Ok(CommandOutcome::Volume(Box::new(before)))
+}
+
+/// Frees all of a deleted volume that no snapshot and no clone needs. Its snapshots that entered
+/// the trash before `order` go with it.
+pub fn purge(tx: &mut Tx<'_>, id: VolumeId, order: u64) -> Step<()> {
+    for (_, SnapshotNameRow(snapshot)) in tx.under::<SnapshotNameRow>(&id)? {
+        if tx.get::<DeletedSnapshotRow>(&snapshot)?.is_some_and(|row| row.retention.order < order) {
+            tx.delete::<DeletedSnapshotRow>(&snapshot);
+        }
+        snapshots::reap(tx, snapshot)?;
+    }
+    let head = tx.expect::<VolumeRow>(&id)?.layer;
+    layers::retire_head(tx, head)?;
+    // These two do nothing unless snapshots keep the layer.
+    layers::refuse_readers(tx, head)?;
+    layers::free_unread(tx, head)?;
+    if !tx.has_under::<SnapshotNameRow>(&id)? {
+        return forget(tx, id);
+    }
+    let row: VolumeRow = tx.expect(&id)?;
+    let layer = LayerId(tx.next_id(Counter::Layer)?);
+    tx.put(&layer, &layers::first(id, row.pool));
+    tx.put(&id, &VolumeRow { layer, ..row });
+    tx.put(&id, &PurgedVolumeRow);
+    Ok(())
+}
+
+/// Removes the rows of a purged volume if its last snapshot is gone.
+pub(crate) fn forget_if_unused(tx: &mut Tx<'_>, id: VolumeId) -> Step<()> {
+    if !tx.has::<PurgedVolumeRow>(&id)? || tx.has_under::<SnapshotNameRow>(&id)? {
+        return Ok(());
+    }
+    let head = tx.expect::<VolumeRow>(&id)?.layer;
+    layers::retire_head(tx, head)?;
+    tx.delete::<PurgedVolumeRow>(&id);
+    forget(tx, id)
+}
+
+fn forget(tx: &mut Tx<'_>, id: VolumeId) -> Step<()> {
+    tx.delete::<VolumeRow>(&id);
+    tx.delete::<VolumeOptionsRow>(&id);
+    tx.clear::<super::access::VolumeAccessRow>(&id)?;
+    Ok(tx.clear::<TrashTimeRow>(&id)?)
+}

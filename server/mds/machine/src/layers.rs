@@ -1,0 +1,292 @@
+//! Layers: ancestry, chunk placement and deletion.
+//!
+//! **Placement by reference.** A segment row records the seq at which its layer placed it. To find
+//! segment `i`, a layer uses its own row, else its parent's row if that was placed at or before the
+//! parent seq, else its grandparent's, and so on. So a clone copies no rows, and its chunks share
+//! copysets with any ancestor data that it can read. An ancestor that places the segment *later*
+//! holds only newer seqs there, which the layer never reads, so the layer places that segment
+//! itself. Placements never change. A layer has its own row only where it inherits none. A flatten
+//! ([`super::flatten`]) turns inherited placements into own rows with seq 0.
+//!
+//! **Lifetime.** A layer lives while it is a head or has a snapshot row. Every child refers to a
+//! snapshot row, which may be hidden. An unused layer releases its parent at once. A task deletes
+//! its chunks in every copyset that may hold some, and then its rows. **INV** no rows of a layer
+//! remain after that task. Its id joins a span of deleted ids, by which copysets merge their
+//! tombstones (`docs/internals/tombstones.md`).
+
+use super::row::{
+    BackupRow, ChildRow, DeletedLayersRow, FormerAncestryRow, LayerRow, LayerSnapshotRow,
+    LostCopysetRow, ParentRef, PoolRow, SegmentRow, SnapshotRow, TaskEffect, TaskKind, TaskRow,
+};
+use super::{Step, Tx, flatten, snapshots, tasks};
+use ogee_common::id::{CopysetId, LayerId, PoolId, SegmentIndex, VolumeId, VolumeSeq};
+use ogee_proto::data::{NOBODY_READS, SEALED_FOR_GOOD};
+use std::collections::{BTreeMap, BTreeSet};
+use std::ops::RangeInclusive;
+
+/// Rows read at once.
+const PAGE_ROWS: usize = 512;
+
+/// The first layer of an empty volume.
+pub fn first(volume: VolumeId, pool: PoolId) -> LayerRow {
+    LayerRow { volume, pool, seq: VolumeSeq(1), head: true, ..LayerRow::default() }
+}
+
+/// The parents of a layer with the seqs to read them at, nearest first.
+pub fn ancestry(tx: &Tx<'_>, layer: &LayerRow) -> Step<Vec<ParentRef>> {
+    let mut chain = vec![];
+    let mut next = layer.parent;
+    while let Some(parent) = next {
+        chain.push(parent);
+        next = tx.expect::<LayerRow>(&parent.layer)?.parent;
+    }
+    Ok(chain)
+}
+
+/// The layer's current number of ancestors.
+pub fn depth(tx: &Tx<'_>, layer: &LayerRow) -> Step<u32> {
+    Ok(u32::try_from(ancestry(tx, layer)?.len()).expect("a depth is bounded"))
+}
+
+/// Where to look up placements: the layer itself at any seq, then its ancestors.
+fn sources(tx: &Tx<'_>, id: LayerId, layer: &LayerRow) -> Step<Vec<ParentRef>> {
+    let mut sources = vec![ParentRef { layer: id, seq: VolumeSeq(u64::MAX) }];
+    sources.extend(ancestry(tx, layer)?);
+    Ok(sources)
+}
+
+/// The placements of `count` segments from `first`, by index.
+pub fn placement(
+    tx: &Tx<'_>,
+    id: LayerId,
+    layer: &LayerRow,
+    first: SegmentIndex,
+    count: u32,
+) -> Step<BTreeMap<SegmentIndex, SegmentRow>> {
+    placement_at(tx, ParentRef { layer: id, seq: VolumeSeq(u64::MAX) }, layer, first, count)
+}
+
+/// Like [`placement`], without the segments that were placed after the seq of `at`.
+pub fn placement_at(
+    tx: &Tx<'_>,
+    at: ParentRef,
+    layer: &LayerRow,
+    first: SegmentIndex,
+    count: u32,
+) -> Step<BTreeMap<SegmentIndex, SegmentRow>> {
+    let end = SegmentIndex(first.0.saturating_add(count));
+    let mut found = BTreeMap::new();
+    for source in std::iter::once(at).chain(ancestry(tx, layer)?) {
+        let from = (source.layer, first);
+        let to = (source.layer, end);
+        for ((_, index), row) in tx.scan_range::<SegmentRow>(&from, &to, count as usize)? {
+            if row.seq <= source.seq {
+                // Seals are per layer, so an ancestor's pending seal does not block the child.
+                let sealing = row.sealing.filter(|_| source.layer == at.layer);
+                found.entry(index).or_insert(SegmentRow { sealing, ..row });
+            }
+        }
+        if found.len() == count as usize {
+            break;
+        }
+    }
+    Ok(found)
+}
+
+/// Every copyset in which a layer may have chunks or a fence, except lost ones.
+pub fn copysets(tx: &Tx<'_>, id: LayerId, layer: &LayerRow) -> Step<BTreeSet<CopysetId>> {
+    let all = tx.expect::<PoolRow>(&layer.pool)?.copysets as usize;
+    let lost: BTreeSet<_> = tx.all::<LostCopysetRow>()?.into_iter().map(|(id, _)| id).collect();
+    let mut found = BTreeSet::new();
+    for source in sources(tx, id, layer)? {
+        let mut after = None;
+        loop {
+            let page = tx.scan::<SegmentRow>(&source.layer, after.as_ref(), PAGE_ROWS)?;
+            let visible = page.iter().filter(|(_, row)| row.seq <= source.seq);
+            found.extend(
+                visible.flat_map(|(_, row)| &row.copysets).filter(|id| !lost.contains(*id)),
+            );
+            match page.last() {
+                // Once the whole pool is in, no further row can add anything.
+                Some((key, _)) if found.len() < all => after = Some(*key),
+                _ => break,
+            }
+        }
+        if found.len() >= all {
+            break;
+        }
+    }
+    Ok(found)
+}
+
+/// Creates a task for every copyset of a layer.
+pub fn order(tx: &mut Tx<'_>, id: LayerId, kind: TaskKind, effect: TaskEffect) -> Step<()> {
+    let copysets = copysets(tx, id, &tx.expect(&id)?)?;
+    tasks::create(tx, id, kind, effect, &copysets).map(drop)
+}
+
+/// Moves a head past the seqs that a metadata recovery may have forgotten: a client, a reader or a
+/// backup may still hold one. Call this before giving out its seq. The caller writes `layer`.
+pub fn skip_lost_seqs(tx: &mut Tx<'_>, id: LayerId, layer: &mut LayerRow) -> Step<()> {
+    let next = layer.salvaged_at;
+    if next <= layer.seq {
+        return Ok(());
+    }
+    // Copysets keep overwritten data for every seq that is not merged. A client that still writes
+    // with a skipped seq does no harm: a copyset refuses it once a newer version exists.
+    let [after, seq] = [layer.seq.0 - 1, next.0 - 1].map(VolumeSeq);
+    layer.seq = next;
+    order(tx, id, TaskKind::DropVersion { after, seq, next }, TaskEffect::None)
+}
+
+/// The layer, if it is no longer a head and is not being deleted.
+fn former_head(tx: &Tx<'_>, id: LayerId) -> Step<Option<LayerRow>> {
+    Ok(tx.get::<LayerRow>(&id)?.filter(|layer| !layer.head && !layer.dropping))
+}
+
+/// Fences a head's client in every copyset. The client may be cut off from the MDS and keep
+/// writing, and acknowledged writes must not be lost with the head. The caller waits for
+/// [`is_fenced`].
+pub(crate) fn fence_head(tx: &mut Tx<'_>, id: LayerId) -> Step<()> {
+    order(tx, id, TaskKind::Seal(SEALED_FOR_GOOD), TaskEffect::None)
+}
+
+/// Makes every copyset refuse live reads of a former head. The layer can never be attached again,
+/// so the permanent seal that fences writers works for this too.
+pub(crate) fn refuse_readers(tx: &mut Tx<'_>, id: LayerId) -> Step<()> {
+    if former_head(tx, id)?.is_none() {
+        return Ok(());
+    }
+    order(tx, id, TaskKind::Seal(SEALED_FOR_GOOD), TaskEffect::ReadersRefused)
+}
+
+/// Frees a former head's data after its newest snapshot, which is unreachable. Call this after
+/// creating the seal that refuses its last writer and readers.
+pub(crate) fn free_unread(tx: &mut Tx<'_>, id: LayerId) -> Step<()> {
+    let Some(layer) = former_head(tx, id)?.filter(|l| l.snapshots > 0) else { return Ok(()) };
+    let snapshots = tx.under::<LayerSnapshotRow>(&id)?;
+    let after = snapshots.last().map_or(VolumeSeq(0), |((_, seq), _)| *seq);
+    let seq = layer.seq.max(layer.salvaged_at);
+    let kind = TaskKind::DropVersion { after, seq, next: NOBODY_READS };
+    order(tx, id, kind, TaskEffect::None)
+}
+
+/// Whether every [`fence_head`] task of the volume is done. Until then it cannot be attached.
+pub fn is_fenced(tx: &Tx<'_>, volume: VolumeId) -> Step<bool> {
+    let fences = |task: &TaskRow| {
+        task.kind == TaskKind::Seal(SEALED_FOR_GOOD) && task.effect == TaskEffect::None
+    };
+    Ok(!has_task(tx, volume, fences)?)
+}
+
+/// Whether a layer of the volume has a pending task that passes `test`.
+pub(crate) fn has_task(tx: &Tx<'_>, volume: VolumeId, test: fn(&TaskRow) -> bool) -> Step<bool> {
+    let mut after = None;
+    loop {
+        let page = tx.scan::<TaskRow>(&(), after.as_ref(), PAGE_ROWS)?;
+        for (_, task) in page.iter().filter(|(_, task)| test(task)) {
+            if tx.get::<LayerRow>(&task.layer)?.is_some_and(|layer| layer.volume == volume) {
+                return Ok(true);
+            }
+        }
+        match page.last() {
+            Some((key, _)) if page.len() == PAGE_ROWS => after = Some(*key),
+            _ => return Ok(false),
+        }
+    }
+}
+
+/// Marks a layer as no longer its volume's head, and deletes it if it is unused.
+pub(crate) fn retire_head(tx: &mut Tx<'_>, id: LayerId) -> Step<()> {
+    flatten::cancel(tx, id)?;
+    let mut layer: LayerRow = tx.expect(&id)?;
+    layer.head = false;
+    tx.put(&id, &layer);
+    drop_unused(tx, id, layer)
+}
+
+/// Deletes a layer if it is neither head nor has a snapshot.
+pub(crate) fn drop_unused(tx: &mut Tx<'_>, id: LayerId, mut layer: LayerRow) -> Step<()> {
+    if layer.head || layer.snapshots > 0 || layer.dropping {
+        return Ok(());
+    }
+    flatten::cancel(tx, id)?;
+    let copysets = copysets(tx, id, &layer)?;
+    layer.dropping = true;
+    let parent = layer.parent.take();
+    tx.put(&id, &layer);
+    tx.delete::<BackupRow>(&id);
+    tasks::create(tx, id, TaskKind::DropLayer, TaskEffect::LayerGone, &copysets)?;
+    parent.map_or(Ok(()), |parent| leave_parent(tx, id, layer.volume, parent))
+}
+
+/// The counter of `snapshot` that counts a child layer in `volume`.
+fn children_count(snapshot: &mut SnapshotRow, volume: VolumeId) -> &mut u32 {
+    if snapshot.volume == volume { &mut snapshot.rollbacks } else { &mut snapshot.clones }
+}
+
+/// Registers `child` with its parent snapshot.
+pub(crate) fn join_parent(
+    tx: &mut Tx<'_>,
+    child: LayerId,
+    volume: VolumeId,
+    parent: ParentRef,
+) -> Step<()> {
+    let LayerSnapshotRow(id) = tx.expect(&(parent.layer, parent.seq))?;
+    let mut snapshot: SnapshotRow = tx.expect(&id)?;
+    *children_count(&mut snapshot, volume) += 1;
+    tx.put(&(parent.layer, parent.seq, child), &ChildRow);
+    snapshots::put(tx, id, &snapshot)
+}
+
+/// Releases a child's reference to its parent snapshot. The last reference deletes a hidden
+/// snapshot. The maximum ancestry depth bounds the recursion.
+pub(crate) fn leave_parent(
+    tx: &mut Tx<'_>,
+    child: LayerId,
+    volume: VolumeId,
+    parent: ParentRef,
+) -> Step<()> {
+    let LayerSnapshotRow(id) = tx.expect(&(parent.layer, parent.seq))?;
+    let mut snapshot: SnapshotRow = tx.expect(&id)?;
+    *children_count(&mut snapshot, volume) -= 1;
+    tx.delete::<ChildRow>(&(parent.layer, parent.seq, child));
+    tx.put(&id, &snapshot);
+    if snapshots::is_unused(tx, id, &snapshot)? {
+        snapshots::remove(tx, id, &snapshot)?;
+    }
+    Ok(())
+}
+
+/// Removes every row of a layer whose chunks are gone.
+pub fn forget(tx: &mut Tx<'_>, id: LayerId) -> Step<()> {
+    for (key, _) in tx.under::<SegmentRow>(&id)? {
+        tx.delete::<SegmentRow>(&key);
+    }
+    tx.clear::<FormerAncestryRow>(&id)?;
+    tx.delete::<LayerRow>(&id);
+    note_deleted(tx, id)
+}
+
+/// Adds an id to the spans of deleted layers, and joins the spans on both sides of it.
+fn note_deleted(tx: &mut Tx<'_>, id: LayerId) -> Step<()> {
+    let mut first = id;
+    let mut last = id;
+    for span in deleted(tx, LayerId(id.0 - 1), 2)? {
+        if span.start().0 <= id.0 + 1 {
+            tx.delete::<DeletedLayersRow>(span.end());
+            first = first.min(*span.start());
+            last = last.max(*span.end());
+        }
+    }
+    tx.put(&last, &DeletedLayersRow { first });
+    Ok(())
+}
+
+/// The first `limit` spans of deleted layers that end at or after `from`. An id that merely has no
+/// row is in none: after a recovery, it may be a layer that the metadata does not know.
+pub fn deleted(tx: &Tx<'_>, from: LayerId, limit: usize) -> Step<Vec<RangeInclusive<LayerId>>> {
+    let after = from.0.checked_sub(1).map(LayerId);
+    let rows = tx.scan::<DeletedLayersRow>(&(), after.as_ref(), limit)?;
+    Ok(rows.into_iter().map(|(last, row)| row.first..=last).collect())
+}

@@ -1,0 +1,380 @@
+//! The MDS's replicated state machine: rows in a metadata store, changed by Raft log commands.
+//!
+//! The Raft layer drives [`MdsMachine`]; the service reads the rows through [`SharedRows`]. Time,
+//! randomness, liveness and gRPC stay outside this crate. Invariants:
+//! - One batch holds an entry's changes and its log position, so after a crash the rows reflect a
+//!   prefix of the log.
+//! - Batches are not synced individually. [`MdsMachine::checkpoint`] syncs, and the log replays
+//!   whatever a crash loses.
+//! - A reader never sees a partially applied command.
+//!
+//! | file | subject |
+//! | --- | --- |
+//! | `namespace` | folders, names, volumes |
+//! | `layers` | ancestry, placement by reference, garbage collection |
+//! | `snapshots`, `groups`, `clones` | exactness, group snapshots, parents, rollback |
+//! | `flatten` | making layers independent of their parents |
+//! | `options` | sector sizes and limits |
+//! | `backups` | layers based on a backup |
+//! | `attach` | epochs, segments |
+//! | `taking` | deleting a volume that is attached |
+//! | `tasks` | work for copysets |
+//! | `service_tasks`, `schedules` | one-off and periodic work for daemons such as snapclone |
+//! | `topology`, `pools` | chunkservers, pools, copysets, replica ids |
+//! | `salvage` | chunkservers that are lost for good, and copysets that went back in time |
+//! | `level` | what may be used during a rolling upgrade |
+//! | `version`, `recovery` | detecting and replacing outdated metadata |
+//! | `identity` | which process holds a chunkserver identity, and its disk's high-water mark |
+//! | `access`, `tenants` | members, assignments, withdrawals; quotas |
+//! | `nodes` | MDS membership |
+//! | `resident` | what readers find in memory |
+
+#![allow(missing_docs, reason = "only the MDS uses this crate, and many fields explain themselves")]
+#![allow(rustdoc::private_intra_doc_links, reason = "invariants name private limits")]
+
+pub mod access;
+pub mod apply;
+pub mod attach;
+pub mod audit;
+pub mod backups;
+#[doc(hidden)]
+pub mod bench;
+pub mod clones;
+pub mod command;
+pub mod deletion;
+pub mod dump;
+pub mod events;
+pub mod flatten;
+#[doc(hidden)]
+pub mod fuzzing;
+pub mod groups;
+pub mod identity;
+pub mod info;
+pub mod key;
+pub mod layers;
+pub mod level;
+pub mod moves;
+pub mod namespace;
+pub mod nodes;
+pub mod options;
+pub mod pools;
+pub mod recovery;
+pub mod refusal;
+pub mod resident;
+pub mod row;
+pub mod salvage;
+pub mod schedules;
+pub mod service_tasks;
+pub mod snapshots;
+pub mod taking;
+pub mod tasks;
+pub mod tenants;
+#[cfg(test)]
+mod tests;
+pub mod topology;
+pub mod trash;
+pub mod tx;
+pub mod version;
+
+use self::command::{CommandOutcome, Envelope, encode_answer};
+use self::resident::{ChunkserverAddresses, Resident, ResidentUpdate, VolumeTotals};
+use self::row::{
+    AppliedRow, ClusterRow, CounterRow, LeadRow, LevelRow, MetadataVersion, Row, VersionRow,
+};
+use self::tx::{RowError, Tx, decode_row};
+use crate::refusal::CommandRefusal;
+use bytes::Bytes;
+use futures_util::FutureExt;
+use futures_util::future::BoxFuture;
+use ogee_common::id::Term;
+use ogee_common::sim;
+use ogee_disk::meta::{Durability, MetaStore, StoreError, Table};
+use ogee_raft::{
+    Applied, ApplyEntry, EntryKind, FetchHandler, LogPos, RaftSnapshot, SnapshotSource,
+    StateMachine, StateMachineError,
+};
+use parking_lot::RwLock;
+use std::sync::Arc;
+
+/// Entries applied between two yields, so that a long batch does not hold up Raft's heartbeats.
+const ENTRIES_AT_ONCE: usize = 32;
+
+/// Why a command stopped early.
+#[derive(Debug)]
+pub enum Halt {
+    /// The command is refused and has no effect.
+    Refused(Box<CommandRefusal>),
+    /// Fatal for this replica.
+    Rows(RowError),
+}
+
+impl From<CommandRefusal> for Halt {
+    fn from(refusal: CommandRefusal) -> Self {
+        Self::Refused(Box::new(refusal))
+    }
+}
+
+impl From<RowError> for Halt {
+    fn from(error: RowError) -> Self {
+        Self::Rows(error)
+    }
+}
+
+/// The result of a step of a command. Without `T`, that of a whole command.
+pub type Step<T = CommandOutcome> = Result<T, Halt>;
+
+/// Turns a refusal into `None`. Use this instead of `.ok()`: a replica that went on after a failed
+/// read would apply the command differently from the others.
+pub fn unless_refused<T>(step: Step<T>) -> Result<Option<T>, RowError> {
+    match step {
+        Ok(value) => Ok(Some(value)),
+        Err(Halt::Refused(_)) => Ok(None),
+        Err(Halt::Rows(error)) => Err(error),
+    }
+}
+
+/// The rows, shared by the machine, which writes, and the service, which reads.
+pub struct SharedRows {
+    store: Arc<dyn MetaStore>,
+    /// Held for writing while a command changes the store.
+    resident: RwLock<Resident>,
+}
+
+impl SharedRows {
+    pub fn new(store: Arc<dyn MetaStore>) -> Arc<Self> {
+        Arc::new(Self { store, resident: RwLock::default() })
+    }
+
+    /// Reads rows as they are between two commands. `read` must not block or wait.
+    pub fn read<T>(&self, read: impl FnOnce(&Tx<'_>) -> T) -> T {
+        read(&Tx::for_reader(&*self.store, &self.resident.read()))
+    }
+
+    /// Like [`SharedRows::read`]. The two must not be nested.
+    pub fn volume_totals<T>(&self, read: impl FnOnce(&VolumeTotals) -> T) -> T {
+        read(&self.resident.read().volumes)
+    }
+
+    /// Must not be called inside [`SharedRows::read`].
+    pub fn addresses(&self) -> Result<Arc<ChunkserverAddresses>, RowError> {
+        let resident = self.resident.read();
+        resident.addresses(&Tx::for_reader(&*self.store, &resident))
+    }
+
+    fn load_resident(&self) -> Result<(), RowError> {
+        *self.resident.write() = Resident::load(&*self.store)?;
+        Ok(())
+    }
+
+    /// Takes a Raft snapshot. With many volumes this takes a second, but does not block commands.
+    async fn describe(self: Arc<Self>) -> Result<RaftSnapshot, StateMachineError> {
+        let (manifest, applied) =
+            blocking("dump metadata", move || dump::manifest(&*self.store)).await?;
+        Ok(RaftSnapshot { applied: applied.to_raft(), manifest })
+    }
+
+    /// A point-in-time copy of the metadata: cluster id, version, and pages of rows. Omits this
+    /// node's log position and the cached answers.
+    pub async fn copy(
+        self: Arc<Self>,
+    ) -> Result<([u8; 16], MetadataVersion, Vec<Bytes>), StateMachineError> {
+        blocking("copy metadata", move || {
+            let extra = [ClusterRow::TABLE, LeadRow::TABLE, VersionRow::TABLE, CounterRow::TABLE];
+            let is_copied = |t: &Table| recovery::is_taken(t.number) || extra.contains(t);
+            let tables: Vec<Table> = row::TABLES.iter().copied().filter(is_copied).collect();
+            let mut cluster = None;
+            let mut lead = None;
+            let mut version = None;
+            let pages = dump::pages(&*self.store, &tables, &mut |table, value| {
+                let last = match table {
+                    t if t == ClusterRow::TABLE.number => &mut cluster,
+                    // Leads are sorted by number, so the last one is current.
+                    t if t == LeadRow::TABLE.number => &mut lead,
+                    t if t == VersionRow::TABLE.number => &mut version,
+                    _ => return,
+                };
+                *last = Some(value.to_vec());
+            })?;
+            let cluster = decode_found::<ClusterRow>(cluster)?.map_or([0; 16], |row| row.cluster);
+            let tag = decode_found::<LeadRow>(lead)?.map_or([0; 16], |row| row.tag);
+            let VersionRow { lead, revision } = decode_found(version)?.unwrap_or_default();
+            Ok((cluster, MetadataVersion { lead, tag, revision }, pages))
+        })
+        .await
+    }
+
+    /// Counts the rows of a table. Scans a consistent view without blocking commands.
+    pub fn count<R: Row>(&self) -> Result<u64, StoreError> {
+        let mut rows = 0;
+        self.store.dump(&[R::TABLE], &mut |_, _, _| {
+            rows += 1;
+            true
+        })?;
+        Ok(rows)
+    }
+}
+
+fn decode_found<R: Row>(value: Option<Vec<u8>>) -> Result<Option<R>, RowError> {
+    value.map(|value| decode_row(&value)).transpose()
+}
+
+/// The manifest holds all rows, so there is nothing to fetch.
+impl FetchHandler for SharedRows {
+    fn fetch(&self, _request: Bytes) -> BoxFuture<'_, Result<Bytes, StateMachineError>> {
+        let unsupported = std::io::Error::from(std::io::ErrorKind::Unsupported);
+        std::future::ready(Err(failed("fetch from an MDS node", unsupported))).boxed()
+    }
+}
+
+impl AppliedRow {
+    fn to_raft(&self) -> Applied {
+        let pos = self.pos.map(|(term, index)| LogPos { term: Term(term), index });
+        Applied { pos, membership: Bytes::from(self.membership.clone()) }
+    }
+}
+
+fn failed(
+    verb: &'static str,
+    source: impl std::error::Error + Send + Sync + 'static,
+) -> StateMachineError {
+    StateMachineError { verb, source: Box::new(source) }
+}
+
+pub struct MdsMachine {
+    shared: Arc<SharedRows>,
+    applied: AppliedRow,
+}
+
+impl MdsMachine {
+    /// The caller must call [`StateMachine::load`] next.
+    pub fn new(shared: Arc<SharedRows>) -> Self {
+        Self { shared, applied: AppliedRow::default() }
+    }
+
+    /// Applies one entry and returns its encoded answer.
+    fn apply_entry(&mut self, entry: &ApplyEntry) -> Result<Bytes, RowError> {
+        if self.applied.pos.is_some_and(|(_, index)| entry.pos.index <= index) {
+            return Ok(Bytes::new()); // Already applied; no caller waits for a replayed entry.
+        }
+        let mut applied = self.applied.clone();
+        applied.pos = Some((entry.pos.term.0, entry.pos.index));
+        let shared = self.shared.clone();
+        let mut tx = Tx::new(&*shared.store);
+        let mut reply = Bytes::new();
+        match &entry.kind {
+            EntryKind::Blank => {}
+            EntryKind::Membership(membership) => applied.membership = membership.to_vec(),
+            EntryKind::Reference(_) => return Err(RowError::Placed),
+            EntryKind::Command(command) => {
+                let envelope = Envelope::decode(command)?;
+                let answer = apply::apply(&mut tx, &envelope)?;
+                if answer.is_err() {
+                    tx = Tx::new(&*shared.store);
+                }
+                if let (Some(who), true) = (&envelope.caller, tx.changed() > 0) {
+                    let command = crate::audit::brief(&envelope.command);
+                    tracing::info!(
+                        target: "audit",
+                        %who,
+                        index = entry.pos.index,
+                        %command,
+                        "committed"
+                    );
+                }
+                tracing::debug!(target: "controlpath", index = entry.pos.index, rows = tx.changed(), "applied");
+                reply = encode_answer(&answer).into();
+            }
+        }
+        tx.put(&(), &applied);
+        let update = ResidentUpdate::of(&tx)?;
+        let batch = tx.into_batch();
+        {
+            let mut resident = shared.resident.write();
+            shared.store.write(batch, Durability::Deferred)?;
+            resident.update(update);
+        }
+        self.applied = applied;
+        Ok(reply)
+    }
+}
+
+/// Runs a blocking call of the store away from the event loop.
+async fn blocking<T: Send + 'static>(
+    verb: &'static str,
+    call: impl FnOnce() -> Result<T, RowError> + Send + 'static,
+) -> Result<T, StateMachineError> {
+    let result = sim::spawn_blocking(call).await.map_err(|e| failed(verb, e))?;
+    result.map_err(|e| failed(verb, e))
+}
+
+impl StateMachine for MdsMachine {
+    async fn load(&mut self) -> Result<Applied, StateMachineError> {
+        let shared = self.shared.clone();
+        let row = blocking("load metadata", move || {
+            // After a process crash the rows may not be durable. Sync before they count as a
+            // checkpoint.
+            shared.store.sync()?;
+            let tx = Tx::new(&*shared.store);
+            level::check(level::of(&tx)?)?;
+            shared.load_resident()?;
+            tx.get::<AppliedRow>(&())
+        });
+        if let Some(row) = row.await? {
+            self.applied = row;
+        }
+        Ok(self.applied.to_raft())
+    }
+
+    async fn apply(&mut self, entries: Vec<ApplyEntry>) -> Result<Vec<Bytes>, StateMachineError> {
+        let mut replies = Vec::with_capacity(entries.len());
+        for entry in &entries {
+            let reply = self.apply_entry(entry);
+            replies.push(reply.map_err(|e| failed("apply a metadata command", e))?);
+            if replies.len().is_multiple_of(ENTRIES_AT_ONCE) {
+                tokio::task::yield_now().await;
+            }
+        }
+        Ok(replies)
+    }
+
+    async fn checkpoint(&mut self) -> Result<Applied, StateMachineError> {
+        let shared = self.shared.clone();
+        blocking("checkpoint metadata", move || Ok(shared.store.sync()?)).await?;
+        Ok(self.applied.to_raft())
+    }
+
+    async fn snapshot(&mut self) -> Result<RaftSnapshot, StateMachineError> {
+        self.shared.clone().describe().await
+    }
+
+    fn background_snapshot(
+        &self,
+    ) -> Option<BoxFuture<'static, Result<RaftSnapshot, StateMachineError>>> {
+        Some(self.shared.clone().describe().boxed())
+    }
+
+    async fn install(
+        &mut self,
+        snapshot: RaftSnapshot,
+        _source: &(impl SnapshotSource + 'static),
+    ) -> Result<(), StateMachineError> {
+        let verb = "read a metadata snapshot";
+        let rows = blocking(verb, move || Ok(dump::read_manifest(&snapshot.manifest))).await?;
+        let rows = rows.map_err(|e| failed(verb, e))?;
+        let shared = self.shared.clone();
+        let row = blocking("install metadata", move || {
+            // A replica goes on after a failed install, so a refusal must leave its rows alone.
+            if let Some(row) = rows.iter().find(|row| row.table == LevelRow::TABLE.number) {
+                level::check(decode_row::<LevelRow>(&row.value)?.0)?;
+            }
+            let mut resident = shared.resident.write();
+            shared.store.replace_all(row::TABLES, rows)?;
+            // If loading fails, readers must go to the store and not see the old rows.
+            *resident = Resident::default();
+            *resident = Resident::load(&*shared.store)?;
+            Tx::new(&*shared.store).expect::<AppliedRow>(&())
+        });
+        self.applied = row.await?;
+        Ok(())
+    }
+}

@@ -1,0 +1,271 @@
+//! [`CommandRefusal`]: why the state machine refused a command. It is serialized in the command's
+//! answer.
+//!
+//! Invariants: a refused command changes nothing. Every refusal maps to one [`MdsErrorKind`] for
+//! programs, and its message tells the user what to change. Raft and network failures are the
+//! service's `CallError`.
+
+use crate::flatten::FLATTENS_MAX;
+use ogee_common::id::{
+    AttachEpoch, ChunkserverId, CopysetId, LayerId, ReplicaId, SegmentIndex, ServiceTaskId,
+    VolumeSeq,
+};
+use ogee_common::limits::{
+    ANCESTRY_DEPTH_MAX, HOSTS_PER_VOLUME_MAX, LABELS_MAX, MDS_NODES_MAX, SCHEDULES_MAX,
+    SERVICE_TASKS_OPEN_MAX,
+};
+use ogee_common::size::ByteLen;
+use ogee_proto::MdsErrorKind;
+use serde::{Deserialize, Serialize};
+
+/// Maximum snapshots per volume, including hidden ones. Bounds listings and the number of versions
+/// that a read searches.
+pub(crate) const SNAPSHOTS_PER_VOLUME_MAX: u32 = 4096;
+
+/// Maximum names listed in an "in use" error.
+pub const USERS_SHOWN_MAX: usize = 8;
+
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
+pub enum CommandRefusal {
+    #[error("there is no volume {path:?}")]
+    NoSuchVolume { path: String },
+    #[error("the volume does not exist any more")]
+    VolumeGone,
+    #[error("there is no folder {path:?}")]
+    NoSuchFolder { path: String },
+    #[error("there is no snapshot {name:?} of volume {path:?}")]
+    NoSuchSnapshot { path: String, name: String },
+    #[error("the snapshot does not exist any more")]
+    SnapshotGone,
+    #[error("there is no {0}")]
+    NoSuchLayer(LayerId),
+    #[error("there is no {0}: ogee cluster chunkservers")]
+    NoSuchChunkserver(ChunkserverId),
+    #[error("there is no pool {name:?}")]
+    NoSuchPool { name: String },
+    #[error("there is no pool yet; create one first")]
+    NoPool,
+    #[error("{path:?} exists already")]
+    PathTaken { path: String },
+    #[error("volume {path:?} has a snapshot {name:?} already")]
+    SnapshotTaken { path: String, name: String },
+    #[error("pool {name:?} exists already")]
+    PoolTaken { name: String },
+    #[error("it has volumes: {}; see: ogee volume ls, ogee snapshot ls, ogee trash ls", list(volumes, *more))]
+    PoolInUse { volumes: Vec<String>, more: bool },
+    #[error("it has {present} copysets, and a pool cannot lose any; ask for {present} or more")]
+    FewerCopysets { present: u32 },
+    #[error("there are several pools; name one")]
+    PoolNotNamed,
+    #[error("{path:?} is a volume, not a folder")]
+    NotAFolder { path: String },
+    #[error("{path:?} is a folder, not a volume")]
+    NotAVolume { path: String },
+    #[error(
+        "invalid size {size_bytes}: this volume needs a multiple of {sector_bytes} bytes, up to 64 TiB"
+    )]
+    BadSize { size_bytes: u64, sector_bytes: u32 },
+    #[error("a volume cannot shrink from {} to {}", ByteLen(*from_bytes), ByteLen(*to_bytes))]
+    Shrink { from_bytes: u64, to_bytes: u64 },
+    #[error("{0} lies behind the end of the volume")]
+    BehindEnd(SegmentIndex),
+    #[error("zone and pool of {0} cannot change while it holds copysets")]
+    LocationFixed(ChunkserverId),
+    #[error("attached by {by}")]
+    Attached { by: String, epoch: AttachEpoch },
+    #[error("attached by {by}, which was there a moment ago and may come back")]
+    MaybeAttached { by: String },
+    #[error("{given} is not the current attach (last: {current})")]
+    Fenced { given: AttachEpoch, current: AttachEpoch },
+    #[error("the cluster chooses ids; give the volume a name")]
+    IdAsName,
+    #[error("at most {LABELS_MAX} labels are allowed")]
+    TooManyLabels,
+    #[error("folder {path:?} is not empty")]
+    FolderNotEmpty { path: String },
+    #[error("{who} {why}")]
+    Denied { who: String, why: String },
+    #[error(
+        "tenant {tenant} would have {wanted}, and its quota is {limit}; the trash counts too: \
+         ogee tenant ls"
+    )]
+    OverQuota { tenant: String, wanted: String, limit: String },
+    #[error("a volume cannot leave its tenant {0}; clone it, and flatten the clone")]
+    LeavesTenant(String),
+    #[error("it has volumes; see: ogee volume ls {0} -r, ogee snapshot ls, ogee trash ls")]
+    TenantInUse(String),
+    #[error("there is no tenant {0:?}; make it: ogee tenant set {0}")]
+    NoSuchTenant(String),
+    #[error("nobody has joined as {0}; see: ogee access ls")]
+    NoSuchMember(String),
+    #[error("a volume has at most {HOSTS_PER_VOLUME_MAX} hosts; see: ogee access invite --help")]
+    TooManyHosts,
+    #[error(
+        "{depth} layers would lie under it, at most {ANCESTRY_DEPTH_MAX} are allowed; the cluster is flattening one of them by itself: try again in a few minutes"
+    )]
+    TooDeep { depth: u32 },
+    #[error("a volume has at most {SNAPSHOTS_PER_VOLUME_MAX} snapshots")]
+    TooManySnapshots,
+    #[error("snapshot {name:?} is not ready: copysets are still being sealed")]
+    NotReady { name: String },
+    #[error("the volume changed meanwhile ({layer}, {seq}); try again")]
+    Moved { layer: LayerId, seq: VolumeSeq },
+    #[error("a snapshot of the volume is being made; try again")]
+    SnapshotInProgress,
+    #[error("the chunkservers changed meanwhile; try again")]
+    PlanOutdated,
+    #[error("{0} is not in the volume's pool")]
+    ForeignCopyset(CopysetId),
+    #[error("the disk belongs to another cluster")]
+    WrongCluster,
+    #[error("the disk's identity and {0} do not belong together")]
+    WrongIdentity(ChunkserverId),
+    #[error("the cluster has no identity yet; try again")]
+    NotFormed,
+    #[error(
+        "{id} has {copysets} copysets; drain it with ogee cluster out, then wait: ogee cluster moves --watch"
+    )]
+    ChunkserverInUse { id: ChunkserverId, copysets: u32 },
+    #[error(
+        "{FLATTENS_MAX} volumes are being flattened; wait for one of them, or cancel it: ogee volume flatten VOLUME --cancel"
+    )]
+    TooManyFlattens,
+    #[error("there is no {0}; those that ended long ago are forgotten")]
+    NoSuchServiceTask(ServiceTaskId),
+    #[error("its key is that of {0}, which is about something else")]
+    ServiceTaskKeyTaken(ServiceTaskId),
+    #[error("{SERVICE_TASKS_OPEN_MAX} tasks have not ended; is a snapclone running?")]
+    TooManyServiceTasks,
+    #[error("{task} has ended or belongs to another instance (fence {fence})")]
+    ServiceTaskFenced { task: ServiceTaskId, fence: u64 },
+    #[error("{0} was taken or ended meanwhile; try again")]
+    ServiceTaskTaken(ServiceTaskId),
+    #[error("nobody wished {0} to be cancelled")]
+    ServiceTaskNotCancelled(ServiceTaskId),
+    #[error("there is no schedule {name:?}")]
+    NoSuchSchedule { name: String },
+    #[error("there are {SCHEDULES_MAX} schedules already")]
+    TooManySchedules,
+    #[error(
+        "it still depends on backup {backup:016x} of repository {repository:?}; wait until its hydrate task is done: ogee task ls"
+    )]
+    Hydrating { repository: String, backup: u64 },
+    #[error(
+        "it has a backing backup in repository {repository:?}, and this client cannot read backups: \
+         add --repo-config FILE; if a daemon serves the volume, shut down those of its guests that \
+         cannot reconnect (QEMU can, with reconnect-ms), and restart it with that option"
+    )]
+    NeedsBackup { repository: String },
+    #[error(
+        "the metadata is older than the cluster: {chunkserver} has seen newer; until it is recovered nothing is made, attached \
+         or deleted, and running guests go on: ogee mds recover"
+    )]
+    Outdated { chunkserver: ChunkserverId },
+    #[error("{replica} belongs to {copyset}, which needs it")]
+    ReplicaNeeded { copyset: CopysetId, replica: ReplicaId },
+    #[error("the recovery was given up or has another number; begin again: ogee mds recover")]
+    RecoveryGone,
+    #[error("the metadata is as new as the cluster: there is nothing to recover")]
+    NotOutdated,
+    #[error(
+        "{addr} is the address of {id} (host {host}), and this one comes with an empty data folder: is its disk mounted?"
+    )]
+    AddressTaken { id: ChunkserverId, addr: String, host: String },
+    #[error("there is no MDS node {0}; see: ogee mds ls")]
+    NoSuchMdsNode(u32),
+    #[error("MDS node {0} was removed from the cluster")]
+    MdsNodeRemoved(u32),
+    #[error("MDS node {0} is the last one")]
+    LastMdsNode(u32),
+    #[error("there are {MDS_NODES_MAX} MDS nodes already; remove one first: ogee mds rm")]
+    TooManyMdsNodes,
+    #[error("it is not in the trash; see: ogee trash ls")]
+    NotInTrash,
+    #[error("{0} was declared lost; its disk can only come back empty, with --new-disk")]
+    DeclaredLost(ChunkserverId),
+}
+
+/// Joins names, and marks that there are `more`.
+pub fn list(names: &[String], more: bool) -> String {
+    let dots = if more { ", ..." } else { "" };
+    format!("{}{dots}", names.join(", "))
+}
+
+impl CommandRefusal {
+    /// `why` continues a sentence that begins with `who`.
+    pub fn denied(who: &impl ToString, why: &str) -> Self {
+        Self::Denied { who: who.to_string(), why: why.to_owned() }
+    }
+
+    pub const fn kind(&self) -> MdsErrorKind {
+        use MdsErrorKind as Kind;
+        match self {
+            Self::NoSuchVolume { .. }
+            | Self::VolumeGone
+            | Self::NoSuchFolder { .. }
+            | Self::NoSuchSnapshot { .. }
+            | Self::SnapshotGone
+            | Self::NoSuchLayer(_)
+            | Self::NoSuchChunkserver(_)
+            | Self::NoSuchPool { .. }
+            | Self::NoSuchServiceTask(_)
+            | Self::NoSuchSchedule { .. }
+            | Self::NoSuchMdsNode(_)
+            | Self::NotInTrash
+            | Self::NoSuchTenant(_)
+            | Self::NoSuchMember(_)
+            | Self::NoPool => Kind::NotFound,
+            Self::PathTaken { .. }
+            | Self::SnapshotTaken { .. }
+            | Self::PoolTaken { .. }
+            | Self::ServiceTaskKeyTaken(_) => Kind::AlreadyExists,
+            Self::PoolNotNamed
+            | Self::IdAsName
+            | Self::LeavesTenant(_)
+            | Self::FewerCopysets { .. }
+            | Self::NotAFolder { .. }
+            | Self::NotAVolume { .. }
+            | Self::BadSize { .. }
+            | Self::Shrink { .. }
+            | Self::BehindEnd(_)
+            | Self::LocationFixed(_)
+            | Self::ServiceTaskNotCancelled(_)
+            | Self::NeedsBackup { .. }
+            | Self::RecoveryGone
+            | Self::NotOutdated
+            | Self::DeclaredLost(_)
+            | Self::ForeignCopyset(_) => Kind::InvalidArgument,
+            Self::Attached { .. } => Kind::Attached,
+            Self::Fenced { .. } | Self::ServiceTaskFenced { .. } => Kind::Fenced,
+            Self::PoolInUse { .. }
+            | Self::FolderNotEmpty { .. }
+            | Self::Hydrating { .. }
+            | Self::ReplicaNeeded { .. }
+            | Self::LastMdsNode(_)
+            | Self::TenantInUse(_)
+            | Self::ChunkserverInUse { .. } => Kind::InUse,
+            Self::Denied { .. } => Kind::Denied,
+            Self::TooDeep { .. }
+            | Self::TooManySnapshots
+            | Self::TooManyLabels
+            | Self::TooManyHosts
+            | Self::OverQuota { .. }
+            | Self::TooManyFlattens
+            | Self::TooManyServiceTasks
+            | Self::TooManySchedules
+            | Self::TooManyMdsNodes => Kind::Limit,
+            Self::WrongCluster
+            | Self::WrongIdentity(_)
+            | Self::AddressTaken { .. }
+            | Self::MdsNodeRemoved(_) => Kind::WrongCluster,
+            Self::MaybeAttached { .. }
+            | Self::NotReady { .. }
+            | Self::Moved { .. }
+            | Self::SnapshotInProgress
+            | Self::PlanOutdated
+            | Self::ServiceTaskTaken(_)
+            | Self::NotFormed => Kind::Unavailable,
+            Self::Outdated { .. } => Kind::Outdated,
+        }
+    }
+}

@@ -1,0 +1,107 @@
+//! Rows of service tasks. See [`crate::service_tasks`]; invariants and format as in
+//! [`super`].
+
+use ogee_common::id::ServiceTaskId;
+use serde::{Deserialize, Serialize};
+
+/// The state of a service task.
+///
+/// ```text
+///                  Take
+///   Queued ────────────────────> Running ── End ──> Done, Failed
+///     │ ^                          │ │
+///     │ └──── End(Released) ───────┘ │ Cancel
+///     │                              v
+///     ├─ Cancel, taken before ──> Cancelling ── End ──> Cancelled; Done or Failed, if it was too late
+///     │                              │ ^
+///     │                              └─┘ Take by another, End(Released)
+///     └─ Cancel, never taken ──> Cancelled
+/// ```
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub enum ServiceTaskState {
+    #[default]
+    Queued,
+    /// Taken by an owner, which may have died since.
+    Running,
+    /// Cancellation was requested. An owner must undo the work done so far.
+    Cancelling,
+    Done,
+    /// Failed permanently.
+    Failed,
+    Cancelled,
+}
+
+impl ServiceTaskState {
+    pub const fn as_str(self) -> &'static str {
+        match self {
+            Self::Queued => "queued",
+            Self::Running => "running",
+            Self::Cancelling => "cancelling",
+            Self::Done => "done",
+            Self::Failed => "failed",
+            Self::Cancelled => "cancelled",
+        }
+    }
+
+    /// Whether there is something left to do.
+    pub const fn is_open(self) -> bool {
+        matches!(self, Self::Queued | Self::Running | Self::Cancelling)
+    }
+}
+
+/// A service task. Its strings are opaque to the MDS; the daemons interpret them.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ServiceTaskRow {
+    /// The type of task, as the daemons name it.
+    pub kind: String,
+    /// Name of the backup repository. Only daemons that know this repository take the task.
+    pub repository: String,
+    pub arguments: String,
+    pub state: ServiceTaskState,
+    /// The instance that took the task last; 0 if never taken or released.
+    pub owner: u64,
+    /// Incremented each time the task is taken; 0 if never taken.
+    pub fence: u64,
+    /// State that the next owner needs to resume the work.
+    pub note: String,
+    /// The result or the error.
+    pub result: String,
+    /// Last saved progress. The unit depends on `kind`.
+    pub done: u64,
+    /// Total work, in the unit of `done`; 0 if unknown.
+    pub total: u64,
+    pub created_unix_ms: u64,
+    /// When the task was first taken; 0 if not yet.
+    pub started_unix_ms: u64,
+    /// 0 while the task is open.
+    pub ended_unix_ms: u64,
+    /// The creator's idempotency key.
+    pub key: Option<[u8; 16]>,
+}
+
+/// Marks a service task that has not ended.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct OpenServiceTaskRow;
+
+/// Ended service tasks, in the order in which they ended.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct EndedServiceTaskRow(pub ServiceTaskId);
+
+/// Maps an idempotency key to its service task.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ServiceTaskKeyRow(pub ServiceTaskId);
+
+/// A template for periodic service tasks. See [`crate::schedules`].
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ScheduleRow {
+    pub kind: String,
+    pub repository: String,
+    pub arguments: String,
+    /// The interval. Due times are its multiples since 1970.
+    pub every_ms: u64,
+    /// The last due time that got a task, or that preceded the schedule.
+    pub last_due_unix_ms: u64,
+    /// The last task that was made; 0: none yet.
+    pub last_task: ServiceTaskId,
+    pub created_unix_ms: u64,
+}

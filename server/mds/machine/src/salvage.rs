@@ -1,0 +1,229 @@
+//! Chunkservers that are lost for good, and copysets that go back in time. The argument is in
+//! `docs/internals/salvage.md`.
+//!
+//! Invariants:
+//! - The command that lets a copyset go back also ends every attach that has chunks in it, and
+//!   marks the snapshots there as unfit for comparison.
+//! - No replica is retired before the survivor works, and none at all without a survivor.
+//! - Placements keep naming a lost copyset, so its ranges never read as zeros. No task waits for it.
+
+use super::row::{
+    CopysetRow, Counter, FallbackRow, HostedRow, LayerRow, LostChunkserverRow, LostCopysetRow,
+    MoveRow, OutReason, PoolRow, ReplicaRow, RetiredRow, SalvageRow, Survivor, TaskTodoRow,
+    VolumeRow,
+};
+use super::{CommandOutcome, CommandRefusal, Step, Tx, attach, layers, moves, taking, tasks};
+use ogee_common::id::{
+    AttachEpoch, ChunkserverId, CopysetId, LayerId, ReplicaId, SegmentIndex, VolumeId,
+};
+use ogee_common::limits::{CHUNK_BYTES, SEGMENT_BYTES};
+use serde::{Deserialize, Serialize};
+use std::collections::BTreeSet;
+
+/// Segments read at once.
+const PAGE_SEGMENTS: u32 = 64;
+
+/// A copyset whose majority is gone, as the leader saw it.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct DeadCopyset {
+    pub copyset: CopysetId,
+    pub conf_epoch: u64,
+    pub survivor: Option<ReplicaId>,
+    /// False if the survivor is known to have every committed entry.
+    pub may_lose_writes: bool,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub enum SalvageCommand {
+    /// Fails with `PlanOutdated` if one of the copysets has changed.
+    DeclareLost { chunkservers: Vec<ChunkserverId>, dead: Vec<DeadCopyset> },
+    /// These copysets go on from older copies of their replicas.
+    AcceptOlder { copysets: BTreeSet<CopysetId> },
+    /// The copyset has repeated what it may have missed.
+    Finish { copyset: CopysetId, task: u64 },
+}
+
+pub fn run(tx: &mut Tx<'_>, command: &SalvageCommand, now_unix_ms: u64) -> Step {
+    match command {
+        SalvageCommand::DeclareLost { chunkservers, dead } => {
+            for id in chunkservers {
+                let known = tx.get::<LostChunkserverRow>(id)?;
+                if known.is_none() {
+                    moves::set_out(tx, *id, Some(OutReason::Lost), now_unix_ms)?;
+                }
+                let mut row = known.unwrap_or_default();
+                for dead in dead.iter().filter(|dead| dead.may_lose_writes) {
+                    if replicas(tx, dead.copyset)?.iter().any(|r| r.chunkserver == *id) {
+                        row.copysets.push(dead.copyset);
+                        row.last_volume = VolumeId(tx.last_id(Counter::Volume)?);
+                    }
+                }
+                tx.put(id, &row);
+            }
+            dead.iter().try_for_each(|dead| cut_down(tx, dead))?;
+            let salvaged =
+                dead.iter().filter(|dead| dead.may_lose_writes && dead.survivor.is_some());
+            go_back(tx, &salvaged.map(|dead| dead.copyset).collect())?;
+        }
+        SalvageCommand::AcceptOlder { copysets } => {
+            for copyset in copysets {
+                tx.get::<CopysetRow>(copyset)?.ok_or(CommandRefusal::PlanOutdated)?;
+                let known = tx.get::<SalvageRow>(copyset)?.unwrap_or_default();
+                let task = tx.next_id(Counter::Task)?;
+                tx.put(copyset, &SalvageRow { task, ..known });
+            }
+            go_back(tx, copysets)?;
+        }
+        SalvageCommand::Finish { copyset, task } => {
+            if let Some(row) = tx.get::<SalvageRow>(copyset)?.filter(|row| row.task == *task) {
+                tx.delete::<SalvageRow>(copyset);
+                release_former(tx, *copyset, &row.former)?;
+            }
+        }
+    }
+    Ok(CommandOutcome::Done)
+}
+
+/// Every replica that may hold a copyset's data: members, a move's target, the former members of
+/// an unfinished salvage, and fallbacks.
+pub fn replicas(tx: &Tx<'_>, copyset: CopysetId) -> Step<Vec<ReplicaRow>> {
+    let mut all = tx.get::<CopysetRow>(&copyset)?.ok_or(CommandRefusal::PlanOutdated)?.replicas;
+    all.extend(tx.get::<MoveRow>(&copyset)?.and_then(|moving| moving.added));
+    all.extend(tx.get::<SalvageRow>(&copyset)?.unwrap_or_default().former);
+    all.extend(tx.under::<FallbackRow>(&copyset)?.into_iter().map(|(_, row)| row.0));
+    Ok(all)
+}
+
+/// Retires the replicas from before a salvage, or keeps them as fallbacks.
+fn release_former(tx: &mut Tx<'_>, copyset: CopysetId, former: &[ReplicaRow]) -> Step<()> {
+    let row: CopysetRow = tx.expect(&copyset)?;
+    let is_alone = row.replicas.len() == 1 && tx.expect::<PoolRow>(&row.pool)?.replicas > 1;
+    for old in former {
+        // A disk holds only one replica of a copyset.
+        let is_in_the_way = tx.has::<HostedRow>(&(old.chunkserver, copyset))?;
+        let exists = old.created && !tx.has::<LostChunkserverRow>(&old.chunkserver)?;
+        if is_alone && exists && !is_in_the_way {
+            tx.put(&(copyset, old.replica), &FallbackRow(*old));
+        } else {
+            moves::retire(tx, copyset, *old);
+        }
+    }
+    Ok(())
+}
+
+/// Retires the fallbacks that a change of the copyset has made useless.
+pub(super) fn review_fallbacks(tx: &mut Tx<'_>, copyset: CopysetId) -> Step<()> {
+    let fallbacks = take_fallbacks(tx, copyset)?;
+    if fallbacks.is_empty() { Ok(()) } else { release_former(tx, copyset, &fallbacks) }
+}
+
+pub(super) fn take_fallbacks(tx: &mut Tx<'_>, copyset: CopysetId) -> Step<Vec<ReplicaRow>> {
+    let mut taken = vec![];
+    for (key, FallbackRow(replica)) in tx.under::<FallbackRow>(&copyset)? {
+        tx.delete::<FallbackRow>(&key);
+        taken.push(replica);
+    }
+    Ok(taken)
+}
+
+/// Leaves a copyset with only its survivor, or marks it as lost.
+fn cut_down(tx: &mut Tx<'_>, dead: &DeadCopyset) -> Step<()> {
+    let copyset = dead.copyset;
+    let former = replicas(tx, copyset)?;
+    let mut row: CopysetRow = tx.expect(&copyset)?;
+    if row.conf_epoch != dead.conf_epoch {
+        return Err(CommandRefusal::PlanOutdated.into());
+    }
+    former.iter().for_each(|old| tx.delete::<HostedRow>(&(old.chunkserver, copyset)));
+    tx.clear::<MoveRow>(&copyset)?;
+    take_fallbacks(tx, copyset)?;
+    let Some(old) = dead.survivor else { return lose(tx, copyset, &row) };
+    let found = former.iter().find(|r| r.replica == old).ok_or(CommandRefusal::PlanOutdated)?;
+    let replica = ReplicaId(tx.next_id(Counter::Replica)?);
+    let new = ReplicaRow { replica, chunkserver: found.chunkserver, created: true };
+    row.replicas = vec![new];
+    row.conf_epoch += 1;
+    tx.put(&copyset, &row);
+    tx.put(&(new.chunkserver, copyset), &HostedRow);
+    let task = tx.next_id(Counter::Task)?;
+    tx.put(&copyset, &SalvageRow { task, survivor: Some(Survivor { old, new }), former });
+    Ok(())
+}
+
+fn lose(tx: &mut Tx<'_>, copyset: CopysetId, row: &CopysetRow) -> Step<()> {
+    // The end of one task may create another.
+    while tx.has_under::<TaskTodoRow>(&copyset)? {
+        for ((_, task), _) in tx.under::<TaskTodoRow>(&copyset)? {
+            tasks::done(tx, task, copyset)?;
+        }
+    }
+    let mut pool: PoolRow = tx.expect(&row.pool)?;
+    pool.copysets -= 1;
+    tx.put(&row.pool, &pool);
+    tx.clear::<SalvageRow>(&copyset)?;
+    tx.delete::<CopysetRow>(&copyset);
+    tx.put(&copyset, &LostCopysetRow);
+    Ok(())
+}
+
+/// Records that these copysets may have lost writes. A backup of an earlier snapshot may have those
+/// writes, so no later backup may build on it.
+fn go_back(tx: &mut Tx<'_>, copysets: &BTreeSet<CopysetId>) -> Step<()> {
+    for (id, layer) in tx.all::<LayerRow>()? {
+        if !layer.dropping && !layers::copysets(tx, id, &layer)?.is_disjoint(copysets) {
+            tx.put(&id, &LayerRow { salvaged_at: layer.salvaged_at.max(layer.seq), ..layer });
+        }
+    }
+    end_attaches(tx, copysets)
+}
+
+/// A guest that ran on would trust its caches, and damage what is left on its disk. The new epoch
+/// also stops a guest whose daemon has detached for a restart.
+fn end_attaches(tx: &mut Tx<'_>, copysets: &BTreeSet<CopysetId>) -> Step<()> {
+    for (id, mut volume) in tx.all::<VolumeRow>()? {
+        if bytes_in(tx, volume.layer, volume.size_bytes, copysets, 1)? == 0 {
+            continue;
+        }
+        volume.epoch = AttachEpoch(volume.epoch.0 + 1);
+        volume.tenure = volume.epoch;
+        if volume.attached.take().is_some() {
+            attach::mark_unclean(tx, volume.layer)?;
+            taking::fence_older(tx, &volume)?;
+        }
+        tx.put(&id, &volume);
+    }
+    Ok(())
+}
+
+/// How many of a layer's first `size_bytes` lie in `copysets`. It may stop counting at `enough`.
+pub fn bytes_in(
+    tx: &Tx<'_>,
+    id: LayerId,
+    size_bytes: u64,
+    copysets: &BTreeSet<CopysetId>,
+    enough: u64,
+) -> Step<u64> {
+    let layer: LayerRow = tx.expect(&id)?;
+    let mut bytes = 0;
+    let mut first = 0_u32;
+    while !copysets.is_empty() && bytes < enough && u64::from(first) * SEGMENT_BYTES < size_bytes {
+        for (index, row) in layers::placement(tx, id, &layer, SegmentIndex(first), PAGE_SEGMENTS)? {
+            let starts =
+                (u64::from(index.0) * SEGMENT_BYTES..size_bytes).step_by(CHUNK_BYTES as usize);
+            for (start, _) in starts.zip(row.copysets).filter(|(_, id)| copysets.contains(id)) {
+                bytes += (size_bytes - start).min(CHUNK_BYTES.into());
+            }
+        }
+        first += PAGE_SEGMENTS;
+    }
+    Ok(bytes)
+}
+
+/// Whether the metadata has given this replica up, whatever its own group may say.
+pub fn is_given_up(tx: &Tx<'_>, copyset: CopysetId, replica: ReplicaId) -> Step<bool> {
+    let former = tx.get::<SalvageRow>(&copyset)?.unwrap_or_default().former;
+    Ok(former.iter().any(|old| old.replica == replica)
+        || tx.has::<FallbackRow>(&(copyset, replica))?
+        || tx.has::<RetiredRow>(&(copyset, replica))?
+        || tx.has::<LostCopysetRow>(&copyset)?)
+}

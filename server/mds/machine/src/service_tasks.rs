@@ -1,0 +1,241 @@
+//! Service tasks: durable work items (backups, restores, ...) that outlive the daemon running them.
+//!
+//! [`super::row::ServiceTaskState`] has the state diagram. A daemon takes a task, which raises the
+//! task's fence. Each later command carries owner and fence, and fails once another daemon has
+//! taken the task. Invariants:
+//! - If two instances believe that they own a task, the fence lets at most one change it.
+//! - An owner cannot change a task after it has released or ended it.
+//! - A task ends as cancelled only if cancellation was requested.
+//! - An idempotency key creates one task, as long as that task is kept.
+//! - At most [`SERVICE_TASKS_OPEN_MAX`] open and [`SERVICE_TASKS_KEPT_MAX`] ended tasks are kept.
+//!
+//! This module has no timeouts and does not interpret tasks. The leader decides whether an owner is
+//! alive. A wrong decision wastes work but is safe.
+
+use super::row::{
+    Counter, EndedServiceTaskRow, OpenServiceTaskRow, ServiceTaskKeyRow, ServiceTaskRow,
+    ServiceTaskState as State,
+};
+use super::{CommandOutcome, CommandRefusal, Step, Tx};
+use ogee_common::id::ServiceTaskId;
+use ogee_common::limits::{SERVICE_TASKS_KEPT_MAX, SERVICE_TASKS_OPEN_MAX};
+use serde::{Deserialize, Serialize};
+
+/// A daemon's claim to own a task.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ServiceTaskHolder {
+    pub task: ServiceTaskId,
+    /// The instance, never 0.
+    pub owner: u64,
+    /// The fence that it got when it took the task.
+    pub fence: u64,
+}
+
+/// How an owner finishes with a task.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub enum TaskEnd {
+    Done,
+    Failed,
+    /// The owner has undone its work after a cancellation.
+    Cancelled,
+    /// Another daemon may resume the task.
+    Released,
+}
+
+/// Commands on service tasks. Add new variants at the end.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub enum ServiceTaskCommand {
+    /// Creates a task. `key` makes this idempotent.
+    Create { kind: String, repository: String, arguments: String, key: Option<[u8; 16]> },
+    /// Requests cancellation.
+    Cancel { task: ServiceTaskId },
+    /// Takes a task if its fence still equals `fence`.
+    Take { task: ServiceTaskId, owner: u64, fence: u64 },
+    /// Saves the progress and the state that the next owner needs.
+    Note { holder: ServiceTaskHolder, note: String, done: u64, total: u64 },
+    /// Ends or releases a task.
+    End { holder: ServiceTaskHolder, end: TaskEnd, result: String },
+}
+
+/// Carries out a command.
+///
+/// # Errors
+/// `NotFound`, `AlreadyExists` (a key of another task), `Limit`, `Fenced`, `Unavailable` (taken
+/// meanwhile), `InvalidArgument`.
+pub fn run(tx: &mut Tx<'_>, command: &ServiceTaskCommand, now_unix_ms: u64) -> Step {
+    let task = match command {
+        ServiceTaskCommand::Create { kind, repository, arguments, key } => {
+            create(tx, (kind, repository, arguments), *key, now_unix_ms)?
+        }
+        ServiceTaskCommand::Cancel { task } => cancel(tx, *task, now_unix_ms)?,
+        &ServiceTaskCommand::Take { task, owner, fence } => {
+            take(tx, task, owner, fence, now_unix_ms)?
+        }
+        &ServiceTaskCommand::Note { holder, ref note, done, total } => {
+            let row = held(tx, holder)?;
+            tx.put(&holder.task, &ServiceTaskRow { note: note.clone(), done, total, ..row });
+            holder.task
+        }
+        ServiceTaskCommand::End { holder, end, result } => {
+            end_by(tx, *holder, *end, result, now_unix_ms)?
+        }
+    };
+    // A task that just ended still has its row, because the most recently ended tasks are kept.
+    let row = tx.expect(&task)?;
+    Ok(CommandOutcome::ServiceTask(Box::new((task, row))))
+}
+
+/// Looks up a task, or fails with `NotFound`.
+pub fn find(tx: &Tx<'_>, task: ServiceTaskId) -> Step<ServiceTaskRow> {
+    Ok(tx.get(&task)?.ok_or(CommandRefusal::NoSuchServiceTask(task))?)
+}
+
+/// The task, if `holder` owns it and it has not ended. Fails with `NotFound` or `Fenced`.
+pub fn held(tx: &Tx<'_>, holder: ServiceTaskHolder) -> Step<ServiceTaskRow> {
+    let row = find(tx, holder.task)?;
+    if row.owner == holder.owner && row.fence == holder.fence && row.state.is_open() {
+        return Ok(row);
+    }
+    Err(CommandRefusal::ServiceTaskFenced { task: holder.task, fence: row.fence }.into())
+}
+
+/// Tasks that have not ended, oldest first.
+pub fn open(tx: &Tx<'_>) -> Step<Vec<(ServiceTaskId, ServiceTaskRow)>> {
+    let ids = tx.scan::<OpenServiceTaskRow>(&(), None, SERVICE_TASKS_OPEN_MAX)?;
+    ids.into_iter().map(|(id, OpenServiceTaskRow)| Ok((id, tx.expect(&id)?))).collect()
+}
+
+/// Creates a task, or returns the existing one if `key` is known. Fails with `AlreadyExists` (the
+/// key of another task), or with `Limit`.
+pub fn create(
+    tx: &mut Tx<'_>,
+    (kind, repository, arguments): (&str, &str, &str),
+    key: Option<[u8; 16]>,
+    now_unix_ms: u64,
+) -> Step<ServiceTaskId> {
+    if let Some(key) = key
+        && let Some(ServiceTaskKeyRow(task)) = tx.get(&key)?
+    {
+        let row: ServiceTaskRow = tx.expect(&task)?;
+        if row.kind != kind || row.repository != repository || row.arguments != arguments {
+            return Err(CommandRefusal::ServiceTaskKeyTaken(task).into());
+        }
+        return Ok(task);
+    }
+    let open = tx.scan::<OpenServiceTaskRow>(&(), None, SERVICE_TASKS_OPEN_MAX)?;
+    if open.len() >= SERVICE_TASKS_OPEN_MAX {
+        return Err(CommandRefusal::TooManyServiceTasks.into());
+    }
+    let task = ServiceTaskId(tx.next_id(Counter::ServiceTask)?);
+    let row = ServiceTaskRow {
+        kind: kind.to_owned(),
+        repository: repository.to_owned(),
+        arguments: arguments.to_owned(),
+        created_unix_ms: now_unix_ms,
+        key,
+        ..ServiceTaskRow::default()
+    };
+    tx.put(&task, &row);
+    tx.put(&task, &OpenServiceTaskRow);
+    if let Some(key) = key {
+        tx.put(&key, &ServiceTaskKeyRow(task));
+    }
+    Ok(task)
+}
+
+/// Cancelling a task that has ended is a no-op.
+fn cancel(tx: &mut Tx<'_>, task: ServiceTaskId, now_unix_ms: u64) -> Step<ServiceTaskId> {
+    let row = find(tx, task)?;
+    match row.state {
+        State::Queued if row.fence == 0 => {
+            ended(tx, task, ServiceTaskRow { state: State::Cancelled, ..row }, now_unix_ms)?;
+        }
+        State::Queued | State::Running => {
+            tx.put(&task, &ServiceTaskRow { state: State::Cancelling, ..row });
+        }
+        State::Cancelling | State::Done | State::Failed | State::Cancelled => {}
+    }
+    Ok(task)
+}
+
+/// A retry by the current owner succeeds, because the first answer may have been lost.
+fn take(
+    tx: &mut Tx<'_>,
+    task: ServiceTaskId,
+    owner: u64,
+    fence: u64,
+    now_unix_ms: u64,
+) -> Step<ServiceTaskId> {
+    let mut row = find(tx, task)?;
+    if row.owner == owner && row.fence == fence + 1 && row.state.is_open() {
+        return Ok(task);
+    }
+    if row.fence != fence || !row.state.is_open() {
+        return Err(CommandRefusal::ServiceTaskTaken(task).into());
+    }
+    row.owner = owner;
+    row.fence = fence + 1;
+    if row.state == State::Queued {
+        row.state = State::Running;
+    }
+    if row.started_unix_ms == 0 {
+        row.started_unix_ms = now_unix_ms;
+    }
+    tx.put(&task, &row);
+    Ok(task)
+}
+
+fn end_by(
+    tx: &mut Tx<'_>,
+    holder: ServiceTaskHolder,
+    end: TaskEnd,
+    result: &str,
+    now_unix_ms: u64,
+) -> Step<ServiceTaskId> {
+    let wanted = match end {
+        TaskEnd::Done => Some(State::Done),
+        TaskEnd::Failed => Some(State::Failed),
+        TaskEnd::Cancelled => Some(State::Cancelled),
+        TaskEnd::Released => None,
+    };
+    let known = find(tx, holder.task)?;
+    if known.owner == holder.owner && known.fence == holder.fence && Some(known.state) == wanted {
+        return Ok(holder.task);
+    }
+    let mut row = held(tx, holder)?;
+    if end == TaskEnd::Cancelled && row.state != State::Cancelling {
+        return Err(CommandRefusal::ServiceTaskNotCancelled(holder.task).into());
+    }
+    result.clone_into(&mut row.result);
+    match wanted {
+        Some(state) => ended(tx, holder.task, ServiceTaskRow { state, ..row }, now_unix_ms)?,
+        None => {
+            row.owner = 0;
+            if row.state == State::Running {
+                row.state = State::Queued;
+            }
+            tx.put(&holder.task, &row);
+        }
+    }
+    Ok(holder.task)
+}
+
+/// Records that a task has ended, and evicts the oldest ended task if there are too many.
+fn ended(tx: &mut Tx<'_>, task: ServiceTaskId, row: ServiceTaskRow, now_unix_ms: u64) -> Step<()> {
+    tx.put(&task, &ServiceTaskRow { ended_unix_ms: now_unix_ms, ..row });
+    tx.delete::<OpenServiceTaskRow>(&task);
+    let order = tx.next_id(Counter::EndedServiceTask)?;
+    tx.put(&order, &EndedServiceTaskRow(task));
+    let kept = tx.scan::<EndedServiceTaskRow>(&(), None, SERVICE_TASKS_KEPT_MAX + 1)?;
+    if let Some((order, EndedServiceTaskRow(oldest))) = kept.first()
+        && kept.len() > SERVICE_TASKS_KEPT_MAX
+    {
+        let row: ServiceTaskRow = tx.expect(oldest)?;
+        if let Some(key) = row.key {
+            tx.delete::<ServiceTaskKeyRow>(&key);
+        }
+        tx.delete::<ServiceTaskRow>(oldest);
+        tx.delete::<EndedServiceTaskRow>(order);
+    }
+    Ok(())
+}

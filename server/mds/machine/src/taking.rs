@@ -1,0 +1,44 @@
+//! Taking a volume from its client. That client may be cut off from the MDS and go on writing, so a
+//! layer task raises the fence in every copyset that it can know.
+//!
+//! Invariant: **a refused command detaches no client.** The command that ends the attach also makes
+//! every check. If a separate, later command failed, the guest would have lost its disk for
+//! nothing. See also [`super::clones::rollback`].
+
+use super::row::{TaskEffect, TaskKind, VolumeRow};
+use super::{CommandOutcome, Step, Tx, attach, info, layers, namespace};
+use ogee_common::id::{AttachEpoch, VolumeId};
+
+/// Has every copyset refuse clients below the volume's last attach epoch.
+pub(crate) fn fence_older(tx: &mut Tx<'_>, row: &VolumeRow) -> Step<()> {
+    layers::order(tx, row.layer, TaskKind::Fence(row.epoch), TaskEffect::None)
+}
+
+/// Whether some copyset may still accept a client that the volume was taken from.
+pub fn is_unfenced(tx: &Tx<'_>, volume: VolumeId) -> Step<bool> {
+    layers::has_task(tx, volume, |task| matches!(task.kind, TaskKind::Fence(_)))
+}
+
+/// Ends the attach, if there is one, and fences its client with an epoch that nobody gets. The
+/// caller must store `row`.
+pub(crate) fn end_attach(tx: &mut Tx<'_>, row: &mut VolumeRow) -> Step<()> {
+    if row.attached.take().is_none() {
+        return Ok(());
+    }
+    row.epoch = AttachEpoch(row.epoch.0 + 1);
+    attach::mark_unclean(tx, row.layer)?;
+    fence_older(tx, row)
+}
+
+/// Ends the attach `ends`, and returns the volume's previous state. Fails with `NotFound`, or with
+/// `Attached` if another attach holds the volume.
+pub fn take(tx: &mut Tx<'_>, id: VolumeId, ends: Option<AttachEpoch>) -> Step {
+    let (id, mut row) = namespace::VolumeSelector::Number(id).find(tx)?;
+    if let Some(other) = row.attached.clone().filter(|a| Some(a.epoch) != ends) {
+        return Err(other.refusal().into());
+    }
+    let before = info::volume(tx, id, &row)?;
+    end_attach(tx, &mut row)?;
+    tx.put(&id, &row);
+    Ok(CommandOutcome::Volume(Box::new(before)))
+}

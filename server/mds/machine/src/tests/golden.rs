@@ -1,0 +1,676 @@
+//! The bytes of rows and commands are pinned: `tests/golden/*.txt` hold them as hex, one per line.
+//! A difference means that data on disk or in logs would be read wrongly; a new version of the row
+//! or command is needed then.
+
+use crate::access::{
+    AccessCommand, MemberRow, SharedRow, UsedInvitationRow, VolumeAccessRow, WithdrawalRow,
+};
+use crate::bench::registration;
+use crate::command::RollbackPart;
+use crate::command::{
+    COMMAND_VERSION, Command, CommandOutcome, Envelope, ExpectedHead, GroupPart, decode_answer,
+    encode_answer,
+};
+use crate::events::Severity;
+use crate::events::{EventRow, OpenProblemsRow, RecordedProblem};
+use crate::identity::{Claim, IdentityCommand};
+use crate::key::KeyPart;
+use crate::namespace::VolumeSelector;
+use crate::nodes::NodeCommand;
+use crate::pools::PoolCommand;
+use crate::recovery::RecoveryCommand;
+use crate::refusal::CommandRefusal;
+use crate::row::*;
+use crate::salvage::{DeadCopyset, SalvageCommand};
+use crate::schedules::ScheduleCommand;
+use crate::service_tasks::{ServiceTaskCommand, ServiceTaskHolder, TaskEnd};
+use crate::tenants::TenantRow;
+use crate::trash::TrashCommand;
+use crate::tx::{decode_row, encode_row};
+use ogee_common::id::{
+    AttachEpoch, ChunkserverId, CopysetId, DirectoryId, LayerId, PoolId, ReplicaId, SegmentIndex,
+    ServiceTaskId, SnapshotGroupId, VolumeId, VolumeSeq, VolumeSnapshotId,
+};
+use ogee_common::qos::{LimitChanges, LimitKind, RateLimit, VolumeLimits};
+use proptest::prelude::*;
+use std::fmt::{Debug, Write as _};
+
+const ROWS: &str = include_str!("../../tests/golden/rows.txt");
+const COMMANDS: &str = include_str!("../../tests/golden/commands.txt");
+
+struct Lines(String);
+
+impl Lines {
+    fn row<R: Row + PartialEq + Debug>(&mut self, key: &R::Key, row: &R) {
+        let key_bytes = key.to_key();
+        let value = encode_row(row);
+        assert!(R::Key::from_key(&key_bytes).is_some_and(|k| k.to_key() == key_bytes));
+        assert_eq!(&decode_row::<R>(&value).expect("a row"), row);
+        let number = R::TABLE.number;
+        let name = R::TABLE.name;
+        writeln!(
+            self.0,
+            "{number} {} | {} | {}",
+            name.replace(' ', "-"),
+            hex::encode(&key_bytes),
+            hex::encode(&value)
+        )
+        .expect("text");
+    }
+}
+
+fn layer_row() -> LayerRow {
+    LayerRow {
+        volume: VolumeId(2),
+        pool: PoolId(1),
+        seq: VolumeSeq(300),
+        parent: Some(ParentRef { layer: LayerId(4), seq: VolumeSeq(5) }),
+        depth: 6,
+        head: true,
+        snapshots: 7,
+        segments: 8,
+        inherited: 9,
+        unclean: true,
+        min_seq: VolumeSeq(10),
+        seals: 11,
+        confirming: 12,
+        dropping: false,
+        salvaged_at: VolumeSeq(13),
+    }
+}
+
+fn volume_row() -> VolumeRow {
+    VolumeRow {
+        directory: DirectoryId(1),
+        name: "disk0".into(),
+        size_bytes: 64 << 30,
+        pool: PoolId(1),
+        layer: LayerId(9),
+        created_unix_ms: 1_700_000_000_000,
+        first_layer: LayerId(4),
+        labels: [("k".into(), "v".into())].into(),
+        snapshots: 2,
+        epoch: AttachEpoch(3),
+        tenure: AttachEpoch(2),
+        attached: Some(AttachRow {
+            epoch: AttachEpoch(3),
+            client: 77,
+            description: "vm host".into(),
+        }),
+    }
+}
+
+fn burst() -> RateLimit {
+    RateLimit { rate: 1 << 20, burst: 4 << 20, burst_seconds: 30 }
+}
+
+fn options_row() -> VolumeOptionsRow {
+    let iops = RateLimit { rate: 500, ..RateLimit::NONE };
+    let limits =
+        VolumeLimits::NONE.with(LimitKind::Iops, iops).with(LimitKind::WriteBytes, burst());
+    VolumeOptionsRow { sector_bytes: 4096, limits }
+}
+
+fn backup_row() -> BackupRow {
+    BackupRow {
+        repository: "main".into(),
+        backup: 300,
+        root: [0xAB; 32],
+        leaves: [0xCD; 32],
+        size_bytes: 1 << 30,
+        block_bytes: 256 << 10,
+    }
+}
+
+fn node_row() -> MdsNodeRow {
+    MdsNodeRow { addr: "10.0.0.1:7000".into(), instance: [7; 16], removed: true }
+}
+
+fn snapshot_row() -> SnapshotRow {
+    SnapshotRow {
+        volume: VolumeId(2),
+        name: "v1".into(),
+        layer: LayerId(9),
+        seq: VolumeSeq(4),
+        size_bytes: 1 << 30,
+        segments: 1,
+        created_unix_ms: 5,
+        state: SnapshotState::Sealing(6),
+        consistency: Consistency::Bypassed,
+        hidden: false,
+        clones: 1,
+        rollbacks: 2,
+        labels: Default::default(),
+    }
+}
+
+fn namespace_rows(l: &mut Lines) {
+    l.row(&(), &AppliedRow { pos: Some((3, 500)), membership: vec![1, 2] });
+    l.row(&(), &ClusterRow { cluster: *b"0123456789abcdef", created_unix_ms: 9 });
+    l.row(&(Counter::Replica as u8), &CounterRow { last: 1000 });
+    l.row(&(DirectoryId(1), "f".into()), &EntryRow::Directory(DirectoryId(2)));
+    l.row(&(DirectoryId(2), "disk0".into()), &EntryRow::Volume(VolumeId(2)));
+    l.row(&DirectoryId(2), &DirectoryRow { parent: DirectoryId(1), name: "f".into() });
+    l.row(&VolumeId(2), &volume_row());
+    l.row(&LayerId(9), &layer_row());
+    let copysets = (1..=64).map(CopysetId).collect();
+    l.row(
+        &(LayerId(9), SegmentIndex(3)),
+        &SegmentRow { copysets, seq: VolumeSeq(2), sealing: Some(6) },
+    );
+    l.row(&VolumeSnapshotId(8), &snapshot_row());
+    l.row(&(VolumeId(2), "v1".into()), &SnapshotNameRow(VolumeSnapshotId(8)));
+    l.row(&(LayerId(9), VolumeSeq(4)), &LayerSnapshotRow(VolumeSnapshotId(8)));
+    l.row(&(LayerId(9), VolumeSeq(4), LayerId(10)), &ChildRow);
+    l.row(&VolumeSnapshotId(8), &UnsettledRow);
+}
+
+fn other_rows(l: &mut Lines) {
+    let task = |kind, effect| TaskRow { layer: LayerId(9), kind, effect, remaining: 3 };
+    let after = VolumeSeq(1);
+    let seq = VolumeSeq(2);
+    let next = VolumeSeq(3);
+    l.row(&6, &task(TaskKind::Seal(VolumeSeq(5)), TaskEffect::SnapshotReady(VolumeSnapshotId(8))));
+    l.row(&7, &task(TaskKind::Seal(VolumeSeq(5)), TaskEffect::SegmentOpen(SegmentIndex(3))));
+    l.row(&8, &task(TaskKind::DropLayer, TaskEffect::LayerGone));
+    l.row(&9, &task(TaskKind::DropVersion { after, seq, next }, TaskEffect::None));
+    l.row(&10, &task(TaskKind::Flatten { needed: VolumeSeq(4) }, TaskEffect::Flattened));
+    l.row(&11, &task(TaskKind::Seal(VolumeSeq(u64::MAX)), TaskEffect::ReadersRefused));
+    l.row(&80, &task(TaskKind::Fence(AttachEpoch(5)), TaskEffect::None));
+    l.row(&(CopysetId(1), 6), &TaskTodoRow);
+    let chunkserver = ChunkserverRow {
+        uuid: *b"fedcba9876543210",
+        addr: "10.0.0.1:9000".into(),
+        pool: "p".into(),
+        zone: "z1".into(),
+        host: "h1".into(),
+        capacity_bytes: 1 << 40,
+        registered_unix_ms: 4,
+    };
+    l.row(&ChunkserverId(1), &chunkserver);
+    l.row(b"fedcba9876543210", &ChunkserverUuidRow(ChunkserverId(1)));
+    l.row(
+        &PoolId(1),
+        &PoolRow { name: "p".into(), replicas: 3, copysets: 24, copysets_wanted: 32 },
+    );
+    l.row(&"p".into(), &PoolNameRow(PoolId(1)));
+    let replica =
+        |n| ReplicaRow { replica: ReplicaId(n), chunkserver: ChunkserverId(1), created: n == 1 };
+    l.row(
+        &CopysetId(1),
+        &CopysetRow { pool: PoolId(1), conf_epoch: 1, replicas: vec![replica(1), replica(2)] },
+    );
+    l.row(&(ChunkserverId(1), CopysetId(1)), &HostedRow);
+    l.row(&[7; 16], &RequestRow { reply: encode_answer(&Ok(CommandOutcome::Done)) });
+    l.row(&12, &RequestOrderRow([7; 16]));
+    let member = |n, consistency, sealing| GroupMember {
+        snapshot: VolumeSnapshotId(n),
+        consistency,
+        epoch: AttachEpoch(3),
+        sealing,
+    };
+    let members =
+        vec![member(8, Consistency::Quiesced, None), member(9, Consistency::Bypassed, Some(6))];
+    l.row(&SnapshotGroupId(2), &SnapshotGroupRow { members });
+    l.row(&VolumeSnapshotId(8), &GroupedRow { group: SnapshotGroupId(2), size: 3 });
+    l.row(&VolumeId(300), &PurgedVolumeRow);
+    let removed = Some(ReplicaId(2));
+    let added = Some(replica(9));
+    for (copyset, state) in [(1, MoveState::Adding), (2, MoveState::Cancelling)] {
+        l.row(&CopysetId(copyset), &MoveRow { removed, added, state, started_unix_ms: 1000 });
+    }
+    for (id, reason) in [(1, OutReason::Silent), (2, OutReason::Asked)] {
+        l.row(&ChunkserverId(id), &OutRow { reason, since_unix_ms: 1000 });
+    }
+    l.row(&LayerId(9), &FlattenRow { task: 10, total: 24, started_unix_ms: 1000 });
+    l.row(&VolumeId(2), &options_row());
+    service_task_rows(l);
+    l.row(&LayerId(9), &backup_row());
+    l.row(&4, &node_row());
+    l.row(&ChunkserverId(1), &IdentityRow { incarnation: 77, high_water_mark: 300 });
+    version_rows(l);
+    l.row(&(), &RebalancePausedRow { since_unix_ms: 1000 });
+    l.row(&(), &RebalanceLimitRow(1000));
+    l.row(
+        &7,
+        &EventRow { unix_ms: 1000, ended: true, problem: problem(), health: Severity::AtRisk },
+    );
+    l.row(&(), &OpenProblemsRow { last_event: 7, problems: vec![problem()] });
+    l.row(&LayerId(9), &DeletedLayersRow { first: LayerId(4) });
+    l.row(&VolumeId(2), &TrashTimeRow { hours: 72 });
+    l.row(&(), &TrashClockRow(1000));
+    let retention = Retention { order: 3, deleted_unix_ms: 1000, since_ms: 7, keep_ms: 2000 };
+    l.row(&VolumeId(2), &DeletedVolumeRow { path: "f/a".into(), retention });
+    for why in [DeletedWhy::Deleted, DeletedWhy::RolledBack { to: "v0".into() }] {
+        l.row(&VolumeSnapshotId(8), &DeletedSnapshotRow { name: "v1".into(), why, retention });
+    }
+}
+
+fn seen() -> MetadataVersion {
+    MetadataVersion { lead: 3, tag: [7; 16], revision: 300 }
+}
+
+fn version_rows(l: &mut Lines) {
+    l.row(&3, &LeadRow { tag: [7; 16], revision: 299 });
+    l.row(&(), &VersionRow { lead: 3, revision: 300 });
+    l.row(&(), &LevelRow(300));
+    l.row(&(), &OutdatedRow { chunkserver: ChunkserverId(4), seen: seen(), since_unix_ms: 1000 });
+    l.row(&(CopysetId(1), ReplicaId(300)), &RetiredRow { chunkserver: ChunkserverId(4) });
+    l.row(&(77, 1), &StagedRow { page: vec![1, 2, 3] });
+}
+
+fn service_task_rows(l: &mut Lines) {
+    let row = |state| ServiceTaskRow {
+        kind: "backup".into(),
+        repository: "main".into(),
+        arguments: "{}".into(),
+        state,
+        owner: 77,
+        fence: 2,
+        note: "n".into(),
+        result: "r".into(),
+        done: 3,
+        total: 300,
+        created_unix_ms: 1000,
+        started_unix_ms: 1001,
+        ended_unix_ms: 1002,
+        key: Some([7; 16]),
+    };
+    use ServiceTaskState as S;
+    for (id, state) in [S::Queued, S::Running, S::Cancelling, S::Done, S::Failed, S::Cancelled]
+        .into_iter()
+        .enumerate()
+    {
+        l.row(&ServiceTaskId(id as u64 + 1), &row(state));
+    }
+    l.row(&ServiceTaskId(4), &OpenServiceTaskRow);
+    l.row(&12, &EndedServiceTaskRow(ServiceTaskId(4)));
+    l.row(&[7; 16], &ServiceTaskKeyRow(ServiceTaskId(4)));
+    let schedule = ScheduleRow {
+        kind: "backup".into(),
+        repository: "main".into(),
+        arguments: "{}".into(),
+        every_ms: 1000,
+        last_due_unix_ms: 1001,
+        last_task: ServiceTaskId(4),
+        created_unix_ms: 1002,
+    };
+    l.row(&"f/a".into(), &schedule);
+}
+
+#[test]
+fn rows_have_their_golden_bytes() {
+    let mut lines = Lines(String::new());
+    namespace_rows(&mut lines);
+    other_rows(&mut lines);
+    salvage_rows(&mut lines);
+    access_rows(&mut lines);
+    for table in TABLES {
+        assert!(
+            lines.0.lines().any(|l| l.starts_with(&format!("{} ", table.number))),
+            "{}",
+            table.name
+        );
+    }
+    assert_eq!(lines.0, ROWS, "rows.txt would be:\n{}", lines.0);
+}
+
+fn commands() -> Vec<Command> {
+    let path = String::from("f/a");
+    let name = String::from("s");
+    let volume = VolumeId(2);
+    let snapshot = VolumeSnapshotId(8);
+    let epoch = AttachEpoch(3);
+    let layer = LayerId(9);
+    let expected = ExpectedHead { layer, seq: VolumeSeq(4), attached: Some(epoch) };
+    let part = |volume, consistency| GroupPart {
+        volume: VolumeId(volume),
+        name: "g".into(),
+        expected,
+        consistency,
+    };
+    let parts = vec![part(2, Consistency::Quiesced), part(7, Consistency::Bypassed)];
+    let group = SnapshotGroupId(300);
+    vec![
+        Command::FormCluster { cluster: [1; 16] },
+        Command::CreateVolume {
+            path: path.clone(),
+            size_bytes: 1 << 30,
+            create_parents: true,
+            pool: "p".into(),
+            options: options_row(),
+            labels: Default::default(),
+        },
+        Command::DeleteVolume { path: path.clone(), takes: false },
+        Command::RenameVolume {
+            path: path.clone(),
+            new_path: "b".into(),
+            create_parents: false,
+            with_schedules: false,
+        },
+        Command::ExtendVolume { path: path.clone(), size_bytes: 2 << 30 },
+        Command::CreateSnapshot {
+            volume,
+            name: Some(name.clone()),
+            expected,
+            consistency: Consistency::Quiesced,
+        },
+        Command::ConfirmSnapshot { snapshot },
+        Command::SealSnapshot { snapshot },
+        Command::DeleteSnapshot { path: path.clone(), name: name.clone() },
+        Command::ReapSnapshot { snapshot },
+        Command::SetLabels {
+            path: path.clone(),
+            snapshot: Some(name.clone()),
+            set: [("k".into(), "v".into())].into(),
+            remove: vec!["old".into()],
+        },
+        Command::CloneVolume {
+            snapshot,
+            new_path: "c".into(),
+            create_parents: true,
+            size_bytes: None,
+            labels: Default::default(),
+        },
+        Command::RollbackVolumes {
+            parts: vec![RollbackPart {
+                path: path.clone(),
+                snapshot: name,
+                ends: Some(epoch),
+                keep_ms: None,
+            }],
+        },
+        Command::AttachVolume {
+            volume: VolumeSelector::Number(volume),
+            client: 77,
+            description: "vm".into(),
+            takes_over: Some(epoch),
+            after_epoch: None,
+        },
+        Command::ResumeAttach { volume, client: 77, description: "vm".into(), epoch },
+        Command::AttachVolume {
+            volume: VolumeSelector::Path(path),
+            client: 77,
+            description: "vm".into(),
+            takes_over: None,
+            after_epoch: None,
+        },
+        Command::DetachVolume { volume, epoch, unclean: false },
+        Command::TakeVolume { volume, ends: Some(epoch) },
+        Command::AllocateSegment {
+            volume,
+            epoch,
+            layer,
+            index: SegmentIndex(1),
+            copysets: vec![CopysetId(300)],
+        },
+        Command::ReplicasCreated { replicas: vec![(CopysetId(1), ReplicaId(2))] },
+        Command::TasksDone { done: vec![(6, CopysetId(1))] },
+        crate::bench::create_pool("p", vec![vec![ChunkserverId(1)]]),
+        Command::Pool(PoolCommand::Set {
+            name: "p".into(),
+            replicas: Some(3),
+            copysets_wanted: None,
+        }),
+        Command::Pool(PoolCommand::Grow { pool: PoolId(1), present: 2, copysets: vec![] }),
+        Command::Pool(PoolCommand::Remove { name: "p".into() }),
+        Command::StartRemoval { copyset: CopysetId(1), conf_epoch: 2, removed: ReplicaId(3) },
+        Command::FinishRemoval { copyset: CopysetId(1), conf_epoch: 2, removed: ReplicaId(3) },
+        Command::CreateGroup { parts },
+        Command::ConfirmGroup { group },
+        Command::DropGroup { group },
+        Command::SetOut { chunkserver: ChunkserverId(4), reason: Some(OutReason::Asked) },
+        Command::StartMove {
+            copyset: CopysetId(1),
+            conf_epoch: 2,
+            removed: Some(ReplicaId(3)),
+            to: ChunkserverId(4),
+        },
+        Command::CancelMove { copyset: CopysetId(1), added: ReplicaId(9) },
+        Command::FinishMove { copyset: CopysetId(1), added: ReplicaId(9) },
+        Command::EndMove { copyset: CopysetId(1), added: ReplicaId(9) },
+        Command::RemoveChunkserver { chunkserver: ChunkserverId(4) },
+        Command::FlattenVolume { path: "f/a".into(), cancels: true },
+        Command::SetLimits {
+            path: "f/a".into(),
+            changes: LimitChanges::default()
+                .with(LimitKind::ReadIops, RateLimit::NONE)
+                .with(LimitKind::WriteBytes, burst()),
+        },
+    ]
+    .into_iter()
+    .chain(service_task_commands().map(Command::ServiceTask))
+    .chain(schedule_commands().map(Command::Schedule))
+    .chain(backup_commands())
+    .chain(version_commands())
+    .chain(identity_commands().map(Command::Identity))
+    .chain(node_commands().map(Command::MdsNode))
+    .chain(other_commands())
+    .chain(access_commands().map(Command::Access))
+    .collect()
+}
+
+fn other_commands() -> impl Iterator<Item = Command> {
+    let commands = [
+        Command::FlattenLayer { layer: LayerId(300) },
+        Command::RaiseLevel { level: 300 },
+        Command::PauseRebalance { paused: true },
+    ];
+    commands
+        .into_iter()
+        .chain(trash_commands().map(Command::Trash))
+        .chain([Command::LimitRebalance { bytes_per_second: 1000 }])
+        .chain(salvage_commands().map(Command::Salvage))
+        .chain([Command::RecordProblems { problems: vec![problem()] }])
+}
+
+fn problem() -> RecordedProblem {
+    let severity = Severity::Stalled;
+    RecordedProblem { kind: "disk-full".into(), subject: "h".into(), severity, text: "t".into() }
+}
+
+fn trash_commands() -> [TrashCommand; 8] {
+    let path = String::from("f/a");
+    let name = String::from("s");
+    let keep_ms = 2000;
+    [
+        TrashCommand::TrashVolume { path: path.clone(), takes: true, keep_ms },
+        TrashCommand::TrashSnapshot { path: path.clone(), name: name.clone(), keep_ms },
+        TrashCommand::RecoverVolume { volume: VolumeId(300), path },
+        TrashCommand::RecoverSnapshot { snapshot: VolumeSnapshotId(300), name },
+        TrashCommand::PurgeVolume { volume: VolumeId(300) },
+        TrashCommand::PurgeSnapshot { snapshot: VolumeSnapshotId(300) },
+        TrashCommand::SetTime { path: "f/a".into(), hours: Some(72) },
+        TrashCommand::Tick { from_ms: 7, by_ms: 1000 },
+    ]
+}
+
+fn salvage_rows(l: &mut Lines) {
+    let copyset = CopysetId(1);
+    let chunkserver = ChunkserverId(4);
+    l.row(&chunkserver, &LostChunkserverRow { copysets: vec![copyset], last_volume: VolumeId(2) });
+    l.row(&copyset, &LostCopysetRow);
+    let replica = |id| ReplicaRow { replica: ReplicaId(id), chunkserver, created: true };
+    let survivor = Some(Survivor { old: ReplicaId(7), new: replica(9) });
+    l.row(&copyset, &SalvageRow { task: 5, survivor, former: vec![replica(7)] });
+    l.row(&(copyset, ReplicaId(8)), &FallbackRow(replica(8)));
+    l.row(
+        &LayerId(9),
+        &FormerAncestryRow(vec![ParentRef { layer: LayerId(3), seq: VolumeSeq(2) }]),
+    );
+}
+
+fn salvage_commands() -> [SalvageCommand; 3] {
+    let copyset = CopysetId(1);
+    let dead = vec![DeadCopyset {
+        copyset,
+        conf_epoch: 2,
+        survivor: Some(ReplicaId(7)),
+        may_lose_writes: true,
+    }];
+    [
+        SalvageCommand::DeclareLost { chunkservers: vec![ChunkserverId(4)], dead },
+        SalvageCommand::AcceptOlder { copysets: [copyset].into() },
+        SalvageCommand::Finish { copyset, task: 5 },
+    ]
+}
+
+fn identity_commands() -> [IdentityCommand; 2] {
+    let registration = registration(1);
+    let claim = Claim {
+        registration,
+        incarnation: 77,
+        high_water_mark: 300,
+        remembered: 400,
+        instead_of: 76,
+        new_disk: true,
+    };
+    [
+        IdentityCommand::Claim(claim),
+        IdentityCommand::SaveHighWaterMarks { marks: vec![(ChunkserverId(1), 500)] },
+    ]
+}
+
+fn backup_commands() -> [Command; 2] {
+    let create = Command::CreateLazyVolume {
+        path: "f/a".into(),
+        size_bytes: 1 << 30,
+        create_parents: true,
+        pool: "p".into(),
+        options: options_row(),
+        backup: backup_row(),
+        placements: vec![vec![CopysetId(1), CopysetId(300)], vec![CopysetId(2)]],
+        labels: Default::default(),
+    };
+    [create, Command::CompleteBackup { layer: LayerId(9) }]
+}
+
+fn version_commands() -> [Command; 5] {
+    let chunkserver = ChunkserverId(4);
+    let copyset = CopysetId(1);
+    let replica = ReplicaId(300);
+    [
+        Command::BeginLead { tag: [7; 16] },
+        Command::NoteOutdated { chunkserver, seen: seen() },
+        Command::DeleteOrphan { chunkserver, copyset, replica },
+        Command::Recovery(RecoveryCommand::Stage { recovery: 77, part: 1, page: vec![1, 2, 3] }),
+        Command::Recovery(RecoveryCommand::Install {
+            recovery: 77,
+            parts: 2,
+            lead: 1003,
+            tag: [8; 16],
+            revision: 300,
+        }),
+    ]
+}
+
+fn node_commands() -> impl Iterator<Item = NodeCommand> {
+    let join = NodeCommand::Join { node: 0, instance: [7; 16], addr: "10.0.0.1:7000".into() };
+    [NodeCommand::Seed { nodes: vec![(4, node_row())] }, join, NodeCommand::Remove { node: 300 }]
+        .into_iter()
+}
+
+fn schedule_commands() -> impl Iterator<Item = ScheduleCommand> {
+    let text = || String::from("x");
+    [
+        ScheduleCommand::Set {
+            name: text(),
+            kind: text(),
+            repository: text(),
+            arguments: text(),
+            every_ms: 300,
+        },
+        ScheduleCommand::Delete { name: text() },
+        ScheduleCommand::Run { name: text(), due_unix_ms: 600 },
+    ]
+    .into_iter()
+}
+
+fn access_rows(l: &mut Lines) {
+    let name = || String::from("a");
+    l.row(&name(), &TenantRow { quota: [Some(300), None, Some(2)], used: [200, 1, 2] });
+    l.row(&VolumeId(2), &VolumeAccessRow { hosts: [name()].into(), writer: Some(name()) });
+    l.row(&VolumeSnapshotId(8), &SharedRow);
+    l.row(&name(), &MemberRow { issued_unix_s: 1, expires_unix_s: 300 });
+    l.row(&name(), &UsedInvitationRow { public_key: vec![4], used_unix_ms: 300 });
+    l.row(&name(), &WithdrawalRow { revision: 300, revoked: true });
+}
+
+fn access_commands() -> [AccessCommand; 7] {
+    use AccessCommand as C;
+    let name = || String::from("a");
+    [
+        C::UseInvitation { invitation: name(), public_key: vec![4] },
+        C::NoteMember {
+            principal: name(),
+            row: MemberRow { issued_unix_s: 1, expires_unix_s: 300 },
+        },
+        C::Revoke { name: name() },
+        C::Assign { path: name(), add: vec![name()], remove: vec![] },
+        C::Share { path: name(), name: name(), shared: true },
+        C::SetTenant { name: name(), quota: [Some(300), None, Some(2)] },
+        C::RemoveTenant { name: name() },
+    ]
+}
+
+fn service_task_commands() -> impl Iterator<Item = ServiceTaskCommand> {
+    use ServiceTaskCommand as C;
+    let task = ServiceTaskId(4);
+    let text = || String::from("x");
+    let holder = ServiceTaskHolder { task, owner: 77, fence: 2 };
+    let first = [
+        C::Create { kind: text(), repository: text(), arguments: text(), key: Some([7; 16]) },
+        C::Cancel { task },
+        C::Take { task, owner: 77, fence: 1 },
+        C::Note { holder, note: text(), done: 3, total: 300 },
+    ];
+    let ends = [TaskEnd::Done, TaskEnd::Failed, TaskEnd::Cancelled, TaskEnd::Released];
+    first.into_iter().chain(ends.map(|end| C::End { holder, end, result: String::from("x") }))
+}
+
+#[test]
+fn commands_have_their_golden_bytes() {
+    let mut text = String::new();
+    for (n, command) in commands().into_iter().enumerate() {
+        let request = (n == 1).then_some([9; 16]);
+        let caller = (n == 1).then(|| "operator:ann@a".parse().expect("a principal"));
+        let envelope = Envelope { now_unix_ms: 1000, request, command, caller };
+        let bytes = envelope.encode();
+        assert_eq!(Envelope::decode(&bytes).expect("a command"), envelope);
+        assert!(Envelope::decode(&[&bytes[..], &[0]].concat()).is_err(), "trailing bytes");
+        let debug = format!("{:?}", envelope.command);
+        let word = debug.split(|c: char| !c.is_alphanumeric()).next().unwrap_or_default();
+        writeln!(text, "{word} | {}", hex::encode(&bytes)).expect("text");
+    }
+    assert_eq!(text, COMMANDS, "commands.txt would be:\n{text}");
+}
+
+proptest! {
+    #[test]
+    fn decoders_never_panic(bytes in prop::collection::vec(any::<u8>(), 0..200)) {
+        let as_row = [&[1u8][..], &bytes].concat();
+        let as_command = [&[COMMAND_VERSION][..], &bytes].concat();
+        for input in [&bytes, &as_row, &as_command] {
+            let _ = Envelope::decode(input);
+            let _ = decode_answer(input);
+            let _ = decode_row::<VolumeRow>(input);
+            let _ = decode_row::<LayerRow>(input);
+            let _ = decode_row::<SegmentRow>(input);
+            let _ = decode_row::<CopysetRow>(input);
+            let _ = decode_row::<TaskRow>(input);
+            let _ = decode_row::<SnapshotGroupRow>(input);
+            let _ = decode_row::<VolumeOptionsRow>(input);
+            let _ = decode_row::<ServiceTaskRow>(input);
+            let _ = decode_row::<BackupRow>(input);
+            let _ = decode_row::<MdsNodeRow>(input);
+            let _ = <(DirectoryId, String)>::from_key(input);
+        }
+    }
+}
+
+#[test]
+fn answers_survive_the_log() {
+    let refusal = CommandRefusal::PoolInUse { volumes: vec!["a".into()], more: true };
+    let answer = Err(refusal);
+    assert_eq!(decode_answer(&encode_answer(&answer)).expect("an answer"), answer);
+}

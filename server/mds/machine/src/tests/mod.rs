@@ -1,0 +1,23 @@
+//! Tests of the state machine: by rule (`rules`, `groups`, `backups`, `moves`, `options`,
+//! `service_tasks`, `schedules`), against an oracle of what volumes hold (`oracle`), of replay and
+//! snapshots (`replay`), of formats (`golden`). Recovery and salvage are tested together with
+//! their planners.
+
+mod backups;
+mod clone_cycles;
+mod failed_reads;
+mod golden;
+mod groups;
+mod life_cycle;
+mod moves;
+mod nodes;
+mod options;
+mod oracle;
+mod pools;
+mod replay;
+mod rules;
+mod schedules;
+mod service_tasks;
+mod taking;
+mod trash;
+mod version;

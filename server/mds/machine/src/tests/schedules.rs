@@ -1,0 +1,229 @@
+//! Schedules: each due time makes one task at most, whatever leaders with whatever clocks propose
+//! how often.
+
+use crate::bench::{Bench, GIB};
+use crate::command::{Command, Envelope};
+use crate::row::{OpenServiceTaskRow, ScheduleRow, ServiceTaskRow};
+use crate::schedules::{self, ScheduleCommand};
+use crate::service_tasks::{ServiceTaskCommand, ServiceTaskHolder, TaskEnd};
+use ogee_common::id::ServiceTaskId;
+use ogee_proto::MdsErrorKind as Kind;
+use proptest::prelude::*;
+use std::collections::BTreeSet;
+
+const EVERY: u64 = 100;
+
+fn at(bench: &mut Bench, now_unix_ms: u64, command: ScheduleCommand) -> Result<(), Kind> {
+    let envelope =
+        Envelope { now_unix_ms, request: None, command: Command::Schedule(command), caller: None };
+    bench.apply(&envelope).map(drop).map_err(|r| r.kind())
+}
+
+fn set(bench: &mut Bench, now: u64, every_ms: u64) {
+    let name = "a".into();
+    let kind = "backup".into();
+    let repository = "main".into();
+    let arguments = "{}".into();
+    at(bench, now, ScheduleCommand::Set { name, kind, repository, arguments, every_ms })
+        .expect("set");
+}
+
+fn due(bench: &Bench, now: u64) -> Option<u64> {
+    bench.read(|tx| {
+        let row: ScheduleRow = tx.expect(&"a".to_owned())?;
+        schedules::due(tx, &row, now)
+    })
+}
+
+fn run(bench: &mut Bench, now: u64, due_unix_ms: u64) {
+    at(bench, now, ScheduleCommand::Run { name: "a".into(), due_unix_ms }).expect("run");
+}
+
+fn made(bench: &Bench) -> usize {
+    bench.read(|tx| Ok(tx.scan::<ServiceTaskRow>(&(), None, 1000)?)).len()
+}
+
+/// Ends every task.
+fn end_all(bench: &mut Bench) {
+    for (task, OpenServiceTaskRow) in
+        bench.read(|tx| Ok(tx.scan::<OpenServiceTaskRow>(&(), None, 1000)?))
+    {
+        bench.run(Command::ServiceTask(ServiceTaskCommand::Cancel { task })).expect("cancelled");
+    }
+}
+
+#[test]
+fn a_schedule_fails_until_a_task_succeeds_and_while_nobody_works_on_it() {
+    let mut bench = Bench::with_pool(1);
+    let judge = |bench: &Bench, now: u64, has_lapsed: bool| {
+        bench.read(|tx| {
+            let row: ScheduleRow = tx.expect(&"a".to_owned())?;
+            Ok(schedules::is_failing(&row, &tx.all::<ServiceTaskRow>()?, |_, _| has_lapsed, now))
+        })
+    };
+    let is_failing = |bench: &Bench, now: u64| judge(bench, now, false);
+    set(&mut bench, 1, EVERY);
+    assert!(!is_failing(&bench, 5 * EVERY), "it never had a task");
+    run(&mut bench, EVERY, EVERY);
+    assert!(!is_failing(&bench, 2 * EVERY - 1) && is_failing(&bench, 2 * EVERY), "nobody took it");
+    let task = ServiceTaskId(1);
+    bench
+        .run(Command::ServiceTask(ServiceTaskCommand::Take { task, owner: 7, fence: 0 }))
+        .expect("taken");
+    assert!(!is_failing(&bench, 3 * EVERY), "a long backup is none that fails");
+    assert!(judge(&bench, 3 * EVERY, true), "its owner died");
+    let holder = ServiceTaskHolder { task, owner: 7, fence: 1 };
+    let end = TaskEnd::Failed;
+    bench
+        .run(Command::ServiceTask(ServiceTaskCommand::End {
+            holder,
+            end,
+            result: "no disk".into(),
+        }))
+        .expect("ended");
+    assert!(is_failing(&bench, EVERY));
+    run(&mut bench, 3 * EVERY, 3 * EVERY);
+    let task = ServiceTaskId(2);
+    let take = ServiceTaskCommand::Take { task, owner: 7, fence: 0 };
+    bench.run(Command::ServiceTask(take)).expect("taken");
+    assert!(is_failing(&bench, 3 * EVERY), "the next one has not succeeded yet");
+    let holder = ServiceTaskHolder { task, owner: 7, fence: 1 };
+    let end = ServiceTaskCommand::End { holder, end: TaskEnd::Done, result: String::new() };
+    bench.run(Command::ServiceTask(end)).expect("ended");
+    assert!(!is_failing(&bench, 3 * EVERY));
+}
+
+/// Before, each backup after a renaming failed.
+#[test]
+fn schedules_follow_their_volume() {
+    let mut bench = Bench::with_pool(1);
+    for path in ["a", "b"] {
+        bench.create(path, GIB).expect("create");
+    }
+    let set = |bench: &mut Bench, name: &str, arguments: &str| {
+        let name = name.into();
+        let kind = "backup".into();
+        let repository = "main".into();
+        let arguments = arguments.into();
+        at(bench, 1, ScheduleCommand::Set { name, kind, repository, arguments, every_ms: EVERY })
+            .expect("set");
+    };
+    set(&mut bench, "a", r#"{"volume":"a","full":false}"#);
+    set(&mut bench, "both", r#"{"group":"a","volumes":["b","a"]}"#);
+    set(&mut bench, "odd", "no JSON");
+    let all = |bench: &Bench| -> Vec<(String, String)> {
+        let rows = bench.read(|tx| Ok(tx.scan::<ScheduleRow>(&(), None, 10)?));
+        rows.into_iter().map(|(name, row)| (name, row.arguments)).collect()
+    };
+    let before = all(&bench);
+    let path = "a".to_owned();
+    let new_path = "f/new".to_owned();
+    // Something else may take its place: `ogee restore --replace` does.
+    bench
+        .run(Command::RenameVolume {
+            path: path.clone(),
+            new_path: "renamed".into(),
+            create_parents: true,
+            with_schedules: false,
+        })
+        .expect("rename");
+    bench
+        .run(Command::RenameVolume {
+            path: "renamed".into(),
+            new_path: path.clone(),
+            create_parents: true,
+            with_schedules: false,
+        })
+        .expect("rename");
+    assert_eq!(all(&bench), before);
+    bench
+        .run(Command::RenameVolume { path, new_path, create_parents: true, with_schedules: true })
+        .expect("rename");
+    let expected = [
+        ("both", r#"{"group":"a","volumes":["b","f/new"]}"#),
+        ("f/new", r#"{"full":false,"volume":"f/new"}"#),
+        ("odd", "no JSON"),
+    ];
+    assert_eq!(
+        all(&bench),
+        expected.map(|(name, arguments)| (name.to_owned(), arguments.to_owned()))
+    );
+    // One that has the new name is not lost.
+    let path = "f/new".to_owned();
+    let new_path = "odd".to_owned();
+    bench
+        .run(Command::RenameVolume { path, new_path, create_parents: true, with_schedules: true })
+        .expect("rename");
+    let names: Vec<_> = all(&bench).into_iter().map(|(name, _)| name).collect();
+    assert_eq!(names, ["both", "f/new", "odd"]);
+    assert!(all(&bench)[1].1.contains(r#""volume":"odd""#));
+}
+
+#[test]
+fn the_first_task_is_made_at_the_next_due_time_and_none_while_one_is_open() {
+    let mut bench = Bench::empty();
+    set(&mut bench, 1050, EVERY);
+    assert_eq!(
+        (due(&bench, 1099), due(&bench, 1100), due(&bench, 1199)),
+        (None, Some(1100), Some(1100))
+    );
+    run(&mut bench, 1100, 1100);
+    run(&mut bench, 1101, 1100);
+    assert_eq!((made(&bench), due(&bench, 1250)), (1, None), "the task has not ended");
+    run(&mut bench, 1250, 1200);
+    assert_eq!(made(&bench), 1);
+    end_all(&mut bench);
+    assert_eq!(due(&bench, 1460), Some(1400), "of those that passed one is made up for");
+    run(&mut bench, 1460, 1300);
+    assert_eq!(made(&bench), 1, "that one is not due any more");
+    run(&mut bench, 1460, 1400);
+    assert_eq!(made(&bench), 2);
+    end_all(&mut bench);
+    set(&mut bench, 1470, EVERY);
+    assert_eq!(due(&bench, 1499), None, "to set it again makes nothing due");
+    at(&mut bench, 1500, ScheduleCommand::Delete { name: "a".into() }).expect("deleted");
+    run(&mut bench, 1600, 1600);
+    assert_eq!(made(&bench), 2);
+    assert_eq!(
+        at(&mut bench, 1600, ScheduleCommand::Delete { name: "a".into() }),
+        Err(Kind::NotFound)
+    );
+}
+
+#[test]
+fn a_clock_that_was_years_ahead_does_not_stop_a_schedule() {
+    let mut bench = Bench::empty();
+    set(&mut bench, 1000, EVERY);
+    run(&mut bench, 900_000, 900_000);
+    end_all(&mut bench);
+    assert_eq!((made(&bench), due(&bench, 1250)), (1, Some(1200)));
+    run(&mut bench, 1250, 1200);
+    end_all(&mut bench);
+    assert_eq!((made(&bench), due(&bench, 1299), due(&bench, 1300)), (2, None, Some(1300)));
+}
+
+proptest! {
+    #[test]
+    fn a_due_time_makes_one_task(steps in prop::collection::vec((0u64..80, 0u64..3, any::<bool>()), 1..60)) {
+        let mut bench = Bench::empty();
+        set(&mut bench, 1000, EVERY);
+        let mut now = 1000;
+        let mut seen = BTreeSet::new();
+        for (passes, behind, ends) in steps {
+            now += passes;
+            if ends {
+                end_all(&mut bench);
+            }
+            let before = made(&bench);
+            // A leader that is late, or one of a due time that is over.
+            run(&mut bench, now, (now - now % EVERY).saturating_sub(behind * EVERY));
+            let row: ScheduleRow = bench.read(|tx| tx.expect(&"a".to_owned()).map_err(Into::into));
+            if made(&bench) > before {
+                prop_assert_eq!(made(&bench), before + 1);
+                prop_assert_eq!((row.last_due_unix_ms, behind), (now - now % EVERY, 0));
+                prop_assert!(seen.insert(row.last_due_unix_ms), "a second task of one due time");
+                prop_assert_eq!(row.last_task, ServiceTaskId(before as u64 + 1));
+            }
+        }
+    }
+}

@@ -1,0 +1,244 @@
+//! The trash keeps deleted volumes and snapshots recoverable for a while. It also keeps a volume's
+//! contents from before a rollback.
+//!
+//! ```text
+//!              Trash*                       Purge*, when their time is over
+//!   (seen) ──────────────> in the trash ──────────────────────────────────────> deleted as ever
+//!      ^                        │
+//!      └────── Recover* ────────┘
+//! ```
+//!
+//! A volume in the trash has no name, so it cannot be looked up, read or attached. A snapshot in
+//! the trash is hidden. Invariants: trashing fails with the same errors as deleting. A purge
+//! never fails: what clones still read stays hidden until the last of them is gone. Everything
+//! that keeps data for the trash has a row here, so it is eventually purged.
+//!
+//! **No wall clock decides when an item expires.** The *trash clock* does. A leader that has seen
+//! one value of it for a while adds that time, measured monotonically. A tick names the value that
+//! it starts from, so no time counts twice. Only the first tick after a deletion can include time
+//! from before it, and [`Retention::has_expired`] allows for that.
+
+use super::row::{
+    ChildRow, Consistency, Counter, DeletedSnapshotRow, DeletedVolumeRow, DeletedWhy, LayerRow,
+    Retention, SnapshotNameRow, SnapshotRow, TrashClockRow, TrashTimeRow, VolumeRow,
+};
+use super::snapshots::NewSnapshot;
+use super::{
+    CommandOutcome, Step, Tx, attach, deletion, info, namespace, snapshots, unless_refused,
+};
+use crate::refusal::{CommandRefusal, SNAPSHOTS_PER_VOLUME_MAX};
+use ogee_common::id::{VolumeId, VolumeSnapshotId};
+use serde::{Deserialize, Serialize};
+
+/// The most that one tick adds to the trash clock.
+pub const TICK_MS_MAX: u64 = 120_000;
+
+/// Commands on the trash. Add new variants at the end.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub enum TrashCommand {
+    /// Moves a volume to the trash; with `takes`, even if attached. Deletes an empty folder.
+    TrashVolume { path: String, takes: bool, keep_ms: u64 },
+    /// Moves a snapshot to the trash.
+    TrashSnapshot { path: String, name: String, keep_ms: u64 },
+    /// Recovers a volume to `path`, or to its old path if that is empty.
+    RecoverVolume { volume: VolumeId, path: String },
+    /// Recovers a snapshot as `name`, or under its old name if that is empty.
+    RecoverSnapshot { snapshot: VolumeSnapshotId, name: String },
+    /// Deletes a volume for good.
+    PurgeVolume { volume: VolumeId },
+    /// Deletes a snapshot for good.
+    PurgeSnapshot { snapshot: VolumeSnapshotId },
+    /// Sets this volume's retention for future deletions; `None` for the cluster's default.
+    SetTime { path: String, hours: Option<u32> },
+    /// Advances the trash clock, if it still shows `from_ms`.
+    Tick { from_ms: u64, by_ms: u64 },
+}
+
+/// Carries out a command.
+///
+/// # Errors
+/// Those of the commands that delete at once; `NotFound`,
+/// `AlreadyExists`.
+pub fn run(tx: &mut Tx<'_>, command: &TrashCommand, now_unix_ms: u64) -> Step {
+    match command {
+        TrashCommand::TrashVolume { path, takes, keep_ms } => {
+            let time = time_in_trash(tx, path, now_unix_ms, *keep_ms)?;
+            deletion::delete(tx, path, *takes, Some(time))
+        }
+        TrashCommand::TrashSnapshot { path, name, keep_ms } => {
+            let time = time_in_trash(tx, path, now_unix_ms, *keep_ms)?;
+            trash_snapshot(tx, (path, name), time)
+        }
+        TrashCommand::RecoverVolume { volume, path } => recover_volume(tx, *volume, path),
+        TrashCommand::RecoverSnapshot { snapshot, name } => recover_snapshot(tx, *snapshot, name),
+        TrashCommand::PurgeVolume { volume } => purge_volume(tx, *volume),
+        TrashCommand::PurgeSnapshot { snapshot } => purge_snapshot(tx, *snapshot),
+        &TrashCommand::Tick { from_ms, by_ms } => {
+            if clock_ms(tx)? == from_ms {
+                tx.put(&(), &TrashClockRow(from_ms + by_ms.min(TICK_MS_MAX)));
+            }
+            Ok(CommandOutcome::Done)
+        }
+        TrashCommand::SetTime { path, hours } => {
+            let (id, _) = namespace::volume(tx, path)?;
+            match *hours {
+                Some(hours) => tx.put(&id, &TrashTimeRow { hours }),
+                None => tx.delete::<TrashTimeRow>(&id),
+            }
+            info::volume_now(tx, id)
+        }
+    }
+}
+
+/// The trash clock.
+pub fn clock_ms(tx: &Tx<'_>) -> Step<u64> {
+    Ok(tx.get::<TrashClockRow>(&())?.map_or(0, |TrashClockRow(ms)| ms))
+}
+
+impl Retention {
+    /// The time left when the trash clock shows `clock_ms`, exact to a tick.
+    pub const fn left_ms(&self, clock_ms: u64) -> u64 {
+        self.keep_ms.saturating_sub(clock_ms.saturating_sub(self.since_ms))
+    }
+
+    /// Whether the item has certainly been in the trash for its whole time.
+    pub const fn has_expired(&self, clock_ms: u64) -> bool {
+        self.left_ms(clock_ms.saturating_sub(TICK_MS_MAX)) == 0
+    }
+}
+
+/// Starts a retention for the volume at `path`. The volume's own setting overrides the command's,
+/// because the path may have named another volume when the command was proposed.
+fn time_in_trash(tx: &mut Tx<'_>, path: &str, now_unix_ms: u64, keep_ms: u64) -> Step<Retention> {
+    // The command itself reports a bad path.
+    let hours = match unless_refused(namespace::volume_even_if_deleted(tx, path))? {
+        Some((id, _)) => hours_of(tx, id)?,
+        None => None,
+    };
+    Ok(Retention {
+        order: tx.next_id(Counter::Trashed)?,
+        deleted_unix_ms: now_unix_ms,
+        since_ms: clock_ms(tx)?,
+        keep_ms: hours.map_or(keep_ms, |hours| u64::from(hours) * 3_600_000),
+    })
+}
+
+/// The volume's own trash time, if it has one.
+pub fn hours_of(tx: &Tx<'_>, volume: VolumeId) -> Step<Option<u32>> {
+    Ok(tx.get::<TrashTimeRow>(&volume)?.map(|row| row.hours))
+}
+
+pub fn has_volume(tx: &Tx<'_>, volume: VolumeId) -> Step<bool> {
+    Ok(tx.has::<DeletedVolumeRow>(&volume)?)
+}
+
+pub fn has_snapshot(tx: &Tx<'_>, snapshot: VolumeSnapshotId) -> Step<bool> {
+    Ok(tx.has::<DeletedSnapshotRow>(&snapshot)?)
+}
+
+/// Whether a snapshot has a clone that is not in the trash.
+pub fn has_clones(tx: &Tx<'_>, row: &SnapshotRow) -> Step<bool> {
+    if row.clones == 0 {
+        return Ok(false);
+    }
+    for ((_, _, child), ChildRow) in tx.under::<ChildRow>(&(row.layer, row.seq))? {
+        let of: VolumeId = tx.expect::<LayerRow>(&child)?.volume;
+        if of != row.volume && !has_volume(tx, of)? {
+            return Ok(true);
+        }
+    }
+    Ok(false)
+}
+
+fn trash_snapshot(tx: &mut Tx<'_>, (path, name): (&str, &str), retention: Retention) -> Step {
+    let (id, row) = snapshots::find(tx, path, name)?;
+    let name = row.name.clone();
+    let why = DeletedWhy::Deleted;
+    tx.put(&id, &DeletedSnapshotRow { name, why, retention });
+    snapshots::hide(tx, id, row)?;
+    Ok(CommandOutcome::Done)
+}
+
+/// Snapshots the head into the trash before a rollback, and returns the name that it has there.
+/// Skipped at the snapshot limit, so the rollback still works.
+pub(crate) fn keep_head(
+    tx: &mut Tx<'_>,
+    path: &str,
+    to: &str,
+    now_unix_ms: u64,
+    keep_ms: u64,
+) -> Step<Option<String>> {
+    let (volume, row) = namespace::volume(tx, path)?;
+    let to = snapshots::named(tx, volume, path, to)?.1.name;
+    let layer: LayerRow = tx.expect(&row.layer)?;
+    if layer.snapshots.max(row.snapshots) >= SNAPSHOTS_PER_VOLUME_MAX {
+        return Ok(None);
+    }
+    let retention = time_in_trash(tx, path, now_unix_ms, keep_ms)?;
+    let expected = attach::expected(tx, &row)?;
+    // An attached client may keep writing until every copyset refuses it.
+    let consistency =
+        if expected.attached.is_some() { Consistency::Bypassed } else { Consistency::Detached };
+    let made = snapshots::create(
+        tx,
+        &NewSnapshot { volume, name: None, expected, consistency, now_unix_ms },
+    )?;
+    let CommandOutcome::Snapshot(kept) = made else { return Ok(None) };
+    // The id makes the name unique, and the cut keeps it a valid one.
+    let name = format!("before-{to:.200}-{}", kept.id.0);
+    let why = DeletedWhy::RolledBack { to };
+    tx.put(&kept.id, &DeletedSnapshotRow { name: name.clone(), why, retention });
+    snapshots::put(tx, kept.id, &tx.expect(&kept.id)?)?;
+    Ok(Some(name))
+}
+
+fn recover_volume(tx: &mut Tx<'_>, id: VolumeId, path: &str) -> Step {
+    let deleted: DeletedVolumeRow = tx.get(&id)?.ok_or(CommandRefusal::NotInTrash)?;
+    let path = if path.is_empty() { &deleted.path } else { path };
+    namespace::name_again(tx, id, path, true)?;
+    tx.delete::<DeletedVolumeRow>(&id);
+    info::volume_now(tx, id)
+}
+
+fn recover_snapshot(tx: &mut Tx<'_>, id: VolumeSnapshotId, name: &str) -> Step {
+    let deleted: DeletedSnapshotRow = tx.get(&id)?.ok_or(CommandRefusal::NotInTrash)?;
+    let mut row: SnapshotRow = tx.expect(&id)?;
+    let mut volume: VolumeRow = tx.expect(&row.volume)?;
+    let path = namespace::path_of(tx, &volume)?;
+    let name = if name.is_empty() { deleted.name } else { name.to_owned() };
+    if tx.has::<SnapshotNameRow>(&(row.volume, name.clone()))? {
+        return Err(CommandRefusal::SnapshotTaken { path, name }.into());
+    }
+    if volume.snapshots >= SNAPSHOTS_PER_VOLUME_MAX {
+        return Err(CommandRefusal::TooManySnapshots.into());
+    }
+    volume.snapshots += 1;
+    tx.put(&row.volume, &volume);
+    tx.delete::<SnapshotNameRow>(&(row.volume, row.name));
+    tx.put(&(row.volume, name.clone()), &SnapshotNameRow(id));
+    row.name = name;
+    row.hidden = false;
+    tx.delete::<DeletedSnapshotRow>(&id);
+    snapshots::finish(tx, id, &row)
+}
+
+/// Idempotent.
+fn purge_volume(tx: &mut Tx<'_>, id: VolumeId) -> Step {
+    if let Some(deleted) = tx.get::<DeletedVolumeRow>(&id)? {
+        deletion::purge(tx, id, deleted.retention.order)?;
+        tx.delete::<DeletedVolumeRow>(&id);
+    }
+    Ok(CommandOutcome::Done)
+}
+
+/// Idempotent. Child layers keep the snapshot alive, as after an immediate deletion.
+fn purge_snapshot(tx: &mut Tx<'_>, id: VolumeSnapshotId) -> Step {
+    if tx.has::<DeletedSnapshotRow>(&id)? {
+        tx.delete::<DeletedSnapshotRow>(&id);
+        let row: SnapshotRow = tx.expect(&id)?;
+        if row.clones + row.rollbacks == 0 {
+            snapshots::remove(tx, id, &row)?;
+        }
+    }
+    Ok(CommandOutcome::Done)
+}

@@ -1,0 +1,131 @@
+//! Tracks the version of the metadata and detects when it is older than the cluster.
+//!
+//! Metadata can go back in time: an operator restores yesterday's copy, or an MDS node that lost
+//! its disk helps to elect one that missed changes. The MDS would then reuse ids and treat unknown
+//! replicas as garbage. So each chunkserver durably stores the newest [`MetadataVersion`] that it
+//! received and sends it in every heartbeat. This module checks versions against the history of
+//! *leads* (periods in which one node led).
+//!
+//! ```text
+//!   lead 1 (tag a)          lead 2 (tag b)         lead 3 (tag c)
+//!   revisions 1 ... 17      revisions 18 ... 40    revisions 41 ...      a version (2, b, 39) is of this history,
+//!                                                                       (2, b, 41), (2, x, 20) and (4, d, 50) are not
+//! ```
+//!
+//! Invariants: the MDS issues a version only after its lead's row is committed; it never mistakes a
+//! version from its own history for a newer one; only a recovery removes an [`OutdatedRow`].
+
+use super::command::{Command, CommandOutcome};
+use super::row::{LeadRow, MetadataVersion, OutdatedRow, VersionRow};
+use super::tx::{RowError, Tx};
+use super::{CommandRefusal, Step};
+use ogee_common::id::ChunkserverId;
+
+/// Number of leads kept. A version from an older lead cannot be checked and is accepted.
+const LEADS_KEPT: u64 = 10_000;
+
+/// Records a new lead. Leaves outdated metadata unchanged, because a recovery compares its version
+/// with that of other copies.
+pub fn begin_lead(tx: &mut Tx<'_>, tag: [u8; 16]) -> Step {
+    if tx.has::<OutdatedRow>(&())? {
+        return Ok(CommandOutcome::Done);
+    }
+    let now: VersionRow = tx.get(&())?.unwrap_or_default();
+    let lead = now.lead + 1;
+    // This command also raises the revision; see `advance`.
+    tx.put(&lead, &LeadRow { tag, revision: now.revision + 1 });
+    tx.put(&(), &VersionRow { lead, ..now });
+    if let Some(old) = lead.checked_sub(LEADS_KEPT) {
+        tx.clear::<LeadRow>(&old)?;
+    }
+    Ok(CommandOutcome::Done)
+}
+
+/// Raises the revision after a command changed rows.
+pub fn advance(tx: &mut Tx<'_>) -> Result<(), RowError> {
+    let now: VersionRow = tx.get(&())?.unwrap_or_default();
+    tx.put(&(), &VersionRow { revision: now.revision + 1, ..now });
+    Ok(())
+}
+
+/// The current version, for chunkservers to store.
+pub fn current(tx: &Tx<'_>) -> Step<MetadataVersion> {
+    let VersionRow { lead, revision } = tx.get(&())?.unwrap_or_default();
+    let tag = tx.get::<LeadRow>(&lead)?.map_or([0; 16], |row| row.tag);
+    Ok(MetadataVersion { lead, tag, revision })
+}
+
+/// Whether a version is part of this metadata's history. If not, the chunkserver has seen newer or
+/// diverged metadata.
+pub fn knows(tx: &Tx<'_>, seen: &MetadataVersion) -> Step<bool> {
+    let now: VersionRow = tx.get(&())?.unwrap_or_default();
+    if seen.lead == 0 {
+        return Ok(true);
+    }
+    if seen.lead > now.lead || seen.revision > now.revision {
+        return Ok(false);
+    }
+    // Leads are numbered without a gap, so a missing one is too old to be checked, or from before a
+    // recovery.
+    let Some(lead) = tx.get::<LeadRow>(&seen.lead)? else { return Ok(true) };
+    let ended = tx.get::<LeadRow>(&(seen.lead + 1))?;
+    Ok(lead.tag == seen.tag && ended.is_none_or(|next| seen.revision < next.revision))
+}
+
+/// Records that a chunkserver has seen newer metadata. Only the first report is kept.
+pub(crate) fn note_outdated(
+    tx: &mut Tx<'_>,
+    chunkserver: ChunkserverId,
+    seen: MetadataVersion,
+    now_unix_ms: u64,
+) -> Step {
+    if !knows(tx, &seen)? && !tx.has::<OutdatedRow>(&())? {
+        tx.put(&(), &OutdatedRow { chunkserver, seen, since_unix_ms: now_unix_ms });
+    }
+    Ok(CommandOutcome::Done)
+}
+
+/// Refuses commands that are unsafe on outdated metadata: allocating ids, deleting, attaching.
+pub fn admit(tx: &Tx<'_>, command: &Command) -> Step<()> {
+    let ends_attach = matches!(command, Command::DetachVolume { .. });
+    if ends_attach || is_about_mds(command) { Ok(()) } else { refuse_outdated(tx) }
+}
+
+/// Whether a command concerns only the MDS itself. These are allowed on outdated metadata.
+fn is_about_mds(command: &Command) -> bool {
+    use Command as C;
+    matches!(
+        command,
+        C::FormCluster { .. }
+            | C::BeginLead { .. }
+            | C::NoteOutdated { .. }
+            | C::Recovery(_)
+            | C::MdsNode(_)
+            | C::RaiseLevel { .. }
+    )
+}
+
+/// Whether a command must wait until the metadata is known to be current. Commands caused by a
+/// heartbeat need not: that chunkserver has just shown that it has seen nothing newer.
+pub fn is_of_client(command: &Command) -> bool {
+    use Command as C;
+    let of_chunkserver = matches!(
+        command,
+        C::Identity(_)
+            | C::Salvage(super::salvage::SalvageCommand::Finish { .. })
+            | C::ReplicasCreated { .. }
+            | C::TasksDone { .. }
+            | C::FinishMove { .. }
+            | C::FinishRemoval { .. }
+            | C::EndMove { .. }
+    );
+    !of_chunkserver && !is_about_mds(command)
+}
+
+/// Fails with `Outdated` if the metadata is known to be older than the cluster.
+pub fn refuse_outdated(tx: &Tx<'_>) -> Step<()> {
+    match tx.get::<OutdatedRow>(&())? {
+        Some(row) => Err(CommandRefusal::Outdated { chunkserver: row.chunkserver }.into()),
+        None => Ok(()),
+    }
+}

@@ -1,0 +1,172 @@
+//! The state of each replica and copyset, and which replicas should lead.
+//!
+//! Invariant: a replica counts only on evidence from its Raft group. That its chunkserver reaches
+//! the MDS is neither needed nor enough.
+
+use super::{CopysetFacts, DiskFacts, HealthFacts, Presence, ReplicaFacts, is_majority};
+use crate::balance::LedCopyset;
+use ogee_mds_machine::row::ReplicaRow;
+use std::time::Duration;
+
+/// A replica that lags more cannot stand in for another one without a stall.
+const LAG_MAX: Duration = Duration::from_secs(10);
+/// A replica that lags more is not made leader: the transfer would pause IO.
+const HEIR_LAG_MAX: Duration = Duration::from_millis(1500);
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum ReplicaState {
+    Current,
+    /// Its chunkserver is silent, and no leader vouches for it.
+    Silent,
+    /// It is damaged or absent, or its disk has failed.
+    Missing,
+    /// It runs, but it lags or has no contact with the leader.
+    Stuck,
+}
+
+impl ReplicaState {
+    pub const fn as_str(self) -> &'static str {
+        match self {
+            Self::Current => "current",
+            Self::Silent => "silent",
+            Self::Missing => "missing",
+            Self::Stuck => "stuck",
+        }
+    }
+}
+
+/// Ordered from best to worst.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub enum CopysetState {
+    Ok,
+    Degraded,
+    AtRisk,
+    Full,
+    /// It is new; or none of its chunkservers reports, but there are clients and none waits.
+    Unknown,
+    Stopped,
+}
+
+impl CopysetState {
+    pub const fn as_str(self) -> &'static str {
+        match self {
+            Self::Ok => "ok",
+            Self::Degraded => "degraded",
+            Self::AtRisk => "at-risk",
+            Self::Full => "full",
+            Self::Unknown => "unknown",
+            Self::Stopped => "stopped",
+        }
+    }
+}
+
+#[derive(Debug, Clone)]
+pub struct CopysetHealth {
+    /// The worst state that applies.
+    pub state: CopysetState,
+    /// In the order of the members.
+    pub replicas: Vec<ReplicaState>,
+    /// It has a leader with a majority.
+    pub is_serving: bool,
+    /// It has fewer current replicas than its pool wants.
+    pub lacks_replicas: bool,
+    /// It lacks replicas, or one is being drained.
+    pub is_degraded: bool,
+    /// It serves, but the loss of one replica can stop it.
+    pub is_at_risk: bool,
+}
+
+impl HealthFacts {
+    pub(super) fn disk_of(&self, member: &ReplicaRow) -> Option<&DiskFacts> {
+        self.disks.get(&member.chunkserver)
+    }
+
+    /// What a replica says about itself; `None` if that is not recent.
+    pub(super) fn report_of(&self, member: &ReplicaRow) -> Option<&ReplicaFacts> {
+        self.disk_of(member).filter(|disk| disk.daemon.reports())?.replicas.get(&member.replica)
+    }
+
+    pub(super) fn replica_state(
+        &self,
+        copyset: &CopysetFacts,
+        member: &ReplicaRow,
+    ) -> ReplicaState {
+        let Some(disk) = self.disk_of(member) else { return ReplicaState::Missing };
+        // The leader vouches for its followers, and they vouch for it.
+        let is_vouched_for = copyset.members.iter().filter_map(|m| self.report_of(m)).any(|peer| {
+            let leads = member.chunkserver == copyset.leader;
+            peer.has_quorum && (leads || peer.followers.contains(&member.replica))
+        });
+        if !disk.error.is_empty() || disk.damaged.contains(&member.replica) {
+            return ReplicaState::Missing;
+        }
+        match self.report_of(member) {
+            Some(report) if report.has_quorum && report.lag <= LAG_MAX => ReplicaState::Current,
+            Some(_) => ReplicaState::Stuck,
+            None if disk.daemon.reports() => ReplicaState::Missing,
+            None if is_vouched_for => ReplicaState::Current,
+            None => ReplicaState::Silent,
+        }
+    }
+
+    /// The health of each copyset, in the order of `self.copysets`.
+    pub fn copyset_health(&self) -> Vec<CopysetHealth> {
+        let guests_may_run =
+            !self.clients.is_empty() && self.clients.iter().all(|c| c.waiting.is_empty());
+        self.copysets.iter().map(|copyset| self.judge(copyset, guests_may_run)).collect()
+    }
+
+    fn judge(&self, copyset: &CopysetFacts, guests_may_run: bool) -> CopysetHealth {
+        let members = &copyset.members;
+        let disks = || members.iter().filter_map(|member| self.disk_of(member));
+        let replicas: Vec<_> = members.iter().map(|m| self.replica_state(copyset, m)).collect();
+        let count = |wanted| replicas.iter().filter(|state| **state == wanted).count();
+        let current = count(ReplicaState::Current);
+        let is_serving = !copyset.is_being_salvaged
+            && members.iter().filter_map(|m| self.report_of(m)).any(|r| r.has_quorum)
+            && is_majority(members.len() - count(ReplicaState::Missing), members.len());
+        let is_unknown = disks().any(|disk| disk.daemon.presence == Presence::Awaited)
+            || (copyset.is_new && count(ReplicaState::Silent) == 0)
+            || (guests_may_run && count(ReplicaState::Silent) == members.len());
+        let lacks_replicas = current < members.len().max(copyset.wanted);
+        let is_degraded = lacks_replicas || disks().any(|disk| disk.is_out);
+        let is_at_risk = is_serving && !is_majority(current.saturating_sub(1), members.len());
+        let worst_first = [
+            (!is_serving && !is_unknown, CopysetState::Stopped),
+            (!is_serving, CopysetState::Unknown),
+            (disks().any(|disk| disk.is_full), CopysetState::Full),
+            (is_at_risk, CopysetState::AtRisk),
+            (is_degraded, CopysetState::Degraded),
+        ];
+        let worst = worst_first.into_iter().find(|(applies, _)| *applies);
+        let state = worst.map_or(CopysetState::Ok, |(_, state)| state);
+        CopysetHealth { state, replicas, is_serving, lacks_replicas, is_degraded, is_at_risk }
+    }
+
+    /// Who may take over as leader, for the balancer. `None` if no member is known to lead.
+    pub fn succession(&self, copyset: &CopysetFacts) -> Option<LedCopyset> {
+        let members = &copyset.members;
+        let leader = self.disk_of(members.iter().find(|m| m.chunkserver == copyset.leader)?)?;
+        let steady =
+            || members.iter().filter_map(|m| self.disk_of(m)).filter(|disk| disk.daemon.is_steady);
+        let reach = |from: &DiskFacts| {
+            steady().filter(|other| from.daemon.is_linked_with(&other.daemon)).count()
+        };
+        let is_fit = |member: &&ReplicaRow| {
+            self.replica_state(copyset, member) == ReplicaState::Current
+                && self.report_of(member).is_some_and(|report| report.lag <= HEIR_LAG_MAX)
+                // Also, all members are steady.
+                && self.disk_of(member).is_some_and(|disk| {
+                    !disk.is_out && !disk.is_slow && reach(disk) == members.len()
+                })
+        };
+        let others = members.iter().filter(|member| member.chunkserver != copyset.leader);
+        let is_moving = copyset.next_members.is_some();
+        Some(LedCopyset {
+            copyset: copyset.id,
+            leader: copyset.leader,
+            heirs: others.filter(|member| !is_moving && is_fit(member)).copied().collect(),
+            must_leave: leader.is_out || leader.is_slow || reach(leader) < members.len(),
+        })
+    }
+}

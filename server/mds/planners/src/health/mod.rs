@@ -1,0 +1,216 @@
+//! The health model: turns what daemons and clients report into verdicts. Pure.
+//!
+//! ```text
+//!   heartbeats, client reports, rows
+//!                 |  the service
+//!                 v
+//!            HealthFacts --+-- copysets.rs -- the state of each replica and copyset --> balancer
+//!                          +-- problems.rs -- status, outage, why, metrics, console, events
+//!                          +-- stop.rs ------ ok-to-stop
+//! ```
+//! Invariants: health is what guests experience, so a client that waits outweighs daemons that feel
+//! well. What was not observed is never good. A client's report never changes the state of a
+//! copyset, so one bad client cannot move a leader.
+
+mod copysets;
+mod problems;
+mod stop;
+#[cfg(test)]
+mod tests;
+
+pub use self::copysets::{CopysetHealth, CopysetState, ReplicaState};
+pub use self::problems::{Problem, ProblemKind, worst_severity};
+pub use self::stop::{OBSERVATION, SILENCE_MAX};
+
+use ogee_common::id::{ChunkserverId, CopysetId, ReplicaId};
+use ogee_mds_machine::row::ReplicaRow;
+use ogee_proto::mds::{BrokenLink, WaitingIo};
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+/// A client that has not reported for this long is silent. Together with `IO_STALLED_AFTER` this
+/// is below 15 s, so status is never OK while an IO has waited that long.
+pub const CLIENT_SILENT_AFTER: Duration = Duration::from_secs(8);
+
+/// Whether a daemon or client reports to this MDS leader.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+pub enum Presence {
+    Reporting,
+    /// The leader is new, and the first report is not overdue yet.
+    #[default]
+    Awaited,
+    /// It is dead, or cut off from the MDS.
+    Silent,
+}
+
+/// What chunkservers and MDS nodes have in common.
+#[derive(Debug, Clone, Default)]
+pub struct DaemonFacts {
+    pub addr: String,
+    pub presence: Presence,
+    /// The age of its last report.
+    pub silent: Duration,
+    /// It has been up for so long that all probes have noticed.
+    pub is_steady: bool,
+    /// How far its wall clock is ahead of the MDS leader's.
+    pub clock_skew_ms: i64,
+    pub broken_links: Vec<BrokenLink>,
+}
+
+impl DaemonFacts {
+    fn reports(&self) -> bool {
+        self.presence == Presence::Reporting
+    }
+
+    /// Whether it has reported since a link to it broke. So the link is at fault, not its death.
+    fn outlives(&self, link: &BrokenLink) -> bool {
+        self.is_steady && self.silent + Duration::from_secs(1) < Duration::from_secs(link.seconds)
+    }
+
+    /// Whether neither daemon complains about its link to the other.
+    fn is_linked_with(&self, other: &Self) -> bool {
+        !misses(&self.broken_links, other) && !misses(&other.broken_links, self)
+    }
+}
+
+/// Whether one of the links leads to this daemon.
+fn misses(links: &[BrokenLink], daemon: &DaemonFacts) -> bool {
+    links.iter().any(|link| link.addr == daemon.addr)
+}
+
+fn is_majority(part: usize, all: usize) -> bool {
+    2 * part > all
+}
+
+#[derive(Debug, Clone, Default)]
+pub struct DiskFacts {
+    pub daemon: DaemonFacts,
+    pub host: String,
+    pub zone: String,
+    /// Empty if the disk works.
+    pub error: String,
+    pub is_out: bool,
+    /// An operator has declared it lost for good.
+    pub is_lost: bool,
+    pub is_full: bool,
+    /// The space that is left is kept for guests.
+    pub is_low: bool,
+    pub is_nearly_full: bool,
+    pub is_slow: bool,
+    /// Pages that its last scrub found damaged and could not repair.
+    pub unrepaired_pages: u64,
+    /// Records that its scrubs found to differ from those of other replicas.
+    pub different_records: u64,
+    pub damaged: BTreeSet<ReplicaId>,
+    /// The replicas in its last heartbeat.
+    pub replicas: BTreeMap<ReplicaId, ReplicaFacts>,
+}
+
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct ReplicaFacts {
+    /// It has lately seen a leader with a majority.
+    pub has_quorum: bool,
+    /// If it is that leader: the replicas that answer it.
+    pub followers: Vec<ReplicaId>,
+    /// It has applied all that its leader had applied this long before its report.
+    pub lag: Duration,
+}
+
+#[derive(Debug, Clone, Default)]
+pub struct CopysetFacts {
+    pub id: CopysetId,
+    pub pool: String,
+    /// The number of replicas that its pool wants.
+    pub wanted: usize,
+    pub members: Vec<ReplicaRow>,
+    /// The members after the move in progress. The group may have switched to them already.
+    pub next_members: Option<Vec<ReplicaRow>>,
+    /// As last reported; 0 if unknown.
+    pub leader: ChunkserverId,
+    /// It has had no leader yet, so it holds no data.
+    pub is_new: bool,
+    /// It has gone back in time, and refuses clients until it has caught up with the metadata.
+    pub is_being_salvaged: bool,
+}
+
+#[derive(Debug, Clone, Default)]
+pub struct MdsFacts {
+    /// All nodes that are not removed.
+    pub nodes: BTreeMap<u32, DaemonFacts>,
+    /// The sets of voters that each need a majority. There are two during a change.
+    pub quorums: Vec<BTreeSet<u32>>,
+    /// The nodes that have the log, or nearly all of it.
+    pub caught_up: BTreeSet<u32>,
+}
+
+impl MdsFacts {
+    /// How many more voters may fail, so that a majority still reaches each other.
+    pub fn may_fail(&self) -> usize {
+        let is_cut = |from: &DaemonFacts, to: &DaemonFacts| {
+            from.broken_links.iter().any(|link| link.addr == to.addr && to.outlives(link))
+        };
+        let spare = |voters: &BTreeSet<u32>| {
+            let nodes = voters.iter().filter_map(|id| self.nodes.get(id));
+            let mut linked: Vec<_> =
+                nodes.filter(|node| node.presence != Presence::Silent).collect();
+            // Leave out the worst connected, until the rest all reach each other.
+            loop {
+                let cuts = |at: &usize| {
+                    let node = linked[*at];
+                    linked.iter().filter(|other| is_cut(node, other) || is_cut(other, node)).count()
+                };
+                match (0..linked.len()).max_by_key(cuts).filter(|worst| cuts(worst) > 0) {
+                    Some(worst) => linked.remove(worst),
+                    None => return linked.len().saturating_sub(voters.len() / 2 + 1),
+                };
+            }
+        };
+        self.quorums.iter().map(spare).min().unwrap_or(0)
+    }
+}
+
+#[derive(Debug, Clone, Default)]
+pub struct ClientFacts {
+    pub description: String,
+    pub presence: Presence,
+    /// It has missed no report within [`OBSERVATION`], so what it says about its links is fresh.
+    pub is_steady: bool,
+    /// The volumes that it has attached for writing.
+    pub volumes: Vec<u64>,
+    pub waiting: Vec<WaitingIo>,
+    /// The volumes whose guest it refuses to serve.
+    pub refused: Vec<u64>,
+    pub broken_links: Vec<BrokenLink>,
+}
+
+/// Everything that the MDS leader knows about the cluster's health at one moment.
+#[derive(Debug, Clone, Default)]
+pub struct HealthFacts {
+    pub disks: BTreeMap<ChunkserverId, DiskFacts>,
+    pub copysets: Vec<CopysetFacts>,
+    pub pools_without_copysets: Vec<String>,
+    pub mds: MdsFacts,
+    pub clients: Vec<ClientFacts>,
+    /// Volumes with chunks in a copyset that has no replica left.
+    pub volumes_with_losses: Vec<u64>,
+    /// The paths of those, and of the volumes that wait or have a silent client.
+    pub paths: BTreeMap<u64, String>,
+    /// A chunkserver that has seen newer metadata.
+    pub outdated_by: Option<ChunkserverId>,
+    pub orphans: usize,
+    pub schedules_failing: usize,
+    /// Running principals that have long failed to renew, and the time that they have left.
+    pub certificates_overdue: Vec<(String, Duration)>,
+    /// During an upgrade: how many daemons still run the old version.
+    pub daemons_to_upgrade: Option<usize>,
+}
+
+impl HealthFacts {
+    /// How many chunkservers and clients a new leader still waits for.
+    pub fn awaited(&self) -> usize {
+        let in_use = self.disks.values().filter(|disk| !disk.is_out);
+        let all = in_use.map(|disk| disk.daemon.presence);
+        let all = all.chain(self.clients.iter().map(|client| client.presence));
+        all.filter(|presence| *presence == Presence::Awaited).count()
+    }
+}

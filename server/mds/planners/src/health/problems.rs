@@ -1,0 +1,439 @@
+//! The list of what is wrong, in words. Each problem says what to look at next.
+//!
+//! Invariants: kind and subject identify a problem for as long as it lasts, while its text may
+//! change. The list stays short in a cluster of any size. `docs/guide/health.md` has each kind.
+
+use super::{
+    ClientFacts, CopysetFacts, CopysetHealth, CopysetState, DaemonFacts, DiskFacts, HealthFacts,
+    Presence, ReplicaState, is_majority,
+};
+use ogee_common::id::ChunkserverId;
+use ogee_common::sim::{self, InjectedBug};
+use ogee_mds_machine::events::Severity;
+use ogee_proto::mds::BrokenLink;
+use std::cmp::Reverse;
+use std::collections::{BTreeMap, BTreeSet};
+use std::fmt::Display;
+
+/// More problems of one kind, or more names in one text, are only counted.
+const SHOWN_MAX: usize = 8;
+/// Far more than a report is on its way.
+const CLOCK_SKEW_MAX_MS: u64 = 10_000;
+
+/// The cluster's health.
+pub fn worst_severity(problems: &[Problem]) -> Severity {
+    problems.iter().map(|problem| problem.kind.severity()).max().unwrap_or(Severity::Served)
+}
+
+macro_rules! kinds {
+    ($($kind:ident $name:literal $severity:ident,)+) => {
+        /// Within a severity, causes come before their effects.
+        #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+        pub enum ProblemKind { $($kind,)+ }
+
+        impl ProblemKind {
+            pub const ALL: &[Self] = &[$(Self::$kind,)+];
+
+            /// The name in JSON, metrics and events.
+            pub const fn as_str(self) -> &'static str {
+                match self { $(Self::$kind => $name,)+ }
+            }
+
+            pub const fn severity(self) -> Severity {
+                match self { $(Self::$kind => Severity::$severity,)+ }
+            }
+        }
+    };
+}
+
+kinds! {
+    CopysetsStopped "copysets-stopped" Stalled,
+    DiskFull "disk-full" Stalled,
+    IoWaits "io-waits" Stalled,
+    DataLost "data-lost" AtRisk,
+    GuestRefused "guest-refused" AtRisk,
+    MetadataOutdated "metadata-outdated" AtRisk,
+    ReportsAwaited "reports-awaited" AtRisk,
+    LinkBroken "link-broken" AtRisk,
+    DiskLost "disk-lost" AtRisk,
+    DiskFailed "disk-failed" AtRisk,
+    ChunkserverSilent "chunkserver-silent" AtRisk,
+    CopysetsUnknown "copysets-unknown" AtRisk,
+    CopysetsAtRisk "copysets-at-risk" AtRisk,
+    ReplicasStuck "replicas-stuck" AtRisk,
+    PagesDamaged "pages-damaged" AtRisk,
+    ReplicasDiffer "replicas-differ" AtRisk,
+    NoCopysets "no-copysets" AtRisk,
+    TooFewReplicas "too-few-replicas" AtRisk,
+    SharedFailureDomain "shared-failure-domain" AtRisk,
+    MdsAtRisk "mds-at-risk" AtRisk,
+    ClientSilent "client-silent" AtRisk,
+    CertificateExpiring "certificate-expiring" AtRisk,
+    BackupsFailing "backups-failing" AtRisk,
+    CopysetsDegraded "copysets-degraded" Served,
+    MdsNodeSilent "mds-node-silent" Served,
+    ClockSkew "clock-skew" Served,
+    DiskSlow "disk-slow" Served,
+    DiskLow "disk-low" Served,
+    DiskNearlyFull "disk-nearly-full" Served,
+    Orphans "orphans" Served,
+    Upgrading "upgrading" Served,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Problem {
+    pub kind: ProblemKind,
+    /// Tells problems of one kind apart: a host, a client, a pool. May be empty.
+    pub subject: String,
+    pub text: String,
+    /// The volumes that it hits, unless the states of their copysets show that.
+    pub volumes: Vec<u64>,
+}
+
+impl ProblemKind {
+    fn about(self, subject: impl Display, text: String) -> Problem {
+        Problem { kind: self, subject: subject.to_string(), text, volumes: vec![] }
+    }
+}
+
+pub(super) fn listed(items: impl IntoIterator<Item: Display>) -> String {
+    let mut items = items.into_iter();
+    let shown: Vec<String> = items.by_ref().take(SHOWN_MAX).map(|item| item.to_string()).collect();
+    match items.count() {
+        0 => shown.join(", "),
+        more => format!("{} and {more} more", shown.join(", ")),
+    }
+}
+
+fn counted(count: usize, one: &str, many: &str) -> String {
+    format!("{count} {}", if count == 1 { one } else { many })
+}
+
+/// A daemon with the name by which people know it.
+struct NamedDaemon<'a> {
+    name: String,
+    facts: &'a DaemonFacts,
+}
+
+type DaemonsByAddr<'a> = BTreeMap<&'a str, NamedDaemon<'a>>;
+
+impl HealthFacts {
+    /// All problems, worst first. `health` is the result of [`HealthFacts::copyset_health`].
+    pub fn problems(&self, health: &[CopysetHealth]) -> Vec<Problem> {
+        let daemons = self.daemons();
+        let mut found = vec![];
+        if !sim::injected(InjectedBug::StatusIgnoresClients) {
+            self.clients.iter().for_each(|c| self.check_client(c, &daemons, &mut found));
+        }
+        match self.outdated_by {
+            // Its rows list the wrong replicas, and it takes no heartbeats.
+            Some(ChunkserverId(witness)) => {
+                found.retain(|problem| problem.kind == ProblemKind::IoWaits);
+                let text = format!(
+                    "the metadata is older than the cluster (chunkserver {witness} has seen \
+                     newer): nothing can be created, attached or deleted until it is recovered: \
+                     ogee mds recover"
+                );
+                found.push(ProblemKind::MetadataOutdated.about("", text));
+            }
+            None => {
+                check_daemons(&daemons, &mut found);
+                self.check_disks(&mut found);
+                self.check_copysets(health, &mut found);
+                self.check_placement(&mut found);
+                self.check_mds(&mut found);
+                self.check_chores(&mut found);
+            }
+        }
+        shortened(found)
+    }
+
+    fn daemons(&self) -> DaemonsByAddr<'_> {
+        let disks = self.disks.iter().map(|(id, disk)| NamedDaemon {
+            name: format!("chunkserver {} on {}", id.0, disk.host),
+            facts: &disk.daemon,
+        });
+        let nodes = self.mds.nodes.iter();
+        let nodes = nodes.map(|(id, facts)| NamedDaemon { name: format!("MDS node {id}"), facts });
+        // A replacement has a higher id, and so wins the address.
+        disks.chain(nodes).map(|daemon| (&daemon.facts.addr[..], daemon)).collect()
+    }
+
+    fn paths_of(&self, volumes: &[u64]) -> String {
+        let path = |id| self.paths.get(id).cloned().unwrap_or_else(|| format!("volume {id}"));
+        listed(volumes.iter().map(path))
+    }
+
+    fn check_client(
+        &self,
+        client: &ClientFacts,
+        daemons: &DaemonsByAddr<'_>,
+        found: &mut Vec<Problem>,
+    ) {
+        let name = format!("client \"{}\"", client.description);
+        let waiting: Vec<u64> = client.waiting.iter().map(|io| io.volume).collect();
+        if let Some(link) = link_problem(&name, &client.broken_links, daemons) {
+            found.push(Problem { volumes: [&client.volumes[..], &waiting].concat(), ..link });
+        }
+        if let Some(seconds) = client.waiting.iter().map(|io| io.seconds).max() {
+            let paths = self.paths_of(&waiting);
+            let text =
+                format!("IO of {paths} has waited for {seconds} s at {name} (ogee why VOLUME)");
+            found.push(Problem { volumes: waiting, ..ProblemKind::IoWaits.about(&name, text) });
+        }
+        if !client.refused.is_empty() {
+            let text = format!(
+                "{name} refuses the guest of {}, which hangs if it still runs (on that host: \
+                 ogee vhost-blk ls)",
+                self.paths_of(&client.refused)
+            );
+            let volumes = client.refused.clone();
+            found.push(Problem { volumes, ..ProblemKind::GuestRefused.about(&name, text) });
+        }
+        if client.presence == Presence::Silent {
+            let text = format!(
+                "{name} of {} does not report: it is dead or cut off (if it is dead: ogee volume \
+                 detach VOLUME)",
+                self.paths_of(&client.volumes)
+            );
+            let volumes = client.volumes.clone();
+            found.push(Problem { volumes, ..ProblemKind::ClientSilent.about(&name, text) });
+        }
+    }
+
+    /// One problem for each kind and host.
+    fn check_disks(&self, found: &mut Vec<Problem>) {
+        let members = self.copysets.iter().flat_map(|copyset| &copyset.members);
+        let used: BTreeSet<ChunkserverId> = members.map(|member| member.chunkserver).collect();
+        let mut check = |kind: ProblemKind, what: &str, test: fn(&DiskFacts) -> bool| {
+            let mut by_host: BTreeMap<&str, Vec<u32>> = BTreeMap::new();
+            for (id, disk) in self.disks.iter().filter(|(id, d)| used.contains(id) && test(d)) {
+                by_host.entry(&disk.host).or_default().push(id.0);
+            }
+            let next = match kind {
+                ProblemKind::PagesDamaged => "ogee scrub status",
+                ProblemKind::ReplicasDiffer => "compare again: ogee scrub start --watch",
+                ProblemKind::DiskFull => "add a disk, or delete volumes or snapshots with --now",
+                ProblemKind::DiskLow => "add a disk, or see what the trash holds: ogee trash ls",
+                _ => "ogee cluster chunkservers",
+            };
+            for (host, ids) in by_host {
+                let text = format!("{what}: chunkserver {} on {host} ({next})", listed(ids));
+                found.push(kind.about(host, text));
+            }
+        };
+        check(ProblemKind::DiskFull, "FULL, writes of new data wait", |disk| disk.is_full);
+        check(ProblemKind::DiskLost, "declared lost and not replaced yet", |disk| disk.is_lost);
+        check(ProblemKind::DiskFailed, "failed disk", |disk| !disk.error.is_empty());
+        check(ProblemKind::ChunkserverSilent, "down or cut off from the MDS", |disk| {
+            disk.daemon.presence == Presence::Silent && !disk.is_lost
+        });
+        check(ProblemKind::PagesDamaged, "damaged pages that a scrub could not repair", |disk| {
+            disk.unrepaired_pages > 0
+        });
+        check(ProblemKind::ReplicasDiffer, "a scrub found that replicas differ", |disk| {
+            disk.different_records > 0
+        });
+        let what = "low on space, imports and restores fail, flattens and lazy restores pause";
+        check(ProblemKind::DiskLow, what, |disk| disk.is_low && !disk.is_full);
+        check(ProblemKind::DiskSlow, "slower than peers", |disk| disk.is_slow);
+        check(ProblemKind::DiskNearlyFull, "nearly full", |disk| {
+            disk.is_nearly_full && !disk.is_full && !disk.is_out
+        });
+    }
+
+    fn check_copysets(&self, health: &[CopysetHealth], found: &mut Vec<Problem>) {
+        let mut check = |kind: ProblemKind, what: &str, test: fn(&CopysetHealth) -> bool| {
+            let count = health.iter().filter(|copyset| test(copyset)).count();
+            if count > 0 {
+                found.push(kind.about("", format!("{count} of {} copysets {what}", health.len())));
+            }
+        };
+        let what = "have no leader or no majority of replicas, and IO on them waits \
+                    (ogee cluster outage)";
+        check(ProblemKind::CopysetsStopped, what, |c| c.state == CopysetState::Stopped);
+        let what = "do not report or are still starting (ogee cluster outage)";
+        check(ProblemKind::CopysetsUnknown, what, |c| c.state == CopysetState::Unknown);
+        let what = "stop if they lose one more replica (ogee cluster moves)";
+        check(ProblemKind::CopysetsAtRisk, what, |c| c.is_at_risk && c.lacks_replicas);
+        check(ProblemKind::CopysetsDegraded, "lack a replica (ogee cluster moves)", |c| {
+            c.is_serving && c.lacks_replicas && !c.is_at_risk
+        });
+        if !self.volumes_with_losses.is_empty() {
+            let volumes = self.volumes_with_losses.clone();
+            let text = format!(
+                "parts of {} are lost, and IO on them fails (restore them, and delete the old \
+                 volumes: ogee restore --help)",
+                self.paths_of(&volumes)
+            );
+            found.push(Problem { volumes, ..ProblemKind::DataLost.about("", text) });
+        }
+        let serving = self.copysets.iter().zip(health).filter(|(_, health)| health.is_serving);
+        let replicas =
+            serving.flat_map(|(copyset, health)| copyset.members.iter().zip(&health.replicas));
+        let stuck = replicas.filter(|(_, state)| **state == ReplicaState::Stuck);
+        let stuck: BTreeSet<u32> = stuck.map(|(member, _)| member.chunkserver.0).collect();
+        if !stuck.is_empty() {
+            let text = format!(
+                "replicas on chunkserver {} are behind or cut off from their leaders \
+                 (ogee cluster copysets)",
+                listed(stuck)
+            );
+            found.push(ProblemKind::ReplicasStuck.about("", text));
+        }
+    }
+
+    /// Finds what one failure would stop even while every replica works.
+    fn check_placement(&self, found: &mut Vec<Problem>) {
+        let mut thin_pools = BTreeMap::new();
+        let mut domains: BTreeMap<String, usize> = BTreeMap::new();
+        for copyset in &self.copysets {
+            if copyset.wanted < 3 {
+                thin_pools.insert(&copyset.pool, copyset.wanted);
+            } else if let Some(host) = self.vital_domain(copyset, |disk| &disk.host) {
+                *domains.entry(format!("host {host}")).or_default() += 1;
+            } else if let Some(zone) = self.vital_domain(copyset, |disk| &disk.zone) {
+                *domains.entry(format!("zone {zone}")).or_default() += 1;
+            }
+        }
+        for pool in &self.pools_without_copysets {
+            let text = format!(
+                "pool {pool} has no copyset, and takes no data until it has enough disks in \
+                 different zones (ogee pool ls)"
+            );
+            found.push(ProblemKind::NoCopysets.about(pool, text));
+        }
+        for (pool, replicas) in thin_pools {
+            let text = format!(
+                "pool {pool} has {} and survives no failure (ogee pool set {pool} --replicas 3)",
+                counted(replicas, "replica", "replicas")
+            );
+            found.push(ProblemKind::TooFewReplicas.about(pool, text));
+        }
+        for (domain, count) in domains {
+            let text = format!(
+                "{count} of {} copysets stop if {domain} fails, because it holds several of their \
+                 replicas (ogee cluster chunkservers)",
+                self.copysets.len()
+            );
+            found.push(ProblemKind::SharedFailureDomain.about(domain, text));
+        }
+    }
+
+    /// A failure domain with several members, without which the copyset has no majority.
+    fn vital_domain(
+        &self,
+        copyset: &CopysetFacts,
+        of: fn(&DiskFacts) -> &String,
+    ) -> Option<&String> {
+        let size = copyset.members.len();
+        let domains = || copyset.members.iter().filter_map(|member| self.disk_of(member)).map(of);
+        domains().find(|domain| {
+            let inside = domains().filter(|other| other == domain).count();
+            inside > 1 && !is_majority(size - inside, size)
+        })
+    }
+
+    fn check_mds(&self, found: &mut Vec<Problem>) {
+        let nodes = &self.mds.nodes;
+        let is_silent = |id: &u32| nodes.get(id).is_none_or(|n| n.presence == Presence::Silent);
+        let (kind, effect) = match self.mds.may_fail() > 0 {
+            true => (ProblemKind::MdsNodeSilent, ""),
+            false => {
+                (ProblemKind::MdsAtRisk, "; if one more fails, nothing can be created or attached")
+            }
+        };
+        for (id, node) in nodes.iter().filter(|(id, _)| is_silent(id)) {
+            let text = format!("MDS node {id} at {} is down{effect} (ogee mds ls)", node.addr);
+            found.push(kind.about(id, text));
+        }
+    }
+
+    fn check_chores(&self, found: &mut Vec<Problem>) {
+        let mut check = |kind: ProblemKind, count, one, many, what: &str| {
+            if count > 0 {
+                found.push(kind.about("", format!("{} {what}", counted(count, one, many))));
+            }
+        };
+        let what = "not reached the new MDS leader yet";
+        check(ProblemKind::ReportsAwaited, self.awaited(), "report has", "reports have", what);
+        let what = "no backups any more (ogee backup schedule ls)";
+        let failing = self.schedules_failing;
+        check(ProblemKind::BackupsFailing, failing, "schedule makes", "schedules make", what);
+        let what = "unknown to the metadata and kept (ogee cluster orphans)";
+        check(ProblemKind::Orphans, self.orphans, "replica is", "replicas are", what);
+        for (who, left) in &self.certificates_overdue {
+            let days = left.as_secs() / 86_400;
+            let text = format!(
+                "the certificate of {who} is not being renewed, and has {days} days left (there: \
+                 ogee access renew)"
+            );
+            found.push(ProblemKind::CertificateExpiring.about(who, text));
+        }
+        let upgrade = match self.daemons_to_upgrade {
+            None => return,
+            Some(0) => "all daemons are upgraded, but the upgrade is not finalised yet".to_owned(),
+            Some(n) => {
+                format!("versions are mixed: {} older", counted(n, "daemon is", "daemons are"))
+            }
+        };
+        found.push(ProblemKind::Upgrading.about("", format!("{upgrade} (ogee cluster upgrade)")));
+    }
+}
+
+fn check_daemons(daemons: &DaemonsByAddr<'_>, found: &mut Vec<Problem>) {
+    for NamedDaemon { name, facts } in daemons.values().filter(|daemon| daemon.facts.reports()) {
+        found.extend(link_problem(name, &facts.broken_links, daemons));
+        let skew_ms = facts.clock_skew_ms.unsigned_abs();
+        if skew_ms > CLOCK_SKEW_MAX_MS {
+            let way = if facts.clock_skew_ms > 0 { "ahead of" } else { "behind" };
+            let text = format!(
+                "the clock of {name} is {} s {way} the MDS leader's (on both: timedatectl)",
+                skew_ms / 1000
+            );
+            found.push(ProblemKind::ClockSkew.about(name, text));
+        }
+    }
+}
+
+/// The links of one process that lead to daemons which are alive. Nobody reaches a dead one.
+fn link_problem(from: &str, links: &[BrokenLink], daemons: &DaemonsByAddr<'_>) -> Option<Problem> {
+    let name_target = |link: &BrokenLink| {
+        let daemon = daemons.get(&link.addr[..]);
+        let is_alive = link.passes_small_packets
+            || !link.relay.is_empty()
+            || daemon.is_some_and(|daemon| daemon.facts.outlives(link));
+        let name = daemon.map_or("the daemon", |daemon| &daemon.name);
+        is_alive.then(|| format!("{name} at {}", link.addr))
+    };
+    let (links, targets): (Vec<&BrokenLink>, Vec<String>) =
+        links.iter().filter_map(|link| Some((link, name_target(link)?))).unzip();
+    if links.is_empty() {
+        return None;
+    }
+    let mut text = format!("{from} cannot reach {}", listed(targets));
+    if links.iter().all(|link| !link.relay.is_empty()) {
+        text += ", and uses a relay";
+    }
+    text += match links.iter().any(|link| link.passes_small_packets) {
+        true => ": small packets pass, but large ones do not (check the MTU)",
+        false => " (check firewalls and routes)",
+    };
+    Some(ProblemKind::LinkBroken.about(from, text))
+}
+
+/// Sorts the problems, and folds the tail of each kind into one.
+fn shortened(mut found: Vec<Problem>) -> Vec<Problem> {
+    found.sort_by_key(|problem| (Reverse(problem.kind.severity()), problem.kind));
+    let mut shown = vec![];
+    for of_kind in found.chunk_by(|a, b| a.kind == b.kind) {
+        let (first, rest) = of_kind.split_at(of_kind.len().min(SHOWN_MAX));
+        shown.extend_from_slice(first);
+        if let Some(Problem { kind, .. }) = rest.first() {
+            let text = format!("{} more of the kind {}", rest.len(), kind.as_str());
+            let volumes = rest.iter().flat_map(|problem| &problem.volumes).copied().collect();
+            shown.push(Problem { volumes, ..kind.about("others", text) });
+        }
+    }
+    shown
+}

@@ -1,0 +1,109 @@
+//! Whether daemons may be stopped for a while.
+//!
+//! Invariant: the answer is yes only if each Raft group that the stop touches keeps a majority that
+//! is steady, current and connected, and that every client can reach. Guests that wait already, or
+//! whose state is unknown, make it no. So a script that restarts one host after the other waits
+//! long enough.
+
+use super::problems::listed;
+use super::{ClientFacts, DaemonFacts, HealthFacts, ReplicaState, is_majority, misses};
+use ogee_common::id::ChunkserverId;
+use ogee_common::sim::{self, InjectedBug};
+use ogee_mds_machine::row::ReplicaRow;
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+/// A fault shows in the facts within this time, even on a link that a client has to probe first.
+/// The caller must wait this long after the question before it believes a yes.
+pub const OBSERVATION: Duration = Duration::from_secs(6);
+/// A daemon or client that is silent for longer may just have died, or been cut off.
+pub const SILENCE_MAX: Duration = Duration::from_secs(2);
+/// Below [`OBSERVATION`], so a replica has applied all that was written before the question.
+const LAG_MAX: Duration = Duration::from_secs(3);
+
+fn is_dependable(daemon: &DaemonFacts) -> bool {
+    daemon.reports() && daemon.is_steady && daemon.silent <= SILENCE_MAX
+}
+
+impl HealthFacts {
+    /// The reasons not to stop these chunkservers and MDS nodes, for people. Empty means yes.
+    pub fn objections(
+        &self,
+        chunkservers: &BTreeSet<ChunkserverId>,
+        nodes: &BTreeSet<u32>,
+    ) -> Vec<String> {
+        let mut counts: BTreeMap<String, usize> = BTreeMap::new();
+        for copyset in &self.copysets {
+            let state = |member: &ReplicaRow| self.replica_state(copyset, member);
+            let is_stopped = |member: &ReplicaRow| chunkservers.contains(&member.chunkserver);
+            let is_current = |member: &ReplicaRow| {
+                let has_all = self.report_of(member).is_some_and(|report| report.lag <= LAG_MAX);
+                has_all && state(member) == ReplicaState::Current
+            };
+            let check = |members: &Vec<ReplicaRow>| {
+                members.iter().find(|member| is_stopped(member))?;
+                let left = members.iter().filter(|m| !is_stopped(m) && is_current(m));
+                let left = left.filter_map(|member| Some(&self.disk_of(member)?.daemon));
+                self.flaw_of(left, members.len())
+            };
+            if let Some(flaw) =
+                check(&copyset.members).or_else(|| check(copyset.next_members.as_ref()?))
+            {
+                *counts.entry(flaw).or_default() += 1;
+            }
+        }
+        let all = self.copysets.len();
+        let describe = |(flaw, count)| format!("{count} of {all} copysets would {flaw}");
+        let mut objections: Vec<String> = counts.into_iter().map(describe).collect();
+        let check = |voters: &BTreeSet<u32>| {
+            voters.intersection(nodes).next()?;
+            let left = voters.difference(nodes).filter(|node| self.mds.caught_up.contains(node));
+            self.flaw_of(left.filter_map(|node| self.mds.nodes.get(node)), voters.len())
+        };
+        let flaw = self.mds.quorums.iter().find_map(check);
+        objections.extend(flaw.map(|flaw| format!("the MDS would {flaw}")));
+        let members = self.copysets.iter().flat_map(|copyset| &copyset.members);
+        if members.filter_map(|member| self.disk_of(member)).any(|disk| disk.is_full) {
+            objections.push("a disk is full, so writes of new data wait".into());
+        }
+        objections.extend(self.objection_of("IO waits already at", |c| !c.waiting.is_empty()));
+        let is_unheard = |client: &ClientFacts| !client.volumes.is_empty() && !client.is_steady;
+        objections.extend(self.objection_of("recent reports are missing from", is_unheard));
+        objections
+    }
+
+    fn objection_of(&self, what: &str, test: fn(&ClientFacts) -> bool) -> Option<String> {
+        let mut clients = self.clients.iter().filter(|client| test(client)).peekable();
+        clients.peek()?;
+        let names = listed(clients.map(|client| format!("client \"{}\"", client.description)));
+        Some(format!("{what} {names}"))
+    }
+
+    /// Why these members of a group of `size` could not serve on their own.
+    fn flaw_of<'a>(
+        &self,
+        left: impl Iterator<Item = &'a DaemonFacts>,
+        size: usize,
+    ) -> Option<String> {
+        let left: Vec<&DaemonFacts> = left.filter(|daemon| is_dependable(daemon)).collect();
+        if !is_majority(left.len(), size) {
+            return Some("have no majority that is current and has been up for a while".into());
+        }
+        if sim::injected(InjectedBug::StopIgnoresLinks) {
+            return None;
+        }
+        let can_lead = |leader: &&DaemonFacts| {
+            is_majority(left.iter().filter(|other| leader.is_linked_with(other)).count(), size)
+        };
+        let leaders: Vec<&DaemonFacts> = left.iter().copied().filter(can_lead).collect();
+        if leaders.is_empty() {
+            return Some("have no majority whose members reach each other".into());
+        }
+        // Any of them may win the election. A client needs a link to it, or to a relay.
+        let cut_off = self.clients.iter().find(|client| {
+            let reached = || left.iter().filter(|daemon| !misses(&client.broken_links, daemon));
+            leaders.iter().any(|leader| !reached().any(|relay| relay.is_linked_with(leader)))
+        });
+        cut_off.map(|client| format!("be out of reach for {}", client.description))
+    }
+}

@@ -1,0 +1,338 @@
+//! Each test breaks one thing in a healthy cluster of three hosts.
+
+use super::*;
+use ogee_mds_machine::events::Severity;
+
+fn daemon(addr: String) -> DaemonFacts {
+    DaemonFacts { addr, presence: Presence::Reporting, is_steady: true, ..Default::default() }
+}
+
+fn member(n: u32) -> ReplicaRow {
+    ReplicaRow { replica: ReplicaId(n.into()), chunkserver: ChunkserverId(n), created: true }
+}
+
+fn link_to(host: u32) -> BrokenLink {
+    BrokenLink { addr: format!("h{host}:7100"), seconds: 5, ..Default::default() }
+}
+
+/// One copyset that chunkserver 1 leads, and one client with the volume vm1.
+fn healthy() -> HealthFacts {
+    let mut facts = HealthFacts::default();
+    for n in 1..=3 {
+        let replica = ReplicaFacts { has_quorum: true, ..Default::default() };
+        let disk = DiskFacts {
+            daemon: daemon(format!("h{n}:7100")),
+            host: format!("h{n}"),
+            zone: format!("z{n}"),
+            replicas: [(member(n).replica, replica)].into(),
+            ..Default::default()
+        };
+        facts.disks.insert(ChunkserverId(n), disk);
+        facts.mds.nodes.insert(n, daemon(format!("h{n}:7000")));
+    }
+    facts.replica(1).followers = vec![ReplicaId(2), ReplicaId(3)];
+    facts.mds.caught_up = [1, 2, 3].into();
+    facts.mds.quorums = vec![[1, 2, 3].into()];
+    facts.copysets.push(CopysetFacts {
+        pool: "default".into(),
+        wanted: 3,
+        members: (1..=3).map(member).collect(),
+        leader: ChunkserverId(1),
+        ..Default::default()
+    });
+    facts.clients.push(ClientFacts {
+        description: "hv".into(),
+        presence: Presence::Reporting,
+        is_steady: true,
+        volumes: vec![7],
+        ..Default::default()
+    });
+    facts.paths.insert(7, "vm1".into());
+    facts
+}
+
+impl HealthFacts {
+    fn disk(&mut self, n: u32) -> &mut DiskFacts {
+        self.disks.get_mut(&ChunkserverId(n)).unwrap()
+    }
+
+    fn replica(&mut self, n: u32) -> &mut ReplicaFacts {
+        self.disk(n).replicas.values_mut().next().unwrap()
+    }
+
+    fn silence(&mut self, n: u32) {
+        self.disk(n).daemon.presence = Presence::Silent;
+        self.disk(n).daemon.is_steady = false;
+    }
+
+    #[track_caller]
+    fn assert_says(&self, severity: Severity, words: &str) {
+        let problems = self.problems(&self.copyset_health());
+        assert_eq!(worst_severity(&problems), severity, "{problems:?}");
+        assert!(problems.iter().any(|problem| problem.text.contains(words)), "{problems:?}");
+    }
+
+    /// The chunkservers that may stop, one at a time.
+    fn may_stop(&self) -> Vec<u32> {
+        let may = |id: &&ChunkserverId| self.objections(&[**id].into(), &[].into()).is_empty();
+        self.disks.keys().filter(may).map(|id| id.0).collect()
+    }
+
+    /// Whether the leader must leave, and its heirs.
+    fn heirs(&self) -> (bool, Vec<u32>) {
+        let led = self.succession(&self.copysets[0]).unwrap();
+        (led.must_leave, led.heirs.iter().map(|heir| heir.chunkserver.0).collect())
+    }
+}
+
+#[test]
+fn a_healthy_cluster_has_no_problem_and_can_spare_any_host() {
+    let facts = healthy();
+    assert_eq!(facts.problems(&facts.copyset_health()), []);
+    assert_eq!(facts.may_stop(), [1, 2, 3]);
+    assert_eq!(facts.heirs(), (false, vec![2, 3]));
+}
+
+#[test]
+fn a_client_that_waits_outweighs_healthy_daemons() {
+    let mut facts = healthy();
+    facts.clients[0].waiting = vec![WaitingIo { volume: 7, seconds: 9 }];
+    facts.assert_says(Severity::Stalled, "IO of vm1 has waited for 9 s");
+    facts.outdated_by = Some(ChunkserverId(1));
+    facts.assert_says(Severity::Stalled, "ogee mds recover");
+}
+
+#[test]
+fn a_client_that_says_nothing_is_not_known_to_be_well() {
+    let mut facts = healthy();
+    facts.clients[0].presence = Presence::Awaited;
+    facts.assert_says(Severity::AtRisk, "1 report has not reached");
+    facts.clients[0].presence = Presence::Silent;
+    facts.assert_says(Severity::AtRisk, "of vm1 does not report");
+}
+
+#[test]
+fn a_clients_broken_link_is_named_but_moves_no_leader() {
+    let mut facts = healthy();
+    facts.clients[0].broken_links = vec![link_to(1)];
+    facts.assert_says(Severity::AtRisk, "cannot reach chunkserver 1 on h1 at h1:7100");
+    assert_eq!(facts.heirs(), healthy().heirs());
+    assert_eq!(facts.may_stop(), [1, 2, 3]);
+    facts.clients[0].broken_links.push(BrokenLink { passes_small_packets: true, ..link_to(2) });
+    facts.assert_says(Severity::AtRisk, "small packets pass");
+    assert_eq!(facts.may_stop(), [1, 2], "the third is its only relay");
+}
+
+#[test]
+fn the_host_between_two_that_are_cut_apart_leads_and_must_not_stop() {
+    let mut facts = healthy();
+    facts.disk(2).daemon.broken_links = vec![link_to(1)];
+    facts.assert_says(Severity::AtRisk, "chunkserver 2 on h2 cannot reach chunkserver 1");
+    assert_eq!(facts.heirs(), (true, vec![3]));
+    assert_eq!(facts.may_stop(), [1, 2]);
+}
+
+#[test]
+fn a_low_disk_says_what_pauses_and_how_to_make_room() {
+    let mut facts = healthy();
+    facts.disk(2).is_low = true;
+    facts.assert_says(Severity::Served, "flattens and lazy restores pause: chunkserver 2 on h2");
+    facts.assert_says(Severity::Served, "ogee trash ls");
+}
+
+#[test]
+fn a_death_is_not_blamed_on_links() {
+    let mut facts = healthy();
+    facts.disk(1).daemon.broken_links = vec![BrokenLink { seconds: 3, ..link_to(2) }];
+    facts.disk(2).daemon.silent = Duration::from_secs(3);
+    assert_eq!(facts.problems(&facts.copyset_health()), []);
+    assert_eq!(facts.may_stop(), [2]);
+}
+
+#[test]
+fn status_and_ok_to_stop_agree_about_a_replica_that_does_not_work() {
+    let faults: [fn(&mut HealthFacts); 5] = [
+        |facts| facts.replica(2).lag = Duration::from_secs(11),
+        |facts| facts.replica(2).has_quorum = false,
+        |facts| facts.disk(2).damaged = [ReplicaId(2)].into(),
+        |facts| facts.disk(2).error = "EIO".into(),
+        // A rebuild in place: the disk reports only the new replica.
+        |facts| facts.disk(2).replicas = [(ReplicaId(9), facts.replica(3).clone())].into(),
+    ];
+    for fault in faults {
+        let mut facts = healthy();
+        fault(&mut facts);
+        facts.assert_says(Severity::AtRisk, "1 of 1 copysets stop if they lose one more");
+        assert_eq!(facts.may_stop(), [2]);
+        assert_eq!(facts.heirs().1, [3]);
+    }
+}
+
+#[test]
+fn silence_towards_the_mds_is_no_stall_while_guests_may_run() {
+    let mut facts = healthy();
+    for n in 1..=3 {
+        facts.silence(n);
+        facts.assert_says(Severity::AtRisk, "down or cut off from the MDS");
+    }
+    assert!(facts.may_stop().is_empty());
+    facts.clients[0].presence = Presence::Silent;
+    facts.assert_says(Severity::AtRisk, "1 of 1 copysets do not report");
+    facts.clients.clear();
+    facts.assert_says(Severity::Stalled, "1 of 1 copysets have no leader");
+}
+
+#[test]
+fn a_survivor_without_a_quorum_is_a_stall_even_before_a_guest_notices() {
+    let mut facts = healthy();
+    facts.silence(1);
+    facts.silence(2);
+    facts.replica(3).has_quorum = false;
+    facts.assert_says(Severity::Stalled, "1 of 1 copysets have no leader");
+}
+
+#[test]
+fn what_one_failure_would_stop_is_never_ok() {
+    let mut facts = healthy();
+    facts.disk(2).zone = "z1".into();
+    facts.assert_says(Severity::AtRisk, "stop if zone z1 fails");
+    facts.disk(2).host = "h1".into();
+    facts.assert_says(Severity::AtRisk, "stop if host h1 fails");
+    let mut facts = healthy();
+    facts.copysets[0].wanted = 2;
+    facts.copysets[0].members.pop();
+    facts.assert_says(Severity::AtRisk, "has 2 replicas and survives no failure");
+    assert_eq!(facts.may_stop(), [3]);
+}
+
+#[test]
+fn the_target_of_a_move_may_be_a_voter_already() {
+    let mut facts = healthy();
+    facts.disks.insert(
+        ChunkserverId(4),
+        DiskFacts { daemon: daemon("h4:7100".into()), ..Default::default() },
+    );
+    facts.replica(2).has_quorum = false;
+    assert_eq!(facts.may_stop(), [2, 4]);
+    facts.copysets[0].next_members = Some([1, 2, 4].map(member).into());
+    assert!(facts.may_stop().is_empty());
+    assert!(facts.heirs().1.is_empty());
+}
+
+#[test]
+fn only_a_whole_and_steady_copyset_changes_its_leader() {
+    let mut facts = healthy();
+    facts.disk(1).is_out = true;
+    facts.disk(2).is_slow = true;
+    assert_eq!(facts.heirs(), (true, vec![3]));
+    facts.disk(2).daemon.is_steady = false;
+    assert!(facts.heirs().1.is_empty());
+}
+
+#[test]
+fn the_mds_must_keep_a_majority_too() {
+    let mut facts = healthy();
+    let may_stop = |facts: &HealthFacts, nodes: &[u32]| {
+        facts.objections(&[].into(), &nodes.iter().copied().collect()).is_empty()
+    };
+    assert!(may_stop(&facts, &[1]) && !may_stop(&facts, &[1, 2]));
+    assert!(may_stop(&facts, &[1, 4]), "a standby does not vote");
+    facts.mds.nodes.get_mut(&3).unwrap().silent = Duration::from_secs(3);
+    assert!(may_stop(&facts, &[3]) && !may_stop(&facts, &[1]), "one has just died");
+    facts.mds.nodes.get_mut(&3).unwrap().presence = Presence::Silent;
+    facts.assert_says(Severity::AtRisk, "MDS node 3 at h3:7000 is down; if one more fails");
+}
+
+#[test]
+fn a_guest_on_a_volume_with_lost_ranges_is_not_ok() {
+    let mut facts = healthy();
+    facts.volumes_with_losses = vec![7];
+    facts.assert_says(Severity::AtRisk, "parts of vm1 are lost");
+}
+
+#[test]
+fn a_wrong_clock_is_named() {
+    let mut facts = healthy();
+    facts.disk(2).daemon.clock_skew_ms = -60_000;
+    facts.assert_says(Severity::Served, "the clock of chunkserver 2 on h2 is 60 s behind");
+}
+
+#[test]
+fn a_thousand_silent_clients_make_a_short_list_that_still_has_all_volumes() {
+    let mut facts = healthy();
+    facts.clients[0].presence = Presence::Silent;
+    facts.clients = vec![facts.clients[0].clone(); 1000];
+    let problems = facts.problems(&facts.copyset_health());
+    assert_eq!(problems.len(), 9);
+    assert_eq!(problems.iter().map(|problem| problem.volumes.len()).sum::<usize>(), 1000);
+}
+
+#[test]
+fn the_guide_explains_every_kind() {
+    let guide = include_str!("../../../../../docs/guide/health.md");
+    for kind in ProblemKind::ALL {
+        assert!(guide.contains(&format!("`{}`", kind.as_str())), "{kind:?}");
+    }
+}
+
+#[test]
+fn a_refused_guest_is_a_problem() {
+    let mut facts = healthy();
+    facts.clients[0].refused = vec![7];
+    facts.assert_says(Severity::AtRisk, "refuses the guest of vm1");
+}
+
+#[test]
+fn nothing_may_stop_while_a_guest_waits_or_is_not_heard() {
+    let mut facts = healthy();
+    facts.clients[0].is_steady = false;
+    assert!(facts.may_stop().is_empty());
+    facts.clients[0].volumes.clear();
+    assert_eq!(facts.may_stop(), [1, 2, 3], "it has detached and ended");
+    facts.clients[0].waiting = vec![WaitingIo { volume: 7, seconds: 9 }];
+    assert!(facts.may_stop().is_empty());
+}
+
+#[test]
+fn a_silent_host_may_stop_only_if_the_others_can_serve() {
+    let mut facts = healthy();
+    facts.silence(3);
+    facts.replica(1).followers.pop();
+    assert_eq!(facts.may_stop(), [3]);
+    facts.clients[0].broken_links = vec![link_to(1), link_to(2)];
+    assert!(facts.may_stop().is_empty());
+}
+
+#[test]
+fn a_new_copyset_stalls_nobody_before_its_first_election() {
+    let mut facts = healthy();
+    facts.copysets[0].is_new = true;
+    (1..=3).for_each(|n| facts.replica(n).has_quorum = false);
+    facts.assert_says(Severity::AtRisk, "still starting");
+}
+
+#[test]
+fn lost_disks_and_pools_without_copysets_are_named() {
+    let mut facts = healthy();
+    facts.pools_without_copysets = vec!["fast".into()];
+    facts.assert_says(Severity::AtRisk, "pool fast has no copyset");
+    facts.disk(2).is_lost = true;
+    facts.assert_says(Severity::AtRisk, "declared lost and not replaced yet: chunkserver 2");
+}
+
+#[test]
+fn the_mds_can_spare_only_nodes_that_no_link_depends_on() {
+    let mut mds = healthy().mds;
+    assert_eq!(mds.may_fail(), 1);
+    let cut = BrokenLink { addr: "h1:7000".into(), ..link_to(1) };
+    mds.nodes.get_mut(&2).unwrap().broken_links = vec![cut.clone()];
+    assert_eq!(mds.may_fail(), 0);
+    for n in [4, 5] {
+        let broken_links = vec![cut.clone()];
+        mds.nodes.insert(n, DaemonFacts { broken_links, ..daemon(format!("h{n}:7000")) });
+        mds.quorums[0].insert(n);
+    }
+    assert_eq!(mds.may_fail(), 1, "four of five reach each other");
+    mds.quorums.push([1].into());
+    assert_eq!(mds.may_fail(), 0, "until the change is done, everything hangs on the first node");
+}

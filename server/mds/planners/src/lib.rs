@@ -1,0 +1,28 @@
+//! What the MDS leader decides, as pure functions: rows and reports go in, and a plan comes out.
+//!
+//! | module | decides |
+//! | --- | --- |
+//! | [`placement`], [`growth`] | which disks hold a pool's first copysets, and later ones |
+//! | [`segments`] | which copysets hold a new segment |
+//! | [`rebuild`], [`rebalance`] | which replicas move: for safety, and for even use of disks |
+//! | [`balance`] | which replicas lead |
+//! | [`health`], [`slow`] | what is wrong, and whether a daemon may stop |
+//! | [`voters`] | which MDS nodes vote |
+//! | [`recovery`] | how to go on after the loss of the metadata, or of a majority |
+//!
+//! Invariant: no planner waits, reads a clock or touches the network. The service gathers the
+//! facts, supplies the randomness, and carries out the plan.
+
+#![allow(missing_docs, reason = "only the MDS uses this crate, and many fields explain themselves")]
+#![allow(rustdoc::private_intra_doc_links, reason = "invariants name private limits")]
+
+pub mod balance;
+pub mod growth;
+pub mod health;
+pub mod placement;
+pub mod rebalance;
+pub mod rebuild;
+pub mod recovery;
+pub mod segments;
+pub mod slow;
+pub mod voters;

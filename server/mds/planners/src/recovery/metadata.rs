@@ -1,0 +1,719 @@
+//! Rebuilds the metadata from an older copy and the chunkservers' reports. Pure: rows in, rows out.
+//!
+//! A copy from a chunkserver is seconds old, but another copy may be from yesterday. Later changes
+//! have left traces on the chunkservers: copyset memberships, layer fences and seqs, and chunks
+//! with data. [`reconcile`] updates the copy from them and reports what it could not restore.
+//!
+//! Invariants, however much is missing:
+//! - No id is reused: every counter is raised far above any reported value.
+//! - No seq is reused: the next attach or snapshot calls [`layers::skip_lost_seqs`].
+//! - No attached client shares its epoch with a later client.
+//! - These three hold even if an earlier recovery began with the same copy, and nothing that it
+//!   issued has left a trace: each recovery since the copy adds to the skipped range.
+//! - Each chunk with data maps to its copyset, or [`RecoveryFindings::unknown`] names its volume.
+//! - Nothing is deleted: layers and replicas that are not in the copy are kept and reported.
+
+use ogee_common::geometry::segment_of;
+use ogee_common::id::{
+    AttachEpoch, ChunkIndex, ChunkserverId, CopysetId, LayerId, PoolId, ReplicaId, SegmentIndex,
+    VolumeId, VolumeSeq, VolumeSnapshotId,
+};
+use ogee_common::limits::{CHUNKS_PER_SEGMENT, RECOVERY_IDS_SKIPPED, SEGMENT_BYTES};
+use ogee_mds_machine::command::Registration;
+use ogee_mds_machine::recovery::skip;
+use ogee_mds_machine::row::{
+    AttachRow, ChunkserverRow, Consistency, CopysetRow, Counter, DeletedSnapshotRow,
+    DeletedVolumeRow, HostedRow, LayerRow, LayerSnapshotRow, LostCopysetRow, MoveRow, PoolNameRow,
+    PoolRow, ReplicaRow, RetiredRow, SegmentRow, SnapshotNameRow, SnapshotRow, SnapshotState,
+    VolumeRow,
+};
+use ogee_mds_machine::tx::Tx;
+use ogee_mds_machine::{
+    Step, attach, clones, layers, namespace, salvage, snapshots, topology, trash, unless_refused,
+};
+use std::collections::{BTreeMap, BTreeSet};
+
+/// Follows a volume's path in a finding of a recovery. Such a finding needs the operator's consent.
+pub const MAY_READ_ZEROS: &str = ": a GiB that was first written after the copy may read as zeros";
+/// How many 32-bit ids to skip. Few, because operators type them.
+const SHORT_IDS_SKIPPED: u64 = 10;
+/// Generated names that are tried for a volume whose own is taken.
+const NAMES_TRIED: u32 = 1000;
+/// Maximum snapshots recreated per layer. More are not expected between two copies.
+const LOST_SNAPSHOTS_MAX: u64 = 64;
+
+/// A replica as its chunkserver reports it.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Replica {
+    pub copyset: CopysetId,
+    pub replica: ReplicaId,
+    /// Leader flag, term and applied index. The report with the highest tuple wins.
+    pub rank: (bool, u64, u64),
+    /// It could not apply its log. It may have chunks that it does not report, like a silent one.
+    pub is_behind: bool,
+    /// The committed voters and their hosts.
+    pub voters: BTreeMap<ReplicaId, ChunkserverId>,
+}
+
+/// A layer as one copyset reports it.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct Layer {
+    pub copyset: CopysetId,
+    pub layer: LayerId,
+    pub fence: AttachEpoch,
+    pub min_seq: VolumeSeq,
+    pub newest_seq: VolumeSeq,
+    /// A tombstone: all ids from `layer` up to this one are deleted.
+    pub deleted_through: Option<LayerId>,
+    pub parent: Option<LayerId>,
+    pub chunks: Vec<ChunkIndex>,
+    /// First and last seq of each span that was merged away: their snapshots were deleted.
+    pub merged: Vec<(VolumeSeq, VolumeSeq)>,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct ChunkserverFacts {
+    pub host: Registration,
+    pub replicas: Vec<Replica>,
+    pub layers: Vec<Layer>,
+}
+
+/// The report for the operator.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct RecoveryFindings {
+    /// Corrections made to the copy.
+    pub changes: Vec<String>,
+    /// Data that exists but could not be restored.
+    pub unknown: Vec<String>,
+}
+
+/// The combined reports of all copysets on one layer.
+#[derive(Debug, Default)]
+struct LayerSummary {
+    /// The highest epoch of an attach.
+    fence: AttachEpoch,
+    /// The lowest seq that may still be written.
+    min_seq: VolumeSeq,
+    newest_seq: VolumeSeq,
+    gone: bool,
+    /// A rollback replaced this layer as head.
+    left: bool,
+    parent: Option<LayerId>,
+    chunks: BTreeMap<ChunkIndex, CopysetId>,
+    merged: Vec<(VolumeSeq, VolumeSeq)>,
+}
+
+type Layers = BTreeMap<LayerId, LayerSummary>;
+
+impl LayerSummary {
+    /// Whether the snapshot at `seq` was deleted. One copyset's report is enough, because the MDS
+    /// commits a deletion before it tells any copyset.
+    fn is_merged(&self, seq: VolumeSeq) -> bool {
+        self.merged.iter().any(|(first, last)| (*first..=*last).contains(&seq))
+    }
+}
+
+/// Updates the rows of a copy from the chunkservers' reports. `recoveries` counts those since the
+/// copy was made, including this one. Fails only if the copy is damaged.
+pub fn reconcile(
+    tx: &mut Tx<'_>,
+    facts: &[ChunkserverFacts],
+    recoveries: u64,
+    now_unix_ms: u64,
+) -> Step<RecoveryFindings> {
+    let mut found = RecoveryFindings::default();
+    for facts in facts {
+        chunkserver(tx, &facts.host, now_unix_ms, &mut found)?;
+    }
+    let silent = copysets(tx, facts, &mut found)?;
+    let mut known = known_layers(facts);
+    mark_deleted(tx, facts, &mut known)?;
+    // Skip first: the steps below create layers, snapshots and tasks.
+    let reports = facts.iter().flat_map(|f| &f.layers);
+    let highest = reports.map(|l| l.deleted_through.unwrap_or(l.layer).0).max().unwrap_or(0);
+    skip_numbers(tx, highest, recoveries)?;
+    // Volumes whose clients may have cached placements that are lost. They must attach again.
+    let mut ended = BTreeSet::new();
+    for (id, known) in &known {
+        match tx.get::<LayerRow>(id)? {
+            Some(row) if !row.dropping => {
+                let volume = row.volume;
+                if layer(tx, (*id, row), known, &silent, now_unix_ms, &mut found)? {
+                    ended.insert(volume);
+                }
+            }
+            Some(_) => {}
+            None if known.gone || known.chunks.is_empty() => {}
+            None => found.unknown.push(unknown_layer(tx, *id, known)?),
+        }
+    }
+    deleted_snapshots(tx, &known, &mut found)?;
+    heads_left_behind(tx, &known, &mut found)?;
+    trash(tx, &known, &mut found)?;
+    let skipped = recoveries * RECOVERY_IDS_SKIPPED;
+    attaches(tx, &known, &ended, skipped, &mut found)?;
+    volumes_in_doubt(tx, facts, &mut found)?;
+    // The copy may not know of a salvage, so no backup may build on an earlier snapshot. That
+    // includes snapshots that left no trace, because nothing was written after them.
+    for (id, row) in tx.all::<LayerRow>()? {
+        let salvaged_at = VolumeSeq(row.seq.max(row.salvaged_at).0 + skipped);
+        tx.put(&id, &LayerRow { salvaged_at, ..row });
+    }
+    Ok(found)
+}
+
+/// Names the volumes that may have a segment which nobody has reported. It looks like an unwritten
+/// one, and errors for all of those would ruin every thin volume.
+fn volumes_in_doubt(
+    tx: &Tx<'_>,
+    facts: &[ChunkserverFacts],
+    found: &mut RecoveryFindings,
+) -> Step<()> {
+    let current = facts.iter().flat_map(|f| &f.replicas).filter(|r| !r.is_behind);
+    let reported: BTreeSet<_> = current.map(|r| r.replica).collect();
+    let mut pools = BTreeSet::new();
+    for (_, row) in tx.all::<CopysetRow>()? {
+        let silent = row.replicas.iter().filter(|r| !reported.contains(&r.replica));
+        if 2 * silent.count() > row.replicas.len() {
+            pools.insert(row.pool);
+        }
+    }
+    for (id, volume) in tx.all::<VolumeRow>()?.iter().filter(|(_, v)| pools.contains(&v.pool)) {
+        let head: LayerRow = tx.expect(&volume.layer)?;
+        let placed = layers::placement(tx, volume.layer, &head, SegmentIndex(0), u32::MAX)?;
+        // Segments that this recovery has placed have seq 0, and may lack chunks too.
+        let known = placed.values().filter(|segment| segment.seq.0 > 0).count() as u64;
+        if known < volume.size_bytes.div_ceil(SEGMENT_BYTES) {
+            let deleted = tx.get::<DeletedVolumeRow>(id)?;
+            let name = deleted.map_or_else(|| path(tx, *id), |row| Ok(row.path))?;
+            found.unknown.push(format!("{name}{MAY_READ_ZEROS}"));
+        }
+    }
+    Ok(())
+}
+
+fn chunkserver(
+    tx: &mut Tx<'_>,
+    host: &Registration,
+    now_unix_ms: u64,
+    found: &mut RecoveryFindings,
+) -> Step<()> {
+    let known: Option<ChunkserverRow> = tx.get(&host.id)?;
+    let name = format!("{} at {}", host.id, host.addr);
+    if known.as_ref().is_some_and(|row| row.uuid != host.uuid) {
+        let why = "its number belongs to another disk; it must join as a new one";
+        found.unknown.push(format!("{name}: {why}"));
+        return Ok(());
+    }
+    if known.is_none() {
+        found.changes.push(format!("{name}: it had joined after the copy was made"));
+    }
+    let registered_unix_ms = known.map_or(now_unix_ms, |row| row.registered_unix_ms);
+    topology::put_chunkserver(tx, host.id, host, registered_unix_ms);
+    skip(tx, Counter::Chunkserver, host.id.0.into())
+}
+
+/// Updates the copyset rows to the memberships that the groups have committed. Returns the copysets
+/// that nobody reported in full.
+fn copysets(
+    tx: &mut Tx<'_>,
+    facts: &[ChunkserverFacts],
+    found: &mut RecoveryFindings,
+) -> Step<BTreeSet<CopysetId>> {
+    let mut best: BTreeMap<CopysetId, &Replica> = BTreeMap::new();
+    let mut current = BTreeSet::new();
+    let pools: BTreeMap<ChunkserverId, &str> =
+        facts.iter().map(|f| (f.host.id, &f.host.pool[..])).collect();
+    for replica in facts.iter().flat_map(|f| &f.replicas).filter(|r| !r.voters.is_empty()) {
+        skip(tx, Counter::Replica, replica.replica.0)?;
+        // A retired replica knows only old members, perhaps of a pool that was removed.
+        if tx.has::<RetiredRow>(&(replica.copyset, replica.replica))? {
+            continue;
+        }
+        if salvage::is_given_up(tx, replica.copyset, replica.replica)? {
+            continue;
+        }
+        if !replica.is_behind {
+            current.insert(replica.copyset);
+        }
+        let known = best.entry(replica.copyset).or_insert(replica);
+        if replica.rank > known.rank {
+            *known = replica;
+        }
+    }
+    let of_copy = tx.all::<CopysetRow>()?.into_iter().map(|(id, _)| id);
+    let mut silent: BTreeSet<_> = of_copy.filter(|id| !best.contains_key(id)).collect();
+    for id in &silent {
+        found.unknown.push(format!("{id}: no replica has reported"));
+    }
+    for (id, report) in best {
+        if !current.contains(&id) {
+            found.unknown.push(format!("{id}: it has no majority, so its last writes are unknown"));
+            silent.insert(id);
+        }
+        let old = tx.get::<CopysetRow>(&id)?;
+        let name = report.voters.values().find_map(|host| pools.get(host)).unwrap_or(&"default");
+        let pool = match &old {
+            Some(row) => row.pool,
+            None => pool_of(tx, name, report.voters.len())?,
+        };
+        members(tx, id, pool, old, &report.voters, found)?;
+    }
+    Ok(silent)
+}
+
+/// Finds or creates the named pool and increments its copyset count.
+fn pool_of(tx: &mut Tx<'_>, name: &str, replicas: usize) -> Step<PoolId> {
+    let id = match tx.get::<PoolNameRow>(&name.to_owned())? {
+        Some(PoolNameRow(id)) => id,
+        None => PoolId(tx.next_id32(Counter::Pool)?),
+    };
+    let replicas = u32::try_from(replicas).unwrap_or(u32::MAX);
+    let row = tx.get::<PoolRow>(&id)?.unwrap_or(PoolRow {
+        name: name.to_owned(),
+        replicas,
+        copysets: 0,
+        copysets_wanted: 0,
+    });
+    tx.put(&name.to_owned(), &PoolNameRow(id));
+    tx.put(&id, &PoolRow { copysets: row.copysets + 1, ..row });
+    Ok(id)
+}
+
+fn members(
+    tx: &mut Tx<'_>,
+    id: CopysetId,
+    pool: PoolId,
+    old: Option<CopysetRow>,
+    voters: &BTreeMap<ReplicaId, ChunkserverId>,
+    found: &mut RecoveryFindings,
+) -> Step<()> {
+    let is_new = old.is_none();
+    let old = old.unwrap_or(CopysetRow { pool, conf_epoch: 0, replicas: vec![] });
+    let before: BTreeSet<ReplicaId> = old.replicas.iter().map(|r| r.replica).collect();
+    if before == voters.keys().copied().collect() {
+        return Ok(());
+    }
+    found.changes.push(match is_new {
+        true => format!("{id}: it was made after the copy"),
+        false => format!("{id}: its replicas had moved after the copy was made"),
+    });
+    // An outdated number would make the MDS delete the new replicas.
+    let wanted: PoolRow = tx.expect(&pool)?;
+    if voters.len() > before.len().max(wanted.replicas as usize) {
+        let replicas = u32::try_from(voters.len()).unwrap_or(u32::MAX);
+        let name = &wanted.name;
+        found.changes.push(format!("pool {name}: it has {replicas} replicas now, as {id} has"));
+        tx.put(&pool, &PoolRow { replicas, ..wanted });
+    }
+    for gone in old.replicas.iter().filter(|r| !voters.contains_key(&r.replica)) {
+        // The committed membership lacks this replica, which proves that it was replaced.
+        tx.put(&(id, gone.replica), &RetiredRow { chunkserver: gone.chunkserver });
+        tx.delete::<HostedRow>(&(gone.chunkserver, id));
+    }
+    if let Some(moving) = tx.get::<MoveRow>(&id)? {
+        if let Some(added) = moving.added.filter(|added| !voters.contains_key(&added.replica)) {
+            tx.delete::<HostedRow>(&(added.chunkserver, id));
+        }
+        tx.delete::<MoveRow>(&id);
+    }
+    let replica = |(&replica, &chunkserver)| ReplicaRow { replica, chunkserver, created: true };
+    let replicas: Vec<ReplicaRow> = voters.iter().map(replica).collect();
+    for replica in &replicas {
+        tx.put(&(replica.chunkserver, id), &HostedRow);
+        skip(tx, Counter::Replica, replica.replica.0)?;
+    }
+    tx.put(&id, &CopysetRow { pool, conf_epoch: old.conf_epoch + 1, replicas });
+    skip(tx, Counter::Copyset, id.0.into())
+}
+
+fn known_layers(facts: &[ChunkserverFacts]) -> Layers {
+    let mut layers = Layers::new();
+    for report in facts.iter().flat_map(|f| &f.layers) {
+        let known = layers.entry(report.layer).or_default();
+        // `u64::MAX` is the permanent fence of a rollback, not an attach epoch.
+        if report.fence.0 != u64::MAX {
+            known.fence = known.fence.max(report.fence);
+        }
+        known.min_seq = known.min_seq.max(report.min_seq);
+        known.newest_seq = known.newest_seq.max(report.newest_seq);
+        known.left |= report.fence.0 == u64::MAX;
+        known.parent = known.parent.or(report.parent);
+        known.merged.extend(&report.merged);
+        known.chunks.extend(report.chunks.iter().map(|chunk| (*chunk, report.copyset)));
+    }
+    layers
+}
+
+/// Marks each layer of the copy or of a report that any tombstone covers.
+fn mark_deleted(tx: &Tx<'_>, facts: &[ChunkserverFacts], known: &mut Layers) -> Step<()> {
+    let of_copy = tx.all::<LayerRow>()?.into_iter().map(|(id, _)| id);
+    let mut unmarked: BTreeSet<LayerId> = of_copy.chain(known.keys().copied()).collect();
+    for report in facts.iter().flat_map(|f| &f.layers) {
+        let Some(last) = report.deleted_through else { continue };
+        while let Some(id) = unmarked.range(report.layer..).next().copied().filter(|id| *id <= last)
+        {
+            unmarked.remove(&id);
+            known.entry(id).or_default().gone = true;
+        }
+    }
+    Ok(())
+}
+
+fn unknown_layer(tx: &Tx<'_>, id: LayerId, known: &LayerSummary) -> Step<String> {
+    let parent = match known.parent {
+        Some(parent) => match tx.get::<LayerRow>(&parent)? {
+            Some(row) => format!(", on top of a snapshot of {}", path(tx, row.volume)?),
+            None => format!(", on top of {parent}"),
+        },
+        None => String::new(),
+    };
+    Ok(format!(
+        "{id}: {} chunks of a volume that was made after the copy{parent}; they are kept",
+        known.chunks.len()
+    ))
+}
+
+fn path(tx: &Tx<'_>, volume: VolumeId) -> Step<String> {
+    match tx.get::<VolumeRow>(&volume)? {
+        Some(row) => namespace::selector_of(tx, volume, &row),
+        None => Ok(volume.to_string()),
+    }
+}
+
+/// Updates a layer. Returns whether any of its segments had to be placed again.
+fn layer(
+    tx: &mut Tx<'_>,
+    (id, mut row): (LayerId, LayerRow),
+    known: &LayerSummary,
+    silent: &BTreeSet<CopysetId>,
+    now_unix_ms: u64,
+    found: &mut RecoveryFindings,
+) -> Step<bool> {
+    let name = path(tx, row.volume)?;
+    if known.gone {
+        hide_snapshots(tx, id, &name, found)?;
+    }
+    if known.gone && tx.get::<VolumeRow>(&row.volume)?.is_none_or(|volume| volume.is_deleted()) {
+        return Ok(false);
+    }
+    if known.gone {
+        found.unknown.push(format!(
+            "{name}: it was deleted or rolled back after the copy was made; reading what is gone fails: ogee volume rm {name}"
+        ));
+        return Ok(false);
+    }
+    let seq = known.min_seq.max(known.newest_seq);
+    if row.head && seq >= row.salvaged_at {
+        // The seqs that were skipped after an earlier recovery are no snapshots.
+        layers::skip_lost_seqs(tx, id, &mut row)?;
+    }
+    if row.head && seq > row.seq {
+        let older = (seq.0 - row.seq.0).saturating_sub(LOST_SNAPSHOTS_MAX);
+        if older > 0 {
+            found.unknown.push(format!(
+                "{name}: up to {older} snapshots that were made after the copy are not restored; \
+                 only the newest {LOST_SNAPSHOTS_MAX} can be"
+            ));
+        }
+        let lost = lost_snapshots(tx, id, (&mut row, known), seq, now_unix_ms)?;
+        found.changes.push(format!(
+            "{name}: {} snapshots were made after the copy; their names are {}",
+            lost.len(),
+            lost.join(", ")
+        ));
+    }
+    let placed = segments(tx, (id, &mut row), known, silent, &name, found)?;
+    tx.put(&id, &row);
+    Ok(placed)
+}
+
+/// Hides the snapshots of a layer that is gone, because a clone of one would read zeros.
+fn hide_snapshots(
+    tx: &mut Tx<'_>,
+    layer: LayerId,
+    volume: &str,
+    found: &mut RecoveryFindings,
+) -> Step<()> {
+    for (_, LayerSnapshotRow(id)) in tx.under::<LayerSnapshotRow>(&layer)? {
+        let row: SnapshotRow = tx.expect(&id)?;
+        tx.clear::<DeletedSnapshotRow>(&id)?;
+        if row.hidden {
+            snapshots::put(tx, id, &row)?;
+        } else {
+            found
+                .changes
+                .push(format!("{volume}@{}: it was deleted after the copy was made", row.name));
+            snapshots::hide(tx, id, row)?;
+        }
+    }
+    Ok(())
+}
+
+/// Removes snapshots that were deleted after the copy was made. Their data is gone, so a clone
+/// would read zeros.
+fn deleted_snapshots(tx: &mut Tx<'_>, known: &Layers, found: &mut RecoveryFindings) -> Step<()> {
+    for (id, known) in known.iter().filter(|(_, known)| !known.merged.is_empty()) {
+        for ((_, seq), LayerSnapshotRow(snapshot)) in tx.under::<LayerSnapshotRow>(id)? {
+            if !known.is_merged(seq) {
+                continue;
+            }
+            let row: SnapshotRow = tx.expect(&snapshot)?;
+            let name = format!("{}@{}", path(tx, row.volume)?, row.name);
+            if row.clones + row.rollbacks == 0 {
+                // Remove only the rows. An incomplete copy must never make a copyset delete data.
+                let layer = snapshots::forget(tx, snapshot, &row)?;
+                tx.put(id, &layer);
+                found.changes.push(format!("{name}: it was deleted after the copy was made"));
+            } else {
+                found.unknown.push(format!(
+                    "{name}: it was deleted after the copy was made, and what depends on it as well"
+                ));
+            }
+        }
+    }
+    Ok(())
+}
+
+/// Handles volumes that were rolled back after the copy was made. The copy lacks the new head, and
+/// the old head's data after its last snapshot may be freed. So the volume gets a new head on that
+/// snapshot.
+fn heads_left_behind(tx: &mut Tx<'_>, known: &Layers, found: &mut RecoveryFindings) -> Step<()> {
+    for (id, _) in known.iter().filter(|(_, known)| known.left && !known.gone) {
+        let Some(row) = tx.get::<LayerRow>(id)?.filter(|row| row.head && !row.dropping) else {
+            continue;
+        };
+        let name = path(tx, row.volume)?;
+        let snapshots = tx.under::<LayerSnapshotRow>(id)?;
+        let newest = snapshots.last().map(|(_, row)| tx.expect::<SnapshotRow>(&row.0));
+        let Some(snapshot) = newest.transpose()?.filter(|s| s.state == SnapshotState::Ready) else {
+            found.unknown.push(format!("{name}: it was rolled back after the copy was made; what it held is not known: ogee volume rm {name}"));
+            continue;
+        };
+        let mut volume: VolumeRow = tx.expect(&row.volume)?;
+        volume.attached = None;
+        let old = clones::rebase_head(tx, (row.volume, volume), &snapshot)?;
+        tx.put(&old, &LayerRow { head: false, ..tx.expect(&old)? });
+        found.unknown.push(format!(
+            "{name}: it was rolled back after the copy was made, or deleted; it holds what its newest snapshot holds now ({}): \
+             roll it back to the right one: ogee snapshot ls {name}",
+            snapshot.name
+        ));
+    }
+    Ok(())
+}
+
+/// Keeps items in the copy's trash from expiring, because they may have been recovered and be in
+/// use. A volume with a newer client leaves the trash. For all others the retention starts again.
+fn trash(tx: &mut Tx<'_>, known: &Layers, found: &mut RecoveryFindings) -> Step<()> {
+    let now_ms = trash::clock_ms(tx)?;
+    for (id, mut deleted) in tx.all::<DeletedVolumeRow>()? {
+        let volume: VolumeRow = tx.expect(&id)?;
+        match known.get(&volume.layer) {
+            // It was purged after the copy was made.
+            Some(head) if head.gone => {}
+            Some(head) if head.fence > volume.epoch => {
+                let path = give_path(tx, id, &deleted.path)?;
+                tx.delete::<DeletedVolumeRow>(&id);
+                found.changes.push(format!(
+                    "{path}: it was brought back from the trash after the copy was made"
+                ));
+            }
+            _ => {
+                deleted.retention.since_ms = now_ms;
+                tx.put(&id, &deleted);
+            }
+        }
+    }
+    for (id, mut deleted) in tx.all::<DeletedSnapshotRow>()? {
+        deleted.retention.since_ms = now_ms;
+        tx.put(&id, &deleted);
+    }
+    Ok(())
+}
+
+/// Gives a volume from the trash a path, as close to its `old` one as possible, and returns it.
+fn give_path(tx: &mut Tx<'_>, id: VolumeId, old: &str) -> Step<String> {
+    // A volume or a folder may have its name by now. If a volume has the name of one of its
+    // folders, it goes into the root folder. The last names are short, so only use refuses them.
+    let name = old.rsplit_once('/').map_or(old, |(_, name)| name);
+    let close = [old.to_owned(), format!("{old}-{id}"), format!("{name}-{id}")];
+    for path in close.into_iter().chain((1..NAMES_TRIED).map(|n| format!("recovered-{id}-{n}"))) {
+        if unless_refused(namespace::name_again(tx, id, &path, true))?.is_some() {
+            return Ok(path);
+        }
+    }
+    let path = format!("recovered-{id}-{NAMES_TRIED}");
+    namespace::name_again(tx, id, &path, true)?;
+    Ok(path)
+}
+
+/// Recreates snapshots that the copy lacks under generated names, so that their data is neither
+/// lost nor merged away.
+fn lost_snapshots(
+    tx: &mut Tx<'_>,
+    id: LayerId,
+    (row, known): (&mut LayerRow, &LayerSummary),
+    seq: VolumeSeq,
+    now_unix_ms: u64,
+) -> Step<Vec<String>> {
+    let mut volume: VolumeRow = tx.expect(&row.volume)?;
+    let first = row.seq.0.max(seq.0.saturating_sub(LOST_SNAPSHOTS_MAX));
+    let mut names = vec![];
+    for lost in (first..seq.0).filter(|lost| !known.is_merged(VolumeSeq(*lost))) {
+        let snapshot = VolumeSnapshotId(tx.next_id(Counter::Snapshot)?);
+        let name = format!("recovered-{}-{lost}", id.0);
+        let seq = VolumeSeq(lost);
+        tx.put(&(row.volume, name.clone()), &SnapshotNameRow(snapshot));
+        tx.put(&(id, seq), &LayerSnapshotRow(snapshot));
+        let found = SnapshotRow {
+            volume: row.volume,
+            name: name.clone(),
+            layer: id,
+            seq,
+            size_bytes: volume.size_bytes,
+            segments: row.segments + row.inherited,
+            created_unix_ms: now_unix_ms,
+            state: SnapshotState::Ready,
+            consistency: Consistency::Bypassed,
+            hidden: false,
+            clones: 0,
+            rollbacks: 0,
+            labels: Default::default(),
+        };
+        tx.put(&snapshot, &found);
+        row.snapshots += 1;
+        volume.snapshots += 1;
+        names.push(name);
+    }
+    row.seq = seq;
+    row.min_seq = row.min_seq.max(seq);
+    tx.put(&row.volume, &volume);
+    Ok(names)
+}
+
+/// Reconstructs placements made after the copy, and checks all others.
+fn segments(
+    tx: &mut Tx<'_>,
+    (id, row): (LayerId, &mut LayerRow),
+    known: &LayerSummary,
+    silent: &BTreeSet<CopysetId>,
+    name: &str,
+    found: &mut RecoveryFindings,
+) -> Step<bool> {
+    let mut by_segment: BTreeMap<SegmentIndex, BTreeMap<usize, CopysetId>> = BTreeMap::new();
+    for (chunk, copyset) in &known.chunks {
+        let at = (chunk.0 % CHUNKS_PER_SEGMENT) as usize;
+        by_segment.entry(segment_of(*chunk)).or_default().insert(at, *copyset);
+    }
+    let mut placed = 0;
+    let mut homes = vec![];
+    for (index, chunks) in by_segment {
+        if let Some(known) = layers::placement(tx, id, row, index, 1)?.remove(&index) {
+            if chunks.iter().any(|(at, copyset)| known.copysets.get(*at) != Some(copyset)) {
+                found.unknown.push(format!(
+                    "{name}: data of {index} lies in other copysets than the copy says"
+                ));
+            }
+            continue;
+        }
+        let of_pool = tx.all::<CopysetRow>()?.into_iter().filter(|(_, c)| c.pool == row.pool);
+        let all: Vec<CopysetId> = of_pool.map(|(id, _)| id).collect();
+        if all.is_empty() {
+            found.unknown.push(format!("{name}: {index} lies in a pool without copysets"));
+            continue;
+        }
+        if homes.is_empty() && chunks.len() < CHUNKS_PER_SEGMENT as usize {
+            homes = homes_of_unreported_chunks(tx, &all, silent, name, found)?;
+        }
+        let copyset =
+            |at: usize| chunks.get(&at).copied().unwrap_or_else(|| homes[at % homes.len()]);
+        let copysets: Vec<CopysetId> = (0..CHUNKS_PER_SEGMENT as usize).map(copyset).collect();
+        let living = copysets.iter().copied().filter(|id| all.contains(id)).collect();
+        // The segment is open at once, or its data would read as zeros while a copyset is down. No
+        // writer with an older seq can learn of it, because the attach ends.
+        attach::seal_segment(tx, id, row, index, &living)?;
+        tx.put(&(id, index), &SegmentRow::for_all_children(copysets));
+        row.segments += 1;
+        placed += 1;
+    }
+    if placed > 0 {
+        found.changes.push(format!(
+            "{name}: {placed} GiB were first written after the copy was made; a client that is attached now has to attach again"
+        ));
+    }
+    Ok(placed > 0)
+}
+
+/// Where to place the chunks that no copyset of the `pool` has reported. They are unwritten, or lie
+/// in a silent copyset. A wrong guess would read as zeros, so in doubt they count as lost.
+fn homes_of_unreported_chunks(
+    tx: &mut Tx<'_>,
+    pool: &[CopysetId],
+    silent: &BTreeSet<CopysetId>,
+    name: &str,
+    found: &mut RecoveryFindings,
+) -> Step<Vec<CopysetId>> {
+    let suspects: Vec<_> = pool.iter().copied().filter(|id| silent.contains(id)).collect();
+    if suspects.len() <= 1 {
+        return Ok(if suspects.is_empty() { pool.to_vec() } else { suspects });
+    }
+    found.unknown.push(format!(
+        "{name}: ranges that may lie in copysets without a report give IO errors for good, unless \
+         their chunkservers run during the recovery"
+    ));
+    let lost = CopysetId(tx.next_id32(Counter::Copyset)?);
+    tx.put(&lost, &LostCopysetRow);
+    Ok(vec![lost])
+}
+
+/// Lets running guests keep their attach, and ensures that the next attach gets an unused epoch.
+fn attaches(
+    tx: &mut Tx<'_>,
+    known: &Layers,
+    ended: &BTreeSet<VolumeId>,
+    epochs_skipped: u64,
+    found: &mut RecoveryFindings,
+) -> Step<()> {
+    for (id, mut row) in tx.all::<VolumeRow>()? {
+        let fence = known.get(&row.layer).map_or(AttachEpoch(0), |layer| layer.fence);
+        if ended.contains(&id) {
+            row.attached = None;
+            row.tenure = AttachEpoch(row.epoch.max(fence).0 + 1);
+            attach::mark_unclean(tx, row.layer)?;
+        } else if fence > row.epoch {
+            // The client's id is unknown, so only its epoch identifies it.
+            let description =
+                "a client that attached after the copy of the metadata was made".to_owned();
+            row.attached = Some(AttachRow { epoch: fence, client: 0, description });
+            row.tenure = fence;
+            found.changes.push(format!("{}: a newer client has it attached", path(tx, id)?));
+        }
+        row.epoch = AttachEpoch(row.epoch.max(fence).0 + epochs_skipped);
+        tx.put(&id, &row);
+    }
+    Ok(())
+}
+
+fn skip_numbers(tx: &mut Tx<'_>, highest_layer: u64, recoveries: u64) -> Step<()> {
+    skip(tx, Counter::Layer, highest_layer)?;
+    let long = [
+        Counter::Directory,
+        Counter::Volume,
+        Counter::Layer,
+        Counter::Snapshot,
+        Counter::Task,
+        Counter::Replica,
+        Counter::SnapshotGroup,
+        Counter::ServiceTask,
+    ];
+    let short = [Counter::Chunkserver, Counter::Pool, Counter::Copyset];
+    for (counters, skipped) in [(&long[..], RECOVERY_IDS_SKIPPED), (&short[..], SHORT_IDS_SKIPPED)]
+    {
+        for counter in counters {
+            let last = tx.next_id(*counter)?;
+            skip(tx, *counter, last + recoveries * skipped)?;
+        }
+    }
+    Ok(())
+}

@@ -1,0 +1,10 @@
+//! Plans the way back after a loss that replication does not cover.
+//!
+//! - [`metadata`]: the MDS has lost its rows, or they are older than the cluster.
+//! - [`salvage`], [`survivor`]: copysets have lost their majority.
+
+pub mod metadata;
+pub mod salvage;
+pub mod survivor;
+#[cfg(test)]
+mod tests;
