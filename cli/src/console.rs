@@ -5,9 +5,10 @@ use crate::connect::Context;
 use crate::signals::StopSignals;
 use clap::Args;
 use ogee_cli_support::fail::{self, OrError};
+use ogee_console::{HttpListener, Tokens, rest_api, with_page};
 use ogee_proto::access::random_secret;
 use ogee_proto::net::Address;
-use ogee_snapclone::service::{HttpListener, ListenAddr, Tokens, rest_api};
+use ogee_snapclone::service::ListenAddr;
 use std::path::PathBuf;
 use tokio::sync::watch;
 
@@ -58,7 +59,7 @@ pub(crate) async fn run(context: &Context, args: ConsoleArgs) -> Result<()> {
     }
     context.out.result(&serde_json::json!({"url": url}), |_| format!("open {url}"))?;
     let (stop, stopped) = watch::channel(false);
-    let router = ogee_console::router(rest_api(cluster, repositories.as_ref(), tokens));
+    let router = with_page(rest_api(cluster, repositories.as_ref(), tokens));
     tokio::join!(listener.serve(router, stopped), async {
         signals.wait().await;
         stop.send_replace(true);

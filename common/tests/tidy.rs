@@ -4,9 +4,8 @@ use std::fs;
 use std::path::{Path, PathBuf};
 
 /// Folders whose paths documents name.
-const FOLDERS: [&str; 20] = [
+const FOLDERS: [&str; 17] = [
     "testing",
-    "bench",
     "console",
     "common",
     "proto",
@@ -16,9 +15,7 @@ const FOLDERS: [&str; 20] = [
     "snapclone",
     "server",
     "host",
-    "image",
-    "setup",
-    "dev",
+    "integrations",
     "cli",
     "vm-tests",
     "docs",

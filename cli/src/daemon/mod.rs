@@ -12,7 +12,7 @@ use ogee_cli_support::process::detach_if_asked;
 use ogee_mds::{MdsConfig, MdsError};
 use ogee_proto::net::TlsConfig;
 use ogee_setup::refuse_root_on;
-use ogee_snapclone::service::{self, SnapcloneConfig};
+use ogee_snapclone::service::SnapcloneConfig;
 use std::error::Error;
 use std::path::PathBuf;
 
@@ -49,7 +49,7 @@ pub(crate) fn run_snapclone(args: &DaemonArgs, tls_dir: Option<PathBuf>) -> Resu
     let done = runtime.block_on(async {
         let mut signals = StopSignals::listen()?;
         let shutdown = async move { signals.wait().await };
-        Box::pin(service::run(config, shutdown)).await.or_failure(action())
+        ogee_console::run_snapclone(config, Box::pin(shutdown)).await.or_failure(action())
     });
     // Do not wait for the block writes of released tasks; nothing depends on them.
     runtime.shutdown_background();

@@ -264,7 +264,7 @@ fn every_documented_route(api: Api) {
     let document = http(api.addr, "GET", "/openapi.json", &[], b"").json();
     assert_eq!(
         document,
-        serde_json::from_str::<Value>(&ogee_snapclone::service::openapi_json()).expect("JSON")
+        serde_json::from_str::<Value>(&ogee_console::openapi_json()).expect("JSON")
     );
     let paths = document["paths"].as_object().expect("paths");
     assert_eq!(paths.len(), 47);

@@ -4,7 +4,7 @@
 //! reports all problems together, so the operator edits the file only once.
 
 use super::failure::chain;
-use super::listen::ListenAddr;
+use super::listen_addr::ListenAddr;
 use crate::backend::RepoLocation;
 use crate::error::RepoError;
 use ogee_common::limits::{SERVICE_TASK_CHOICES_MAX, SNAPCLONE_TASKS_MAX};

@@ -12,18 +12,16 @@
 //! concurrently than configured. An instance holds no state that a successor needs. Work runs on
 //! one thread and lease renewals on others, so work never delays a renewal.
 
-use super::ListenAddr;
-use super::api::{self, Api, Tokens, TokensError, cross_site};
-use super::config::{ApiConfig, CurveConfig, SnapcloneConfig};
+use super::config::SnapcloneConfig;
 use super::failure::{Result, TaskFailure, chain};
 use super::lease::{Lease, LeaseState};
-use super::listen::{HttpListener, ListenError};
 use super::metrics::{ServiceMetrics, watch_repositories};
 use super::task::{InitTask, KINDS, TaskNote, Work};
-use super::{backup, curve, group, hydrate, maintenance, restore};
+use super::{backup, group, hydrate, maintenance, restore};
 use crate::backend::RepoLocation;
 use crate::lazy::Repositories;
 use crate::repository::Repository;
+use futures_util::future::LocalBoxFuture;
 use ogee_client::discovery::{Discovery, DiscoveryError};
 use ogee_client::{Cluster, ClusterConfig, MdsCallError, Workload};
 use ogee_common::clock::{self, Instant};
@@ -33,11 +31,11 @@ use ogee_common::limits::{
 };
 use ogee_common::rng;
 use ogee_proto::mds as m;
+use ogee_proto::net::Address;
 use ogee_proto::service_manager::notify_ready;
 use parking_lot::Mutex;
 use serde_json::Value;
 use std::collections::BTreeMap;
-use std::path::PathBuf;
 use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
@@ -56,75 +54,58 @@ pub enum ServiceError {
     /// The cluster client cannot be created.
     #[error("connect to the cluster")]
     Connect(#[from] MdsCallError),
-    /// An API without tokens would undo the cluster's certificates.
-    #[error(
-        "every user of this host could use the cluster through this service; set api.tokens, or \
-         listen on unix:/path (for Curve's API also: curve.trust_network = true)"
-    )]
-    OpenToAllUsers,
-    /// A listener cannot be set up.
-    #[error("listen")]
-    Listen(#[from] ApiStartError),
 }
 
-/// Runs tasks and serves the APIs until `shutdown`, then releases its tasks and drains requests.
-///
-/// An unreachable MDS or repository is not an error: the service waits for it.
-pub async fn run(
-    config: SnapcloneConfig,
-    shutdown: impl Future<Output = ()>,
-) -> Result<(), ServiceError> {
-    // Only their local addresses protect these.
-    let local_api = config.api.clone().filter(|api| api.tokens.is_none()).map(|api| api.listen);
-    let local_curve = config.curve.clone().filter(|c| !c.trust_network).map(|c| c.listen);
-    let is_tcp = |listen: &ListenAddr| matches!(listen, ListenAddr::Tcp(_));
-    let is_open_to_all_users = config
-        .api
-        .as_ref()
-        .is_some_and(|api| is_tcp(&api.listen) && api.tokens.is_none())
-        || config.curve.as_ref().is_some_and(|curve| is_tcp(&curve.listen) && !curve.trust_network);
-    let (api, curve, limit) = (config.api.clone(), config.curve.clone(), config.tasks);
-    let metrics = ogee_proto::net::Address::local_if_any(config.metrics.as_ref()).await;
-    let daemon = Rc::new(Daemon::new(config)?);
-    if is_open_to_all_users && daemon.cluster.principal().is_some() {
-        return Err(ServiceError::OpenToAllUsers);
-    }
-    // All listeners are opened before any of them serves, so a bad setup fails at startup.
-    let api_listener = api.as_ref().map(open_api).transpose()?;
-    let curve_listener = curve.as_ref().map(open_curve).transpose()?;
-    let _metrics = metrics.and_then(|addr| daemon.metrics.serve(addr));
-    let mds = daemon.cluster.mds();
-    let locations = &daemon.locations;
-    let metrics = &daemon.metrics;
-    let _watch = AbortOnDrop(tokio::spawn(watch_repositories(locations.clone(), metrics.clone())));
-    let stop = watch::Sender::new(false);
-    let mut serving = JoinSet::new();
-    if let Some((listener, tokens)) = api_listener {
-        let api = Api::new(daemon.cluster.clone(), locations.clone(), tokens, metrics.clone());
-        let router = cross_site::guard(api::router(Arc::new(api)), local_api.as_ref());
-        serving.spawn(listener.serve(router, stop.subscribe()));
-    }
-    if let Some(listener) = curve_listener {
-        let router = curve::router(mds.clone(), metrics.clone());
-        let router = cross_site::guard(router, local_curve.as_ref());
-        serving.spawn(listener.serve(router, stop.subscribe()));
-    }
-    tracing::info!(target: "controlpath", owner = daemon.owner, repositories = daemon.locations.len(), "snapclone serves");
-    notify_ready();
-    let shutdown = async {
-        shutdown.await;
-        stop.send_replace(true);
-    };
-    LocalSet::new().run_until(daemon.serve(limit, shutdown)).await;
-    while let Some(ended) = serving.join_next().await {
-        if let Err(error) = ended {
-            tracing::error!(target: "controlpath", %error, "an API server panicked");
-        }
-    }
-    Ok(())
+/// An instance of the service that is ready to run.
+#[derive(Debug)]
+pub struct Service {
+    daemon: Daemon,
+    tasks_max: usize,
+    metrics_addr: Option<Address>,
 }
 
-/// One instance of the service.
+impl Service {
+    /// Prepares an instance. An unreachable MDS or repository is not an error: the service waits
+    /// for it. The caller serves the APIs that `config` asks for.
+    pub fn new(config: SnapcloneConfig) -> Result<Self, ServiceError> {
+        Ok(Self {
+            tasks_max: config.tasks,
+            metrics_addr: config.metrics.clone(),
+            daemon: Daemon::new(config)?,
+        })
+    }
+
+    /// Its client of the cluster.
+    pub fn cluster(&self) -> &Cluster {
+        &self.daemon.cluster
+    }
+
+    /// Its repositories, by name.
+    pub fn locations(&self) -> &BTreeMap<String, RepoLocation> {
+        &self.daemon.locations
+    }
+
+    /// Its metrics, in which the APIs count their requests.
+    pub fn metrics(&self) -> &Arc<ServiceMetrics> {
+        &self.daemon.metrics
+    }
+
+    /// Tells systemd that it is ready, runs tasks until `shutdown`, and then releases them.
+    pub fn run(self, shutdown: LocalBoxFuture<'_, ()>) -> LocalBoxFuture<'_, ()> {
+        Box::pin(async move {
+            let daemon = Rc::new(self.daemon);
+            let metrics_addr = Address::local_if_any(self.metrics_addr.as_ref()).await;
+            let _metrics = metrics_addr.and_then(|addr| daemon.metrics.serve(addr));
+            let watch = watch_repositories(daemon.locations.clone(), daemon.metrics.clone());
+            let _watch = AbortOnDrop(tokio::spawn(watch));
+            tracing::info!(target: "controlpath", owner = daemon.owner, repositories = daemon.locations.len(), "snapclone serves");
+            notify_ready();
+            LocalSet::new().run_until(daemon.serve(self.tasks_max, shutdown)).await;
+        })
+    }
+}
+
+/// What the tasks of an instance share.
 #[derive(Debug)]
 struct Daemon {
     cluster: Cluster,
@@ -412,50 +393,4 @@ impl Job<'_> {
         self.daemon.metrics.ended(self.work.kind(), if ended.is_ok() { end } else { "lost" });
         said(self.lease, end, ended);
     }
-}
-
-/// An API that cannot be served.
-#[derive(Debug, thiserror::Error)]
-pub enum ApiStartError {
-    /// The listener cannot be opened.
-    #[error("serve {api}")]
-    Listen {
-        /// Which API.
-        api: &'static str,
-        /// The underlying error.
-        #[source]
-        source: ListenError,
-    },
-    /// The tokens file cannot be loaded.
-    #[error("tokens file {path:?}")]
-    Tokens {
-        /// Which file.
-        path: PathBuf,
-        /// The underlying error.
-        #[source]
-        source: TokensError,
-    },
-}
-
-fn open_api(api: &ApiConfig) -> Result<(HttpListener, Option<Tokens>), ApiStartError> {
-    let load = |path: &PathBuf| {
-        Tokens::load(path).map_err(|source| ApiStartError::Tokens { path: path.clone(), source })
-    };
-    let tokens = api.tokens.as_ref().map(load).transpose()?;
-    let listener = HttpListener::open(&api.listen, api.tls_dir.as_deref());
-    let listener =
-        listener.map_err(|source| ApiStartError::Listen { api: "the REST API", source })?;
-    if tokens.is_some() && api.tls_dir.is_none() && !api.listen.is_local() {
-        tracing::warn!(target: "controlpath", listen = %api.listen, "tokens are sent unencrypted; set api.tls_dir");
-    }
-    tracing::info!(target: "controlpath", listen = %api.listen, "the REST API is served");
-    Ok((listener, tokens))
-}
-
-fn open_curve(curve: &CurveConfig) -> Result<HttpListener, ApiStartError> {
-    let listener = HttpListener::open(&curve.listen, None);
-    let listener =
-        listener.map_err(|source| ApiStartError::Listen { api: "Curve's API", source })?;
-    tracing::info!(target: "controlpath", listen = %curve.listen, "Curve's API is served");
-    Ok(listener)
 }

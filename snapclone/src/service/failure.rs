@@ -22,7 +22,7 @@ pub(super) enum TaskFailure {
 }
 
 /// Formats an error and its sources as one line.
-pub(super) fn chain(error: &(dyn Error + 'static)) -> String {
+pub fn chain(error: &(dyn Error + 'static)) -> String {
     let mut line = error.to_string();
     let mut next = error.source();
     while let Some(cause) = next {
@@ -37,7 +37,7 @@ pub(super) fn chain(error: &(dyn Error + 'static)) -> String {
 }
 
 /// Explains why a configured repository cannot be opened, and how to create it if it is missing.
-pub(super) fn not_opened(name: &str, error: &RepoError) -> String {
+pub fn not_opened(name: &str, error: &RepoError) -> String {
     let why = format!("repository {name}: {}", chain(error));
     match error.kind {
         RepoErrorKind::NoRepository => {

@@ -18,8 +18,9 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
+/// The counters of one instance.
 #[derive(Debug, Default)]
-pub(super) struct ServiceMetrics {
+pub struct ServiceMetrics {
     running: Mutex<BTreeMap<&'static str, u64>>,
     ended: Mutex<BTreeMap<(&'static str, &'static str), u64>>,
     /// By route and status.
@@ -54,7 +55,7 @@ impl ServiceMetrics {
     }
 
     /// Counts a response. `route` must not come from the client.
-    pub(super) fn answered(&self, route: &str, status: u16) {
+    pub fn answered(&self, route: &str, status: u16) {
         *self.requests.lock().entry([route.to_owned(), status.to_string()]).or_default() += 1;
     }
 

@@ -1,17 +1,16 @@
 //! The service: a stateless daemon that runs tasks from the MDS. Any number of instances may run.
+//! The crate `ogee-console` adds the REST API and Curve's API to it.
 //!
 //! | file | contents |
 //! | --- | --- |
-//! | `config.rs` | `snapclone.toml` |
+//! | `config.rs`, `listen_addr.rs` | `snapclone.toml` |
 //! | `task.rs` | task kinds, arguments, and the note for the next owner |
-//! | `daemon.rs` | opens the listeners; takes, runs and ends tasks |
+//! | `daemon.rs` | takes, runs and ends tasks |
 //! | `lease.rs` | an owner's lease on a task |
 //! | `failure.rs` | failure classes: lease lost, transient, permanent |
 //! | `backup.rs`, `group.rs`, `restore.rs`, `hydrate.rs`, `maintenance.rs` | the tasks and their undo |
 //! | `congestion.rs` | a hydrator's congestion control |
 //! | `retention.rs` | which scheduled backups to keep |
-//! | `listen.rs` | the HTTP server |
-//! | `api/`, `curve/` | the REST API; Curve's API |
 //! | `metrics.rs` | metrics; repository health checks |
 //!
 //! Invariants: an owner checks its lease with the MDS before each externally visible step, and
@@ -20,17 +19,15 @@
 //! every race between two owners, so the result is the same whichever wins. The MDS, not this
 //! service, decides when scheduled tasks are due and creates lazily restored volumes.
 
-mod api;
 mod backup;
 mod config;
 mod congestion;
-mod curve;
 mod daemon;
 mod failure;
 mod group;
 mod hydrate;
 mod lease;
-mod listen;
+mod listen_addr;
 mod maintenance;
 mod metrics;
 mod restore;
@@ -38,15 +35,16 @@ mod retention;
 mod task;
 mod views;
 
-pub use api::{Tokens, TokensError, openapi_json, rest_api};
 pub use config::{
     ApiConfig, ConfigError, ConfigProblem, CurveConfig, RepositoryConfig, SnapcloneConfig,
 };
-pub use daemon::{ApiStartError, ServiceError, run};
-pub use listen::{HttpListener, ListenAddr, ListenError};
+pub use daemon::{Service, ServiceError};
+pub use failure::{chain, not_opened};
+pub use listen_addr::ListenAddr;
+pub use metrics::ServiceMetrics;
 pub use retention::Keep;
 pub use task::{
-    BackupTask, GcTask, GroupTask, HydrateTask, InitTask, KINDS, OneTask, RestoreTask, TaskError,
-    VerifyTask, Work,
+    ABANDON_AFTER_SECONDS, BackupTask, GcTask, GroupTask, HydrateTask, InitTask, KINDS, OneTask,
+    RestoreTask, TaskError, VerifyTask, Work,
 };
 pub use views::{BackupView, ScheduleView, TaskView};

@@ -14,7 +14,7 @@ pub const KINDS: [&str; 8] =
     ["backup", "group", "restore", "hydrate", "remove", "verify", "gc", "init"];
 
 /// A run without a heartbeat for an hour is dead. Live runs send one every 30 s.
-pub(super) const ABANDON_AFTER_SECONDS: u64 = 3600;
+pub const ABANDON_AFTER_SECONDS: u64 = 3600;
 
 /// Back up a snapshot, or a volume as it is when the task is first taken.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -208,7 +208,7 @@ impl Work {
     }
 
     /// The request that creates this task. The same `key` makes one task, unless it is empty.
-    pub(super) fn request(&self, repository: String, key: Vec<u8>) -> CreateServiceTaskRequest {
+    pub fn request(&self, repository: String, key: Vec<u8>) -> CreateServiceTaskRequest {
         let kind = self.kind().to_owned();
         let arguments = self.arguments();
         CreateServiceTaskRequest { kind, repository, arguments, key: key.into() }

@@ -19,7 +19,6 @@ mod ids;
 mod params;
 mod snapshots;
 
-use super::metrics::ServiceMetrics;
 use axum::Router;
 use axum::extract::{Query, Request, State};
 use axum::http::{StatusCode, header};
@@ -31,6 +30,7 @@ use ogee_client::MdsClient;
 use ogee_common::limits::API_REQUEST_TIMEOUT;
 use ogee_common::rng;
 use ogee_proto::access::{Principal, Role, Scope};
+use ogee_snapclone::service::ServiceMetrics;
 use params::{Code, Params, Result};
 use serde_json::{Value, json};
 use std::sync::Arc;

@@ -29,7 +29,7 @@ const HEALTH_EVERY: Duration = Duration::from_secs(1);
 /// The MDS counts as down if it takes longer to answer.
 const HEALTH_TIMEOUT: Duration = Duration::from_secs(3);
 
-pub(in crate::service) fn router(api: Arc<Api>) -> Router {
+pub(crate) fn router(api: Arc<Api>) -> Router {
     tokio::spawn(cluster::record_load(Arc::downgrade(&api)));
     Router::new()
         .route("/healthz", get(health))

@@ -5,18 +5,18 @@
 //! and then that name is in `Host`. These listeners serve no pages, so every origin is foreign.
 
 use super::problem::{Problem, ProblemKind};
-use crate::service::listen::ListenAddr;
 use axum::Router;
 use axum::extract::Request;
 use axum::http::uri::Authority;
 use axum::http::{HeaderValue, header};
 use axum::middleware::{Next, from_fn};
 use axum::response::{IntoResponse, Response};
+use ogee_snapclone::service::ListenAddr;
 use std::net::IpAddr;
 
 /// Guards `router` if it relies on the local address `listen` for its protection. Browsers cannot
 /// reach a UNIX socket, whose clients send any `Host`.
-pub(in crate::service) fn guard(router: Router, listen: Option<&ListenAddr>) -> Router {
+pub(crate) fn guard(router: Router, listen: Option<&ListenAddr>) -> Router {
     match listen {
         Some(ListenAddr::Tcp(_)) => router.layer(from_fn(refuse_web_pages)),
         Some(ListenAddr::Unix(_)) | None => router,

@@ -5,11 +5,11 @@ use super::input::{Body, Filter, Parted, after, cursor, page_limit, volume_path}
 use super::problem::{MdsResult, Problem};
 use super::views::{Answer, Json, PageView};
 use super::volumes::PageQuery;
-use crate::service::ScheduleView;
-use crate::service::retention::Keep;
-use crate::service::task::{BackupTask, Work};
 use axum::http::StatusCode;
 use ogee_proto::mds as m;
+use ogee_snapclone::service::Keep;
+use ogee_snapclone::service::ScheduleView;
+use ogee_snapclone::service::{BackupTask, Work};
 use serde::Deserialize;
 use utoipa::ToSchema;
 

@@ -37,14 +37,14 @@ pub(super) use router::router;
 pub use tokens::{Tokens, TokensError};
 
 use self::problem::{Problem, ProblemKind};
-use super::metrics::ServiceMetrics;
-use crate::backend::RepoLocation;
-use crate::lazy::Repositories;
 use axum::extract::State;
 use ogee_client::{Cluster, MdsClient};
 use ogee_common::clock::Instant;
 use ogee_proto::access::Principal;
 use ogee_sdk::Client;
+use ogee_snapclone::RepoLocation;
+use ogee_snapclone::Repositories;
+use ogee_snapclone::service::ServiceMetrics;
 use parking_lot::Mutex;
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;

@@ -5,11 +5,11 @@ use super::input::{Filter, Parted, after_id, page_limit, task_key};
 use super::problem::{MdsResult, Problem, ProblemKind};
 use super::views::{Answer, Json, PageView};
 use super::{Api, Principal, Shared};
-use crate::service::TaskView;
-use crate::service::task::{KINDS, Work};
 use axum::Extension;
 use axum::http::HeaderMap;
 use ogee_proto::{MdsErrorKind, mds as m};
+use ogee_snapclone::service::TaskView;
+use ogee_snapclone::service::{KINDS, Work};
 use serde::Deserialize;
 use utoipa::IntoParams;
 

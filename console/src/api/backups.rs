@@ -8,14 +8,14 @@ use super::problem::{Problem, ProblemKind, ProblemView};
 use super::tasks::{Caller, make};
 use super::views::{Answer, Json, PageView, RepositoriesView};
 use super::{Api, Principal, Shared};
-use crate::error::RepoErrorKind;
-use crate::repository::Repository;
-use crate::service::failure::{chain, not_opened};
-use crate::service::task::{
+use axum::Extension;
+use ogee_snapclone::RepoErrorKind;
+use ogee_snapclone::Repository;
+use ogee_snapclone::service::{
     ABANDON_AFTER_SECONDS, BackupTask, GcTask, OneTask, RestoreTask, VerifyTask, Work,
 };
-use crate::service::{BackupView, TaskView};
-use axum::Extension;
+use ogee_snapclone::service::{BackupView, TaskView};
+use ogee_snapclone::service::{chain, not_opened};
 use serde::Deserialize;
 use utoipa::{IntoParams, ToSchema};
 

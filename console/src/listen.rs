@@ -6,6 +6,7 @@
 //! [`API_SHUTDOWN_TIMEOUT`] to finish.
 
 use axum::Router;
+use futures_util::future::BoxFuture;
 use hyper::server::conn::http1;
 use hyper::service::service_fn;
 use hyper_util::rt::{TokioIo, TokioTimer};
@@ -15,11 +16,10 @@ use ogee_common::limits::{
 };
 use ogee_proto::net::{Address, ClientProof, ServerTls, TlsError};
 use ogee_proto::unix_socket::{BoundSocket, SocketError};
+use ogee_snapclone::service::ListenAddr;
 use parking_lot::Mutex;
-use serde::Deserialize;
-use std::fmt;
 use std::io;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::io::{AsyncRead, AsyncWrite};
@@ -32,49 +32,6 @@ use tower::ServiceExt;
 const SOCKET_MODE: u32 = 0o660;
 /// Pause after a connection could not be accepted.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(500);
-
-/// An address: `host:port` or `unix:/path`.
-#[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
-#[serde(try_from = "String")]
-pub enum ListenAddr {
-    /// TCP.
-    Tcp(Address),
-    /// A UNIX socket.
-    Unix(PathBuf),
-}
-
-impl TryFrom<String> for ListenAddr {
-    type Error = String;
-
-    fn try_from(text: String) -> Result<Self, String> {
-        match text.strip_prefix("unix:") {
-            Some(path) if Path::new(path).is_absolute() => Ok(Self::Unix(path.into())),
-            _ => text
-                .parse()
-                .map(Self::Tcp)
-                .map_err(|_| format!("invalid address {text:?}; expected host:port or unix:/path")),
-        }
-    }
-}
-
-impl fmt::Display for ListenAddr {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Self::Tcp(addr) => addr.fmt(f),
-            Self::Unix(path) => write!(f, "unix:{}", path.display()),
-        }
-    }
-}
-
-impl ListenAddr {
-    /// Whether only this host can connect.
-    pub fn is_local(&self) -> bool {
-        match self {
-            Self::Tcp(addr) => addr.is_loopback(),
-            Self::Unix(_) => true,
-        }
-    }
-}
 
 /// A listener cannot be opened.
 #[derive(Debug, thiserror::Error)]
@@ -128,7 +85,11 @@ impl HttpListener {
     }
 
     /// Serves until `stop` is set, then drains the requests in flight.
-    pub async fn serve(self, router: Router, mut stop: watch::Receiver<bool>) {
+    pub fn serve(self, router: Router, stop: watch::Receiver<bool>) -> BoxFuture<'static, ()> {
+        Box::pin(self.accept_until_stopped(router, stop))
+    }
+
+    async fn accept_until_stopped(self, router: Router, mut stop: watch::Receiver<bool>) {
         let mut connections = Connections::default();
         loop {
             let next = async {
@@ -311,21 +272,5 @@ mod tests {
         let mut status = [0; 12];
         clients[0].read_exact(&mut status).await.unwrap();
         assert_eq!(&status, b"HTTP/1.1 200");
-    }
-
-    #[test]
-    fn only_loopback_and_sockets_are_local() {
-        let read = |text: &str| ListenAddr::try_from(text.to_owned());
-        for local in ["127.0.0.1:5555", "[::1]:80", "unix:/run/x.sock", "[::ffff:127.0.0.1]:1"] {
-            let addr = read(local).expect(local);
-            assert!(addr.is_local(), "{local}");
-        }
-        for open in ["0.0.0.0:5555", "10.0.0.1:80", "[::]:80"] {
-            assert!(!read(open).expect(open).is_local(), "{open}");
-        }
-        for bad in ["", "5555", "localhost", "unix:relative", "unix:"] {
-            assert!(read(bad).is_err(), "{bad}");
-        }
-        assert_eq!(read("unix:/a").expect("a socket").to_string(), "unix:/a");
     }
 }

@@ -4,13 +4,13 @@
 //! it alone. `detail` is for people and may change. It may quote names and invalid values from the
 //! request, but never a token.
 
-use crate::error::{RepoError, RepoErrorKind};
-use crate::service::failure::chain;
 use axum::body::Body;
 use axum::http::{StatusCode, header};
 use axum::response::{IntoResponse, Response};
 use ogee_client::MdsCallError;
 use ogee_sdk::ErrorKind;
+use ogee_snapclone::service::chain;
+use ogee_snapclone::{RepoError, RepoErrorKind};
 use serde::Serialize;
 use utoipa::ToSchema;
 
