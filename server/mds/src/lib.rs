@@ -3,30 +3,53 @@
 //! The MDS is a Raft group of 1, 3 or 5 nodes over a metadata store. The `ogee-mds` daemon and the
 //! development cluster start a node by calling [`run()`] with a [`MdsConfig`].
 //!
-//! - `machine`: the replicated state machine, pure over rows. `log`: the interface to Raft.
-//! - `placement`, `segments`: planners. `service`: gRPC. `nodes`: MDS membership.
-//! - `health`: the pure model behind status, `ok-to-stop` and the choice of leaders.
-//! - `client_registry`, `liveness`, `claims`: the leader's in-memory state. `leader_tasks`: its
-//!   background work.
+//! The rows and the commands that change them are in [`ogee_mds_machine`]. The leader's decisions
+//! are pure functions in [`ogee_mds_planners`]. This crate is the service around both.
+//!
+//! The service is made of *subjects*, such as the trash or the pools. A subject is a struct with
+//! all its methods in one file. Its fields name what it uses, and only that file can look into its
+//! `memory`. Each module uses only those below it:
+//!
+//! | module | what |
+//! | --- | --- |
+//! | `run`, `acceptor`, `metrics` | the process |
+//! | `service` | creates the subjects; the table of calls; the leader's background work |
+//! | `chunkservers` | registration and heartbeats |
+//! | `recovery` | lost or outdated metadata; lost majorities |
+//! | `health` | status, events, listings, scrubs |
+//! | `attach`, `access`, `tasks` | clients; members and tickets; service tasks and schedules |
+//! | `snapshots`, `volumes` | snapshots, clones and rollback; names and the trash |
+//! | `placement`, `cluster` | pools, segments, moves and space; MDS nodes and upgrades |
+//! | `core` | checks the lead, reads rows, proposes commands |
+//! | `nodes`, `memory` | how nodes find each other; what the leader remembers outside the rows |
+//! | `call` | callers, validation, errors, the audit log |
+//! | `identity`, `error`, `config` | what a node needs to start |
 //!
 //! Invariants: every acknowledged change survives the loss of any minority of nodes. Reads run
 //! under the leader's lease, so they are never stale. Safety never depends on the leader's memory
 //! alone. This crate stores no volume data and never imports the chunkserver.
 
 mod acceptor;
-mod audit;
-mod claims;
-mod client_registry;
+mod access;
+mod attach;
+mod call;
+mod chunkservers;
+mod cluster;
 mod config;
+mod core;
 mod error;
+mod health;
 mod identity;
-mod leader_tasks;
-mod liveness;
-mod log;
+mod memory;
 mod metrics;
 mod nodes;
+mod placement;
+mod recovery;
 mod run;
 mod service;
+mod snapshots;
+mod tasks;
+mod volumes;
 
 pub use config::{ConfigError, ConfigProblem, MdsConfig, PeerConfig};
 pub use error::{MdsError, MdsErrorStage};

@@ -2,8 +2,8 @@
 //!
 //! Invariant: a scrape never blocks commands. Only the leader exports cluster health.
 
-use crate::service::Core;
-use crate::service::convert::count_of;
+use crate::call::convert::count_of;
+use crate::service::subjects::Subjects;
 use ogee_common::id::ChunkserverId;
 use ogee_mds_machine::events::Severity;
 use ogee_mds_machine::row::{ChunkserverRow, CopysetRow, SnapshotRow, TaskRow};
@@ -17,7 +17,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 
 pub(crate) struct Metrics {
-    pub(crate) core: Arc<Core>,
+    pub(crate) subjects: Arc<Subjects>,
     pub(crate) group: RaftGroup,
     pub(crate) wal: Wal,
 }
@@ -47,7 +47,7 @@ impl MetricSource for Metrics {
         page.counter("wal_flushes", "Durable writes of the log, one batch each", log.flushes)?;
         page.counter("wal_written_bytes", "Bytes written to the log, padding included", log.bytes)?;
         page.counter("wal_entries", "Raft entries in durable batches", log.entries)?;
-        let shared = &self.core.shared;
+        let shared = &self.subjects.core.shared;
         let volumes = Ok(shared.volume_totals(|totals| totals.count as u64));
         let rows = [
             ("mds_volumes", "Volumes", volumes),
@@ -73,8 +73,8 @@ impl MetricSource for Metrics {
 impl Metrics {
     /// Adds the leader-only metrics. Omits them if they are unavailable right now.
     fn cluster(&self, page: &mut Page<'_>) -> fmt::Result {
-        let Ok(scene) = self.core.scene() else { return Ok(()) };
-        let Ok(status) = self.core.known_status(&scene) else { return Ok(()) };
+        let Ok(scene) = self.subjects.scenes.scene() else { return Ok(()) };
+        let Ok(status) = self.subjects.health.known_status(&scene) else { return Ok(()) };
         self.disks(&scene, page)?;
         self.backups(page)?;
         let of_kind = |kind: &ProblemKind| {
@@ -109,7 +109,7 @@ impl Metrics {
         page.gauge("mds_free_bytes", "Bytes that are free on them", free)?;
         page.gauge("mds_used_bytes", "Bytes that are not", capacity.saturating_sub(free))?;
         let provisioned = status.provisioned_bytes;
-        let left = self.core.moves_of(&scene).bytes_left;
+        let left = self.subjects.moves.moves_of(&scene).bytes_left;
         page.gauge("mds_provisioned_bytes", "Sizes of all volumes, times replicas", provisioned)?;
         page.gauge("mds_move_left_bytes", "Bytes still to copy", left)?;
         if let Some(left) = status.certificate_seconds_left {
@@ -126,7 +126,7 @@ impl Metrics {
 
     fn disks(&self, scene: &ClusterScene, page: &mut Page<'_>) -> fmt::Result {
         const LABEL: &str = "chunkserver";
-        let live = &self.core.live;
+        let live = &self.subjects.live;
         let in_use = scene.chunkservers.iter().filter(|(_, disk)| !disk.out);
         let disks: Vec<_> = in_use.map(|(id, disk)| (id.0.to_string(), *id, disk)).collect();
         let mut gauge =
@@ -164,7 +164,7 @@ impl Metrics {
     }
 
     fn backups(&self, page: &mut Page<'_>) -> fmt::Result {
-        let all = self.core.backup_ages().unwrap_or_default();
+        let all = self.subjects.schedules.backup_ages().unwrap_or_default();
         let ages = all.iter().map(|b| (&b.schedule[..], b.age_ms / 1000));
         page.gauges("backup_age_seconds", "Since it last succeeded", "schedule", ages)?;
         let intervals = all.iter().map(|b| (&b.schedule[..], b.every_ms / 1000));

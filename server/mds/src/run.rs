@@ -13,16 +13,17 @@
 //! runs on the runtime that polls [`run()`], usually a current-thread one.
 
 use crate::acceptor::Acceptor;
+use crate::cluster::voting;
 use crate::config::MdsConfig;
+use crate::core::log::GroupLog;
 use crate::error::{MdsError, MdsErrorStage as Stage};
 use crate::identity::Identity as NodeIdentity;
-use crate::leader_tasks;
-use crate::log::GroupLog;
 use crate::metrics::{self, Metrics};
 use crate::nodes::roster_store::{RosterStore, link_identity};
-use crate::nodes::{self, bootstrap, replica};
+use crate::nodes::{bootstrap, replica};
+use crate::service::leader_tasks;
 use crate::service::rpc::MdsService;
-use crate::service::{Core, Trash};
+use crate::service::subjects::{Policy, Subjects};
 use futures_util::future::{BoxFuture, FutureExt as _};
 use ogee_common::{clock, sim};
 use ogee_disk::{DataDir, MetaStore};
@@ -175,7 +176,7 @@ async fn settle(
     let acceptor = Acceptor { nodes: roster_store.clone(), raft: None, network: network.clone() };
     let (incoming, acceptor) = acceptor.open(listener.clone());
     let (stop, stopped) = oneshot::channel::<()>();
-    let service = MdsService { core: None, nodes: roster_store.clone() };
+    let service = MdsService { subjects: None, nodes: roster_store.clone() };
     let mut server = tokio::spawn(serve_calls(service, incoming, stopped));
     // Report ready now: peers may take a long time, and hosts must not block each other's startup.
     notify_ready();
@@ -253,24 +254,25 @@ impl Node {
         config: &MdsConfig,
         shutdown: impl Future<Output = ()> + Send,
     ) -> Result<(), MdsError> {
-        let rebuild_after = Duration::from_secs(config.rebuild_after_seconds.into());
         let log = Arc::new(GroupLog::new(self.group.clone()));
-        let copysets_max = config.copysets_per_chunkserver_max;
-        let trash = Trash::new(Duration::from_hours(config.trash_hours.into()));
-        let shared = self.shared.clone();
+        let policy = Policy {
+            rebuild_after: Duration::from_secs(config.rebuild_after_seconds.into()),
+            copysets_max: config.copysets_per_chunkserver_max,
+            trash_keep: Duration::from_hours(config.trash_hours.into()),
+        };
         let nodes = self.nodes.clone();
-        let core = Core::new(shared, log, nodes.clone(), rebuild_after, copysets_max, trash);
-        let _metrics = addrs.metrics.and_then(|addr| metrics::serve(addr, self.metrics(&core)));
+        let subjects = Subjects::new(self.shared.clone(), log, nodes.clone(), policy);
+        let _metrics = addrs.metrics.and_then(|addr| metrics::serve(addr, self.metrics(&subjects)));
         let acceptor =
             Acceptor { nodes, raft: Some(self.raft.clone()), network: self.network.clone() };
         let (incoming, acceptor) = acceptor.open(listener);
         let mut tasks = JoinSet::new();
         tasks.spawn(acceptor);
-        tasks.spawn(core.clone().follow_revocations());
-        tasks.spawn(leader_tasks::run(core.clone()));
+        tasks.spawn(subjects.members.clone().follow_revocations());
+        tasks.spawn(leader_tasks::run(subjects.clone()));
         tasks.spawn(checkpoints(self.group.clone(), self.raft.clone()));
         let (stop, stopped) = oneshot::channel::<()>();
-        let service = MdsService { core: Some(core.clone()), nodes: self.nodes.clone() };
+        let service = MdsService { subjects: Some(subjects.clone()), nodes: self.nodes.clone() };
         let mut server = tokio::spawn(serve_calls(service, incoming, stopped));
         let node = self.nodes.own.number;
         tracing::info!(target: "controlpath", node, listen = %addrs.listen, "the MDS node serves");
@@ -281,31 +283,31 @@ impl Node {
             failed = self.failed(config) => failed,
             lost = watch_stores(&self.dir) => lost,
             moved = own_addr.moved_from(addrs.public) => Err(MdsError::at(Stage::Listen)(moved)),
-            removed = nodes::run(core.clone(), self.group.clone(), &config.data_dir) => removed,
+            removed = voting::run(&subjects.mds_nodes, self.group.clone(), &config.data_dir) => removed,
             ended = &mut server => match ended {
                 Ok(result) => return result.map_err(MdsError::at(Stage::Serve)),
                 Err(panic) => return Err(MdsError::at(Stage::Serve)(panic)),
             },
         };
-        self.hand_over(&core).await;
+        self.hand_over(&subjects).await;
         drop(stop);
-        core.clients.leave();
+        subjects.clients.leave();
         if tokio::time::timeout(STOP_TIMEOUT, &mut server).await.is_err() {
             server.abort();
         }
         result
     }
 
-    fn metrics(&self, core: &Arc<Core>) -> Metrics {
-        Metrics { core: core.clone(), group: self.group.clone(), wal: self.wal.clone() }
+    fn metrics(&self, subjects: &Arc<Subjects>) -> Metrics {
+        Metrics { subjects: subjects.clone(), group: self.group.clone(), wal: self.wal.clone() }
     }
 
     /// Transfers leadership, so that clients need not wait for an election. A no-op on a follower.
-    async fn hand_over(&self, core: &Core) {
+    async fn hand_over(&self, subjects: &Subjects) {
         let own = self.group.replica();
         let others = self.group.members().into_iter().filter(|(id, _)| *id != own);
         let fittest = others.min_by_key(|(id, node)| {
-            let seen = core.watch.seen(*node);
+            let seen = subjects.watch.seen(*node);
             (!seen.is_up(), self.group.behind(*id).unwrap_or(u64::MAX), seen.silent)
         });
         let Some((next, _)) = fittest else { return };

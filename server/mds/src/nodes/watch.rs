@@ -3,7 +3,7 @@
 //! Invariant: safety does not depend on this state. A new leader starts empty and counts a node as
 //! up until it has had time to answer.
 
-use crate::liveness::clock_skew_ms;
+use crate::memory::liveness::clock_skew_ms;
 use ogee_common::clock::{self, Instant};
 use ogee_common::id::Term;
 use ogee_mds_machine::nodes::Roster;

@@ -18,7 +18,6 @@ use ogee_mds_machine::tenants::{self, TenantRow};
 use ogee_mds_machine::trash::TrashCommand;
 use ogee_proto::PRINCIPAL_METADATA;
 use ogee_proto::access::{Authority, CERTIFICATE_LIFE, Certificate, CopyUpRight, Holder, Ticket};
-use ogee_proto::mds::mds_server::Mds;
 use ogee_proto::mds::{self as m, CertificateLife};
 use ogee_proto::net::{Network, Peer, TlsConfig};
 use std::sync::Arc;
@@ -279,17 +278,21 @@ async fn cell(
 ) -> String {
     let bench = three_tenants();
     let samples = samples_of(&bench, network, caller);
-    let (core, _) = service_on(bench, network.clone());
+    let (subjects, _) = service_on(bench, network.clone());
     let is_limited = caller.ends_with("@own") || caller == "host:x";
     let mut letters = String::new();
     for mut sample in samples {
         if by_id {
             sample.path = id_text(sample.volume);
         }
-        let applied = core.log.applied();
-        let answer = attempt(rpc(&core), sample.clone()).await;
+        let applied = subjects.core.log.applied();
+        let answer = attempt(rpc(&subjects), sample.clone()).await;
         if is_denied(&answer) {
-            assert_eq!(core.log.applied(), applied, "{caller}: a denied {call} has proposed");
+            assert_eq!(
+                subjects.core.log.applied(),
+                applied,
+                "{caller}: a denied {call} has proposed"
+            );
         } else {
             letters += &sample.folder[..1];
         }
@@ -444,10 +447,10 @@ async fn a_host_lists_its_volumes_and_reports_a_bounded_number_of_clients() {
 #[tokio::test(start_paused = true)]
 async fn a_revocation_that_the_metadata_has_lost_comes_back() {
     let network = storage_network();
-    let (core, _) = service_on(three_tenants(), network.clone());
+    let (subjects, _) = service_on(three_tenants(), network.clone());
     network.revoke(vec!["x".to_owned()]).await.unwrap();
-    core.restore_revocations().await.unwrap();
-    assert!(core.read(|tx| access::is_revoked(tx, "x")).unwrap());
+    subjects.members.restore_revocations().await.unwrap();
+    assert!(subjects.core.read(|tx| access::is_revoked(tx, "x")).unwrap());
     std::fs::remove_dir_all(network.tls_dir().unwrap()).unwrap();
 }
 

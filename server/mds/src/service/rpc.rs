@@ -1,14 +1,18 @@
-//! Implements the gRPC trait, one line per call. The handlers are in the sibling modules; `status`
-//! maps their errors.
+//! Implements the gRPC trait, one line per call. A line begins with the subject and the method that
+//! handle the call.
 //!
 //! Each line names who may call, and how the request is checked against the caller's scope. So a
 //! call without a rule does not compile. `docs/internals/access-table.md` shows the outcome.
 
-use super::admission::Priority;
-use super::caller::{Caller, ScopeCheck};
-use super::{Core, Result, names, nodes};
-use crate::audit::AuditLine;
-use crate::client_registry::EventStream;
+use super::subjects::Subjects;
+use crate::access::scope::ScopeCheck;
+use crate::call::admission::Priority;
+use crate::call::audit::AuditLine;
+use crate::call::caller::Caller;
+use crate::call::error::Result;
+use crate::call::names;
+use crate::cluster::mds_nodes;
+use crate::memory::client_registry::EventStream;
 use crate::nodes::roster_store::RosterStore;
 use ogee_common::name::id_text;
 use ogee_mds_machine::access;
@@ -25,13 +29,13 @@ use tonic::{Request, Response, Status};
 #[derive(Clone)]
 pub(crate) struct MdsService {
     /// `None` until the node is a member. Until then it only answers identity probes.
-    pub(crate) core: Option<Arc<Core>>,
+    pub(crate) subjects: Option<Arc<Subjects>>,
     pub(crate) nodes: Arc<RosterStore>,
 }
 
 impl MdsService {
-    fn core(&self) -> Result<&Arc<Core>, Status> {
-        self.core
+    fn subjects(&self) -> Result<&Arc<Subjects>, Status> {
+        self.subjects
             .as_ref()
             .ok_or_else(|| Status::unavailable("this MDS node is not part of a cluster yet"))
     }
@@ -98,8 +102,10 @@ impl MdsService {
         let holder = caller.peer.certificate.as_ref().and_then(|own| own.holder.name());
         for name in holder.into_iter().chain(caller.on_behalf_of.as_ref().map(|who| &who.name[..]))
         {
-            let by_row =
-                self.core.as_ref().map(|core| core.read(|tx| access::is_revoked(tx, name)));
+            let by_row = self
+                .subjects
+                .as_ref()
+                .map(|subjects| subjects.core.read(|tx| access::is_revoked(tx, name)));
             if by_row.transpose()? == Some(true) {
                 return Err(CommandRefusal::denied(&name, "is revoked").into());
             }
@@ -116,11 +122,11 @@ impl MdsService {
     ) -> Result<Option<ScopeCheck<'a>>> {
         self.check_role(caller, rule)?;
         let who = caller.principal().filter(|who| has_check && !who.role.is_trusted());
-        // Without a core, the call fails anyway.
-        let (Some(who), Some(core)) = (who, &self.core) else { return Ok(None) };
+        // Without subjects, the call fails anyway.
+        let (Some(who), Some(subjects)) = (who, &self.subjects) else { return Ok(None) };
         // Old or empty metadata must not tell a guest that its disk is somebody else's.
-        core.lead_for_guest().await?;
-        Ok(Some(ScopeCheck { core, who }))
+        subjects.core.lead_for_guest().await?;
+        Ok(Some(ScopeCheck { core: &subjects.core, who }))
     }
 
     /// Applies a rule. Returns the call's line in the audit log, if it gets one.
@@ -132,8 +138,8 @@ impl MdsService {
         call: &mut Request<R>,
     ) -> Result<(Arc<Caller>, Option<AuditLine>)> {
         let caller = Caller::of(call, rule.is_audited)?;
-        if let Some(core) = &self.core {
-            core.admission.turn(rule.priority).await;
+        if let Some(subjects) = &self.subjects {
+            subjects.core.admission.turn(rule.priority).await;
         }
         let is_daemon = rule.roles.contains(&Storage)
             && caller.principal().is_none_or(|who| who.role == Storage);
@@ -154,22 +160,22 @@ impl MdsService {
 
 /// The future of a handler. With `once`, a retry with the same request id gets the first answer.
 macro_rules! handler {
-    (once $service:ident $name:ident $call:ident) => {
-        $service.core()?.$name(names::request(&$call)?, $call.into_inner())
+    (once $service:ident $subject:ident $name:ident $call:ident) => {
+        $service.subjects()?.$subject.$name(names::request(&$call)?, $call.into_inner())
     };
-    (plain $service:ident $name:ident $call:ident) => {
-        $service.core()?.$name($call.into_inner())
+    (plain $service:ident $subject:ident $name:ident $call:ident) => {
+        $service.subjects()?.$subject.$name($call.into_inner())
     };
-    (bare $service:ident $name:ident $call:ident) => {
-        $service.core()?.$name()
+    (bare $service:ident $subject:ident $name:ident $call:ident) => {
+        $service.subjects()?.$subject.$name()
     };
-    (meet $service:ident $name:ident $call:ident) => {
-        async { nodes::meet(&$service.nodes, $call.get_ref()) }
+    (meet $service:ident $subject:ident $name:ident $call:ident) => {
+        async { mds_nodes::meet(&$service.nodes, $call.get_ref()) }
     };
 }
 
 macro_rules! calls {
-    ($($kind:ident $name:ident($request:ty) -> $reply:ty: $rule:ident, $check:expr;)+) => {
+    ($($kind:ident $subject:ident.$name:ident($request:ty) -> $reply:ty: $rule:ident, $check:expr;)+) => {
         #[tonic::async_trait]
         impl Mds for MdsService {
             type WatchAttachStream = EventStream;
@@ -177,7 +183,7 @@ macro_rules! calls {
             $(async fn $name(&self, mut call: Request<$request>) -> Result<Response<$reply>, Status> {
                 let check: Check<$request> = $check;
                 let (caller, line) = self.admit(stringify!($name), $rule, check, &mut call).await?;
-                let reply = caller.runs(handler!($kind self $name call)).await;
+                let reply = caller.runs(handler!($kind self $subject $name call)).await;
                 if let Some(line) = line {
                     line.end(reply.as_ref().err());
                 }
@@ -198,127 +204,141 @@ macro_rules! calls {
 
 calls! {
     // Managing volumes.
-    once create_volume(CreateVolumeRequest) -> Volume: MANAGE, Some(|c, r| c.path(&r.path));
-    once extend_volume(ExtendVolumeRequest) -> Volume: MANAGE, Some(|c, r| c.path(&r.path));
-    once set_volume_limits(SetVolumeLimitsRequest) -> Volume: MANAGE, Some(|c, r| c.path(&r.path));
-    once set_labels(SetLabelsRequest) -> Empty: MANAGE, Some(|c, r| c.path(&r.path));
-    plain flatten_volume(FlattenVolumeRequest) -> Volume: MANAGE, Some(|c, r| c.path(&r.path));
-    once create_snapshot(CreateSnapshotRequest) -> Snapshot: MANAGE, Some(|c, r| c.path(&r.path));
-    once rollback_volume(RollbackVolumeRequest) -> Volume: MANAGE, Some(|c, r| c.path(&r.path));
-    once take_volume(TakeVolumeRequest) -> TakeVolumeReply: MANAGE, Some(|c, r| c.path(&r.path));
-    once trash_volume(TrashVolumeRequest) -> Trashed: MANAGE, Some(|c, r| c.path(&r.path));
-    once trash_snapshot(DeleteSnapshotRequest) -> Trashed: MANAGE, Some(|c, r| c.path(&r.path));
-    once assign_volume(AssignVolumeRequest) -> Withdrawn: MANAGE, Some(|c, r| c.path(&r.path));
-    plain share_snapshot(ShareSnapshotRequest) -> Snapshot: MANAGE, Some(|c, r| c.path(&r.path));
-    once rename_volume(RenameVolumeRequest) -> Volume: MANAGE,
+    once volumes.create_volume(CreateVolumeRequest) -> Volume: MANAGE, Some(|c, r| c.path(&r.path));
+    once volumes.extend_volume(ExtendVolumeRequest) -> Volume: MANAGE, Some(|c, r| c.path(&r.path));
+    once volumes.set_volume_limits(SetVolumeLimitsRequest) -> Volume: MANAGE,
+        Some(|c, r| c.path(&r.path));
+    once volumes.set_labels(SetLabelsRequest) -> Empty: MANAGE, Some(|c, r| c.path(&r.path));
+    plain volumes.flatten_volume(FlattenVolumeRequest) -> Volume: MANAGE,
+        Some(|c, r| c.path(&r.path));
+    once snapshots.create_snapshot(CreateSnapshotRequest) -> Snapshot: MANAGE,
+        Some(|c, r| c.path(&r.path));
+    once snapshots.rollback_volume(RollbackVolumeRequest) -> Volume: MANAGE,
+        Some(|c, r| c.path(&r.path));
+    once takeovers.take_volume(TakeVolumeRequest) -> TakeVolumeReply: MANAGE,
+        Some(|c, r| c.path(&r.path));
+    once trash.trash_volume(TrashVolumeRequest) -> Trashed: MANAGE, Some(|c, r| c.path(&r.path));
+    once trash.trash_snapshot(DeleteSnapshotRequest) -> Trashed: MANAGE,
+        Some(|c, r| c.path(&r.path));
+    once members.assign_volume(AssignVolumeRequest) -> Withdrawn: MANAGE,
+        Some(|c, r| c.path(&r.path));
+    plain members.share_snapshot(ShareSnapshotRequest) -> Snapshot: MANAGE,
+        Some(|c, r| c.path(&r.path));
+    once volumes.rename_volume(RenameVolumeRequest) -> Volume: MANAGE,
         Some(|c, r| c.paths([&r.path, &r.new_path]));
-    once create_snapshot_group(CreateSnapshotGroupRequest) -> SnapshotGroup: MANAGE,
+    once groups.create_snapshot_group(CreateSnapshotGroupRequest) -> SnapshotGroup: MANAGE,
         Some(|c, r| c.paths(r.members.iter().map(|member| &member.path)));
-    once rollback_volumes(RollbackVolumesRequest) -> RollbackVolumesReply: MANAGE,
+    once snapshots.rollback_volumes(RollbackVolumesRequest) -> RollbackVolumesReply: MANAGE,
         Some(|c, r| c.paths(r.members.iter().map(|member| &member.path)));
-    once clone_volume(CloneVolumeRequest) -> Volume: MANAGE,
+    once snapshots.clone_volume(CloneVolumeRequest) -> Volume: MANAGE,
         Some(|c, r| c.path(&r.new_path).and(c.source(&mut r.path, &mut r.source_snapshot)));
-    once recover_trash(RecoverTrashRequest) -> RecoverTrashReply: MANAGE,
+    once trash.recover_trash(RecoverTrashRequest) -> RecoverTrashReply: MANAGE,
         Some(|c, r| c.trash_item(r));
-    once create_lazy_volume(CreateLazyVolumeRequest) -> Volume: MANAGE,
+    once lazy_volumes.create_lazy_volume(CreateLazyVolumeRequest) -> Volume: MANAGE,
         Some(|c, _| c.all_volumes());
-    plain create_service_task(CreateServiceTaskRequest) -> ServiceTask: MANAGE,
+    plain service_tasks.create_service_task(CreateServiceTaskRequest) -> ServiceTask: MANAGE,
         Some(|c, r| c.new_task(r));
-    plain cancel_service_task(ServiceTaskRequest) -> ServiceTask: MANAGE,
+    plain service_tasks.cancel_service_task(ServiceTaskRequest) -> ServiceTask: MANAGE,
         Some(|c, r| c.own_task(r.id));
 
     // Attaching. `get_ticket` checks the volume of the old ticket.
-    plain attach_volume(AttachVolumeRequest) -> AttachGrant: ATTACH, Some(|c, r| c.attach(r));
-    plain detach_volume(DetachVolumeRequest) -> Empty: ATTACH, Some(|c, r| c.id(r.volume));
-    plain get_ticket(GetTicketRequest) -> SealedTicket: ATTACH, None;
-    plain watch_attach(WatchAttachRequest) -> EventStream: USE, Some(|c, r| c.id(r.volume));
-    plain ack_quiesce(AckQuiesceRequest) -> Empty: USE, Some(|c, r| c.id(r.volume));
-    plain allocate_segment(AllocateSegmentRequest) -> Layout: USE, Some(|c, r| c.id(r.volume));
-    plain report_client(ClientReport) -> ClientReportReply: REPORT, None;
-    plain report_io(ClientSample) -> Empty: USE, None;
+    plain attaches.attach_volume(AttachVolumeRequest) -> AttachGrant: ATTACH,
+        Some(|c, r| c.attach(r));
+    plain attaches.detach_volume(DetachVolumeRequest) -> Empty: ATTACH, Some(|c, r| c.id(r.volume));
+    plain tickets.get_ticket(GetTicketRequest) -> SealedTicket: ATTACH, None;
+    plain attaches.watch_attach(WatchAttachRequest) -> EventStream: USE,
+        Some(|c, r| c.id(r.volume));
+    plain attaches.ack_quiesce(AckQuiesceRequest) -> Empty: USE, Some(|c, r| c.id(r.volume));
+    plain segments.allocate_segment(AllocateSegmentRequest) -> Layout: USE,
+        Some(|c, r| c.id(r.volume));
+    plain health.report_client(ClientReport) -> ClientReportReply: REPORT, None;
+    plain samples.report_io(ClientSample) -> Empty: USE, None;
 
     // Looking at volumes.
-    plain stat_volume(StatVolumeRequest) -> Volume: LOOK, Some(|c, r| c.sharing(&r.path));
-    plain sample_io(SampleIoRequest) -> IoSample: LOOK, Some(|c, r| c.path(&r.path));
-    plain find_volume(FindVolumeRequest) -> Volume: LOOK,
+    plain volumes.stat_volume(StatVolumeRequest) -> Volume: LOOK, Some(|c, r| c.sharing(&r.path));
+    plain samples.sample_io(SampleIoRequest) -> IoSample: LOOK, Some(|c, r| c.path(&r.path));
+    plain volumes.find_volume(FindVolumeRequest) -> Volume: LOOK,
         Some(|c, r| c.sharing(&id_text(r.volume)));
-    plain list_volumes(ListVolumesRequest) -> ListVolumesReply: LOOK,
+    plain volumes.list_volumes(ListVolumesRequest) -> ListVolumesReply: LOOK,
         Some(|c, r| c.folder(&mut r.directory));
-    plain list_snapshots(ListSnapshotsRequest) -> ListSnapshotsReply: LOOK,
+    plain snapshots.list_snapshots(ListSnapshotsRequest) -> ListSnapshotsReply: LOOK,
         Some(|c, r| c.sharing(&r.path));
-    plain get_layout(GetLayoutRequest) -> Layout: LOOK, Some(|c, r| c.layout(r));
-    plain get_space(GetSpaceRequest) -> Space: LOOK,
+    plain segments.get_layout(GetLayoutRequest) -> Layout: LOOK, Some(|c, r| c.layout(r));
+    plain usage.get_space(GetSpaceRequest) -> Space: LOOK,
         Some(|c, r| c.paths(Some(&r.path).filter(|path| !path.is_empty())));
-    plain stat_service_task(ServiceTaskRequest) -> ServiceTask: LOOK, Some(|c, r| c.task(r.id));
+    plain service_tasks.stat_service_task(ServiceTaskRequest) -> ServiceTask: LOOK,
+        Some(|c, r| c.task(r.id));
 
     // These handlers leave out what lies beyond the caller's scope.
-    plain list_all_snapshots(ListAllSnapshotsRequest) -> SnapshotPage: LOOK, None;
-    bare list_trash(Empty) -> TrashList: LOOK, None;
-    plain list_service_tasks(ListServiceTasksRequest) -> ServiceTaskList: LOOK, None;
-    plain list_schedules(ListSchedulesRequest) -> ScheduleList: LOOK, None;
-    bare list_tenants(Empty) -> TenantList: LOOK, None;
-    plain list_backup_parents(ListBackupParentsRequest) -> BackupParentList: LOOK, None;
-    plain list_events(ListEventsRequest) -> EventList: LOOK, None;
-    bare cluster_status(Empty) -> ClusterStatusReply: LOOK, None;
-    plain upgrade_cluster(UpgradeClusterRequest) -> ClusterVersions: LOOK,
+    plain snapshots.list_all_snapshots(ListAllSnapshotsRequest) -> SnapshotPage: LOOK, None;
+    bare trash.list_trash(Empty) -> TrashList: LOOK, None;
+    plain service_tasks.list_service_tasks(ListServiceTasksRequest) -> ServiceTaskList: LOOK, None;
+    plain schedules.list_schedules(ListSchedulesRequest) -> ScheduleList: LOOK, None;
+    bare members.list_tenants(Empty) -> TenantList: LOOK, None;
+    plain lazy_volumes.list_backup_parents(ListBackupParentsRequest) -> BackupParentList: LOOK,
+        None;
+    plain health.list_events(ListEventsRequest) -> EventList: LOOK, None;
+    bare health.cluster_status(Empty) -> ClusterStatusReply: LOOK, None;
+    plain upgrades.upgrade_cluster(UpgradeClusterRequest) -> ClusterVersions: LOOK,
         Some(|c, r| c.admin_if(r.finalize));
 
     // Looking at the cluster.
-    plain get_copysets(GetCopysetsRequest) -> CopysetList: LOOK, None;
-    bare list_chunkservers(Empty) -> ChunkserverList: LOOK, None;
-    bare list_pools(Empty) -> PoolList: LOOK, None;
-    bare list_copysets(Empty) -> CopysetList: LOOK, None;
-    bare list_moves(Empty) -> MoveList: LOOK, None;
-    bare show_rebalance(Empty) -> Rebalance: LOOK, None;
-    bare list_mds_nodes(Empty) -> MdsNodeList: LOOK, None;
-    bare list_orphans(Empty) -> OrphanList: LOOK, Some(|c, _| c.all_volumes());
-    bare list_scrubs(Empty) -> ScrubList: LOOK, Some(|c, _| c.all_volumes());
-    plain check_stop(CheckStopRequest) -> CheckStopReply: LOOK, Some(|c, _| c.all_volumes());
-    bare list_members(Empty) -> MemberList: LOOK, Some(|c, _| c.all_volumes());
+    plain topology.get_copysets(GetCopysetsRequest) -> CopysetList: LOOK, None;
+    bare topology.list_chunkservers(Empty) -> ChunkserverList: LOOK, None;
+    bare pools.list_pools(Empty) -> PoolList: LOOK, None;
+    bare topology.list_copysets(Empty) -> CopysetList: LOOK, None;
+    bare moves.list_moves(Empty) -> MoveList: LOOK, None;
+    bare moves.show_rebalance(Empty) -> Rebalance: LOOK, None;
+    bare mds_nodes.list_mds_nodes(Empty) -> MdsNodeList: LOOK, None;
+    bare moves.list_orphans(Empty) -> OrphanList: LOOK, Some(|c, _| c.all_volumes());
+    bare scrubs.list_scrubs(Empty) -> ScrubList: LOOK, Some(|c, _| c.all_volumes());
+    plain health.check_stop(CheckStopRequest) -> CheckStopReply: LOOK, Some(|c, _| c.all_volumes());
+    bare members.list_members(Empty) -> MemberList: LOOK, Some(|c, _| c.all_volumes());
 
     // What cannot be undone, and running the cluster.
-    once delete_volume(DeleteVolumeRequest) -> Empty: ADMIN, None;
-    once take_and_delete_volume(DeleteVolumeRequest) -> Trashed: ADMIN, None;
-    once delete_snapshot(DeleteSnapshotRequest) -> Empty: ADMIN, None;
-    plain purge_trash(PurgeTrashRequest) -> PurgeTrashReply: ADMIN, None;
-    plain set_trash_time(SetTrashTimeRequest) -> Volume: ADMIN, None;
-    plain set_schedule(SetScheduleRequest) -> Schedule: ADMIN, None;
-    plain delete_schedule(DeleteScheduleRequest) -> Empty: ADMIN, None;
-    plain complete_backup_parent(CompleteBackupParentRequest) -> Empty: ADMIN, None;
-    plain set_tenant(SetTenantRequest) -> Tenant: ADMIN, None;
-    once remove_tenant(RemoveTenantRequest) -> Empty: ADMIN, None;
-    once create_pool(CreatePoolRequest) -> Pool: ADMIN, None;
-    once set_pool(SetPoolRequest) -> Pool: ADMIN, None;
-    once remove_pool(RemovePoolRequest) -> Empty: ADMIN, None;
-    plain set_out(SetOutRequest) -> Empty: ADMIN, None;
-    plain pause_rebalance(PauseRebalanceRequest) -> Empty: ADMIN, None;
-    plain limit_rebalance(LimitRebalanceRequest) -> Empty: ADMIN, None;
-    plain order_scrub(OrderScrubRequest) -> OrderScrubReply: ADMIN, None;
-    plain remove_chunkserver(RemoveChunkserverRequest) -> Empty: ADMIN_IN_PERSON, None;
-    plain declare_lost(DeclareLostRequest) -> DeclareLostReply: ADMIN_IN_PERSON, None;
-    plain remove_mds_node(RemoveMdsNodeRequest) -> Empty: ADMIN_IN_PERSON, None;
-    plain delete_orphan(Orphan) -> Empty: ADMIN_IN_PERSON, None;
-    plain gather_recovery(GatherRecoveryRequest) -> RecoveryState: ADMIN_IN_PERSON, None;
-    plain finish_recovery(FinishRecoveryRequest) -> RecoveryResult: ADMIN_IN_PERSON, None;
-    plain invite(InviteRequest) -> InviteReply: ADMIN_IN_PERSON, None;
-    plain revoke(RevokeRequest) -> Withdrawn: ADMIN_IN_PERSON, None;
+    once volumes.delete_volume(DeleteVolumeRequest) -> Empty: ADMIN, None;
+    once volumes.take_and_delete_volume(DeleteVolumeRequest) -> Trashed: ADMIN, None;
+    once trash.delete_snapshot(DeleteSnapshotRequest) -> Empty: ADMIN, None;
+    plain trash.purge_trash(PurgeTrashRequest) -> PurgeTrashReply: ADMIN, None;
+    plain trash.set_trash_time(SetTrashTimeRequest) -> Volume: ADMIN, None;
+    plain schedules.set_schedule(SetScheduleRequest) -> Schedule: ADMIN, None;
+    plain schedules.delete_schedule(DeleteScheduleRequest) -> Empty: ADMIN, None;
+    plain lazy_volumes.complete_backup_parent(CompleteBackupParentRequest) -> Empty: ADMIN, None;
+    plain members.set_tenant(SetTenantRequest) -> Tenant: ADMIN, None;
+    once members.remove_tenant(RemoveTenantRequest) -> Empty: ADMIN, None;
+    once pools.create_pool(CreatePoolRequest) -> Pool: ADMIN, None;
+    once pools.set_pool(SetPoolRequest) -> Pool: ADMIN, None;
+    once pools.remove_pool(RemovePoolRequest) -> Empty: ADMIN, None;
+    plain moves.set_out(SetOutRequest) -> Empty: ADMIN, None;
+    plain moves.pause_rebalance(PauseRebalanceRequest) -> Empty: ADMIN, None;
+    plain moves.limit_rebalance(LimitRebalanceRequest) -> Empty: ADMIN, None;
+    plain scrubs.order_scrub(OrderScrubRequest) -> OrderScrubReply: ADMIN, None;
+    plain moves.remove_chunkserver(RemoveChunkserverRequest) -> Empty: ADMIN_IN_PERSON, None;
+    plain salvages.declare_lost(DeclareLostRequest) -> DeclareLostReply: ADMIN_IN_PERSON, None;
+    plain mds_nodes.remove_mds_node(RemoveMdsNodeRequest) -> Empty: ADMIN_IN_PERSON, None;
+    plain moves.delete_orphan(Orphan) -> Empty: ADMIN_IN_PERSON, None;
+    plain recovery.gather_recovery(GatherRecoveryRequest) -> RecoveryState: ADMIN_IN_PERSON, None;
+    plain recovery.finish_recovery(FinishRecoveryRequest) -> RecoveryResult: ADMIN_IN_PERSON, None;
+    plain members.invite(InviteRequest) -> InviteReply: ADMIN_IN_PERSON, None;
+    plain members.revoke(RevokeRequest) -> Withdrawn: ADMIN_IN_PERSON, None;
 
     // Certificates.
-    plain join(JoinRequest) -> Issued: INVITED, None;
-    bare renew_certificate(Empty) -> Issued: MEMBER, None;
+    plain members.join(JoinRequest) -> Issued: INVITED, None;
+    bare members.renew_certificate(Empty) -> Issued: MEMBER, None;
 
     // Daemons.
-    plain take_service_task(TakeServiceTaskRequest) -> TakeServiceTaskReply: WORKER, None;
-    plain renew_service_task(RenewServiceTaskRequest) -> ServiceTask: WORKER, None;
-    plain note_service_task(NoteServiceTaskRequest) -> ServiceTask: WORKER, None;
-    plain end_service_task(EndServiceTaskRequest) -> ServiceTask: WORKER, None;
-    plain copy_metadata(CopyMetadataRequest) -> CopyMetadataReply: METADATA, None;
-    plain offer_copy(CopyPiece) -> OfferCopyReply: METADATA, None;
-    plain register_chunkserver(RegisterChunkserverRequest) -> RegisterChunkserverReply: STORAGE,
+    plain service_tasks.take_service_task(TakeServiceTaskRequest) -> TakeServiceTaskReply: WORKER,
         None;
-    plain heartbeat(HeartbeatRequest) -> HeartbeatReply: STORAGE, None;
-    plain report_to_recovery(RecoveryFacts) -> Empty: STORAGE, None;
-    plain list_salvage_tasks(SalvageTasksRequest) -> SalvageTasks: STORAGE, None;
-    plain join_mds(JoinMdsRequest) -> JoinMdsReply: STORAGE, None;
-    meet meet_mds(MeetMdsRequest) -> MeetMdsReply: STORAGE, None;
+    plain service_tasks.renew_service_task(RenewServiceTaskRequest) -> ServiceTask: WORKER, None;
+    plain service_tasks.note_service_task(NoteServiceTaskRequest) -> ServiceTask: WORKER, None;
+    plain service_tasks.end_service_task(EndServiceTaskRequest) -> ServiceTask: WORKER, None;
+    plain copies.copy_metadata(CopyMetadataRequest) -> CopyMetadataReply: METADATA, None;
+    plain recovery.offer_copy(CopyPiece) -> OfferCopyReply: METADATA, None;
+    plain registrar.register_chunkserver(RegisterChunkserverRequest) -> RegisterChunkserverReply:
+        STORAGE, None;
+    plain heartbeats.heartbeat(HeartbeatRequest) -> HeartbeatReply: STORAGE, None;
+    plain recovery.report_to_recovery(RecoveryFacts) -> Empty: STORAGE, None;
+    plain salvages.list_salvage_tasks(SalvageTasksRequest) -> SalvageTasks: STORAGE, None;
+    plain mds_nodes.join_mds(JoinMdsRequest) -> JoinMdsReply: STORAGE, None;
+    meet mds_nodes.meet_mds(MeetMdsRequest) -> MeetMdsReply: STORAGE, None;
 }

@@ -1,12 +1,12 @@
 //! The service on a log without a network: what a leader finds half-made, and what a node does that
 //! does not lead.
 
-use super::Core;
+use super::leader_tasks;
 use super::rpc::MdsService;
-use super::status::CallError;
-use crate::leader_tasks;
-use crate::liveness::Vitals;
-use crate::log::{Lead, ReplicatedLog};
+use super::subjects::{Policy, Subjects};
+use crate::call::error::CallError;
+use crate::core::log::{Lead, ReplicatedLog};
+use crate::memory::liveness::Vitals;
 use bytes::Bytes;
 use futures_util::FutureExt;
 use futures_util::future::BoxFuture;
@@ -14,13 +14,12 @@ use ogee_common::id::{ChunkserverId, CopysetId, Term};
 use ogee_common::limits::RECOVERY_IDS_SKIPPED;
 use ogee_disk::meta::MemStore;
 use ogee_mds_machine::bench::{Bench, GIB};
-use ogee_mds_machine::command::RollbackPart;
-use ogee_mds_machine::command::{Command, CommandOutcome, Envelope};
-use ogee_mds_machine::namespace::VolumeSelector;
+use ogee_mds_machine::command::{Command, CommandOutcome, Envelope, RollbackPart};
+use ogee_mds_machine::namespace::{self, VolumeSelector};
 use ogee_mds_machine::row::{
     ClusterRow, Consistency, Counter, MetadataVersion, SnapshotRow, SnapshotState,
 };
-use ogee_mds_machine::{MdsMachine, SharedRows, attach, namespace, version};
+use ogee_mds_machine::{MdsMachine, SharedRows, attach, version};
 use ogee_proto::MdsErrorKind;
 use ogee_proto::mds::mds_server::Mds as _;
 use ogee_proto::mds::{
@@ -86,11 +85,11 @@ fn leads() -> Lead {
 }
 
 /// A service over the rows of a bench.
-fn service(bench: Bench) -> (Arc<Core>, Arc<LocalLog>) {
+fn service(bench: Bench) -> (Arc<Subjects>, Arc<LocalLog>) {
     service_on(bench, Network::default())
 }
 
-pub(super) fn service_on(bench: Bench, network: Network) -> (Arc<Core>, Arc<LocalLog>) {
+pub(super) fn service_on(bench: Bench, network: Network) -> (Arc<Subjects>, Arc<LocalLog>) {
     let next = AtomicU64::new(bench.log.len() as u64);
     let machine = Arc::new(Mutex::new(bench.machine));
     let log = Arc::new(LocalLog { machine, next, lead: watch::Sender::new(leads()) });
@@ -98,37 +97,35 @@ pub(super) fn service_on(bench: Bench, network: Network) -> (Arc<Core>, Arc<Loca
 }
 
 /// A process that leads over these rows.
-fn node(shared: Arc<SharedRows>, log: Arc<LocalLog>) -> Arc<Core> {
+fn node(shared: Arc<SharedRows>, log: Arc<LocalLog>) -> Arc<Subjects> {
     node_on(shared, log, Network::default())
 }
 
-fn node_on(shared: Arc<SharedRows>, log: Arc<LocalLog>, network: Network) -> Arc<Core> {
+fn node_on(shared: Arc<SharedRows>, log: Arc<LocalLog>, network: Network) -> Arc<Subjects> {
     let mut nodes = crate::nodes::roster_store::tests::roster_store(1, &[1, 2]);
     nodes.callers.network = network;
     let nodes = Arc::new(nodes);
-    let core = Core::new(
-        shared,
-        log,
-        nodes,
-        std::time::Duration::from_secs(600),
-        50,
-        super::Trash::new(std::time::Duration::ZERO),
-    );
+    let policy = Policy {
+        rebuild_after: std::time::Duration::from_secs(600),
+        copysets_max: 50,
+        trash_keep: std::time::Duration::ZERO,
+    };
+    let subjects = Subjects::new(shared, log, nodes, policy);
     // The chunkservers of a bench report nothing.
-    core.freshness.enter(Term(1));
-    core.freshness.confirm();
-    core
+    subjects.core.freshness.enter(Term(1));
+    subjects.core.freshness.confirm();
+    subjects
 }
 
 /// Lets the leader tasks run until they wait for the next round.
-async fn round(core: &Arc<Core>) {
-    let task = tokio::spawn(leader_tasks::run(core.clone()));
+async fn round(subjects: &Arc<Subjects>) {
+    let task = tokio::spawn(leader_tasks::run(subjects.clone()));
     tokio::time::sleep(std::time::Duration::from_millis(10)).await;
     task.abort();
 }
 
-fn states(core: &Core) -> Vec<(String, SnapshotState)> {
-    let rows = core.read(|tx| Ok(tx.scan::<SnapshotRow>(&(), None, 9)?)).expect("rows");
+fn states(subjects: &Subjects) -> Vec<(String, SnapshotState)> {
+    let rows = subjects.core.read(|tx| Ok(tx.scan::<SnapshotRow>(&(), None, 9)?)).expect("rows");
     rows.into_iter().map(|(_, row)| (row.name, row.state)).collect()
 }
 
@@ -136,15 +133,19 @@ fn states(core: &Core) -> Vec<(String, SnapshotState)> {
 async fn of_two_attaches_at_once_only_one_is_granted() {
     let mut bench = Bench::with_pool(1);
     bench.create("a", GIB).expect("create");
-    let (core, _) = service(bench);
-    core.lead().await.expect("leads");
-    tokio::time::advance(crate::client_registry::ATTACH_GRACE).await;
+    let (subjects, _) = service(bench);
+    subjects.core.lead().await.expect("leads");
+    tokio::time::advance(crate::memory::client_registry::ATTACH_GRACE).await;
     let attach = |client| {
-        core.attach_volume(AttachVolumeRequest { path: "a".into(), client, ..Default::default() })
+        subjects.attaches.attach_volume(AttachVolumeRequest {
+            path: "a".into(),
+            client,
+            ..Default::default()
+        })
     };
     let (first, second) = tokio::join!(attach(1), attach(2));
     assert!(first.is_ok() && second.is_err(), "{first:?}, {second:?}");
-    tokio::time::advance(crate::client_registry::ATTACH_GRACE).await;
+    tokio::time::advance(crate::memory::client_registry::ATTACH_GRACE).await;
     attach(2).await.expect("the first client never opened its stream");
 }
 
@@ -156,15 +157,17 @@ async fn two_recoveries_from_one_copy_issue_no_number_twice() {
         let mut bench = Bench::with_pool(1);
         bench.create("a", GIB).expect("create");
         bench.run(Command::NoteOutdated { chunkserver: ChunkserverId(1), seen }).expect("noted");
-        let (core, _) = service(bench);
-        let recovery = core.gather_recovery(Default::default()).await.expect("gather").recovery;
+        let (subjects, _) = service(bench);
+        let recovery =
+            subjects.recovery.gather_recovery(Default::default()).await.expect("gather").recovery;
         let finish = FinishRecoveryRequest { recovery, ..Default::default() };
-        core.finish_recovery(finish).await.expect("finish");
+        subjects.recovery.finish_recovery(finish).await.expect("finish");
         let attach = AttachVolumeRequest { path: "a".into(), client: 7, ..Default::default() };
-        let grant = core.attach_volume(attach).await.expect("attach");
-        let next_id = |counter| core.read(|tx| Ok(tx.last_id(counter)? + 1)).expect("a counter");
+        let grant = subjects.attaches.attach_volume(attach).await.expect("attach");
+        let next_id =
+            |counter| subjects.core.read(|tx| Ok(tx.last_id(counter)? + 1)).expect("a counter");
         let numbers = [grant.epoch, grant.seq, next_id(Counter::Layer), next_id(Counter::Snapshot)];
-        (numbers, core.read(version::current).expect("a version"))
+        (numbers, subjects.core.read(version::current).expect("a version"))
     };
     let (first, seen) = recover(MetadataVersion { lead: 5, ..Default::default() }).await;
     let (second, _) = recover(seen).await;
@@ -181,21 +184,23 @@ async fn a_leader_finishes_what_another_left_unfinished() {
     assert!(quiesced.confirming);
     bench.create("b", GIB).expect("create");
     bench.snapshot("b", None, Consistency::Quiesced).expect("hidden, without a clone");
-    let (core, _) = service(bench);
+    let (subjects, _) = service(bench);
     {
-        let _op_guard = core.ops.wait(quiesced.volume).await;
-        round(&core).await;
-        let states = states(&core);
+        let _op_guard = subjects.trash.ops.wait(quiesced.volume).await;
+        round(&subjects).await;
+        let states = states(&subjects);
         assert_eq!(
             states,
             [("quiesced".to_owned(), SnapshotState::Confirming)],
             "somebody is at it; the hidden one is gone"
         );
     }
-    round(&core).await;
-    assert!(matches!(states(&core)[..], [(_, SnapshotState::Sealing(_))]));
+    round(&subjects).await;
+    assert!(matches!(states(&subjects)[..], [(_, SnapshotState::Sealing(_))]));
     assert!(
-        core.read(|tx| Ok(ogee_mds_machine::tasks::of_copyset(tx, CopysetId(1))?.len()))
+        subjects
+            .core
+            .read(|tx| Ok(ogee_mds_machine::tasks::of_copyset(tx, CopysetId(1))?.len()))
             .expect("tasks")
             == 1
     );
@@ -203,35 +208,40 @@ async fn a_leader_finishes_what_another_left_unfinished() {
 
 #[tokio::test(start_paused = true)]
 async fn io_waits_where_nobody_leads_though_all_are_up() {
-    let (core, _) = service(Bench::with_pool(2));
-    let stopped =
-        || core.known_status(&core.scene().expect("rows")).expect("status").copysets_stopped;
+    let (subjects, _) = service(Bench::with_pool(2));
+    let stopped = || {
+        subjects
+            .health
+            .known_status(&subjects.scenes.scene().expect("rows"))
+            .expect("status")
+            .copysets_stopped
+    };
     assert_eq!(stopped(), 0, "nobody was heard of yet");
-    (1..=3).for_each(|id| core.live.heard(ChunkserverId(id), Vitals::default()));
+    (1..=3).for_each(|id| subjects.live.heard(ChunkserverId(id), Vitals::default()));
     assert_eq!(stopped(), 0, "they are new, and hold no data");
     let used =
         |copyset| ogee_proto::mds::CopysetReport { copyset, applied: 5, ..Default::default() };
-    core.live.note_replicas(ChunkserverId(1), &[used(1), used(2)], std::time::Duration::ZERO);
+    subjects.live.note_replicas(ChunkserverId(1), &[used(1), used(2)], std::time::Duration::ZERO);
     assert_eq!(stopped(), 2);
-    for member in &core.scene().expect("rows").copysets[0].1.replicas {
+    for member in &subjects.scenes.scene().expect("rows").copysets[0].1.replicas {
         let report = ogee_proto::mds::CopysetReport {
             copyset: 1,
             replica: member.replica.0,
             has_quorum: true,
             ..Default::default()
         };
-        core.live.note_replicas(member.chunkserver, &[report], std::time::Duration::ZERO);
+        subjects.live.note_replicas(member.chunkserver, &[report], std::time::Duration::ZERO);
     }
     assert_eq!(stopped(), 1);
 }
 
 #[tokio::test(start_paused = true)]
 async fn who_fell_silent_just_now_may_be_dead() {
-    let (core, _) = service(Bench::with_pool(2));
+    let (subjects, _) = service(Bench::with_pool(2));
     let hear = |ids: std::ops::RangeInclusive<u32>| {
-        ids.for_each(|id| core.live.heard(ChunkserverId(id), Vitals::default()))
+        ids.for_each(|id| subjects.live.heard(ChunkserverId(id), Vitals::default()))
     };
-    let may_have_died = || core.may_have_died().expect("rows");
+    let may_have_died = || subjects.registrar.may_have_died().expect("rows");
     hear(1..=3);
     assert!(!may_have_died());
     tokio::time::advance(std::time::Duration::from_secs(3)).await;
@@ -256,25 +266,27 @@ async fn a_group_that_another_leader_left_is_dropped_whole() {
         let volume = bench.row("b").0;
         (service(bench).0, volume)
     };
-    let (core, b) = unfinished();
+    let (subjects, b) = unfinished();
     {
-        let _turns =
-            (core.ops.wait(b).await, core.ops.wait(core.volume_at("a").expect("volume")).await);
-        round(&core).await;
-        assert_eq!(states(&core).len(), 2, "somebody is at it");
+        let _turns = (
+            subjects.trash.ops.wait(b).await,
+            subjects.trash.ops.wait(subjects.core.volume_at("a").expect("volume")).await,
+        );
+        round(&subjects).await;
+        assert_eq!(states(&subjects).len(), 2, "somebody is at it");
     }
-    round(&core).await;
-    assert!(states(&core).is_empty());
+    round(&subjects).await;
+    assert!(states(&subjects).is_empty());
     // Who comes before the leader task is not told of a name that nobody has.
-    let (core, _) = unfinished();
+    let (subjects, _) = unfinished();
     let single = |path: &str| CreateSnapshotRequest { path: path.into(), name: "s".into() };
-    let made = core.create_snapshot(None, single("b")).await.expect("snapshot");
-    assert_eq!((made.group, states(&core).len()), (0, 1));
-    let (core, _) = unfinished();
+    let made = subjects.snapshots.create_snapshot(None, single("b")).await.expect("snapshot");
+    assert_eq!((made.group, states(&subjects).len()), (0, 1));
+    let (subjects, _) = unfinished();
     let request = CreateSnapshotGroupRequest { members: vec![single("c"), single("b")] };
-    let made = core.create_snapshot_group(None, request).await.expect("group");
+    let made = subjects.groups.create_snapshot_group(None, request).await.expect("group");
     assert!(
-        made.group > 1 && states(&core).iter().all(|(_, state)| *state == SnapshotState::Ready)
+        made.group > 1 && states(&subjects).iter().all(|(_, state)| *state == SnapshotState::Ready)
     );
 }
 
@@ -283,13 +295,13 @@ async fn the_first_leader_forms_the_cluster_once() {
     let store = Arc::new(MemStore::new());
     let shared = SharedRows::new(store.clone());
     let machine = MdsMachine::new(shared.clone());
-    let (core, _) = service(Bench { store, shared, machine, log: vec![] });
-    let cluster = || core.read(|tx| Ok(tx.get::<ClusterRow>(&())?)).expect("rows");
+    let (subjects, _) = service(Bench { store, shared, machine, log: vec![] });
+    let cluster = || subjects.core.read(|tx| Ok(tx.get::<ClusterRow>(&())?)).expect("rows");
     assert_eq!(cluster(), None);
-    round(&core).await;
+    round(&subjects).await;
     let formed = cluster().expect("formed");
     assert_ne!(formed.cluster, [0; 16]);
-    round(&core).await;
+    round(&subjects).await;
     assert_eq!(cluster(), Some(formed));
 }
 
@@ -298,9 +310,10 @@ async fn a_node_that_does_not_lead_refuses_and_ends_streams() {
     let mut bench = Bench::with_pool(1);
     bench.create("a", GIB).expect("create");
     let epoch = bench.attach("a", 1);
-    let (core, log) = service(bench);
-    let (volume, _) = core.read(|tx| namespace::volume(tx, "a")).expect("volume");
-    let mut stream = core
+    let (subjects, log) = service(bench);
+    let (volume, _) = subjects.core.read(|tx| namespace::volume(tx, "a")).expect("volume");
+    let mut stream = subjects
+        .attaches
         .watch_attach(ogee_proto::mds::WatchAttachRequest {
             build: None,
             volume: volume.0,
@@ -309,17 +322,20 @@ async fn a_node_that_does_not_lead_refuses_and_ends_streams() {
         })
         .await
         .expect("watch");
-    let leader_tasks = tokio::spawn(leader_tasks::run(core.clone()));
+    let leader_tasks = tokio::spawn(leader_tasks::run(subjects.clone()));
     log.lead.send_replace(Lead { node: 2, term: Term(2), here: false, stopped: false });
     use tokio_stream::StreamExt as _;
     assert!(stream.next().await.is_some());
     assert!(stream.next().await.is_none(), "the stream ends with the lead");
-    let error =
-        core.stat_volume(StatVolumeRequest { path: "a".into() }).await.expect_err("not the leader");
+    let error = subjects
+        .volumes
+        .stat_volume(StatVolumeRequest { path: "a".into() })
+        .await
+        .expect_err("not the leader");
     assert!(matches!(&error, CallError::NotLeader { leader } if leader == "127.0.0.1:2"));
     assert_eq!(error.kind(), MdsErrorKind::NotLeader);
     let delete = Command::DeleteVolume { path: "a".into(), takes: false };
-    assert!(matches!(core.propose(delete).await, Err(CallError::NotLeader { .. })));
+    assert!(matches!(subjects.core.propose(delete).await, Err(CallError::NotLeader { .. })));
     log.lead.send_replace(Lead { stopped: true, ..Lead::default() });
     leader_tasks.await.expect("the leader tasks end with the replica");
 }
@@ -328,10 +344,10 @@ async fn a_node_that_does_not_lead_refuses_and_ends_streams() {
 async fn a_snapshot_starts_again_when_the_volume_changes_under_it() {
     let mut bench = Bench::with_pool(1);
     bench.create("a", GIB).expect("create");
-    let (core, _) = service(bench);
-    core.lead().await.expect("leads");
-    let (volume, row) = core.read(|tx| namespace::volume(tx, "a")).expect("volume");
-    let expected = core.read(|tx| attach::expected(tx, &row)).expect("expected");
+    let (subjects, _) = service(bench);
+    subjects.core.lead().await.expect("leads");
+    let (volume, row) = subjects.core.read(|tx| namespace::volume(tx, "a")).expect("volume");
+    let expected = subjects.core.read(|tx| attach::expected(tx, &row)).expect("expected");
     // Somebody attaches between the look and the command.
     let attached = Command::AttachVolume {
         volume: VolumeSelector::Path("a".into()),
@@ -340,7 +356,7 @@ async fn a_snapshot_starts_again_when_the_volume_changes_under_it() {
         takes_over: None,
         after_epoch: None,
     };
-    assert!(matches!(core.propose(attached).await, Ok(CommandOutcome::Attached(_))));
+    assert!(matches!(subjects.core.propose(attached).await, Ok(CommandOutcome::Attached(_))));
     let stale = Command::CreateSnapshot {
         volume,
         name: Some("s".into()),
@@ -348,20 +364,27 @@ async fn a_snapshot_starts_again_when_the_volume_changes_under_it() {
         consistency: Consistency::Detached,
     };
     assert!(
-        core.propose(stale)
+        subjects
+            .core
+            .propose(stale)
             .await
             .expect_err("moved")
             .is_refusal(|r| r.kind() == MdsErrorKind::Unavailable)
     );
-    let op_guard = core.ops.wait(volume).await;
-    let info = core.snapshot_head(None, &op_guard, Some("s")).await.expect("snapshot");
+    let op_guard = subjects.trash.ops.wait(volume).await;
+    let info = subjects
+        .snapshots
+        .quiescer
+        .snapshot_head(None, &op_guard, Some("s"))
+        .await
+        .expect("snapshot");
     assert_eq!(info.consistency, Consistency::Bypassed, "the client never opened a stream");
 }
 
 /// The oldest cannot go, because a clone that came back depends on it.
 #[tokio::test(start_paused = true)]
 async fn a_full_disk_empties_the_trash_step_by_step() {
-    use crate::liveness::Vitals;
+    use crate::memory::liveness::Vitals;
     use ogee_mds_machine::row::DeletedVolumeRow;
     use ogee_mds_machine::trash::TrashCommand;
     let mut bench = Bench::with_pool(1);
@@ -379,16 +402,18 @@ async fn a_full_disk_empties_the_trash_step_by_step() {
     bench
         .run(Command::Trash(TrashCommand::RecoverVolume { volume: clone, path: String::new() }))
         .expect("back");
-    let (core, _) = service(bench);
-    let left =
-        || core.read(|tx| Ok(tx.scan::<DeletedVolumeRow>(&(), None, 9)?.len())).expect("rows");
-    core.empty_trash().await.expect("looked");
+    let (subjects, _) = service(bench);
+    let left = || {
+        subjects.core.read(|tx| Ok(tx.scan::<DeletedVolumeRow>(&(), None, 9)?.len())).expect("rows")
+    };
+    subjects.trash.empty_trash().await.expect("looked");
     assert_eq!(left(), 3, "there is room");
     for (seconds, expected) in [(11, 2), (11, 2), (61, 1), (61, 0)] {
         tokio::time::advance(std::time::Duration::from_secs(seconds)).await;
-        core.live
+        subjects
+            .live
             .heard(ogee_common::id::ChunkserverId(1), Vitals { full: true, ..Vitals::default() });
-        core.empty_trash().await.expect("looked");
+        subjects.trash.empty_trash().await.expect("looked");
         assert_eq!(left(), expected);
     }
 }
@@ -396,12 +421,15 @@ async fn a_full_disk_empties_the_trash_step_by_step() {
 #[tokio::test(start_paused = true)]
 async fn new_segments_avoid_a_copyset_whose_majority_is_damaged_on_living_disks() {
     use ogee_common::id::{ChunkserverId, PoolId, ReplicaId};
-    let (core, _) = service(Bench::with_pool(2));
+    let (subjects, _) = service(Bench::with_pool(2));
     for n in [1_u32, 2] {
         let failed = vec![ReplicaId(n.into())];
-        core.live.heard(ChunkserverId(n), crate::liveness::Vitals { failed, ..Default::default() });
+        subjects.live.heard(
+            ChunkserverId(n),
+            crate::memory::liveness::Vitals { failed, ..Default::default() },
+        );
     }
-    let candidates = core.candidates(PoolId(1)).expect("one is left");
+    let candidates = subjects.segments.candidates(PoolId(1)).expect("one is left");
     assert_eq!(candidates.iter().map(|c| c.id.0).collect::<Vec<_>>(), [2]);
 }
 
@@ -411,7 +439,7 @@ async fn a_resume_fails_if_another_writer_came_and_went_after_the_check() {
     bench.create("a", GIB).expect("create");
     let own = bench.attach("a", 1);
     let volume = bench.row("a").0;
-    let (core, log) = service(bench);
+    let (subjects, log) = service(bench);
     let steal = Command::AttachVolume {
         volume: VolumeSelector::Path("a".into()),
         client: 2,
@@ -433,18 +461,18 @@ async fn a_resume_fails_if_another_writer_came_and_went_after_the_check() {
     // The log applies nothing until all three commands are proposed.
     let stalled = log.machine.lock().await;
     let (stolen, detached, resumed, ()) = tokio::join!(
-        core.propose(steal),
-        core.propose(detach),
-        core.attach_volume(resume),
+        subjects.core.propose(steal),
+        subjects.core.propose(detach),
+        subjects.attaches.attach_volume(resume),
         async move { drop(stalled) },
     );
     assert!(stolen.is_ok() && detached.is_ok());
     assert_eq!(resumed.expect_err("refused").kind(), MdsErrorKind::Fenced);
-    assert!(core.current(volume).is_none(), "a second resume must fail too");
+    assert!(subjects.core.current(volume).is_none(), "a second resume must fail too");
 }
 
-pub(super) fn rpc(core: &Arc<Core>) -> MdsService {
-    MdsService { core: Some(core.clone()), nodes: core.nodes.clone() }
+pub(super) fn rpc(subjects: &Arc<Subjects>) -> MdsService {
+    MdsService { subjects: Some(subjects.clone()), nodes: subjects.core.nodes.clone() }
 }
 
 /// An attempt of the call whose request id is `[call; 16]`.
@@ -494,10 +522,10 @@ async fn the_quiesce_of_a_retry_does_not_confirm_an_earlier_commit() {
     bench
         .apply(&Envelope { now_unix_ms: 1, request: Some([1; 16]), command, caller: None })
         .expect("committed");
-    let (core, _) = service(bench);
+    let (subjects, _) = service(bench);
     let watch = WatchAttachRequest { build: None, volume: volume.0, epoch: epoch.0, client: 1 };
-    let mut events = core.watch_attach(watch).await.expect("watch");
-    let clients = core.clients.clone();
+    let mut events = subjects.attaches.watch_attach(watch).await.expect("watch");
+    let clients = subjects.clients.clone();
     tokio::spawn(async move {
         while let Some(Ok(message)) = events.next().await {
             if let Some(Event::Quiesce(token)) = message.event {
@@ -506,12 +534,12 @@ async fn the_quiesce_of_a_retry_does_not_confirm_an_earlier_commit() {
         }
     });
     let request = CreateSnapshotRequest { path: "a".into(), name: "s".into() };
-    rpc(&core).create_snapshot(attempt(1, &request)).await.expect("recognised");
-    assert!(matches!(states(&core)[..], [(_, SnapshotState::Sealing(_))]));
+    rpc(&subjects).create_snapshot(attempt(1, &request)).await.expect("recognised");
+    assert!(matches!(states(&subjects)[..], [(_, SnapshotState::Sealing(_))]));
 }
 
 /// A service with a volume `a` that has a snapshot `s`, a placed segment and the client 1.
-fn attached_with_snapshot() -> (Arc<Core>, Arc<LocalLog>) {
+fn attached_with_snapshot() -> (Arc<Subjects>, Arc<LocalLog>) {
     let mut bench = Bench::with_pool(1);
     bench.create("a", GIB).expect("create");
     bench.snapshot("a", Some("s"), Consistency::Detached).expect("snapshot");
@@ -522,29 +550,32 @@ fn attached_with_snapshot() -> (Arc<Core>, Arc<LocalLog>) {
 
 #[tokio::test(start_paused = true)]
 async fn a_retried_rollback_waits_for_the_fence_and_leaves_the_next_writer_alone() {
-    let (core, _) = attached_with_snapshot();
-    let mds = rpc(&core);
+    let (subjects, _) = attached_with_snapshot();
+    let mds = rpc(&subjects);
     let request = RollbackVolumeRequest { path: "a".into(), snapshot: "s".into(), detach: true };
     for _ in 0..2 {
         mds.rollback_volume(attempt(1, &request)).await.expect_err("the client can still write");
     }
-    let tasks =
-        core.read(|tx| ogee_mds_machine::tasks::of_copyset(tx, CopysetId(1))).expect("tasks");
+    let tasks = subjects
+        .core
+        .read(|tx| ogee_mds_machine::tasks::of_copyset(tx, CopysetId(1)))
+        .expect("tasks");
     let done = tasks.iter().map(|(task, _)| (*task, CopysetId(1))).collect();
-    core.propose(Command::TasksDone { done }).await.expect("fenced");
+    subjects.core.propose(Command::TasksDone { done }).await.expect("fenced");
     let next =
         ogee_proto::mds::AttachVolumeRequest { path: "a".into(), client: 2, ..Default::default() };
-    let grant = core.attach_volume(next).await.expect("attached");
+    let grant = subjects.attaches.attach_volume(next).await.expect("attached");
     mds.rollback_volume(attempt(1, &request)).await.expect("done");
-    let now = core.stat_volume(StatVolumeRequest { path: "a".into() }).await.expect("there");
+    let now =
+        subjects.volumes.stat_volume(StatVolumeRequest { path: "a".into() }).await.expect("there");
     assert!(now.attached);
     assert_eq!(now.layer, grant.layer);
 }
 
 #[tokio::test(start_paused = true)]
 async fn a_resume_that_races_with_a_rollback_is_never_granted() {
-    let (core, log) = attached_with_snapshot();
-    let row = || core.read(|tx| namespace::volume(tx, "a")).expect("volume");
+    let (subjects, log) = attached_with_snapshot();
+    let row = || subjects.core.read(|tx| namespace::volume(tx, "a")).expect("volume");
     let (volume, before) = row();
     let detach = Command::DetachVolume { volume, epoch: before.epoch, unclean: false };
     let rollback = Command::RollbackVolumes {
@@ -564,9 +595,9 @@ async fn a_resume_that_races_with_a_rollback_is_never_granted() {
     // The log applies nothing until all three commands are proposed.
     let stalled = log.machine.lock().await;
     let (detached, rolled_back, resumed, ()) = tokio::join!(
-        core.propose(detach),
-        core.propose(rollback),
-        core.attach_volume(resume),
+        subjects.core.propose(detach),
+        subjects.core.propose(rollback),
+        subjects.attaches.attach_volume(resume),
         async move { drop(stalled) },
     );
     assert!(detached.is_ok() && rolled_back.is_ok());
@@ -593,85 +624,94 @@ async fn the_trash_keeps_its_times_and_its_order_whatever_the_clocks_and_leaders
             .expect("deleted");
     }
     let (first, log) = service(bench);
-    let listed = first.list_trash().await.expect("listed").items;
+    let listed = first.trash.list_trash().await.expect("listed").items;
     let hours: Vec<_> = listed.iter().map(|item| (item.until_unix_ms - today) / HOUR_MS).collect();
     assert_eq!(hours, [1, 30]);
     // Each stage has a new leader, and the first one never learns that it was replaced.
     for (minutes, left) in [(60, 2), (5, 1), (30 * 60 - 65, 1), (5, 0)] {
-        let core = node(first.shared.clone(), log.clone());
+        let subjects = node(first.core.shared.clone(), log.clone());
         for _ in 0..minutes {
-            let (old, new) = tokio::join!(first.empty_trash(), core.empty_trash());
+            let (old, new) = tokio::join!(first.trash.empty_trash(), subjects.trash.empty_trash());
             old.and(new).expect("looked");
             tokio::time::advance(std::time::Duration::from_mins(1)).await;
         }
-        assert_eq!(core.list_trash().await.expect("listed").items.len(), left);
+        assert_eq!(subjects.trash.list_trash().await.expect("listed").items.len(), left);
     }
 }
 
 #[tokio::test(start_paused = true)]
 async fn a_gone_client_is_shown_and_only_its_own_attach_is_taken() {
     use ogee_proto::mds as m;
-    let (core, _) = attached_with_snapshot();
-    let mds = rpc(&core);
+    let (subjects, _) = attached_with_snapshot();
+    let mds = rpc(&subjects);
     let is_gone = async || {
-        let list = core.list_volumes(m::ListVolumesRequest::default()).await.expect("listed");
+        let list =
+            subjects.volumes.list_volumes(m::ListVolumesRequest::default()).await.expect("listed");
         list.volumes[0].client_gone
     };
     let take = m::TakeVolumeRequest { path: "a".into(), ..Default::default() };
     assert!(!is_gone().await, "a new leader gives it time");
     mds.take_volume(attempt(1, &take)).await.expect_err("it may come back");
-    tokio::time::advance(crate::client_registry::ATTACH_GRACE).await;
+    tokio::time::advance(crate::memory::client_registry::ATTACH_GRACE).await;
     assert!(is_gone().await);
     let back = RollbackVolumeRequest { path: "a".into(), snapshot: "s".into(), detach: false };
-    let why = core.rollback_volume(None, back).await.expect_err("attached").to_string();
+    let why =
+        subjects.snapshots.rollback_volume(None, back).await.expect_err("attached").to_string();
     assert!(why.contains("is gone") && why.ends_with("ogee volume detach a"), "{why}");
 
     for call in [1, 2] {
         assert!(mds.take_volume(attempt(call, &take)).await.expect("taken").get_ref().unfenced);
     }
-    let tasks =
-        core.read(|tx| ogee_mds_machine::tasks::of_copyset(tx, CopysetId(1))).expect("tasks");
+    let tasks = subjects
+        .core
+        .read(|tx| ogee_mds_machine::tasks::of_copyset(tx, CopysetId(1)))
+        .expect("tasks");
     let done = tasks.iter().map(|(task, _)| (*task, CopysetId(1))).collect();
-    core.propose(Command::TasksDone { done }).await.expect("fenced");
+    subjects.core.propose(Command::TasksDone { done }).await.expect("fenced");
     let next = m::AttachVolumeRequest { path: "a".into(), client: 2, ..Default::default() };
-    core.attach_volume(next).await.expect("attached");
+    subjects.attaches.attach_volume(next).await.expect("attached");
     let retry = mds.take_volume(attempt(1, &take)).await.expect("recognised").into_inner();
     assert_eq!(retry, m::TakeVolumeReply { client: Some("client 1".into()), unfenced: false });
-    assert!(core.current(core.volume_at("a").expect("volume")).is_some());
+    assert!(subjects.core.current(subjects.core.volume_at("a").expect("volume")).is_some());
 }
 
 #[tokio::test(start_paused = true)]
 async fn a_command_of_a_newer_level_stays_out_of_the_log_until_the_upgrade_is_finalised() {
     let mut bench = Bench::empty();
     bench.run(Command::FormCluster { cluster: [1; 16] }).expect("form");
-    let (core, _) = service(bench);
+    let (subjects, _) = service(bench);
     let newer = || Command::LimitRebalance { bytes_per_second: 1 };
-    let applied = core.log.applied();
-    assert!(matches!(core.propose(newer()).await, Err(CallError::NotFinalised)));
-    assert_eq!(core.log.applied(), applied);
-    core.refuse_older_build(1).expect("a chunkserver may still go back");
+    let applied = subjects.core.log.applied();
+    assert!(matches!(subjects.core.propose(newer()).await, Err(CallError::NotFinalised)));
+    assert_eq!(subjects.core.log.applied(), applied);
+    subjects.upgrades.refuse_older_build(1).expect("a chunkserver may still go back");
 
-    core.propose(Command::RaiseLevel { level: 2 }).await.expect("finalise");
-    core.propose(newer()).await.expect("every node knows it");
-    assert_eq!(core.log.applied(), applied + 2);
-    assert!(matches!(core.refuse_older_build(1), Err(CallError::OlderBuild)));
+    subjects.core.propose(Command::RaiseLevel { level: 2 }).await.expect("finalise");
+    subjects.core.propose(newer()).await.expect("every node knows it");
+    assert_eq!(subjects.core.log.applied(), applied + 2);
+    assert!(matches!(subjects.upgrades.refuse_older_build(1), Err(CallError::OlderBuild)));
 }
 
 #[tokio::test(start_paused = true)]
 async fn a_plain_rollback_succeeds_only_when_the_volume_can_be_attached() {
-    let (core, _) = attached_with_snapshot();
-    let volume = core.volume_at("a").expect("there");
+    let (subjects, _) = attached_with_snapshot();
+    let volume = subjects.core.volume_at("a").expect("there");
     let ends = Some(ogee_common::id::AttachEpoch(1));
-    core.propose(Command::TakeVolume { volume, ends }).await.expect("taken");
-    let mds = rpc(&core);
+    subjects.core.propose(Command::TakeVolume { volume, ends }).await.expect("taken");
+    let mds = rpc(&subjects);
     let request = RollbackVolumeRequest { path: "a".into(), snapshot: "s".into(), detach: false };
     mds.rollback_volume(attempt(1, &request)).await.expect_err("the client can still write");
-    let tasks = || core.read(|tx| ogee_mds_machine::tasks::of_copyset(tx, CopysetId(1))).unwrap();
+    let tasks =
+        || subjects.core.read(|tx| ogee_mds_machine::tasks::of_copyset(tx, CopysetId(1))).unwrap();
     while let Some((task, _)) = tasks().first() {
-        core.propose(Command::TasksDone { done: vec![(*task, CopysetId(1))] }).await.expect("done");
+        subjects
+            .core
+            .propose(Command::TasksDone { done: vec![(*task, CopysetId(1))] })
+            .await
+            .expect("done");
     }
     mds.rollback_volume(attempt(1, &request)).await.expect("done");
     let next =
         ogee_proto::mds::AttachVolumeRequest { path: "a".into(), client: 2, ..Default::default() };
-    core.attach_volume(next).await.expect("attached");
+    subjects.attaches.attach_volume(next).await.expect("attached");
 }

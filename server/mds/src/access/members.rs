@@ -1,0 +1,324 @@
+//! Calls about members and tenants: invitations, certificates, assignments and withdrawals.
+
+use crate::call::caller::Caller;
+use crate::call::error::{CallError, Result};
+use crate::call::{convert, names};
+use crate::core::{Core, RequestId};
+use crate::volumes::taking::Takeovers;
+use ogee_common::clock::{self, Instant};
+use ogee_common::id::ChunkserverId;
+use ogee_common::limits::{HEARTBEAT_INTERVAL, HOSTS_PER_VOLUME_MAX};
+use ogee_common::name::check_name;
+use ogee_mds_machine::access::{self, AccessCommand, MemberRow};
+use ogee_mds_machine::command::Command;
+use ogee_mds_machine::refusal::CommandRefusal;
+use ogee_mds_machine::row::{ChunkserverRow, Counter};
+use ogee_mds_machine::tenants::TenantRow;
+use ogee_proto::access::{Certificate, Holder, Invitation, Principal, Role, Scope};
+use ogee_proto::mds::{self, CertificateLife};
+use parking_lot::Mutex;
+use std::collections::{BTreeMap, HashMap};
+use std::sync::Arc;
+use std::time::Duration;
+
+/// A principal runs if one of its processes has reported within this time.
+const RUNNING_WITHIN: Duration = Duration::from_secs(10);
+/// How long a withdrawal waits for the chunkservers. Each needs two heartbeats to confirm it.
+const CONFIRM_TIMEOUT: Duration = Duration::from_secs(2);
+const CONFIRM_POLL: Duration = Duration::from_millis(50);
+/// Processes with open volumes under one name. A host may run one for each volume.
+const CLIENTS_PER_NAME_MAX: usize = 512;
+/// An uncompressed point of P-256.
+const PUBLIC_KEY_BYTES: usize = 65;
+
+/// What running processes have told this node.
+#[derive(Debug, Default)]
+pub(crate) struct AccessReports {
+    certificates: Mutex<BTreeMap<Principal, (CertificateLife, Instant)>>,
+    clients: Mutex<HashMap<String, HashMap<u64, Instant>>>,
+    /// Up to which revision each chunkserver has stored the withdrawals.
+    confirmed: Mutex<HashMap<ChunkserverId, u64>>,
+}
+
+fn tenant_message((name, TenantRow { quota, used }): (String, TenantRow)) -> mds::Tenant {
+    let [bytes, volumes, snapshots] = quota;
+    let quota = Some(mds::Quota { bytes, volumes, snapshots });
+    let [bytes, volumes, snapshots] = used;
+    mds::Tenant { name, quota, bytes, volumes, snapshots }
+}
+
+/// Manages who may use the cluster.
+pub(crate) struct Members {
+    pub(crate) core: Arc<Core>,
+    pub(crate) takeovers: Arc<Takeovers>,
+    pub(crate) memory: AccessReports,
+}
+
+impl Members {
+    async fn change_access(&self, id: RequestId, command: AccessCommand) -> Result<()> {
+        self.core.propose_once(id, Command::Access(command)).await.map(drop)
+    }
+
+    /// The certificates of this node, of chunkservers and of clients with open volumes.
+    pub(crate) fn certificates_in_use(&self) -> BTreeMap<Principal, CertificateLife> {
+        let mut reported = self.memory.certificates.lock();
+        reported.retain(|_, (_, at)| at.elapsed() < RUNNING_WITHIN);
+        let mut all: BTreeMap<_, _> =
+            reported.iter().map(|(who, (life, _))| (who.clone(), *life)).collect();
+        if let Some(own) = self.core.network().certificate()
+            && let Holder::Member(who) = &own.holder
+        {
+            all.insert(who.clone(), own.life);
+        }
+        all
+    }
+
+    /// Ends this node's connections to revoked names, on followers too. Runs until it is dropped.
+    pub(crate) async fn follow_revocations(self: Arc<Self>) {
+        let mut known = 0;
+        while self.core.network().tls_dir().is_some() {
+            if let Ok(Some(news)) = self.core.read(|tx| access::withdrawals(tx, known)) {
+                let names = news.list.into_iter().filter(|w| w.revoked).map(|w| w.name);
+                // The rows have them for the next start.
+                if let Err(error) = self.core.network().revoke(names.collect()).await {
+                    tracing::warn!(target: "controlpath", %error, "store revoked names");
+                }
+                known = news.through;
+            }
+            tokio::time::sleep(HEARTBEAT_INTERVAL).await;
+        }
+    }
+
+    /// Records the names that this host knows as revoked. A recovery may have lost their rows.
+    pub(crate) async fn restore_revocations(&self) -> Result<()> {
+        for name in
+            self.core.network().revoked().into_iter().filter(|name| check_name(name).is_ok())
+        {
+            if !self.core.read(|tx| access::is_revoked(tx, &name))? {
+                self.change_access(None, AccessCommand::Revoke { name }).await?;
+            }
+        }
+        Ok(())
+    }
+
+    pub(crate) async fn invite(&self, r: mds::InviteRequest) -> Result<mds::InviteReply> {
+        let bad = |_| CallError::Argument { what: "principal", wanted: "ROLE:NAME[@TENANT]" };
+        let who: Principal = r.principal.parse().map_err(bad)?;
+        self.core.lead().await?;
+        if self.core.read(|tx| access::is_revoked(tx, &who.name))? {
+            return Err(CommandRefusal::denied(
+                &who.name,
+                "is revoked for good; choose another name",
+            )
+            .into());
+        }
+        if let Some(tenant) = who.tenant().map(str::to_owned) {
+            self.core.row::<TenantRow>(&tenant)?.ok_or(CommandRefusal::NoSuchTenant(tenant))?;
+        }
+        let invitation = Invitation::new(&*self.core.authority()?, who, self.core.nodes.addrs());
+        Ok(mds::InviteReply {
+            token: invitation.map_err(|e| CallError::Issue(e.into()))?.to_token(),
+        })
+    }
+
+    pub(crate) async fn join(&self, r: mds::JoinRequest) -> Result<mds::Issued> {
+        names::require(r.public_key.len() == PUBLIC_KEY_BYTES, "public key", "a point of P-256")?;
+        let own = self.core.network().certificate().ok_or(CallError::NoTls)?;
+        let invitation = Caller::current().peer.certificate.clone().ok_or(CallError::NoTls)?;
+        // The connection may have outlasted it.
+        let (Holder::Invited(who), false) = (&invitation.holder, invitation.life.left().is_zero())
+        else {
+            let why = "has expired; make a new one: ogee access invite";
+            return Err(CommandRefusal::denied(&"this token", why).into());
+        };
+        let command = AccessCommand::UseInvitation {
+            invitation: hex::encode(&invitation.public_key),
+            public_key: r.public_key.to_vec(),
+        };
+        self.change_access(None, command).await?;
+        let new = Certificate::new(Holder::Member(who.clone()), &r.public_key, own.life.length());
+        let authority_key = (who.role == Role::Storage).then_some(self.core.authority()?.key_pem());
+        Ok(mds::Issued { authority_key, ..self.issue(&new).await? })
+    }
+
+    pub(crate) async fn renew_certificate(&self) -> Result<mds::Issued> {
+        let old = Caller::current().peer.certificate.clone().ok_or(CallError::NoTls)?;
+        self.issue(&old.renewed()).await
+    }
+
+    async fn issue(&self, new: &Certificate) -> Result<mds::Issued> {
+        // Storage hosts name themselves, and renew without the MDS.
+        if let Holder::Member(who) = &new.holder
+            && who.role != Role::Storage
+        {
+            let CertificateLife { issued_unix_s, expires_unix_s } = new.life;
+            let row = MemberRow { issued_unix_s, expires_unix_s };
+            self.change_access(None, AccessCommand::NoteMember { principal: who.to_string(), row })
+                .await?;
+        }
+        let authority = self.core.authority()?;
+        Ok(mds::Issued {
+            certificate: authority.sign(new).map_err(|e| CallError::Issue(e.into()))?,
+            authority: authority.certificate_pem().to_owned(),
+            authority_key: None,
+        })
+    }
+
+    /// Everybody who has joined or runs, with the certificate's life and whether it runs.
+    fn members(&self) -> Result<BTreeMap<Principal, (CertificateLife, bool)>> {
+        let joined = self.core.rows::<MemberRow>()?.into_iter().filter_map(|(who, row)| {
+            let MemberRow { issued_unix_s, expires_unix_s } = row;
+            Some((who.parse().ok()?, (CertificateLife { issued_unix_s, expires_unix_s }, false)))
+        });
+        let running = self.certificates_in_use().into_iter().map(|(who, life)| (who, (life, true)));
+        Ok(joined.chain(running).collect())
+    }
+
+    pub(crate) async fn list_members(&self) -> Result<mds::MemberList> {
+        self.core.lead().await?;
+        let withdrawals = self.core.read(|tx| access::withdrawals(tx, 0))?.unwrap_or_default().list;
+        let revoked: Vec<_> =
+            withdrawals.into_iter().filter(|w| w.revoked).map(|w| w.name).collect();
+        let members = self.members()?.into_iter().filter(|(who, _)| !revoked.contains(&who.name));
+        let members = members.map(|(who, (life, running))| mds::Member {
+            principal: who.to_string(),
+            life: Some(life),
+            running,
+        });
+        Ok(mds::MemberList { members: members.collect(), revoked })
+    }
+
+    pub(crate) async fn revoke(&self, r: mds::RevokeRequest) -> Result<mds::Withdrawn> {
+        let name = names::name("name", &r.name)?;
+        let is_own = Caller::current().principal().is_some_and(|who| who.name == name);
+        names::require(!is_own, "name", "it is your own; ask another admin")?;
+        self.core.lead().await?;
+        let roles: Vec<_> = self
+            .members()?
+            .into_keys()
+            .filter(|who| who.name == name)
+            .map(|who| who.role)
+            .collect();
+        if roles.contains(&Role::Storage) {
+            return Err(CallError::RevokesStorage(name));
+        }
+        // A typo must not look like success.
+        if roles.is_empty() && !r.even_if_unknown {
+            return Err(CommandRefusal::NoSuchMember(name).into());
+        }
+        self.change_access(None, AccessCommand::Revoke { name }).await?;
+        self.wait_for_chunkservers().await
+    }
+
+    async fn wait_for_chunkservers(&self) -> Result<mds::Withdrawn> {
+        let last = self.core.read(|tx| Ok(tx.last_id(Counter::Withdrawal)?))?;
+        let mut unconfirmed: Vec<_> =
+            self.core.rows::<ChunkserverRow>()?.into_iter().map(|(id, _)| id).collect();
+        let began = clock::now();
+        loop {
+            unconfirmed
+                .retain(|id| self.memory.confirmed.lock().get(id).copied().unwrap_or(0) < last);
+            if unconfirmed.is_empty() || began.elapsed() >= CONFIRM_TIMEOUT {
+                return Ok(mds::Withdrawn {
+                    unconfirmed: unconfirmed.iter().map(|id| id.0).collect(),
+                });
+            }
+            tokio::time::sleep(CONFIRM_POLL).await;
+        }
+    }
+
+    pub(crate) async fn assign_volume(
+        &self,
+        id: RequestId,
+        r: mds::AssignVolumeRequest,
+    ) -> Result<mds::Withdrawn> {
+        let mds::AssignVolumeRequest { path, add, remove } = r;
+        let path = names::path("path", &path)?;
+        names::at_most(HOSTS_PER_VOLUME_MAX, "hosts", add.len().max(remove.len()))?;
+        self.core.lead().await?;
+        let members = self.members()?;
+        for name in add.iter().chain(&remove) {
+            let host = Principal {
+                role: Role::Host,
+                name: names::name("host", name)?,
+                scope: Scope::Assigned,
+            };
+            if !members.contains_key(&host) {
+                return Err(CommandRefusal::NoSuchMember(host.to_string()).into());
+            }
+        }
+        let withdraws = !remove.is_empty();
+        let done =
+            self.change_access(id, AccessCommand::Assign { path: path.clone(), add, remove }).await;
+        done.map_err(|error| self.takeovers.blame_client(&path, error))?;
+        if withdraws { self.wait_for_chunkservers().await } else { Ok(mds::Withdrawn::default()) }
+    }
+
+    pub(crate) async fn share_snapshot(
+        &self,
+        r: mds::ShareSnapshotRequest,
+    ) -> Result<mds::Snapshot> {
+        let path = names::path("path", &r.path)?;
+        let name = names::existing_snapshot(&r.name)?;
+        let command = Command::Access(AccessCommand::Share { path, name, shared: r.shared });
+        Ok(convert::changed_snapshot(self.core.propose(command).await?)?.into())
+    }
+
+    pub(crate) async fn set_tenant(&self, r: mds::SetTenantRequest) -> Result<mds::Tenant> {
+        let name = names::name("tenant", &r.name)?;
+        let mds::Quota { bytes, volumes, snapshots } = r.quota.unwrap_or_default();
+        let quota = [bytes, volumes, snapshots];
+        self.change_access(None, AccessCommand::SetTenant { name: name.clone(), quota }).await?;
+        let row =
+            self.core.row(&name)?.ok_or_else(|| CommandRefusal::NoSuchTenant(name.clone()))?;
+        Ok(tenant_message((name, row)))
+    }
+
+    pub(crate) async fn remove_tenant(
+        &self,
+        id: RequestId,
+        r: mds::RemoveTenantRequest,
+    ) -> Result<mds::Empty> {
+        let name = names::name("tenant", &r.name)?;
+        self.change_access(id, AccessCommand::RemoveTenant { name }).await?;
+        Ok(mds::Empty {})
+    }
+
+    pub(crate) async fn list_tenants(&self) -> Result<mds::TenantList> {
+        self.core.lead().await?;
+        let mut rows = self.core.rows::<TenantRow>()?;
+        if let Some(who) = Caller::current().limited() {
+            rows.retain(|(name, _)| who.tenant() == Some(name));
+        }
+        Ok(mds::TenantList { tenants: rows.into_iter().map(tenant_message).collect() })
+    }
+
+    /// Fails with `Limit` if the current caller speaks for too many clients. Each costs the leader
+    /// time and memory.
+    pub(crate) fn count_client(&self, client: u64) -> Result<()> {
+        let caller = Caller::current();
+        let Some(who) = caller.principal().filter(|who| !who.role.is_trusted()) else {
+            return Ok(());
+        };
+        let mut all = self.memory.clients.lock();
+        let own = all.entry(who.name.clone()).or_default();
+        if !own.contains_key(&client) {
+            own.retain(|_, at| at.elapsed() < RUNNING_WITHIN);
+            names::at_most(CLIENTS_PER_NAME_MAX, "clients", own.len() + 1)?;
+        }
+        own.insert(client, clock::now());
+        Ok(())
+    }
+
+    /// Notes the certificate that the current caller now has in its folder.
+    pub(crate) fn note_certificate(&self, life: Option<CertificateLife>) {
+        if let (Some(who), Some(life)) = (Caller::current().peer.member(), life) {
+            self.memory.certificates.lock().insert(who.clone(), (life, clock::now()));
+        }
+    }
+
+    /// Notes up to which revision a chunkserver has stored the withdrawals.
+    pub(crate) fn note_withdrawals(&self, id: ChunkserverId, through: u64) {
+        self.memory.confirmed.lock().insert(id, through);
+    }
+}

@@ -1,0 +1,97 @@
+//! Issues the tickets that clients show to chunkservers.
+//!
+//! Invariant: a ticket's right and its revision come from one read of the metadata. So a withdrawal
+//! either precedes the ticket and is seen, or follows it and voids it.
+
+use super::scope::is_shared;
+use crate::call::caller::Caller;
+use crate::call::error::{CallError, Result};
+use crate::core::Core;
+use bytes::Bytes;
+use ogee_common::id::{AttachEpoch, LayerId, VolumeSeq};
+use ogee_mds_machine::access;
+use ogee_mds_machine::command::Grant;
+use ogee_mds_machine::refusal::CommandRefusal;
+use ogee_mds_machine::row::{BackupRow, ClusterRow, LayerRow};
+use ogee_proto::access::{CopyUpRight, Ticket};
+use ogee_proto::data::LIVE_READ_SEQ;
+use ogee_proto::mds;
+use std::sync::Arc;
+
+/// Issues and renews tickets.
+pub(crate) struct Tickets {
+    pub(crate) core: Arc<Core>,
+}
+
+impl Tickets {
+    /// The current caller's ticket for a grant; empty without TLS.
+    pub(crate) fn ticket_for(&self, grant: &Grant, is_snapshot: bool) -> Result<Bytes> {
+        let Some(holder) = Caller::current().peer.member().cloned() else {
+            return Ok(Bytes::new());
+        };
+        self.seal(Ticket {
+            cluster: grant.cluster,
+            holder,
+            revision: 0,
+            volume: grant.volume.id,
+            layer: grant.layer,
+            epoch: grant.epoch,
+            seqs: match (is_snapshot, grant.epoch.0) {
+                (true, _) => grant.seq..=grant.seq,
+                (false, 0) => LIVE_READ_SEQ..=LIVE_READ_SEQ,
+                // It must be able to follow later snapshots without the MDS.
+                (false, _) => grant.seq..=VolumeSeq(LIVE_READ_SEQ.0 - 1),
+            },
+            ancestry: grant.ancestry.clone(),
+            copy_up: grant
+                .backup
+                .as_ref()
+                .map_or(CopyUpRight::None, |(layer, _)| CopyUpRight::Allowed(*layer)),
+        })
+    }
+
+    /// Seals a ticket with the present revision, if its holder has that right now.
+    fn seal(&self, mut ticket: Ticket) -> Result<Bytes> {
+        self.core.read(|tx| {
+            let is_reader = ticket.epoch.0 == 0;
+            let reads_shared = is_reader && is_shared(tx, ticket.layer, *ticket.seqs.start())?;
+            if !reads_shared && !access::reaches(tx, &ticket.holder, ticket.volume)? {
+                return Err(access::out_of_scope(&ticket.holder).into());
+            }
+            if let CopyUpRight::Allowed(layer) = ticket.copy_up
+                && !tx.has::<BackupRow>(&layer)?
+            {
+                ticket.copy_up = CopyUpRight::Needless(layer);
+            }
+            ticket.revision = access::revision(tx)?;
+            Ok(())
+        })?;
+        Ok(self.core.authority()?.tickets().seal(&ticket))
+    }
+
+    pub(crate) async fn get_ticket(&self, r: mds::GetTicketRequest) -> Result<mds::SealedTicket> {
+        self.core.lead_for_guest().await?;
+        let holder = Caller::current().peer.member().cloned().ok_or(CallError::NoTls)?;
+        let cluster = self.core.row::<ClusterRow>(&())?.ok_or(CommandRefusal::NotFormed)?.cluster;
+        let ticket = if r.old.is_empty() && holder.role.is_trusted() {
+            let layer = LayerId(r.layer);
+            let row: LayerRow = self.core.row(&layer)?.ok_or(CommandRefusal::NoSuchLayer(layer))?;
+            Ticket {
+                cluster,
+                holder,
+                revision: 0,
+                volume: row.volume,
+                layer,
+                epoch: AttachEpoch(0),
+                // The base version and the first writes: see `ogee_client::BackupLayer`.
+                seqs: VolumeSeq(0)..=VolumeSeq(1),
+                ancestry: vec![],
+                copy_up: CopyUpRight::Allowed(layer),
+            }
+        } else {
+            let old = self.core.authority()?.tickets().open(&r.old, &holder, cluster);
+            old.ok_or_else(|| CommandRefusal::denied(&holder, "did not get this ticket here"))?
+        };
+        Ok(mds::SealedTicket { ticket: self.seal(ticket)? })
+    }
+}

@@ -1,0 +1,96 @@
+//! [`Caller`]: who sent the call that is running, and what lists may show to it.
+
+use super::error::Result;
+use super::names;
+use ogee_common::clock::{self, Instant};
+use ogee_common::id::VolumeId;
+use ogee_mds_machine::tx::Tx;
+use ogee_mds_machine::{Step, access, unless_refused};
+use ogee_proto::PRINCIPAL_METADATA;
+use ogee_proto::access::{Principal, Scope};
+use ogee_proto::net::Peer;
+use serde_json::{Map, Value};
+use std::fmt;
+use std::sync::Arc;
+
+tokio::task_local! {
+    static CALLER: Arc<Caller>;
+}
+
+/// The sender of a call. The default is the MDS itself.
+#[derive(Debug, Default)]
+pub(crate) struct Caller {
+    pub(crate) peer: Peer,
+    /// The owner of the token that a service was shown.
+    pub(crate) on_behalf_of: Option<Principal>,
+    /// The commands of this call carry its principal, so that every node logs them.
+    pub(crate) is_audited: bool,
+    /// When the call began to wait for its turn.
+    pub(crate) arrived: Option<Instant>,
+}
+
+impl Caller {
+    pub(crate) fn of<T>(call: &tonic::Request<T>, is_audited: bool) -> Result<Arc<Self>> {
+        let claimed = call.metadata().get(PRINCIPAL_METADATA);
+        let on_behalf_of = claimed.and_then(|value| value.to_str().ok()?.parse().ok());
+        names::require(claimed.is_some() == on_behalf_of.is_some(), "principal", "ROLE:NAME")?;
+        let peer = call.extensions().get::<Peer>().cloned().unwrap_or_default();
+        // A tenant's own console calls on behalf of itself.
+        let on_behalf_of = on_behalf_of.filter(|who| Some(who) != peer.member());
+        Ok(Arc::new(Self { peer, on_behalf_of, is_audited, arrived: Some(clock::now()) }))
+    }
+
+    /// The caller whose handler is running.
+    pub(crate) fn current() -> Arc<Self> {
+        CALLER.try_with(Arc::clone).unwrap_or_default()
+    }
+
+    /// Makes this the current caller of `handler`.
+    pub(crate) fn runs<F: Future>(self: Arc<Self>, handler: F) -> impl Future<Output = F::Output> {
+        CALLER.scope(self, handler)
+    }
+
+    /// Whose rights apply.
+    pub(crate) fn principal(&self) -> Option<&Principal> {
+        self.on_behalf_of.as_ref().or(self.peer.member())
+    }
+
+    /// The principal, unless it reaches all volumes.
+    pub(crate) fn limited(&self) -> Option<&Principal> {
+        self.principal().filter(|who| who.scope != Scope::All)
+    }
+
+    /// Whether a list may show this volume.
+    pub(crate) fn sees(&self, tx: &Tx<'_>, volume: VolumeId) -> Step<bool> {
+        let Some(who) = self.limited() else { return Ok(true) };
+        Ok(unless_refused(access::reaches(tx, who, volume))? == Some(true))
+    }
+
+    /// Whether a list may show a task or a schedule with these arguments.
+    pub(crate) fn sees_task(&self, arguments: &str) -> bool {
+        self.limited().is_none_or(|who| {
+            serde_json::from_str(arguments).is_ok_and(|parsed| is_task_of(who, &parsed))
+        })
+    }
+}
+
+impl fmt::Display for Caller {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match &self.on_behalf_of {
+            Some(principal) => principal.fmt(f),
+            None => self.peer.fmt(f),
+        }
+    }
+}
+
+/// Whether a task is about a principal's volumes, and no others. `ogee_snapclone::service` defines
+/// the arguments: `volume` is a path, `volumes` a list of paths, and `tenant` limits the backup.
+pub(crate) fn is_task_of(who: &Principal, arguments: &Map<String, Value>) -> bool {
+    let many = arguments.get("volumes").and_then(Value::as_array).into_iter().flatten();
+    let paths = many
+        .chain(arguments.get("volume"))
+        .map(|path| path.as_str().is_some_and(|path| who.covers(path)));
+    let tenant =
+        arguments.get("tenant").map(|tenant| who.tenant().is_some_and(|own| tenant == own));
+    paths.chain(tenant).reduce(|all, next| all && next).unwrap_or(false)
+}

@@ -1,0 +1,147 @@
+//! Converts state machine types to `mds.proto` messages. Pure.
+
+use super::error::{CallError, Result};
+use ogee_common::id::{ChunkserverId, CopysetId, LayerId, SegmentIndex, VolumeSeq};
+use ogee_mds_machine::backups::ListedBackup;
+use ogee_mds_machine::command::{CommandOutcome, Grant, SnapshotInfo, VolumeInfo};
+use ogee_mds_machine::info::ListingEntry;
+use ogee_mds_machine::row::{Consistency, ReplicaRow, VolumeOptionsRow};
+use ogee_proto::mds;
+use std::collections::HashMap;
+
+/// A count as messages carry it.
+pub(crate) fn count_of(n: usize) -> u32 {
+    u32::try_from(n).unwrap_or(u32::MAX)
+}
+
+/// `addrs` has the addresses of the chunkservers.
+pub(crate) fn replica(r: &ReplicaRow, addrs: &HashMap<ChunkserverId, String>) -> mds::Replica {
+    let addr = addrs.get(&r.chunkserver).cloned().unwrap_or_default();
+    mds::Replica { replica: r.replica.0, chunkserver: r.chunkserver.0, addr }
+}
+
+pub(crate) fn volume(v: VolumeInfo, options: VolumeOptionsRow) -> mds::Volume {
+    mds::Volume {
+        id: v.id.0,
+        path: v.path,
+        tenant: v.tenant.unwrap_or_default(),
+        hosts: v.hosts,
+        size_bytes: v.size_bytes,
+        layer: v.layer.0,
+        seq: v.seq.0,
+        created_unix_ms: v.created_unix_ms,
+        parent: v.parent,
+        parent_volume: v.parent_ids.map_or(0, |(volume, _)| volume.0),
+        parent_snapshot: v.parent_ids.map_or(0, |(_, snapshot)| snapshot.0),
+        labels: v.labels,
+        pool_name: v.pool_name,
+        allocated_segments: v.allocated_segments,
+        snapshots: v.snapshots,
+        attach_epoch: v.epoch.0,
+        tenure_epoch: v.tenure.0,
+        attached: v.attached_by.is_some(),
+        depth: v.depth,
+        attached_by: v.attached_by.unwrap_or_default(),
+        pool: v.pool.0,
+        limits: Some(options.limits.into()),
+        sector_bytes: options.sector_bytes,
+        ..mds::Volume::default()
+    }
+}
+
+impl From<ListingEntry> for mds::Volume {
+    fn from(listed: ListingEntry) -> Self {
+        match listed {
+            ListingEntry::Volume(info, options) => volume(*info, options),
+            ListingEntry::Folder(path) => Self { path, directory: true, ..Self::default() },
+        }
+    }
+}
+
+impl From<SnapshotInfo> for mds::Snapshot {
+    fn from(s: SnapshotInfo) -> Self {
+        let consistency = match s.consistency {
+            Consistency::Quiesced => "quiesced",
+            Consistency::Detached => "detached",
+            Consistency::Bypassed => "bypassed",
+        };
+        Self {
+            id: s.id.0,
+            name: s.name,
+            volume: s.volume.0,
+            volume_path: s.volume_path,
+            layer: s.layer.0,
+            seq: s.seq.0,
+            size_bytes: s.size_bytes,
+            created_unix_ms: s.created_unix_ms,
+            ready: s.ready,
+            clones: s.clones,
+            group_size: s.group_size,
+            shared: s.shared,
+            labels: s.labels,
+            deleted_volume: s.deleted_volume.unwrap_or_default(),
+            consistency: consistency.to_owned(),
+            group: s.group.map_or(0, |g| g.0),
+        }
+    }
+}
+
+pub(crate) fn grant(g: Grant, options: VolumeOptionsRow) -> mds::AttachGrant {
+    let ancestor = |(l, s): (LayerId, VolumeSeq)| mds::Ancestor { layer: l.0, seq: s.0 };
+    mds::AttachGrant {
+        volume: Some(volume(g.volume, options)),
+        layer: g.layer.0,
+        seq: g.seq.0,
+        epoch: g.epoch.0,
+        size_bytes: g.size_bytes,
+        ancestry: g.ancestry.into_iter().map(ancestor).collect(),
+        cluster: g.cluster.to_vec().into(),
+        backup: g.backup.map(|(layer, row)| backup_parent((layer, row, None))),
+        lost_chunkservers: vec![],
+        salvaged_at: vec![],
+        ticket: Default::default(),
+    }
+}
+
+pub(crate) fn layout(
+    layer: LayerId,
+    segments: impl IntoIterator<Item = (SegmentIndex, Vec<CopysetId>)>,
+) -> mds::Layout {
+    let segment = |(index, copysets): (SegmentIndex, Vec<CopysetId>)| mds::Segment {
+        index: index.0,
+        copysets: copysets.into_iter().map(|c| c.0).collect(),
+    };
+    mds::Layout {
+        layer: layer.0,
+        segments: segments.into_iter().map(segment).collect(),
+        lost_chunkservers: vec![],
+    }
+}
+
+/// Extracts the volume from a command's outcome. Fails only if nodes of mixed versions disagree.
+pub(crate) fn changed_volume(outcome: CommandOutcome) -> Result<VolumeInfo> {
+    match outcome {
+        CommandOutcome::Volume(info) => Ok(*info),
+        _ => Err(CallError::OTHER_OUTCOME),
+    }
+}
+
+pub(crate) fn changed_snapshot(outcome: CommandOutcome) -> Result<SnapshotInfo> {
+    match outcome {
+        CommandOutcome::Snapshot(info) => Ok(*info),
+        _ => Err(CallError::OTHER_OUTCOME),
+    }
+}
+
+pub(crate) fn backup_parent((layer, row, path): ListedBackup) -> mds::BackupParent {
+    mds::BackupParent {
+        layer: layer.0,
+        repository: row.repository,
+        backup: row.backup,
+        root: row.root.to_vec().into(),
+        leaves: row.leaves.to_vec().into(),
+        size_bytes: row.size_bytes,
+        block_bytes: row.block_bytes,
+        volume: path.unwrap_or_default(),
+    }
+}

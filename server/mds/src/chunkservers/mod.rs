@@ -1,0 +1,5 @@
+//! The calls by which chunkservers register, report and get their orders.
+
+pub(crate) mod heartbeats;
+pub(crate) mod pacing;
+pub(crate) mod registration;

@@ -1,0 +1,6 @@
+//! How the cluster is doing: status, events, listings, IO samples and scrubs.
+
+pub(crate) mod samples;
+pub(crate) mod scrubs;
+pub(crate) mod status;
+pub(crate) mod topology;

@@ -1,0 +1,404 @@
+//! The shell around [`ogee_mds_planners::health`]: collects its facts, and serves its verdicts as status,
+//! `ok-to-stop` and events.
+
+use crate::access::members::Members;
+use crate::call::caller::Caller;
+use crate::call::convert::count_of;
+use crate::call::error::{CallError, Result};
+use crate::call::names;
+use crate::cluster::mds_nodes::MdsNodes;
+use crate::cluster::upgrades::Upgrades;
+use crate::core::Core;
+use crate::memory::liveness::Liveness;
+use crate::placement::scene::Scenes;
+use crate::tasks::schedules::Schedules;
+use ogee_common::id::{ChunkserverId, CopysetId, LayerId, VolumeId};
+use ogee_common::rng;
+use ogee_mds_machine::command::Command;
+use ogee_mds_machine::events::{EventRow, OpenProblemsRow, RecordedProblem};
+use ogee_mds_machine::refusal::CommandRefusal;
+use ogee_mds_machine::row::{
+    ChunkserverRow, ClusterRow, LostChunkserverRow, LostCopysetRow, OutdatedRow, PoolRow,
+    SalvageRow, TaskRow, VolumeRow,
+};
+use ogee_mds_machine::tx::Tx;
+use ogee_mds_machine::{Step, info, namespace, salvage};
+use ogee_mds_planners::health::{
+    ClientFacts, CopysetFacts, CopysetHealth, CopysetState, DiskFacts, HealthFacts, OBSERVATION,
+    Presence, Problem, ProblemKind, ReplicaState, worst_severity,
+};
+use ogee_mds_planners::rebuild::ClusterScene;
+use ogee_proto::{feature_level, mds};
+use parking_lot::Mutex;
+use std::collections::{BTreeMap, BTreeSet, HashMap};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+
+const EVENTS_PER_PAGE: usize = 500;
+/// The MDS keeps at most this many stalled volumes, and broken links, of one client.
+const REPORTED_MAX: usize = 1024;
+/// The longest host name, with a port.
+const ADDR_BYTES_MAX: usize = 260;
+
+/// The result of a scan of all volumes, which is needed only if a copyset is lost.
+#[derive(Debug, Default)]
+struct VolumeCensus {
+    /// The position in the log for which it holds.
+    applied: u64,
+    /// Volumes with chunks in lost copysets.
+    with_losses: Vec<u64>,
+    lost: BTreeSet<CopysetId>,
+    /// Whether a layer has chunks in `lost`. That takes long to find, and new segments avoid them.
+    is_hit: HashMap<LayerId, bool>,
+}
+
+impl VolumeCensus {
+    fn renewed(&self, tx: &Tx<'_>, applied: u64) -> Step<Self> {
+        let lost = tx.all::<LostCopysetRow>()?.into_iter().map(|(id, _)| id).collect();
+        let mut census = Self { applied, lost, ..Self::default() };
+        if census.lost.is_empty() {
+            return Ok(census);
+        }
+        for (id, volume) in tx.all::<VolumeRow>()? {
+            if volume.is_deleted() {
+                continue;
+            }
+            let is_hit = match self.is_hit.get(&volume.layer) {
+                Some(known) if self.lost == census.lost => *known,
+                _ => salvage::bytes_in(tx, volume.layer, volume.size_bytes, &census.lost, 1)? > 0,
+            };
+            census.is_hit.insert(volume.layer, is_hit);
+            census.with_losses.extend(is_hit.then_some(id.0));
+        }
+        Ok(census)
+    }
+}
+
+#[derive(Debug, Default)]
+pub(crate) struct HealthMemory {
+    census: Mutex<Arc<VolumeCensus>>,
+    /// Clients probe all their links when this changes.
+    probe_round: AtomicU64,
+    /// The problems of a second ago.
+    previous: Mutex<Vec<RecordedProblem>>,
+}
+
+impl From<Problem> for RecordedProblem {
+    fn from(Problem { kind, subject, text, .. }: Problem) -> Self {
+        Self { kind: kind.as_str().into(), subject, severity: kind.severity(), text }
+    }
+}
+
+fn message(problem: RecordedProblem, volumes: Vec<u64>) -> mds::Problem {
+    let severity = problem.severity.as_str().into();
+    mds::Problem { kind: problem.kind, severity, text: problem.text, volumes }
+}
+
+/// Feeds the health model and reports its verdicts.
+pub(crate) struct ClusterHealth {
+    pub(crate) core: Arc<Core>,
+    pub(crate) live: Arc<Liveness>,
+    pub(crate) mds_nodes: Arc<MdsNodes>,
+    pub(crate) upgrades: Arc<Upgrades>,
+    pub(crate) scenes: Arc<Scenes>,
+    pub(crate) members: Arc<Members>,
+    pub(crate) schedules: Arc<Schedules>,
+    pub(crate) memory: HealthMemory,
+}
+
+impl ClusterHealth {
+    fn census(&self) -> Result<Arc<VolumeCensus>> {
+        let applied = self.core.log.applied();
+        let mut census = self.memory.census.lock();
+        if census.applied != applied {
+            *census = Arc::new(self.core.read(|tx| census.renewed(tx, applied))?);
+        }
+        Ok(census.clone())
+    }
+
+    /// What this node knows now, without a check that it still leads.
+    pub(crate) fn health_facts(&self) -> Result<HealthFacts> {
+        self.facts_of(&self.scenes.scene()?)
+    }
+
+    fn facts_of(&self, scene: &ClusterScene) -> Result<HealthFacts> {
+        let mut disks = BTreeMap::new();
+        for (id, row) in self.core.rows::<ChunkserverRow>()? {
+            let Some(known) = scene.chunkservers.get(&id) else { continue };
+            let disk = DiskFacts {
+                host: row.host,
+                zone: row.zone,
+                is_out: known.out,
+                is_lost: self.core.row::<LostChunkserverRow>(&id)?.is_some(),
+                is_nearly_full: known.room.is_some_and(|room| room.is_nearly_full()),
+                ..self.live.disk_facts(id, row.addr)
+            };
+            disks.insert(id, disk);
+        }
+        let pools: BTreeMap<_, _> = self.core.rows::<PoolRow>()?.into_iter().collect();
+        let salvages: HashMap<_, _> = self.core.rows::<SalvageRow>()?.into_iter().collect();
+        let mut copysets = vec![];
+        for (id, row) in &scene.copysets {
+            let Some(pool) = pools.get(&row.pool) else { continue };
+            let is_created = row.replicas.iter().any(|member| member.created);
+            let moving = scene.moves.get(id);
+            copysets.push(CopysetFacts {
+                id: *id,
+                is_new: !self.live.has_applied(*id).unwrap_or(is_created),
+                is_being_salvaged: salvages.contains_key(id),
+                pool: pool.name.clone(),
+                wanted: pool.replicas as usize,
+                members: row.replicas.clone(),
+                next_members: moving.map(|moving| moving.members_after(row)),
+                leader: self.live.leader(*id).chunkserver,
+            });
+        }
+        let stocked: BTreeSet<_> = scene.copysets.iter().map(|(_, row)| row.pool).collect();
+        let bare = pools.into_iter().filter(|(id, _)| !stocked.contains(id));
+        let clients = self.client_facts()?;
+        let volumes_with_losses = self.census()?.with_losses.clone();
+        let daemons = self.upgrades.daemon_versions()?;
+        let older = daemons.iter().filter(|d| d.up && d.level < feature_level());
+        let overdue =
+            self.members.certificates_in_use().into_iter().filter(|(_, life)| life.is_overdue());
+        Ok(HealthFacts {
+            disks,
+            copysets,
+            pools_without_copysets: bare.map(|(_, pool)| pool.name).collect(),
+            mds: self.mds_nodes.mds_facts()?,
+            paths: self.core.read(|tx| troubled_paths(tx, &clients, &volumes_with_losses))?,
+            volumes_with_losses,
+            clients,
+            outdated_by: self.core.row::<OutdatedRow>(&())?.map(|row| row.chunkserver),
+            orphans: self.live.orphans().len(),
+            certificates_overdue: overdue
+                .map(|(who, life)| (who.to_string(), life.left()))
+                .collect(),
+            schedules_failing: self.schedules.schedules_failing()?,
+            daemons_to_upgrade: (self.core.level()? < feature_level()).then(|| older.count()),
+        })
+    }
+
+    fn client_facts(&self) -> Result<Vec<ClientFacts>> {
+        let (reports, without_report) = self.live.client_reports();
+        let mut clients: BTreeMap<u64, ClientFacts> = BTreeMap::new();
+        self.core.shared.volume_totals(|totals| {
+            for ((client, volume), description) in &totals.attaches {
+                let writer = clients.entry(*client).or_default();
+                writer.description.clone_from(description);
+                writer.presence = without_report;
+                writer.volumes.push(volume.0);
+            }
+        });
+        for heard in reports {
+            let is_steady = heard.is_steady();
+            let report = heard.report;
+            let client = clients.entry(report.client).or_default();
+            client.presence = Presence::Reporting;
+            client.is_steady = is_steady;
+            client.description = report.description;
+            client.waiting = report.waiting;
+            client.refused = report.refused;
+            client.broken_links = report.broken_links;
+        }
+        Ok(clients.into_values().collect())
+    }
+
+    pub(crate) async fn report_client(
+        &self,
+        mut r: mds::ClientReport,
+    ) -> Result<mds::ClientReportReply> {
+        names::id("client", r.client)?;
+        r.description = names::description(&r.description)?;
+        r.refused.truncate(REPORTED_MAX);
+        r.waiting.truncate(REPORTED_MAX);
+        r.broken_links.truncate(REPORTED_MAX);
+        // These reach the operator's terminal and the history.
+        let is_plain =
+            |addr: &str| addr.len() <= ADDR_BYTES_MAX && addr.bytes().all(|b| b.is_ascii_graphic());
+        r.broken_links.retain(|link| is_plain(&link.addr) && is_plain(&link.relay));
+        self.core.lead_even_if_outdated().await?;
+        let caller = Caller::current();
+        let is_own = |id| self.core.read(|tx| caller.sees(tx, VolumeId(id))).unwrap_or(false);
+        r.refused.retain(|id| is_own(*id));
+        r.waiting.retain(|io| is_own(io.volume));
+        self.members.count_client(r.client)?;
+        self.members.note_certificate(r.certificate);
+        self.live.note_client(r);
+        Ok(mds::ClientReportReply { probe_round: self.memory.probe_round.load(Ordering::Relaxed) })
+    }
+
+    pub(crate) async fn cluster_status(&self) -> Result<mds::ClusterStatusReply> {
+        self.core.lead_even_if_outdated().await?;
+        let mut status = self.known_status(&self.scenes.scene()?)?;
+        let caller = Caller::current();
+        for problem in status.problems.iter_mut().filter(|_| caller.limited().is_some()) {
+            // The text may name the volumes and hosts of others.
+            problem.text.clone_from(&problem.kind);
+            problem
+                .volumes
+                .retain(|id| self.core.read(|tx| caller.sees(tx, VolumeId(*id))).unwrap_or(false));
+        }
+        Ok(status)
+    }
+
+    /// The status as this node knows it, without a check that it still leads.
+    pub(crate) fn known_status(&self, scene: &ClusterScene) -> Result<mds::ClusterStatusReply> {
+        let cluster = self.core.row::<ClusterRow>(&())?.ok_or(CommandRefusal::NotFormed)?;
+        let term = self.core.log.lead().borrow().term;
+        let (mut nodes, mds_may_fail) = self.mds_nodes.mds_nodes()?;
+        nodes.retain(|node| node.role != "removed");
+        let provisioned_bytes: u128 = self.core.shared.volume_totals(|totals| {
+            let replicas = |pool| scene.pools.get(pool).map_or(1, |row| row.replicas);
+            totals.bytes.iter().map(|(pool, bytes)| bytes * u128::from(replicas(pool))).sum()
+        });
+        let facts = self.facts_of(scene)?;
+        let health = facts.copyset_health();
+        let problems = facts.problems(&health);
+        let copysets =
+            |test: fn(&CopysetHealth) -> bool| count_of(health.iter().filter(|h| test(h)).count());
+        let replicas = health.iter().filter(|h| h.is_serving).flat_map(|h| &h.replicas);
+        let rooms = || scene.chunkservers.values().filter(|c| !c.out).filter_map(|c| c.room);
+        let encrypted =
+            scene.chunkservers.keys().filter(|id| self.live.encrypted(**id) == Some(true));
+        Ok(mds::ClusterStatusReply {
+            health: worst_severity(&problems).as_str().into(),
+            problems: problems.into_iter().map(|p| message(p.clone().into(), p.volumes)).collect(),
+            cluster: cluster.cluster.to_vec().into(),
+            certificate_seconds_left: self
+                .members
+                .certificates_in_use()
+                .values()
+                .map(|life| life.left().as_secs())
+                .min(),
+            mds: nodes,
+            mds_may_fail,
+            applied: self.core.log.applied(),
+            term: term.0,
+            volumes: count_of(self.core.shared.volume_totals(|totals| totals.count)),
+            provisioned_bytes: u64::try_from(provisioned_bytes).unwrap_or(u64::MAX),
+            tasks: count_of(self.core.rows::<TaskRow>()?.len()),
+            outdated_by: facts.outdated_by.map_or(0, |id| id.0),
+            copysets: count_of(health.len()),
+            copysets_with_leader: copysets(|h| h.is_serving),
+            copysets_degraded: copysets(|h| h.is_degraded),
+            copysets_stopped: copysets(|h| h.state == CopysetState::Stopped),
+            copysets_at_risk: copysets(|h| h.is_at_risk),
+            replicas_stuck: count_of(replicas.filter(|r| **r == ReplicaState::Stuck).count()),
+            chunkservers: count_of(scene.chunkservers.len()),
+            chunkservers_up: count_of(scene.chunkservers.values().filter(|c| c.up).count()),
+            reports_awaited: count_of(facts.awaited()),
+            chunkservers_full: count_of(self.live.full().len()),
+            chunkservers_encrypted: count_of(encrypted.count()),
+            capacity_bytes: rooms().map(|room| room.capacity_bytes).sum(),
+            free_bytes: rooms().map(|room| room.free_bytes).sum(),
+            moves: count_of(scene.moves.len()),
+            moves_waiting: count_of(scene.waiting()),
+            orphans: count_of(facts.orphans),
+            schedules_failing: count_of(facts.schedules_failing),
+            upgrading: facts.daemons_to_upgrade.is_some(),
+            daemons_older: count_of(facts.daemons_to_upgrade.unwrap_or(0)),
+        })
+    }
+
+    pub(crate) async fn check_stop(&self, r: mds::CheckStopRequest) -> Result<mds::CheckStopReply> {
+        let chunkservers: BTreeSet<_> = r.chunkservers.into_iter().map(ChunkserverId).collect();
+        let nodes: BTreeSet<u32> = r.mds_nodes.into_iter().collect();
+        let mut objections = self.objections(&chunkservers, &nodes).await?;
+        if objections.is_empty() {
+            // A client does not notice a broken link to a follower by itself.
+            self.memory.probe_round.store(rng::nonzero_u64(), Ordering::Relaxed);
+            tokio::time::sleep(OBSERVATION).await;
+            objections = self.objections(&chunkservers, &nodes).await?;
+        }
+        Ok(mds::CheckStopReply { objections })
+    }
+
+    async fn objections(
+        &self,
+        chunkservers: &BTreeSet<ChunkserverId>,
+        nodes: &BTreeSet<u32>,
+    ) -> Result<Vec<String>> {
+        match chunkservers.is_empty() {
+            true => self.core.lead_even_if_outdated().await?,
+            // Outdated metadata lists the wrong replicas and could wrongly answer yes.
+            false => self.core.lead().await?,
+        }
+        let facts = self.health_facts()?;
+        if let Some(id) = chunkservers.iter().find(|id| !facts.disks.contains_key(id)) {
+            return Err(CommandRefusal::NoSuchChunkserver(*id).into());
+        }
+        if let Some(node) = nodes.iter().find(|node| !facts.mds.nodes.contains_key(node)) {
+            return Err(CallError::NoSuchNode { node: *node });
+        }
+        Ok(facts.objections(chunkservers, nodes))
+    }
+
+    /// Adds changes of health to the history. Call it once a second. A problem begins or ends when
+    /// two calls in a row agree, because the reports about one change arrive one by one.
+    pub(crate) async fn record_events(&self, facts: &HealthFacts) -> Result<()> {
+        let problems = facts.problems(&facts.copyset_health());
+        if problems.iter().any(|problem| problem.kind == ProblemKind::ReportsAwaited) {
+            *self.memory.previous.lock() =
+                self.core.row::<OpenProblemsRow>(&())?.unwrap_or_default().problems;
+            return Ok(());
+        }
+        let mut problems: Vec<RecordedProblem> = problems.into_iter().map(Into::into).collect();
+        let previous = std::mem::replace(&mut *self.memory.previous.lock(), problems.clone());
+        let open = self.core.row::<OpenProblemsRow>(&())?.unwrap_or_default();
+        problems.retain(|problem| problem.is_among(&previous) || problem.is_among(&open.problems));
+        let ending =
+            open.problems.iter().filter(|p| p.is_among(&previous) && !p.is_among(&problems));
+        let ending: Vec<RecordedProblem> = ending.cloned().collect();
+        problems.extend(ending);
+        if !open.changes(&problems, 0).is_empty() {
+            self.core.propose(Command::RecordProblems { problems }).await?;
+        }
+        Ok(())
+    }
+
+    pub(crate) async fn list_events(&self, r: mds::ListEventsRequest) -> Result<mds::EventList> {
+        self.core.lead_even_if_outdated().await?;
+        if Caller::current().limited().is_some() {
+            return Ok(mds::EventList::default());
+        }
+        let newest = self.core.row::<OpenProblemsRow>(&())?.map_or(0, |row| row.last_event);
+        let after = r.after.unwrap_or(newest.saturating_sub(r.last));
+        let rows = self
+            .core
+            .read(|tx| Ok(tx.scan::<EventRow>(&(), Some(&after), EVENTS_PER_PAGE + 1)?))?;
+        let (rows, more) = info::page(rows, EVENTS_PER_PAGE);
+        let event = |(id, row): (u64, EventRow)| mds::Event {
+            id,
+            unix_ms: row.unix_ms,
+            ended: row.ended,
+            problem: Some(message(row.problem, vec![])),
+            health: row.health.as_str().into(),
+        };
+        Ok(mds::EventList { events: rows.into_iter().map(event).collect(), more })
+    }
+}
+
+/// The paths of the volumes that wait, are refused or have a silent client, and of `others`.
+fn troubled_paths(
+    tx: &Tx<'_>,
+    clients: &[ClientFacts],
+    others: &[u64],
+) -> Step<BTreeMap<u64, String>> {
+    let waiting = clients.iter().flat_map(|client| &client.waiting).map(|io| &io.volume);
+    let silent = clients.iter().filter(|client| client.presence == Presence::Silent);
+    let mut paths = BTreeMap::new();
+    for id in waiting
+        .chain(others)
+        .chain(clients.iter().flat_map(|client| &client.refused))
+        .chain(silent.flat_map(|client| &client.volumes))
+        .map(|id| VolumeId(*id))
+    {
+        if let Some(row) = tx.get::<VolumeRow>(&id)?
+            && !row.is_deleted()
+        {
+            paths.insert(id.0, namespace::path_of(tx, &row)?);
+        }
+    }
+    Ok(paths)
+}

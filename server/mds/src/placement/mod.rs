@@ -1,0 +1,8 @@
+//! Where data lies: pools, segments, replica moves, and the space that they take. These modules
+//! feed [`ogee_mds_planners`] and carry out its plans.
+
+pub(crate) mod moves;
+pub(crate) mod pools;
+pub(crate) mod scene;
+pub(crate) mod segments;
+pub(crate) mod space;

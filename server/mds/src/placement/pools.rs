@@ -1,0 +1,167 @@
+//! Calls that create, change, list and remove pools.
+//!
+//! Invariant: the MDS refuses a pool that its disks cannot hold, but never a step down.
+
+use super::scene::Scenes;
+use crate::call::convert::count_of;
+use crate::call::error::{CallError, Result};
+use crate::call::names;
+use crate::core::{Core, RequestId};
+use ogee_common::id::{ChunkserverId, PoolId};
+use ogee_common::rng;
+use ogee_mds_machine::command::Command;
+use ogee_mds_machine::pools::PoolCommand;
+use ogee_mds_machine::refusal::CommandRefusal;
+use ogee_mds_machine::row::{CopysetRow, OutRow, PoolNameRow, PoolRow};
+use ogee_mds_machine::{namespace, topology};
+use ogee_mds_planners::growth::RoomForReplicas;
+use ogee_mds_planners::placement::{self, Disk, PlacementError};
+use ogee_proto::mds;
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
+/// Manages pools.
+pub(crate) struct Pools {
+    pub(crate) core: Arc<Core>,
+    pub(crate) scenes: Arc<Scenes>,
+    /// Copysets that one chunkserver may hold.
+    pub(crate) copysets_max: u32,
+}
+
+impl Pools {
+    pub(crate) async fn create_pool(
+        &self,
+        id: RequestId,
+        r: mds::CreatePoolRequest,
+    ) -> Result<mds::Pool> {
+        let name = names::name("pool", &r.name)?;
+        self.core.lead().await?;
+        if self.core.answered(id)?.is_some() {
+            return self.pool(name);
+        }
+        if self.core.row::<PoolNameRow>(&name)?.is_some() {
+            return Err(CommandRefusal::PoolTaken { name }.into());
+        }
+        let command = PoolCommand::Create {
+            name: name.clone(),
+            replicas: r.replicas,
+            copysets_wanted: r.copysets,
+            copysets: self.plan_pool(&name, r.replicas, r.copysets)?,
+        };
+        self.core.propose_once(id, Command::Pool(command)).await?;
+        self.pool(name)
+    }
+
+    pub(crate) async fn set_pool(
+        &self,
+        id: RequestId,
+        r: mds::SetPoolRequest,
+    ) -> Result<mds::Pool> {
+        let name = names::name("pool", &r.name)?;
+        self.core.lead().await?;
+        if self.core.answered(id)?.is_some() {
+            return self.pool(name);
+        }
+        let (pool, row) = self.core.read(|tx| {
+            let pool = namespace::pool(tx, &name)?;
+            Ok((pool, tx.expect::<PoolRow>(&pool)?))
+        })?;
+        let replicas = r.replicas.unwrap_or(row.replicas);
+        if !(1..=row.replicas).contains(&replicas) || r.copysets > Some(row.copysets) {
+            // A new pool of this shape must be possible.
+            let copysets = r.copysets.unwrap_or(row.copysets_wanted).max(row.copysets);
+            self.plan_pool(&name, replicas, copysets)?;
+            self.check_room_for_replicas(pool, replicas)?;
+        }
+        let command = PoolCommand::Set {
+            name: name.clone(),
+            replicas: r.replicas,
+            copysets_wanted: r.copysets,
+        };
+        self.core.propose_once(id, Command::Pool(command)).await?;
+        self.pool(name)
+    }
+
+    pub(crate) async fn remove_pool(
+        &self,
+        id: RequestId,
+        r: mds::RemovePoolRequest,
+    ) -> Result<mds::Empty> {
+        let name = names::name("pool", &r.name)?;
+        self.core.propose_once(id, Command::Pool(PoolCommand::Remove { name })).await?;
+        Ok(mds::Empty {})
+    }
+
+    pub(crate) async fn list_pools(&self) -> Result<mds::PoolList> {
+        self.core.lead_even_if_outdated().await?;
+        Ok(mds::PoolList { pools: self.pools()? })
+    }
+
+    /// Plans a new pool on the disks that name it. With 0 copysets, their number follows the disks.
+    fn plan_pool(
+        &self,
+        name: &str,
+        replicas: u32,
+        copysets: u32,
+    ) -> Result<Vec<Vec<ChunkserverId>>> {
+        let disks = self.core.read(|tx| {
+            let mut disks = vec![];
+            for (id, row) in topology::chunkservers_of(tx, name)? {
+                if !tx.has::<OutRow>(&id)? {
+                    disks.push(Disk { id, zone: row.zone });
+                }
+            }
+            Ok(disks)
+        })?;
+        let max = self.copysets_max;
+        let wanted = match copysets {
+            0 => placement::default_copysets(disks.len(), replicas),
+            n if n as usize > disks.len() * max as usize => {
+                let needed = n as usize / disks.len().max(1);
+                return Err(CallError::Placement(PlacementError::TooManyCopysets { needed, max }));
+            }
+            n => n,
+        };
+        placement::plan(&disks, replicas, wanted, max, rng::nonzero_u64())
+            .map_err(CallError::Placement)
+    }
+
+    /// Refuses replicas that would fill the pool's disks, and so stop its guests.
+    fn check_room_for_replicas(&self, pool: PoolId, replicas: u32) -> Result<()> {
+        match self.scenes.scene()?.room_for_replicas(pool, replicas as usize) {
+            RoomForReplicas::Enough => Ok(()),
+            RoomForReplicas::Lacking { bytes } => Err(CallError::NoRoomForReplicas { bytes }),
+            RoomForReplicas::Unknown => Err(CallError::RoomUnknown),
+        }
+    }
+
+    fn pool(&self, name: String) -> Result<mds::Pool> {
+        let pool = self.pools()?.into_iter().find(|p| p.name == name);
+        pool.ok_or_else(|| CommandRefusal::NoSuchPool { name }.into())
+    }
+
+    fn pools(&self) -> Result<Vec<mds::Pool>> {
+        self.core.read(|tx| {
+            let copysets = tx.all::<CopysetRow>()?;
+            let mut pools = vec![];
+            for (id, row) in tx.all::<PoolRow>()? {
+                let servers = topology::chunkservers_of(tx, &row.name)?;
+                let zones: BTreeSet<&str> = servers.iter().map(|(_, s)| &s.zone[..]).collect();
+                let own = copysets.iter().filter(|(_, c)| c.pool == id);
+                let changing =
+                    own.filter(|(_, c)| c.replicas.len() != row.replicas as usize).count();
+                pools.push(mds::Pool {
+                    id: id.0,
+                    name: row.name,
+                    replicas: row.replicas,
+                    copysets: row.copysets,
+                    chunkservers: count_of(servers.len()),
+                    zones: count_of(zones.len()),
+                    copysets_wanted: row.copysets_wanted,
+                    copysets_changing: count_of(changing),
+                });
+            }
+            Ok(pools)
+        })
+    }
+}

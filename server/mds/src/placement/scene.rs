@@ -1,0 +1,75 @@
+//! Collects the planners' input from the rows and from what the chunkservers report.
+
+use super::space::Spaces;
+use crate::call::error::Result;
+use crate::core::Core;
+use crate::memory::liveness::{Liveness, STEADY_FOR};
+use ogee_common::id::ReplicaId;
+use ogee_mds_machine::row::{
+    ChunkserverRow, CopysetRow, FallbackRow, MoveRow, OutRow, PoolNameRow, PoolRow,
+    RebalancePausedRow,
+};
+use ogee_mds_planners::rebalance::DiskRoom;
+use ogee_mds_planners::rebuild::{CandidateDisk, ClusterScene};
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
+/// Describes the cluster for the planners.
+pub(crate) struct Scenes {
+    pub(crate) core: Arc<Core>,
+    pub(crate) live: Arc<Liveness>,
+    pub(crate) spaces: Arc<Spaces>,
+    /// Copysets that one chunkserver may hold.
+    pub(crate) copysets_max: u32,
+}
+
+impl Scenes {
+    /// Collects the planners' input.
+    pub(crate) fn scene(&self) -> Result<ClusterScene> {
+        self.core.read(|tx| {
+            let mut scene = ClusterScene {
+                pools: tx.all::<PoolRow>()?.into_iter().collect(),
+                copysets: tx.all::<CopysetRow>()?,
+                moves: tx.all::<MoveRow>()?.into_iter().collect(),
+                copysets_max: self.copysets_max,
+                ..ClusterScene::default()
+            };
+            for ((copyset, _), FallbackRow(kept)) in tx.all::<FallbackRow>()? {
+                scene.fallbacks.insert((copyset, kept.chunkserver));
+            }
+            let steady = self.live.steady(STEADY_FOR);
+            scene.rebalance_paused = tx.has::<RebalancePausedRow>(&())?;
+            let leaders =
+                scene.copysets.iter().map(|(id, _)| (*id, self.live.leader(*id).chunkserver));
+            scene.leaders = leaders.collect();
+            for (id, row) in tx.all::<ChunkserverRow>()? {
+                let pool = tx.get::<PoolNameRow>(&row.pool)?.map(|PoolNameRow(pool)| pool);
+                let up = self.live.is_up(id);
+                let vitals = self.live.vitals(id).0;
+                let room = vitals.as_ref().filter(|v| v.capacity_bytes > 0).map(|v| {
+                    let used_bytes = v.capacity_bytes.saturating_sub(v.free_bytes);
+                    DiskRoom {
+                        capacity_bytes: v.capacity_bytes,
+                        free_bytes: if v.full { 0 } else { v.free_bytes },
+                        data_bytes: self.spaces.data_bytes(id).unwrap_or(used_bytes),
+                    }
+                });
+                scene.failed.extend(vitals.filter(|_| up).into_iter().flat_map(|v| v.failed));
+                let steady = steady.contains(&id);
+                let out = tx.has::<OutRow>(&id)?;
+                let candidate = CandidateDisk { zone: row.zone, pool, up, steady, out, room };
+                scene.chunkservers.insert(id, candidate);
+            }
+            scene.replica_bytes =
+                self.spaces.replica_bytes(|id| scene.chunkservers.get(&id).is_some_and(|c| c.up));
+            Ok(scene)
+        })
+    }
+
+    /// Replicas that chunkservers report as damaged or missing.
+    pub(crate) fn failed_replicas(&self) -> Result<BTreeSet<ReplicaId>> {
+        let up =
+            self.core.rows::<ChunkserverRow>()?.into_iter().filter(|(id, _)| self.live.is_up(*id));
+        Ok(up.filter_map(|(id, _)| self.live.vitals(id).0).flat_map(|v| v.failed).collect())
+    }
+}

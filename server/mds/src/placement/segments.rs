@@ -1,0 +1,156 @@
+//! Calls about a layer's segments: where they lie, and placing a new one.
+
+use super::scene::Scenes;
+use crate::call::error::{CallError, Result};
+use crate::call::{convert, names};
+use crate::core::Core;
+use crate::memory::liveness::Liveness;
+use ogee_common::clock::{self, Instant};
+use ogee_common::id::{AttachEpoch, CopysetId, LayerId, PoolId, SegmentIndex, VolumeId, VolumeSeq};
+use ogee_common::limits::{
+    HEARTBEAT_INTERVAL, SEGMENT_BYTES, VOLUME_BYTES_MAX, space_reserve_bytes,
+};
+use ogee_common::rng;
+use ogee_mds_machine::attach::{self, WantedSegment};
+use ogee_mds_machine::command::{Command, CommandOutcome};
+use ogee_mds_machine::layers;
+use ogee_mds_machine::refusal::CommandRefusal;
+use ogee_mds_machine::row::{
+    ChunkserverRow, CopysetRow, LayerRow, ParentRef, ReplicaRow, SalvageRow, VolumeRow,
+};
+use ogee_mds_machine::tx::Tx;
+use ogee_mds_planners::segments::{self, CandidateCopyset};
+use ogee_proto::mds;
+use parking_lot::Mutex;
+use std::collections::HashMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+/// Maximum segments per call: the layout of 4 TiB, a reply of about 1 MiB.
+pub(crate) const LAYOUT_SEGMENTS_MAX: usize = 4096;
+/// How long a call waits for a new segment's seal before the client must retry. Shorter than the
+/// SDK's timeout per attempt.
+const SEAL_TIMEOUT: Duration = Duration::from_millis(1500);
+/// From this many candidates on, a pool's list is reused until the next heartbeats have come.
+const CACHED_CANDIDATES_MIN: usize = 256;
+
+const _: () = assert!(VOLUME_BYTES_MAX / SEGMENT_BYTES <= u32::MAX as u64);
+const _: () =
+    assert!(SEAL_TIMEOUT.as_millis() < ogee_common::limits::MDS_ATTEMPT_TIMEOUT.as_millis());
+
+/// The candidates of each large pool, and when they were listed.
+#[derive(Default)]
+pub(crate) struct CandidateCache(Mutex<HashMap<PoolId, (Instant, Vec<CandidateCopyset>)>>);
+
+/// Places segments on copysets.
+pub(crate) struct Segments {
+    pub(crate) core: Arc<Core>,
+    pub(crate) live: Arc<Liveness>,
+    pub(crate) scenes: Arc<Scenes>,
+    pub(crate) memory: CandidateCache,
+}
+
+impl Segments {
+    pub(crate) async fn get_layout(&self, r: mds::GetLayoutRequest) -> Result<mds::Layout> {
+        names::at_most(LAYOUT_SEGMENTS_MAX, "segments", r.count as usize)?;
+        let layer = LayerId(names::id("layer", r.layer)?);
+        self.core.lead_for_guest().await?;
+        let rows = self.core.read(|tx| {
+            if r.epoch != 0 {
+                attach::writes_to(tx, VolumeId(r.volume), AttachEpoch(r.epoch), layer)?;
+            } else if r.live {
+                // After a rollback, a live reader must not read the old layer's gaps as zeros.
+                let volume: Option<VolumeRow> = tx.get(&VolumeId(r.volume))?;
+                volume.filter(|v| v.layer == layer).ok_or(CommandRefusal::NoSuchLayer(layer))?;
+            }
+            let row: Option<LayerRow> = tx.get(&layer)?;
+            let row = row.filter(|l| !l.dropping).ok_or(CommandRefusal::NoSuchLayer(layer))?;
+            let at = ParentRef { layer, seq: VolumeSeq(r.seq.unwrap_or(u64::MAX)) };
+            layers::placement_at(tx, at, &row, SegmentIndex(r.first), r.count)
+        })?;
+        let open = rows.into_iter().filter(|(_, row)| row.sealing.is_none());
+        Ok(convert::layout(layer, open.map(|(index, row)| (index, row.copysets))))
+    }
+
+    pub(crate) async fn allocate_segment(
+        &self,
+        r: mds::AllocateSegmentRequest,
+    ) -> Result<mds::Layout> {
+        let wanted = WantedSegment {
+            volume: VolumeId(names::id("volume", r.volume)?),
+            epoch: AttachEpoch(names::id("epoch", r.epoch)?),
+            layer: LayerId(names::id("layer", r.layer)?),
+            index: SegmentIndex(r.index),
+        };
+        self.core.lead_for_guest().await?;
+        let (mut copysets, sealing) = match self.core.read(|tx| attach::placed(tx, wanted))? {
+            Some(row) => (row.copysets, row.sealing),
+            None => self.place(wanted).await?,
+        };
+        if sealing.is_some() {
+            let open = |tx: &Tx<'_>| {
+                let row = attach::placed(tx, wanted)?;
+                Ok(row.filter(|row| row.sealing.is_none()).map(|row| row.copysets))
+            };
+            copysets =
+                self.core.wait_for_tasks("sealing the new segment", SEAL_TIMEOUT, open).await?;
+        }
+        let layout = convert::layout(wanted.layer, [(wanted.index, copysets)]);
+        Ok(mds::Layout { lost_chunkservers: self.core.lost_chunkservers()?, ..layout })
+    }
+
+    /// Returns the segment's copysets, and the seal that must be done before it is used.
+    async fn place(&self, wanted: WantedSegment) -> Result<(Vec<CopysetId>, Option<u64>)> {
+        let pool = self.core.read(|tx| Ok(tx.expect::<LayerRow>(&wanted.layer)?.pool))?;
+        let candidates = self.candidates(pool)?;
+        let copysets =
+            segments::choose(&candidates, rng::nonzero_u64()).ok_or(CallError::NoRoom)?;
+        let WantedSegment { volume, epoch, layer, index } = wanted;
+        let command = Command::AllocateSegment { volume, epoch, layer, index, copysets };
+        match self.core.propose(command).await? {
+            CommandOutcome::Segment { copysets, sealing } => Ok((copysets, sealing)),
+            _ => Err(CallError::OTHER_OUTCOME),
+        }
+    }
+
+    /// The copysets of a pool that can serve clients, each weighted by the room for new data on
+    /// its fullest disk. Fails with `Unavailable` if there is none.
+    pub(crate) fn candidates(&self, pool: PoolId) -> Result<Vec<CandidateCopyset>> {
+        if let Some((at, known)) = self.memory.0.lock().get(&pool)
+            && at.elapsed() < HEARTBEAT_INTERVAL
+        {
+            return Ok(known.clone());
+        }
+        let rows = self.core.rows::<CopysetRow>()?;
+        let mut disks = HashMap::new();
+        for (id, row) in self.core.rows::<ChunkserverRow>()? {
+            let room_bytes = match self.live.vitals(id).0 {
+                Some(v) if v.full => 0,
+                Some(v) => v.free_bytes.saturating_sub(space_reserve_bytes(v.capacity_bytes)),
+                None => row.capacity_bytes,
+            };
+            disks.insert(id, (self.live.is_up(id), room_bytes));
+        }
+        let failed = self.scenes.failed_replicas()?;
+        let salvages: HashMap<_, _> = self.core.rows::<SalvageRow>()?.into_iter().collect();
+        let works = |r: &&ReplicaRow| {
+            disks.get(&r.chunkserver).is_some_and(|(up, _)| *up) && !failed.contains(&r.replica)
+        };
+        let low = self.live.low_on_space();
+        let mut reachable = vec![];
+        for (id, row) in rows.into_iter().filter(|(_, row)| row.pool == pool) {
+            let hosts = || row.replicas.iter().filter_map(|r| disks.get(&r.chunkserver));
+            if 2 * row.replicas.iter().filter(works).count() > row.replicas.len()
+                && !salvages.contains_key(&id)
+            {
+                let weight = hosts().map(|(_, room_bytes)| *room_bytes).fold(u64::MAX, u64::min);
+                let is_low = row.replicas.iter().any(|r| low.contains(&r.chunkserver));
+                reachable.push(CandidateCopyset { id, weight, is_low });
+            }
+        }
+        if reachable.len() >= CACHED_CANDIDATES_MIN {
+            self.memory.0.lock().insert(pool, (clock::now(), reachable.clone()));
+        }
+        if reachable.is_empty() { Err(CallError::NoCopyset) } else { Ok(reachable) }
+    }
+}

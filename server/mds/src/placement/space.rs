@@ -1,0 +1,374 @@
+//! Disk usage of volumes, snapshots, the trash and the cluster itself.
+//!
+//! Chunkservers count bytes per layer ([`mds::SpaceReport`]), and the rows say who owns each layer.
+//! The counts are in memory only; a new leader has them after a few heartbeats. Invariant: every
+//! counted byte appears in exactly one total.
+//!
+//! Most disks hold a part of most layers, so the reports of 1,000 disks on 100,000 volumes have
+//! nearly 100 million entries. Nothing here may walk through all of them.
+
+use crate::call::convert::count_of;
+use crate::call::error::Result;
+use crate::call::names;
+use crate::core::Core;
+use ogee_common::id::{ChunkserverId, CopysetId, LayerId, VolumeId, VolumeSnapshotId};
+use ogee_mds_machine::row::{LayerRow, LayerSnapshotRow, ParentRef, SnapshotRow, VolumeRow};
+use ogee_mds_machine::trash::{has_clones, has_snapshot, has_volume};
+use ogee_mds_machine::tx::Tx;
+use ogee_mds_machine::{Step, layers};
+use ogee_proto::mds;
+use parking_lot::Mutex;
+use std::collections::hash_map::Entry;
+use std::collections::{BTreeMap, HashMap};
+use std::sync::Arc;
+
+/// Layers looked up between two yields. The leader does nothing else during a batch.
+const LAYERS_AT_ONCE: usize = 100;
+/// With more layers, a call gets the result of the leader's last survey and does not count itself.
+const LAYERS_PER_CALL_MAX: usize = 5000;
+/// Layers in one step of that survey, or of a scan.
+const LAYERS_PER_STEP: usize = 1000;
+
+/// The newest, older and unread bytes of a layer.
+type LayerBytes = [u64; 3];
+
+/// The last whole report of one chunkserver.
+#[derive(Debug)]
+struct DiskSpace {
+    /// Without its layers.
+    report: mds::SpaceReport,
+    data_bytes: u64,
+    /// For each layer, the distance from the previous id and its [`LayerBytes`], in postcard. That
+    /// takes about 7 bytes instead of 32.
+    layers: Box<[u8]>,
+}
+
+#[derive(Debug, Default)]
+struct WholeReports {
+    disks: BTreeMap<ChunkserverId, DiskSpace>,
+    /// The sums over `disks`, unless they are zero.
+    layers: BTreeMap<LayerId, LayerBytes>,
+}
+
+impl WholeReports {
+    fn insert(&mut self, id: ChunkserverId, mut report: mds::SpaceReport) {
+        let mut packed = vec![];
+        let mut previous = 0;
+        let mut data_bytes = 0;
+        for space in std::mem::take(&mut report.layers) {
+            let bytes = [space.newest_bytes, space.older_bytes, space.unread_bytes];
+            self.book(LayerId(space.layer), bytes, u64::wrapping_add);
+            data_bytes = bytes.into_iter().fold(data_bytes, u64::saturating_add);
+            let entry = (space.layer.wrapping_sub(previous), bytes);
+            packed = postcard::to_extend(&entry, packed).expect("numbers always encode");
+            previous = space.layer;
+        }
+        self.remove(id);
+        self.disks.insert(id, DiskSpace { report, data_bytes, layers: packed[..].into() });
+    }
+
+    fn remove(&mut self, id: ChunkserverId) {
+        let Some(disk) = self.disks.remove(&id) else { return };
+        let mut packed = &disk.layers[..];
+        let mut layer = 0_u64;
+        while let Ok(((distance, bytes), rest)) = postcard::take_from_bytes(packed) {
+            layer = layer.wrapping_add(distance);
+            self.book(LayerId(layer), bytes, u64::wrapping_sub);
+            packed = rest;
+        }
+    }
+
+    fn book(&mut self, layer: LayerId, bytes: LayerBytes, op: fn(u64, u64) -> u64) {
+        let sum = self.layers.entry(layer).or_default();
+        *sum = std::array::from_fn(|kind| op(sum[kind], bytes[kind]));
+        if *sum == [0; 3] {
+            self.layers.remove(&layer);
+        }
+    }
+}
+
+/// The leader's slow pass over the layers of a large cluster.
+#[derive(Debug, Default)]
+struct SpaceSurvey {
+    running: Option<SpaceAccounts>,
+    sums: mds::Space,
+    trash: BTreeMap<TrashEntry, u64>,
+}
+
+/// The last space report of each chunkserver.
+#[derive(Debug, Default)]
+pub(crate) struct Spaces {
+    whole: Mutex<WholeReports>,
+    survey: Mutex<SpaceSurvey>,
+    /// Reports whose last part has yet to come.
+    partial: Mutex<BTreeMap<ChunkserverId, mds::SpaceReport>>,
+}
+
+impl Spaces {
+    /// For each copyset, the bytes of its largest replica on these chunkservers.
+    pub(crate) fn replica_bytes(
+        &self,
+        on: impl Fn(ChunkserverId) -> bool,
+    ) -> HashMap<CopysetId, u64> {
+        let reports = self.whole.lock();
+        let mut sizes = HashMap::new();
+        for (_, disk) in reports.disks.iter().filter(|(id, _)| on(**id)) {
+            for (copyset, bytes) in &disk.report.copyset_bytes {
+                let size = sizes.entry(CopysetId(*copyset)).or_insert(0);
+                *size = *bytes.max(size);
+            }
+        }
+        sizes
+    }
+
+    /// Takes a part of a report. A report that lacks a part is ignored; the next one follows soon.
+    pub(crate) fn note(&self, id: ChunkserverId, part: &mds::SpaceReport) {
+        let continues = |so_far: &mds::SpaceReport| {
+            so_far.counted_unix_ms == part.counted_unix_ms
+                && so_far.layers.len() as u64 == part.layers_before
+        };
+        let earlier = self.partial.lock().remove(&id).filter(continues);
+        let report = match earlier {
+            Some(mut so_far) => {
+                so_far.layers.extend_from_slice(&part.layers);
+                so_far
+            }
+            None if part.layers_before == 0 => part.clone(),
+            None => return,
+        };
+        if part.layers_after == 0 {
+            self.whole.lock().insert(id, report);
+        } else {
+            self.partial.lock().insert(id, report);
+        }
+    }
+
+    /// Bytes of all chunks on a chunkserver, if it has counted them.
+    pub(crate) fn data_bytes(&self, id: ChunkserverId) -> Option<u64> {
+        Some(self.whole.lock().disks.get(&id)?.data_bytes)
+    }
+
+    fn needs_survey(&self) -> bool {
+        self.whole.lock().layers.len() > LAYERS_PER_CALL_MAX
+    }
+
+    /// Sums what belongs to no layer on these chunkservers, and forgets all others.
+    fn of(&self, known: &HashMap<ChunkserverId, String>) -> mds::Space {
+        let mut whole = self.whole.lock();
+        let gone: Vec<_> =
+            whole.disks.keys().copied().filter(|id| !known.contains_key(id)).collect();
+        gone.into_iter().for_each(|id| whole.remove(id));
+        let reports = || whole.disks.values().map(|disk| &disk.report);
+        mds::Space {
+            log_bytes: reports().map(|r| r.log_bytes).sum(),
+            metadata_bytes: reports().map(|r| r.metadata_bytes).sum(),
+            counted_unix_ms: reports().map(|r| r.counted_unix_ms).min().unwrap_or(0),
+            counted: count_of(whole.disks.len()),
+            chunkservers: count_of(known.len()),
+            ..mds::Space::default()
+        }
+    }
+}
+
+/// An item in the trash. Bytes shared by several snapshots there are charged to the newest.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum TrashEntry {
+    Volume(VolumeId),
+    Snapshot(VolumeSnapshotId),
+}
+
+/// What keeps a part of a layer alive, from the weakest claim to the strongest.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum SpaceOwner {
+    Trash(TrashEntry),
+    Snapshots,
+    Volume,
+}
+
+/// Attributes bytes to volumes, snapshots and the trash.
+#[derive(Debug, Default)]
+struct SpaceAccounts {
+    /// Where a pass over all layers goes on.
+    next: LayerId,
+    /// Cached ancestry of each volume; `None` if the volume is in the trash.
+    chains: HashMap<VolumeId, Option<Vec<ParentRef>>>,
+    sums: mds::Space,
+    /// `sums.trash_bytes` by item.
+    trash: BTreeMap<TrashEntry, u64>,
+}
+
+impl SpaceAccounts {
+    fn chain(&mut self, tx: &Tx<'_>, volume: VolumeId) -> Step<Option<&[ParentRef]>> {
+        if let Entry::Vacant(entry) = self.chains.entry(volume) {
+            let row = if has_volume(tx, volume)? { None } else { tx.get::<VolumeRow>(&volume)? };
+            let chain = row.map(|row| layers::ancestry(tx, &tx.expect(&row.layer)?));
+            entry.insert(chain.transpose()?);
+        }
+        Ok(self.chains.get(&volume).and_then(|chain| chain.as_deref()))
+    }
+
+    /// What keeps this snapshot's data alive.
+    fn need(&mut self, tx: &Tx<'_>, id: VolumeSnapshotId) -> Step<SpaceOwner> {
+        let row: SnapshotRow = tx.expect(&id)?;
+        let chain = self.chain(tx, row.volume)?;
+        let gone = chain.is_none();
+        let depends_on_it = chain.is_some_and(|chain| chain.contains(&row.as_parent()));
+        Ok(match () {
+            () if depends_on_it => SpaceOwner::Volume,
+            () if !row.hidden || has_clones(tx, &row)? => SpaceOwner::Snapshots,
+            () if has_snapshot(tx, id)? => SpaceOwner::Trash(TrashEntry::Snapshot(id)),
+            () if gone => SpaceOwner::Trash(TrashEntry::Volume(row.volume)),
+            () => SpaceOwner::Snapshots,
+        })
+    }
+
+    /// Adds a layer's usage. Data visible at the newest seq is charged to that seq's reader, older
+    /// data to the strongest other claim.
+    fn add(&mut self, tx: &Tx<'_>, layer: LayerId, bytes: LayerBytes) -> Step<()> {
+        let [newest_bytes, older_bytes, unread_bytes] = bytes;
+        let row = tx.get::<LayerRow>(&layer)?;
+        self.charge(None, unread_bytes);
+        let Some(row) = row.filter(|row| !row.dropping) else {
+            self.charge(None, newest_bytes + older_bytes);
+            return Ok(());
+        };
+        let mut needs = vec![];
+        for (_, LayerSnapshotRow(snapshot)) in tx.under::<LayerSnapshotRow>(&layer)? {
+            needs.push(self.need(tx, snapshot)?);
+        }
+        let newest = match row.head {
+            true if self.chain(tx, row.volume)?.is_some() => Some(SpaceOwner::Volume),
+            true => Some(SpaceOwner::Trash(TrashEntry::Volume(row.volume))),
+            false => needs.pop(),
+        };
+        self.charge(newest, newest_bytes);
+        self.charge(needs.into_iter().max(), older_bytes);
+        Ok(())
+    }
+
+    fn charge(&mut self, need: Option<SpaceOwner>, bytes: u64) {
+        let sum = match need {
+            Some(SpaceOwner::Volume) => &mut self.sums.volume_bytes,
+            Some(SpaceOwner::Snapshots) => &mut self.sums.snapshot_bytes,
+            Some(SpaceOwner::Trash(entry)) => {
+                *self.trash.entry(entry).or_default() += bytes;
+                &mut self.sums.trash_bytes
+            }
+            None => &mut self.sums.unread_bytes,
+        };
+        *sum += bytes;
+    }
+}
+
+/// Attributes the bytes in [`Spaces`] to their owners.
+pub(crate) struct SpaceUsage {
+    pub(crate) core: Arc<Core>,
+    pub(crate) spaces: Arc<Spaces>,
+}
+
+impl SpaceUsage {
+    pub(crate) async fn get_space(&self, r: mds::GetSpaceRequest) -> Result<mds::Space> {
+        self.core.lead().await?;
+        match r.path.as_str() {
+            "" => Ok(self.accounts().await?.sums),
+            path => self.space_of(self.core.volume_at(&names::path("path", path)?)?).await,
+        }
+    }
+
+    /// Bytes on all disks that only the trash needs; `None` until a disk has reported.
+    pub(crate) async fn held_by_trash(&self) -> Result<Option<BTreeMap<TrashEntry, u64>>> {
+        let accounts = self.accounts().await?;
+        Ok((accounts.sums.counted > 0).then_some(accounts.trash))
+    }
+
+    fn open_accounts(&self) -> Result<SpaceAccounts> {
+        let sums = self.spaces.of(&self.core.shared.addresses()?.all);
+        Ok(SpaceAccounts { sums, ..SpaceAccounts::default() })
+    }
+
+    /// Adds the next `count` layers. Returns whether more may follow.
+    fn add_layers(&self, accounts: &mut SpaceAccounts, count: usize) -> Result<bool> {
+        let page: Vec<_> = {
+            let whole = self.spaces.whole.lock();
+            whole.layers.range(accounts.next..).take(count).map(|(id, sum)| (*id, *sum)).collect()
+        };
+        for (layer, bytes) in &page {
+            self.core.read(|tx| accounts.add(tx, *layer, *bytes))?;
+            accounts.next = LayerId(layer.0.saturating_add(1));
+        }
+        Ok(page.len() == count)
+    }
+
+    async fn accounts(&self) -> Result<SpaceAccounts> {
+        if self.spaces.needs_survey() {
+            let SpaceSurvey { sums, trash, .. } = &*self.spaces.survey.lock();
+            return Ok(SpaceAccounts { sums: *sums, trash: trash.clone(), ..Default::default() });
+        }
+        let mut accounts = self.open_accounts()?;
+        while self.add_layers(&mut accounts, LAYERS_AT_ONCE)? {
+            tokio::task::yield_now().await;
+        }
+        Ok(accounts)
+    }
+
+    /// Takes one step of the survey, if the cluster needs one. Call it once a second.
+    pub(crate) fn survey_space(&self) -> Result<()> {
+        let mut survey = self.spaces.survey.lock();
+        if !self.spaces.needs_survey() {
+            *survey = SpaceSurvey::default();
+            return Ok(());
+        }
+        let mut accounts = survey.running.take().map_or_else(|| self.open_accounts(), Ok)?;
+        accounts.chains.clear();
+        if self.add_layers(&mut accounts, LAYERS_PER_STEP)? {
+            survey.running = Some(accounts);
+        } else {
+            survey.sums = accounts.sums;
+            survey.trash = accounts.trash;
+        }
+        Ok(())
+    }
+
+    async fn space_of(&self, volume: VolumeId) -> Result<mds::Space> {
+        let mut accounts = self.open_accounts()?;
+        let mut after = None;
+        loop {
+            let page = self
+                .core
+                .read(|tx| Ok(tx.scan::<LayerRow>(&(), after.as_ref(), LAYERS_PER_STEP)?))?;
+            for (layer, _) in page.iter().filter(|(_, row)| row.volume == volume) {
+                let bytes = self.spaces.whole.lock().layers.get(layer).copied();
+                self.core.read(|tx| accounts.add(tx, *layer, bytes.unwrap_or_default()))?;
+            }
+            let Some((last, _)) = page.get(LAYERS_PER_STEP - 1) else {
+                return Ok(mds::Space { log_bytes: 0, metadata_bytes: 0, ..accounts.sums });
+            };
+            after = Some(*last);
+            tokio::task::yield_now().await;
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_report_counts_only_when_all_its_parts_have_come() {
+        let spaces = Spaces::default();
+        let note = |count: u64, layer: u64| {
+            let part = mds::SpaceReport {
+                counted_unix_ms: count,
+                layers: vec![mds::LayerSpace { layer, newest_bytes: count, ..Default::default() }],
+                layers_before: layer,
+                layers_after: 2 - layer,
+                ..Default::default()
+            };
+            spaces.note(ChunkserverId(1), &part);
+            spaces.data_bytes(ChunkserverId(1))
+        };
+        assert_eq!([note(1, 0), note(1, 1), note(1, 2)], [None, None, Some(3)]);
+        assert_eq!([note(2, 0), note(2, 2)], [Some(3); 2], "a part is lost");
+        assert_eq!([note(3, 0), note(4, 1), note(4, 2)], [Some(3); 3], "parts of two counts");
+    }
+}

@@ -1,0 +1,167 @@
+//! Metadata copies for `ogee mds backup` and for chunkservers, which keep the newest one.
+//!
+//! Invariants: a copy is a point-in-time view. The MDS serves copies only while its metadata is
+//! current, so a chunkserver's copy never goes back in time. Copying takes at most a few percent of
+//! the leader's time, however many volumes and chunkservers there are.
+
+use crate::call::convert::count_of;
+use crate::call::error::{CallError, Result};
+use crate::core::{Core, freshness};
+use bytes::Bytes;
+use ogee_common::clock::{self, Instant};
+use ogee_common::id::ChunkserverId;
+use ogee_common::rng;
+use ogee_mds_machine::row::MetadataVersion;
+use ogee_proto::mds;
+use parking_lot::Mutex;
+use std::collections::HashMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+/// A chunkserver gets a copy at most this often.
+const INTERVAL_MIN: Duration = Duration::from_secs(2);
+/// Copying may take 1/`SHARE` of the leader's time.
+const SHARE: u32 = 50;
+/// Number of chunkservers that always have the newest copy.
+const PRIMARY_HOLDERS: usize = 5;
+/// The other chunkservers get a copy this many times less often.
+const OTHERS_SLOWER: u32 = 20;
+/// All of the others together get one page in this time: 7 MiB a second.
+const PAGE_INTERVAL: Duration = Duration::from_millis(250);
+
+#[derive(Debug)]
+pub(crate) struct Copy {
+    pub(crate) id: u64,
+    pub(crate) cluster: [u8; 16],
+    pub(crate) version: MetadataVersion,
+    pub(crate) taken_unix_ms: u64,
+    pub(crate) pages: Vec<Bytes>,
+}
+
+#[derive(Debug, Default)]
+struct CopiesState {
+    last: Option<Arc<Copy>>,
+    /// The caller's number for `last`. It cannot serve as the id: a retry may make another copy,
+    /// and their pages must never be mixed.
+    made_for: u64,
+    took: Duration,
+    finished: Option<Instant>,
+    /// When the next chunkserver that is not a primary holder may fetch a copy.
+    next_other: Option<Instant>,
+    given: HashMap<ChunkserverId, Instant>,
+}
+
+impl CopiesState {
+    fn interval(&self) -> Duration {
+        INTERVAL_MIN.max(self.took * SHARE)
+    }
+}
+
+/// The latest copy, and when each chunkserver was last told to fetch one.
+#[derive(Debug, Default)]
+pub(crate) struct Copies {
+    state: Mutex<CopiesState>,
+    /// Held while a copy is made.
+    making: Arc<tokio::sync::Mutex<()>>,
+}
+
+impl Copies {
+    /// The last copy, if it will do for a caller that came at version `now`.
+    fn reusable(&self, now: MetadataVersion, wanted: u64) -> Option<Arc<Copy>> {
+        let state = self.state.lock();
+        // Another leader may have given out newer copies than those from before this lead.
+        let copy = state.last.clone().filter(|copy| copy.version.tag == now.tag)?;
+        // A new copy would also break the fetches that are between two pages of this one.
+        let is_too_soon = copy.pages.len() > 1 && state.finished?.elapsed() < state.interval();
+        let may_lag = if wanted == 0 { is_too_soon } else { state.made_for == wanted };
+        (copy.version.revision >= now.revision || may_lag).then_some(copy)
+    }
+}
+
+/// Makes and hands out copies of the metadata.
+pub(crate) struct MetadataCopies {
+    pub(crate) core: Arc<Core>,
+    pub(crate) memory: Copies,
+}
+
+impl MetadataCopies {
+    pub(crate) async fn copy_metadata(
+        self: &Arc<Self>,
+        r: mds::CopyMetadataRequest,
+    ) -> Result<mds::CopyMetadataReply> {
+        self.core.lead().await?;
+        let copy = match r.page {
+            0 => self.newest_copy(r.copy).await?,
+            _ => {
+                let last = self.memory.state.lock().last.clone();
+                last.filter(|copy| copy.id == r.copy).ok_or(CallError::CopyGone)?
+            }
+        };
+        let page = copy.pages.get(r.page as usize).cloned().ok_or(CallError::CopyGone)?;
+        Ok(mds::CopyMetadataReply {
+            copy: copy.id,
+            pages: count_of(copy.pages.len()),
+            page,
+            version: Some(freshness::message(copy.version)),
+            cluster: copy.cluster.to_vec().into(),
+            taken_unix_ms: copy.taken_unix_ms,
+        })
+    }
+
+    /// A copy of the metadata as it was when `wanted` was first asked for, or for 0 a recent one.
+    /// Fails with `Unavailable`.
+    async fn newest_copy(self: &Arc<Self>, wanted: u64) -> Result<Arc<Copy>> {
+        let now = self.core.read(ogee_mds_machine::version::current)?;
+        let making = self.memory.making.clone().lock_owned().await;
+        if let Some(copy) = self.memory.reusable(now, wanted) {
+            return Ok(copy);
+        }
+        // A large copy may outlast the call. The retry then finds it.
+        let this = self.clone();
+        let task = tokio::spawn(async move {
+            let _making = making;
+            this.make_copy(wanted).await
+        });
+        task.await.map_err(|_| CallError::Ending)?
+    }
+
+    async fn make_copy(&self, wanted: u64) -> Result<Arc<Copy>> {
+        let began = clock::now();
+        let (cluster, version, pages) =
+            self.core.shared.clone().copy().await.map_err(CallError::Copy)?;
+        let id = rng::nonzero_u64();
+        let copy = Copy { id, cluster, version, taken_unix_ms: clock::unix_ms(), pages };
+        let copy = Arc::new(copy);
+        let mut state = self.memory.state.lock();
+        state.made_for = wanted;
+        state.took = began.elapsed();
+        state.finished = Some(clock::now());
+        state.last = Some(copy.clone());
+        Ok(copy)
+    }
+
+    /// Whether a chunkserver should fetch a copy now. `rank` is its position in its pool, by id.
+    pub(crate) fn is_due(
+        &self,
+        id: ChunkserverId,
+        rank: usize,
+        has: MetadataVersion,
+        now: MetadataVersion,
+    ) -> bool {
+        let mut state = self.memory.state.lock();
+        let slower = if rank < PRIMARY_HOLDERS { 1 } else { OTHERS_SLOWER };
+        let interval = state.interval() * slower;
+        if has == now || state.given.get(&id).is_some_and(|at| at.elapsed() < interval) {
+            return false;
+        }
+        if rank >= PRIMARY_HOLDERS {
+            if state.next_other.is_some_and(|at| clock::now() < at) {
+                return false;
+            }
+            let pages = state.last.as_ref().map_or(1, |copy| count_of(copy.pages.len()));
+            state.next_other = Some(clock::now() + PAGE_INTERVAL * pages);
+        }
+        state.given.insert(id, clock::now());
+        true
+    }
+}

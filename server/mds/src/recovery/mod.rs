@@ -1,0 +1,10 @@
+//! The ways back after a loss that replication does not cover. [`ogee_mds_planners::recovery`]
+//! makes the plans.
+//!
+//! - [`copies`]: chunkservers and operators keep copies of the metadata.
+//! - [`metadata`]: such a copy replaces metadata that is lost or outdated.
+//! - [`salvage`]: a copyset that has lost its majority goes on from one replica.
+
+pub(crate) mod copies;
+pub(crate) mod metadata;
+pub(crate) mod salvage;

@@ -1,0 +1,210 @@
+//! [`Subjects`]: creates the parts of the service, and gives each the parts that it uses.
+//!
+//! Invariant: a subject uses only what was created before it, so there are no circles.
+
+use crate::access::members::Members;
+use crate::access::tickets::Tickets;
+use crate::attach::Attaches;
+use crate::chunkservers::heartbeats::Heartbeats;
+use crate::chunkservers::registration::Registrar;
+use crate::cluster::mds_nodes::MdsNodes;
+use crate::cluster::upgrades::Upgrades;
+use crate::core::Core;
+use crate::core::log::ReplicatedLog;
+use crate::health::samples::IoSamples;
+use crate::health::scrubs::Scrubs;
+use crate::health::status::ClusterHealth;
+use crate::health::topology::Topology;
+use crate::memory::claims::Claims;
+use crate::memory::client_registry::ClientRegistry;
+use crate::memory::leases::Leases;
+use crate::memory::liveness::Liveness;
+use crate::memory::observed_replicas::ObservedReplicas;
+use crate::memory::ops::VolumeOps;
+use crate::memory::reported_logs::ReportedLogs;
+use crate::nodes::roster_store::RosterStore;
+use crate::nodes::watch::NodeWatch;
+use crate::placement::moves::Moves;
+use crate::placement::pools::Pools;
+use crate::placement::scene::Scenes;
+use crate::placement::segments::Segments;
+use crate::placement::space::{SpaceUsage, Spaces};
+use crate::recovery::copies::MetadataCopies;
+use crate::recovery::metadata::MetadataRecovery;
+use crate::recovery::salvage::Salvages;
+use crate::snapshots::calls::Snapshots;
+use crate::snapshots::groups::SnapshotGroups;
+use crate::snapshots::quiesce::Quiescer;
+use crate::tasks::schedules::Schedules;
+use crate::tasks::service_tasks::ServiceTasks;
+use crate::volumes::backups::LazyVolumes;
+use crate::volumes::chains::LayerChains;
+use crate::volumes::namespace::Volumes;
+use crate::volumes::taking::Takeovers;
+use crate::volumes::trash::Trash;
+use ogee_mds_machine::SharedRows;
+use std::sync::Arc;
+use std::time::Duration;
+
+/// The part of the configuration that the subjects follow.
+#[derive(Clone, Copy)]
+pub(crate) struct Policy {
+    pub(crate) rebuild_after: Duration,
+    pub(crate) copysets_max: u32,
+    pub(crate) trash_keep: Duration,
+}
+
+/// What calls, leader tasks and metrics start from. No subject knows this type.
+pub(crate) struct Subjects {
+    pub(crate) core: Arc<Core>,
+    pub(crate) clients: Arc<ClientRegistry>,
+    pub(crate) live: Arc<Liveness>,
+    pub(crate) watch: Arc<NodeWatch>,
+    pub(crate) mds_nodes: Arc<MdsNodes>,
+    pub(crate) upgrades: Arc<Upgrades>,
+    pub(crate) usage: Arc<SpaceUsage>,
+    pub(crate) scenes: Arc<Scenes>,
+    pub(crate) segments: Arc<Segments>,
+    pub(crate) pools: Arc<Pools>,
+    pub(crate) moves: Arc<Moves>,
+    pub(crate) takeovers: Arc<Takeovers>,
+    pub(crate) volumes: Arc<Volumes>,
+    pub(crate) trash: Arc<Trash>,
+    pub(crate) lazy_volumes: Arc<LazyVolumes>,
+    pub(crate) chains: Arc<LayerChains>,
+    pub(crate) snapshots: Arc<Snapshots>,
+    pub(crate) groups: Arc<SnapshotGroups>,
+    pub(crate) members: Arc<Members>,
+    pub(crate) tickets: Arc<Tickets>,
+    pub(crate) attaches: Arc<Attaches>,
+    pub(crate) service_tasks: Arc<ServiceTasks>,
+    pub(crate) schedules: Arc<Schedules>,
+    pub(crate) health: Arc<ClusterHealth>,
+    pub(crate) topology: Arc<Topology>,
+    pub(crate) samples: Arc<IoSamples>,
+    pub(crate) scrubs: Arc<Scrubs>,
+    pub(crate) copies: Arc<MetadataCopies>,
+    pub(crate) recovery: Arc<MetadataRecovery>,
+    pub(crate) salvages: Arc<Salvages>,
+    pub(crate) registrar: Arc<Registrar>,
+    pub(crate) heartbeats: Arc<Heartbeats>,
+}
+
+/// Creates a subject. It shares the fields before the semicolon, and owns those after it.
+macro_rules! subject {
+    ($type:ident: $($shared:ident),+ $(; $($own:tt)+)?) => {
+        Arc::new($type { $($shared: Arc::clone(&$shared),)+ $($($own)+)? })
+    };
+}
+
+impl Subjects {
+    pub(crate) fn new(
+        shared: Arc<SharedRows>,
+        log: Arc<dyn ReplicatedLog>,
+        nodes: Arc<RosterStore>,
+        policy: Policy,
+    ) -> Arc<Self> {
+        let Policy { rebuild_after, copysets_max, trash_keep } = policy;
+        let clients = Arc::new(ClientRegistry::default());
+        let live = Arc::new(Liveness::default());
+        let claims = Arc::new(Claims::default());
+        let leases = Arc::new(Leases::default());
+        let ops = Arc::new(VolumeOps::default());
+        let logs = Arc::new(ReportedLogs::default());
+        let observed_replicas = Arc::new(ObservedReplicas::default());
+        let watch = Arc::new(NodeWatch::default());
+        let spaces = Arc::new(Spaces::default());
+        clients.name_nodes(nodes.addrs());
+        let enter_term = {
+            let clients = clients.clone();
+            let live = live.clone();
+            let claims = claims.clone();
+            let leases = leases.clone();
+            move |term| {
+                clients.enter(term);
+                live.enter(term);
+                claims.enter(term);
+                leases.enter(term);
+            }
+        };
+        let core = Arc::new(Core::new(shared, log, nodes, Box::new(enter_term)));
+
+        let mds_nodes = subject!(MdsNodes: core, clients, watch);
+        let upgrades = subject!(Upgrades: core, clients, live, watch, mds_nodes);
+        let usage = subject!(SpaceUsage: core, spaces);
+        let scenes = subject!(Scenes: core, live, spaces; copysets_max);
+        let segments = subject!(Segments: core, live, scenes; memory: Default::default());
+        let pools = subject!(Pools: core, scenes; copysets_max);
+        let moves = subject!(Moves: core, live, scenes; rebuild_after, memory: Default::default());
+        let takeovers = subject!(Takeovers: core, clients);
+        let volumes = subject!(Volumes: core, clients, takeovers);
+        let trash = subject!(Trash:
+            core, live, ops, usage, takeovers, volumes; trash_keep, memory: Default::default()
+        );
+        let lazy_volumes = subject!(LazyVolumes: core, clients, live, logs, segments, volumes);
+        let chains = subject!(LayerChains: core; memory: Default::default());
+        let quiescer = subject!(Quiescer: core, clients);
+        let snapshots = subject!(Snapshots:
+            core, clients, ops, takeovers, volumes, trash, quiescer
+        );
+        let groups = subject!(SnapshotGroups: core, clients, ops, quiescer);
+        let members = subject!(Members: core, takeovers; memory: Default::default());
+        let tickets = subject!(Tickets: core);
+        let attaches = subject!(Attaches: core, clients, live, takeovers, volumes, tickets);
+        let service_tasks = subject!(ServiceTasks: core, leases);
+        let schedules = subject!(Schedules: core, leases);
+        let health = subject!(ClusterHealth:
+            core, live, mds_nodes, upgrades, scenes, members, schedules; memory: Default::default()
+        );
+        let topology = subject!(Topology: core, live, observed_replicas, health);
+        let samples = subject!(IoSamples: core, clients, live, volumes, health, topology);
+        let scrubs = subject!(Scrubs: core, live);
+        let copies = subject!(MetadataCopies: core; memory: Default::default());
+        let recovery = subject!(MetadataRecovery:
+            core, clients, live, mds_nodes; memory: Default::default()
+        );
+        let salvages = subject!(Salvages: core, clients, live, logs, scenes, health);
+        let registrar = subject!(Registrar:
+            core, live, claims, upgrades, scenes, recovery, salvages
+        );
+        let heartbeats = subject!(Heartbeats:
+            core, live, observed_replicas, spaces, upgrades, moves, members, topology, copies,
+            recovery, salvages, registrar
+        );
+
+        Arc::new(Self {
+            core,
+            clients,
+            live,
+            watch,
+            mds_nodes,
+            upgrades,
+            usage,
+            scenes,
+            segments,
+            pools,
+            moves,
+            takeovers,
+            volumes,
+            trash,
+            lazy_volumes,
+            chains,
+            snapshots,
+            groups,
+            members,
+            tickets,
+            attaches,
+            service_tasks,
+            schedules,
+            health,
+            topology,
+            samples,
+            scrubs,
+            copies,
+            recovery,
+            salvages,
+            registrar,
+            heartbeats,
+        })
+    }
+}

@@ -1,0 +1,280 @@
+//! Calls about snapshots, clones and rollback. Multi-command operations run in their own task,
+//! under the volume's operation lock.
+
+use super::quiesce::Quiescer;
+use crate::call::caller::Caller;
+use crate::call::convert::{self, changed_snapshot};
+use crate::call::error::{CallError, Result};
+use crate::call::names;
+use crate::core::{Core, RequestId};
+use crate::memory::client_registry::ClientRegistry;
+use crate::memory::ops::VolumeOps;
+use crate::volumes::namespace::{LIST_MAX, Volumes};
+use crate::volumes::taking::Takeovers;
+use crate::volumes::trash::Trash;
+use ogee_common::id::{VolumeId, VolumeSnapshotId};
+use ogee_common::limits::SNAPSHOT_GROUP_VOLUMES_MAX;
+use ogee_common::name::id_text;
+use ogee_mds_machine::command::{Command, CommandOutcome, RollbackPart, SnapshotInfo, VolumeInfo};
+use ogee_mds_machine::refusal::CommandRefusal;
+use ogee_mds_machine::row::{SnapshotRow, SnapshotState, UnsettledRow, VolumeRow};
+use ogee_mds_machine::tx::Tx;
+use ogee_mds_machine::{Step, groups, info, layers, snapshots};
+use ogee_proto::mds;
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::time::Duration;
+
+/// Maximum snapshots settled per round.
+const UNSETTLED_MAX: usize = 64;
+/// How long to wait for a snapshot's seal: ten heartbeats.
+const READY_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// Runs `work` to completion even if the caller is cancelled.
+pub(crate) async fn detached<T: Send + 'static>(
+    work: impl Future<Output = Result<T>> + Send + 'static,
+) -> Result<T> {
+    tokio::spawn(Caller::current().runs(work)).await.unwrap_or(Err(CallError::Ending))
+}
+
+/// Refuses a request that names a volume twice, by path or by id: it would wait for its own lock.
+pub(crate) fn refuse_twice<'a>(
+    mut volumes: impl Iterator<Item = (VolumeId, &'a String)>,
+) -> Result<()> {
+    let mut seen = BTreeSet::new();
+    let twice = volumes.find(|(id, _)| !seen.insert(*id));
+    twice.map_or(Ok(()), |(_, path)| Err(CallError::Twice { path: path.clone() }))
+}
+
+/// Those of the caller's own volumes, and shared ones.
+fn for_caller(tx: &Tx<'_>, all: Vec<SnapshotInfo>) -> Step<Vec<mds::Snapshot>> {
+    let caller = Caller::current();
+    let mut shown = vec![];
+    for snapshot in all {
+        if snapshot.shared || caller.sees(tx, snapshot.volume)? {
+            shown.push(snapshot.into());
+        }
+    }
+    Ok(shown)
+}
+
+/// Takes and lists snapshots, clones them and rolls back to them.
+pub(crate) struct Snapshots {
+    pub(crate) core: Arc<Core>,
+    pub(crate) clients: Arc<ClientRegistry>,
+    pub(crate) ops: Arc<VolumeOps>,
+    pub(crate) takeovers: Arc<Takeovers>,
+    pub(crate) volumes: Arc<Volumes>,
+    pub(crate) trash: Arc<Trash>,
+    pub(crate) quiescer: Arc<Quiescer>,
+}
+
+impl Snapshots {
+    pub(crate) async fn create_snapshot(
+        self: &Arc<Self>,
+        id: RequestId,
+        r: mds::CreateSnapshotRequest,
+    ) -> Result<mds::Snapshot> {
+        let path = names::path("path", &r.path)?;
+        let name = names::changed_snapshot(&r.name)?;
+        self.core.lead().await?;
+        let volume = self.core.volume_at(&path)?;
+        let this = self.clone();
+        let info = detached(async move {
+            let op_guard = this.ops.wait(volume).await;
+            this.quiescer.snapshot_head(id, &op_guard, Some(&name)).await
+        });
+        Ok(info.await?.into())
+    }
+
+    pub(crate) async fn list_snapshots(
+        &self,
+        r: mds::ListSnapshotsRequest,
+    ) -> Result<mds::ListSnapshotsReply> {
+        let path = names::path("path", &r.path)?;
+        self.core.lead().await?;
+        let snapshots = self.core.read(|tx| for_caller(tx, info::snapshots(tx, &path)?))?;
+        Ok(mds::ListSnapshotsReply { snapshots })
+    }
+
+    pub(crate) async fn list_all_snapshots(
+        &self,
+        r: mds::ListAllSnapshotsRequest,
+    ) -> Result<mds::SnapshotPage> {
+        self.core.lead().await?;
+        self.core.read(|tx| {
+            let after = VolumeSnapshotId(r.after);
+            let rows = tx.scan::<SnapshotRow>(&(), Some(&after), LIST_MAX)?;
+            let next_after = rows.get(LIST_MAX - 1).map(|(id, _)| id.0);
+            let snapshots = for_caller(tx, info::visible(tx, &rows)?)?;
+            Ok(mds::SnapshotPage { snapshots, next_after })
+        })
+    }
+
+    pub(crate) async fn clone_volume(
+        self: &Arc<Self>,
+        id: RequestId,
+        r: mds::CloneVolumeRequest,
+    ) -> Result<mds::Volume> {
+        let path = names::path("path", &r.path)?;
+        let named = names::optional_snapshot(&r.source_snapshot)?;
+        let new_path = names::path("new path", &r.new_path)?;
+        let create_parents = r.create_parents;
+        self.core.lead().await?;
+        if let Some(done) = self.core.answered(id)? {
+            return self.volumes.described(convert::changed_volume(done)?);
+        }
+        if named.is_none() {
+            // Check the name first, to avoid taking a useless snapshot.
+            self.refuse_taken(&new_path)?;
+        }
+        let size_bytes = r.size_bytes;
+        let labels = names::labels(r.labels)?;
+        let clone_of = move |snapshot| Command::CloneVolume {
+            snapshot,
+            new_path,
+            create_parents,
+            size_bytes,
+            labels,
+        };
+        if let Some(name) = named {
+            let snapshot = self.core.read(|tx| Ok(snapshots::find(tx, &path, &name)?.0))?;
+            self.wait_ready(snapshot).await?;
+            return self.volumes.described(self.core.change_volume(id, clone_of(snapshot)).await?);
+        }
+        let volume = self.core.volume_at(&path)?;
+        let this = self.clone();
+        let info = detached(async move {
+            let op_guard = this.ops.wait(volume).await;
+            let hidden = this.quiescer.snapshot_head(None, &op_guard, None).await?;
+            this.wait_ready(hidden.id).await?;
+            this.core.change_volume(id, clone_of(hidden.id)).await
+        });
+        self.volumes.described(info.await?)
+    }
+
+    fn refuse_taken(&self, path: &str) -> Result<()> {
+        match self.core.volume_at(path) {
+            Ok(_) => Err(CommandRefusal::PathTaken { path: path.to_owned() }.into()),
+            Err(e) if e.is_refusal(|r| matches!(r, CommandRefusal::NoSuchVolume { .. })) => Ok(()),
+            Err(e) => Err(e),
+        }
+    }
+
+    async fn wait_ready(&self, id: VolumeSnapshotId) -> Result<()> {
+        let ready = |tx: &Tx<'_>| {
+            let row: SnapshotRow = tx.get(&id)?.ok_or(CommandRefusal::SnapshotGone)?;
+            Ok((row.state == SnapshotState::Ready).then_some(()))
+        };
+        self.core.wait_for_tasks("sealing the copysets", READY_TIMEOUT, ready).await
+    }
+
+    pub(crate) async fn rollback_volume(
+        self: &Arc<Self>,
+        id: RequestId,
+        r: mds::RollbackVolumeRequest,
+    ) -> Result<mds::Volume> {
+        let request = mds::RollbackVolumesRequest { members: vec![r] };
+        let done = self.rollback_volumes(id, request).await?.members.pop();
+        done.and_then(|done| done.volume).ok_or(CallError::OTHER_OUTCOME)
+    }
+
+    pub(crate) async fn rollback_volumes(
+        self: &Arc<Self>,
+        id: RequestId,
+        mut r: mds::RollbackVolumesRequest,
+    ) -> Result<mds::RollbackVolumesReply> {
+        names::require(!r.members.is_empty(), "snapshots", "at least one")?;
+        names::at_most(SNAPSHOT_GROUP_VOLUMES_MAX, "volumes", r.members.len())?;
+        for member in &mut r.members {
+            member.path = names::path("path", &member.path)?;
+            member.snapshot = names::existing_snapshot(&member.snapshot)?;
+        }
+        self.core.lead().await?;
+        let this = self.clone();
+        detached(async move {
+            let outcome = match this.core.answered(id)? {
+                Some(outcome) => outcome,
+                None => this.commit_rollback(id, &r.members).await?,
+            };
+            let CommandOutcome::RolledBack(done) = outcome else {
+                return Err(CallError::OTHER_OUTCOME);
+            };
+            for (info, _) in &done {
+                this.clients.ended(info.id, info.epoch);
+            }
+            let mut members = vec![];
+            for (info, undo) in done {
+                this.wait_fenced(&info).await?;
+                members.push(mds::RolledBack { volume: Some(this.volumes.described(info)?), undo });
+            }
+            Ok(mds::RollbackVolumesReply { members })
+        })
+        .await
+    }
+
+    async fn commit_rollback(
+        &self,
+        id: RequestId,
+        members: &[mds::RollbackVolumeRequest],
+    ) -> Result<CommandOutcome> {
+        let volumes = members.iter().map(|member| self.core.volume_at(&member.path));
+        let volumes = volumes.collect::<Result<Vec<_>>>()?;
+        refuse_twice(volumes.iter().copied().zip(members.iter().map(|member| &member.path)))?;
+        // Locks are taken in the order of ids, so two groups cannot deadlock.
+        let mut op_guards = vec![];
+        for volume in BTreeSet::from_iter(&volumes) {
+            op_guards.push(self.ops.wait(*volume).await);
+        }
+        let mut parts = vec![];
+        let mut attached = None;
+        for (volume, member) in volumes.into_iter().zip(members) {
+            let mds::RollbackVolumeRequest { path, snapshot, detach } = member;
+            self.wait_ready(self.core.read(|tx| snapshots::named(tx, volume, path, snapshot))?.0)
+                .await?;
+            let row: VolumeRow = self.core.row(&volume)?.ok_or(CommandRefusal::VolumeGone)?;
+            if row.attached.is_some() && !detach {
+                attached = attached.or(Some(path));
+            }
+            // By id, because another volume may take the name while this call waits.
+            let path = id_text(volume.0);
+            let ends = row.attached.filter(|_| *detach).map(|a| a.epoch);
+            let keep_ms = self.trash.trash_keeps_ms(&path)?;
+            parts.push(RollbackPart { path, snapshot: snapshot.clone(), ends, keep_ms });
+        }
+        let done = self.core.propose_once(id, Command::RollbackVolumes { parts }).await;
+        done.map_err(|error| match attached {
+            Some(path) => self.takeovers.blame_client(path, error),
+            None => error,
+        })
+    }
+
+    /// Waits until no client that was detached, now or earlier, can write. Nobody can attach the
+    /// volume before that.
+    async fn wait_fenced(&self, info: &VolumeInfo) -> Result<()> {
+        let fenced = |tx: &Tx<'_>| Ok(layers::is_fenced(tx, info.id)?.then_some(()));
+        let what = "fencing the detached client (the rollback is done)";
+        self.core.wait_for_tasks(what, READY_TIMEOUT, fenced).await
+    }
+
+    /// Settles snapshots that a previous leader or a failed operation left unfinished. After an
+    /// error, the next round retries.
+    pub(crate) async fn settle_snapshots(&self) -> Result<()> {
+        let unsettled =
+            self.core.read(|tx| Ok(tx.scan::<UnsettledRow>(&(), None, UNSETTLED_MAX)?))?;
+        for (id, UnsettledRow) in unsettled {
+            let Some(row) = self.core.row::<SnapshotRow>(&id)? else { continue };
+            // An operation that is still taking the snapshot holds this lock.
+            let Some(_op_guard) = self.ops.try_now(row.volume) else { continue };
+            let Some(row) = self.core.row::<SnapshotRow>(&id)? else { continue };
+            if row.hidden && row.clones + row.rollbacks == 0 {
+                self.core.propose(Command::ReapSnapshot { snapshot: id }).await?;
+            } else if let Some(group) = self.core.read(|tx| groups::in_progress(tx, id))? {
+                self.core.propose(Command::DropGroup { group }).await?;
+            } else if row.state == SnapshotState::Confirming {
+                changed_snapshot(self.core.propose(Command::SealSnapshot { snapshot: id }).await?)?;
+            }
+        }
+        Ok(())
+    }
+}

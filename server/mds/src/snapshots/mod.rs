@@ -1,0 +1,6 @@
+//! Snapshots, clones and rollback. [`quiesce`] makes one snapshot exact, and [`groups`] several at
+//! once.
+
+pub(crate) mod calls;
+pub(crate) mod groups;
+pub(crate) mod quiesce;

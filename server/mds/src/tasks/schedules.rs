@@ -1,0 +1,177 @@
+//! Calls about schedules, and the leader task that creates the tasks that are due.
+//!
+//! Invariant: leaders need no coordination. Each proposes runs by its own clock, and the state
+//! machine creates one task per due time ([`ogee_mds_machine::schedules`]).
+
+use super::service_tasks::text;
+use crate::call::caller::Caller;
+use crate::call::error::{CallError, Result};
+use crate::call::names;
+use crate::core::Core;
+use crate::memory::leases::Leases;
+use ogee_common::clock;
+use ogee_common::id::ServiceTaskId;
+use ogee_common::limits::{
+    SCHEDULE_EVERY_MAX, SCHEDULE_EVERY_MIN, SCHEDULES_MAX, SERVICE_TASKS_KEPT_MAX,
+    SERVICE_TASKS_LISTED_MAX,
+};
+use ogee_mds_machine::command::Command;
+use ogee_mds_machine::info::page;
+use ogee_mds_machine::refusal::CommandRefusal;
+use ogee_mds_machine::row::{ScheduleRow, ServiceTaskRow, ServiceTaskState};
+use ogee_mds_machine::schedules::{self, ScheduleCommand};
+use ogee_proto::mds::{self, Empty};
+use std::collections::HashMap;
+use std::sync::Arc;
+
+/// How long ago a schedule last succeeded.
+pub(crate) struct BackupAge {
+    pub(crate) schedule: String,
+    /// A lower bound if no success is on record.
+    pub(crate) age_ms: u64,
+    pub(crate) every_ms: u64,
+}
+
+/// Converts a schedule to its message. It shows the last task, if that is still kept.
+fn shown(
+    name: String,
+    row: ScheduleRow,
+    tasks: &[(ServiceTaskId, ServiceTaskRow)],
+    leases: &Leases,
+) -> mds::Schedule {
+    let has_lapsed = |task, fence| leases.has_lapsed(task, fence);
+    let failing = schedules::is_failing(&row, tasks, has_lapsed, clock::unix_ms());
+    let last = tasks.iter().find(|(id, _)| *id == row.last_task);
+    let (last_state, last_result) = last
+        .map(|(_, task)| (task.state.as_str().to_owned(), task.result.clone()))
+        .unwrap_or_default();
+    mds::Schedule {
+        waits_for: leases.waits_for(&row.repository).unwrap_or_default(),
+        name,
+        kind: row.kind,
+        repository: row.repository,
+        arguments: row.arguments,
+        every_ms: row.every_ms,
+        last_due_unix_ms: row.last_due_unix_ms,
+        last_task: row.last_task.0,
+        created_unix_ms: row.created_unix_ms,
+        last_state,
+        last_result,
+        failing,
+    }
+}
+
+/// Creates service tasks at intervals.
+pub(crate) struct Schedules {
+    pub(crate) core: Arc<Core>,
+    pub(crate) leases: Arc<Leases>,
+}
+
+impl Schedules {
+    pub(crate) fn backup_ages(&self) -> Result<Vec<BackupAge>> {
+        let (schedules, mut tasks) = self.core.read(|tx| {
+            let schedules = tx.scan::<ScheduleRow>(&(), None, SCHEDULES_MAX)?;
+            Ok((schedules, tx.all::<ServiceTaskRow>()?))
+        })?;
+        tasks.retain(|(_, task)| !task.state.is_open());
+        let oldest = tasks.iter().map(|(_, task)| task.ended_unix_ms).min();
+        let forgotten_until = oldest.filter(|_| tasks.len() >= SERVICE_TASKS_KEPT_MAX).unwrap_or(0);
+        tasks.retain(|(_, task)| task.state == ServiceTaskState::Done);
+        // In the order of ids, so the newest wins. The id finds it after a rename, too.
+        let by_id: HashMap<_, _> = tasks.iter().map(|(id, task)| (*id, task)).collect();
+        let by_work: HashMap<_, _> =
+            tasks.iter().map(|(_, task)| ((&task.repository, &task.arguments), task)).collect();
+        let age = |(schedule, row): &(String, ScheduleRow)| {
+            let task = by_id.get(&row.last_task).copied();
+            let task = task.or_else(|| by_work.get(&(&row.repository, &row.arguments)).copied());
+            let at = task.map_or(row.created_unix_ms.max(forgotten_until), |t| t.ended_unix_ms);
+            BackupAge {
+                schedule: schedule.clone(),
+                age_ms: clock::unix_ms().saturating_sub(at),
+                every_ms: row.every_ms,
+            }
+        };
+        Ok(schedules.iter().map(age).collect())
+    }
+
+    pub(crate) async fn run_schedules(&self) -> Result<()> {
+        let now = clock::unix_ms();
+        let due = self.core.read(|tx| {
+            let rows = tx.scan::<ScheduleRow>(&(), None, SCHEDULES_MAX)?;
+            rows.into_iter()
+                .map(|(name, row)| Ok((name, schedules::due(tx, &row, now)?)))
+                .collect::<Result<Vec<_>, _>>()
+        })?;
+        for (name, due) in due {
+            let Some(due_unix_ms) = due else { continue };
+            let command =
+                Command::Schedule(ScheduleCommand::Run { name: name.clone(), due_unix_ms });
+            match self.core.propose(command).await {
+                Ok(_) => {
+                    tracing::info!(target: "controlpath", schedule = name, due_unix_ms, "a scheduled task is due")
+                }
+                // Too many tasks are open. The next round retries.
+                Err(error @ CallError::Refused(_)) => {
+                    tracing::warn!(target: "controlpath", schedule = name, error = &error as &dyn std::error::Error, "a scheduled task waits");
+                }
+                Err(error) => return Err(error),
+            }
+        }
+        Ok(())
+    }
+
+    pub(crate) async fn set_schedule(&self, r: mds::SetScheduleRequest) -> Result<mds::Schedule> {
+        let name = names::path("name", &r.name)?;
+        let kind = names::name("kind", &r.kind)?;
+        let repository = names::name("repository", &r.repository)?;
+        let arguments = text("arguments", r.arguments)?;
+        let range = SCHEDULE_EVERY_MIN.as_millis()..=SCHEDULE_EVERY_MAX.as_millis();
+        let every_ms = r.every_ms;
+        names::require(range.contains(&every_ms.into()), "interval", "10 seconds to 366 days")?;
+        self.core.lead().await?;
+        // A volume and a group may have the same name.
+        let is_free = self.core.row::<ScheduleRow>(&name)?.is_none_or(|known| known.kind == kind);
+        let why = "a schedule of another kind has it (a volume's, or a group's); remove that first";
+        names::require(is_free, "name", why)?;
+        let command =
+            ScheduleCommand::Set { name: name.clone(), kind, repository, arguments, every_ms };
+        self.core.propose(Command::Schedule(command)).await?;
+        self.core.read(|tx| match tx.get(&name)? {
+            Some(row) => Ok(shown(name, row, &tx.all::<ServiceTaskRow>()?, &self.leases)),
+            // Another call may have deleted the schedule meanwhile.
+            None => Err(CommandRefusal::NoSuchSchedule { name }.into()),
+        })
+    }
+
+    pub(crate) async fn delete_schedule(&self, r: mds::DeleteScheduleRequest) -> Result<Empty> {
+        let name = names::path("name", &r.name)?;
+        self.core.propose(Command::Schedule(ScheduleCommand::Delete { name })).await?;
+        Ok(Empty {})
+    }
+
+    pub(crate) async fn list_schedules(
+        &self,
+        r: mds::ListSchedulesRequest,
+    ) -> Result<mds::ScheduleList> {
+        self.core.lead().await?;
+        let after = Some(r.start_after).filter(|after| !after.is_empty());
+        let mut rows = self.schedules(after.as_ref(), SCHEDULES_MAX)?;
+        let caller = Caller::current();
+        rows.retain(|schedule| caller.sees_task(&schedule.arguments));
+        let (schedules, more) = page(rows, SERVICE_TASKS_LISTED_MAX);
+        Ok(mds::ScheduleList { schedules, more })
+    }
+
+    /// Number of schedules that need the operator's attention.
+    pub(crate) fn schedules_failing(&self) -> Result<usize> {
+        Ok(self.schedules(None, SCHEDULES_MAX)?.iter().filter(|schedule| schedule.failing).count())
+    }
+
+    fn schedules(&self, after: Option<&String>, limit: usize) -> Result<Vec<mds::Schedule>> {
+        self.core.read(|tx| {
+            let rows = tx.scan::<ScheduleRow>(&(), after, limit)?;
+            let tasks = if rows.is_empty() { vec![] } else { tx.all::<ServiceTaskRow>()? };
+            Ok(rows.into_iter().map(|(name, row)| shown(name, row, &tasks, &self.leases)).collect())
+        })
+    }
+}

@@ -1,0 +1,226 @@
+//! Calls about service tasks. Users create, list and cancel them; daemons take, renew and end them.
+//!
+//! Invariants: a renewal changes no row, so hundreds of owners add no log traffic. It is a lease
+//! read, so it fails as soon as another daemon has taken the task. A daemon gets a task only if the
+//! task has no owner, or its owner has been silent for [`ogee_common::limits::SERVICE_TASK_LEASE`].
+//! The state machine resolves concurrent takes.
+
+use crate::call::caller::Caller;
+use crate::call::error::{CallError, Result};
+use crate::call::names;
+use crate::core::Core;
+use crate::memory::leases::{Leases, TaskProgress};
+use ogee_common::id::ServiceTaskId;
+use ogee_common::limits::{
+    SERVICE_TASK_CHOICES_MAX, SERVICE_TASK_TEXT_BYTES_MAX, SERVICE_TASKS_LISTED_MAX,
+    SERVICE_TASKS_OPEN_MAX,
+};
+use ogee_mds_machine::command::{Command, CommandOutcome};
+use ogee_mds_machine::info::page;
+use ogee_mds_machine::refusal::CommandRefusal;
+use ogee_mds_machine::row::{OpenServiceTaskRow, ServiceTaskRow, ServiceTaskState};
+use ogee_mds_machine::service_tasks::{self, ServiceTaskCommand, ServiceTaskHolder, TaskEnd};
+use ogee_proto::mds;
+use std::collections::HashSet;
+use std::sync::Arc;
+
+fn task_id(id: u64) -> Result<ServiceTaskId> {
+    Ok(ServiceTaskId(names::id("task", id)?))
+}
+
+fn holder(holder: Option<mds::TaskHolder>) -> Result<ServiceTaskHolder> {
+    let wanted = "task, owner and fence";
+    let holder = holder.ok_or(CallError::Argument { what: "holder", wanted })?;
+    let owner = names::id("owner", holder.owner)?;
+    let task = task_id(holder.id)?;
+    let fence = names::id("fence", holder.fence)?;
+    Ok(ServiceTaskHolder { task, owner, fence })
+}
+
+pub(crate) fn text(what: &'static str, text: String) -> Result<String> {
+    names::require(text.len() <= SERVICE_TASK_TEXT_BYTES_MAX, what, "at most 4 KiB")?;
+    Ok(text)
+}
+
+fn lost_race(refusal: &CommandRefusal) -> bool {
+    matches!(refusal, CommandRefusal::ServiceTaskTaken(_) | CommandRefusal::NoSuchServiceTask(_))
+}
+
+fn choices(what: &'static str, list: Vec<String>) -> Result<HashSet<String>> {
+    names::at_most(SERVICE_TASK_CHOICES_MAX, what, list.len())?;
+    Ok(list.into_iter().collect())
+}
+
+/// The queue of service tasks.
+pub(crate) struct ServiceTasks {
+    pub(crate) core: Arc<Core>,
+    pub(crate) leases: Arc<Leases>,
+}
+
+impl ServiceTasks {
+    /// Converts a task to its message, with the owner's latest progress.
+    fn shown(&self, (id, row): (ServiceTaskId, ServiceTaskRow)) -> mds::ServiceTask {
+        let noted = TaskProgress { done: row.done, total: row.total };
+        let far = if row.state.is_open() { self.leases.far(id, row.fence) } else { None };
+        let far = far.unwrap_or(noted);
+        let is_queued = row.state == ServiceTaskState::Queued;
+        let waits_for = is_queued.then(|| self.leases.waits_for(&row.repository)).flatten();
+        mds::ServiceTask {
+            waits_for: waits_for.unwrap_or_default(),
+            id: id.0,
+            kind: row.kind,
+            repository: row.repository,
+            arguments: row.arguments,
+            state: row.state.as_str().to_owned(),
+            owner: row.owner,
+            fence: row.fence,
+            note: row.note,
+            result: row.result,
+            done: far.done,
+            total: far.total,
+            created_unix_ms: row.created_unix_ms,
+            started_unix_ms: row.started_unix_ms,
+            ended_unix_ms: row.ended_unix_ms,
+        }
+    }
+
+    async fn change(&self, command: ServiceTaskCommand) -> Result<(ServiceTaskId, ServiceTaskRow)> {
+        match self.core.propose(Command::ServiceTask(command)).await? {
+            CommandOutcome::ServiceTask(task) => Ok(*task),
+            _ => Err(CallError::OTHER_OUTCOME),
+        }
+    }
+
+    pub(crate) async fn create_service_task(
+        &self,
+        r: mds::CreateServiceTaskRequest,
+    ) -> Result<mds::ServiceTask> {
+        let key = if r.key.is_empty() { None } else { Some(names::uuid("key", &r.key)?) };
+        let kind = names::name("kind", &r.kind)?;
+        let repository = names::name("repository", &r.repository)?;
+        let arguments = text("arguments", r.arguments)?;
+        let command = ServiceTaskCommand::Create { kind, repository, arguments, key };
+        Ok(self.shown(self.change(command).await?))
+    }
+
+    pub(crate) async fn stat_service_task(
+        &self,
+        r: mds::ServiceTaskRequest,
+    ) -> Result<mds::ServiceTask> {
+        let id = task_id(r.id)?;
+        self.core.lead().await?;
+        let row = self.core.read(|tx| service_tasks::find(tx, id))?;
+        Ok(self.shown((id, row)))
+    }
+
+    pub(crate) async fn list_service_tasks(
+        &self,
+        r: mds::ListServiceTasksRequest,
+    ) -> Result<mds::ServiceTaskList> {
+        let limit = match r.limit as usize {
+            0 => SERVICE_TASKS_LISTED_MAX,
+            n => n.min(SERVICE_TASKS_LISTED_MAX),
+        };
+        self.core.lead().await?;
+        let caller = Caller::current();
+        // The number of tasks is bounded.
+        let scanned = if caller.limited().is_some() { usize::MAX } else { limit + 1 };
+        let mut tasks = self.core.read(|tx| {
+            let after = ServiceTaskId(r.start_after);
+            if !r.open {
+                return Ok(tx.scan::<ServiceTaskRow>(&(), Some(&after), scanned)?);
+            }
+            let ids = tx.scan::<OpenServiceTaskRow>(&(), Some(&after), scanned)?;
+            ids.into_iter().map(|(id, _)| Ok((id, tx.expect(&id)?))).collect()
+        })?;
+        tasks.retain(|(_, row)| caller.sees_task(&row.arguments));
+        let (tasks, more) = page(tasks, limit);
+        Ok(mds::ServiceTaskList { tasks: tasks.into_iter().map(|t| self.shown(t)).collect(), more })
+    }
+
+    pub(crate) async fn cancel_service_task(
+        &self,
+        r: mds::ServiceTaskRequest,
+    ) -> Result<mds::ServiceTask> {
+        let task = task_id(r.id)?;
+        Ok(self.shown(self.change(ServiceTaskCommand::Cancel { task }).await?))
+    }
+
+    pub(crate) async fn take_service_task(
+        &self,
+        r: mds::TakeServiceTaskRequest,
+    ) -> Result<mds::TakeServiceTaskReply> {
+        let owner = names::id("owner", r.owner)?;
+        let kinds = choices("kinds", r.kinds)?;
+        let repositories = choices("repositories", r.repositories)?;
+        self.core.lead().await?;
+        self.leases.offered(&repositories);
+        // Retry whenever another daemon wins the race for a task.
+        for _ in 0..SERVICE_TASKS_OPEN_MAX {
+            let open = self.core.read(service_tasks::open)?;
+            self.leases.keep(&open.iter().map(|(id, _)| *id).collect());
+            let is_free =
+                |id, row: &ServiceTaskRow| row.owner == 0 || self.leases.has_lapsed(id, row.fence);
+            let suits = |row: &ServiceTaskRow| {
+                kinds.contains(&row.kind) && repositories.contains(&row.repository)
+            };
+            let free = open.into_iter().find(|(id, row)| suits(row) && is_free(*id, row));
+            let Some((task, row)) = free else { break };
+            match self.change(ServiceTaskCommand::Take { task, owner, fence: row.fence }).await {
+                Ok((task, row)) => {
+                    let noted = TaskProgress { done: row.done, total: row.total };
+                    self.leases.heard(task, row.fence, noted);
+                    tracing::info!(target: "controlpath", task = task.0, kind = row.kind, owner, fence = row.fence, "task taken");
+                    return Ok(mds::TakeServiceTaskReply { task: Some(self.shown((task, row))) });
+                }
+                Err(e) if e.is_refusal(lost_race) => {}
+                Err(e) => return Err(e),
+            }
+        }
+        Ok(mds::TakeServiceTaskReply { task: None })
+    }
+
+    pub(crate) async fn renew_service_task(
+        &self,
+        r: mds::RenewServiceTaskRequest,
+    ) -> Result<mds::ServiceTask> {
+        let holder = holder(r.holder)?;
+        self.core.lead().await?;
+        let row = self.core.read(|tx| service_tasks::held(tx, holder))?;
+        self.leases.heard(holder.task, holder.fence, TaskProgress { done: r.done, total: r.total });
+        Ok(self.shown((holder.task, row)))
+    }
+
+    pub(crate) async fn note_service_task(
+        &self,
+        r: mds::NoteServiceTaskRequest,
+    ) -> Result<mds::ServiceTask> {
+        let holder = holder(r.holder)?;
+        let note = text("note", r.note)?;
+        let command = ServiceTaskCommand::Note { holder, note, done: r.done, total: r.total };
+        let task = self.change(command).await?;
+        self.leases.heard(holder.task, holder.fence, TaskProgress { done: r.done, total: r.total });
+        Ok(self.shown(task))
+    }
+
+    pub(crate) async fn end_service_task(
+        &self,
+        r: mds::EndServiceTaskRequest,
+    ) -> Result<mds::ServiceTask> {
+        let holder = holder(r.holder)?;
+        let result = text("result", r.result)?;
+        let end = match r.end.as_str() {
+            "done" => TaskEnd::Done,
+            "failed" => TaskEnd::Failed,
+            "cancelled" => TaskEnd::Cancelled,
+            "released" => TaskEnd::Released,
+            _ => {
+                let wanted = "done, failed, cancelled or released";
+                return Err(CallError::Argument { what: "end", wanted });
+            }
+        };
+        let task = self.change(ServiceTaskCommand::End { holder, end, result }).await?;
+        tracing::info!(target: "controlpath", task = holder.task.0, owner = holder.owner, end = r.end, "task ended");
+        Ok(self.shown(task))
+    }
+}

@@ -1,0 +1,223 @@
+//! Calls that create, list and complete volumes based on backups.
+
+use super::namespace::Volumes;
+use crate::call::caller::Caller;
+use crate::call::error::{CallError, Result};
+use crate::call::{convert, names};
+use crate::core::{Core, RequestId};
+use crate::memory::client_registry::ClientRegistry;
+use crate::memory::liveness::Liveness;
+use crate::memory::reported_logs::ReportedLogs;
+use crate::placement::segments::Segments;
+use ogee_common::id::LayerId;
+use ogee_common::limits::{
+    BACKUP_BLOCK_BYTES_MAX, BACKUP_BLOCK_BYTES_MIN, HEARTBEAT_INTERVAL, SEGMENT_BYTES,
+    VOLUME_BYTES_MAX,
+};
+use ogee_common::{clock, rng};
+use ogee_mds_machine::backups::{self, PLACEMENTS_MAX};
+use ogee_mds_machine::command::{Command, CommandOutcome};
+use ogee_mds_machine::info::page;
+use ogee_mds_machine::refusal::CommandRefusal;
+use ogee_mds_machine::row::{
+    BackupRow, ClusterRow, CopysetRow, LostChunkserverRow, ReplicaRow, SalvageRow, VolumeRow,
+};
+use ogee_mds_machine::tx::Tx;
+use ogee_mds_machine::{Step, layers, namespace};
+use ogee_mds_planners::segments;
+use ogee_proto::mds;
+use std::sync::Arc;
+use std::time::Duration;
+
+/// Maximum layers per page of a listing.
+const LISTED_MAX: usize = 256;
+/// How long the completion of a layer waits for its replicas.
+const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(6);
+
+/// The members of each copyset of a hydrating layer, except lost ones. `None` during a salvage.
+fn replicas_of(tx: &Tx<'_>, layer: LayerId) -> Step<Option<Vec<Vec<ReplicaRow>>>> {
+    let mut groups = vec![];
+    if tx.has::<BackupRow>(&layer)? {
+        let lost = tx.all::<LostChunkserverRow>()?;
+        for copyset in layers::copysets(tx, layer, &tx.expect(&layer)?)? {
+            if tx.has::<SalvageRow>(&copyset)? {
+                return Ok(None);
+            }
+            let mut members = tx.expect::<CopysetRow>(&copyset)?.replicas;
+            members.retain(|r| lost.iter().all(|(id, _)| *id != r.chunkserver));
+            groups.push(members);
+        }
+    }
+    Ok(Some(groups))
+}
+
+/// Validates the backup in a request. Fails with `InvalidArgument`.
+fn row_of(parent: &mds::BackupParent) -> Result<BackupRow> {
+    let digest = |what, bytes: &[u8]| -> Result<[u8; 32]> {
+        bytes.try_into().map_err(|_| CallError::Argument { what, wanted: "32 bytes" })
+    };
+    let blocks = BACKUP_BLOCK_BYTES_MIN..=BACKUP_BLOCK_BYTES_MAX;
+    let is_block = blocks.contains(&parent.block_bytes) && parent.block_bytes.is_power_of_two();
+    names::require(is_block, "block size", "256 KiB, 512 KiB or 1 MiB")?;
+    let is_size = (1..=VOLUME_BYTES_MAX).contains(&parent.size_bytes);
+    names::require(is_size, "size of the backup", "1 byte to 64 TiB")?;
+    Ok(BackupRow {
+        repository: names::name("repository", &parent.repository)?,
+        backup: names::id("backup", parent.backup)?,
+        root: digest("root", &parent.root)?,
+        leaves: digest("leaves", &parent.leaves)?,
+        size_bytes: parent.size_bytes,
+        block_bytes: parent.block_bytes,
+    })
+}
+
+/// Manages the volumes that still read from a backup.
+pub(crate) struct LazyVolumes {
+    pub(crate) core: Arc<Core>,
+    pub(crate) clients: Arc<ClientRegistry>,
+    pub(crate) live: Arc<Liveness>,
+    pub(crate) logs: Arc<ReportedLogs>,
+    pub(crate) segments: Arc<Segments>,
+    pub(crate) volumes: Arc<Volumes>,
+}
+
+impl LazyVolumes {
+    pub(crate) async fn create_lazy_volume(
+        &self,
+        id: RequestId,
+        r: mds::CreateLazyVolumeRequest,
+    ) -> Result<mds::Volume> {
+        let missing = |what| CallError::Argument { what, wanted: "there must be one" };
+        let wish = r.volume.ok_or(missing("volume"))?;
+        let parent = r.backup.ok_or(missing("backup"))?;
+        let path = names::path("path", &wish.path)?;
+        let (pool, options) = names::pool_and_options(&wish)?;
+        let backup = row_of(&parent)?;
+        self.core.lead().await?;
+        let pool_id = self.core.read(|tx| namespace::pool(tx, &pool))?;
+        let candidates = self.segments.candidates(pool_id)?;
+        let count = usize::try_from(backup.size_bytes.div_ceil(SEGMENT_BYTES))
+            .unwrap_or(PLACEMENTS_MAX)
+            .min(PLACEMENTS_MAX);
+        let choose = |_| segments::choose(&candidates, rng::nonzero_u64()).ok_or(CallError::NoRoom);
+        let placements = (0..count).map(choose).collect::<Result<Vec<_>, _>>()?;
+        let size_bytes = wish.size_bytes;
+        let create_parents = wish.create_parents;
+        let command = Command::CreateLazyVolume {
+            path,
+            size_bytes,
+            create_parents,
+            pool,
+            options,
+            labels: names::labels(wish.labels)?,
+            backup,
+            placements,
+        };
+        self.volumes.described(self.core.change_volume(id, command).await?)
+    }
+
+    /// Records that a layer no longer needs its backup. Idempotent. Any replica may become the
+    /// survivor of a salvage, so all must have the pages first: missing ones would read as zeros.
+    pub(crate) async fn complete_backup_parent(
+        &self,
+        r: mds::CompleteBackupParentRequest,
+    ) -> Result<mds::Empty> {
+        let layer = LayerId(names::id("layer", r.layer)?);
+        self.core.lead().await?;
+        let groups =
+            self.core.read(|tx| replicas_of(tx, layer))?.ok_or(CallError::ReplicaBehind)?;
+        let caught_up = tokio::time::timeout(CATCH_UP_TIMEOUT, self.catch_up(&groups)).await;
+        caught_up.map_err(|_| CallError::ReplicaBehind)?;
+        if self.core.propose(Command::CompleteBackup { layer }).await? != CommandOutcome::Done {
+            return Err(CallError::OTHER_OUTCOME);
+        }
+        self.tell_complete(layer);
+        Ok(mds::Empty {})
+    }
+
+    /// Waits until each replica has all that its group has committed by now.
+    async fn catch_up(&self, groups: &[Vec<ReplicaRow>]) {
+        let pause = || tokio::time::sleep(HEARTBEAT_INTERVAL / 10);
+        // The first heartbeat may have been on its way already.
+        for _ in 0..2 {
+            let began = clock::now();
+            while !groups.iter().flatten().all(|r| self.live.heard_after(r.chunkserver, began)) {
+                pause().await;
+            }
+        }
+        let log_ends = |group: &[ReplicaRow]| self.logs.ends(group);
+        let goals: Vec<_> = groups.iter().map(|group| log_ends(group).into_iter().max()).collect();
+        for (group, goal) in groups.iter().zip(goals) {
+            while log_ends(group).into_iter().min() < goal {
+                pause().await;
+            }
+        }
+    }
+
+    /// Notifies the writers of this layer and its descendants. This is only an optimization: a
+    /// client that misses it asks the MDS when it finds the backup gone.
+    fn tell_complete(&self, layer: LayerId) {
+        for volume in self.clients.watched() {
+            let depends = self.core.read(|tx| match tx.get::<VolumeRow>(&volume)? {
+                Some(row) => Ok(backups::bottom(tx, row.layer)? == Some(layer)),
+                None => Ok(false),
+            });
+            if depends.unwrap_or(false) {
+                self.clients.refresh(volume, || self.core.current(volume));
+            }
+        }
+    }
+
+    pub(crate) async fn list_backup_parents(
+        &self,
+        r: mds::ListBackupParentsRequest,
+    ) -> Result<mds::BackupParentList> {
+        self.core.lead().await?;
+        let (listed, cluster) = self.core.read(|tx| {
+            let cluster: ClusterRow = tx.get(&())?.ok_or(CommandRefusal::NotFormed)?;
+            Ok((backups::list(tx, LayerId(r.after), LISTED_MAX + 1)?, cluster.cluster))
+        })?;
+        let (listed, more) = page(listed, LISTED_MAX);
+        let mut parents: Vec<_> = listed.into_iter().map(convert::backup_parent).collect();
+        if Caller::current().limited().is_some() {
+            // None may be left out: a client takes a layer that is not listed for complete.
+            for parent in &mut parents {
+                *parent = mds::BackupParent { layer: parent.layer, ..Default::default() };
+            }
+        }
+        Ok(mds::BackupParentList { parents, more, cluster: cluster.to_vec().into() })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_a_backup_that_makes_sense_is_taken() {
+        let good = mds::BackupParent {
+            layer: 0,
+            repository: "main".to_owned(),
+            backup: 7,
+            root: vec![1; 32].into(),
+            leaves: vec![2; 32].into(),
+            size_bytes: 1 << 30,
+            block_bytes: 256 << 10,
+            volume: String::new(),
+        };
+        assert_eq!(row_of(&good).expect("good").root, [1; 32]);
+        let bad: [fn(&mut mds::BackupParent); 6] = [
+            |p| p.repository = "a/b".to_owned(),
+            |p| p.backup = 0,
+            |p| p.root = vec![1; 31].into(),
+            |p| p.leaves = vec![].into(),
+            |p| p.size_bytes = 0,
+            |p| p.block_bytes = 3 << 17,
+        ];
+        for change in bad {
+            let mut parent = good.clone();
+            change(&mut parent);
+            assert!(row_of(&parent).is_err(), "{parent:?}");
+        }
+    }
+}

@@ -1,0 +1,7 @@
+//! The life of a volume, from its creation to the trash.
+
+pub(crate) mod backups;
+pub(crate) mod chains;
+pub(crate) mod namespace;
+pub(crate) mod taking;
+pub(crate) mod trash;
