@@ -26,7 +26,6 @@ Examples:
   ogee bench b1 --rw write --bs 1M --iodepth 16
   ogee bench b1 --rw randwrite --iodepth 32 --size 1G --verify --runtime 60
   ogee bench --vhost-socket /run/ogee/vm1.sock --num-queues 4 --numjobs 4 --rw randread --iodepth 32
-  ogee bench --nbd-socket /run/ogee/nbd.sock --nbd-export vm1 --rw randread --bs 128k --iodepth 16
 
 Every load except pure reads overwrites the volumes' data.
 The report includes the CPU time, memory and flushes of a dev cluster's daemons (--dir or
@@ -66,25 +65,12 @@ impl Load {
 #[derive(Debug, Clone, Args)]
 pub struct BenchArgs {
     /// Volumes to test; read-only workloads also accept snapshots
-    #[arg(value_name = "VOLUME[@SNAPSHOT]", value_parser = VolumeRef::parse, required_unless_present_any = ["vhost_socket", "nbd_socket"])]
+    #[arg(value_name = "VOLUME[@SNAPSHOT]", value_parser = VolumeRef::parse, required_unless_present = "vhost_socket")]
     pub(crate) volumes: Vec<VolumeRef>,
     /// Test the vhost-user-blk device at this socket instead; works with any back end and needs no
     /// cluster
-    #[arg(long, value_name = "PATH", conflicts_with_all = ["volumes", "nbd_socket"])]
-    pub(crate) vhost_socket: Option<PathBuf>,
-    /// Test the NBD export at this UNIX socket instead, with one connection per job; works with any
-    /// server and needs no cluster
     #[arg(long, value_name = "PATH", conflicts_with = "volumes")]
-    pub(crate) nbd_socket: Option<PathBuf>,
-    /// Name of that export; defaults to the server's default export
-    #[arg(
-        long,
-        value_name = "NAME",
-        requires = "nbd_socket",
-        default_value = "",
-        hide_default_value = true
-    )]
-    pub(crate) nbd_export: String,
+    pub(crate) vhost_socket: Option<PathBuf>,
     /// Number of device queues; each job needs one
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u16).range(1..=64))]
     num_queues: Option<u16>,

@@ -5,7 +5,6 @@
 //! | `args.rs` | the arguments |
 //! | `target.rs`, `sdk_target.rs` | the device interface; a volume through the SDK |
 //! | `vhost_target.rs` | a vhost-user-blk device, without a virtual machine |
-//! | `nbd_target.rs` | an NBD export |
 //! | `plan.rs` | chooses the next IO |
 //! | `job.rs`, `phase.rs` | the load loop; its threads |
 //! | `pattern.rs`, `ledger.rs`, `verifier.rs` | `--verify`: data, valid generations, results |
@@ -21,7 +20,6 @@ mod args;
 mod job;
 mod ledger;
 mod live;
-mod nbd_target;
 mod pattern;
 mod phase;
 mod plan;
@@ -40,7 +38,6 @@ pub use report::Report;
 
 use futures_util::future::LocalBoxFuture;
 use job::{BenchDevice, JobSpec, Region};
-use nbd_target::NbdSource;
 use ogee_cli_support::error::{CliError, ErrorKind};
 use ogee_cli_support::open::{close_volume, open_volume};
 use ogee_cli_support::sdk_error::call_failed;
@@ -91,10 +88,6 @@ pub fn run(
             let processes = processes(context, args)?;
             let source = VhostSource::connect(&vhost_options(args, socket.clone()))?;
             measure_socket(context, args, "vhost-user-blk", source, &processes, signals).await
-        } else if let Some(socket) = &args.nbd_socket {
-            let processes = processes(context, args)?;
-            let source = NbdSource::connect(socket, &args.nbd_export, io_bytes(args.bs))?;
-            measure_socket(context, args, "nbd", source, &processes, signals).await
         } else {
             measure_volumes(context, args, signals).await
         }

@@ -1,6 +1,6 @@
 //! The interface between the load loop and the device under test.
 //!
-//! `sdk_target.rs`, `vhost_target.rs` and `nbd_target.rs` implement it. Invariants:
+//! `sdk_target.rs` and `vhost_target.rs` implement it. Invariants:
 //! - A [`Target`] stays on one thread and runs on that thread's current-thread runtime.
 //! - Each IO in flight has one buffer, and owns it until its future completes.
 //! - Futures are not dropped before they complete, except when the process exits.

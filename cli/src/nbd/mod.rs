@@ -74,17 +74,13 @@ pub(crate) enum NbdCommand {
 #[derive(Debug, Clone, Args)]
 pub(crate) struct ServeArgs {
     /// What to export
-    #[arg(required_unless_present = "file", value_name = "VOLUME[@SNAPSHOT]", value_parser = VolumeRef::parse)]
+    #[arg(required = true, value_name = "VOLUME[@SNAPSHOT]", value_parser = VolumeRef::parse)]
     volumes: Vec<VolumeRef>,
-    /// Export a local file instead of volumes, for benchmarks: a write is durable only after a
-    /// flush; needs no cluster
-    #[arg(long, value_name = "PATH", hide = true, conflicts_with_all = ["volumes", "read_only", "steal", "io_timeout"])]
-    file: Option<PathBuf>,
     /// Find the single named volume by this id, even if it was renamed; for reconnecting clients
-    #[arg(long, value_name = "N", hide = true, conflicts_with = "file")]
+    #[arg(long, value_name = "N", hide = true)]
     number: Option<u64>,
     /// Refuse the volume if it has changed since the last server on the socket; for `nbd map`
-    #[arg(long, hide = true, requires = "socket", conflicts_with = "file")]
+    #[arg(long, hide = true, requires = "socket")]
     mapped: bool,
     /// A UNIX socket to serve; at most 107 bytes
     #[arg(long, value_name = "PATH")]
@@ -178,7 +174,6 @@ impl From<ServeArgs> for NbdServeConfig {
         let anonymous = args.tls.tls_anonymous;
         Self {
             volumes: args.volumes,
-            file: args.file,
             number: args.number,
             mapped: args.mapped,
             socket: args.socket,

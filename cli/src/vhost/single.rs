@@ -7,9 +7,8 @@ use ogee_cli_support::duration;
 use ogee_cli_support::fail::{ErrorContext, OnFile};
 use ogee_cli_support::shell_words;
 use ogee_client::Cluster;
-use ogee_common::limits::PAGE_BYTES;
 use ogee_common::name::VolumeRef;
-use ogee_common::size::{ByteLen, parse_bytes};
+use ogee_common::size::ByteLen;
 use ogee_host::vhost::Launcher;
 use ogee_host::vhost::protocol::Listed;
 use ogee_host::vhost::single::{self, SingleConfig};
@@ -31,12 +30,8 @@ const EXAMPLE_MEMORY_MIB: u32 = 1024;
 #[derive(Debug, Clone, Args)]
 pub(crate) struct VhostBlkArgs {
     /// The volume, or with --read-only also a snapshot
-    #[arg(value_name = "VOLUME[@SNAPSHOT]", value_parser = VolumeRef::parse, required_unless_present = "null")]
-    volume: Option<VolumeRef>,
-    /// Serve a null device of this size that completes IO immediately and stores nothing, for
-    /// benchmarks; needs no cluster
-    #[arg(long, value_name = "SIZE", value_parser = null_size, conflicts_with_all = ["volume", "steal", "read_only", "upgrade"])]
-    null: Option<u64>,
+    #[arg(value_name = "VOLUME[@SNAPSHOT]", value_parser = VolumeRef::parse)]
+    volume: VolumeRef,
     /// The UNIX socket to serve; at most 107 bytes
     #[arg(long, value_name = "PATH")]
     socket: PathBuf,
@@ -53,14 +48,14 @@ pub(crate) struct VhostBlkArgs {
     #[arg(long)]
     read_only: bool,
     /// The disk serial shown to the guest, at most 20 characters; by default ogee and the volume id
-    #[arg(long, value_name = "TEXT", value_parser = serial, conflicts_with = "null")]
+    #[arg(long, value_name = "TEXT", value_parser = serial)]
     serial: Option<String>,
     /// Take the volume from the client that has it attached
     #[arg(long, conflicts_with = "read_only")]
     steal: bool,
     /// For the destination of a live migration: take the volume from the source when the guest
     /// resumes here
-    #[arg(long, conflicts_with_all = ["null", "read_only", "steal"])]
+    #[arg(long, conflicts_with_all = ["read_only", "steal"])]
     incoming: bool,
     /// Take over from the daemon on this socket without disconnecting the guest; if there is none,
     /// start normally
@@ -71,20 +66,11 @@ pub(crate) struct VhostBlkArgs {
     #[arg(value_parser = duration::timeout_seconds)]
     io_timeout: Option<u64>,
     /// On exit, write the order of first page reads to this file, for ogee backup profile record
-    #[arg(long, value_name = "FILE", conflicts_with_all = ["null", "incoming", "upgrade"])]
+    #[arg(long, value_name = "FILE", conflicts_with_all = ["incoming", "upgrade"])]
     record_profile: Option<PathBuf>,
     /// Serve the volume's Prometheus metrics (GET /metrics) on this address; off by default
-    #[arg(long, value_name = "ADDR", conflicts_with = "null", value_parser = Address::parse_local)]
+    #[arg(long, value_name = "ADDR", value_parser = Address::parse_local)]
     metrics: Option<SocketAddr>,
-}
-
-/// The size of a null device: whole pages.
-fn null_size(text: &str) -> Result<u64, String> {
-    match parse_bytes(text) {
-        Ok(bytes) if bytes > 0 && bytes % u64::from(PAGE_BYTES) == 0 => Ok(bytes),
-        Ok(_) => Err(format!("the size of a null device must be a multiple of {PAGE_BYTES} bytes")),
-        Err(error) => Err(error.to_string()),
-    }
 }
 
 #[derive(Debug, Serialize)]
@@ -126,9 +112,8 @@ impl SingleReadyView<'_> {
 }
 
 pub(super) async fn run(context: &Context, args: &VhostBlkArgs) -> Result<()> {
-    let volume = args.volume.as_ref().map(ToString::to_string);
     let spec = Spec {
-        volume: volume.unwrap_or_else(|| "a null device".to_owned()),
+        volume: args.volume.to_string(),
         socket: args.socket.clone(),
         read_only: args.read_only,
         incoming: args.incoming,
@@ -140,9 +125,6 @@ pub(super) async fn run(context: &Context, args: &VhostBlkArgs) -> Result<()> {
     };
     let action = format!("serve {} on {}", spec.volume, args.socket.display());
     let launch = SingleLauncher { context, args };
-    if let Some(size_bytes) = args.null {
-        return single::run_null(&launch, &spec, size_bytes).await.context(action);
-    }
     let VhostBlkArgs { steal, upgrade, metrics, .. } = *args;
     let records_reads = args.record_profile.is_some();
     let config = SingleConfig { spec, steal, upgrade, metrics, records_reads };

@@ -8,6 +8,7 @@ mod dev_cluster;
 mod export;
 mod kills;
 mod lazy;
+mod libvirt_xml;
 mod mds_nodes;
 mod packaging;
 mod rest;

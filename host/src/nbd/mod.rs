@@ -1,6 +1,5 @@
 //! Volumes over NBD. [`serve`] is the daemon. [`map`] connects the kernel's client to one.
 
-mod file_device;
 pub mod map;
 pub mod serve;
 

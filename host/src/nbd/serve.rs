@@ -6,12 +6,11 @@
 //! detached again, even if a later step fails. The exception is the volume of a mapped device, which
 //! stays attached for the next server. A migration's destination would take it otherwise.
 
-use super::file_device::FileDevice;
 use crate::served::{ServedRecord, VolumeVersion};
 use crate::socket_lock::SocketLock;
 use crate::volume_metrics::{self, serve_metrics};
 use ogee_cli_support::error::{CliError, ErrorKind, Result};
-use ogee_cli_support::fail::{self, ErrorContext, OnFile, OrError};
+use ogee_cli_support::fail::{self, ErrorContext, OrError};
 use ogee_cli_support::logging;
 use ogee_cli_support::lookup::position_of;
 use ogee_cli_support::open::{
@@ -51,8 +50,6 @@ pub trait NbdLauncher {
 pub struct NbdServeConfig {
     /// What to export.
     pub volumes: Vec<VolumeRef>,
-    /// A local file to export instead, for benchmarks.
-    pub file: Option<PathBuf>,
     /// The id of the single volume, which may have been renamed.
     pub number: Option<u64>,
     /// The client of the single volume is a kernel device, whose caches outlive this server. Refuse
@@ -87,12 +84,6 @@ pub struct NbdServeConfig {
 impl NbdServeConfig {
     fn names(&self) -> Vec<String> {
         self.volumes.iter().map(ToString::to_string).collect()
-    }
-
-    /// The exports' names, for messages.
-    fn subject(&self) -> String {
-        let file = self.file.as_ref().map(|path| path.display().to_string());
-        file.unwrap_or_else(|| self.names().join(", "))
     }
 
     fn endpoints(&self) -> Vec<ListenOn> {
@@ -181,17 +172,12 @@ pub fn socket_uri(socket: &Path) -> String {
 
 /// Serves until a signal, and detaches the volumes.
 pub async fn run(launcher: &dyn NbdLauncher, config: &NbdServeConfig) -> Result<()> {
-    serve(launcher, config).await.context(format!("serve {} over NBD", config.subject()))
+    serve(launcher, config).await.context(format!("serve {} over NBD", config.names().join(", ")))
 }
 
 async fn serve(launcher: &dyn NbdLauncher, config: &NbdServeConfig) -> Result<()> {
     let mut signals = StopSignals::listen()?;
     let tls = config.tls.as_ref().map(TlsOptions::load).transpose()?;
-    if let Some(path) = &config.file {
-        let export = file_export(path)?;
-        let listeners = NbdListeners::open(config, &[&export.name], tls)?;
-        return serve_open(launcher, config, vec![export], listeners, &mut signals).await;
-    }
     let mut socket_lock = config.lock_socket()?;
     let mut volumes = vec![];
     let opened = open_all(launcher, config, tls, socket_lock.as_mut(), &mut volumes).await;
@@ -474,18 +460,11 @@ fn changed_since(volume: &Volume, snapshots: &[Snapshot]) -> Vec<(String, Snapsh
     positions.filter(|(_, at)| volume.can_compare(*at)).take(NBD_CHANGED_CONTEXTS_MAX).collect()
 }
 
-fn file_export(path: &Path) -> Result<Export<FileDevice>> {
-    let device = FileDevice::open(path).on_file("open", path)?;
-    let name = "file".to_owned();
-    let description = "A file, for measurements".to_owned();
-    Ok(Export { name, description, device, changed_since: vec![] })
-}
-
 /// Serves until a signal.
-async fn serve_open<D: BlockDevice>(
+async fn serve_open(
     launcher: &dyn NbdLauncher,
     config: &NbdServeConfig,
-    exports: Vec<Export<D>>,
+    exports: Vec<Export<DeferredVolume>>,
     listeners: NbdListeners,
     signals: &mut StopSignals,
 ) -> Result<()> {
@@ -527,9 +506,9 @@ async fn print_sizes(mut sizes: tokio::sync::watch::Receiver<u64>) -> Infallible
     std::future::pending().await
 }
 
-fn ready_view<D: BlockDevice>(
+fn ready_view(
     config: &NbdServeConfig,
-    exports: &[Export<D>],
+    exports: &[Export<DeferredVolume>],
     listen: &[SocketAddr],
     metrics: Option<SocketAddr>,
     volumes: &[Volume],
@@ -537,7 +516,7 @@ fn ready_view<D: BlockDevice>(
     // Clients may have a different working directory.
     let absolute = |path: &PathBuf| std::path::absolute(path).unwrap_or_else(|_| path.clone());
     let socket = config.socket.as_ref().map(absolute);
-    let export = |(index, export): (usize, &Export<D>)| {
+    let export = |(index, export): (usize, &Export<DeferredVolume>)| {
         let name = export.name.clone();
         let info = export.device.info();
         let uris = uris(&name, schemes(config.tls.as_ref()), socket.as_deref(), listen);

@@ -16,7 +16,6 @@
 //! | `control.rs`, `protocol.rs`, `spec.rs` | the control socket and its protocol |
 //! | `guests.rs` | detaching a volume when its VM stops |
 //! | `take_over.rs` | upgrade without a reconnection |
-//! | `null_device.rs` | a device for benchmarks |
 //!
 //! The MDS sees the process as one client. Invariants: a failure of one volume does not affect the
 //! others. Volumes are tracked by id, never by name.
@@ -27,7 +26,6 @@ mod daemon;
 mod guests;
 mod known;
 mod nbd_export;
-mod null_device;
 pub mod protocol;
 mod running;
 pub mod serve;

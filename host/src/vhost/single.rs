@@ -7,9 +7,6 @@
 use super::attachment::{Attachment, AttachmentEnd, ResumeWhen, StartReason};
 use super::daemon::{Daemon, DaemonMode};
 use super::known::AttachHistory;
-use super::null_device::NullDevice;
-use super::protocol::{Listed, Phase};
-use super::running::{ServerThread, serve_failed};
 use super::spec::Spec;
 use super::state::{PersistentTable, SavedAttachment, TableStore};
 use super::{Launcher, take_over};
@@ -23,7 +20,7 @@ use ogee_client::{Cluster, Volume};
 use ogee_common::id::VolumeId;
 use ogee_common::name::VolumeRef;
 use ogee_metrics::MetricsServer;
-use ogee_vhost_blk::{HandOverTerms, StopHandle, VhostBlkServer, VhostBlkStats};
+use ogee_vhost_blk::{HandOverTerms, VhostBlkStats};
 use parking_lot::Mutex;
 use std::convert::Infallible;
 use std::net::SocketAddr;
@@ -211,19 +208,4 @@ async fn metrics_when_free(addr: Option<SocketAddr>, daemon: &Arc<Daemon>) -> In
         tokio::time::sleep(METRICS_PAUSE).await;
     };
     std::future::pending().await
-}
-
-/// Serves the null device until a signal arrives. Needs no cluster.
-pub async fn run_null(launcher: &dyn Launcher, spec: &Spec, size_bytes: u64) -> Result<()> {
-    let mut signals = StopSignals::listen()?;
-    let stop = StopHandle::new().map_err(serve_failed)?;
-    let server = VhostBlkServer::bind(NullDevice::new(size_bytes), spec.config(), stop.clone())
-        .map_err(serve_failed)?;
-    launcher.ready(vec![Listed { state: Phase::Serving, size_bytes, ..spec.listed() }], None)?;
-    let mut thread = ServerThread::spawn(server, stop, &spec.volume)?;
-    tokio::select! {
-        () = thread.ended() => {}
-        () = signals.wait() => {}
-    }
-    thread.end().await.map(drop)
 }
