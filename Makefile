@@ -16,7 +16,7 @@ ALL := --locked --workspace
 # The build for system tests and the demo (docs/adr/0009-build-profiles.md).
 QUICK := $(ALL) --profile quick
 QUICK_DIR := $(CARGO_TARGET_DIR)/quick
-SYSTEM_TESTS := ogee process host operations torture power_cuts sim vm
+SYSTEM_TESTS := libvirt_xml ogee process host operations torture power_cuts sim vm
 
 # Network namespaces and mounts need root.
 SUDO := $(if $(filter-out 0,$(shell id -u)),$(CURDIR)/scripts/as-root.sh)

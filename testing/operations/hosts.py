@@ -26,7 +26,7 @@ ROOT = Path(__file__).resolve().parents[2]
 OGEE = os.environ["OGEE_BIN"] = os.path.abspath(os.environ["OGEE_BIN"])
 MDS_PORT, DISK_PORT, MDS_METRICS, DISK_METRICS = 7000, 7100, 9000, 9100
 BEGAN = time.monotonic()
-WATCHDOG_SECONDS = 180  # As in testing/kit/src/wait.rs.
+WATCHDOG_SECONDS = 180  # As in common/test-support/src/wait.rs.
 awaited = []  # What the running calls of wait_for() wait for, outermost first.
 
 

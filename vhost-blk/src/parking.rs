@@ -126,7 +126,7 @@ impl Parking {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use ogee_testkit::wait::WATCHDOG;
+    use ogee_test_support::wait::WATCHDOG;
     use std::io::Write;
 
     #[test]

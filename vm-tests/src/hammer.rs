@@ -5,7 +5,7 @@
 
 use crate::shell::Shell;
 use anyhow::{Context, Result, ensure};
-use ogee_testkit::wait;
+use ogee_test_support::wait;
 use std::time::Duration;
 
 /// After this many rounds, a stall is certainly over and recorded.

@@ -10,11 +10,11 @@
 
 use crate::shell::Shell;
 use anyhow::{Context, Result, bail, ensure};
+use ogee_test_support::wait;
 use ogee_testkit::console::Console;
 use ogee_testkit::paths;
 use ogee_testkit::process::{is_alive, kill_now, run, send, tied, wait_exit};
 use ogee_testkit::reaper::Reaper;
-use ogee_testkit::wait;
 use rustix::process::{Signal, getgid, getuid};
 use std::os::unix::fs::{PermissionsExt, chown};
 use std::os::unix::net::UnixStream;

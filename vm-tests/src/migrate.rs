@@ -7,7 +7,7 @@
 use crate::qmp::Qmp;
 use crate::vm::Vm;
 use anyhow::{Result, ensure};
-use ogee_testkit::wait;
+use ogee_test_support::wait;
 use serde_json::{Value, json};
 use std::path::Path;
 

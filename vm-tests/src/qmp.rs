@@ -2,7 +2,7 @@
 //! specification").
 
 use anyhow::{Context, Result, bail};
-use ogee_testkit::wait;
+use ogee_test_support::wait;
 use serde_json::{Value, json};
 use std::io::{BufRead, BufReader, Write};
 use std::os::unix::net::UnixStream;

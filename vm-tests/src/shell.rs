@@ -6,8 +6,8 @@
 
 use crate::image::READY_MARKER;
 use anyhow::{Context, Result, ensure};
+use ogee_test_support::wait;
 use ogee_testkit::console::Console;
-use ogee_testkit::wait;
 use shlex::try_quote;
 use std::fmt;
 use std::io::Write;

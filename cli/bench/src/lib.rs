@@ -87,7 +87,9 @@ pub fn run(
         if let Some(socket) = &args.vhost_socket {
             let processes = processes(context, args)?;
             let source = VhostSource::connect(&vhost_options(args, socket.clone()))?;
-            measure_socket(context, args, "vhost-user-blk", source, &processes, signals).await
+            let bench = Bench::new(args, vec![source], context.is_quiet())?;
+            let report = bench.run(&processes, 1, signals).await?;
+            show(context, Report { system: "vhost-user-blk", volumes: 1, ..report })
         } else {
             measure_volumes(context, args, signals).await
         }
@@ -132,18 +134,6 @@ fn vhost_options(args: &BenchArgs, socket: PathBuf) -> VhostOptions {
     let depth = u16::try_from(depth).unwrap_or(u16::MAX);
     let io_bytes_max = io_bytes(if sweeps { SWEEP_BYTES.max(args.bs) } else { args.bs });
     VhostOptions { socket, num_queues: args.num_queues(), depth, io_bytes_max }
-}
-
-async fn measure_socket(
-    context: &dyn BenchContext,
-    args: &BenchArgs,
-    system: &'static str,
-    source: impl Source,
-    processes: &[Process],
-    signals: &mut StopSignals,
-) -> Result<(), CliError> {
-    let bench = Bench::new(args, vec![source], context.is_quiet())?;
-    show(context, Report { system, volumes: 1, ..bench.run(processes, 1, signals).await? })
 }
 
 /// Prints the report. Returns an error if any IO failed or any data was wrong.

@@ -68,7 +68,7 @@ fn first_outgoing() -> u16 {
 mod tests {
     use super::*;
     use crate::error::ErrorKind;
-    use ogee_testkit::wait::WATCHDOG;
+    use ogee_test_support::wait::WATCHDOG;
     use std::collections::BTreeSet;
 
     #[tokio::test]

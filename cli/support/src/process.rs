@@ -168,7 +168,7 @@ mod tests {
         assert!(!running.has_ended());
         running.terminate().expect("signalled");
         assert!(
-            running.wait_end(ogee_testkit::wait::WATCHDOG).await.expect("watched")
+            running.wait_end(ogee_test_support::wait::WATCHDOG).await.expect("watched")
                 && running.has_ended()
         );
         assert!(live_stat(child.id()).is_none(), "a zombie is not alive");

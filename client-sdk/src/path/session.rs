@@ -380,8 +380,8 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn callers_share_one_timeout_on_a_hung_chunkserver() {
         // The connection opens, but nobody answers the hello.
-        ogee_testkit::net::use_memory_network();
-        let hung = ogee_proto::net::listen(ogee_testkit::net::new_address()).await.expect("a port");
+        ogee_test_network::use_memory_network();
+        let hung = ogee_proto::net::listen(ogee_test_network::new_address()).await.expect("a port");
         let to = ReplicaAddr {
             chunkserver: ChunkserverId(1),
             addr: hung.local_addr().expect("an address"),

@@ -6,7 +6,7 @@ use ogee_client::{BlockDevice, IoError, IoErrorKind, OpenMode, Volume};
 use ogee_common::limits::{ATTEMPT_TIMEOUT, CHUNK_BYTES};
 use ogee_proto::data::Opcode;
 use ogee_proto::mds::attach_event::Event;
-use ogee_testkit::wait::until_async;
+use ogee_test_support::wait::until_async;
 
 /// Drops `io` once its first request has stalled in a chunkserver's connection.
 async fn cancel(

@@ -10,7 +10,7 @@ use ogee_proto::mds::{
     CreateSnapshotGroupRequest, CreateSnapshotRequest, CreateVolumeRequest, DeleteVolumeRequest,
     StatVolumeRequest,
 };
-use ogee_testkit::wait::until_async;
+use ogee_test_support::wait::until_async;
 
 fn create(path: &str) -> CreateVolumeRequest {
     CreateVolumeRequest { path: path.into(), size_bytes: 1 << 20, ..Default::default() }
@@ -42,7 +42,7 @@ async fn a_dead_node_is_skipped() {
     let data = Chunkservers::start(1).await;
     let mds = FakeMds::start(data, 1).await;
     let mut config = mds.config();
-    let dead = ogee_testkit::net::new_address();
+    let dead = ogee_test_network::new_address();
     config.mds.insert(0, dead.to_string());
     let cluster = within(Cluster::connect(config)).await.expect("the other node answers");
     // A failed first attempt must not turn `NotFound` into success.

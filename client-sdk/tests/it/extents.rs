@@ -8,7 +8,7 @@ use ogee_client::{BlockDevice, ExtentKind, OpenMode, SnapshotPosition, Volume};
 use ogee_common::id::{LayerId, VolumeSeq};
 use ogee_proto::data::{Opcode, Status};
 use ogee_proto::mds as m;
-use ogee_testkit::wait::until_async;
+use ogee_test_support::wait::until_async;
 
 use ExtentKind::{Data, Hole, Zero};
 

@@ -7,7 +7,7 @@ use ogee_client::{
 };
 use ogee_common::name::VolumePath;
 use ogee_proto::MdsErrorKind;
-use ogee_testkit::wait::until_async;
+use ogee_test_support::wait::until_async;
 use std::time::Duration;
 
 /// Another host: a cluster connection, so another client, and the volume that it expects.

@@ -17,7 +17,7 @@ use ogee_common::name::VolumeRef;
 use ogee_proto::MdsErrorKind;
 use ogee_proto::data::{Opcode, Status};
 use ogee_proto::mds as m;
-use ogee_testkit::wait::until_async;
+use ogee_test_support::wait::until_async;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;

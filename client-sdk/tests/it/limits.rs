@@ -7,7 +7,7 @@ use ogee_common::name::VolumeRef;
 use ogee_proto::data::Opcode;
 use ogee_proto::mds::attach_event::Event;
 use ogee_proto::mds::{Empty, RateLimit, VolumeLimits};
-use ogee_testkit::wait::until_async;
+use ogee_test_support::wait::until_async;
 use std::time::Duration;
 use tokio::task::JoinHandle;
 

@@ -7,7 +7,7 @@ use ogee_client::{BlockDevice, IoErrorKind};
 use ogee_proto::data::{Opcode, Status};
 use ogee_proto::mds::AttachState;
 use ogee_proto::mds::attach_event::Event;
-use ogee_testkit::wait::until_async;
+use ogee_test_support::wait::until_async;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::Notify;

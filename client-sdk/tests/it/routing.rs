@@ -9,7 +9,7 @@ use ogee_client::{BlockDevice, OpenMode};
 use ogee_common::id::Term;
 use ogee_proto::data::{Opcode, Redirect, Status};
 use ogee_proto::mds::Ancestor;
-use ogee_testkit::wait::until_async;
+use ogee_test_support::wait::until_async;
 
 #[tokio::test(start_paused = true)]
 async fn redirects_are_followed_and_the_leader_is_remembered() {

@@ -7,7 +7,7 @@ use ogee_client::{
 };
 use ogee_common::name::VolumeRef;
 use ogee_proto::MdsErrorKind;
-use ogee_testkit::wait::until_async;
+use ogee_test_support::wait::until_async;
 use std::num::NonZeroU64;
 
 fn name() -> VolumeRef {

@@ -7,7 +7,7 @@ use crate::{Fixture, pattern, read, within, write};
 use ogee_client::BlockDevice;
 use ogee_proto::data::Opcode;
 use ogee_proto::mds::attach_event::Event;
-use ogee_testkit::wait::until_async;
+use ogee_test_support::wait::until_async;
 
 #[tokio::test]
 async fn a_write_whose_handle_and_runtime_are_gone_does_not_undo_a_later_one() {

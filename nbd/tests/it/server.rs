@@ -14,7 +14,7 @@ use ogee_nbd::{
     NbdTls, ServeError, Stage, TlsMode,
 };
 use ogee_proto::net::ClientProof;
-use ogee_testkit::wait;
+use ogee_test_support::wait;
 use std::path::PathBuf;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, OnceLock};

@@ -118,7 +118,7 @@ async fn a_dropped_connection_ends_its_calls() {
     answered.await.expect("a reply");
     let closed = link.closed();
     drop(link);
-    let ended = ogee_testkit::wait::watched("the end of the call", unanswered).await;
+    let ended = ogee_test_support::wait::watched("the end of the call", unanswered).await;
     assert!(matches!(ended, Err(LinkError::Closed)));
     closed.await;
 }

@@ -10,7 +10,7 @@ mod tls;
 fn freeze_clock() {
     tokio::time::pause();
     let (alive, ended) = std::sync::mpsc::channel::<()>();
-    tokio::task::spawn_blocking(move || ended.recv_timeout(ogee_testkit::wait::WATCHDOG));
+    tokio::task::spawn_blocking(move || ended.recv_timeout(ogee_test_support::wait::WATCHDOG));
     tokio::spawn(async move {
         let _until_the_runtime_ends = alive;
         std::future::pending::<()>().await;

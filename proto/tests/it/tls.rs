@@ -115,7 +115,7 @@ async fn many_and_large_frames_pass_both_ways() {
         .map(|i| link.call(Opcode::Status, &i.to_le_bytes(), smallvec![payload(i)]))
         .collect();
     for (i, call) in (0..500u32).zip(calls) {
-        let reply = ogee_testkit::wait::watched("a reply", call).await.expect("a reply");
+        let reply = ogee_test_support::wait::watched("a reply", call).await.expect("a reply");
         assert_eq!(reply.op_header(), i.to_le_bytes());
         assert!(reply.payload() == payload(i), "frame {i}");
     }

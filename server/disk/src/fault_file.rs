@@ -157,7 +157,7 @@ mod tests {
         let file = dir.create_data("x").expect("create");
         file.sync_data().expect("no file, no rules");
         let until = |wanted: Result<(), DiskErrorKind>| {
-            ogee_testkit::wait::until("the new rules", || {
+            ogee_test_support::wait::until("the new rules", || {
                 file.sync_data().map_err(|e| e.kind()) == wanted
             });
         };

@@ -8,7 +8,7 @@ mod golden;
 use super::*;
 use futures_util::FutureExt as _;
 use ogee_disk::{DiskOp, Fault, FaultPlan, FaultRule, LogEngine, Watermark};
-use ogee_testkit::wait::until_async;
+use ogee_test_support::wait::until_async;
 use std::path::Path;
 use tempfile::TempDir;
 

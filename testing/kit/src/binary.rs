@@ -11,7 +11,8 @@ use std::sync::OnceLock;
 use std::time::{Duration, SystemTime};
 
 /// The folders of the workspace whose libraries are not linked into `ogee`.
-const NOT_LINKED: [&str; 2] = ["testing", "vm-tests"];
+const NOT_LINKED: [&str; 5] =
+    ["testing", "vm-tests", "common/test-support", "proto/test-network", "vhost-blk/test-driver"];
 
 /// The `ogee` binary under test: `OGEE_BIN`, or else the one in this program's build folder.
 ///

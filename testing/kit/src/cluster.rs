@@ -12,13 +12,13 @@ use crate::ports::Port;
 use crate::process::{Process, is_alive, send, tied, wait_gone};
 use crate::reaper::Reaper;
 use crate::vhost::{Readiness, VhostBackend};
-use crate::wait;
 use anyhow::{Context, Result, bail, ensure};
 use ogee_client::discovery::Discovery;
 use ogee_client::{ClusterConfig, OpenMode, Volume};
 use ogee_common::name::VolumeRef;
 use ogee_proto::access::{Authority, store_certificate};
 use ogee_proto::net::{Network, TlsConfig};
+use ogee_test_support::wait;
 use rustix::process::Signal;
 use serde_json::Value;
 use std::path::{Path, PathBuf};
@@ -353,7 +353,10 @@ impl Cluster {
         self.logs.watch(paths::logs()?.join(format!("{name}.log")));
         VhostBackend::start(name, &self.binary, socket, Readiness::ReadyLine, |command| {
             command.envs(self.environment()).args(arguments);
-            command.env("OGEE_TEST_HAND_OVER_SECONDS", crate::wait::WATCHDOG.as_secs().to_string());
+            command.env(
+                "OGEE_TEST_HAND_OVER_SECONDS",
+                ogee_test_support::wait::WATCHDOG.as_secs().to_string(),
+            );
         })
     }
 

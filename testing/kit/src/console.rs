@@ -4,9 +4,9 @@
 //! Invariants: no text is lost between two waits. The end of the stream ends every wait. A stream
 //! that exceeds [`CONSOLE_BYTES_MAX`] counts as ended, which bounds memory.
 
-use crate::wait::WATCHDOG;
 use anyhow::{Context, Result, bail};
 use ogee_common::clock;
+use ogee_test_support::wait::WATCHDOG;
 use std::fs::File;
 use std::io::{Read, Write};
 use std::path::Path;

@@ -3,8 +3,8 @@
 //! Invariant: a flip XORs one byte in place, so repeating the call undoes it.
 
 use crate::cluster::Cluster;
-use crate::wait;
 use anyhow::{Context, Result, ensure};
+use ogee_test_support::wait;
 use std::fs::OpenOptions;
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};

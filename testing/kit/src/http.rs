@@ -1,7 +1,7 @@
 //! The HTTP client of tests. Each request has its own connection, and ignores proxy settings.
 
-use crate::wait::WATCHDOG;
 use anyhow::{Context, Result};
+use ogee_test_support::wait::WATCHDOG;
 use serde_json::Value;
 use ureq::http::{HeaderMap, Request};
 

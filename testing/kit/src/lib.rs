@@ -4,9 +4,7 @@
 //! | --- | --- |
 //! | [`cluster`] | a running Ogee cluster from the real binary: commands, kill, stop, restart |
 //! | [`corrupt`] | corrupts single bytes on a chunkserver's disk |
-//! | [`driver`] | a virtio-blk driver and vhost-user front end, without a guest |
 //! | [`http`] | an HTTP client |
-//! | [`net`] | an in-memory network for tests on virtual time |
 //! | [`ports`] | TCP ports that no other test takes |
 //! | [`process`] | child processes that cannot outlive the test |
 //! | [`proxy`] | a pausable proxy in front of one server |
@@ -19,27 +17,25 @@
 //! This is test support, so it uses blocking IO, threads and `anyhow`. Crate-wide invariants:
 //! - No process outlives the test process, however that ends. The kernel kills children, and
 //!   [`reaper`] kills detached daemons.
-//! - Every wait runs under the watchdog of [`wait`]. Its error says what it waited for.
+//! - Every wait runs under the watchdog of [`ogee_test_support::wait`]. Its error says what it
+//!   waited for.
 //! - Runs share no fixed port or path, except the image cache, which has a lock.
 
 mod binary;
 pub mod cluster;
 pub mod console;
 pub mod corrupt;
-pub mod driver;
 pub mod http;
 pub mod load;
 pub mod logs;
 pub mod metrics;
 pub mod nbd;
-pub mod net;
 pub mod paths;
 pub mod ports;
 pub mod process;
 pub mod proxy;
 pub mod reaper;
 pub mod vhost;
-pub mod wait;
 
 /// The number in the environment variable `name`, or `default` if it is not set.
 pub fn number_from_env(name: &str, default: u64) -> anyhow::Result<u64> {

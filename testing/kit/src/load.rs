@@ -6,10 +6,10 @@
 //! content once it is acknowledged. So a write interrupted by a crash may be missing, but an
 //! acknowledged one must not.
 
-use crate::wait::{Watchdog, watched};
 use anyhow::{Context, Result, bail, ensure};
 use bytes::Bytes;
 use ogee_client::BlockDevice;
+use ogee_test_support::wait::{Watchdog, watched};
 use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};

@@ -4,8 +4,8 @@
 //! that started it ends, so a child must not be handed to a thread that lives longer than the one
 //! that started it (libtest runs every test on its own thread).
 
-use crate::wait;
 use anyhow::{Context, Result, ensure};
+use ogee_test_support::wait;
 use rustix::process::{Pid, Signal, kill_process};
 use std::ffi::OsStr;
 use std::os::unix::process::CommandExt;

@@ -4,8 +4,8 @@
 use crate::console::Console;
 use crate::paths;
 use crate::process::{kill_now, send, tied, wait_exit};
-use crate::wait;
 use anyhow::{Context, Result, ensure};
+use ogee_test_support::wait;
 use rustix::process::Signal;
 use std::os::unix::fs::FileTypeExt;
 use std::path::{Path, PathBuf};

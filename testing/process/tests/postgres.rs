@@ -5,11 +5,11 @@
 //! It needs root (loop device, mounts) and PostgreSQL's packages.
 
 use anyhow::{Context, Result, ensure};
+use ogee_test_support::wait;
 use ogee_testkit::cluster::Cluster;
 use ogee_testkit::console::Console;
 use ogee_testkit::nbd::{NbdServer, script};
 use ogee_testkit::process::{kill_now, run, tied, wait_exit};
-use ogee_testkit::wait;
 use ogee_testkit::{paths, reaper::Reaper};
 use std::io::Write;
 use std::path::{Path, PathBuf};

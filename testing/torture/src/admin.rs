@@ -14,7 +14,7 @@ use ogee_common::clock;
 use ogee_common::name::VolumeRef;
 use ogee_history::{Action, Layer, Outcome, Recorded, Recorder, Target};
 use ogee_proto::mds as m;
-use ogee_testkit::wait::WATCHDOG;
+use ogee_test_support::wait::WATCHDOG;
 use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
 use std::fmt::Display;

@@ -14,7 +14,7 @@ use ogee_proto::data::{HelloHeader, Opcode, RaftHeader, Role, Status, VERSION};
 use ogee_proto::link::Link;
 use ogee_proto::mds::{Copyset, Replica};
 use ogee_proto::net::{Network, TlsConfig};
-use ogee_testkit::wait::WATCHDOG;
+use ogee_test_support::wait::WATCHDOG;
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};

@@ -216,7 +216,7 @@ fn failed(verb: &'static str, limit: Duration, source: io::Error) -> WireError {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use ogee_testkit::wait::WATCHDOG;
+    use ogee_test_support::wait::WATCHDOG;
     use std::fs::File;
     use std::os::fd::AsFd;
     use std::os::unix::fs::FileExt;

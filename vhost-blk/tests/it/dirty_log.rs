@@ -4,10 +4,10 @@
 
 use crate::support;
 use ogee_client::{IoErrorKind, MemoryDevice};
-use ogee_testkit::driver::{
+use ogee_test_driver::{
     AVAIL, EVENT_IDX, Guest, MEMORY_BYTES, Ring, UNANSWERED, USED, VERSION_1, WRITE, connect_with,
 };
-use ogee_testkit::wait;
+use ogee_test_support::wait;
 use rustix::fs::{MemfdFlags, SealFlags, fcntl_add_seals, memfd_create};
 use std::collections::BTreeSet;
 use std::fs::File;

@@ -4,7 +4,7 @@
 
 use crate::support;
 use ogee_client::MemoryDevice;
-use ogee_testkit::driver::{
+use ogee_test_driver::{
     EVENT_IDX, Guest, INDIRECT, Inflight, MEMORY_BYTES, NEXT, QUEUE_SIZE, Ring, VERSION_1, WRITE,
     connect_with,
 };

@@ -3,7 +3,7 @@
 
 use crate::support;
 use ogee_client::MemoryDevice;
-use ogee_testkit::wait;
+use ogee_test_support::wait;
 use std::fs::File;
 use std::os::fd::AsRawFd;
 use support::TestServer;

@@ -4,11 +4,11 @@
 
 use crate::support;
 use ogee_client::{Arrival, MemoryDevice};
-use ogee_testkit::driver::{
+use ogee_test_driver::{
     EVENT_IDX, Guest, INDIRECT, Inflight, MEMORY_BYTES, QUEUE_SIZE, Ring, USED, VERSION_1, WRITE,
     config, connect, connect_with, negotiate, region,
 };
-use ogee_testkit::wait;
+use ogee_test_support::wait;
 use ogee_vhost_blk::RequestKind;
 use std::io::Read;
 use std::os::fd::AsRawFd;

@@ -4,11 +4,11 @@
 use crate::support::TestServer;
 use crate::support::fault::FaultDevice;
 use ogee_client::MemoryDevice;
-use ogee_testkit::driver::{
+use ogee_test_driver::{
     Guest, Inflight, MEMORY_BYTES, Ring, VERSION_1, WRITE, config, connect, negotiate, region,
     share_memory,
 };
-use ogee_testkit::wait;
+use ogee_test_support::wait;
 use rustix::fs::SealFlags;
 use vhost::VhostBackend;
 use vhost::vhost_user::Frontend;

@@ -3,10 +3,10 @@
 
 use crate::support;
 use ogee_client::{IoErrorKind, MemoryDevice};
-use ogee_testkit::driver::{
+use ogee_test_driver::{
     EVENT_IDX, Guest, MEMORY_BYTES, QUEUE_SIZE, Ring, VERSION_1, WRITE, config, connect,
 };
-use ogee_testkit::wait;
+use ogee_test_support::wait;
 use ogee_vhost_blk::{RequestKind, StopHandle, VhostBlkConfig, VhostBlkServer, serve};
 use std::time::Duration;
 use support::TestServer;

@@ -4,10 +4,10 @@
 
 use crate::support;
 use ogee_client::MemoryDevice;
-use ogee_testkit::driver::{
+use ogee_test_driver::{
     EVENT_IDX, Guest, Inflight, QUEUE_SIZE, Ring, SLOTS, VERSION_1, WRITE, connect, connect_with,
 };
-use ogee_testkit::wait;
+use ogee_test_support::wait;
 use std::time::Duration;
 use support::TestServer;
 use support::fault::FaultDevice;

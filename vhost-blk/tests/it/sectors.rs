@@ -3,7 +3,7 @@
 
 use crate::support;
 use ogee_client::MemoryDevice;
-use ogee_testkit::driver::{Guest, Ring, VERSION_1, WRITE, config, connect};
+use ogee_test_driver::{Guest, Ring, VERSION_1, WRITE, config, connect};
 use ogee_vhost_blk::RequestKind;
 use support::TestServer;
 use vhost::vhost_user::VhostUserFrontend;

@@ -4,11 +4,11 @@
 
 use crate::support;
 use ogee_client::MemoryDevice;
-use ogee_testkit::driver::{
+use ogee_test_driver::{
     EVENT_IDX, Guest, Inflight, MEMORY_BYTES, QUEUE_SIZE, Ring, VERSION_1, WRITE, config, connect,
     connect_with, negotiate, region,
 };
-use ogee_testkit::wait;
+use ogee_test_support::wait;
 use ogee_vhost_blk::{
     HandOverError, HandOverRefusal, HandOverTerms, HandOverTimeouts, ServeEnd, ServeError,
     StopHandle, TakenOver, Upgrade, VhostBlkConfig, VhostBlkServer, VhostBlkStats, WireError,
@@ -359,7 +359,7 @@ fn when_the_new_daemon_dies_before_it_has_accepted_the_old_one_goes_on() {
             let writes = || old.stats.get(ogee_vhost_blk::RequestKind::Write).requests;
             device.hold(false);
             wait::until("the end of the write", || writes() == 4);
-            assert_eq!(guest.get::<u8>(status), ogee_testkit::driver::UNANSWERED);
+            assert_eq!(guest.get::<u8>(status), ogee_test_driver::UNANSWERED);
         }
         drop(dying);
         device.hold(false);

@@ -2,9 +2,9 @@
 //! XFS get ACLs and extended attributes. They are filled, trimmed, reconnected and checked.
 
 use anyhow::{Context, Result, ensure};
+use ogee_test_support::wait::{self, WATCHDOG};
 use ogee_testkit::cluster::Cluster;
 use ogee_testkit::nbd::NbdServer;
-use ogee_testkit::wait::{self, WATCHDOG};
 use ogee_vm_tests::uml::Uml;
 
 /// The free space that is filled with data. The rest is only allocated, which is faster.

@@ -2,9 +2,9 @@
 //! and the image stays as it was. Their file systems also outlast a full pool.
 
 use anyhow::{Result, ensure};
+use ogee_test_support::wait;
 use ogee_testkit::cluster::Cluster;
 use ogee_testkit::vhost::VhostBackend;
-use ogee_testkit::wait;
 use ogee_vm_tests::image::{Image, sha256};
 use ogee_vm_tests::qemu::QemuDisk;
 use ogee_vm_tests::vm::Vm;

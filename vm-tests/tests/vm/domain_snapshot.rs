@@ -3,9 +3,9 @@
 
 use crate::host_daemon::hook;
 use anyhow::{Context, Result, ensure};
+use ogee_test_support::wait;
 use ogee_testkit::cluster::Cluster;
 use ogee_testkit::process::{Process, run, tied};
-use ogee_testkit::wait;
 use ogee_vm_tests::image::{BOOT_MIB, Image, read_ext4};
 use ogee_vm_tests::libvirt::{DOMAIN, Libvirt};
 use ogee_vm_tests::shell::Shell;

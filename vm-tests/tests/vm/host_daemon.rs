@@ -2,9 +2,9 @@
 //! domain's volumes. They are detached when it stops, even if the daemon was dead at that time.
 
 use anyhow::{Context, Result, ensure};
+use ogee_test_support::wait;
 use ogee_testkit::cluster::{Cluster, binary};
 use ogee_testkit::vhost::{Readiness, VhostBackend};
-use ogee_testkit::wait;
 use ogee_vm_tests::image::{DATA_MARKER, Image};
 use ogee_vm_tests::libvirt::{DOMAIN, Libvirt};
 use std::path::Path;

@@ -3,10 +3,10 @@
 //! hydrates the volume, which no longer needs the backup.
 
 use anyhow::{Context, Result, ensure};
+use ogee_test_support::wait;
 use ogee_testkit::cluster::{Cluster, binary};
 use ogee_testkit::paths;
 use ogee_testkit::process::{kill_now, tied};
-use ogee_testkit::wait;
 use ogee_vm_tests::image::{Image, READY_MARKER};
 use ogee_vm_tests::qemu::QemuDisk;
 use ogee_vm_tests::qemu::{Accelerator, Qemu};

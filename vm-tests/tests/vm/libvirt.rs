@@ -3,9 +3,9 @@
 //! end.
 
 use anyhow::{Context, Result, ensure};
+use ogee_test_support::wait;
 use ogee_testkit::cluster::Cluster;
 use ogee_testkit::vhost::VhostBackend;
-use ogee_testkit::wait;
 use ogee_vm_tests::hammer::Hammer;
 use ogee_vm_tests::image::{DATA_MARKER, Image};
 use ogee_vm_tests::libvirt::{DOMAIN, Libvirt};

@@ -2,9 +2,9 @@
 //! load while the server and its supervisor are killed.
 
 use anyhow::{Context, Result, ensure};
+use ogee_test_support::wait;
 use ogee_testkit::cluster::Cluster;
 use ogee_testkit::nbd::HostDaemon;
-use ogee_testkit::wait;
 use ogee_vm_tests::hammer::{Flood, Hammer};
 use ogee_vm_tests::uml::Uml;
 use serde_json::Value;

@@ -5,8 +5,8 @@
 //! `OGEE_MIGRATIONS` is the number of moves; by default ten, five there and five back.
 
 use anyhow::{Context, Result, ensure};
+use ogee_test_support::wait;
 use ogee_testkit::cluster::Cluster;
-use ogee_testkit::wait;
 use ogee_vm_tests::hammer::{Flood, Hammer};
 use ogee_vm_tests::image::Image;
 use ogee_vm_tests::migrate::{Migration, move_guest, wait_running};

@@ -3,9 +3,9 @@
 
 use crate::migrate::{SLOW, cluster_with_guest};
 use anyhow::{Context, Result};
+use ogee_test_support::wait;
 use ogee_testkit::cluster::Cluster;
 use ogee_testkit::nbd::HostDaemon;
-use ogee_testkit::wait;
 use ogee_vm_tests::hammer::{Flood, Hammer};
 use ogee_vm_tests::migrate::{Migration, UNLIMITED, wait_running};
 use ogee_vm_tests::qemu::QemuDisk;

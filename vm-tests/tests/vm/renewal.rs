@@ -2,8 +2,8 @@
 //! what it writes. `OGEE_RENEWALS` sets their number. After four, the first ones have expired.
 
 use anyhow::{Result, ensure};
+use ogee_test_support::wait;
 use ogee_testkit::cluster::Cluster;
-use ogee_testkit::wait;
 use ogee_vm_tests::hammer::Hammer;
 use ogee_vm_tests::image::Image;
 use ogee_vm_tests::qemu::QemuDisk;

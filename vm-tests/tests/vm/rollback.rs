@@ -2,8 +2,8 @@
 //! after the snapshot.
 
 use anyhow::{Result, ensure};
+use ogee_test_support::wait;
 use ogee_testkit::cluster::Cluster;
-use ogee_testkit::wait;
 use ogee_vm_tests::image::{BOOT_MIB, Image};
 use ogee_vm_tests::qemu::QemuDisk;
 use ogee_vm_tests::vm::Vm;

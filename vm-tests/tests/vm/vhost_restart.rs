@@ -1,8 +1,8 @@
 //! `ogee vhost-blk` is killed or upgraded under a guest that verifies what it writes.
 
 use anyhow::{Context, Result, ensure};
+use ogee_test_support::wait::Watchdog;
 use ogee_testkit::cluster::Cluster;
-use ogee_testkit::wait::Watchdog;
 use ogee_vm_tests::hammer::{Flood, Hammer};
 use ogee_vm_tests::image::Image;
 use ogee_vm_tests::qemu::QemuDisk;

@@ -126,7 +126,7 @@ mod tests {
 
     const SIZE: usize = (4 << 20) + 4096;
 
-    /// A file stands in for the device; `cli/tests/ogee/export.rs` uses a real one.
+    /// A file stands in for the device; `testing/process/tests/ogee/export.rs` uses a real one.
     #[tokio::test]
     async fn old_content_never_shows_and_the_first_block_comes_last() {
         let device = MemoryDevice::new(SIZE);

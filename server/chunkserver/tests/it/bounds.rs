@@ -10,7 +10,7 @@ use ogee_disk::{
 };
 use ogee_proto::data::{Command, ReadHeader};
 use ogee_raft::api::StateMachine;
-use ogee_testkit::wait;
+use ogee_test_support::wait;
 use std::ops::Bound;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};

@@ -323,7 +323,7 @@ fn a_full_disk_does_not_hold_up_the_copyset() {
         own.fill_pool().await;
         let others = [Other(Some(other.store()))];
         let read = read_with_repair(&own, &others, 1, 0, 4096);
-        assert!(must_wait(&ogee_testkit::wait::watched("the read to give up", read).await));
+        assert!(must_wait(&ogee_test_support::wait::watched("the read to give up", read).await));
         own.apply(&zero(1, 1 << 20, 4096)).await;
         own.checkpoint().await;
         let read = read_with_repair(&own, &others, 1, 0, 4096).await;

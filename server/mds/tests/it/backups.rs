@@ -8,7 +8,7 @@ use crate::virtual_time::simulate;
 use ogee_proto::MdsErrorKind;
 use ogee_proto::mds as m;
 use ogee_proto::mds::attach_event::Event;
-use ogee_testkit::wait;
+use ogee_test_support::wait;
 use std::sync::atomic::Ordering;
 
 fn parent() -> m::BackupParent {

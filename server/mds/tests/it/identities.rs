@@ -6,7 +6,7 @@ use crate::virtual_time::{assert_elapsed, simulate};
 use ogee_common::clock::now;
 use ogee_common::limits::{HEARTBEAT_DOWN_AFTER, HEARTBEAT_INTERVAL};
 use ogee_proto::mds as m;
-use ogee_testkit::wait;
+use ogee_test_support::wait;
 
 /// A process with the identity of chunkserver `n`.
 #[derive(Clone)]

@@ -7,7 +7,7 @@ use crate::harness::{
 use crate::virtual_time::simulate;
 use ogee_proto::MdsErrorKind as K;
 use ogee_proto::mds::{self as m};
-use ogee_testkit::wait;
+use ogee_test_support::wait;
 use tonic::{Code, Status};
 
 fn check<T: std::fmt::Debug>(

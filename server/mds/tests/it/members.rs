@@ -5,7 +5,7 @@ use crate::virtual_time::simulate;
 use ogee_mds::MdsError;
 use ogee_proto::MdsErrorKind;
 use ogee_proto::mds as m;
-use ogee_testkit::wait;
+use ogee_test_support::wait;
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
 use std::sync::{Arc, Mutex};
@@ -298,7 +298,7 @@ fn a_node_that_moves_to_another_address_is_found_there() {
         until(&cluster, 3, 0).await;
         let moves = (leader + 1) % 3;
         cluster.nodes[moves].stop().await.expect("stop");
-        let listen = ogee_testkit::net::new_address();
+        let listen = ogee_test_network::new_address();
         let mut config = ogee_mds::MdsConfig {
             listen: listen.into(),
             bootstrap: false,

@@ -8,7 +8,7 @@ use ogee_proto::MdsErrorKind;
 use ogee_proto::mds::attach_event::Event;
 use ogee_proto::mds::{self as m};
 use ogee_raft::RaftTuning;
-use ogee_testkit::wait;
+use ogee_test_support::wait;
 use std::collections::BTreeSet;
 
 /// Creates a volume at whichever node leads; a name that is taken was made by an attempt without an

@@ -3,7 +3,7 @@
 use crate::harness::{FakeChunkservers, GIB, MdsGroup, attach, copy_folder, create, refused};
 use crate::virtual_time::simulate;
 use ogee_proto::mds as m;
-use ogee_testkit::wait;
+use ogee_test_support::wait;
 use std::sync::atomic::Ordering;
 
 #[test]

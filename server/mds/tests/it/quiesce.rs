@@ -10,7 +10,7 @@ use ogee_common::limits::QUIESCE_TIMEOUT;
 use ogee_proto::MdsErrorKind;
 use ogee_proto::mds::attach_event::Event;
 use ogee_proto::mds::{self as m, AttachState};
-use ogee_testkit::wait;
+use ogee_test_support::wait;
 use std::time::Duration;
 use tonic::Streaming;
 

@@ -7,7 +7,7 @@ use crate::virtual_time::{LATENCY, simulate};
 use ogee_common::clock::now;
 use ogee_common::limits::HEARTBEAT_INTERVAL;
 use ogee_proto::mds::{self as m};
-use ogee_testkit::wait;
+use ogee_test_support::wait;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 

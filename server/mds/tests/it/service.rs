@@ -11,7 +11,7 @@ use ogee_proto::MdsErrorKind;
 use ogee_proto::mds::layer_task::Kind;
 use ogee_proto::mds::{self as m};
 use ogee_proto::net::{Network, Plane};
-use ogee_testkit::wait;
+use ogee_test_support::wait;
 use std::collections::BTreeSet;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
@@ -359,7 +359,7 @@ fn a_wrong_directory_is_refused() {
         cluster.restart(0);
         cluster.leader().await;
         let second =
-            ogee_mds::MdsConfig { listen: ogee_testkit::net::new_address().into(), ..good };
+            ogee_mds::MdsConfig { listen: ogee_test_network::new_address().into(), ..good };
         assert!(
             matches!(
                 start(second).await,

@@ -7,7 +7,7 @@ use ogee_common::clock::now;
 use ogee_common::limits::SERVICE_TASK_LEASE;
 use ogee_proto::MdsErrorKind as K;
 use ogee_proto::mds::{self as m};
-use ogee_testkit::wait;
+use ogee_test_support::wait;
 
 fn new_task(key: u8) -> m::CreateServiceTaskRequest {
     let key = if key == 0 { vec![] } else { vec![key; 16] };

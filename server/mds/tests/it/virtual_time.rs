@@ -6,7 +6,7 @@
 
 use ogee_common::clock::Instant;
 use ogee_common::sim;
-use ogee_testkit::{net, wait};
+use ogee_test_support::wait;
 use std::cell::RefCell;
 use std::time::Duration;
 use tokio::runtime::{Builder, Runtime};
@@ -34,7 +34,7 @@ fn paused_runtime() -> Runtime {
 
 /// Runs `test` to its end.
 pub(crate) fn simulate(test: impl Future<Output = ()>) {
-    net::use_memory_network();
+    ogee_test_network::use_memory_network();
     let runtime = paused_runtime();
     let mut test = Box::pin(test);
     let mut elapsed = Duration::ZERO;

@@ -3,7 +3,7 @@
 use crate::harness::{RaftHarness, Setup, VirtualInstant, advance, now, wait};
 use bytes::Bytes;
 use ogee_raft::RaftError;
-use ogee_testkit::wait::WATCHDOG;
+use ogee_test_support::wait::WATCHDOG;
 use std::time::Duration;
 
 #[test]

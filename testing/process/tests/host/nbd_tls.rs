@@ -4,9 +4,9 @@
 //! GnuTLS is on the other side, so this is also the test that our certificates suit it.
 
 use anyhow::{Context, Result, ensure};
+use ogee_test_support::wait;
 use ogee_testkit::cluster::Cluster;
 use ogee_testkit::nbd::{NbdServer, client, script};
-use ogee_testkit::wait;
 use rand::rngs::StdRng;
 use rand::{RngCore, SeedableRng};
 use std::path::{Path, PathBuf};

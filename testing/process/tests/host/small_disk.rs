@@ -7,8 +7,8 @@ use anyhow::{Context, Result, ensure};
 use bytes::Bytes;
 use ogee_client::{BlockDevice as _, Cluster as Sdk, IoError, OpenMode, Volume};
 use ogee_common::name::VolumeRef;
+use ogee_test_support::wait;
 use ogee_testkit::cluster::Cluster;
-use ogee_testkit::wait;
 use ogee_torture::replicas;
 use std::time::Duration;
 

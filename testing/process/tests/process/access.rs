@@ -18,9 +18,9 @@ use ogee_proto::data::{
 use ogee_proto::link::Link;
 use ogee_proto::mds::{self as m, CertificateLife};
 use ogee_proto::net::{Network, TlsConfig, channel};
+use ogee_test_support::wait;
 use ogee_testkit::cluster::Cluster;
 use ogee_testkit::load::Load;
-use ogee_testkit::wait;
 use std::path::PathBuf;
 use std::time::Duration;
 

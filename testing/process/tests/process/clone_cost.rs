@@ -6,8 +6,8 @@ use bytes::Bytes;
 use ogee_client::{BlockDevice, OpenMode, Volume};
 use ogee_common::limits::SEGMENT_BYTES;
 use ogee_common::name::VolumeRef;
+use ogee_test_support::wait;
 use ogee_testkit::cluster::Cluster;
-use ogee_testkit::wait;
 
 const SEGMENTS: u64 = 64;
 

@@ -4,11 +4,11 @@
 
 use anyhow::{Context, Result, ensure};
 use ogee_disk::fault_file::FAULTS_VARIABLE;
+use ogee_test_support::wait;
 use ogee_testkit::cluster::Cluster;
 use ogee_testkit::corrupt::{id_of, log_of};
 use ogee_testkit::load::Load;
 use ogee_testkit::process::is_alive;
-use ogee_testkit::wait;
 use ogee_torture::replicas;
 
 const SIZE: u64 = 64 << 20;

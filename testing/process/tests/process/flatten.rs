@@ -4,9 +4,9 @@
 use anyhow::{Context, Result, ensure};
 use ogee_client::{BlockDevice, Cluster as Sdk, OpenMode, Volume};
 use ogee_common::name::VolumeRef;
+use ogee_test_support::wait;
 use ogee_testkit::cluster::Cluster;
 use ogee_testkit::load::Load;
-use ogee_testkit::wait;
 use ogee_torture::replicas;
 use serde_json::Value;
 use std::path::PathBuf;

@@ -4,9 +4,9 @@
 //! The test makes the disks full by raising their reserve.
 
 use anyhow::{Result, ensure};
+use ogee_test_support::wait;
 use ogee_testkit::cluster::Cluster;
 use ogee_testkit::nbd::{NbdServer, client};
-use ogee_testkit::wait;
 
 fn io(uri: &str, command: &str) -> Result<()> {
     client("qemu-io", &["-f", "raw", "-d", "unmap", "-c", command, uri]).map(drop)

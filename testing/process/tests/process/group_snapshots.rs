@@ -9,9 +9,9 @@ use bytes::Bytes;
 use ogee_client::{BlockDevice, Cluster as Sdk, ClusterConfig, OpenMode, Volume};
 use ogee_common::limits::CHUNK_BYTES;
 use ogee_common::name::VolumeRef;
+use ogee_test_support::wait;
 use ogee_testkit::cluster::Cluster;
 use ogee_testkit::proxy::Proxy;
-use ogee_testkit::wait;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 

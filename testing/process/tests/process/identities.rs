@@ -5,11 +5,11 @@
 use crate::lost_majority::{open, write_error};
 use anyhow::{Context, Result, ensure};
 use ogee_client::{BlockDevice, Cluster as Sdk, IoErrorKind};
+use ogee_test_support::wait;
 use ogee_testkit::cluster::Cluster;
 use ogee_testkit::corrupt::{data, wait_rebuilt};
 use ogee_testkit::load::Load;
 use ogee_testkit::process::{Process, tied};
-use ogee_testkit::wait;
 use ogee_torture::replicas;
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};

@@ -1,8 +1,8 @@
 //! The life cycle as people type it: what outlives its source, odd sizes, and words of other tools.
 
 use anyhow::{Context, Result, ensure};
+use ogee_test_support::wait;
 use ogee_testkit::cluster::Cluster;
-use ogee_testkit::wait;
 
 /// Runs commands that are separated by semicolons, and returns what the last one printed.
 fn run(cluster: &Cluster, commands: &str) -> Result<String> {

@@ -2,11 +2,11 @@
 //! and without an error.
 
 use anyhow::{Context, Result, ensure};
+use ogee_test_support::wait;
 use ogee_testkit::cluster::Cluster;
 use ogee_testkit::corrupt::{self, data, id_of};
 use ogee_testkit::load::Load;
 use ogee_testkit::process::is_alive;
-use ogee_testkit::wait;
 use serde_json::Value;
 use std::collections::BTreeSet;
 

@@ -4,10 +4,10 @@ use crate::identities::{config_of, refusal, start};
 use anyhow::{Result, ensure};
 use ogee_client::{BlockDevice, Cluster as Sdk, ClusterConfig, IoErrorKind, OpenMode, Volume};
 use ogee_common::name::VolumeRef;
+use ogee_test_support::wait;
 use ogee_testkit::cluster::Cluster;
 use ogee_testkit::corrupt::{data, id_of, wait_rebuilt};
 use ogee_testkit::proxy::Proxy;
-use ogee_testkit::wait;
 
 const CHUNK: u64 = 16 << 20;
 const CHUNKS: u64 = 4;

@@ -5,11 +5,11 @@
 //! has many more flips, without a cluster.
 
 use anyhow::{Context, Result, ensure};
+use ogee_test_support::wait;
 use ogee_testkit::cluster::Cluster;
 use ogee_testkit::corrupt::{data, files, flip, id_of, log_of, wait_rebuilt};
 use ogee_testkit::load::Load;
 use ogee_testkit::process::is_alive;
-use ogee_testkit::wait;
 use ogee_torture::replicas;
 use rand::rngs::StdRng;
 use rand::seq::IndexedRandom;

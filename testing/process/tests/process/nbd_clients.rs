@@ -4,12 +4,12 @@
 //! `docs/guide/nbd.md` names the versions that passed.
 
 use anyhow::{Context, Result, ensure};
+use ogee_test_support::wait;
 use ogee_testkit::cluster::{Cluster, binary};
 use ogee_testkit::metrics;
 use ogee_testkit::nbd::{NbdServer, client, script};
 use ogee_testkit::process::{Process, kill_now, tied, wait_exit};
 use ogee_testkit::vhost::{Readiness, VhostBackend};
-use ogee_testkit::wait;
 use rand::rngs::StdRng;
 use rand::{RngCore, SeedableRng};
 use rustix::process::Signal;

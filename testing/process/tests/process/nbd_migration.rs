@@ -3,9 +3,9 @@
 
 use anyhow::{Result, ensure};
 use ogee_proto::mds::TakeVolumeRequest;
+use ogee_test_support::wait;
 use ogee_testkit::cluster::Cluster;
 use ogee_testkit::nbd::{HostDaemon, NbdServer};
-use ogee_testkit::wait;
 use std::io::{Read, Write};
 use std::os::unix::net::UnixStream;
 use std::path::Path;

@@ -6,11 +6,11 @@ use ogee_client::{BlockDevice, Cluster as Sdk, OpenMode, Volume};
 use ogee_common::checksum::crc32c;
 use ogee_common::name::VolumeRef;
 use ogee_proto::mds::{CloneVolumeRequest, CreateSnapshotRequest, CreateVolumeRequest};
+use ogee_test_support::wait;
 use ogee_testkit::cluster::Cluster;
 use ogee_testkit::corrupt::data;
 use ogee_testkit::load::Load;
 use ogee_testkit::process::Process;
-use ogee_testkit::wait;
 use serde_json::Value;
 use std::path::{Path, PathBuf};
 

@@ -1,10 +1,10 @@
 //! A pool changes its replicas and copysets under verified load, and goes when it is empty.
 
 use anyhow::{Context, Result, ensure};
+use ogee_test_support::wait;
 use ogee_testkit::cluster::Cluster;
 use ogee_testkit::corrupt::wait_rebuilt;
 use ogee_testkit::load::Load;
-use ogee_testkit::wait;
 
 fn set_replicas(cluster: &Cluster, replicas: usize) -> Result<()> {
     let set = cluster.ogee(&["pool", "set", "default", "--replicas", &replicas.to_string()])?;

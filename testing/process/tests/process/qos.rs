@@ -7,16 +7,16 @@ use bytes::Bytes;
 use ogee_client::{BlockDevice, OpenMode, Volume};
 use ogee_common::name::VolumeRef;
 use ogee_common::qos::{LimitKind, RateLimit, VolumeLimits};
+use ogee_test_support::wait;
 use ogee_testkit::cluster::Cluster;
 use ogee_testkit::nbd::{NbdServer, client};
 use ogee_testkit::vhost::VhostBackend;
-use ogee_testkit::wait;
 use serde_json::{Value, json};
 use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
-use ogee_testkit::driver::{Guest, Ring, VERSION_1, WRITE, config, connect};
+use ogee_test_driver::{Guest, Ring, VERSION_1, WRITE, config, connect};
 
 const IN: u32 = 0;
 const OUT: u32 = 1;

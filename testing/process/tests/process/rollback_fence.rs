@@ -6,9 +6,9 @@ use bytes::Bytes;
 use ogee_client::{BlockDevice, Cluster as Sdk, ClusterConfig, OpenMode, Volume};
 use ogee_common::limits::CHUNK_BYTES;
 use ogee_common::name::VolumeRef;
+use ogee_test_support::wait;
 use ogee_testkit::cluster::Cluster;
 use ogee_testkit::proxy::Proxy;
-use ogee_testkit::wait;
 
 const CHUNKS: u64 = 8;
 

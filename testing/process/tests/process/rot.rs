@@ -5,10 +5,10 @@
 use crate::blocks::{StoredPage, stored_pages};
 use anyhow::{Context, Result, ensure};
 use ogee_client::{BlockDevice, Volume};
+use ogee_test_support::wait;
 use ogee_testkit::cluster::Cluster;
 use ogee_testkit::corrupt::{block_file, flip};
 use ogee_testkit::load::{Load, sector_of};
-use ogee_testkit::wait;
 
 const SIZE: u64 = 64 << 20;
 const PAGE: usize = 4096;

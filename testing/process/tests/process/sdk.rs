@@ -183,7 +183,7 @@ fn handles_do_what_a_new_user_expects() -> Result<()> {
     volume.close()?;
     assert_eq!(kind(volume.flush()), Some(ErrorKind::Closed));
     drop(thief);
-    ogee_testkit::wait::until("the detach", || client.volume("v").is_ok_and(|v| !v.attached));
+    ogee_test_support::wait::until("the detach", || client.volume("v").is_ok_and(|v| !v.attached));
 
     let again = CreateOptions::new().exist_ok(true).labels([("request", "1")]);
     let made = client.create_volume("f/a", 512, &again)?;

@@ -2,10 +2,10 @@
 
 use anyhow::{Result, ensure};
 use ogee_client::BlockDevice;
+use ogee_test_support::wait;
 use ogee_testkit::cluster::Cluster;
 use ogee_testkit::corrupt::{block_file, data, files, id_of, log_of, scrub};
 use ogee_testkit::process::is_alive;
-use ogee_testkit::wait;
 use std::fs::File;
 
 /// Kills a daemon, truncates its only log segment, and returns what it says at its next start.

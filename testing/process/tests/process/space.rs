@@ -6,9 +6,9 @@ use anyhow::{Context as _, Result, ensure};
 use bytes::Bytes;
 use ogee_client::{BlockDevice, Volume};
 use ogee_common::limits::HEADROOM_BYTES_MAX;
+use ogee_test_support::wait;
 use ogee_testkit::cluster::Cluster;
 use ogee_testkit::corrupt::block_file;
-use ogee_testkit::wait;
 use std::os::unix::fs::MetadataExt;
 
 const MIB: u64 = 1 << 20;

@@ -5,8 +5,9 @@ use anyhow::{Context, Result, ensure};
 use bytes::Bytes;
 use ogee_client::{BlockDevice, IoErrorKind, OpenMode, Volume};
 use ogee_common::name::VolumeRef;
+use ogee_test_support::wait;
 use ogee_testkit::cluster::Cluster;
-use ogee_testkit::{metrics, wait};
+use ogee_testkit::metrics;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "system test"]

@@ -5,10 +5,10 @@
 //! reports level 1, and its MDS stops at any command or row of level 2.
 
 use anyhow::{Context, Result, ensure};
+use ogee_test_support::wait;
 use ogee_testkit::cluster::Cluster;
 use ogee_testkit::load::{Load, Running};
 use ogee_testkit::process::is_alive;
-use ogee_testkit::wait;
 use rand::SeedableRng;
 use rand::rngs::StdRng;
 use rand::seq::SliceRandom;

@@ -5,10 +5,10 @@ use ogee_chunkserver::store::key::TABLE_ROW;
 use ogee_chunkserver::store::row::{PageState, Row};
 use ogee_client::BlockDevice;
 use ogee_disk::{Batch, Durability, MetaStore, RocksStore};
+use ogee_test_support::wait;
 use ogee_testkit::cluster::Cluster;
 use ogee_testkit::corrupt::data;
 use ogee_testkit::load::Load;
-use ogee_testkit::wait;
 
 /// A cluster with one copyset, and a volume whose first row holds data.
 pub(super) async fn with_one_row(name: &str) -> Result<Cluster> {

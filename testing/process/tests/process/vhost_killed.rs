@@ -6,9 +6,9 @@
 #![allow(clippy::unwrap_used, missing_docs, unreachable_pub, reason = "test code")]
 
 use anyhow::{Context, Result, ensure};
+use ogee_test_driver::{self as driver, EVENT_IDX, Guest, Inflight, Ring, VERSION_1, WRITE};
+use ogee_test_support::wait::{self, WATCHDOG, Watchdog};
 use ogee_testkit::cluster::Cluster;
-use ogee_testkit::driver::{self, EVENT_IDX, Guest, Inflight, Ring, VERSION_1, WRITE};
-use ogee_testkit::wait::{self, WATCHDOG, Watchdog};
 use rand::rngs::SmallRng;
 use rand::{Rng, SeedableRng};
 use std::io::{Read, Write};

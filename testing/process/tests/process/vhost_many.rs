@@ -5,10 +5,10 @@
 
 use anyhow::{Context, Result, ensure};
 use ogee_common::limits::VHOST_IO_THREADS_MAX;
+use ogee_test_support::wait;
 use ogee_testkit::cluster::Cluster;
 use ogee_testkit::metrics;
 use ogee_testkit::vhost::VhostBackend;
-use ogee_testkit::wait;
 use rand::rngs::SmallRng;
 use rand::{Rng, SeedableRng};
 use rustix::fs::SealFlags;
@@ -25,8 +25,8 @@ use vhost::vhost_user::message::VhostUserProtocolFeatures;
 use virtio_queue::desc::RawDescriptor;
 use virtio_queue::desc::split::Descriptor;
 
-use ogee_testkit::driver::{
-    self, EVENT_IDX, Guest, Inflight, NEXT, Ring, VERSION_1, WRITE, config,
+use ogee_test_driver::{
+    self as driver, EVENT_IDX, Guest, Inflight, NEXT, Ring, VERSION_1, WRITE, config,
 };
 
 const FEATURES: u64 = VERSION_1 | EVENT_IDX;

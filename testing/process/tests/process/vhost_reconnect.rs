@@ -4,8 +4,8 @@
 #![allow(clippy::unwrap_used, missing_docs, unreachable_pub, reason = "test code")]
 
 use anyhow::{Result, ensure};
+use ogee_test_driver::{self as driver, EVENT_IDX, Guest, Inflight, Ring, VERSION_1};
 use ogee_testkit::cluster::Cluster;
-use ogee_testkit::driver::{self, EVENT_IDX, Guest, Inflight, Ring, VERSION_1};
 use std::path::Path;
 use vhost::VhostBackend;
 use vhost::vhost_user::message::VhostUserProtocolFeatures;

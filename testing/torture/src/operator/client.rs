@@ -5,7 +5,7 @@ use anyhow::{Context, Result, ensure};
 use bytes::Bytes;
 use ogee_client::{BlockDevice, Cluster as Sdk, ClusterConfig, OpenMode, Volume};
 use ogee_common::name::VolumeRef;
-use ogee_testkit::wait::{WATCHDOG, Watchdog};
+use ogee_test_support::wait::{WATCHDOG, Watchdog};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;

@@ -20,7 +20,7 @@ use ogee_raft::api::{
     Applied, ApplyEntry, EntryKind, LogPos, RaftSnapshot, SnapshotSource, StateMachine,
     StateMachineError, WalBypass,
 };
-use ogee_testkit::wait;
+use ogee_test_support::wait;
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
 use std::sync::Arc;

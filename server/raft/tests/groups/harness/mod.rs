@@ -205,7 +205,7 @@ impl RaftHarness {
     }
 
     pub fn prepare(setup: Setup) -> Self {
-        ogee_testkit::net::use_memory_network();
+        ogee_test_network::use_memory_network();
         let dirs = (0..setup.processes)
             .map(|_| tempfile::tempdir().expect("temporary directory"))
             .collect();
@@ -330,7 +330,7 @@ async fn start_node(
         groups.insert(group, opened);
         watched.insert(group, seen);
     }
-    let addr = ogee_testkit::net::new_address();
+    let addr = ogee_test_network::new_address();
     let listener = net::listen(addr).await.expect("listen");
     net.addrs.lock().expect("lock").insert(process, addr);
     tokio::spawn(serve(listener, process, net, raft.clone()));

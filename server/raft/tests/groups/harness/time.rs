@@ -5,7 +5,7 @@
 //! takes at most one step. A busy machine therefore makes a test slower, but changes no timing.
 
 use ogee_common::clock::{self, Instant};
-use ogee_testkit::wait::WATCHDOG;
+use ogee_test_support::wait::WATCHDOG;
 use std::cell::{Cell, RefCell};
 use std::rc::{Rc, Weak};
 use std::time::Duration;

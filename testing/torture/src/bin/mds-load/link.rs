@@ -7,7 +7,7 @@ use ogee_common::{clock, rng};
 use ogee_proto::mds::mds_client::MdsClient;
 use ogee_proto::net::{Network, channel};
 use ogee_proto::{ERROR_METADATA, LEADER_METADATA, REQUEST_METADATA};
-use ogee_testkit::wait::WATCHDOG;
+use ogee_test_support::wait::WATCHDOG;
 use parking_lot::Mutex;
 use std::sync::Arc;
 use std::time::Duration;

@@ -5,10 +5,10 @@
 //! those of Curve's interface; no client of Curve takes part.
 
 use crate::support::{self, Cli, http};
+use ogee_test_support::wait;
 use ogee_testkit::cluster::Cluster;
 use ogee_testkit::ports::Port;
 use ogee_testkit::process::{run, tied};
-use ogee_testkit::wait;
 use serde_json::Value;
 use std::net::SocketAddr;
 use std::os::unix::net::UnixStream;

@@ -5,10 +5,10 @@
 
 use crate::support::{self, Cli, http, noise};
 use ogee_common::limits::API_BODY_BYTES_MAX;
+use ogee_test_support::wait;
 use ogee_testkit::cluster::Cluster;
 use ogee_testkit::http::Response;
 use ogee_testkit::ports::Port;
-use ogee_testkit::wait;
 use rustix::process::Signal;
 use serde_json::{Value, json};
 use std::collections::BTreeSet;

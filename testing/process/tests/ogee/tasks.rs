@@ -4,9 +4,9 @@
 //! a failpoint, or is killed in the middle of a copy. `kills.rs` kills the other daemons.
 
 use crate::support::{self, Cli, count_files, noise};
+use ogee_test_support::wait;
 use ogee_testkit::cluster::Cluster;
 use ogee_testkit::process::Process;
-use ogee_testkit::wait;
 use rustix::process::Signal;
 use serde_json::Value;
 

@@ -3,7 +3,7 @@
 
 #![allow(clippy::unwrap_used, reason = "a protocol step that fails must fail the test")]
 
-use crate::wait::WATCHDOG;
+use ogee_test_support::wait::WATCHDOG;
 use rustix::fs::{MemfdFlags, SealFlags, fcntl_add_seals, memfd_create};
 use std::fs::File;
 use std::os::fd::AsRawFd;

@@ -2,9 +2,9 @@
 //! under a cluster that serves.
 
 use crate::support::{self, Cli};
+use ogee_test_support::wait;
 use ogee_testkit::cluster::Cluster;
 use ogee_testkit::process::Process;
-use ogee_testkit::wait;
 use serde_json::Value;
 
 /// A node that was started by hand.

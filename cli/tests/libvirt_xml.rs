@@ -1,4 +1,7 @@
-//! What `ogee libvirt-xml` prints.
+//! What `ogee libvirt-xml` prints. No cluster is needed.
+//!
+//! Cargo builds a binary only for the tests of its own package. So this file also makes it build
+//! the `ogee` that all other system tests run.
 
 use serde_json::Value;
 use std::ffi::OsStr;

@@ -5,9 +5,9 @@
 //! destroyed when the test ends, however it ends.
 
 use crate::support::{Cli, noise, qemu_img, sha256};
+use ogee_test_support::wait;
 use ogee_testkit::cluster::Cluster;
 use ogee_testkit::metrics;
-use ogee_testkit::wait;
 use rustix::process::Signal;
 use serde_json::Value;
 use std::io::{BufRead, BufReader, Write};

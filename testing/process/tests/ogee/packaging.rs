@@ -2,6 +2,7 @@
 //! place: systemd's own tools take them, and the command line in each unit is one that the built
 //! `ogee` takes. No systemd runs and nothing outside of a scratch folder is touched.
 
+use crate::support::program;
 use std::fs;
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
@@ -19,7 +20,8 @@ const FOLDER: &str = "usr/lib/systemd/system";
 
 /// Installs for `distro` below `root`.
 fn install(root: &Path, distro: &str) -> Output {
-    let workspace = Path::new(env!("CARGO_MANIFEST_DIR")).parent().expect("the workspace");
+    let workspace =
+        Path::new(env!("CARGO_MANIFEST_DIR")).ancestors().nth(2).expect("the workspace");
     let mut make = Command::new("make");
     make.args(["-s", "install-units", "PREFIX=/usr", &format!("DISTRO={distro}")]);
     // The flags of a `make test` around this test are not for this one.
@@ -76,7 +78,7 @@ fn ogee_takes(root: &Path, unit: &str, path: &str) {
     let line = line.replace("$OGEE_VHOST_OPTIONS", more);
     assert!(line.contains(path) && !line.contains('$') && !line.contains('%'), "{line}");
     let line = line.replace("/run/ogee", missing.to_str().expect("UTF-8"));
-    let mut ogee = Command::new(env!("CARGO_BIN_EXE_ogee"));
+    let mut ogee = Command::new(program());
     let done = ogee
         .args(line.split_whitespace())
         .env("OGEE_MDS", "127.0.0.1:1")
@@ -98,10 +100,7 @@ fn a_daemon_without_its_configuration_says_which_one() {
         let line = line.expect("an ExecStart of PREFIX").replace("%i", "disk1");
         let missing = root.path().join("missing").display().to_string();
         let line = line.replace("/etc/ogee", &missing);
-        let done = Command::new(env!("CARGO_BIN_EXE_ogee"))
-            .args(line.split(' '))
-            .output()
-            .expect("ogee runs");
+        let done = Command::new(program()).args(line.split(' ')).output().expect("ogee runs");
         let said = String::from_utf8_lossy(&done.stderr);
         // The unit is not started again then.
         assert!(
@@ -126,7 +125,7 @@ fn libvirt_finds_a_hook_that_it_can_run() {
         .expect("a command of PREFIX");
     let words = line.split_whitespace().filter(|word| *word != "\"$@\"");
     // Another machine's end is none of its business.
-    let done = Command::new(env!("CARGO_BIN_EXE_ogee"))
+    let done = Command::new(program())
         .args(words)
         .args(["vm1", "stopped", "end", "-"])
         .output()
@@ -146,7 +145,7 @@ fn systemd_accepts_the_units() {
         let folder = root.path().join(FOLDER);
         let path = folder.join(unit.replace('@', "@vm1"));
         // The command has to exist.
-        let text = read(folder.join(unit)).replace("/usr/bin/ogee", env!("CARGO_BIN_EXE_ogee"));
+        let text = read(folder.join(unit)).replace("/usr/bin/ogee", &program().to_string_lossy());
         let verify = |text: &str| {
             fs::write(&path, text).expect("written");
             let mut command = Command::new("systemd-analyze");
@@ -265,7 +264,7 @@ pub(crate) fn system_with_user() -> tempfile::TempDir {
 }
 
 pub(crate) fn setup(root: &Path, args: &[&str]) -> Output {
-    let mut ogee = Command::new(env!("CARGO_BIN_EXE_ogee"));
+    let mut ogee = Command::new(program());
     ogee.arg("setup").args(args).arg("--root").arg(root).output().expect("ogee runs")
 }
 

@@ -5,9 +5,9 @@
 //! Finally, MDS leaders die after they have applied a task's command, but before they reply.
 
 use crate::support::{self, Cli, count_files, noise};
+use ogee_test_support::wait;
 use ogee_testkit::cluster::Cluster;
 use ogee_testkit::process::Process;
-use ogee_testkit::wait;
 use serde_json::Value;
 use std::path::{Path, PathBuf};
 

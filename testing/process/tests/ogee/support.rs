@@ -1,18 +1,23 @@
 //! What the tests of the command add to the kit's cluster: strict checks of its output, a backup
 //! repository, snapclones and their tasks. These helpers panic on failure.
 
-use ogee_testkit::cluster::{Cluster, require_test_hooks};
+use ogee_test_support::wait;
+use ogee_testkit::cluster::{Cluster, binary, require_test_hooks};
 use ogee_testkit::http::{self, Response};
 use ogee_testkit::process::Process;
-use ogee_testkit::wait;
 use rand::rngs::StdRng;
 use rand::{RngCore, SeedableRng};
 use serde_json::Value;
 use sha2::{Digest, Sha256};
 use std::net::{SocketAddr, TcpStream};
 use std::os::unix::process::ExitStatusExt;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::process::{Command, Output};
+
+/// The `ogee` under test.
+pub(crate) fn program() -> PathBuf {
+    binary().expect("the ogee binary")
+}
 
 /// Starts three chunkservers and `mds` MDS nodes. `snapclone.toml` names the repository `main`.
 pub(crate) fn start(name: &str, mds: u32) -> Cluster {

@@ -8,7 +8,6 @@ mod dev_cluster;
 mod export;
 mod kills;
 mod lazy;
-mod libvirt_xml;
 mod mds_nodes;
 mod packaging;
 mod rest;

@@ -3,9 +3,9 @@
 
 use crate::packaging::{setup, system_with_user};
 use crate::support::{Cli, http, one_line};
+use ogee_test_support::wait;
 use ogee_testkit::cluster::Cluster;
 use ogee_testkit::ports::Port;
-use ogee_testkit::wait;
 use serde_json::Value;
 use std::io::{Read, Write};
 use std::net::TcpStream;

@@ -1,6 +1,6 @@
 //! What the `ogee` binary prints, on which stream, and its exit codes. No cluster is needed.
 
-use crate::support::one_line;
+use crate::support::{one_line, program};
 use ogee_testkit::ports::Port;
 use serde_json::Value;
 use std::net::TcpListener;
@@ -9,7 +9,7 @@ use std::process::{Command, Output, Stdio};
 
 /// `ogee` in an empty environment and folder, so that no cluster of the developer is found.
 fn ogee(dir: &Path, args: &[&str]) -> Command {
-    let mut command = Command::new(env!("CARGO_BIN_EXE_ogee"));
+    let mut command = Command::new(program());
     command.args(args).current_dir(dir).stdin(Stdio::null());
     for variable in ["OGEE_MDS", "OGEE_DIR", "OGEE_LOG", "OGEE_DETACH"] {
         command.env_remove(variable);
@@ -172,7 +172,7 @@ fn a_killed_drill_does_not_leave_the_last_report() {
     let args = ["backup", "drill", "vm", "--repo=s3://bucket", &endpoint, "--report=drill.json"];
     let keys = [("AWS_ACCESS_KEY_ID", "a"), ("AWS_SECRET_ACCESS_KEY", "b")];
     let mut drill = ogee(dir.path(), &args).envs(keys).spawn().expect("ogee runs");
-    let request = ogee_testkit::wait::for_value("a request", || Ok(server.accept().ok()));
+    let request = ogee_test_support::wait::for_value("a request", || Ok(server.accept().ok()));
     drill.kill().expect("killed");
     drill.wait().expect("ended");
     request.expect("the drill had begun");
