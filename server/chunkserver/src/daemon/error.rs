@@ -44,14 +44,14 @@ pub struct DaemonError {
     pub source: Box<dyn std::error::Error + Send + Sync>,
 }
 
-pub(super) type Result<T, E = DaemonError> = std::result::Result<T, E>;
+pub(crate) type Result<T, E = DaemonError> = std::result::Result<T, E>;
 
 /// Why something failed.
-pub(super) type Cause = Box<dyn std::error::Error + Send + Sync>;
+pub(crate) type Cause = Box<dyn std::error::Error + Send + Sync>;
 
 impl DaemonErrorKind {
     /// A failure of this kind: `verb` was tried on `path`.
-    pub(super) fn error(
+    pub(crate) fn error(
         self,
         verb: &'static str,
         path: &Path,
@@ -63,7 +63,7 @@ impl DaemonErrorKind {
 
 impl DaemonError {
     /// Adds the next step if the cause is a damaged or missing file, or a full disk.
-    pub(super) fn with_advice(self) -> Self {
+    pub(crate) fn with_advice(self) -> Self {
         use DaemonErrorReason::{Condemned, DamagedSuperblock, NoSuperblock};
         let causes = || std::iter::successors(Error::source(&self), |&e| e.source());
         let is_damage = causes().any(|e| {
@@ -103,11 +103,11 @@ pub const REPLACE_DISK_ADVICE: &str = "\
 /// The disk has lost something that it acknowledged.
 #[derive(Debug, thiserror::Error)]
 #[error("it is damaged ({0}); {advice}", advice = REPLACE_DISK_ADVICE)]
-pub(super) struct DamagedDisk(pub(super) String);
+pub(crate) struct DamagedDisk(pub(crate) String);
 
 /// Error causes with a fixed message.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
-pub(super) enum DaemonErrorReason {
+pub(crate) enum DaemonErrorReason {
     #[error("it holds files that are not a chunkserver's; set data_dir to an empty folder")]
     NotEmpty,
     #[error("it holds no chunkserver's superblock; check data_dir, and that the disk is mounted")]

@@ -23,25 +23,25 @@ const RETRY_PAUSE: Duration = Duration::from_millis(200);
 
 /// The MDS group as seen from a chunkserver.
 #[derive(Debug)]
-pub(super) struct MdsChannel {
+pub(crate) struct MdsChannel {
     configured: Vec<Address>,
     /// The addresses that the MDS last reported.
     learned: Mutex<Vec<Address>>,
     /// The data directory, once it is open.
     dir: OnceLock<DataDir>,
-    pub(super) network: Network,
+    pub(crate) network: Network,
     /// The client that worked last, with its address.
     current: Mutex<Option<(Address, MdsClient<Channel>)>>,
 }
 
 impl MdsChannel {
-    pub(super) fn new(configured: Vec<Address>, network: Network) -> Self {
+    pub(crate) fn new(configured: Vec<Address>, network: Network) -> Self {
         let (learned, dir, current) = Default::default();
         Self { configured, learned, dir, network, current }
     }
 
     /// Loads the addresses that an earlier process saved in `dir`, and saves future ones there.
-    pub(super) fn keep_in(&self, dir: DataDir) {
+    pub(crate) fn keep_in(&self, dir: DataDir) {
         // Fall back to the configuration if the file is missing or damaged.
         let kept = dir.read_small(FILE, FILE_BYTES_MAX).ok().flatten().unwrap_or_default();
         let learned =
@@ -52,7 +52,7 @@ impl MdsChannel {
     }
 
     /// Saves and adopts the node addresses that the MDS reports.
-    pub(super) async fn learn(&self, addrs: &[String]) {
+    pub(crate) async fn learn(&self, addrs: &[String]) {
         let new: Vec<Address> = addrs.iter().filter_map(|addr| addr.parse().ok()).collect();
         if new.is_empty() || *self.learned.lock() == new {
             return;
@@ -87,7 +87,7 @@ impl MdsChannel {
 
     /// Calls the leader, trying each address once and following redirects. Returns the leader's
     /// error immediately, or the last error if no leader was reached.
-    pub(super) async fn call<R: Clone, T, F>(
+    pub(crate) async fn call<R: Clone, T, F>(
         &self,
         request: &R,
         op: impl Fn(MdsClient<Channel>, R) -> F,

@@ -3,8 +3,8 @@
 //! Invariant: a scrape holds locks only to copy the replica list or count sessions, so it does not
 //! stall the daemon's event loop.
 
-use super::control::Control;
-use super::sessions::Sessions;
+use super::clients::sessions::Sessions;
+use super::heartbeat::control::Control;
 use crate::store::SpaceState;
 use ogee_common::limits::WAL_SEGMENT_BYTES;
 use ogee_disk::MetaStore;
@@ -15,15 +15,15 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-pub(super) struct Metrics {
-    pub(super) control: Arc<Control>,
-    pub(super) wal: Wal,
-    pub(super) meta: Arc<dyn MetaStore>,
-    pub(super) sessions: Arc<Sessions>,
+pub(crate) struct Metrics {
+    pub(crate) control: Arc<Control>,
+    pub(crate) wal: Wal,
+    pub(crate) meta: Arc<dyn MetaStore>,
+    pub(crate) sessions: Arc<Sessions>,
 }
 
 /// Starts the endpoint. A failure is only logged, and the chunkserver still serves data.
-pub(super) fn serve(addr: SocketAddr, metrics: Metrics) -> Option<MetricsServer> {
+pub(crate) fn serve(addr: SocketAddr, metrics: Metrics) -> Option<MetricsServer> {
     let started = MetricsServer::start(addr, Arc::new(metrics)).inspect_err(|error| {
         tracing::error!(error = error as &dyn std::error::Error, %addr, "there are no metrics");
     });

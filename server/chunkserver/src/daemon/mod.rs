@@ -1,46 +1,37 @@
 //! The chunkserver process: identity, configuration, data server, heartbeats and background work.
 //!
 //! `ogee chunkserver` calls [`run`]. Everything runs on one current-thread runtime, so a request
-//! stays on the thread that received it (ADR 0003). Invariants: a data directory keeps one identity
-//! for life (`superblock`). An empty replica is created only when the MDS says that it never
-//! existed (`copysets`). Once a session opens a newer connection, requests on its older ones are
-//! refused (`sessions`).
+//! stays on the thread that received it (ADR 0003).
+//!
+//! Modules import only from rows below their own:
+//!
+//! | modules | what |
+//! | --- | --- |
+//! | `offline` | the data directory of a stopped chunkserver |
+//! | `run` | startup and shutdown |
+//! | `checkpoints`, `metrics` | purging the log; the `/metrics` page |
+//! | `heartbeat` | reports to the MDS, and its orders |
+//! | `clients`, `layers` | the data server; flattens and merges |
+//! | `replicas` | the hosted replicas, their moves and scrubs |
+//! | `disk` | identity, damage and free space of the data directory |
+//! | `config`, `error`, `mds_channel` | shared by all |
 
-mod ballast_keeping;
-mod block_keeping;
-mod catalog;
+mod checkpoints;
+mod clients;
 pub mod config;
-mod control;
-mod copying;
-mod copysets;
-mod damage;
-mod data_server;
+mod disk;
 mod error;
-mod identity;
-mod load;
-mod maintenance;
+mod heartbeat;
+mod layers;
 mod mds_channel;
-mod metadata_witness;
 mod metrics;
-mod moves;
 mod offline;
-mod older_copy;
-mod reclaiming;
-mod recovery_report;
-mod repair_worker;
+mod replicas;
 mod run;
-mod salvage;
-mod schedule;
-mod scrub;
-mod sessions;
-mod space;
-mod superblock;
-mod tickets;
-mod tombstones;
 
 pub use config::{ChunkserverConfig, LARGE_WRITE_KIB};
+pub use disk::identity::StartOptions;
+pub(crate) use disk::superblock::superblock_fuzz;
 pub use error::{DaemonError, DaemonErrorKind, REPLACE_DISK_ADVICE};
-pub use identity::StartOptions;
 pub use offline::OfflineStore;
 pub use run::{run, run_with};
-pub(crate) use superblock::superblock_fuzz;

@@ -2,10 +2,10 @@
 //!
 //! Invariant: it creates no part of a data directory, because a new part would hide a loss.
 
-use super::damage::refuse_damaged;
+use super::disk::damage::refuse_damaged;
+use super::disk::superblock::Superblock;
 use super::error::{Cause, DaemonError, DaemonErrorKind as Kind, DaemonErrorReason, Result};
 use super::run::require_stores;
-use super::superblock::Superblock;
 use crate::store::check::{self, CheckReport};
 use ogee_disk::{DataDir, DiskErrorKind, RocksStore};
 use std::path::Path;

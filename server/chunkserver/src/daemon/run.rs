@@ -1,27 +1,30 @@
 //! Startup, main loop and shutdown of a chunkserver process.
 //!
 //! Startup order: lock the directory, read the superblock, listen, open the log and metadata,
-//! request the disk's identity from the MDS ([`super::identity`]), open every replica, send
+//! request the disk's identity from the MDS ([`super::disk::identity`]), open every replica, send
 //! heartbeats. Shutdown order: stop listening, checkpoint every replica, shut the groups down. A
 //! crash at any point needs only a normal restart.
 
+use super::checkpoints::maintenance::{Maintenance, checkpoint, log_free_bytes_min};
+use super::clients::data_server::DataServer;
+use super::clients::tickets::Withdrawals;
 use super::config::ChunkserverConfig;
-use super::control::{Control, PeerAddresses};
-use super::copying::Copying;
-use super::copysets::Copysets;
-use super::data_server::DataServer;
+use super::disk::identity::{Identity as DiskIdentity, Registration, StartOptions};
+use super::disk::older_copy::HighWaterMark;
+use super::disk::superblock::Superblock;
+use super::disk::{ballast_keeping, block_keeping, damage};
 use super::error::{Cause, DaemonError, DaemonErrorKind as Kind, DaemonErrorReason};
-use super::identity::{Identity as DiskIdentity, Registration, StartOptions};
-use super::load::LoadMeter;
-use super::maintenance::{Maintenance, checkpoint, load_peers, log_free_bytes_min};
+use super::heartbeat::control::Control;
+use super::heartbeat::load::LoadMeter;
+use super::heartbeat::metadata_witness::MetadataWitness;
+use super::layers::copying::Copying;
+use super::layers::reclaiming;
 use super::mds_channel::MdsChannel;
-use super::metadata_witness::MetadataWitness;
 use super::metrics::{self, Metrics};
-use super::older_copy::HighWaterMark;
-use super::scrub::{Depth, Scrub};
-use super::superblock::Superblock;
-use super::tickets::Withdrawals;
-use super::{ballast_keeping, block_keeping, damage, reclaiming, repair_worker};
+use super::replicas::copysets::Copysets;
+use super::replicas::peers::{PeerAddresses, load_peers};
+use super::replicas::repair_worker;
+use super::replicas::scrub::{Depth, Scrub};
 use crate::store::error::{blocking, with_causes};
 use crate::store::{ChunkStore, ChunkStoreError, ChunkStoreErrorKind, StoreTuning, index};
 use futures_util::future::BoxFuture;
@@ -380,7 +383,7 @@ async fn open_and_listen(
 }
 
 /// Fails if the metadata store or the log is missing.
-pub(super) fn require_stores(dir: &DataDir) -> Result<(), Cause> {
+pub(crate) fn require_stores(dir: &DataDir) -> Result<(), Cause> {
     ogee_disk::require_meta(&dir.path("meta"))?;
     Ok(Wal::require(dir, "wal")?)
 }

@@ -15,7 +15,7 @@ use tokio::task::JoinHandle;
 const CAPACITY_BYTES: u64 = 8_000_000_000_000;
 /// The space reports pretend that each volume has three replicas of 16 GiB.
 const CHUNKS_PER_VOLUME: u32 = 3 * 1024;
-/// These three are as in `server/chunkserver/src/daemon/space.rs`.
+/// These three are as in `server/chunkserver/src/daemon/layers/space.rs`.
 const LAYERS_PER_HEARTBEAT: f64 = 100.0;
 const HEARTBEATS_PER_REPORT_MIN: f64 = 5.0;
 const LAYERS_PER_PART: usize = 20_000;

@@ -11,7 +11,7 @@
 //! file is lost, the [`Catalog`] is used instead.
 
 use super::catalog::Catalog;
-use super::mds_channel::MdsChannel;
+use crate::daemon::mds_channel::MdsChannel;
 use bytes::Bytes;
 use ogee_common::checksum::crc32c;
 use ogee_disk::meta::MetaStore;
@@ -63,7 +63,7 @@ struct MetadataVersions {
     copy: Option<mds::MetadataVersion>,
 }
 
-pub(super) struct MetadataWitness {
+pub(crate) struct MetadataWitness {
     dir: DataDir,
     known: Mutex<MetadataVersions>,
     fetching: AtomicBool,
@@ -73,7 +73,7 @@ pub(super) struct MetadataWitness {
 
 impl MetadataWitness {
     /// Loads both files. A damaged file counts as missing, and the next MDS reply replaces it.
-    pub(super) fn open(dir: DataDir) -> Result<Arc<Self>, DiskError> {
+    pub(crate) fn open(dir: DataDir) -> Result<Arc<Self>, DiskError> {
         let read = |file, bytes| match dir.read_small(file, bytes) {
             Err(error) if error.kind() == DiskErrorKind::Corrupt => Ok(None),
             other => other,
@@ -95,7 +95,7 @@ impl MetadataWitness {
     }
 
     /// Opens the catalog in `meta`. If it does not match the copy, the copy is fetched again.
-    pub(super) fn keep_catalog_in(&self, meta: Arc<dyn MetaStore>) {
+    pub(crate) fn keep_catalog_in(&self, meta: Arc<dyn MetaStore>) {
         let mut catalog = Catalog::new(meta);
         let version = catalog
             .read()
@@ -105,17 +105,17 @@ impl MetadataWitness {
     }
 
     /// The newest version that this disk has seen.
-    pub(super) fn seen(&self) -> Option<mds::MetadataVersion> {
+    pub(crate) fn seen(&self) -> Option<mds::MetadataVersion> {
         self.known.lock().seen.clone()
     }
 
-    pub(super) fn copy(&self) -> Option<mds::MetadataVersion> {
+    pub(crate) fn copy(&self) -> Option<mds::MetadataVersion> {
         self.known.lock().copy.clone()
     }
 
     /// Persists a version. Any write error except a full disk returns `Unavailable`, and the caller
     /// must then ignore the MDS reply.
-    pub(super) async fn remember(&self, version: &mds::MetadataVersion) -> Result<(), Status> {
+    pub(crate) async fn remember(&self, version: &mds::MetadataVersion) -> Result<(), Status> {
         if self.known.lock().seen.as_ref() == Some(version) {
             return Ok(());
         }
@@ -139,7 +139,7 @@ impl MetadataWitness {
 
     /// Fetches a new copy of the metadata, unless a fetch is already running. After a failure, the
     /// MDS's next request triggers a retry.
-    pub(super) async fn fetch(self: Arc<Self>, mds: Arc<MdsChannel>) {
+    pub(crate) async fn fetch(self: Arc<Self>, mds: Arc<MdsChannel>) {
         if self.fetching.swap(true, Ordering::AcqRel) {
             return;
         }
@@ -183,7 +183,7 @@ impl MetadataWitness {
     }
 
     /// Reads the copy, falling back to the catalog; `None` if neither is intact.
-    pub(super) async fn copy_bytes(&self) -> Option<Bytes> {
+    pub(crate) async fn copy_bytes(&self) -> Option<Bytes> {
         let dir = self.dir.clone();
         let catalog = self.catalog.clone();
         let file = move || {

@@ -16,7 +16,7 @@
 //! The id is written once the log and the metadata store exist. So a folder with an id that lacks
 //! one of them has lost it.
 
-use super::error::{Cause, DaemonErrorKind, DaemonErrorReason, Result};
+use crate::daemon::error::{Cause, DaemonErrorKind, DaemonErrorReason, Result};
 use crate::store::BLOCKS_FOLDER;
 use ogee_common::checksum::crc32c;
 use ogee_common::id::ChunkserverId;
@@ -31,13 +31,13 @@ const VERSION: u32 = 4;
 const BYTES: usize = 64;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) struct Superblock {
+pub(crate) struct Superblock {
     /// Given by the MDS; 0 until then.
-    pub(super) id: ChunkserverId,
+    pub(crate) id: ChunkserverId,
     /// Generated randomly at the first start.
-    pub(super) uuid: [u8; 16],
+    pub(crate) uuid: [u8; 16],
     /// The cluster; zeros until known.
-    pub(super) cluster: [u8; 16],
+    pub(crate) cluster: [u8; 16],
 }
 
 /// Fuzz target: decoding never panics, and a decoded superblock round-trips.
@@ -53,7 +53,7 @@ pub(crate) fn superblock_fuzz(data: &[u8]) {
 }
 
 impl Superblock {
-    pub(super) fn is_in_place(dir: &DataDir) -> bool {
+    pub(crate) fn is_in_place(dir: &DataDir) -> bool {
         dir.holds(FILE)
     }
 
@@ -87,7 +87,7 @@ impl Superblock {
     }
 
     /// The identity of a disk that was never used.
-    pub(super) fn fresh() -> Self {
+    pub(crate) fn fresh() -> Self {
         let mut uuid = [0; 16];
         uuid[..8].copy_from_slice(&rng::nonzero_u64().to_le_bytes());
         uuid[8..].copy_from_slice(&rng::nonzero_u64().to_le_bytes());
@@ -95,7 +95,7 @@ impl Superblock {
     }
 
     /// Reads the superblock without locking or changing the directory.
-    pub(super) fn peek(path: &Path) -> Result<Option<Self>> {
+    pub(crate) fn peek(path: &Path) -> Result<Option<Self>> {
         let file = path.join(FILE);
         let fail = |source: Cause| DaemonErrorKind::DataDir.error("read superblock", &file, source);
         match std::fs::read(&file) {
@@ -109,7 +109,7 @@ impl Superblock {
     ///
     /// # Errors
     /// [`DaemonErrorKind::DataDir`] when the directory is foreign or the superblock damaged.
-    pub(super) fn load_or_create(dir: &DataDir, path: &Path, fresh: Self) -> Result<Self> {
+    pub(crate) fn load_or_create(dir: &DataDir, path: &Path, fresh: Self) -> Result<Self> {
         let fail =
             |verb, source: Cause| DaemonErrorKind::DataDir.error(verb, &path.join(FILE), source);
         let found = dir.read_small(FILE, BYTES as u64);
@@ -130,7 +130,7 @@ impl Superblock {
     }
 
     /// Removes a superblock that [`Superblock::load_or_create`] has just created.
-    pub(super) fn take_back(dir: &DataDir) {
+    pub(crate) fn take_back(dir: &DataDir) {
         if let Err(error) = dir.unlink(FILE).and_then(|()| dir.sync_dir_of(FILE)) {
             tracing::warn!(
                 error = &error as &dyn std::error::Error,
@@ -140,7 +140,7 @@ impl Superblock {
     }
 
     /// Writes the superblock durably.
-    pub(super) fn store(&self, dir: &DataDir, path: &Path) -> Result<()> {
+    pub(crate) fn store(&self, dir: &DataDir, path: &Path) -> Result<()> {
         dir.write_small(FILE, &self.encode())
             .map_err(|e| DaemonErrorKind::DataDir.error("write superblock", &path.join(FILE), e))
     }

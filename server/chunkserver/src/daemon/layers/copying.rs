@@ -8,8 +8,8 @@
 //! merges continue because they free space. Guests wait for a salvage, so it has no rate
 //! limit, and its flattens do not queue.
 
-use super::config::ChunkserverConfig;
-use super::copysets::HostedReplica;
+use crate::daemon::config::ChunkserverConfig;
+use crate::daemon::replicas::copysets::HostedReplica;
 use crate::store::FlattenOrder;
 use crate::store::pages::PageSet;
 use crate::store::throttle::Throttle;
@@ -31,12 +31,12 @@ type FlattenTurn<'a> = Option<tokio::sync::MutexGuard<'a, ()>>;
 
 /// Schedules the flattens and merges of this process.
 #[derive(Debug)]
-pub(super) struct Copying {
-    pub(super) throttle: Throttle,
+pub(crate) struct Copying {
+    pub(crate) throttle: Throttle,
     /// One flatten at a time.
     flattens: tokio::sync::Mutex<()>,
     /// One merge at a time.
-    pub(super) merges: tokio::sync::Mutex<()>,
+    pub(crate) merges: tokio::sync::Mutex<()>,
     /// The (task, copyset) pairs in the last heartbeat reply.
     ordered: Mutex<HashSet<(u64, u32)>>,
     /// The tasks among them that are salvages.
@@ -44,7 +44,7 @@ pub(super) struct Copying {
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum CopyOutcome {
+pub(crate) enum CopyOutcome {
     /// Nothing is left to copy.
     Done,
     /// Interrupted. The task is retried if the MDS still orders it.
@@ -52,7 +52,7 @@ pub(super) enum CopyOutcome {
 }
 
 /// Decodes a flatten task; `None` if it is invalid or of another kind.
-pub(super) fn order_of(task: &mds::LayerTask) -> Option<FlattenOrder> {
+pub(crate) fn order_of(task: &mds::LayerTask) -> Option<FlattenOrder> {
     let Some(mds::layer_task::Kind::Flatten(order)) = &task.kind else { return None };
     let ancestor = |a: &mds::Ancestor| Ancestor { layer: LayerId(a.layer), seq: VolumeSeq(a.seq) };
     let chain: Vec<Ancestor> = order.chain.iter().map(ancestor).collect();
@@ -67,7 +67,7 @@ pub(super) fn order_of(task: &mds::LayerTask) -> Option<FlattenOrder> {
 }
 
 /// Decodes a merge task; `None` for any other task.
-pub(super) fn merge_of(task: &mds::LayerTask) -> Option<DropVersionHeader> {
+pub(crate) fn merge_of(task: &mds::LayerTask) -> Option<DropVersionHeader> {
     let Some(mds::layer_task::Kind::DropVersion(order)) = &task.kind else { return None };
     Some(DropVersionHeader {
         layer: LayerId(task.layer),
@@ -78,7 +78,7 @@ pub(super) fn merge_of(task: &mds::LayerTask) -> Option<DropVersionHeader> {
 }
 
 impl Copying {
-    pub(super) fn of_config(config: &ChunkserverConfig) -> Self {
+    pub(crate) fn of_config(config: &ChunkserverConfig) -> Self {
         Self::with_throttle(Throttle::new(u64::from(config.flatten_mib_per_second) << 20))
     }
 
@@ -88,7 +88,7 @@ impl Copying {
     }
 
     /// Records the tasks that the MDS currently orders. All others stop.
-    pub(super) fn follow(&self, tasks: &[mds::LayerTask], salvages: &[mds::Salvage]) {
+    pub(crate) fn follow(&self, tasks: &[mds::LayerTask], salvages: &[mds::Salvage]) {
         *self.salvages.lock() = salvages.iter().map(|order| order.task).collect();
         let wanted =
             tasks.iter().filter(|task| order_of(task).is_some() || merge_of(task).is_some());
@@ -137,7 +137,7 @@ impl Copying {
     }
 
     /// Flattens a layer in a copyset that is led here.
-    pub(super) async fn flatten(
+    pub(crate) async fn flatten(
         &self,
         hosted: &HostedReplica,
         task: u64,
@@ -173,7 +173,7 @@ impl Copying {
     }
 
     /// Merges versions of a layer in a copyset that is led here.
-    pub(super) async fn merge(
+    pub(crate) async fn merge(
         &self,
         hosted: &HostedReplica,
         task: u64,
@@ -253,7 +253,7 @@ const fn announcement(order: &DropVersionHeader) -> MergeHeader {
     MergeHeader { order: *order, chunk: ChunkIndex(u32::MAX) }
 }
 
-pub(super) async fn proposed(hosted: &HostedReplica, command: Command) -> bool {
+pub(crate) async fn proposed(hosted: &HostedReplica, command: Command) -> bool {
     match hosted.group.propose(command.encode(), None).await {
         Ok(done) => done
             .reply

@@ -14,7 +14,7 @@ const TICK: Duration = Duration::from_millis(500);
 const REFUSAL_PAUSE: Duration = Duration::from_secs(10);
 
 /// Runs until dropped.
-pub(super) async fn run(mut ballast: Ballast, store: Arc<ChunkStore>, wal: Wal) {
+pub(crate) async fn run(mut ballast: Ballast, store: Arc<ChunkStore>, wal: Wal) {
     let mut seen_errors = 0;
     let mut stuck_ticks = 0u64;
     loop {

@@ -4,11 +4,11 @@
 //! queues the proposal before the next frame is handled. A payload that fails its checksums never
 //! reaches the log. Every client read passes the lease barrier first.
 
-use super::control::PeerAddresses;
-use super::copysets::{Copysets, HostedReplica};
 use super::sessions::{SessionGuard, Sessions};
 use super::tickets::{Rights, Withdrawals};
 use crate::copyset::{ReadAnswer, ReadError, ReadOutcome};
+use crate::daemon::replicas::copysets::{Copysets, HostedReplica};
+use crate::daemon::replicas::peers::PeerAddresses;
 use crate::store::SpaceState;
 use bytes::Bytes;
 use ogee_common::checksum::fragment_crcs;
@@ -29,19 +29,19 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 
 /// What all connections share.
-pub(super) struct DataServer {
-    pub(super) own: u32,
-    pub(super) cluster: [u8; 16],
-    pub(super) process: Arc<RaftProcess>,
-    pub(super) copysets: Arc<Copysets>,
+pub(crate) struct DataServer {
+    pub(crate) own: u32,
+    pub(crate) cluster: [u8; 16],
+    pub(crate) process: Arc<RaftProcess>,
+    pub(crate) copysets: Arc<Copysets>,
     /// Clients may ask for a tunnel to these.
-    pub(super) peers: Arc<PeerAddresses>,
-    pub(super) sessions: Arc<Sessions>,
-    pub(super) withdrawals: Arc<Withdrawals>,
+    pub(crate) peers: Arc<PeerAddresses>,
+    pub(crate) sessions: Arc<Sessions>,
+    pub(crate) withdrawals: Arc<Withdrawals>,
 }
 
 /// One connection.
-pub(super) struct Connection {
+pub(crate) struct Connection {
     server: Arc<DataServer>,
     caller: Caller,
     rights: Rights,
@@ -286,7 +286,7 @@ fn answer_applied(reply: &Bytes, responder: Responder) {
 
 impl DataServer {
     /// Validates a hello and returns the connection's handler.
-    pub(super) fn accept(
+    pub(crate) fn accept(
         self: &Arc<Self>,
         hello: &HelloHeader,
         peer: Peer,

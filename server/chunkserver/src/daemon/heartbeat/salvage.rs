@@ -5,8 +5,8 @@
 //! All flattens come before any merge or deletion, which would take their sources away.
 
 use super::control::{Control, LayerWork};
-use super::copying::CopyOutcome;
-use super::copysets::HostedReplica;
+use crate::daemon::layers::copying::CopyOutcome;
+use crate::daemon::replicas::copysets::HostedReplica;
 use ogee_common::id::{CopysetId, LayerId};
 use ogee_proto::data::{Command, DropVersionHeader, NOBODY_READS};
 use ogee_proto::mds;

@@ -11,19 +11,19 @@ use parking_lot::Mutex;
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 
-pub(super) struct LoadMeter {
+pub(crate) struct LoadMeter {
     started: Instant,
-    pub(super) wal: Wal,
+    pub(crate) wal: Wal,
     lag: Mutex<LoopLag>,
 }
 
 impl LoadMeter {
-    pub(super) fn new(wal: Wal) -> Arc<Self> {
+    pub(crate) fn new(wal: Wal) -> Arc<Self> {
         Arc::new(Self { started: clock::now(), wal, lag: Mutex::default() })
     }
 
     /// Must run on the loop that serves clients.
-    pub(super) async fn run(self: Arc<Self>) {
+    pub(crate) async fn run(self: Arc<Self>) {
         // Simulated timers are never late.
         if !sim::running() {
             probe_lag(|delay| self.lag.lock().record(delay)).await;
@@ -31,7 +31,7 @@ impl LoadMeter {
     }
 
     /// Totals since the start of the process.
-    pub(super) fn report(&self, store: &ChunkStore) -> DiskLoad {
+    pub(crate) fn report(&self, store: &ChunkStore) -> DiskLoad {
         let log = self.wal.stats();
         let counters = &store.counters;
         DiskLoad {

@@ -3,7 +3,7 @@
 //! This changes nothing locally. An interrupted report is resent when a heartbeat reply asks again.
 
 use super::control::Control;
-use super::copysets::HostedReplica;
+use crate::daemon::replicas::copysets::HostedReplica;
 use crate::store::LayerInventory;
 use ogee_common::clock;
 use ogee_common::id::{CopysetId, LayerId};

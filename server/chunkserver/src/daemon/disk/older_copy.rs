@@ -11,7 +11,7 @@
 //! that starts without the MDS persists its starting count. The MDS later checks that count,
 //! however much the disk has written since.
 
-use super::copysets::{TABLE_REPLICA, TABLE_SALVAGING};
+use super::replica_tables::{TABLE_QUARANTINED, TABLE_REPLICA, TABLE_SALVAGING};
 use ogee_common::id::CopysetId;
 use ogee_disk::{Batch, Durability, MetaStore, StoreError, Table};
 use ogee_raft::Wal;
@@ -19,8 +19,6 @@ use std::collections::HashMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-/// Replicas that are not to be opened, rows as in [`TABLE_REPLICA`].
-pub(super) const TABLE_QUARANTINED: Table = Table::new(40, "quarantined");
 /// Numbers of 8 bytes, little endian, by name.
 const TABLE_HIGH_WATER_MARK: Table = Table::new(41, "high_water_mark");
 /// Offset added to the log's batch count.
@@ -34,7 +32,7 @@ const LEAP: u64 = 1 << 32;
 const ROWS_MAX: usize = 65_536;
 
 /// The disk's high-water mark.
-pub(super) struct HighWaterMark {
+pub(crate) struct HighWaterMark {
     meta: Arc<dyn MetaStore>,
     wal: Wal,
     raised: AtomicU64,
@@ -46,30 +44,30 @@ fn number(meta: &dyn MetaStore, key: &[u8]) -> Result<Option<u64>, StoreError> {
 }
 
 impl HighWaterMark {
-    pub(super) fn load(meta: Arc<dyn MetaStore>, wal: Wal) -> Result<Self, StoreError> {
+    pub(crate) fn load(meta: Arc<dyn MetaStore>, wal: Wal) -> Result<Self, StoreError> {
         let raised = AtomicU64::new(number(&*meta, RAISED)?.unwrap_or(0));
         Ok(Self { meta, wal, raised })
     }
 
     /// The current count, which never decreases.
-    pub(super) fn now(&self) -> u64 {
+    pub(crate) fn now(&self) -> u64 {
         self.raised.load(Ordering::Relaxed) + self.wal.durable_batches()
     }
 
     /// The count at the first start that the MDS has not validated. Call before any replica opens.
-    pub(super) fn at_start(&self) -> Result<u64, StoreError> {
+    pub(crate) fn at_start(&self) -> Result<u64, StoreError> {
         Ok(number(&*self.meta, UNSEEN)?.unwrap_or(u64::MAX).min(self.now()))
     }
 
     /// Records that the disk starts at count `started` without validation by the MDS.
-    pub(super) fn note_unseen(&self, started: u64) -> Result<(), StoreError> {
+    pub(crate) fn note_unseen(&self, started: u64) -> Result<(), StoreError> {
         let mut batch = Batch::new();
         batch.put(TABLE_HIGH_WATER_MARK, UNSEEN, &started.to_le_bytes());
         self.meta.write(batch, Durability::Synced)
     }
 
     /// Records that the MDS has validated the disk.
-    pub(super) fn note_seen(&self) -> Result<(), StoreError> {
+    pub(crate) fn note_seen(&self) -> Result<(), StoreError> {
         if number(&*self.meta, UNSEEN)?.is_none() {
             return Ok(());
         }
@@ -80,7 +78,7 @@ impl HighWaterMark {
 
     /// Handles an older copy of a disk whose count had reached `known`. Quarantines all replicas
     /// except those of `accepted` copysets, and returns how many are quarantined.
-    pub(super) fn quarantine(&self, known: u64, accepted: &[u32]) -> Result<usize, StoreError> {
+    pub(crate) fn quarantine(&self, known: u64, accepted: &[u32]) -> Result<usize, StoreError> {
         let mut batch = Batch::new();
         let mut quarantined = 0;
         for (key, value) in self.meta.scan_prefix(TABLE_REPLICA, &[], ROWS_MAX)? {
@@ -110,7 +108,7 @@ impl HighWaterMark {
     }
 
     /// Returns the replicas of `accepted` copysets to service. Returns how many stay quarantined.
-    pub(super) fn accept(&self, accepted: &[u32]) -> Result<usize, StoreError> {
+    pub(crate) fn accept(&self, accepted: &[u32]) -> Result<usize, StoreError> {
         let mut batch = Batch::new();
         for copyset in accepted {
             self.accept_replica(&mut batch, &copyset.to_be_bytes())?;
@@ -121,7 +119,7 @@ impl HighWaterMark {
 }
 
 /// The rows of quarantined replicas, by copyset.
-pub(super) fn quarantined(meta: &dyn MetaStore) -> Result<HashMap<CopysetId, Vec<u8>>, StoreError> {
+pub(crate) fn quarantined(meta: &dyn MetaStore) -> Result<HashMap<CopysetId, Vec<u8>>, StoreError> {
     let rows = meta.scan_prefix(TABLE_QUARANTINED, &[], ROWS_MAX)?;
     let copyset = |key: &[u8]| key.try_into().ok().map(|key| CopysetId(u32::from_be_bytes(key)));
     Ok(rows.into_iter().filter_map(|(key, value)| Some((copyset(&key)?, value.to_vec()))).collect())

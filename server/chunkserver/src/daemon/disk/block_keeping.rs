@@ -28,7 +28,7 @@ const DEFRAG_SLOWDOWN: usize = 32;
 const ROW_COST_BYTES: usize = 1 << 10;
 
 /// Runs until dropped. The store notes its own errors, and stops the replica or the process.
-pub(super) async fn run(store: Arc<ChunkStore>) {
+pub(crate) async fn run(store: Arc<ChunkStore>) {
     tokio::join!(free_blocks(&store), resize(&store), defragment(&store));
 }
 

@@ -20,7 +20,7 @@ const CAUGHT_UP_ENTRIES: u64 = 256;
 
 /// The copysets with a step in progress.
 #[derive(Debug, Default)]
-pub(super) struct Moves(Mutex<HashSet<CopysetId>>);
+pub(crate) struct Moves(Mutex<HashSet<CopysetId>>);
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 enum MoveStep {
@@ -75,7 +75,7 @@ fn next(group: &GroupMembership, order: &mds::MoveOrder) -> MoveStep {
 
 impl Moves {
     /// Takes the next step of an order, in a task of its own.
-    pub(super) fn follow(self: &Arc<Self>, hosted: HostedReplica, order: &mds::MoveOrder) {
+    pub(crate) fn follow(self: &Arc<Self>, hosted: HostedReplica, order: &mds::MoveOrder) {
         hosted.ordered_at.store(order.conf_epoch, Ordering::Relaxed);
         if !hosted.group.is_leader() || !self.0.lock().insert(hosted.copyset) {
             return;

@@ -14,8 +14,8 @@
 //! time, the scrub skips and counts it. It also counts the rows that it could not compare.
 //! Scheduling uses the wall clock, so a clock jump only makes a scrub start early or late.
 
-use super::config::ChunkserverConfig;
 use super::copysets::{Copysets, HostedReplica};
+use crate::daemon::config::ChunkserverConfig;
 use crate::store::throttle::Throttle;
 use crate::store::{ChunkStoreError, RowKey, VersionKey};
 use ogee_common::clock::{self, Instant};
@@ -75,7 +75,7 @@ struct ScrubProgress {
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Depth {
+pub(crate) enum Depth {
     /// Only records.
     Light,
     /// Records and data.
@@ -101,7 +101,7 @@ enum ScrubStep {
 }
 
 /// A scrub of one disk.
-pub(super) struct Scrub {
+pub(crate) struct Scrub {
     depth: Depth,
     copysets: Arc<Copysets>,
     meta: Arc<dyn MetaStore>,
@@ -114,7 +114,7 @@ pub(super) struct Scrub {
 
 impl Scrub {
     /// Creates a scrub with the configured rate and interval, and restores its saved progress.
-    pub(super) fn of_config(
+    pub(crate) fn of_config(
         depth: Depth,
         config: &ChunkserverConfig,
         copysets: Arc<Copysets>,
@@ -146,7 +146,7 @@ impl Scrub {
         Some(self.progress.lock()).filter(|p| p.order == order)
     }
 
-    pub(super) fn report(&self) -> mds::ScrubReport {
+    pub(crate) fn report(&self) -> mds::ScrubReport {
         let p = self.progress.lock();
         mds::ScrubReport {
             order: p.order,
@@ -166,7 +166,7 @@ impl Scrub {
     }
 
     /// Carries out an MDS order. Ignores repeats.
-    pub(super) fn apply_order(&self, order: &mds::ScrubOrder) {
+    pub(crate) fn apply_order(&self, order: &mds::ScrubOrder) {
         let known = self.progress.lock().order;
         if order.id <= known {
             return;
@@ -226,7 +226,7 @@ impl Scrub {
     }
 
     /// Runs until dropped.
-    pub(super) async fn run(self: Arc<Self>) {
+    pub(crate) async fn run(self: Arc<Self>) {
         let mut kept = clock::now();
         let mut waiting: Option<Instant> = None;
         loop {
@@ -445,7 +445,7 @@ impl Scrub {
 
 /// The most differences that one of these scrubs has found. A finding stands until a later scrub of
 /// the `whole` disk has compared everything.
-pub(super) fn different_records(whole: [mds::ScrubReport; 2], volume: mds::ScrubReport) -> u64 {
+pub(crate) fn different_records(whole: [mds::ScrubReport; 2], volume: mds::ScrubReport) -> u64 {
     let complete = whole.iter().filter(|scrub| {
         let has_ended = !scrub.running && scrub.finished_unix_ms >= scrub.started_unix_ms;
         has_ended && scrub.skipped + scrub.uncompared == 0

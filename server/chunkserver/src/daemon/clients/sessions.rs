@@ -17,11 +17,11 @@ struct SessionGenerations {
 }
 
 #[derive(Debug, Default)]
-pub(super) struct Sessions(Mutex<HashMap<SessionId, SessionGenerations>>);
+pub(crate) struct Sessions(Mutex<HashMap<SessionId, SessionGenerations>>);
 
 /// One connection of a session. Dropping it unregisters the connection.
 #[derive(Debug)]
-pub(super) struct SessionGuard {
+pub(crate) struct SessionGuard {
     all: Arc<Sessions>,
     id: SessionId,
     generation: u64,
@@ -29,13 +29,13 @@ pub(super) struct SessionGuard {
 
 impl Sessions {
     /// Counts the live sessions and their connections.
-    pub(super) fn count(&self) -> (usize, usize) {
+    pub(crate) fn count(&self) -> (usize, usize) {
         let all = self.0.lock();
         (all.len(), all.values().map(|entry| entry.connections).sum())
     }
 
     /// Registers a connection. Returns `None` unless its generation is above all known ones.
-    pub(super) fn hello(
+    pub(crate) fn hello(
         self: &Arc<Self>,
         id: SessionId,
         generation: ConnectionGeneration,
@@ -55,7 +55,7 @@ impl Sessions {
 }
 
 impl SessionGuard {
-    pub(super) fn is_current(&self) -> bool {
+    pub(crate) fn is_current(&self) -> bool {
         self.all.0.lock().get(&self.id).is_some_and(|e| e.newest == self.generation)
     }
 }

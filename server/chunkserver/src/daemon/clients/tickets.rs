@@ -25,7 +25,7 @@ const TICKETS_MAX: usize = 4096;
 
 /// What the MDS has withdrawn.
 #[derive(Debug)]
-pub(super) struct Withdrawals {
+pub(crate) struct Withdrawals {
     dir: DataDir,
     network: Network,
     revisions: Mutex<BTreeMap<String, u64>>,
@@ -46,18 +46,18 @@ fn decode(file: &[u8]) -> Option<BTreeMap<String, u64>> {
 
 impl Withdrawals {
     /// A damaged file counts as empty. The first heartbeat fetches the whole list anyway.
-    pub(super) fn load(dir: DataDir, network: Network) -> Arc<Self> {
+    pub(crate) fn load(dir: DataDir, network: Network) -> Arc<Self> {
         let file = dir.read_small(FILE, FILE_BYTES_MAX).ok().flatten().unwrap_or_default();
         let revisions = Mutex::new(decode(&file).unwrap_or_default());
         Arc::new(Self { dir, network, revisions, through: AtomicU64::new(0) })
     }
 
-    pub(super) fn through(&self) -> u64 {
+    pub(crate) fn through(&self) -> u64 {
         self.through.load(Relaxed)
     }
 
     /// Obeys at once. After an error the MDS sends the same news again.
-    pub(super) async fn learn(&self, news: &mds::Withdrawals) -> io::Result<()> {
+    pub(crate) async fn learn(&self, news: &mds::Withdrawals) -> io::Result<()> {
         let text: String = {
             let mut revisions = self.revisions.lock();
             for withdrawal in &news.list {
@@ -85,7 +85,7 @@ impl Withdrawals {
 
 /// The rights of one connection, which the volumes of a host share.
 #[derive(Debug)]
-pub(super) struct Rights {
+pub(crate) struct Rights {
     peer: Peer,
     withdrawals: Arc<Withdrawals>,
     tickets: Mutex<BTreeMap<LayerId, Vec<Ticket>>>,
@@ -94,12 +94,12 @@ pub(super) struct Rights {
 }
 
 impl Rights {
-    pub(super) fn new(peer: Peer, withdrawals: Arc<Withdrawals>) -> Self {
+    pub(crate) fn new(peer: Peer, withdrawals: Arc<Withdrawals>) -> Self {
         Self { peer, withdrawals, tickets: Mutex::default(), was_refused: false.into() }
     }
 
     /// Adds a ticket. Answers `NoTicket` if it is withdrawn, and `Forbidden` if it is not genuine.
-    pub(super) fn show(&self, sealed: &[u8], cluster: [u8; 16]) -> Status {
+    pub(crate) fn show(&self, sealed: &[u8], cluster: [u8; 16]) -> Status {
         let open = || {
             self.withdrawals.network.authority()?.tickets().open(
                 sealed,
@@ -133,14 +133,14 @@ impl Rights {
     }
 
     /// Whether a current ticket for this layer `allows` a request, or the cluster has no TLS.
-    pub(super) fn any(&self, layer: LayerId, allows: impl Fn(&Ticket) -> bool) -> bool {
+    pub(crate) fn any(&self, layer: LayerId, allows: impl Fn(&Ticket) -> bool) -> bool {
         let is_good = |ticket: &Ticket| allows(ticket) && self.withdrawals.spares(ticket);
         self.peer.certificate.is_none()
             || self.tickets.lock().get(&layer).is_some_and(|all| all.iter().rev().any(is_good))
     }
 
     /// The right to fill this layer, which lies below the layer of some ticket.
-    pub(super) fn copy_up(&self, layer: LayerId) -> CopyUpRight {
+    pub(crate) fn copy_up(&self, layer: LayerId) -> CopyUpRight {
         let fitting = [CopyUpRight::Allowed(layer), CopyUpRight::Needless(layer)];
         if self.peer.certificate.is_none() {
             return fitting[0];

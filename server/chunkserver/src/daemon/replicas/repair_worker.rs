@@ -14,7 +14,7 @@ const IDLE_PAUSE: Duration = Duration::from_secs(1);
 const ROW_PAUSE: Duration = Duration::from_millis(10);
 
 /// Runs until dropped.
-pub(super) async fn run(copysets: Arc<Copysets>) {
+pub(crate) async fn run(copysets: Arc<Copysets>) {
     loop {
         let mut is_idle = true;
         for hosted in copysets.all() {

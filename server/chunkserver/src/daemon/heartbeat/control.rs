@@ -4,17 +4,18 @@
 //! finishes. A task is reported as done only after a leader in this process applied its command. A
 //! lost report is repeated, because the MDS reissues the task.
 
-use super::copying::{CopyOutcome, Copying, merge_of, order_of};
-use super::copysets::{Copysets, HostedReplica};
-use super::identity::Identity;
 use super::load::LoadMeter;
-use super::mds_channel::MdsChannel;
 use super::metadata_witness::MetadataWitness;
-use super::moves::Moves;
-use super::scrub::{Scrub, different_records};
-use super::space::Space;
-use super::tickets::Withdrawals;
-use super::tombstones::TombstoneMerger;
+use crate::daemon::clients::tickets::Withdrawals;
+use crate::daemon::disk::identity::Identity;
+use crate::daemon::layers::copying::{CopyOutcome, Copying, merge_of, order_of};
+use crate::daemon::layers::space::Space;
+use crate::daemon::layers::tombstones::TombstoneMerger;
+use crate::daemon::mds_channel::MdsChannel;
+use crate::daemon::replicas::copysets::{Copysets, HostedReplica};
+use crate::daemon::replicas::moves::Moves;
+use crate::daemon::replicas::peers::PeerAddresses;
+use crate::daemon::replicas::scrub::{Scrub, different_records};
 use crate::store::error::with_causes;
 use crate::store::{ChunkStore, FlattenOrder, SpaceState};
 use ogee_common::id::{AttachEpoch, CopysetId, LayerId, ReplicaId, VolumeSeq};
@@ -23,48 +24,14 @@ use ogee_disk::DataDir;
 use ogee_proto::data::{Command, DropVersionHeader, PROTOCOL_MAX, PROTOCOL_MIN, SealHeader};
 use ogee_proto::mds::layer_task::Kind;
 use ogee_proto::{BUILD_VERSION, feature_level, mds};
-use ogee_raft::AddressBook;
-use parking_lot::{Mutex, RwLock};
-use std::collections::{HashMap, HashSet};
-use std::net::SocketAddr;
+use parking_lot::Mutex;
+use std::collections::HashSet;
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 use tokio::sync::Notify;
 
-/// Addresses of the other chunkservers, as last reported by the MDS.
 #[derive(Debug, Default)]
-pub(super) struct PeerAddresses {
-    by_id: RwLock<HashMap<u32, SocketAddr>>,
-    /// Tells the MDS which list this is, so that it sends only a different one.
-    digest: Mutex<u64>,
-}
-
-impl AddressBook for PeerAddresses {
-    fn addr(&self, process: u32) -> Option<SocketAddr> {
-        self.by_id.read().get(&process).copied()
-    }
-}
-
-impl PeerAddresses {
-    fn replace(&self, peers: &[mds::Peer], digest: u64) {
-        *self.digest.lock() = digest;
-        self.restore(peers.iter().filter_map(|p| Some((p.chunkserver, p.addr.parse().ok()?))));
-    }
-
-    /// All addresses, sorted. They are saved so that a restart works without the MDS.
-    pub(super) fn all(&self) -> Vec<(u32, SocketAddr)> {
-        let mut all: Vec<_> = self.by_id.read().iter().map(|(k, v)| (*k, *v)).collect();
-        all.sort_unstable();
-        all
-    }
-
-    pub(super) fn restore(&self, peers: impl IntoIterator<Item = (u32, SocketAddr)>) {
-        *self.by_id.write() = peers.into_iter().collect();
-    }
-}
-
-#[derive(Debug, Default)]
-pub(super) struct LayerTasks {
+pub(crate) struct LayerTasks {
     /// Tasks that are running, or done but not yet acknowledged by the MDS.
     known: HashSet<(u64, u32)>,
     done: Vec<mds::TaskDone>,
@@ -72,7 +39,7 @@ pub(super) struct LayerTasks {
 
 /// What a layer task does in each of its copysets.
 #[derive(Clone)]
-pub(super) enum LayerWork {
+pub(crate) enum LayerWork {
     Flatten(FlattenOrder),
     Merge(DropVersionHeader),
     /// A single encoded command.
@@ -80,7 +47,7 @@ pub(super) enum LayerWork {
 }
 
 impl LayerWork {
-    pub(super) fn of(task: &mds::LayerTask) -> Option<Self> {
+    pub(crate) fn of(task: &mds::LayerTask) -> Option<Self> {
         order_of(task)
             .map(Self::Flatten)
             .or_else(|| merge_of(task).map(Self::Merge))
@@ -88,34 +55,34 @@ impl LayerWork {
     }
 }
 
-pub(super) struct Control {
-    pub(super) own: u32,
-    pub(super) identity: Arc<Identity>,
-    pub(super) capacity_bytes: Option<u64>,
-    pub(super) dir: DataDir,
-    pub(super) mds: Arc<MdsChannel>,
-    pub(super) copysets: Arc<Copysets>,
-    pub(super) store: Arc<ChunkStore>,
-    pub(super) addresses: Arc<PeerAddresses>,
-    pub(super) wake: Arc<Notify>,
-    pub(super) witness: Arc<MetadataWitness>,
+pub(crate) struct Control {
+    pub(crate) own: u32,
+    pub(crate) identity: Arc<Identity>,
+    pub(crate) capacity_bytes: Option<u64>,
+    pub(crate) dir: DataDir,
+    pub(crate) mds: Arc<MdsChannel>,
+    pub(crate) copysets: Arc<Copysets>,
+    pub(crate) store: Arc<ChunkStore>,
+    pub(crate) addresses: Arc<PeerAddresses>,
+    pub(crate) wake: Arc<Notify>,
+    pub(crate) witness: Arc<MetadataWitness>,
     /// A report to a metadata recovery is running.
-    pub(super) reporting: AtomicBool,
-    pub(super) scrub: Arc<Scrub>,
-    pub(super) compare: Arc<Scrub>,
-    pub(super) verify: Arc<Scrub>,
-    pub(super) copying: Arc<Copying>,
-    pub(super) load: Arc<LoadMeter>,
-    pub(super) space: Arc<Space>,
-    pub(super) tombstones: Arc<TombstoneMerger>,
-    pub(super) moves: Arc<Moves>,
-    pub(super) withdrawals: Arc<Withdrawals>,
-    pub(super) tasks: Mutex<LayerTasks>,
+    pub(crate) reporting: AtomicBool,
+    pub(crate) scrub: Arc<Scrub>,
+    pub(crate) compare: Arc<Scrub>,
+    pub(crate) verify: Arc<Scrub>,
+    pub(crate) copying: Arc<Copying>,
+    pub(crate) load: Arc<LoadMeter>,
+    pub(crate) space: Arc<Space>,
+    pub(crate) tombstones: Arc<TombstoneMerger>,
+    pub(crate) moves: Arc<Moves>,
+    pub(crate) withdrawals: Arc<Withdrawals>,
+    pub(crate) tasks: Mutex<LayerTasks>,
 }
 
 impl Control {
     /// Sends heartbeats until it is dropped.
-    pub(super) async fn run(self: Arc<Self>) {
+    pub(crate) async fn run(self: Arc<Self>) {
         let mut silent = false;
         loop {
             let heartbeat = self.heartbeat().await;
@@ -286,7 +253,7 @@ impl Control {
             certificate: self.mds.network.certificate().map(|own| own.life),
             withdrawals_through: self.withdrawals.through(),
             broken_links: self.mds.network.broken_links(),
-            peers_digest: *self.addresses.digest.lock(),
+            peers_digest: self.addresses.digest(),
             unix_ms: ogee_common::clock::unix_ms(),
             flush_wait_micros: ogee_common::clock::micros(self.load.wal.disk_wait()),
             load: Some(self.load.report(&self.store)),
@@ -315,11 +282,11 @@ impl Control {
     }
 
     /// Whether the caller is to run the task, and then call [`Control::end_task`].
-    pub(super) fn begin_task(&self, hosted: &HostedReplica, task: u64) -> bool {
+    pub(crate) fn begin_task(&self, hosted: &HostedReplica, task: u64) -> bool {
         hosted.group.is_leader() && self.tasks.lock().known.insert((task, hosted.copyset.0))
     }
 
-    pub(super) async fn execute(
+    pub(crate) async fn execute(
         &self,
         hosted: &HostedReplica,
         task: u64,
@@ -339,7 +306,7 @@ impl Control {
         }
     }
 
-    pub(super) fn end_task(&self, hosted: &HostedReplica, task: u64, outcome: CopyOutcome) {
+    pub(crate) fn end_task(&self, hosted: &HostedReplica, task: u64, outcome: CopyOutcome) {
         let copyset = hosted.copyset.0;
         match outcome {
             CopyOutcome::Done => {
@@ -351,7 +318,7 @@ impl Control {
     }
 
     /// Rechecks free space. Keeps the previous state on error.
-    pub(super) fn refresh_space(&self) -> SpaceState {
+    pub(crate) fn refresh_space(&self) -> SpaceState {
         self.store.refresh_space().unwrap_or_else(|error| {
             tracing::warn!(error = &error as &dyn std::error::Error, "read free space");
             self.store.space_state()
@@ -385,15 +352,5 @@ mod tests {
             command_of(&task(Some(Kind::DropLayer(mds::Empty {})))),
             Some(Command::DropLayers(layer..=layer))
         );
-    }
-
-    #[test]
-    fn the_address_book_keeps_valid_addresses_from_the_mds() {
-        let addresses = PeerAddresses::default();
-        let good = mds::Peer { chunkserver: 2, addr: "127.0.0.1:7".to_owned() };
-        let bad = mds::Peer { chunkserver: 3, addr: "nonsense".to_owned() };
-        addresses.replace(&[good, bad], 1);
-        assert_eq!(addresses.addr(2), "127.0.0.1:7".parse().ok());
-        assert_eq!(addresses.addr(3), None);
     }
 }

@@ -4,7 +4,7 @@
 //! failure, the previous report stays, with its timestamp. Only the MDS maps layers to volumes.
 
 use super::copying::Copying;
-use super::copysets::Copysets;
+use crate::daemon::replicas::copysets::Copysets;
 use crate::store::{ChunkStore, LayerSpace, SpaceCache};
 use ogee_common::clock;
 use ogee_common::id::{CopysetId, LayerId};
@@ -30,7 +30,7 @@ const LAYERS_PER_HEARTBEAT: usize = 100;
 const LAYERS_PER_PART: usize = 20_000;
 
 #[derive(Debug, Default)]
-pub(super) struct Space {
+pub(crate) struct Space {
     last: Mutex<Option<mds::SpaceReport>>,
     /// What each of the next heartbeats carries.
     queue: Mutex<VecDeque<Option<mds::SpaceReport>>>,
@@ -38,7 +38,7 @@ pub(super) struct Space {
 
 impl Space {
     /// The part of a report that this heartbeat should carry.
-    pub(super) fn report(&self) -> Option<mds::SpaceReport> {
+    pub(crate) fn report(&self) -> Option<mds::SpaceReport> {
         let mut queue = self.queue.lock();
         if queue.is_empty() {
             let mut report = self.last.lock().clone()?;
@@ -58,7 +58,7 @@ impl Space {
     }
 
     /// Counts until dropped.
-    pub(super) async fn run(
+    pub(crate) async fn run(
         self: Arc<Self>,
         dir: DataDir,
         store: Arc<ChunkStore>,

@@ -5,7 +5,7 @@
 //! being examined. An interrupted chunk is queued again.
 
 use super::copying::{Copying, proposed};
-use super::copysets::{Copysets, HostedReplica};
+use crate::daemon::replicas::copysets::{Copysets, HostedReplica};
 use crate::store::ChunkKey;
 use std::sync::Arc;
 use std::time::Duration;
@@ -18,7 +18,7 @@ const PROPOSE_TIMEOUT: Duration = Duration::from_secs(10);
 const CHUNK_COST_BYTES: usize = 64 << 10;
 
 /// Runs until dropped.
-pub(super) async fn run(copysets: Arc<Copysets>, copying: Arc<Copying>) {
+pub(crate) async fn run(copysets: Arc<Copysets>, copying: Arc<Copying>) {
     loop {
         tokio::time::sleep(POLL_INTERVAL).await;
         for hosted in copysets.all() {

@@ -4,7 +4,7 @@
 //! true for ever, so a lost, late or repeated page or entry is harmless, and nothing is persisted.
 
 use super::copying::proposed;
-use super::copysets::{Copysets, HostedReplica};
+use crate::daemon::replicas::copysets::{Copysets, HostedReplica};
 use futures_util::future::join_all;
 use ogee_common::id::LayerId;
 use ogee_proto::mds;
@@ -19,18 +19,18 @@ const PAUSE: Duration = Duration::from_secs(2);
 const PAGE_TIMEOUT: Duration = Duration::from_secs(10);
 
 #[derive(Debug, Default)]
-pub(super) struct TombstoneMerger {
+pub(crate) struct TombstoneMerger {
     /// The id at which the wanted page begins, and where to deliver it.
     wanted: Mutex<Option<(u64, oneshot::Sender<mds::DeletedLayers>)>>,
 }
 
 impl TombstoneMerger {
     /// What the next heartbeat should ask for.
-    pub(super) fn wanted(&self) -> Option<u64> {
+    pub(crate) fn wanted(&self) -> Option<u64> {
         self.wanted.lock().as_ref().map(|(from, _)| *from)
     }
 
-    pub(super) fn deliver(&self, page: &mds::DeletedLayers) {
+    pub(crate) fn deliver(&self, page: &mds::DeletedLayers) {
         if let Some((_, sender)) = self.wanted.lock().take() {
             // An error means that the process is shutting down.
             let _ = sender.send(page.clone());
@@ -38,7 +38,7 @@ impl TombstoneMerger {
     }
 
     /// Runs until dropped.
-    pub(super) async fn run(self: Arc<Self>, copysets: Arc<Copysets>) {
+    pub(crate) async fn run(self: Arc<Self>, copysets: Arc<Copysets>) {
         let mut from = 0;
         loop {
             tokio::time::sleep(PAUSE).await;

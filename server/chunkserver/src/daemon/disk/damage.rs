@@ -5,7 +5,7 @@
 //! return empty, as a new one, and the MDS rebuilds its replicas from the others. Invariant: this
 //! program never removes the file.
 
-use super::error::{DaemonError, DaemonErrorKind, DaemonErrorReason, DamagedDisk};
+use crate::daemon::error::{DaemonError, DaemonErrorKind, DaemonErrorReason, DamagedDisk};
 use ogee_disk::DataDir;
 use std::path::Path;
 use std::sync::Arc;
@@ -14,7 +14,7 @@ use tokio::sync::watch;
 /// File name in the data directory.
 const FILE: &str = "damaged";
 
-pub(super) fn refuse_damaged(dir: &DataDir, path: &Path) -> Result<(), DaemonError> {
+pub(crate) fn refuse_damaged(dir: &DataDir, path: &Path) -> Result<(), DaemonError> {
     if dir.holds(FILE) {
         let verb = "use data directory with";
         let why = DaemonErrorReason::Condemned;
@@ -24,7 +24,7 @@ pub(super) fn refuse_damaged(dir: &DataDir, path: &Path) -> Result<(), DaemonErr
 }
 
 /// Waits until the store reports metadata damage or a disk failure, and returns the message.
-pub(super) async fn found(mut damaged: watch::Receiver<Option<Arc<str>>>) -> Arc<str> {
+pub(crate) async fn found(mut damaged: watch::Receiver<Option<Arc<str>>>) -> Arc<str> {
     // Drop the channel's guard before the next await.
     let why = damaged.wait_for(Option::is_some).await.map(|why| why.clone().unwrap_or_default());
     match why {
@@ -35,7 +35,7 @@ pub(super) async fn found(mut damaged: watch::Receiver<Option<Arc<str>>>) -> Arc
 }
 
 /// Marks the disk as damaged and returns the error to exit with.
-pub(super) fn mark_damaged(dir: &DataDir, path: &Path, why: &str) -> DaemonError {
+pub(crate) fn mark_damaged(dir: &DataDir, path: &Path, why: &str) -> DaemonError {
     if let Err(error) = dir.write_small(FILE, format!("{why}\n").as_bytes()) {
         tracing::error!(error = &error as &dyn std::error::Error, "mark the damaged disk");
     }

@@ -8,11 +8,11 @@
 //! - An empty folder stays untouched until the MDS accepts a new chunkserver at this address.
 //! - A process exits when it learns that another one has its identity.
 
-use super::config::ChunkserverConfig;
-use super::error::{Cause, DaemonError, DaemonErrorKind, DaemonErrorReason, Result};
-use super::mds_channel::MdsChannel;
 use super::older_copy::HighWaterMark;
 use super::superblock::Superblock;
+use crate::daemon::config::ChunkserverConfig;
+use crate::daemon::error::{Cause, DaemonError, DaemonErrorKind, DaemonErrorReason, Result};
+use crate::daemon::mds_channel::MdsChannel;
 use bytes::Bytes;
 use ogee_common::id::ChunkserverId;
 use ogee_common::rng;
@@ -87,7 +87,7 @@ struct IdentityGrant {
 }
 
 /// One process's request for the identity of one disk.
-pub(super) struct Registration {
+pub(crate) struct Registration {
     request: Request,
     config: ChunkserverConfig,
     options: StartOptions,
@@ -103,7 +103,7 @@ fn refuses(status: &tonic::Status) -> bool {
 }
 
 impl Registration {
-    pub(super) fn new(
+    pub(crate) fn new(
         config: &ChunkserverConfig,
         options: StartOptions,
         superblock: &Superblock,
@@ -132,7 +132,7 @@ impl Registration {
     }
 
     /// Adds the opened disk's capacity and metadata version to the request.
-    pub(super) fn measure(&mut self, dir: &DataDir, seen: Option<mds::MetadataVersion>) {
+    pub(crate) fn measure(&mut self, dir: &DataDir, seen: Option<mds::MetadataVersion>) {
         self.request.seen = seen;
         if self.config.capacity_bytes.is_none() {
             self.request.capacity_bytes = dir.usage().map_or(0, |u| u.total_bytes);
@@ -212,13 +212,13 @@ impl Registration {
     }
 
     /// Asks the MDS whether an empty folder may become a new chunkserver. Changes nothing.
-    pub(super) async fn ask_for_new(&self) -> Result<()> {
+    pub(crate) async fn ask_for_new(&self) -> Result<()> {
         let request = Request { ask_only: true, ..self.request.clone() };
         self.ask_until_known(&request).await.map(drop)
     }
 
     /// Registers a new disk, waiting for the MDS, and returns its superblock with id and cluster.
-    pub(super) async fn register_new(&mut self, superblock: Superblock) -> Result<Superblock> {
+    pub(crate) async fn register_new(&mut self, superblock: Superblock) -> Result<Superblock> {
         let grant = self.ask_until_known(&self.request).await?;
         let known = Superblock { id: grant.id, cluster: grant.cluster, ..superblock };
         self.request.id = known.id.0;
@@ -228,7 +228,7 @@ impl Registration {
 }
 
 /// The identity of a running process, and whether the MDS has confirmed it.
-pub(super) struct Identity {
+pub(crate) struct Identity {
     registration: Registration,
     high_water_mark: HighWaterMark,
     /// The disk's high-water mark when this process started.
@@ -243,7 +243,7 @@ pub(super) struct Identity {
 impl Identity {
     /// Requests a known disk's identity from the MDS. `home` is the address where it last served.
     /// Fails with [`DaemonErrorKind::Identity`] if another process holds the identity.
-    pub(super) async fn establish(
+    pub(crate) async fn establish(
         registration: Registration,
         high_water_mark: HighWaterMark,
         home: Option<SocketAddr>,
@@ -282,7 +282,7 @@ impl Identity {
         Ok(identity)
     }
 
-    pub(super) fn request(&self) -> Request {
+    pub(crate) fn request(&self) -> Request {
         let accept_older =
             self.registration.request.accept_older && !self.is_seen.load(Ordering::Relaxed);
         let high_water_mark = self.high_water_mark();
@@ -316,7 +316,7 @@ impl Identity {
     }
 
     /// Sends keepalives to the MDS until dropped, because opening many replicas takes a while.
-    pub(super) async fn send_keepalives(&self) -> std::convert::Infallible {
+    pub(crate) async fn send_keepalives(&self) -> std::convert::Infallible {
         loop {
             tokio::time::sleep(KEEPALIVE_INTERVAL).await;
             if self.is_seen.load(Ordering::Relaxed) {
@@ -328,24 +328,24 @@ impl Identity {
 
     /// The high-water mark to report. It stays at the startup value until the MDS has validated
     /// that value. If the MDS remembered a higher one, it would mistake the disk for an older copy.
-    pub(super) fn high_water_mark(&self) -> u64 {
+    pub(crate) fn high_water_mark(&self) -> u64 {
         if self.is_seen.load(Ordering::Relaxed) { self.high_water_mark.now() } else { self.started }
     }
 
     /// Called when the MDS knows this process. Registers again if its verdict never arrived.
-    pub(super) async fn is_known(&self) {
+    pub(crate) async fn is_known(&self) {
         if !self.is_seen.load(Ordering::Relaxed) {
             self.register_again().await;
         }
     }
 
     /// The MDS says that another process has the identity.
-    pub(super) fn lose(&self, holder: mds::Holder) {
+    pub(crate) fn lose(&self, holder: mds::Holder) {
         self.end(self.registration.held(holder));
     }
 
     /// The MDS says that an operator has declared this chunkserver lost.
-    pub(super) fn declared_lost(&self) {
+    pub(crate) fn declared_lost(&self) {
         self.end(self.give_up());
     }
 
@@ -363,7 +363,7 @@ impl Identity {
     }
 
     /// Repeats the registration, for a process that started or moved while the MDS was unreachable.
-    pub(super) async fn register_again(&self) {
+    pub(crate) async fn register_again(&self) {
         match self.registration.ask(self.request()).await {
             Ok(RegistrationReply::Granted(grant)) if grant.older_than > 0 => {
                 // The stale replicas are already serving. Quarantine them and exit.
@@ -387,7 +387,7 @@ impl Identity {
     }
 
     /// Waits until this process loses its identity and must exit. Supports only one caller.
-    pub(super) async fn lost(&self) -> DaemonError {
+    pub(crate) async fn lost(&self) -> DaemonError {
         loop {
             if let Some(why) = self.lost.lock().take() {
                 return why;

@@ -4,16 +4,16 @@
 //! Invariant: one copyset is checkpointed at a time, to avoid bursts of flushes.
 //! [`super::schedule`] decides which are due.
 
-use super::control::Control;
-use super::copysets::HostedReplica;
 use super::schedule::{CheckpointCandidate, DueCheckpoint, LogBudget, Schedule};
+use crate::daemon::heartbeat::control::Control;
+use crate::daemon::replicas::copysets::HostedReplica;
+use crate::daemon::replicas::peers::save_peers;
 use crate::store::SpaceState;
 use ogee_common::limits::{METADATA_ROOM_BYTES, WAL_SEGMENT_BYTES};
 use ogee_common::{clock, sim};
-use ogee_disk::{Batch, Durability, MetaStore, Table};
+use ogee_disk::MetaStore;
 use ogee_proto::data::release_idle_frames;
 use ogee_raft::{RaftProcess, Wal, WalPressure};
-use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -24,20 +24,17 @@ const TICK: Duration = Duration::from_millis(250);
 const QUIET_TICKS: u32 = 8;
 /// Frame buffers that were not used for this many ticks are freed.
 const BUFFER_TICKS: u64 = 4;
-/// Table and key of the address book, a postcard list of (chunkserver id, address).
-const TABLE_PEERS: Table = Table::new(33, "address_book");
-const PEERS_KEY: &[u8] = b"book";
 
-pub(super) struct Maintenance {
-    pub(super) control: Arc<Control>,
-    pub(super) meta: Arc<dyn MetaStore>,
-    pub(super) wal: Wal,
-    pub(super) raft: Arc<RaftProcess>,
+pub(crate) struct Maintenance {
+    pub(crate) control: Arc<Control>,
+    pub(crate) meta: Arc<dyn MetaStore>,
+    pub(crate) wal: Wal,
+    pub(crate) raft: Arc<RaftProcess>,
 }
 
 impl Maintenance {
     /// Runs until dropped.
-    pub(super) async fn run(self) {
+    pub(crate) async fn run(self) {
         let mut schedule = Schedule::default();
         let mut saved = self.control.addresses.all();
         let mut budget =
@@ -144,43 +141,13 @@ impl Maintenance {
 }
 
 /// What the log leaves free in the file system. A simulated metadata store needs no room there.
-pub(super) fn log_free_bytes_min() -> Option<u64> {
+pub(crate) fn log_free_bytes_min() -> Option<u64> {
     (!sim::running()).then_some(METADATA_ROOM_BYTES)
 }
 
 /// Checkpoints a replica. A failure stops only that replica and shows in its state.
-pub(super) async fn checkpoint(hosted: &HostedReplica) {
+pub(crate) async fn checkpoint(hosted: &HostedReplica) {
     if let Err(error) = hosted.group.checkpoint().await {
         tracing::warn!(copyset = %hosted.copyset, %error, "checkpoint");
-    }
-}
-
-fn save_peers(meta: &dyn MetaStore, peers: &[(u32, SocketAddr)]) {
-    let mut batch = Batch::new();
-    let bytes = postcard::to_stdvec(peers).expect("addresses always encode");
-    batch.put(TABLE_PEERS, PEERS_KEY, &bytes);
-    if let Err(error) = meta.write(batch, Durability::Deferred) {
-        tracing::warn!(error = &error as &dyn std::error::Error, "save the address book");
-    }
-}
-
-/// Loads the saved address book. Empty if missing or unreadable, since the MDS resends it anyway.
-pub(super) fn load_peers(meta: &dyn MetaStore) -> Vec<(u32, SocketAddr)> {
-    let row = meta.get(TABLE_PEERS, PEERS_KEY).ok().flatten();
-    row.and_then(|bytes| postcard::from_bytes(&bytes).ok()).unwrap_or_default()
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-    use ogee_disk::MemStore;
-
-    #[test]
-    fn the_address_book_survives() {
-        let meta = MemStore::new();
-        assert_eq!(load_peers(&meta), vec![]);
-        let peers = vec![(1, "127.0.0.1:7100".parse().expect("an address"))];
-        save_peers(&meta, &peers);
-        assert_eq!(load_peers(&meta), peers);
     }
 }

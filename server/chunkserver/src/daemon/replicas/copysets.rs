@@ -12,16 +12,19 @@
 //! - A replica that went back in time refuses clients until the MDS ends its salvage, also after a
 //!   restart without the MDS.
 
-use super::error::{Cause, DaemonError, DaemonErrorKind, Result};
-use super::older_copy::{self, TABLE_QUARANTINED};
 use crate::copyset::{CopysetFetch, CopysetMachine};
+use crate::daemon::disk::older_copy;
+use crate::daemon::disk::replica_tables::{
+    ALONE, TABLE_DROPPING, TABLE_QUARANTINED, TABLE_REPLICA, TABLE_SALVAGING,
+};
+use crate::daemon::error::{Cause, DaemonError, DaemonErrorKind, Result};
 use crate::store::error::with_causes;
 use crate::store::{
     ChunkStore, ChunkStoreError, ChunkStoreErrorKind, CopysetStore, ReplicaFault, SpaceState,
 };
 use ogee_common::id::{CopysetId, ReplicaId};
 use ogee_common::{clock, failpoint, sim};
-use ogee_disk::{Batch, Durability, MetaStore, Table};
+use ogee_disk::{Batch, Durability, MetaStore};
 use ogee_proto::mds;
 use ogee_raft::{
     GroupStatus, Members, OpenError, RaftGroup, RaftProcess, Restart, WalError, WalErrorKind,
@@ -32,15 +35,6 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-/// Replicas of this process: key copyset id (4 bytes, big endian), value format version (1 byte)
-/// and replica id (8 bytes, little endian).
-pub(super) const TABLE_REPLICA: Table = Table::new(32, "replica");
-/// Replicas being deleted, in the format of [`TABLE_REPLICA`]. A restart finishes the deletion.
-const TABLE_DROPPING: Table = Table::new(34, "dropping");
-/// Copysets that are being salvaged: key as in [`TABLE_REPLICA`], value empty or [`ALONE`].
-pub(super) const TABLE_SALVAGING: Table = Table::new(43, "salvaging");
-/// The replica has yet to make itself the only member of its group.
-const ALONE: &[u8] = &[1];
 const ROW_VERSION: u8 = 1;
 /// Poll interval while a replica closes.
 const CLOSE_POLL: std::time::Duration = std::time::Duration::from_millis(20);
@@ -51,24 +45,24 @@ const CREATE_BUDGET: std::time::Duration = std::time::Duration::from_secs(1);
 const ROWS_MAX: usize = 65_536;
 
 #[derive(Clone)]
-pub(super) struct HostedReplica {
-    pub(super) copyset: CopysetId,
-    pub(super) replica: ReplicaId,
-    pub(super) group: RaftGroup,
-    pub(super) store: Arc<CopysetStore>,
+pub(crate) struct HostedReplica {
+    pub(crate) copyset: CopysetId,
+    pub(crate) replica: ReplicaId,
+    pub(crate) group: RaftGroup,
+    pub(crate) store: Arc<CopysetStore>,
     /// The `conf_epoch` of the last move order. It tells the MDS that a report is newer.
-    pub(super) ordered_at: Arc<AtomicU64>,
+    pub(crate) ordered_at: Arc<AtomicU64>,
 }
 
 impl HostedReplica {
     /// Whether the replica's log or state machine failed.
-    pub(super) fn has_failed(&self) -> bool {
+    pub(crate) fn has_failed(&self) -> bool {
         self.store.fault().is_some()
             || matches!(self.group.state().borrow().status, GroupStatus::Failed(_))
     }
 
     /// Shuts down a replica whose store has failed without Raft noticing.
-    pub(super) async fn end_if_failed(&self) {
+    pub(crate) async fn end_if_failed(&self) {
         let running = self.group.state().borrow().status == GroupStatus::Running;
         if running && self.store.fault().is_some() {
             tracing::error!(copyset = %self.copyset, replica = %self.replica, "a failed replica is stopped");
@@ -107,16 +101,16 @@ impl Replicas {
     }
 }
 
-pub(super) struct Copysets {
+pub(crate) struct Copysets {
     process: Arc<RaftProcess>,
-    pub(super) store: Arc<ChunkStore>,
+    pub(crate) store: Arc<ChunkStore>,
     meta: Arc<dyn MetaStore>,
     path: PathBuf,
     table: Mutex<Replicas>,
 }
 
 impl Copysets {
-    pub(super) fn new(
+    pub(crate) fn new(
         process: Arc<RaftProcess>,
         store: Arc<ChunkStore>,
         meta: Arc<dyn MetaStore>,
@@ -134,29 +128,29 @@ impl Copysets {
     }
 
     /// The replica of a copyset, if it is hosted and open.
-    pub(super) fn get(&self, copyset: CopysetId) -> Option<HostedReplica> {
+    pub(crate) fn get(&self, copyset: CopysetId) -> Option<HostedReplica> {
         self.table.lock().open.get(&copyset).cloned()
     }
 
     /// Like [`Copysets::get`], if clients may use the replica.
-    pub(super) fn serving(&self, copyset: CopysetId) -> Option<HostedReplica> {
+    pub(crate) fn serving(&self, copyset: CopysetId) -> Option<HostedReplica> {
         let table = self.table.lock();
         table.open.get(&copyset).filter(|_| !table.salvaging.contains(&copyset)).cloned()
     }
 
     /// Every open replica, in order.
-    pub(super) fn all(&self) -> Vec<HostedReplica> {
+    pub(crate) fn all(&self) -> Vec<HostedReplica> {
         self.table.lock().open.values().cloned().collect()
     }
 
     /// Counts replicas that stopped for a reason other than damage. If the disk has failed, the
     /// process is about to exit.
-    pub(super) fn stopped(&self) -> usize {
+    pub(crate) fn stopped(&self) -> usize {
         self.table.lock().open.values().filter(|h| h.has_failed() && !self.is_damaged(h)).count()
     }
 
     /// Replicas that are damaged or missing while the disk works: the MDS has them rebuilt.
-    pub(super) fn damaged(&self) -> Vec<mds::FailedReplica> {
+    pub(crate) fn damaged(&self) -> Vec<mds::FailedReplica> {
         let table = self.table.lock();
         let failed = |copyset: &CopysetId, replica: ReplicaId, why: &str| mds::FailedReplica {
             copyset: copyset.0,
@@ -190,7 +184,7 @@ impl Copysets {
             || hosted.group.log_divergence().is_some()
     }
 
-    pub(super) async fn open_all(&self) -> Result<()> {
+    pub(crate) async fn open_all(&self) -> Result<()> {
         let rows = |table, verb| {
             self.meta.scan_prefix(table, &[], ROWS_MAX).map_err(|e| self.fail(verb, e))
         };
@@ -255,7 +249,7 @@ impl Copysets {
     }
 
     /// Refuses the clients of exactly these copysets, and lets their survivors go on alone.
-    pub(super) fn follow_salvages(self: &Arc<Self>, orders: &[mds::Salvage]) -> Result<()> {
+    pub(crate) fn follow_salvages(self: &Arc<Self>, orders: &[mds::Salvage]) -> Result<()> {
         let mut ended = self.table.lock().salvaging.clone();
         for order in orders {
             let copyset = CopysetId(order.copyset);
@@ -309,7 +303,7 @@ impl Copysets {
     }
 
     /// What the MDS needs to choose a survivor.
-    pub(super) fn logs(&self) -> Vec<mds::ReplicaLog> {
+    pub(crate) fn logs(&self) -> Vec<mds::ReplicaLog> {
         let log = |h: &HostedReplica| {
             let (term, index) = h.group.log_end().map_or((0, 0), |end| (end.term.0, end.index));
             // A new replica hears of itself only after it has all that was written before.
@@ -327,7 +321,7 @@ impl Copysets {
 
     /// Creates the replicas that the MDS orders. After [`CREATE_BUDGET`], the rest wait one
     /// heartbeat.
-    pub(super) async fn follow(&self, own: u32, reply: &mds::HeartbeatReply) -> Result<()> {
+    pub(crate) async fn follow(&self, own: u32, reply: &mds::HeartbeatReply) -> Result<()> {
         // Skip replicas that are rebuilt on the same disk: the row still lists the old one.
         let joining: HashSet<u32> = reply.join.iter().map(|j| j.copyset).collect();
         let wanted: Vec<&mds::Copyset> =
@@ -373,7 +367,7 @@ impl Copysets {
     }
 
     /// Applies the operator's limit to the replicas that move here, and lifts it from all others.
-    pub(super) fn limit_moves(&self, joins: &[mds::Join]) {
+    pub(crate) fn limit_moves(&self, joins: &[mds::Join]) {
         for hosted in self.table.lock().open.values() {
             let join = joins.iter().find(|join| join.copyset == hosted.copyset.0);
             hosted.store.move_throttle.set(join.map_or(0, |join| join.bytes_per_second));
@@ -382,7 +376,7 @@ impl Copysets {
 
     /// Records which copysets have a replica on a disk, local or remote, that is `full` or `low` on
     /// space.
-    pub(super) fn note_space(&self, full: &[u32], low: &[u32]) {
+    pub(crate) fn note_space(&self, full: &[u32], low: &[u32]) {
         let space = |copyset: u32| match (full.contains(&copyset), low.contains(&copyset)) {
             (true, _) => SpaceState::Full,
             (false, true) => SpaceState::Low,
@@ -411,7 +405,7 @@ impl Copysets {
     }
 
     /// Like [`Copysets::follow`], for replicas that join existing groups.
-    pub(super) async fn join(&self, wanted: &[mds::Join]) -> Result<()> {
+    pub(crate) async fn join(&self, wanted: &[mds::Join]) -> Result<()> {
         let began = clock::now();
         for join in wanted {
             let id = CopysetId(join.copyset);
@@ -439,7 +433,7 @@ impl Copysets {
     }
 
     /// All replicas on the disk, open or broken.
-    pub(super) fn held(&self) -> Vec<mds::HeldReplica> {
+    pub(crate) fn held(&self) -> Vec<mds::HeldReplica> {
         let held = |copyset: CopysetId, replica: ReplicaId| mds::HeldReplica {
             copyset: copyset.0,
             replica: replica.0,
@@ -451,7 +445,7 @@ impl Copysets {
 
     /// Deletes a replica that no longer belongs to its group. No other replica of the copyset is
     /// created here until its data is gone.
-    pub(super) async fn drop_replica(self: Arc<Self>, copyset: CopysetId, replica: ReplicaId) {
+    pub(crate) async fn drop_replica(self: Arc<Self>, copyset: CopysetId, replica: ReplicaId) {
         let damaged = self.damaged().iter().any(|failed| failed.replica == replica.0);
         let hosted = {
             let mut table = self.table.lock();
@@ -532,7 +526,7 @@ impl Copysets {
         self.open(copyset, replica).await
     }
 
-    pub(super) fn reports(&self) -> Vec<mds::CopysetReport> {
+    pub(crate) fn reports(&self) -> Vec<mds::CopysetReport> {
         let table = self.table.lock();
         let ready = table.open.values().filter(|h| table.ready.contains(&h.copyset));
         ready

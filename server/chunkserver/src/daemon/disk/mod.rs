@@ -1,0 +1,12 @@
+//! The data directory as a whole: whose it is, whether it can be trusted, and its free space.
+//!
+//! Nothing here goes through Raft. Invariant: a data directory keeps one identity for life
+//! ([`superblock`]).
+
+pub(super) mod ballast_keeping;
+pub(super) mod block_keeping;
+pub(super) mod damage;
+pub(super) mod identity;
+pub(super) mod older_copy;
+pub(super) mod replica_tables;
+pub(super) mod superblock;
