@@ -3,56 +3,50 @@
 //! Invariant: the identity of the attach (volume, layer, epoch, ancestry) never changes. Only the
 //! admission state (seq, lifecycle), the caches and the size do, and the size only grows. Sessions
 //! belong to the handles.
+//!
+//! Each module below holds one part of that state. None of them knows the whole, or sends a request
+//! to a copyset; [`crate::path`] does that.
 
-use crate::backed::profile::ProfileRecorder;
+pub(crate) mod abandoned;
+pub(crate) mod admission;
+pub(crate) mod fence;
+pub(crate) mod held_ticket;
+pub(crate) mod layout;
+pub(crate) mod profile;
+pub(crate) mod space_queues;
+pub(crate) mod types;
+pub(crate) mod write_order;
+
+use crate::attachment::admission::Admission;
+use crate::attachment::fence::FenceTable;
+use crate::attachment::held_ticket::HeldTicket;
+use crate::attachment::layout::LayoutCache;
+use crate::attachment::profile::ProfileRecorder;
+use crate::attachment::space_queues::SpaceQueues;
+use crate::attachment::types::AttachInfo;
+use crate::attachment::write_order::WriteOrder;
 use crate::block_device::{IoErrorKind, SnapshotPosition};
-use crate::cluster::{ClusterInner, LimitsPolicy};
-use crate::limits::throttle::{self, Throttle};
-use crate::path::admission::Admission;
-use crate::path::attempt::IoFailure;
-use crate::path::fence::FenceTable;
-use crate::path::full_pool::SpaceQueues;
-use crate::path::layout::LayoutCache;
-use crate::path::ticket::HeldTicket;
-use crate::path::write_order::WriteOrder;
+use crate::cluster::config::LimitsPolicy;
+use crate::cluster::reported::ReportedVolume;
+use crate::cluster::state::ClusterState;
+use crate::failure::{IoFailure, Result};
+use crate::limits::throttle::Throttle;
+use crate::mds_client::MdsCallError;
 use crate::stats::Stats;
-use ogee_common::id::{AttachEpoch, LayerId, VolumeId, VolumeSeq};
-use ogee_common::name::VolumeRef;
+use ogee_common::id::{CopysetId, VolumeSeq};
 use ogee_common::qos::VolumeLimits;
+use ogee_proto::MdsErrorKind;
 use ogee_proto::data::{Ancestor, LIVE_READ_SEQ};
+use ogee_proto::mds::GetCopysetsRequest;
 use parking_lot::Mutex;
 use std::sync::atomic::AtomicBool;
-use std::sync::{Arc, OnceLock};
+use std::sync::{Arc, OnceLock, Weak};
 use tokio::sync::{Notify, watch};
 use tokio::task::JoinHandle;
 
-/// The identity of an open volume.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct AttachInfo {
-    /// The name of the volume or snapshot.
-    pub name: VolumeRef,
-    /// The volume.
-    pub volume: VolumeId,
-    /// The layer read and written.
-    pub layer: LayerId,
-    /// The attach epoch; 0 when read-only.
-    pub epoch: AttachEpoch,
-    /// Bytes of a logical sector: IO is in multiples of it.
-    pub sector_bytes: u32,
-    /// The seq that each visible layer had at its last salvage, if it had one.
-    pub salvaged_at: Vec<SnapshotPosition>,
-}
-
-impl AttachInfo {
-    /// Whether this snapshot may have lost writes in a salvage, and so differs from its copies.
-    pub fn is_salvaged(&self, snapshot: SnapshotPosition) -> bool {
-        self.salvaged_at.iter().any(|at| at.layer == snapshot.layer && snapshot.seq < at.seq)
-    }
-}
-
 #[derive(Debug)]
 pub(crate) struct Attachment {
-    pub(crate) cluster: Arc<ClusterInner>,
+    pub(crate) cluster: Arc<ClusterState>,
     pub(crate) info: AttachInfo,
     /// Parents of the layer, nearest first.
     pub(crate) chain: Vec<Ancestor>,
@@ -71,13 +65,15 @@ pub(crate) struct Attachment {
     pub(crate) resubscribe: Arc<Notify>,
     /// Whether the name led to other content when `renew.rs` last got an answer.
     pub(crate) is_replaced: AtomicBool,
+    /// Keeps the volume in the reports to the MDS.
+    reported: Mutex<Option<Arc<ReportedVolume>>>,
     tasks: Mutex<Vec<JoinHandle<()>>>,
 }
 
 impl Attachment {
     /// An attach of `size_bytes` whose requests carry `seq`, without limits or tasks.
     pub(crate) fn new(
-        cluster: Arc<ClusterInner>,
+        cluster: Arc<ClusterState>,
         info: AttachInfo,
         chain: Vec<Ancestor>,
         layout: LayoutCache,
@@ -100,8 +96,19 @@ impl Attachment {
             stats: Arc::default(),
             resubscribe: Arc::default(),
             is_replaced: AtomicBool::new(false),
+            reported: Mutex::default(),
             tasks: Mutex::default(),
         })
+    }
+
+    /// Includes this volume in the client's reports to the MDS, until the attach ends.
+    pub(crate) fn start_reporting(&self) {
+        let volume = ReportedVolume {
+            id: self.info.volume,
+            name: self.info.name.clone(),
+            stats: self.stats.clone(),
+        };
+        *self.reported.lock() = Some(self.cluster.volumes.add(volume));
     }
 
     /// Runs a task on the control thread until [`Self::stop_tasks`].
@@ -113,8 +120,8 @@ impl Attachment {
     /// Runs an IO under the cluster's IO timeout.
     pub(crate) async fn with_io_timeout<T>(
         &self,
-        io: impl Future<Output = Result<T, IoFailure>>,
-    ) -> Result<T, IoFailure> {
+        io: impl Future<Output = Result<T>>,
+    ) -> Result<T> {
         match self.cluster.config.io_timeout {
             None => io.await,
             Some(limit) => match tokio::time::timeout(limit, io).await {
@@ -162,7 +169,7 @@ impl Attachment {
     /// Applies limits reported by the MDS, unless this client ignores limits.
     pub(crate) fn limit(self: &Arc<Self>, limits: VolumeLimits) {
         if self.cluster.config.limits == LimitsPolicy::Obey && self.throttle.set(limits) {
-            self.spawn(throttle::run(Arc::downgrade(self)));
+            self.spawn(run_throttle_timer(Arc::downgrade(self)));
         }
     }
 
@@ -170,6 +177,7 @@ impl Attachment {
     pub(crate) fn end(&self, fenced: bool) {
         self.admission.end(fenced);
         self.throttle.close();
+        *self.reported.lock() = None;
     }
 
     /// Ends the attach because the layer no longer exists. Returns the error for all further IO.
@@ -180,7 +188,39 @@ impl Attachment {
         }
         self.admission.lose();
         self.throttle.close();
+        *self.reported.lock() = None;
         IoErrorKind::Gone
+    }
+
+    /// Returns `Ok` if a failed MDS call may be retried, or else the error for the IO. Ends the
+    /// attach if the refusal requires it.
+    pub(crate) fn judge_mds(&self, error: MdsCallError) -> Result<()> {
+        let kind = match error.kind {
+            kind if kind.passes() => return Ok(()),
+            MdsErrorKind::NoSpace => return Err(IoErrorKind::NoSpace.into()),
+            MdsErrorKind::Fenced | MdsErrorKind::Attached => {
+                self.end(true);
+                IoErrorKind::Fenced
+            }
+            // Recovered metadata may lack an assignment. The guest waits until it is made again.
+            MdsErrorKind::Denied if !self.is_read_only() => return Ok(()),
+            MdsErrorKind::NotFound | MdsErrorKind::Denied => self.lose(),
+            _ => IoErrorKind::InvalidInput,
+        };
+        Err(IoFailure::caused(kind, error))
+    }
+
+    /// Asks the MDS for the replicas of copysets that are new to this process. A failure is
+    /// harmless: `resolve.rs` asks again when they are needed.
+    pub(crate) async fn learn_replicas(&self, copysets: &[CopysetId]) {
+        let ids = self.cluster.routes.unknown(copysets);
+        if ids.is_empty() {
+            return;
+        }
+        match self.cluster.mds.get_copysets(GetCopysetsRequest { ids }).await {
+            Ok(list) => self.cluster.learn_copysets(&list.copysets),
+            Err(error) => tracing::debug!(target: "controlpath", %error, "get copysets"),
+        }
     }
 
     pub(crate) fn stop_tasks(&self) {
@@ -193,5 +233,12 @@ impl Attachment {
 impl Drop for Attachment {
     fn drop(&mut self) {
         self.stop_tasks();
+    }
+}
+
+/// Wakes throttled IOs when they are due. The attachment aborts this task.
+async fn run_throttle_timer(at: Weak<Attachment>) {
+    while let Some(next) = at.upgrade().map(|at| at.throttle.tick()) {
+        next.await;
     }
 }

@@ -2,105 +2,37 @@
 //!
 //! Every front end creates one before it opens a volume. Invariants: a [`Cluster`] has one client
 //! identity. All volumes and threads share one table of copyset leaders, in which terms never
-//! decrease (`path/routing.rs`).
+//! decrease (`cluster/routing.rs`).
 
-use crate::backed::block_cache::BlockCache;
-use crate::backed::source::BackupOpener;
+pub(crate) mod block_cache;
+pub(crate) mod certificate;
+pub(crate) mod config;
+mod health;
+pub(crate) mod replicas;
+pub(crate) mod reported;
+pub(crate) mod routing;
+pub(crate) mod state;
+
+use crate::cluster::certificate::{RenewalError, keep_renewing, renew_if_due};
+use crate::cluster::config::ClusterConfig;
+use crate::cluster::reported::{OpenVolumes, RefusedVolumes, ReportedRefusal};
+use crate::cluster::routing::RouteTable;
+use crate::cluster::state::ClusterState;
 use crate::control::RuntimeThread;
-use crate::health::{self, OpenVolumes, RefusedVolumes};
 use crate::mds_client::{MdsCallError, MdsClient};
-use crate::path::resolve;
-use crate::path::routing::RouteTable;
+use ogee_common::id::VolumeId;
 use ogee_common::limits as l;
 use ogee_common::rng;
 use ogee_proto::MdsErrorKind;
-use ogee_proto::net::Network;
+use ogee_proto::access::{Holder, Principal};
 use std::num::NonZeroU64;
 use std::sync::Arc;
 use std::time::Duration;
-use tokio::runtime::Handle;
-
-/// What a client writes for. This decides what happens when a pool runs out of space.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Default)]
-pub enum Workload {
-    /// A disk in use. Its writes may take all space, and then wait for more, or for the IO timeout.
-    /// An error would make a file system abort its journal.
-    #[default]
-    Guest,
-    /// Work that can be repeated, such as an import. Its writes fail with
-    /// [`crate::IoErrorKind::NoSpace`] while there is still space for guests.
-    Bulk,
-}
-
-/// Whether a client enforces a volume's rate limits.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
-pub enum LimitsPolicy {
-    /// Enforce them. The default, for daemons that serve a volume.
-    #[default]
-    Obey,
-    /// Ignore them. For administrative commands that copy a volume.
-    Ignore,
-}
-
-/// How to reach a cluster and how its volumes behave.
-#[derive(Debug, Clone, Default)]
-pub struct ClusterConfig {
-    /// Addresses of the MDS nodes, `host:port`; at least one.
-    pub mds: Vec<String>,
-    /// Do not adopt the addresses that the MDS reports for its nodes, as they would bypass a proxy.
-    pub is_behind_proxy: bool,
-    /// The transport: plain TCP by default, or TLS.
-    pub network: Network,
-    /// Describes this client in `volume info`: host, program, pid.
-    pub description: String,
-    /// The client id; `None` picks a new one. A client can take over its own attach immediately, so
-    /// set this only if the previous process with this id is known to be dead.
-    pub client: Option<NonZeroU64>,
-    /// An IO that takes longer fails with [`crate::IoErrorKind::TimedOut`]; `None` retries for
-    /// ever.
-    pub io_timeout: Option<Duration>,
-    /// How a write behaves when the cluster is full.
-    pub workload: Workload,
-    /// Whether this client enforces rate limits.
-    pub limits: LimitsPolicy,
-    /// The repositories this client can read. If `None`, the MDS refuses it any volume that still
-    /// needs a backup.
-    pub backups: Option<Arc<dyn BackupOpener>>,
-}
-
-#[derive(Debug)]
-pub(crate) struct ClusterInner {
-    pub(crate) config: ClusterConfig,
-    pub(crate) mds: MdsClient,
-    pub(crate) client: u64,
-    pub(crate) routes: RouteTable,
-    pub(crate) volumes: OpenVolumes,
-    pub(crate) refused: RefusedVolumes,
-    /// Backup blocks cached for lazily restored volumes.
-    pub(crate) blocks: Arc<BlockCache>,
-    control: RuntimeThread,
-}
-
-impl ClusterInner {
-    /// Stores where the replicas of these copysets are. Each can relay to the others.
-    pub(crate) fn learn_copysets(&self, copysets: &[ogee_proto::mds::Copyset]) {
-        self.routes.install(copysets);
-        for copyset in copysets {
-            let addrs: Vec<String> = copyset.replicas.iter().map(|r| r.addr.clone()).collect();
-            self.config.network.add_relays(&addrs);
-        }
-    }
-
-    /// Where control work is spawned.
-    pub(crate) fn control(&self) -> &Handle {
-        &self.control.handle
-    }
-}
 
 /// A connection to a cluster. Clones share it; the control thread ends with the last clone and the
 /// last volume.
 #[derive(Debug, Clone)]
-pub struct Cluster(pub(crate) Arc<ClusterInner>);
+pub struct Cluster(pub(crate) Arc<ClusterState>);
 
 impl Cluster {
     /// Starts the control thread and queries the MDS, to fail early if it is unreachable.
@@ -130,7 +62,7 @@ impl Cluster {
         let mds = MdsClient::new(control.handle.clone(), &config.mds, config.network.clone());
         let routes = RouteTable::default();
         let client = config.client.map_or_else(rng::nonzero_u64, NonZeroU64::get);
-        let inner = Arc::new(ClusterInner {
+        let inner = Arc::new(ClusterState {
             config,
             mds,
             client,
@@ -140,12 +72,12 @@ impl Cluster {
             blocks: Arc::default(),
             control,
         });
-        inner.control().spawn(resolve::follow_replicas(Arc::downgrade(&inner)));
+        inner.control().spawn(replicas::follow_replicas(Arc::downgrade(&inner)));
         inner.control().spawn(health::report(Arc::downgrade(&inner)));
         inner.control().spawn(health::log_stalls(Arc::downgrade(&inner)));
         if inner.config.network.tls_dir().is_some() {
             let network = inner.config.network.clone();
-            inner.control().spawn(crate::certificate::keep_renewing(network, inner.mds.clone()));
+            inner.control().spawn(keep_renewing(network, inner.mds.clone()));
         }
         Ok(Self(inner))
     }
@@ -158,5 +90,23 @@ impl Cluster {
     /// The MDS client.
     pub fn mds(&self) -> &MdsClient {
         &self.0.mds
+    }
+
+    /// Who this client is; `None` without TLS.
+    pub fn principal(&self) -> Option<Principal> {
+        match &self.0.config.network.certificate()?.holder {
+            Holder::Member(own) => Some(own.clone()),
+            Holder::Invited(_) | Holder::Outsider => None,
+        }
+    }
+
+    /// Renews the certificate if that is due. A client that runs for some seconds does it anyway.
+    pub async fn renew_certificate(&self) -> Result<(), RenewalError> {
+        renew_if_due(&self.0.config.network, &self.0.mds).await
+    }
+
+    /// Reports a guest whose IO is refused before it reaches the volume, which need not be open.
+    pub fn report_refusal(&self, volume: VolumeId) -> ReportedRefusal {
+        self.0.refused.add(volume)
     }
 }

@@ -13,15 +13,16 @@
 //! - The volume is taken only from the *source*: the tenure that `source` belongs to. After a third
 //!   client or a rollback, the guest's caches are outdated. Our own attach begins a new tenure too,
 //!   so whoever has lost the volume never takes it back, even after a restart.
-//! - No write is sent before the attach is granted, so the fence (`path/fence.rs`) covers them all.
+//! - No write is sent before the attach is granted, so the fence (`attachment/fence.rs`) covers them all.
 
+use crate::attachment::types::{OpenError, OpenMode, OpenResult};
 use crate::block_device::{
     BlockDevice, DeviceInfo, Extent, IoError, IoErrorKind, IoResult, ReadData, SnapshotPosition,
 };
 use crate::cluster::Cluster;
 use crate::control::AbortOnDrop;
 use crate::mds_client::MdsCallError;
-use crate::volume::{OpenError, OpenMode, OpenResult, Volume};
+use crate::volume::Volume;
 use bytes::Bytes;
 use ogee_common::id::{AttachEpoch, VolumeId};
 use ogee_common::name::VolumeRef;

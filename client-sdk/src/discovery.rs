@@ -4,7 +4,9 @@
 //! `OGEE_DIR`, `./ogee-dev` if that is a dev cluster, and the host's configuration. The host's
 //! certificates are presented only to the cluster that its configuration names.
 
-use crate::host_conf::{self, HostConf};
+mod host_conf;
+
+use host_conf::HostConf;
 use ogee_proto::access::{Role, TLS_ROOT};
 use ogee_proto::net::{KEY_FILE, Network, TlsConfig, TlsError};
 use serde::Deserialize;
@@ -69,6 +71,11 @@ impl DevRecord {
     }
 }
 
+/// Reads the host's configuration. A missing file counts as empty.
+fn load_host_conf() -> Result<HostConf> {
+    Ok(HostConf::parse(&read_if_exists(&host_conf::path())?.unwrap_or_default()))
+}
+
 impl Discovery {
     /// The folder of the dev cluster, whether or not there is one.
     pub fn dev_dir(&self) -> PathBuf {
@@ -102,7 +109,7 @@ impl Discovery {
         if self.has_addrs() || self.names_dev_cluster() {
             return Ok(None);
         }
-        Ok(HostConf::load()?.get(name).map(str::to_owned))
+        Ok(load_host_conf()?.get(name).map(str::to_owned))
     }
 
     /// The addresses of the MDS nodes.
@@ -153,7 +160,7 @@ impl Discovery {
 
     fn is_host_cluster(&self) -> Result<bool> {
         let addrs = self.mds_addrs()?;
-        let conf = HostConf::load()?;
+        let conf = load_host_conf()?;
         let mut own = conf.get("OGEE_MDS").unwrap_or_default().split(',');
         Ok(own.any(|own| addrs.iter().any(|addr| addr == own.trim())))
     }
@@ -171,7 +178,7 @@ pub fn host_name() -> String {
     if name.is_empty() { "unknown-host".to_owned() } else { name.to_owned() }
 }
 
-pub(crate) fn read_if_exists(path: &Path) -> Result<Option<String>> {
+fn read_if_exists(path: &Path) -> Result<Option<String>> {
     match std::fs::read_to_string(path) {
         Err(e) if e.kind() == io::ErrorKind::NotFound => Ok(None),
         text => text.map(Some).map_err(|e| DiscoveryError::File(path.into(), e)),

@@ -22,19 +22,20 @@
 //!   still has it attached. It may be the stopped source of a migration, whose ring holds requests
 //!   that have long since completed elsewhere.
 //! - The volume is not detached while a guest uses it, so the guest survives a daemon restart.
-//! - No IO is sent before the attach is granted, so the fence (`path/fence.rs`) covers every IO.
+//! - No IO is sent before the attach is granted, so the fence (`attachment/fence.rs`) covers every IO.
 //! - An attach attempt is cancelled when its guest leaves.
 //! - IO waits for the attach, up to the IO timeout. Otherwise it fails only if the attach is
 //!   refused permanently or the guest leaves.
 
-use crate::backed::source::can_read;
+use crate::attachment::types::{OpenError, OpenMode};
+use crate::backup_source::can_read;
 use crate::block_device::{
     Arrival, BlockDevice, DeviceInfo, Extent, IoError, IoErrorKind, IoResult, ReadData,
     SnapshotPosition,
 };
 use crate::cluster::Cluster;
 use crate::mds_client::MdsCallError;
-use crate::volume::{DetachError, OpenError, OpenMode, Volume, serial as own_serial};
+use crate::volume::{DetachError, Volume, serial as own_serial};
 use bytes::Bytes;
 use ogee_common::backoff::Backoff;
 use ogee_common::id::{LayerId, VolumeId};

@@ -4,37 +4,51 @@
 //! Other programs use the crate `ogee-sdk`, in `client-sdk/rust`.
 //!
 //! Used by vhost-blk, nbd, snapclone and the command line. `docs/internals/invariants.md` lists the
-//! invariants. The arguments for them are in `path/session.rs` (order of retries),
-//! `path/admission.rs` (exact snapshots), `path/fence.rs` (one writer) and `limits/token_bucket.rs`
-//! (limits).
+//! invariants. The arguments for them are in `session.rs` (order of retries),
+//! `attachment/admission.rs` (exact snapshots), `attachment/fence.rs` (one writer) and
+//! `limits/token_bucket.rs` (limits).
+//!
+//! Modules import only from their own row and from rows below it, and never in a cycle:
+//!
+//! | modules | what |
+//! | --- | --- |
+//! | `incoming`, `deferred`, `standby` | volumes that attach later: migrations and upgrades |
+//! | `volume` | an open volume: attach, handles, control task, detach |
+//! | `backed` | IO during a lazy restore |
+//! | `path` | IO: splitting, sending and retrying |
+//! | `attachment` | the state of one open volume |
+//! | `session` | one thread's connections to chunkservers |
+//! | `cluster` | the state and the background tasks of one client |
+//! | `mds_calls`, `mds_client` | calls to the MDS |
+//! | `block_device`, `limits`, `stats` and the rest | shared types |
 
 mod attachment;
 mod backed;
+mod backup_source;
 mod block_device;
-mod certificate;
 mod cluster;
 mod control;
 mod deferred;
 pub mod discovery;
 mod extent_walk;
-mod health;
-mod host_conf;
+mod failure;
 mod incoming;
 mod limits;
 mod mds_calls;
 mod mds_client;
 mod memory;
 mod path;
-mod renew;
+mod session;
 mod standby;
 mod stats;
 mod volume;
-mod watch;
 
-pub use attachment::AttachInfo;
+pub use attachment::profile::PageRun;
+pub use attachment::types::AttachInfo;
+pub use attachment::types::{OpenError, OpenMode};
+pub use attachment::write_order::{QueuedWrite, WriteOrder};
 pub use backed::layer::BackupLayer;
-pub use backed::profile::PageRun;
-pub use backed::source::{
+pub use backup_source::{
     BackupError, BackupErrorKind, BackupOpener, BackupParent, BackupSource, BlockDigest,
     UnknownRepository,
 };
@@ -42,18 +56,18 @@ pub use block_device::{
     Arrival, BlockDevice, DeviceInfo, Extent, ExtentKind, IoError, IoErrorKind, ReadData,
     ReadPiece, SnapshotPosition,
 };
-pub use certificate::RenewalError;
-pub use cluster::{Cluster, ClusterConfig, LimitsPolicy, Workload};
+pub use cluster::Cluster;
+pub use cluster::certificate::RenewalError;
+pub use cluster::config::{ClusterConfig, LimitsPolicy, Workload};
+pub use cluster::reported::ReportedRefusal;
 pub use control::{AbortOnDrop, RuntimeThread};
 pub use deferred::DeferredVolume;
 pub use extent_walk::ExtentWalk;
-pub use health::ReportedRefusal;
 pub use incoming::{IncomingEnd, IncomingVolume};
 pub use mds_client::{MdsCallError, MdsClient, on_behalf_of};
 pub use memory::{MemoryCounters, MemoryDevice};
-pub use path::session::share_connections_on_this_thread;
 pub use path::space::VolumeSpace;
-pub use path::write_order::{QueuedWrite, WriteOrder};
+pub use session::share_connections_on_this_thread;
 pub use standby::StandbyVolume;
 pub use stats::{LATENCY_BUCKETS, OpStats, VolumeStats};
-pub use volume::{DetachError, OpenError, OpenMode, Volume, serial};
+pub use volume::{DetachError, Volume, serial};

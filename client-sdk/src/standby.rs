@@ -12,15 +12,16 @@
 //! ```
 //!
 //! Invariants: IO before the grant fails with [`IoErrorKind::Closed`], so the fence
-//! (`path/fence.rs`) covers every IO. Only immutable state (placements) carries over from the
+//! (`attachment/fence.rs`) covers every IO. Only immutable state (placements) carries over from the
 //! read-only attach. The caller decides when the other process is done
 //! (docs/adr/0015-upgrade-without-reconnection.md).
 
+use crate::attachment::types::{OpenError, OpenMode};
 use crate::block_device::{
     BlockDevice, DeviceInfo, Extent, IoError, IoErrorKind, IoResult, ReadData, SnapshotPosition,
 };
 use crate::cluster::Cluster;
-use crate::volume::{OpenError, OpenMode, Volume};
+use crate::volume::Volume;
 use bytes::Bytes;
 use ogee_common::backoff::Backoff;
 use ogee_common::id::{LayerId, VolumeId};

@@ -5,35 +5,37 @@
 //! but each has its own limits on requests in flight.
 
 mod open;
+mod renew;
+mod watch;
 
-pub(crate) use open::OpenResult;
-pub use open::{OpenError, OpenMode};
-
-use crate::attachment::{AttachInfo, Attachment};
+use crate::attachment::Attachment;
+use crate::attachment::layout::LayoutCache;
+use crate::attachment::profile::{PageRun, ProfileRecorder};
+use crate::attachment::types::{AttachInfo, OpenMode, OpenResult};
 use crate::backed::device::BackedDevice;
 use crate::backed::fetch::LazyBackup;
-use crate::backed::profile::{PageRun, ProfileRecorder};
 use crate::block_device::{
     BlockDevice, DeviceInfo, Extent, IoErrorKind, IoResult, ReadData, SnapshotPosition,
 };
+use crate::cluster::Cluster;
+use crate::failure::IoFailure;
 use crate::limits::token_bucket::Lane;
 use crate::mds_client::MdsCallError;
-use crate::path::attempt::{DataPath, IoFailure};
+use crate::path::attempt::DataPath;
 use crate::path::extents::extents;
 use crate::path::io::{self, LEN_MAX, check_range};
-use crate::path::layout::LayoutCache;
-use crate::path::session::ClientSession;
 use crate::path::space::VolumeSpace;
-use crate::renew;
+use crate::session::ClientSession;
 use crate::stats::{IoKind, OpTimer, VolumeStats};
-use crate::watch as control;
+use crate::volume::open::OpenedVolume;
+use crate::volume::renew::Renewal;
 use bytes::Bytes;
 use ogee_common::id::VolumeId;
+use ogee_common::name::VolumeRef;
 use ogee_common::qos::VolumeLimits;
 use ogee_proto::MdsErrorKind;
 use ogee_proto::mds::DetachVolumeRequest;
 use std::sync::Arc;
-use tokio::sync::watch;
 
 /// Maximum number of copysets to connect to before the first IO. This many leaders cover nearly
 /// every chunkserver of a cluster.
@@ -159,7 +161,10 @@ impl BlockDevice for Volume {
         if !self.at.is_read_only() || self.at.info.name.snapshot.is_some() {
             return None;
         }
-        let now = Box::pin(renew::renewed(self)).await?;
+        let now = match renew::renewed(&self.at).await? {
+            Renewal::Reopened(opened) => Self::new(opened),
+            Renewal::Gone => self.gone(),
+        };
         Some(Self { serial: self.serial.clone(), ..now.for_thread() })
     }
 
@@ -168,12 +173,34 @@ impl BlockDevice for Volume {
         self.at.stop_tasks();
     }
 
-    fn resized(&self) -> watch::Receiver<u64> {
+    fn resized(&self) -> tokio::sync::watch::Receiver<u64> {
         self.at.size.subscribe()
     }
 }
 
 impl Volume {
+    /// Attaches a volume or snapshot. Connects to chunkservers on demand. A second `open` for
+    /// writing through the same [`Cluster`] fences the first even without `steal`, because the MDS
+    /// sees the same client.
+    pub async fn open(cluster: &Cluster, volume: &VolumeRef, mode: OpenMode) -> OpenResult<Self> {
+        OpenedVolume::open(cluster, None, volume, mode).await.map(Self::new)
+    }
+
+    /// Like [`Volume::open`], but identifies the volume by id; `last_name` is its last known name.
+    /// This keeps a rename from making the caller open, or steal, the wrong volume.
+    pub async fn open_known(
+        cluster: &Cluster,
+        volume: VolumeId,
+        last_name: &VolumeRef,
+        mode: OpenMode,
+    ) -> OpenResult<Self> {
+        OpenedVolume::open(cluster, Some(volume), last_name, mode).await.map(Self::new)
+    }
+
+    fn new(OpenedVolume { at, backup, session }: OpenedVolume) -> Self {
+        Self { at, backup, session, serial: None }
+    }
+
     /// The identity of this attach.
     pub fn attach_info(&self) -> &AttachInfo {
         &self.at.info
@@ -272,8 +299,7 @@ impl Volume {
 
     /// Loads the layout, skipping any part for which the MDS does not reply.
     pub(crate) async fn load_layout(&self) {
-        let loading =
-            self.at.cluster.control().spawn(control::load_layout(Arc::downgrade(&self.at)));
+        let loading = self.at.cluster.control().spawn(watch::load_layout(Arc::downgrade(&self.at)));
         if let Err(error) = loading.await {
             tracing::debug!(target: "controlpath", %error, "load layout");
         }
@@ -285,7 +311,7 @@ impl Volume {
     }
 
     /// A read-only device that looks like this one and fails all IO with `Gone`.
-    pub(crate) fn gone(&self) -> Self {
+    fn gone(&self) -> Self {
         let info = self.at.info.clone();
         let layout = LayoutCache::new(info.layer, None);
         let seq = self.at.admission.seq();

@@ -20,7 +20,7 @@ const CHUNKSERVER_PORT: u16 = 7100;
 /// Default replica count of a pool.
 const REPLICAS: usize = 3;
 const MDS_FILE: &str = "mds.toml";
-/// The client configuration: see `client-sdk/src/host_conf.rs`.
+/// The client configuration: see `client-sdk/src/discovery/host_conf.rs`.
 pub(super) const CLIENT_FILE: &str = "client.conf";
 const CHUNKSERVER_DIR: &str = "chunkserver";
 

@@ -1,16 +1,16 @@
 //! Validates and opens the backup below a newly attached volume, and starts its background tasks.
 //!
-//! Used by `volume.rs`; the IO is in `device.rs`. Invariants: a grant is rejected unless its backup
+//! Used by `volume/open.rs`; the IO is in `device.rs`. Invariants: a grant is rejected unless its backup
 //! belongs to the bottom layer of its ancestry. If this process cannot read the backup, it does not
 //! attach. If it finds out only from the grant, it detaches before doing any IO.
 
 use crate::attachment::Attachment;
+use crate::attachment::types::{OpenError, OpenResult};
 use crate::backed::fetch::LazyBackup;
 use crate::backed::prefetch;
-use crate::backed::source::{BackupParent, can_read};
+use crate::backup_source::{BackupParent, can_read};
 use crate::cluster::Cluster;
-use crate::path::session::ClientSession;
-use crate::volume::{OpenError, OpenResult};
+use crate::session::ClientSession;
 use ogee_common::id::VolumeId;
 use ogee_common::name::VolumeRef;
 use ogee_proto::mds::{AttachGrant, DetachVolumeRequest, FindVolumeRequest, StatVolumeRequest};

@@ -13,10 +13,11 @@
 //!   zero in the backup.
 //! - Reads never depend on copy-up, so background copy-ups may fail or be dropped.
 
+use crate::attachment::admission::WritePermit;
 use crate::backed::fetch::{BackupAnswer, LazyBackup};
 use crate::block_device::{ReadPiece, SnapshotPosition};
-use crate::path::admission::WritePermit;
-use crate::path::attempt::{DataPath, Result};
+use crate::failure::Result;
+use crate::path::attempt::DataPath;
 use crate::path::io::ChunkDevice;
 use crate::path::pages::CopyUp;
 use bytes::{Bytes, BytesMut};

@@ -20,15 +20,13 @@
 //! layer. If it exists, so does the backup's layer below it, and no deletion removed the record.
 
 use crate::attachment::Attachment;
-use crate::backed::block_cache::{BlockCache, BlockKey};
-use crate::backed::prefetch::PrefetchHints;
-use crate::backed::source::{
-    BackupError, BackupErrorKind, BackupParent, BackupSource, BlockDigest,
-};
+use crate::backed::hints::PrefetchHints;
+use crate::backup_source::{BackupError, BackupErrorKind, BackupParent, BackupSource, BlockDigest};
 use crate::block_device::IoErrorKind;
-use crate::cluster::ClusterInner;
+use crate::cluster::block_cache::{BlockCache, BlockKey};
+use crate::cluster::state::ClusterState;
 use crate::control::AbortOnDrop;
-use crate::path::attempt::{IoFailure, Result};
+use crate::failure::{IoFailure, Result};
 use bytes::Bytes;
 use ogee_common::backoff::Backoff;
 use ogee_common::clock::{self, Instant};
@@ -92,7 +90,7 @@ impl LazyBackup {
     pub(crate) fn new(
         parent: BackupParent,
         source: Arc<dyn BackupSource>,
-        cluster: &ClusterInner,
+        cluster: &ClusterState,
     ) -> (Arc<Self>, mpsc::Receiver<u64>) {
         let (offers, taken) = mpsc::channel(LAZY_OFFERS_MAX);
         cluster.blocks.join();

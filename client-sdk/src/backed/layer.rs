@@ -6,16 +6,19 @@
 //! snapshot at the first seq is deleted, that seq can no longer be read. Then only the base version
 //! counts, which holds copied-up and flattened pages and is never touched by a merge.
 
-use crate::attachment::{AttachInfo, Attachment};
-use crate::backed::source::BackupParent;
+use crate::attachment::Attachment;
+use crate::attachment::layout::{LayoutCache, chunk_at};
+use crate::attachment::types::AttachInfo;
+use crate::backup_source::BackupParent;
 use crate::block_device::{IoError, IoErrorKind};
-use crate::cluster::{Cluster, Workload};
-use crate::path::attempt::{DataPath, IoFailure};
-use crate::path::io::{Unplaced, chunk_at};
-use crate::path::layout::LayoutCache;
+use crate::cluster::Cluster;
+use crate::cluster::config::Workload;
+use crate::failure::IoFailure;
+use crate::path::attempt::DataPath;
+use crate::path::io::Unplaced;
 use crate::path::pages::CopyUp;
 use crate::path::request::CopysetAction;
-use crate::path::session::ClientSession;
+use crate::session::ClientSession;
 use bytes::Bytes;
 use ogee_common::id::{AttachEpoch, ChunkIndex, CopysetId, VolumeId, VolumeSeq};
 use ogee_common::limits::{CHUNK_BYTES, PAGE_BYTES, SECTOR_BYTES};

@@ -3,7 +3,7 @@
 //!
 //! ```text
 //!  Volume: limits, permit, turn ──> BackedDevice ──> plain device (path/)
-//!                                        └─────────> fetch ──> block_cache, source
+//!                                        └─────────> fetch ──> cluster/block_cache, backup_source
 //! ```
 //! # Why quiesces and write order stay right
 //!
@@ -18,10 +18,8 @@
 //!    that began earlier checks again for each span.
 
 pub(crate) mod attach;
-pub(crate) mod block_cache;
 pub(crate) mod device;
 pub(crate) mod fetch;
+mod hints;
 pub(crate) mod layer;
 pub(crate) mod prefetch;
-pub(crate) mod profile;
-pub(crate) mod source;

@@ -12,78 +12,20 @@
 //! block that is in flight shares that fetch (`block_cache.rs`).
 
 use crate::attachment::Attachment;
+use crate::attachment::layout::chunk_at;
 use crate::backed::device::BackedDevice;
 use crate::backed::fetch::{BackupAnswer, LazyBackup};
 use crate::backed::layer::is_present;
-use crate::path::attempt::{DataPath, Result};
-use crate::path::io::{ChunkDevice, Unplaced, chunk_at};
-use crate::path::session::ClientSession;
+use crate::failure::Result;
+use crate::path::attempt::DataPath;
+use crate::path::io::{ChunkDevice, Unplaced};
+use crate::session::ClientSession;
 use futures_util::stream::FuturesUnordered;
 use futures_util::{StreamExt, stream};
-use ogee_common::limits::{
-    LAZY_AHEAD_PARALLEL, LAZY_AHEAD_YIELDING, LAZY_COPY_UP_TIMEOUT, LAZY_COPY_UPS_PARALLEL,
-    LAZY_NEAR_MAX, LAZY_NEAR_SEQUENTIAL,
-};
-use parking_lot::Mutex;
+use ogee_common::limits::{LAZY_COPY_UP_TIMEOUT, LAZY_COPY_UPS_PARALLEL};
 use std::collections::VecDeque;
-use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Weak};
-use tokio::sync::{Notify, mpsc};
-
-/// Hints from a volume's reads to its prefetch task.
-#[derive(Debug, Default)]
-pub(crate) struct PrefetchHints {
-    /// Neighbours of recently read blocks, most recent first.
-    near: Mutex<VecDeque<u64>>,
-    /// Reads of the guest that wait for the repository.
-    waiting: AtomicUsize,
-    woken: Notify,
-}
-
-/// Counts a guest read as waiting until this guard is dropped.
-pub(crate) struct WaitingRead<'a>(&'a PrefetchHints);
-
-impl Drop for WaitingRead<'_> {
-    fn drop(&mut self) {
-        self.0.waiting.fetch_sub(1, Ordering::Relaxed);
-    }
-}
-
-impl PrefetchHints {
-    pub(crate) fn wait(&self) -> WaitingRead<'_> {
-        self.waiting.fetch_add(1, Ordering::Relaxed);
-        WaitingRead(self)
-    }
-
-    /// Records a guest read of a missing block. `follows` means that the read looks sequential.
-    pub(crate) fn note(&self, block: u64, follows: bool) {
-        let neighbours = if follows { LAZY_NEAR_SEQUENTIAL } else { 1 };
-        {
-            let mut near = self.near.lock();
-            (1..=neighbours).rev().for_each(|distance| near.push_front(block + distance));
-            near.truncate(LAZY_NEAR_MAX);
-        }
-        self.wake();
-    }
-
-    /// Wakes the task because there is new work or the layer is complete.
-    pub(crate) fn wake(&self) {
-        self.woken.notify_one();
-    }
-
-    fn next(&self) -> Option<u64> {
-        self.near.lock().pop_front()
-    }
-
-    /// The current limit on blocks in flight.
-    fn most(&self) -> usize {
-        if self.waiting.load(Ordering::Relaxed) > 0 {
-            LAZY_AHEAD_YIELDING
-        } else {
-            LAZY_AHEAD_PARALLEL
-        }
-    }
-}
+use tokio::sync::mpsc;
 
 /// Fetches and copies up until the layer is complete. Closing the volume aborts the task.
 pub(crate) async fn run(at: Weak<Attachment>, lazy: Arc<LazyBackup>, session: Arc<ClientSession>) {
@@ -98,7 +40,7 @@ pub(crate) async fn run(at: Weak<Attachment>, lazy: Arc<LazyBackup>, session: Ar
         }
         tokio::select! {
             Some(()) = in_flight.next() => {}
-            () = lazy.ahead.woken.notified() => {}
+            () = lazy.ahead.woken() => {}
         }
     }
 }
@@ -158,31 +100,4 @@ pub(crate) async fn copy_up_offers(
     };
     let offers = stream::poll_fn(move |cx| offers.poll_recv(cx));
     offers.for_each_concurrent(LAZY_COPY_UPS_PARALLEL, copy_up_one).await;
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn the_neighbours_of_the_last_read_come_first() {
-        let ahead = PrefetchHints::default();
-        ahead.note(10, false);
-        ahead.note(20, true);
-        let all: Vec<u64> = std::iter::from_fn(|| ahead.next()).collect();
-        assert_eq!(all, [21, 22, 23, 24, 11]);
-        (0..100).for_each(|block| ahead.note(block, true));
-        assert_eq!(std::iter::from_fn(|| ahead.next()).count(), LAZY_NEAR_MAX);
-    }
-
-    #[test]
-    fn it_yields_while_a_read_waits() {
-        let ahead = PrefetchHints::default();
-        let first = ahead.wait();
-        let second = ahead.wait();
-        drop(first);
-        assert_eq!(ahead.most(), LAZY_AHEAD_YIELDING);
-        drop(second);
-        assert_eq!(ahead.most(), LAZY_AHEAD_PARALLEL);
-    }
 }

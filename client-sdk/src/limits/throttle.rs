@@ -12,15 +12,14 @@
 //! here does not count towards the IO timeout. The limits come from the MDS (`watch.rs`), and each
 //! client of a volume enforces them separately.
 
-use crate::attachment::Attachment;
 use crate::limits::token_bucket::{Lane, ThrottleQueues};
 use ogee_common::clock::{self, Instant};
 use ogee_common::qos::VolumeLimits;
 use parking_lot::{Mutex, MutexGuard};
 use smallvec::SmallVec;
 use std::pin::Pin;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Weak};
 use std::task::{Context, Poll, Waker};
 use std::time::Duration;
 use tokio::sync::Notify;
@@ -38,11 +37,11 @@ struct ThrottleState {
 pub(crate) struct Throttle {
     /// Whether there are limits. A hint that may be briefly stale.
     active: AtomicBool,
-    /// Whether [`run`] was started.
+    /// Whether the timer task was started.
     timed: AtomicBool,
     start: Instant,
     state: Mutex<ThrottleState>,
-    /// Wakes [`run`] when the next deadline may have moved earlier.
+    /// Wakes the timer task when the next deadline may have moved earlier.
     timer: Arc<Notify>,
 }
 
@@ -67,7 +66,8 @@ impl Throttle {
         self.state.lock().lines.limits()
     }
 
-    /// Sets the limits and wakes IOs that may now pass. If true, the caller must start [`run`].
+    /// Sets the limits and wakes IOs that may now pass. If true, the caller must start the timer
+    /// task, which repeats [`Self::tick`].
     #[must_use]
     pub(crate) fn set(&self, limits: VolumeLimits) -> bool {
         let mut state = self.state.lock();
@@ -118,6 +118,19 @@ impl Throttle {
         waits.then_some(number)
     }
 
+    /// Wakes the IOs that are due. The future ends when more may be due. It does not borrow the
+    /// throttle, so the timer task does not keep a volume alive.
+    pub(crate) fn tick(&self) -> impl Future<Output = ()> + use<> {
+        let due = self.advance(self.state.lock());
+        let timer = self.timer.clone();
+        async move {
+            match due {
+                Some(due) => _ = tokio::time::timeout(due, timer.notified()).await,
+                None => timer.notified().await,
+            }
+        }
+    }
+
     /// Admits all eligible IOs and returns the time until the next one is due.
     fn advance(&self, mut state: MutexGuard<'_, ThrottleState>) -> Option<Duration> {
         let mut wakers = Wakers::new();
@@ -125,21 +138,6 @@ impl Throttle {
         drop(state);
         wakers.into_iter().for_each(Waker::wake);
         due
-    }
-}
-
-/// The timer task of one attach: wakes IOs when they are due. The attachment aborts it.
-pub(crate) async fn run(at: Weak<Attachment>) {
-    loop {
-        let Some(strong) = at.upgrade() else { return };
-        let due = strong.throttle.advance(strong.throttle.state.lock());
-        let timer = strong.throttle.timer.clone();
-        drop(strong);
-        match due {
-            // After either a timeout or a notification, an IO may be due.
-            Some(due) => _ = tokio::time::timeout(due, timer.notified()).await,
-            None => timer.notified().await,
-        }
     }
 }
 

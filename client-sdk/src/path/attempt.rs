@@ -18,14 +18,16 @@
 //! no earlier attempt can be applied after the new one.
 
 use crate::attachment::Attachment;
-use crate::block_device::{IoError, IoErrorKind};
-use crate::path::admission::UnsettledAttempts;
-use crate::path::layout::LayoutQuery;
+use crate::attachment::admission::UnsettledAttempts;
+use crate::attachment::layout::LayoutQuery;
+use crate::block_device::IoErrorKind;
+use crate::cluster::routing::{HintSource, LeaderTarget};
+use crate::failure::{IoFailure, Result};
 use crate::path::request::{CopysetAction, Request, RequestOutcome, verified};
 use crate::path::resolve::{resolve, route_changed};
-use crate::path::routing::{HintSource, LeaderTarget};
-use crate::path::session::{ClientSession, Connection};
+use crate::path::ticket;
 use crate::path::verdict::{AttemptVerdict, classify, settle};
+use crate::session::{ClientSession, Connection};
 use crate::stats::bump;
 use futures_util::FutureExt as _;
 use futures_util::future::BoxFuture;
@@ -39,15 +41,12 @@ use ogee_common::limits::{
 use ogee_common::rng;
 use ogee_proto::data::{Frame, Opcode, Status};
 use ogee_proto::mds::RequestTimes;
-use std::error::Error;
 use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
 
 /// Consecutive retries without backoff: enough for a redirect, a new seq and a fence.
 const QUICK_RETRIES_MAX: u32 = 4;
-
-pub(crate) type Result<T, E = IoFailure> = std::result::Result<T, E>;
 
 /// The data path of one IO: the shared attachment and the handle's session.
 #[derive(Debug, Clone, Copy)]
@@ -138,7 +137,7 @@ impl<'a> DataPath<'a> {
         let answer = if timeout == ATTEMPT_TIMEOUT {
             answer.left_future()
         } else {
-            let changed = route_changed(*self, request.copyset, *target, connection);
+            let changed = route_changed(at, session, request.copyset, *target, connection);
             let first = async move {
                 tokio::select! {
                     biased;
@@ -328,7 +327,7 @@ impl<'a> DataPath<'a> {
             }
             AttemptVerdict::ShowTicket => {
                 if let Some(connection) = self.session.link(&sent.target) {
-                    super::ticket::show(at, &connection).await?;
+                    ticket::show(at, &connection).await?;
                 }
                 pauses.quick().await;
             }
@@ -350,30 +349,6 @@ impl<'a> DataPath<'a> {
             }
         }
         Ok(())
-    }
-}
-
-/// A permanent failure of one part of an IO.
-#[derive(Debug)]
-pub(crate) struct IoFailure {
-    pub(crate) kind: IoErrorKind,
-    pub(crate) source: Option<Box<dyn Error + Send + Sync>>,
-}
-
-impl IoFailure {
-    pub(crate) fn caused(kind: IoErrorKind, source: impl Error + Send + Sync + 'static) -> Self {
-        Self { kind, source: Some(Box::new(source)) }
-    }
-
-    /// The error of the whole IO, which is `verb` on `len` bytes at `offset`.
-    pub(crate) fn during(self, verb: &'static str, offset: u64, len: u64) -> IoError {
-        IoError { kind: self.kind, verb, offset, len, source: self.source }
-    }
-}
-
-impl From<IoErrorKind> for IoFailure {
-    fn from(kind: IoErrorKind) -> Self {
-        Self { kind, source: None }
     }
 }
 

@@ -6,9 +6,10 @@
 //! while the first extent continues, so a short first extent costs one or two queries.
 
 use crate::attachment::Attachment;
+use crate::attachment::layout::chunk_at;
 use crate::block_device::{Extent, ExtentKind, SnapshotPosition};
-use crate::path::attempt::{IoFailure, Result};
-use crate::path::io::{ChunkDevice, Unplaced, chunk_at};
+use crate::failure::{IoFailure, Result};
+use crate::path::io::{ChunkDevice, Unplaced};
 use futures_util::{StreamExt, TryStreamExt, stream};
 use ogee_common::geometry::{ChunkSpan, chunk_spans, segment_of};
 use ogee_common::limits::{

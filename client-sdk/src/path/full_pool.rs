@@ -7,56 +7,15 @@
 //! - The requests that wait for one copyset take turns, one per `SPACE_PROBE_INTERVAL`. So the load
 //!   on a full pool does not grow with their number. When one gets another answer, all try again.
 
+use crate::attachment::admission::UnsettledAttempts;
+use crate::attachment::space_queues::{SpaceNeed, SpaceQueue};
 use crate::block_device::IoErrorKind;
-use crate::cluster::Workload;
-use crate::path::admission::UnsettledAttempts;
-use crate::path::attempt::{DataPath, Result};
+use crate::cluster::config::Workload;
+use crate::failure::Result;
+use crate::path::attempt::DataPath;
 use crate::path::request::Request;
-use ogee_common::clock::{self, Instant};
-use ogee_common::id::CopysetId;
 use ogee_common::limits::SPACE_PROBE_INTERVAL;
-use parking_lot::Mutex;
-use std::collections::HashMap;
 use std::sync::Arc;
-use std::time::Duration;
-use tokio::sync::Notify;
-
-/// A volume warns at most this often that its writes wait.
-const WARNING_INTERVAL: Duration = Duration::from_secs(60);
-
-/// Where a request needs space.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
-pub(crate) enum SpaceNeed {
-    Copyset(CopysetId),
-    /// In any copyset: the MDS has to place a segment.
-    Segment,
-}
-
-/// The requests that wait with the same need.
-#[derive(Debug, Default)]
-struct SpaceQueue {
-    /// Held by the request that is sent next. The lock is fair.
-    turn: tokio::sync::Mutex<()>,
-    released: Notify,
-}
-
-/// The waiting requests of all handles of a volume.
-#[derive(Debug, Default)]
-pub(crate) struct SpaceQueues {
-    queues: Mutex<HashMap<SpaceNeed, Arc<SpaceQueue>>>,
-    warned: Mutex<Option<Instant>>,
-}
-
-impl SpaceQueues {
-    fn is_warning_due(&self) -> bool {
-        let mut warned = self.warned.lock();
-        let is_due = warned.is_none_or(|at| at.elapsed() >= WARNING_INTERVAL);
-        if is_due {
-            *warned = Some(clock::now());
-        }
-        is_due
-    }
-}
 
 /// One request's wait for space.
 pub(crate) struct SpaceWait<'a> {
@@ -90,7 +49,7 @@ impl<'a> SpaceWait<'a> {
             tracing::warn!(target: "datapath", volume = %at.info.name,
                 "the pool is full: writes wait for space (see: ogee status)");
         }
-        let queue = at.space_queues.queues.lock().entry(self.need).or_default().clone();
+        let queue = at.space_queues.of(self.need);
         let turn = async {
             let _turn = queue.turn.lock().await;
             tokio::time::sleep(SPACE_PROBE_INTERVAL).await;

@@ -7,13 +7,14 @@
 //! - All parts of a write finish even if one fails, so none is still running when the call returns.
 //! - A part counts against the handle's limits while it is in flight.
 
-use crate::attachment::Attachment;
+use crate::attachment::admission::WritePermit;
+use crate::attachment::layout::{LayoutLookup, chunk_at};
+use crate::attachment::space_queues::SpaceNeed;
 use crate::block_device::{IoErrorKind, ReadData, ReadPiece, SnapshotPosition};
+use crate::failure::Result;
 use crate::mds_client::MdsCallError;
-use crate::path::admission::WritePermit;
-use crate::path::attempt::{DataPath, IoFailure, Result};
-use crate::path::full_pool::{SpaceNeed, SpaceWait};
-use crate::path::layout::LayoutLookup;
+use crate::path::attempt::DataPath;
+use crate::path::full_pool::SpaceWait;
 use crate::path::request::{CopysetAction, Request};
 use bytes::Bytes;
 use futures_util::stream::FuturesUnordered;
@@ -22,12 +23,10 @@ use ogee_common::backoff::Backoff;
 use ogee_common::geometry::{ChunkSpan, chunk_spans, segment_of};
 use ogee_common::id::{ChunkIndex, CopysetId, SegmentIndex};
 use ogee_common::limits::{
-    CHUNK_BYTES, IO_BYTES_MAX, LAYOUT_PREFETCH_SEGMENTS, REQUEST_BYTES_MAX, RETRY_BACKOFF_MAX,
+    IO_BYTES_MAX, LAYOUT_PREFETCH_SEGMENTS, REQUEST_BYTES_MAX, RETRY_BACKOFF_MAX,
     RETRY_BACKOFF_MIN, SEGMENT_BYTES, ZERO_BYTES_MAX, ZERO_SPANS_PARALLEL,
 };
-use ogee_proto::MdsErrorKind;
 use ogee_proto::data::PageMapReply;
-use ogee_proto::mds::GetCopysetsRequest;
 use smallvec::SmallVec;
 
 /// Writes to a validated range.
@@ -239,11 +238,6 @@ pub(crate) async fn zero(
     result
 }
 
-/// The chunk that holds a byte of a volume.
-pub(crate) fn chunk_at(offset: u64) -> ChunkIndex {
-    ChunkIndex(u32::try_from(offset / u64::from(CHUNK_BYTES)).expect("volumes are bounded"))
-}
-
 impl DataPath<'_> {
     /// The copyset of a chunk that is about to be changed. Places its segment if necessary.
     async fn copyset_to_change(self, chunk: ChunkIndex) -> Result<CopysetId> {
@@ -265,7 +259,7 @@ impl DataPath<'_> {
         let mut backoff = Backoff::new(RETRY_BACKOFF_MIN, RETRY_BACKOFF_MAX);
         loop {
             at.admission.check()?;
-            match at.layout.confirm(at, first.0..behind.0).await {
+            match at.layout.confirm(&at.cluster.mds, &at.info, first.0..behind.0).await {
                 Ok(copysets) => {
                     at.learn_replicas(&copysets).await;
                     return Ok(behind);
@@ -302,7 +296,7 @@ impl DataPath<'_> {
             let asked = match at.layout.lookup(chunk, self.oldest_query) {
                 LayoutLookup::At(copyset) => return Ok(Some(copyset)),
                 LayoutLookup::Unplaced if unplaced == Unplaced::Fine => return Ok(None),
-                LayoutLookup::Unplaced => at.layout.place(at, chunk).await,
+                LayoutLookup::Unplaced => at.layout.place(&at.cluster, &at.info, chunk).await,
                 LayoutLookup::Unknown => {
                     at.layout.fetch(&at.cluster.mds, chunk, self.oldest_query).await
                 }
@@ -319,39 +313,6 @@ impl DataPath<'_> {
         self.at.judge_mds(error)?;
         backoff.wait().await;
         Ok(())
-    }
-}
-
-impl Attachment {
-    /// Returns `Ok` if a failed MDS call may be retried, or else the error for the IO. Ends the
-    /// attach if the refusal requires it.
-    pub(crate) fn judge_mds(&self, error: MdsCallError) -> Result<()> {
-        let kind = match error.kind {
-            kind if kind.passes() => return Ok(()),
-            MdsErrorKind::NoSpace => return Err(IoErrorKind::NoSpace.into()),
-            MdsErrorKind::Fenced | MdsErrorKind::Attached => {
-                self.end(true);
-                IoErrorKind::Fenced
-            }
-            // Recovered metadata may lack an assignment. The guest waits until it is made again.
-            MdsErrorKind::Denied if !self.is_read_only() => return Ok(()),
-            MdsErrorKind::NotFound | MdsErrorKind::Denied => self.lose(),
-            _ => IoErrorKind::InvalidInput,
-        };
-        Err(IoFailure::caused(kind, error))
-    }
-
-    /// Asks the MDS for the replicas of copysets that are new to this process. A failure is
-    /// harmless: `resolve.rs` asks again when they are needed.
-    pub(crate) async fn learn_replicas(&self, copysets: &[CopysetId]) {
-        let ids = self.cluster.routes.unknown(copysets);
-        if ids.is_empty() {
-            return;
-        }
-        match self.cluster.mds.get_copysets(GetCopysetsRequest { ids }).await {
-            Ok(list) => self.cluster.learn_copysets(&list.copysets),
-            Err(error) => tracing::debug!(target: "controlpath", %error, "get copysets"),
-        }
     }
 }
 

@@ -4,10 +4,11 @@
 //! A device on top uses these to show other data there, and to store it. Invariant: a copy-up fills
 //! only missing pages and changes nothing else, so it needs no fence, no seq and no write permit.
 
+use crate::attachment::admission::WritePermit;
+use crate::attachment::layout::chunk_at;
 use crate::block_device::ReadPiece;
-use crate::path::admission::WritePermit;
-use crate::path::attempt::{DataPath, Result};
-use crate::path::io::chunk_at;
+use crate::failure::Result;
+use crate::path::attempt::DataPath;
 use crate::path::request::{CopysetAction, Request, RequestOutcome};
 use bytes::{Bytes, BytesMut};
 use ogee_common::geometry::ChunkSpan;

@@ -4,7 +4,7 @@
 
 use crate::attachment::Attachment;
 use crate::block_device::{ReadPiece, SnapshotPosition};
-use crate::path::routing::LeaderTarget;
+use crate::cluster::routing::LeaderTarget;
 use bytes::Bytes;
 use ogee_common::checksum::fragment_crcs;
 use ogee_common::geometry::{ChunkSpan, page_fragments};

@@ -5,20 +5,19 @@
 //! IOs wait. Once a majority has replied, a hung replica does not stall the round. An unresponsive
 //! MDS does not delay a round if the replicas are already known.
 
-use crate::cluster::ClusterInner;
-use crate::path::attempt::DataPath;
-use crate::path::routing::{HintSource, LeaderTarget, ReplicaAddr};
-use crate::path::session::{ClientSession, Connection};
+use crate::attachment::Attachment;
+use crate::cluster::replicas::refresh;
+use crate::cluster::routing::{HintSource, LeaderTarget, ReplicaAddr};
+use crate::cluster::state::ClusterState;
+use crate::session::{ClientSession, Connection};
 use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
 use ogee_common::clock;
 use ogee_common::id::{ChunkserverId, CopysetId};
-use ogee_common::limits::{ATTEMPT_TIMEOUT, REPLICAS_INTERVAL, STATUS_TIMEOUT};
-use ogee_common::rng;
+use ogee_common::limits::{ATTEMPT_TIMEOUT, STATUS_TIMEOUT};
 use ogee_proto::data::{Opcode, Status, StatusHeader, StatusReply};
-use ogee_proto::mds::GetCopysetsRequest;
 use smallvec::SmallVec;
-use std::sync::{Arc, Weak};
+use std::sync::Arc;
 use std::time::Duration;
 
 /// Rounds of one copyset and session are at least this far apart.
@@ -29,14 +28,9 @@ const STRAGGLER_GRACE: Duration = Duration::from_millis(50);
 const STRAGGLER_GRACE_STEP: Duration = Duration::from_millis(10);
 /// The MDS is asked again for the replicas of a copyset without leader after this time.
 const REFRESH_INTERVAL: Duration = Duration::from_millis(500);
-/// Maximum number of copysets per MDS request.
-const REFRESH_COPYSETS_MAX: usize = 1024;
-/// Timeout for that MDS request.
-const REFRESH_TIMEOUT: Duration = Duration::from_millis(1000);
-
 /// The leader of `copyset`, or `None` if no replica currently names one.
 pub(crate) async fn resolve(
-    cluster: &Arc<ClusterInner>,
+    cluster: &Arc<ClusterState>,
     session: &ClientSession,
     copyset: CopysetId,
 ) -> Option<LeaderTarget> {
@@ -71,18 +65,19 @@ pub(crate) async fn resolve(
 /// Returns when a request should stop waiting for `target`: its term is over, its replica is gone,
 /// the link to it has changed, or the attach has ended. Slowness is no reason.
 pub(crate) async fn route_changed(
-    path: DataPath<'_>,
+    at: &Attachment,
+    session: &ClientSession,
     copyset: CopysetId,
     target: LeaderTarget,
     connection: &Connection,
 ) {
-    let link = path.session.probe_link(target.addr);
+    let link = session.probe_link(target.addr);
     loop {
         tokio::time::sleep(ATTEMPT_TIMEOUT).await;
-        let replicas = path.at.cluster.routes.replicas(copyset);
-        if path.at.admission.check().is_err()
+        let replicas = at.cluster.routes.replicas(copyset);
+        if at.admission.check().is_err()
             || !replicas.contains(&target.replica())
-            || path.session.probe_link(target.addr) != link
+            || session.probe_link(target.addr) != link
         {
             return;
         }
@@ -92,7 +87,7 @@ pub(crate) async fn route_changed(
         let mut answers = FuturesUnordered::new();
         for replica in replicas {
             if replica != target.replica() {
-                answers.push(ask(path.session, copyset, replica));
+                answers.push(ask(session, copyset, replica));
             }
         }
         while let Some(answer) = answers.next().await {
@@ -103,29 +98,9 @@ pub(crate) async fn route_changed(
     }
 }
 
-/// Refreshes the replicas of all known copysets periodically, so that IO does not need the MDS.
-pub(crate) async fn follow_replicas(cluster: Weak<ClusterInner>) {
-    loop {
-        tokio::time::sleep(rng::jitter(REPLICAS_INTERVAL)).await;
-        let Some(cluster) = cluster.upgrade() else { return };
-        for ids in cluster.routes.known().chunks(REFRESH_COPYSETS_MAX) {
-            refresh(&cluster, ids.to_vec()).await;
-        }
-    }
-}
-
-async fn refresh(cluster: &ClusterInner, ids: Vec<u32>) {
-    let request = GetCopysetsRequest { ids };
-    match tokio::time::timeout(REFRESH_TIMEOUT, cluster.mds.get_copysets(request)).await {
-        Ok(Ok(list)) => cluster.learn_copysets(&list.copysets),
-        Ok(Err(error)) => tracing::debug!(target: "controlpath", %error, "refresh replicas"),
-        Err(_) => tracing::debug!(target: "controlpath", "refresh replicas: no answer"),
-    }
-}
-
 /// Asks all replicas in parallel, until one names a credible leader.
 async fn ask_replicas(
-    cluster: &ClusterInner,
+    cluster: &ClusterState,
     session: &ClientSession,
     copyset: CopysetId,
     grace: Duration,

@@ -5,7 +5,8 @@
 //! to concurrent writes. A failed query is an error, not a guess.
 
 use crate::block_device::SnapshotPosition;
-use crate::path::attempt::{DataPath, Result};
+use crate::failure::Result;
+use crate::path::attempt::DataPath;
 use crate::path::io::{ChunkDevice, Unplaced};
 use futures_util::{StreamExt, TryStreamExt, stream};
 use ogee_common::id::ChunkIndex;

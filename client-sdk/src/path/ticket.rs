@@ -3,31 +3,11 @@
 //! Invariant: the MDS is asked only after a withdrawal, so new connections need no MDS.
 
 use crate::attachment::Attachment;
-use crate::path::attempt::Result;
-use crate::path::session::Connection;
-use bytes::Bytes;
+use crate::failure::Result;
+use crate::session::Connection;
 use ogee_common::limits::ATTEMPT_TIMEOUT;
 use ogee_proto::data::{Opcode, Status};
 use ogee_proto::mds::GetTicketRequest;
-use parking_lot::Mutex;
-
-/// A sealed ticket. It is empty without TLS, and for a hydrator that has not asked yet.
-#[derive(Debug, Default)]
-pub(crate) struct HeldTicket {
-    sealed: Mutex<Bytes>,
-    /// Held while the MDS is asked.
-    asking: tokio::sync::Mutex<()>,
-}
-
-impl HeldTicket {
-    pub(crate) fn set(&self, sealed: Bytes) {
-        *self.sealed.lock() = sealed;
-    }
-
-    fn get(&self) -> Bytes {
-        self.sealed.lock().clone()
-    }
-}
 
 /// Fails only if the right is gone. Otherwise the caller's next attempt shows whether this helped.
 pub(super) async fn show(at: &Attachment, connection: &Connection) -> Result<()> {

@@ -4,8 +4,8 @@
 //! shows that it was never proposed or that the state machine refused it. `NotLeader` and
 //! `NotReady` show neither, because a leader can lose its leadership or quorum after proposing.
 
+use crate::attachment::admission::UnsettledAttempts;
 use crate::block_device::IoErrorKind;
-use crate::path::admission::UnsettledAttempts;
 use ogee_common::id::VolumeSeq;
 use ogee_proto::data::{Redirect, Status};
 
@@ -98,14 +98,11 @@ mod tests {
     fn only_a_sure_refusal_takes_an_attempt_back() {
         use futures_util::FutureExt;
         let seq = VolumeSeq(3);
-        let session = crate::path::session::ClientSession::new(
-            [0; 16],
-            Default::default(),
-            Default::default(),
-        );
+        let session =
+            crate::session::ClientSession::new([0; 16], Default::default(), Default::default());
         // Whether a write whose only attempt got this answer may still land.
         let may_land = |next: AttemptVerdict| {
-            let admission = crate::path::admission::Admission::new(seq);
+            let admission = crate::attachment::admission::Admission::new(seq);
             let permit = admission.enter_write().now_or_never().expect("open").expect("running");
             let mut part = permit.part(&session, ogee_common::id::CopysetId(1));
             let before = part.sending(seq);
@@ -113,7 +110,8 @@ mod tests {
             drop(part);
             drop(permit);
             admission.quiesce(1);
-            admission.drained(1).now_or_never() == Some(crate::path::admission::DrainOutcome::Never)
+            admission.drained(1).now_or_never()
+                == Some(crate::attachment::admission::DrainOutcome::Never)
         };
         for status in Status::ALL {
             let unsure = matches!(

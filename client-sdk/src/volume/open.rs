@@ -2,16 +2,15 @@
 //!
 //! Invariant: no IO is sent on a grant that was not checked.
 
-use super::Volume;
-use crate::attachment::{AttachInfo, Attachment};
+use crate::attachment::Attachment;
+use crate::attachment::layout::LayoutCache;
+use crate::attachment::types::{AttachInfo, OpenError, OpenMode, OpenResult};
 use crate::backed::attach as backup_attach;
-use crate::backed::source::UnknownRepository;
+use crate::backed::fetch::LazyBackup;
 use crate::block_device::SnapshotPosition;
 use crate::cluster::Cluster;
-use crate::mds_client::MdsCallError;
-use crate::path::layout::LayoutCache;
-use crate::path::session::ClientSession;
-use crate::watch as control;
+use crate::session::ClientSession;
+use crate::volume::watch;
 use ogee_common::id::{AttachEpoch, LayerId, VolumeId, VolumeSeq};
 use ogee_common::limits::{ANCESTRY_DEPTH_MAX, PAGE_BYTES, SECTOR_BYTES, VOLUME_BYTES_MAX};
 use ogee_common::name::{VolumePath, VolumeRef};
@@ -20,93 +19,22 @@ use ogee_proto::mds::{AttachGrant, AttachVolumeRequest};
 use ogee_proto::volume_limits;
 use std::sync::Arc;
 
-/// How to open a volume.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum OpenMode {
-    /// Read and write; raises the fence against every earlier writer.
-    ReadWrite {
-        /// Take it from another client that has it attached.
-        steal: bool,
-    },
-    /// Read and write, continuing this client's attach. The MDS refuses (`attached`, `fenced`)
-    /// unless this client currently has the volume.
-    Resume,
-    /// Like `ReadWrite`, for a caller with cached data. The MDS refuses (`attached`, `fenced`) if
-    /// another client has attached the volume for writing since `epoch`.
-    ReadWriteAfter {
-        /// The last attach that the caller knows of.
-        epoch: AttachEpoch,
-        /// Take the volume from the client of that attach.
-        steal: bool,
-    },
-    /// Read a snapshot, or the live volume while others may write it.
-    ReadOnly,
-}
-
-/// Why a volume could not be opened.
-#[derive(Debug, thiserror::Error)]
-pub enum OpenError {
-    /// The MDS refused; the source says why (`not-found`, `attached`, ...).
-    #[error("attach {volume}")]
-    Attach {
-        /// The requested name.
-        volume: String,
-        /// The refusal.
-        source: MdsCallError,
-    },
-    /// A snapshot cannot be written.
-    #[error("{volume} is a snapshot; open it read-only or clone it")]
-    SnapshotIsReadOnly {
-        /// The requested name.
-        volume: String,
-    },
-    /// The volume needs a backup in a repository that this process cannot access. The volume was
-    /// not attached, or has been detached again.
-    #[error("{volume} has a backing backup that this process cannot read")]
-    NoRepository {
-        /// The requested name.
-        volume: String,
-        /// The repository.
-        source: UnknownRepository,
-    },
-    /// The MDS returned an invalid grant. No IO was sent.
-    #[error("the MDS granted an attach of {volume} with a bad {field}")]
-    BadGrant {
-        /// The requested name.
-        volume: String,
-        /// The invalid field.
-        field: &'static str,
-    },
-}
-
-pub(crate) type OpenResult<T> = Result<T, OpenError>;
-
 /// `name` with the volume's current path from the grant.
 fn called_now(name: &VolumeRef, grant: &AttachGrant) -> VolumeRef {
     let path = grant.volume.as_ref().and_then(|volume| VolumePath::parse(&volume.path).ok());
     VolumeRef { path: path.unwrap_or_else(|| name.path.clone()), snapshot: name.snapshot.clone() }
 }
 
-impl Volume {
-    /// Attaches a volume or snapshot. Connects to chunkservers on demand. A second `open` for
-    /// writing through the same [`Cluster`] fences the first even without `steal`, because the MDS
-    /// sees the same client.
-    pub async fn open(cluster: &Cluster, volume: &VolumeRef, mode: OpenMode) -> OpenResult<Self> {
-        Self::open_as(cluster, None, volume, mode).await
-    }
+/// A granted attach whose background tasks run, and the session of its first handle.
+pub(super) struct OpenedVolume {
+    pub(super) at: Arc<Attachment>,
+    pub(super) backup: Option<Arc<LazyBackup>>,
+    pub(super) session: Arc<ClientSession>,
+}
 
-    /// Like [`Volume::open`], but identifies the volume by id; `last_name` is its last known name.
-    /// This keeps a rename from making the caller open, or steal, the wrong volume.
-    pub async fn open_known(
-        cluster: &Cluster,
-        volume: VolumeId,
-        last_name: &VolumeRef,
-        mode: OpenMode,
-    ) -> OpenResult<Self> {
-        Self::open_as(cluster, Some(volume), last_name, mode).await
-    }
-
-    async fn open_as(
+impl OpenedVolume {
+    /// Attaches the volume with the id `number`, or else the one with this name.
+    pub(super) async fn open(
         cluster: &Cluster,
         number: Option<VolumeId>,
         volume: &VolumeRef,
@@ -155,10 +83,10 @@ impl Volume {
         }
         volume.at.limit(volume_limits(grant.volume.as_ref().and_then(|v| v.limits.as_ref())));
         if !volume.at.is_read_only() {
-            control::start(&volume.at, volume.backup.as_ref());
+            watch::start(&volume.at, volume.backup.as_ref());
         }
         // With the whole layout, a later MDS outage does not affect IO.
-        volume.at.spawn(control::load_layout(Arc::downgrade(&volume.at)));
+        volume.at.spawn(watch::load_layout(Arc::downgrade(&volume.at)));
         Ok(volume)
     }
 
@@ -213,12 +141,12 @@ impl Volume {
         };
         let at = Attachment::new(cluster.0.clone(), info, chain, layout, seq, grant.size_bytes);
         at.ticket.set(grant.ticket.clone());
-        cluster.0.volumes.add(&at);
+        at.start_reporting();
         let session = ClientSession::new(
             identity,
             cluster.0.config.network.clone(),
             cluster.0.config.workload,
         );
-        Ok(Self { at, backup: None, session, serial: None })
+        Ok(Self { at, backup: None, session })
     }
 }

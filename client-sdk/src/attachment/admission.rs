@@ -33,9 +33,9 @@
 //!
 //! Used by `volume.rs` (admission), `attempt.rs` (seq) and `watch.rs` (quiesces and their timers).
 
+use crate::attachment::abandoned::AbandonedWrites;
 use crate::block_device::IoErrorKind;
-use crate::path::abandoned::AbandonedWrites;
-use crate::path::session::ClientSession;
+use crate::session::ClientSession;
 use ogee_common::id::{CopysetId, VolumeSeq};
 use ogee_common::sim::{self, InjectedBug};
 use parking_lot::Mutex;

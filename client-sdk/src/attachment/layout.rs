@@ -12,7 +12,8 @@
 //! At most one fetch and one allocation are in flight to the MDS; the caller retries. The cache
 //! takes 256 bytes per GiB of volume.
 
-use crate::attachment::Attachment;
+use crate::attachment::types::AttachInfo;
+use crate::cluster::state::ClusterState;
 use crate::mds_client::{MdsCallError, MdsClient, MdsResult};
 use ogee_common::geometry::{segment_of, slot_in_segment};
 use ogee_common::id::{ChunkIndex, CopysetId, LayerId, SegmentIndex, VolumeId, VolumeSeq};
@@ -163,16 +164,21 @@ impl LayoutCache {
     /// Fetches `range` as the layer's writer, bypassing the cache, and returns its copysets.
     ///
     /// # Errors
-    /// `fenced` if `at` is not the current attach; `invalid-argument` for a malformed reply.
-    pub(crate) async fn confirm(&self, at: &Attachment, range: Range<u32>) -> MdsResult<Copysets> {
+    /// `fenced` if `attach` is not the current one; `invalid-argument` for a malformed reply.
+    pub(crate) async fn confirm(
+        &self,
+        mds: &MdsClient,
+        attach: &AttachInfo,
+        range: Range<u32>,
+    ) -> MdsResult<Copysets> {
         let first = range.start;
         let count = range.end - range.start;
         let layer = self.layer.0;
-        let volume = at.info.volume.0;
-        let epoch = at.info.epoch.0;
+        let volume = attach.volume.0;
+        let epoch = attach.epoch.0;
         let request =
             mds::GetLayoutRequest { layer, first, count, volume, epoch, live: false, seq: None };
-        self.ask(&at.cluster.mds, request).await
+        self.ask(mds, request).await
     }
 
     async fn ask(&self, mds: &MdsClient, request: mds::GetLayoutRequest) -> MdsResult<Copysets> {
@@ -222,18 +228,23 @@ impl LayoutCache {
 
     /// Places the segment of `chunk` and returns its copysets. A malformed reply gives
     /// `invalid-argument`.
-    pub(crate) async fn place(&self, at: &Attachment, chunk: ChunkIndex) -> MdsResult<Copysets> {
+    pub(crate) async fn place(
+        &self,
+        cluster: &ClusterState,
+        attach: &AttachInfo,
+        chunk: ChunkIndex,
+    ) -> MdsResult<Copysets> {
         let _one_at_a_time = self.placing.lock().await;
         if matches!(self.cached(chunk), LayoutLookup::At(_)) {
             return Ok(Vec::new());
         }
         let SegmentIndex(index) = segment_of(chunk);
         let layer = self.layer.0;
-        let volume = at.info.volume.0;
-        let epoch = at.info.epoch.0;
+        let volume = attach.volume.0;
+        let epoch = attach.epoch.0;
         let request = mds::AllocateSegmentRequest { volume, epoch, layer, index };
-        let layout = at.cluster.mds.allocate_segment(request).await?;
-        at.cluster.routes.remove_chunkservers(&layout.lost_chunkservers);
+        let layout = cluster.mds.allocate_segment(request).await?;
+        cluster.routes.remove_chunkservers(&layout.lost_chunkservers);
         let placed = self.check(&layout, &(index..index + 1))?;
         let (_, placement) =
             placed.into_iter().next().ok_or_else(|| malformed("the segment is missing"))?;
@@ -258,6 +269,11 @@ impl LayoutCache {
         };
         layout.segments.iter().filter(|s| range.contains(&s.index)).map(placement).collect()
     }
+}
+
+/// The chunk that holds a byte of a volume.
+pub(crate) fn chunk_at(offset: u64) -> ChunkIndex {
+    ChunkIndex(u32::try_from(offset / u64::from(CHUNK_BYTES)).expect("volumes are bounded"))
 }
 
 fn malformed(what: &str) -> MdsCallError {

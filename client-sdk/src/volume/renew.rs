@@ -7,9 +7,11 @@
 //! the MDS does not reply, readers keep the current attach, unless it is known to be replaced.
 //! Snapshots are never renewed, because a reconnecting client must find the same content.
 
+use crate::attachment::Attachment;
+use crate::attachment::types::OpenMode;
 use crate::block_device::IoErrorKind;
 use crate::cluster::Cluster;
-use crate::volume::{OpenMode, Volume};
+use crate::volume::open::OpenedVolume;
 use ogee_common::id::{LayerId, VolumeId};
 use ogee_proto::mds::AttachVolumeRequest;
 use std::sync::atomic::Ordering;
@@ -18,21 +20,28 @@ use std::time::Duration;
 /// How long a new client waits for the MDS.
 const CHECK_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Reopens a read-only volume by name. Returns `None` if it is not known to have changed, and a
-/// device that fails all IO if the new content cannot be opened.
-pub(crate) async fn renewed(volume: &Volume) -> Option<Volume> {
-    let now = tokio::time::timeout(CHECK_TIMEOUT, reopen_if_replaced(volume)).await;
-    let name = &volume.attach_info().name;
+/// What new clients get in place of an outdated attach.
+pub(super) enum Renewal {
+    Reopened(OpenedVolume),
+    /// The new content cannot be opened, so their IO must fail.
+    Gone,
+}
+
+/// Reopens a read-only volume by name. Returns `None` if it is not known to have changed.
+pub(super) async fn renewed(at: &Attachment) -> Option<Renewal> {
+    let now = tokio::time::timeout(CHECK_TIMEOUT, reopen_if_replaced(at)).await;
+    let name = &at.info.name;
     let now = now.unwrap_or_else(|_| {
         tracing::warn!(target: "controlpath", volume = %name, "the MDS does not say whether a volume was rolled back");
         None
     });
-    now.or_else(|| volume.at().is_replaced.load(Ordering::Relaxed).then(|| volume.gone()))
+    now.map(Renewal::Reopened)
+        .or_else(|| at.is_replaced.load(Ordering::Relaxed).then_some(Renewal::Gone))
 }
 
-async fn reopen_if_replaced(volume: &Volume) -> Option<Volume> {
-    let cluster = Cluster(volume.at().cluster.clone());
-    let info = volume.attach_info();
+async fn reopen_if_replaced(at: &Attachment) -> Option<OpenedVolume> {
+    let cluster = Cluster(at.cluster.clone());
+    let info = &at.info;
     let request = AttachVolumeRequest {
         path: info.name.path.to_string(),
         read_only: true,
@@ -48,11 +57,11 @@ async fn reopen_if_replaced(volume: &Volume) -> Option<Volume> {
     let grant = cluster.mds().attach_volume(request).await.inspect_err(|e| failed(e)).ok()?;
     let found = (LayerId(grant.layer), VolumeId(grant.volume.as_ref().map_or(0, |v| v.id)));
     let is_replaced = found != (info.layer, info.volume);
-    volume.at().is_replaced.store(is_replaced, Ordering::Relaxed);
-    if !is_replaced && volume.at().admission.check() != Err(IoErrorKind::Gone) {
+    at.is_replaced.store(is_replaced, Ordering::Relaxed);
+    if !is_replaced && at.admission.check() != Err(IoErrorKind::Gone) {
         return None;
     }
-    let opened = Volume::open(&cluster, &info.name, OpenMode::ReadOnly).await;
+    let opened = OpenedVolume::open(&cluster, None, &info.name, OpenMode::ReadOnly).await;
     let opened = opened.inspect_err(|e| failed(e)).ok()?;
     tracing::info!(target: "controlpath", volume = %info.name, "the volume was rolled back or replaced; new clients see the new content");
     Some(opened)

@@ -4,66 +4,20 @@
 //! Invariants: a client reports for as long as it has an open volume, so the MDS can tell "all is
 //! well" from silence. Every attempt carries the present state. IO never waits for a report.
 
-use crate::attachment::Attachment;
-use crate::cluster::{Cluster, ClusterInner};
+use crate::cluster::reported::ReportedVolume;
+use crate::cluster::state::ClusterState;
 use crate::mds_client::Client;
-use ogee_common::id::VolumeId;
 use ogee_common::limits::{CLIENT_REPORT_INTERVAL, IO_STALLED_AFTER, MDS_ATTEMPT_TIMEOUT};
 use ogee_proto::mds::{ClientReport, WaitingIo};
-use parking_lot::Mutex;
 use std::collections::BTreeSet;
-use std::sync::{Arc, Weak};
+use std::sync::Weak;
 
-/// The volumes that a client has opened.
-#[derive(Debug, Default)]
-pub(crate) struct OpenVolumes(Mutex<Vec<Weak<Attachment>>>);
-
-impl OpenVolumes {
-    pub(crate) fn add(&self, volume: &Arc<Attachment>) {
-        self.0.lock().push(Arc::downgrade(volume));
-    }
-
-    fn all(&self) -> Vec<Arc<Attachment>> {
-        let mut known = self.0.lock();
-        known.retain(|volume| volume.strong_count() > 0);
-        let open = known.iter().filter_map(Weak::upgrade);
-        open.filter(|volume| volume.admission.check().is_ok()).collect()
-    }
-}
-
-/// While this exists, the cluster's status says that a volume's guest is refused.
-#[derive(Debug)]
-#[must_use]
-pub struct ReportedRefusal {
-    _volume: Arc<VolumeId>,
-}
-
-#[derive(Debug, Default)]
-pub(crate) struct RefusedVolumes(Mutex<Vec<Weak<VolumeId>>>);
-
-impl RefusedVolumes {
-    fn all(&self) -> Vec<u64> {
-        let mut known = self.0.lock();
-        known.retain(|volume| volume.strong_count() > 0);
-        known.iter().filter_map(Weak::upgrade).map(|volume| volume.0).collect()
-    }
-}
-
-impl Cluster {
-    /// Reports a guest whose IO is refused before it reaches the volume, which need not be open.
-    pub fn report_refusal(&self, volume: VolumeId) -> ReportedRefusal {
-        let volume = Arc::new(volume);
-        self.0.refused.0.lock().push(Arc::downgrade(&volume));
-        ReportedRefusal { _volume: volume }
-    }
-}
-
-fn waiting_io(volume: &Attachment) -> Option<WaitingIo> {
+fn waiting_io(volume: &ReportedVolume) -> Option<WaitingIo> {
     let waited = volume.stats.longest_wait().filter(|waited| *waited >= IO_STALLED_AFTER)?;
-    Some(WaitingIo { volume: volume.info.volume.0, seconds: waited.as_secs() })
+    Some(WaitingIo { volume: volume.id.0, seconds: waited.as_secs() })
 }
 
-fn report_of(cluster: &ClusterInner) -> ClientReport {
+fn report_of(cluster: &ClusterState) -> ClientReport {
     ClientReport {
         client: cluster.client,
         description: cluster.config.description.clone(),
@@ -75,7 +29,7 @@ fn report_of(cluster: &ClusterInner) -> ClientReport {
 }
 
 /// Reports until the client is dropped.
-pub(crate) async fn report(weak: Weak<ClusterInner>) {
+pub(crate) async fn report(weak: Weak<ClusterState>) {
     let mut probe_round = 0;
     loop {
         tokio::time::sleep(CLIENT_REPORT_INTERVAL).await;
@@ -103,13 +57,13 @@ pub(crate) async fn report(weak: Weak<ClusterInner>) {
 }
 
 /// Logs when a volume's IO stalls and resumes. Apart from [`report`], which may wait for the MDS.
-pub(crate) async fn log_stalls(weak: Weak<ClusterInner>) {
+pub(crate) async fn log_stalls(weak: Weak<ClusterState>) {
     let mut before = BTreeSet::new();
     loop {
         tokio::time::sleep(CLIENT_REPORT_INTERVAL).await;
         let Some(cluster) = weak.upgrade() else { return };
         let stalled = cluster.volumes.all().into_iter().filter(|v| waiting_io(v).is_some());
-        let now: BTreeSet<String> = stalled.map(|volume| volume.info.name.to_string()).collect();
+        let now: BTreeSet<String> = stalled.map(|volume| volume.name.to_string()).collect();
         for volume in now.difference(&before) {
             let links = cluster.config.network.broken_links();
             let unreachable: Vec<&str> = links.iter().map(|link| &link.addr[..]).collect();

@@ -32,8 +32,8 @@
 //!
 //! An abandoned write (IO timeout, dropped future) has no attempt B; see `abandoned.rs`.
 
-use crate::cluster::Workload;
-use crate::path::routing::{LeaderTarget, ReplicaAddr};
+use crate::cluster::config::Workload;
+use crate::cluster::routing::{LeaderTarget, ReplicaAddr};
 use ogee_common::clock::{self, Instant};
 use ogee_common::id::{ChunkserverId, ConnectionGeneration, CopysetId, SessionId};
 use ogee_common::limits::{INFLIGHT_BYTES_MAX, INFLIGHT_REQUESTS_MAX};

@@ -3,7 +3,6 @@
 //! It sets environment variables as `NAME=VALUE` lines, in the format of systemd's
 //! `EnvironmentFile=`. The host's daemon units read the same file.
 
-use crate::discovery::{DiscoveryError, read_if_exists};
 use std::collections::HashMap;
 use std::path::PathBuf;
 
@@ -12,19 +11,17 @@ pub(crate) const PATH: &str = "/etc/ogee/client.conf";
 /// Overrides the path, for tests.
 const PATH_VARIABLE: &str = "OGEE_CLIENT_CONF";
 
+/// The file that this process reads.
+pub(crate) fn path() -> PathBuf {
+    std::env::var_os(PATH_VARIABLE).map_or_else(|| PathBuf::from(PATH), PathBuf::from)
+}
+
 /// The variables that the file sets.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub(crate) struct HostConf(HashMap<String, String>);
 
 impl HostConf {
-    /// Reads the file. A missing file counts as empty.
-    pub(crate) fn load() -> Result<Self, DiscoveryError> {
-        let path =
-            std::env::var_os(PATH_VARIABLE).map_or_else(|| PathBuf::from(PATH), PathBuf::from);
-        Ok(Self::parse(&read_if_exists(&path)?.unwrap_or_default()))
-    }
-
-    fn parse(text: &str) -> Self {
+    pub(crate) fn parse(text: &str) -> Self {
         let lines = text.lines().map(str::trim).filter(|line| !line.starts_with(['#', ';']));
         let set = lines.filter_map(|line| line.split_once('='));
         Self(

@@ -1,8 +1,8 @@
 //! Traits through which a lazily restored volume reads its missing pages from a backup.
 //!
-//! `snapclone` implements them, since it knows the formats, keys and servers. `fetch.rs` calls them
-//! and adds caching and retries. Invariants: a source returns verified content or an error. Backups
-//! are immutable, so a block's content never changes.
+//! `snapclone` implements them, since it knows the formats, keys and servers. `backed/fetch.rs`
+//! calls them and adds caching and retries. Invariants: a source returns verified content or an
+//! error. Backups are immutable, so a block's content never changes.
 
 use bytes::Bytes;
 use futures_util::future::BoxFuture;

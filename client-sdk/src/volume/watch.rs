@@ -11,11 +11,11 @@
 //! tokens must not repeat across MDS leaders.
 
 use crate::attachment::Attachment;
+use crate::attachment::admission::DrainOutcome;
+use crate::attachment::layout::LayoutQuery;
 use crate::backed::fetch::LazyBackup;
 use crate::control::AbortOnDrop;
 use crate::mds_client::{MdsClient, refusal};
-use crate::path::admission::DrainOutcome;
-use crate::path::layout::LayoutQuery;
 use crate::stats::bump;
 use ogee_common::backoff::Backoff;
 use ogee_common::clock;
@@ -185,7 +185,7 @@ impl AttachWatcher {
     }
 }
 
-/// One quiesce from its announcement to its end. See the drawing in `path/admission.rs`.
+/// One quiesce from its announcement to its end. See the drawing in `attachment/admission.rs`.
 async fn drain_and_acknowledge(at: Weak<Attachment>, token: u64) {
     let Some(strong) = at.upgrade() else { return };
     let began = clock::now();

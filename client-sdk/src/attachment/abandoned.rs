@@ -12,7 +12,7 @@
 //! 2. Open the layer again (`attempt.rs`). This entry is proposed after step 1, in the same term or
 //!    a later one. So A precedes it in the log or is never committed.
 
-use crate::path::session::ClientSession;
+use crate::session::ClientSession;
 use ogee_common::id::{CopysetId, SessionId, VolumeSeq};
 use parking_lot::Mutex;
 use std::collections::{BTreeMap, BTreeSet};

@@ -1,9 +1,8 @@
 //! Renews a client's certificate through the MDS, once a third of its life has passed.
 
-use crate::cluster::Cluster;
 use crate::mds_client::{MdsCallError, MdsClient};
 use ogee_common::{rng, sim};
-use ogee_proto::access::{Holder, Principal, store_certificate};
+use ogee_proto::access::{Holder, store_certificate};
 use ogee_proto::net::{Network, TlsError, UPKEEP_INTERVAL};
 
 /// After a failure, the next attempt waits for this part of the certificate's life.
@@ -20,7 +19,7 @@ pub enum RenewalError {
     Folder(#[from] TlsError),
 }
 
-async fn renew_if_due(network: &Network, mds: &MdsClient) -> Result<(), RenewalError> {
+pub(super) async fn renew_if_due(network: &Network, mds: &MdsClient) -> Result<(), RenewalError> {
     network.tend().await?;
     let (Some(own), Some(dir)) = (network.certificate(), network.tls_dir()) else { return Ok(()) };
     if own.life.is_due() && matches!(own.holder, Holder::Member(_)) {
@@ -44,20 +43,5 @@ pub(crate) async fn keep_renewing(network: Network, mds: MdsClient) {
             );
             tokio::time::sleep(rng::jitter(own.life.length() / RETRY_PART)).await;
         }
-    }
-}
-
-impl Cluster {
-    /// Who this client is; `None` without TLS.
-    pub fn principal(&self) -> Option<Principal> {
-        match &self.0.config.network.certificate()?.holder {
-            Holder::Member(own) => Some(own.clone()),
-            Holder::Invited(_) | Holder::Outsider => None,
-        }
-    }
-
-    /// Renews the certificate if that is due. A client that runs for some seconds does it anyway.
-    pub async fn renew_certificate(&self) -> Result<(), RenewalError> {
-        renew_if_due(&self.0.config.network, &self.0.mds).await
     }
 }

@@ -1,0 +1,39 @@
+//! What all volumes and background tasks of one client share.
+
+use crate::cluster::block_cache::BlockCache;
+use crate::cluster::config::ClusterConfig;
+use crate::cluster::reported::{OpenVolumes, RefusedVolumes};
+use crate::cluster::routing::RouteTable;
+use crate::control::RuntimeThread;
+use crate::mds_client::MdsClient;
+use std::sync::Arc;
+use tokio::runtime::Handle;
+
+#[derive(Debug)]
+pub(crate) struct ClusterState {
+    pub(crate) config: ClusterConfig,
+    pub(crate) mds: MdsClient,
+    pub(crate) client: u64,
+    pub(crate) routes: RouteTable,
+    pub(crate) volumes: OpenVolumes,
+    pub(crate) refused: RefusedVolumes,
+    /// Backup blocks cached for lazily restored volumes.
+    pub(crate) blocks: Arc<BlockCache>,
+    pub(super) control: RuntimeThread,
+}
+
+impl ClusterState {
+    /// Stores where the replicas of these copysets are. Each can relay to the others.
+    pub(crate) fn learn_copysets(&self, copysets: &[ogee_proto::mds::Copyset]) {
+        self.routes.install(copysets);
+        for copyset in copysets {
+            let addrs: Vec<String> = copyset.replicas.iter().map(|r| r.addr.clone()).collect();
+            self.config.network.add_relays(&addrs);
+        }
+    }
+
+    /// Where control work is spawned.
+    pub(crate) fn control(&self) -> &Handle {
+        &self.control.handle
+    }
+}
