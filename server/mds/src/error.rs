@@ -1,7 +1,6 @@
 //! [`MdsError`]: why a node did not start or stopped.
 
 use crate::config::ConfigError;
-use crate::identity::FORMAT;
 use ogee_raft::{OpenError, WalError};
 use std::error::Error;
 use std::path::{Path, PathBuf};
@@ -52,7 +51,7 @@ pub enum MdsError {
     NoIdentity(PathBuf),
     /// An incompatible version of Ogee wrote the data directory. Nothing in it was changed.
     #[error(
-        "{} has data format {found}, but this version of Ogee reads only format {FORMAT}; start \
+        "{} has data format {found}, but this version of Ogee reads only format {known}; start \
          it with the version that wrote it",
         dir.display()
     )]
@@ -61,6 +60,8 @@ pub enum MdsError {
         dir: PathBuf,
         /// Its format.
         found: u8,
+        /// The format of this version.
+        known: u8,
     },
     /// The data directory belongs to another node or cluster.
     #[error("{} belongs to node {node} of cluster {cluster:?}", dir.display())]
@@ -125,6 +126,10 @@ pub enum MdsError {
     },
 }
 
+#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
+#[error("the list of MDS nodes is damaged")]
+pub(crate) struct DamagedRoster;
+
 impl MdsError {
     pub(crate) fn damaged(dir: &Path, why: impl Into<String>) -> Self {
         Self::Damaged { dir: dir.to_owned(), why: why.into() }
@@ -135,7 +140,7 @@ impl MdsError {
         let causes = || std::iter::successors(self.source(), |&error| error.source());
         let is_damage = causes().any(|error| {
             WalError::is_corruption(error)
-                || error.is::<crate::nodes::roster_store::DamagedRoster>()
+                || error.is::<DamagedRoster>()
                 || error.downcast_ref().is_some_and(OpenError::is_gap)
         });
         let why = causes().map(ToString::to_string).collect::<Vec<_>>().join(": ");

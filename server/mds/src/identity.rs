@@ -120,7 +120,7 @@ pub(crate) fn claim(dir: &DataDir, config: &MdsConfig) -> Result<Identity, MdsEr
         Some(bytes) => {
             let found = Identity::decode(&bytes).map_err(|error| match error {
                 IdentityError::Format(found) => {
-                    MdsError::Format { dir: config.data_dir.clone(), found }
+                    MdsError::Format { dir: config.data_dir.clone(), found, known: FORMAT }
                 }
                 IdentityError::Damaged => MdsError::damaged(&config.data_dir, error.to_string()),
             })?;

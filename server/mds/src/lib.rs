@@ -8,7 +8,7 @@
 //!
 //! The service is made of *subjects*, such as the trash or the pools. A subject is a struct with
 //! all its methods in one file. Its fields name what it uses, and only that file can look into its
-//! `memory`. Each module uses only those below it:
+//! `memory`. No module uses one from a higher row:
 //!
 //! | module | what |
 //! | --- | --- |

@@ -141,8 +141,8 @@ impl ClusterScene {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::rebalance::DiskRoom;
     use crate::rebuild::tests::{scene, want};
+    use crate::room::DiskRoom;
 
     /// The new replicas on each disk of a pool with three replicas.
     fn gains(zones: &[usize], copysets: &[&[u32]], copysets_wanted: u32) -> Vec<usize> {

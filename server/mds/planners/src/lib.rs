@@ -23,6 +23,7 @@ pub mod placement;
 pub mod rebalance;
 pub mod rebuild;
 pub mod recovery;
+pub mod room;
 pub mod segments;
 pub mod slow;
 pub mod voters;

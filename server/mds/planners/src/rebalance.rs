@@ -8,6 +8,7 @@
 //! - At most [`REBALANCE_MOVES_MAX`] run at once, because guests need the disks more.
 
 use crate::rebuild::{ClusterScene, MoveAction};
+use crate::room::{DiskRoom, NEARLY_FULL_PERCENT};
 use ogee_common::id::{ChunkserverId, CopysetId, PoolId, ReplicaId};
 use ogee_mds_machine::row::{CopysetRow, ReplicaRow};
 use std::cmp::Ordering;
@@ -17,20 +18,8 @@ use std::collections::{BTreeMap, HashMap, HashSet};
 const REBALANCE_MOVES_MAX: usize = 2;
 /// Maximum moves in a preview.
 const PREVIEW_MAX: usize = 10_000;
-/// Above this, a disk gives replicas to emptier ones even if it holds no more than its share.
-const NEARLY_FULL_PERCENT: u64 = 85;
 /// The gap between the rules for giving and for taking, which keeps a replica from coming back.
 const MARGIN_PERCENT: u64 = 5;
-
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct DiskRoom {
-    /// Never 0.
-    pub capacity_bytes: u64,
-    /// Bytes that can still be allocated.
-    pub free_bytes: u64,
-    /// Bytes of all replicas on it.
-    pub data_bytes: u64,
-}
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Transfer {
@@ -77,32 +66,6 @@ impl DiskShare {
         let crowds = other.used_percent() + MARGIN_PERCENT >= NEARLY_FULL_PERCENT
             && other.used_percent() > own.used_percent();
         relieves || evens && !crowds
-    }
-}
-
-impl DiskRoom {
-    fn used_percent(self) -> u64 {
-        self.capacity_bytes.saturating_sub(self.free_bytes).saturating_mul(100)
-            / self.capacity_bytes
-    }
-
-    /// Whether 2 % stay free after these bytes were added.
-    pub(crate) fn can_take(self, bytes: u64) -> bool {
-        self.free_bytes.saturating_sub(bytes) > self.capacity_bytes / 50
-    }
-
-    pub fn is_nearly_full(self) -> bool {
-        self.used_percent() >= NEARLY_FULL_PERCENT
-    }
-
-    pub fn with(self, bytes: u64) -> Self {
-        let free_bytes = self.free_bytes.saturating_sub(bytes);
-        Self { free_bytes, data_bytes: self.data_bytes + bytes, ..self }
-    }
-
-    fn without(self, bytes: u64) -> Self {
-        let data_bytes = self.data_bytes.saturating_sub(bytes);
-        Self { free_bytes: self.free_bytes + bytes, data_bytes, ..self }
     }
 }
 

@@ -13,7 +13,7 @@
 //! - At most [`MOVES_MAX`] moves run at once, [`MOVES_PER_TARGET_MAX`] per target, so that rebuilds
 //!   do not starve guest IO.
 
-use crate::rebalance::DiskRoom;
+use crate::room::DiskRoom;
 use ogee_common::id::{ChunkserverId, CopysetId, PoolId, ReplicaId};
 use ogee_mds_machine::row::{CopysetRow, MoveRow, MoveState, PoolRow, ReplicaRow};
 use std::collections::{BTreeMap, HashMap, HashSet};

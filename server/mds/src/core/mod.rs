@@ -137,7 +137,7 @@ impl Core {
     }
 
     /// The voters that this node cannot reach, if it knows no leader and lacks a majority.
-    pub(crate) fn missing_majority(&self) -> Option<Vec<String>> {
+    fn missing_majority(&self) -> Option<Vec<String>> {
         let voters = self.log.group().filter(|group| !group.has_quorum())?.members();
         let broken = self.nodes.callers.network.broken_links();
         let describe = |node: &u32| {

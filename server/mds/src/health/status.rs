@@ -1,5 +1,5 @@
-//! The shell around [`ogee_mds_planners::health`]: collects its facts, and serves its verdicts as status,
-//! `ok-to-stop` and events.
+//! The shell around [`ogee_mds_planners::health`]: collects its facts, and serves its verdicts as
+//! status, `ok-to-stop` and events.
 
 use crate::access::members::Members;
 use crate::call::caller::Caller;

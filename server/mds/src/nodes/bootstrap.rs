@@ -14,7 +14,8 @@
 //! roster.
 
 use super::callers::{Callers, ProbeResult, is_final};
-use super::roster_store::{OwnNode, RosterStore, StoredRoster, roster_of};
+use super::own::OwnNode;
+use super::roster_store::{RosterStore, StoredRoster, roster_of};
 use crate::config::{ConfigError, ConfigProblem, MdsConfig, PeerConfig};
 use crate::error::{MdsError, MdsErrorStage};
 use crate::identity::{self, Identity};

@@ -2,7 +2,7 @@
 //!
 //! Invariant: every call ends within its timeout. Connections are kept, one for each address.
 
-use super::roster_store::OwnNode;
+use super::own::OwnNode;
 use ogee_proto::mds::mds_client::MdsClient;
 use ogee_proto::mds::{JoinMdsReply, JoinMdsRequest, MeetMdsReply, MeetMdsRequest};
 use ogee_proto::net::{Address, Network, channel};

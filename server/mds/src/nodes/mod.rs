@@ -5,11 +5,13 @@
 //! | --- | --- |
 //! | `bootstrap` | bootstrapping an empty data directory |
 //! | `roster_store` | the durable roster and node addresses |
+//! | `own` | this node's number, instance and address |
 //! | `callers` | calls between nodes |
 //! | `watch` | the leader's view of node liveness |
 
 pub(crate) mod bootstrap;
 pub(crate) mod callers;
+mod own;
 pub(crate) mod roster_store;
 pub(crate) mod watch;
 

@@ -7,6 +7,8 @@
 //! intended data directory or fails.
 
 use super::callers::Callers;
+use super::own::OwnNode;
+use crate::error::DamagedRoster;
 use ogee_common::checksum::crc32c;
 use ogee_common::clock::{self, Instant};
 use ogee_common::sim::{self, InjectedBug};
@@ -28,29 +30,6 @@ const MAGIC: &[u8; 9] = b"OGEEMDSN\x01";
 /// Maximum file size: enough for thousands of nodes, including removed ones.
 const BYTES_MAX: u64 = 1 << 20;
 
-/// This node.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) struct OwnNode {
-    /// Its number; 0: not a member yet.
-    pub(crate) number: u32,
-    /// The number in its configuration, under which it may form a cluster.
-    pub(crate) configured: u32,
-    /// Random id of its data directory.
-    pub(crate) instance: [u8; 16],
-    /// Where others reach it.
-    pub(crate) addr: SocketAddr,
-    pub(crate) cluster: String,
-}
-
-impl OwnNode {
-    /// Describes this node to its peers.
-    pub(crate) fn message(&self) -> mds::MdsNode {
-        let id = if self.number == 0 { self.configured } else { self.number };
-        let instance = bytes::Bytes::copy_from_slice(&self.instance);
-        mds::MdsNode { id, addr: self.addr.to_string(), instance, removed: false }
-    }
-}
-
 /// The contents of the `roster` file.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct StoredRoster {
@@ -59,10 +38,6 @@ pub(crate) struct StoredRoster {
     /// By number, removed ones included.
     pub(crate) nodes: Roster,
 }
-
-#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
-#[error("the list of MDS nodes is damaged")]
-pub(crate) struct DamagedRoster;
 
 impl StoredRoster {
     fn encode(&self) -> Vec<u8> {

@@ -1,10 +1,10 @@
 //! Marks lost chunkservers out and drives replica moves.
 //!
-//! The leader plans once a second ([`Moves::manage_replicas`], [`ogee_mds_planners::rebuild`]); the rest
-//! happens in heartbeats. The MDS tells the target to create a replica, and the copyset's leader to
-//! add it and remove the old one. It then adopts the membership that this leader reports as
-//! committed. Any step may be repeated or lost. Invariant: the MDS orders a replica deleted only if
-//! the rows show it as replaced or being rebuilt in place. Unknown replicas are kept and listed.
+//! The leader plans once a second ([`Moves::manage_replicas`], [`ogee_mds_planners::rebuild`]); the
+//! rest happens in heartbeats. The MDS tells the target to create a replica, and the copyset's
+//! leader to add it and remove the old one. It then adopts the membership that this leader reports
+//! as committed. Any step may be repeated or lost. Invariant: the MDS orders a replica deleted only
+//! if the rows show it as replaced or being rebuilt in place. Unknown replicas are kept and listed.
 
 use super::scene::Scenes;
 use crate::call::convert::{self, count_of};

@@ -9,8 +9,8 @@ use ogee_mds_machine::row::{
     ChunkserverRow, CopysetRow, FallbackRow, MoveRow, OutRow, PoolNameRow, PoolRow,
     RebalancePausedRow,
 };
-use ogee_mds_planners::rebalance::DiskRoom;
 use ogee_mds_planners::rebuild::{CandidateDisk, ClusterScene};
+use ogee_mds_planners::room::DiskRoom;
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
