@@ -161,7 +161,8 @@ impl SharedRows {
         resident.addresses(&Tx::for_reader(&*self.store, &resident))
     }
 
-    fn load_resident(&self) -> Result<(), RowError> {
+    /// Rebuilds what readers find in memory from the store.
+    pub fn load_resident(&self) -> Result<(), RowError> {
         *self.resident.write() = Resident::load(&*self.store)?;
         Ok(())
     }

@@ -747,6 +747,13 @@ pub struct MdsNodeRow {
     pub removed: bool,
 }
 
+impl MdsNodeRow {
+    /// Whether a message describes this node's data directory.
+    pub fn is(&self, node: &ogee_proto::mds::MdsNode) -> bool {
+        self.instance[..] == node.instance[..]
+    }
+}
+
 // The trash. See `machine::trash`.
 
 /// The trash clock: milliseconds that leaders have measured while the trash held something.

@@ -261,7 +261,7 @@ impl Members {
         let path = names::path("path", &r.path)?;
         let name = names::existing_snapshot(&r.name)?;
         let command = Command::Access(AccessCommand::Share { path, name, shared: r.shared });
-        Ok(convert::changed_snapshot(self.core.propose(command).await?)?.into())
+        convert::changed_snapshot(self.core.propose(command).await?).map(convert::snapshot)
     }
 
     pub(crate) async fn set_tenant(&self, r: mds::SetTenantRequest) -> Result<mds::Tenant> {

@@ -49,40 +49,38 @@ pub(crate) fn volume(v: VolumeInfo, options: VolumeOptionsRow) -> mds::Volume {
     }
 }
 
-impl From<ListingEntry> for mds::Volume {
-    fn from(listed: ListingEntry) -> Self {
-        match listed {
-            ListingEntry::Volume(info, options) => volume(*info, options),
-            ListingEntry::Folder(path) => Self { path, directory: true, ..Self::default() },
+pub(crate) fn listed(listed: ListingEntry) -> mds::Volume {
+    match listed {
+        ListingEntry::Volume(info, options) => volume(*info, options),
+        ListingEntry::Folder(path) => {
+            mds::Volume { path, directory: true, ..mds::Volume::default() }
         }
     }
 }
 
-impl From<SnapshotInfo> for mds::Snapshot {
-    fn from(s: SnapshotInfo) -> Self {
-        let consistency = match s.consistency {
-            Consistency::Quiesced => "quiesced",
-            Consistency::Detached => "detached",
-            Consistency::Bypassed => "bypassed",
-        };
-        Self {
-            id: s.id.0,
-            name: s.name,
-            volume: s.volume.0,
-            volume_path: s.volume_path,
-            layer: s.layer.0,
-            seq: s.seq.0,
-            size_bytes: s.size_bytes,
-            created_unix_ms: s.created_unix_ms,
-            ready: s.ready,
-            clones: s.clones,
-            group_size: s.group_size,
-            shared: s.shared,
-            labels: s.labels,
-            deleted_volume: s.deleted_volume.unwrap_or_default(),
-            consistency: consistency.to_owned(),
-            group: s.group.map_or(0, |g| g.0),
-        }
+pub(crate) fn snapshot(s: SnapshotInfo) -> mds::Snapshot {
+    let consistency = match s.consistency {
+        Consistency::Quiesced => "quiesced",
+        Consistency::Detached => "detached",
+        Consistency::Bypassed => "bypassed",
+    };
+    mds::Snapshot {
+        id: s.id.0,
+        name: s.name,
+        volume: s.volume.0,
+        volume_path: s.volume_path,
+        layer: s.layer.0,
+        seq: s.seq.0,
+        size_bytes: s.size_bytes,
+        created_unix_ms: s.created_unix_ms,
+        ready: s.ready,
+        clones: s.clones,
+        group_size: s.group_size,
+        shared: s.shared,
+        labels: s.labels,
+        deleted_volume: s.deleted_volume.unwrap_or_default(),
+        consistency: consistency.to_owned(),
+        group: s.group.map_or(0, |g| g.0),
     }
 }
 

@@ -18,7 +18,7 @@ use ogee_mds_machine::nodes::{NodeCommand, Roster, roster};
 use ogee_mds_machine::row::ChunkserverRow;
 use ogee_mds_planners::voters::{self, MembershipStep};
 use ogee_proto::mds::{JoinMdsRequest, MdsNode};
-use ogee_raft::{AddressBook as _, MembershipError, RaftGroup};
+use ogee_raft::{MembershipError, RaftGroup};
 use std::path::Path;
 use std::time::Duration;
 use tokio::task::JoinHandle;

@@ -25,7 +25,7 @@ use ogee_mds_machine::tx::Tx;
 use ogee_mds_machine::{Step, info, namespace, salvage};
 use ogee_mds_planners::health::{
     ClientFacts, CopysetFacts, CopysetHealth, CopysetState, DiskFacts, HealthFacts, OBSERVATION,
-    Presence, Problem, ProblemKind, ReplicaState, worst_severity,
+    Presence, ProblemKind, ReplicaState, worst_severity,
 };
 use ogee_mds_planners::rebuild::ClusterScene;
 use ogee_proto::{feature_level, mds};
@@ -81,12 +81,6 @@ pub(crate) struct HealthMemory {
     probe_round: AtomicU64,
     /// The problems of a second ago.
     previous: Mutex<Vec<RecordedProblem>>,
-}
-
-impl From<Problem> for RecordedProblem {
-    fn from(Problem { kind, subject, text, .. }: Problem) -> Self {
-        Self { kind: kind.as_str().into(), subject, severity: kind.severity(), text }
-    }
 }
 
 fn message(problem: RecordedProblem, volumes: Vec<u64>) -> mds::Problem {

@@ -70,13 +70,6 @@ impl StoredRoster {
     }
 }
 
-impl MdsNodeRow {
-    /// Whether a message describes this node's data directory.
-    pub(super) fn is(&self, node: &mds::MdsNode) -> bool {
-        self.instance[..] == node.instance[..]
-    }
-}
-
 /// Whether `known` contains every entry of `rows`.
 pub(crate) fn covers(known: &Roster, rows: &Roster) -> bool {
     rows.iter().all(|(node, row)| known.get(node) == Some(row))

@@ -18,6 +18,7 @@ use ogee_mds_machine::tenants::{self, TenantRow};
 use ogee_mds_machine::trash::TrashCommand;
 use ogee_proto::PRINCIPAL_METADATA;
 use ogee_proto::access::{Authority, CERTIFICATE_LIFE, Certificate, CopyUpRight, Holder, Ticket};
+use ogee_proto::mds::mds_server::Mds;
 use ogee_proto::mds::{self as m, CertificateLife};
 use ogee_proto::net::{Network, Peer, TlsConfig};
 use std::sync::Arc;

@@ -52,7 +52,7 @@ fn for_caller(tx: &Tx<'_>, all: Vec<SnapshotInfo>) -> Step<Vec<mds::Snapshot>> {
     let mut shown = vec![];
     for snapshot in all {
         if snapshot.shared || caller.sees(tx, snapshot.volume)? {
-            shown.push(snapshot.into());
+            shown.push(convert::snapshot(snapshot));
         }
     }
     Ok(shown)
@@ -76,7 +76,7 @@ impl Snapshots {
         r: mds::CreateSnapshotRequest,
     ) -> Result<mds::Snapshot> {
         let path = names::path("path", &r.path)?;
-        let name = names::changed_snapshot(&r.name)?;
+        let name = names::snapshot(&r.name)?;
         self.core.lead().await?;
         let volume = self.core.volume_at(&path)?;
         let this = self.clone();
@@ -84,7 +84,7 @@ impl Snapshots {
             let op_guard = this.ops.wait(volume).await;
             this.quiescer.snapshot_head(id, &op_guard, Some(&name)).await
         });
-        Ok(info.await?.into())
+        Ok(convert::snapshot(info.await?))
     }
 
     pub(crate) async fn list_snapshots(

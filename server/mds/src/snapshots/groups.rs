@@ -20,7 +20,7 @@
 use super::calls::{detached, refuse_twice};
 use super::quiesce::{ATTEMPTS, Quiesced, Quiescer};
 use crate::call::error::{CallError, Result};
-use crate::call::names;
+use crate::call::{convert, names};
 use crate::core::{Core, RequestId};
 use crate::memory::client_registry::ClientRegistry;
 use crate::memory::ops::{VolumeOpGuard, VolumeOps};
@@ -100,7 +100,7 @@ impl SnapshotGroups {
             this.snapshot_group(request, &wanted, &turns).await
         });
         let (group, snapshots) = taken.await?;
-        let snapshots = snapshots.into_iter().map(Into::into).collect();
+        let snapshots = snapshots.into_iter().map(convert::snapshot).collect();
         Ok(mds::SnapshotGroup { group: group.0, snapshots })
     }
 

@@ -190,7 +190,8 @@ impl Volumes {
             }
             _ => self.core.read(|tx| info::list(tx, &listing))?,
         };
-        let volumes = volumes.into_iter().map(|entry| self.takeovers.with_client(entry.into()));
+        let volumes =
+            volumes.into_iter().map(|entry| self.takeovers.with_client(convert::listed(entry)));
         Ok(mds::ListVolumesReply { volumes: volumes.collect::<Result<_>>()?, more })
     }
 

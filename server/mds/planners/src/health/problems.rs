@@ -9,7 +9,7 @@ use super::{
 };
 use ogee_common::id::ChunkserverId;
 use ogee_common::sim::{self, InjectedBug};
-use ogee_mds_machine::events::Severity;
+use ogee_mds_machine::events::{RecordedProblem, Severity};
 use ogee_proto::mds::BrokenLink;
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
@@ -19,6 +19,12 @@ use std::fmt::Display;
 const SHOWN_MAX: usize = 8;
 /// Far more than a report is on its way.
 const CLOCK_SKEW_MAX_MS: u64 = 10_000;
+
+impl From<Problem> for RecordedProblem {
+    fn from(Problem { kind, subject, text, .. }: Problem) -> Self {
+        Self { kind: kind.as_str().into(), subject, severity: kind.severity(), text }
+    }
+}
 
 /// The cluster's health.
 pub fn worst_severity(problems: &[Problem]) -> Severity {
