@@ -63,7 +63,7 @@ pub(crate) struct Attachment {
     pub(crate) stats: Arc<Stats>,
     /// Wakes the control task to ask the MDS for the current state.
     pub(crate) resubscribe: Arc<Notify>,
-    /// Whether the name led to other content when `renew.rs` last got an answer.
+    /// Whether the name led to other content when `volume/renew.rs` last got an answer.
     pub(crate) is_replaced: AtomicBool,
     /// Keeps the volume in the reports to the MDS.
     reported: Mutex<Option<Arc<ReportedVolume>>>,
@@ -211,7 +211,7 @@ impl Attachment {
     }
 
     /// Asks the MDS for the replicas of copysets that are new to this process. A failure is
-    /// harmless: `resolve.rs` asks again when they are needed.
+    /// harmless: `path/resolve.rs` asks again when they are needed.
     pub(crate) async fn learn_replicas(&self, copysets: &[CopysetId]) {
         let ids = self.cluster.routes.unknown(copysets);
         if ids.is_empty() {

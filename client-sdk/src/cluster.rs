@@ -20,6 +20,7 @@ use crate::cluster::routing::RouteTable;
 use crate::cluster::state::ClusterState;
 use crate::control::RuntimeThread;
 use crate::mds_client::{MdsCallError, MdsClient};
+use futures_util::future::BoxFuture;
 use ogee_common::id::VolumeId;
 use ogee_common::limits as l;
 use ogee_common::rng;
@@ -40,10 +41,12 @@ impl Cluster {
     /// # Errors
     /// `invalid-argument` without an address, `unavailable` when no MDS leader answers within
     /// [`ogee_common::limits::MDS_CALL_TIMEOUT`].
-    pub async fn connect(config: ClusterConfig) -> Result<Self, MdsCallError> {
-        let cluster = Self::connect_lazy(config)?;
-        cluster.mds().cluster_status().await?;
-        Ok(cluster)
+    pub fn connect(config: ClusterConfig) -> BoxFuture<'static, Result<Self, MdsCallError>> {
+        Box::pin(async move {
+            let cluster = Self::connect_lazy(config)?;
+            cluster.mds().cluster_status().await?;
+            Ok(cluster)
+        })
     }
 
     /// As [`Cluster::connect`], without asking the MDS anything yet.

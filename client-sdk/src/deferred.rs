@@ -13,7 +13,8 @@
 //! - The volume is taken only from the *source*: the tenure that `source` belongs to. After a third
 //!   client or a rollback, the guest's caches are outdated. Our own attach begins a new tenure too,
 //!   so whoever has lost the volume never takes it back, even after a restart.
-//! - No write is sent before the attach is granted, so the fence (`attachment/fence.rs`) covers them all.
+//! - No write is sent before the attach is granted, so the fence (`attachment/fence.rs`) covers
+//!   them all.
 
 use crate::attachment::types::{OpenError, OpenMode, OpenResult};
 use crate::block_device::{
@@ -24,6 +25,7 @@ use crate::control::AbortOnDrop;
 use crate::mds_client::MdsCallError;
 use crate::volume::Volume;
 use bytes::Bytes;
+use futures_util::future::BoxFuture;
 use ogee_common::id::{AttachEpoch, VolumeId};
 use ogee_common::name::VolumeRef;
 use ogee_proto::{MdsErrorKind, mds};
@@ -83,19 +85,21 @@ fn is_conflict(error: &OpenError) -> bool {
 impl DeferredVolume {
     /// The `source` for a migration that begins now. Takes two seconds if the volume is free,
     /// because an idle guest that has just migrated may be about to attach it.
-    pub async fn find_source(
+    pub fn find_source(
         cluster: &Cluster,
         volume: VolumeId,
-    ) -> Result<AttachEpoch, MdsCallError> {
-        let mut found = find(cluster, volume).await?;
-        for _ in 0..GRACE_POLLS {
-            if found.attached || found.attach_epoch == 0 {
-                break;
+    ) -> BoxFuture<'_, Result<AttachEpoch, MdsCallError>> {
+        Box::pin(async move {
+            let mut found = find(cluster, volume).await?;
+            for _ in 0..GRACE_POLLS {
+                if found.attached || found.attach_epoch == 0 {
+                    break;
+                }
+                tokio::time::sleep(POLL_INTERVAL).await;
+                found = find(cluster, volume).await?;
             }
-            tokio::time::sleep(POLL_INTERVAL).await;
-            found = find(cluster, volume).await?;
-        }
-        Ok(AttachEpoch(found.attach_epoch))
+            Ok(AttachEpoch(found.attach_epoch))
+        })
     }
 
     /// Opens a volume without disturbing the client of the attach `source`. A volume that is
@@ -111,24 +115,36 @@ impl DeferredVolume {
         source: AttachEpoch,
         has_client: impl Fn() -> bool + Send + 'static,
     ) -> Result<Self, OpenError> {
-        match Volume::open_known(cluster, volume, last_name, OpenMode::Resume).await {
-            Err(error) if is_conflict(&error) => {}
-            resumed => return resumed.map(Self::from),
-        }
-        let reader = Volume::open_known(cluster, volume, last_name, OpenMode::ReadOnly).await?;
-        let pending = Arc::new(PendingAttach {
-            reader: reader.clone(),
-            source,
-            state: watch::Sender::new(DeferredState::Waiting),
-            has_write: watch::Sender::new(false),
-            asking: Mutex::new(()),
-        });
-        let is_used = has_client();
-        if let Some(volume) = pending.try_attach(is_used).await? {
-            return Ok(volume.into());
-        }
-        let task = AbortOnDrop(cluster.0.control().spawn(pending.clone().run(has_client)));
-        Ok(Self { pending: Some((pending, Arc::new(task))), ..reader.into() })
+        Self::open_boxed(cluster, volume, last_name, source, Box::new(has_client)).await
+    }
+
+    fn open_boxed<'a>(
+        cluster: &'a Cluster,
+        volume: VolumeId,
+        last_name: &'a VolumeRef,
+        source: AttachEpoch,
+        has_client: Box<dyn Fn() -> bool + Send>,
+    ) -> BoxFuture<'a, Result<Self, OpenError>> {
+        Box::pin(async move {
+            match Volume::open_known(cluster, volume, last_name, OpenMode::Resume).await {
+                Err(error) if is_conflict(&error) => {}
+                resumed => return resumed.map(Self::from),
+            }
+            let reader = Volume::open_known(cluster, volume, last_name, OpenMode::ReadOnly).await?;
+            let pending = Arc::new(PendingAttach {
+                reader: reader.clone(),
+                source,
+                state: watch::Sender::new(DeferredState::Waiting),
+                has_write: watch::Sender::new(false),
+                asking: Mutex::new(()),
+            });
+            let is_used = has_client();
+            if let Some(volume) = pending.try_attach(is_used).await? {
+                return Ok(volume.into());
+            }
+            let task = AbortOnDrop(cluster.0.control().spawn(pending.clone().run(has_client)));
+            Ok(Self { pending: Some((pending, Arc::new(task))), ..reader.into() })
+        })
     }
 
     /// The attach that serves reads now.

@@ -22,7 +22,8 @@
 //!   still has it attached. It may be the stopped source of a migration, whose ring holds requests
 //!   that have long since completed elsewhere.
 //! - The volume is not detached while a guest uses it, so the guest survives a daemon restart.
-//! - No IO is sent before the attach is granted, so the fence (`attachment/fence.rs`) covers every IO.
+//! - No IO is sent before the attach is granted, so the fence (`attachment/fence.rs`) covers every
+//!   IO.
 //! - An attach attempt is cancelled when its guest leaves.
 //! - IO waits for the attach, up to the IO timeout. Otherwise it fails only if the attach is
 //!   refused permanently or the guest leaves.
@@ -37,6 +38,7 @@ use crate::cluster::Cluster;
 use crate::mds_client::MdsCallError;
 use crate::volume::{DetachError, Volume, serial as own_serial};
 use bytes::Bytes;
+use futures_util::future::BoxFuture;
 use ogee_common::backoff::Backoff;
 use ogee_common::id::{LayerId, VolumeId};
 use ogee_common::limits::{
@@ -113,41 +115,48 @@ impl IncomingVolume {
     /// # Errors
     /// The volume does not exist or needs a backup that this process cannot read; the MDS is
     /// unreachable or its reply is invalid.
-    pub async fn look_up(
-        cluster: &Cluster,
-        path: &VolumePath,
-        serial: Option<&str>,
-    ) -> Result<Self, OpenError> {
-        let name = VolumeRef { path: path.clone(), snapshot: None };
-        let found = cluster.mds().stat_volume(StatVolumeRequest { path: path.to_string() }).await;
-        let found =
-            found.map_err(|source| OpenError::Attach { volume: name.to_string(), source })?;
-        let makes_sense = found.size_bytes <= VOLUME_BYTES_MAX
-            && found.size_bytes.is_multiple_of(u64::from(SECTOR_BYTES));
-        if !makes_sense {
-            return Err(OpenError::BadGrant { volume: name.to_string(), field: "size" });
-        }
-        let sector_bytes = if found.sector_bytes == 0 { SECTOR_BYTES } else { found.sector_bytes };
-        if ![SECTOR_BYTES, PAGE_BYTES].contains(&sector_bytes) {
-            return Err(OpenError::BadGrant { volume: name.to_string(), field: "sector size" });
-        }
-        if let Some(message) = &found.backup {
-            // Fail now rather than after the guest has arrived.
-            let known = can_read(cluster.0.config.backups.as_ref(), message);
-            known.map_err(|source| OpenError::NoRepository { volume: name.to_string(), source })?;
-        }
-        let shared = IncomingShared {
-            cluster: cluster.clone(),
-            name,
-            id: VolumeId(found.id),
-            layer: LayerId(found.layer),
-            serial: serial.map_or_else(|| own_serial(VolumeId(found.id)), str::to_owned),
-            sector_bytes,
-            state: watch::Sender::new(IncomingState::Waiting),
-            size: watch::Sender::new(found.size_bytes),
-            tasks: Mutex::default(),
-        };
-        Ok(Self { shared: Arc::new(shared), handle: Arc::default() })
+    pub fn look_up<'a>(
+        cluster: &'a Cluster,
+        path: &'a VolumePath,
+        serial: Option<&'a str>,
+    ) -> BoxFuture<'a, Result<Self, OpenError>> {
+        Box::pin(async move {
+            let name = VolumeRef { path: path.clone(), snapshot: None };
+            let found =
+                cluster.mds().stat_volume(StatVolumeRequest { path: path.to_string() }).await;
+            let found =
+                found.map_err(|source| OpenError::Attach { volume: name.to_string(), source })?;
+            let makes_sense = found.size_bytes <= VOLUME_BYTES_MAX
+                && found.size_bytes.is_multiple_of(u64::from(SECTOR_BYTES));
+            if !makes_sense {
+                return Err(OpenError::BadGrant { volume: name.to_string(), field: "size" });
+            }
+            let sector_bytes =
+                if found.sector_bytes == 0 { SECTOR_BYTES } else { found.sector_bytes };
+            if ![SECTOR_BYTES, PAGE_BYTES].contains(&sector_bytes) {
+                return Err(OpenError::BadGrant { volume: name.to_string(), field: "sector size" });
+            }
+            if let Some(message) = &found.backup {
+                // Fail now rather than after the guest has arrived.
+                let known = can_read(cluster.0.config.backups.as_ref(), message);
+                known.map_err(|source| OpenError::NoRepository {
+                    volume: name.to_string(),
+                    source,
+                })?;
+            }
+            let shared = IncomingShared {
+                cluster: cluster.clone(),
+                name,
+                id: VolumeId(found.id),
+                layer: LayerId(found.layer),
+                serial: serial.map_or_else(|| own_serial(VolumeId(found.id)), str::to_owned),
+                sector_bytes,
+                state: watch::Sender::new(IncomingState::Waiting),
+                size: watch::Sender::new(found.size_bytes),
+                tasks: Mutex::default(),
+            };
+            Ok(Self { shared: Arc::new(shared), handle: Arc::default() })
+        })
     }
 
     /// The volume's id.

@@ -8,6 +8,9 @@
 //! `attachment/admission.rs` (exact snapshots), `attachment/fence.rs` (one writer) and
 //! `limits/token_bucket.rs` (limits).
 //!
+//! Large async functions return a boxed future. Otherwise every crate that awaits one would compile
+//! it again.
+//!
 //! Modules import only from their own row and from rows below it, and never in a cycle:
 //!
 //! | modules | what |

@@ -1,8 +1,8 @@
 //! A session: one thread's connections to chunkservers, and each handle's limits on its requests.
 //!
-//! `Volume::for_thread` creates it; `attempt.rs` and `resolve.rs` use it. Connections are opened on
-//! demand, on the runtime that needs them. Handles of many volumes may share them (ADR 0028), but
-//! never their limits: a stalled volume must hold nothing that another one waits for.
+//! `Volume::for_thread` creates it; `path/attempt.rs` and `path/resolve.rs` use it. Connections are
+//! opened on demand, on the runtime that needs them. Handles of many volumes may share them (ADR
+//! 0028), but never their limits: a stalled volume must hold nothing that another one waits for.
 //!
 //! # Why a retried write is never applied after a later write
 //!
@@ -13,9 +13,9 @@
 //!
 //! 1. Every attempt names a Raft term. Both the leader and the state machine refuse it in any other
 //!    term. So A can only become a log entry of term(A), and B is an entry of term(B).
-//! 2. The term of a copyset's target never decreases (`routing.rs`), so term(A) <= term(B). Terms
-//!    in a Raft log never decrease either. If term(A) < term(B), then A's entry either precedes
-//!    B's, or is missing from the log of B's leader and will never be committed.
+//! 2. The term of a copyset's target never decreases (`cluster/routing.rs`), so term(A) <= term(B).
+//!    Terms in a Raft log never decrease either. If term(A) < term(B), then A's entry either
+//!    precedes B's, or is missing from the log of B's leader and will never be committed.
 //! 3. If term(A) = term(B), only one chunkserver can propose them: the leader of that term.
 //!    - *On the same connection*: requests are queued at the call and sent in that order
 //!      (`ogee_proto::link`). The chunkserver proposes them in order of arrival. So A was proposed
@@ -30,7 +30,7 @@
 //! ([`ClientSession::retire`]). A refused attempt matters only if the leader lost leadership after
 //! proposing it. Then the reply is `NotLeader`, the entry has term(A), and (2) applies.
 //!
-//! An abandoned write (IO timeout, dropped future) has no attempt B; see `abandoned.rs`.
+//! An abandoned write (IO timeout, dropped future) has no attempt B; see `attachment/abandoned.rs`.
 
 use crate::cluster::config::Workload;
 use crate::cluster::routing::{LeaderTarget, ReplicaAddr};

@@ -23,6 +23,7 @@ use crate::block_device::{
 use crate::cluster::Cluster;
 use crate::volume::Volume;
 use bytes::Bytes;
+use futures_util::future::BoxFuture;
 use ogee_common::backoff::Backoff;
 use ogee_common::id::{LayerId, VolumeId};
 use ogee_common::limits::{RETRY_BACKOFF_MAX, RETRY_BACKOFF_MIN};
@@ -50,18 +51,21 @@ pub struct StandbyVolume {
 impl StandbyVolume {
     /// Opens the volume read-only with [`Volume::open`] and loads its layout. `serial` overrides
     /// the one in [`DeviceInfo`].
-    pub async fn prepare(
-        cluster: &Cluster,
-        name: &VolumeRef,
-        serial: Option<&str>,
-    ) -> Result<Self, OpenError> {
-        let reader = Volume::open(cluster, name, OpenMode::ReadOnly).await?;
-        let reader = if let Some(serial) = serial { reader.with_serial(serial) } else { reader };
-        reader.load_layout().await;
-        let cluster = cluster.clone();
-        let name = name.clone();
-        let shared = StandbyShared { cluster, name, attached: OnceLock::new() };
-        Ok(Self { shared: Arc::new(shared), reader, handle: Arc::default() })
+    pub fn prepare<'a>(
+        cluster: &'a Cluster,
+        name: &'a VolumeRef,
+        serial: Option<&'a str>,
+    ) -> BoxFuture<'a, Result<Self, OpenError>> {
+        Box::pin(async move {
+            let reader = Volume::open(cluster, name, OpenMode::ReadOnly).await?;
+            let reader =
+                if let Some(serial) = serial { reader.with_serial(serial) } else { reader };
+            reader.load_layout().await;
+            let cluster = cluster.clone();
+            let name = name.clone();
+            let shared = StandbyShared { cluster, name, attached: OnceLock::new() };
+            Ok(Self { shared: Arc::new(shared), reader, handle: Arc::default() })
+        })
     }
 
     /// The id of the opened volume. Later renames do not affect it.
@@ -79,26 +83,29 @@ impl StandbyVolume {
     ///
     /// # Errors
     /// Another client has the volume, or the volume is gone.
-    pub async fn attach(&self) -> Result<Volume, OpenError> {
-        let StandbyShared { cluster, name, attached } = &*self.shared;
-        let mut backoff = Backoff::new(RETRY_BACKOFF_MIN, RETRY_BACKOFF_MAX);
-        loop {
-            if let Some(volume) = attached.get() {
-                return Ok(self.reader.with_attach_of(volume));
-            }
-            match Volume::open_known(cluster, self.id(), name, OpenMode::Resume).await {
-                Ok(volume) => {
-                    volume.at().layout.learn_from(&self.reader.at().layout);
-                    let volume = attached.get_or_init(|| volume);
+    pub fn attach(&self) -> BoxFuture<'_, Result<Volume, OpenError>> {
+        Box::pin(async move {
+            let StandbyShared { cluster, name, attached } = &*self.shared;
+            let mut backoff = Backoff::new(RETRY_BACKOFF_MIN, RETRY_BACKOFF_MAX);
+            loop {
+                if let Some(volume) = attached.get() {
                     return Ok(self.reader.with_attach_of(volume));
                 }
-                Err(OpenError::Attach { source, .. }) if source.kind.passes() => {
-                    tracing::warn!(target: "controlpath", volume = %name, error = %source, "taken over, and the MDS does not answer");
+                match Volume::open_known(cluster, self.id(), name, OpenMode::Resume).await {
+                    Ok(volume) => {
+                        volume.at().layout.learn_from(&self.reader.at().layout);
+                        let volume = attached.get_or_init(|| volume);
+                        return Ok(self.reader.with_attach_of(volume));
+                    }
+                    Err(OpenError::Attach { source, .. }) if source.kind.passes() => {
+                        tracing::warn!(target: "controlpath", volume = %name, error = %source,
+                            "taken over, and the MDS does not answer");
+                    }
+                    Err(error) => return Err(error),
                 }
-                Err(error) => return Err(error),
+                backoff.wait().await;
             }
-            backoff.wait().await;
-        }
+        })
     }
 
     /// This handle of the attached volume.

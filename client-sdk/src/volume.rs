@@ -30,6 +30,7 @@ use crate::stats::{IoKind, OpTimer, VolumeStats};
 use crate::volume::open::OpenedVolume;
 use crate::volume::renew::Renewal;
 use bytes::Bytes;
+use futures_util::future::BoxFuture;
 use ogee_common::id::VolumeId;
 use ogee_common::name::VolumeRef;
 use ogee_common::qos::VolumeLimits;
@@ -245,11 +246,14 @@ impl Volume {
     ///
     /// # Errors
     /// A query fails permanently, or the volume was closed.
-    pub async fn space(&self, on_progress: impl FnMut(u32, u32)) -> IoResult<VolumeSpace> {
+    pub async fn space(
+        &self,
+        mut on_progress: impl FnMut(u32, u32) + Send,
+    ) -> IoResult<VolumeSpace> {
         let size = self.info().size_bytes;
         let counted = async {
             let _permit = self.at.admission.enter_read()?;
-            self.path().space(size, on_progress).await
+            self.path().space(size, &mut on_progress).await
         };
         counted.await.map_err(|failure| failure.during("space", 0, size))
     }
@@ -271,30 +275,32 @@ impl Volume {
     /// It does not wait for cancelled or failed writes: the next writer's fence shuts those out.
     ///
     /// On error the volume stays closed for IO, and the caller may retry.
-    pub async fn detach(&self) -> Result<(), DetachError> {
-        // Close admission first, so that it refuses the IO that the throttle releases.
-        self.at.admission.refuse_new();
-        self.at.throttle.close();
-        self.at.admission.close().await;
-        if !self.at.is_read_only() && !self.is_fenced() {
-            let volume = self.at.info.volume.0;
-            let epoch = self.at.info.epoch.0;
-            let request = DetachVolumeRequest {
-                volume,
-                epoch,
-                unclean: self.at.admission.has_abandoned_writes(),
-            };
-            match self.at.cluster.mds.detach_volume(request).await {
-                // `Fenced` and `NotFound` mean that the attach has already ended.
-                Err(e) if !matches!(e.kind, MdsErrorKind::Fenced | MdsErrorKind::NotFound) => {
-                    return Err(DetachError(e));
+    pub fn detach(&self) -> BoxFuture<'_, Result<(), DetachError>> {
+        Box::pin(async move {
+            // Close admission first, so that it refuses the IO that the throttle releases.
+            self.at.admission.refuse_new();
+            self.at.throttle.close();
+            self.at.admission.close().await;
+            if !self.at.is_read_only() && !self.is_fenced() {
+                let volume = self.at.info.volume.0;
+                let epoch = self.at.info.epoch.0;
+                let request = DetachVolumeRequest {
+                    volume,
+                    epoch,
+                    unclean: self.at.admission.has_abandoned_writes(),
+                };
+                match self.at.cluster.mds.detach_volume(request).await {
+                    // `Fenced` and `NotFound` mean that the attach has already ended.
+                    Err(e) if !matches!(e.kind, MdsErrorKind::Fenced | MdsErrorKind::NotFound) => {
+                        return Err(DetachError(e));
+                    }
+                    _ => {}
                 }
-                _ => {}
             }
-        }
-        self.at.end(false);
-        self.at.stop_tasks();
-        Ok(())
+            self.at.end(false);
+            self.at.stop_tasks();
+            Ok(())
+        })
     }
 
     /// Loads the layout, skipping any part for which the MDS does not reply.

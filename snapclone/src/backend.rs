@@ -10,6 +10,7 @@ use crate::dir::DirBackend;
 use crate::error::{RepoError, RepoErrorKind, Result, if_found};
 use crate::repository::{NewRepository, Repository};
 use crate::s3::{S3Backend, S3Options};
+use futures_util::future::BoxFuture;
 use serde::Deserialize;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -62,27 +63,41 @@ impl Backend {
     }
 
     /// Checks that the storage can accept backups now.
-    pub(crate) async fn is_fit(&self) -> Result<()> {
-        match &self.0 {
-            BackendKind::Dir(dir) => dir.check_mounted(),
-            BackendKind::S3(s3) => s3.sound().await,
-        }
+    pub(crate) fn is_fit(&self) -> BoxFuture<'_, Result<()>> {
+        Box::pin(async move {
+            match &self.0 {
+                BackendKind::Dir(dir) => dir.check_mounted(),
+                BackendKind::S3(s3) => s3.sound().await,
+            }
+        })
     }
 
     /// Creates an object. Returns `false` if it already exists.
-    pub(crate) async fn create(&self, key: &str, object: Vec<u8>) -> Result<bool> {
-        match &self.0 {
-            BackendKind::Dir(dir) => dir.create(key, object).await,
-            BackendKind::S3(s3) => s3.create(key, object).await,
-        }
+    pub(crate) fn create<'a>(
+        &'a self,
+        key: &'a str,
+        object: Vec<u8>,
+    ) -> BoxFuture<'a, Result<bool>> {
+        Box::pin(async move {
+            match &self.0 {
+                BackendKind::Dir(dir) => dir.create(key, object).await,
+                BackendKind::S3(s3) => s3.create(key, object).await,
+            }
+        })
     }
 
     /// Creates or replaces an object.
-    pub(crate) async fn replace(&self, key: &str, object: Vec<u8>) -> Result<()> {
-        match &self.0 {
-            BackendKind::Dir(dir) => dir.replace(key, object).await,
-            BackendKind::S3(s3) => s3.replace(key, object).await,
-        }
+    pub(crate) fn replace<'a>(
+        &'a self,
+        key: &'a str,
+        object: Vec<u8>,
+    ) -> BoxFuture<'a, Result<()>> {
+        Box::pin(async move {
+            match &self.0 {
+                BackendKind::Dir(dir) => dir.replace(key, object).await,
+                BackendKind::S3(s3) => s3.replace(key, object).await,
+            }
+        })
     }
 
     /// Makes all objects created so far durable. Fails if the expected disk is not mounted.
@@ -102,11 +117,13 @@ impl Backend {
     }
 
     /// Reads an object of at most `max` bytes.
-    pub(crate) async fn get(&self, key: &str, max: usize) -> Result<Vec<u8>> {
-        match &self.0 {
-            BackendKind::Dir(dir) => dir.get(key, max).await,
-            BackendKind::S3(s3) => s3.get(key, max).await,
-        }
+    pub(crate) fn get<'a>(&'a self, key: &'a str, max: usize) -> BoxFuture<'a, Result<Vec<u8>>> {
+        Box::pin(async move {
+            match &self.0 {
+                BackendKind::Dir(dir) => dir.get(key, max).await,
+                BackendKind::S3(s3) => s3.get(key, max).await,
+            }
+        })
     }
 
     /// Like [`Backend::get`], but a missing object is `None`.
@@ -114,11 +131,13 @@ impl Backend {
         if_found(self.get(key, max).await)
     }
 
-    pub(crate) async fn exists(&self, key: &str) -> Result<bool> {
-        match &self.0 {
-            BackendKind::Dir(dir) => dir.exists(key).await,
-            BackendKind::S3(s3) => s3.exists(key).await,
-        }
+    pub(crate) fn exists<'a>(&'a self, key: &'a str) -> BoxFuture<'a, Result<bool>> {
+        Box::pin(async move {
+            match &self.0 {
+                BackendKind::Dir(dir) => dir.exists(key).await,
+                BackendKind::S3(s3) => s3.exists(key).await,
+            }
+        })
     }
 
     /// Maps and filters the keys under `prefix` (which ends in `/`) through `keep`, in any order.
@@ -134,11 +153,13 @@ impl Backend {
     }
 
     /// Deletes an object. A missing object is not an error.
-    pub(crate) async fn delete(&self, key: &str) -> Result<()> {
-        match &self.0 {
-            BackendKind::Dir(dir) => dir.delete(key).await,
-            BackendKind::S3(s3) => s3.delete(key).await,
-        }
+    pub(crate) fn delete<'a>(&'a self, key: &'a str) -> BoxFuture<'a, Result<()>> {
+        Box::pin(async move {
+            match &self.0 {
+                BackendKind::Dir(dir) => dir.delete(key).await,
+                BackendKind::S3(s3) => s3.delete(key).await,
+            }
+        })
     }
 
     /// Deletes temporary objects older than `age`, which crashed writers leave behind, and returns

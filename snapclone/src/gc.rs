@@ -11,6 +11,7 @@ use crate::layout::{BLOCKS, BlockRef, RUNS, parse_run_record, profile_key, run_r
 use crate::removal;
 use crate::repository::{IndexSlot, Repository};
 use crate::run::{open_or_over, read_record};
+use futures_util::future::BoxFuture;
 use futures_util::{StreamExt, TryStreamExt, stream};
 use ogee_common::clock;
 use ogee_common::limits::BACKUP_DELETES_PARALLEL;
@@ -39,59 +40,63 @@ pub struct GcReport {
 ///
 /// # Errors
 /// The repository fails, or a backup is damaged. Live backups are untouched, and a retry is safe.
-pub async fn collect(repo: &Repository, abandon_after: Duration) -> Result<GcReport> {
-    let mut report = GcReport::default();
-    let backend = &repo.backend;
-    backend.is_fit().await?;
-    // 0. Resolve removals whose process died.
-    report.removals_given_up = removal::give_up(repo, abandon_after).await?;
-    // 1. List removal marks before looking at runs.
-    let removed: HashSet<IndexKey> = repo.removed_keys().await?.into_iter().collect();
-    // 2. Abandon dead runs, so that they can never publish.
-    let mut runs = give_up(repo, abandon_after, &mut report).await?;
-    // 3. List candidates before open runs, so that none belongs to a run that starts later.
-    let candidates = backend.list(BLOCKS, BlockRef::parse).await?;
-    // 4. An open run protects itself, its bases and the runs it adopted.
-    runs.extend(backend.list(RUNS, parse_run_record).await?);
-    let (open, over) = open_or_over(repo, Vec::from_iter(runs)).await?;
-    let protected: HashSet<u64> =
-        open.iter().flat_map(|r| r.adopted.iter().chain([&r.target.run]).copied()).collect();
-    let bases: HashSet<&IndexKey> = open.iter().flat_map(|r| &r.bases).collect();
-    // 5. List indexes after runs: a run that is no longer open has published. List twice, because
-    //    the blocks of an index that a listing misses would count as garbage.
-    let is_dead = |key: &IndexKey| removed.contains(key) && !bases.contains(key);
-    let mut indexes = HashSet::new();
-    let mut live = HashSet::new();
-    for _ in 0..2 {
-        for key in repo.all_keys().await? {
-            if indexes.insert(key.clone()) && !is_dead(&key) {
-                mark(repo, &key, &mut live).await?;
+pub fn collect(repo: &Repository, abandon_after: Duration) -> BoxFuture<'_, Result<GcReport>> {
+    Box::pin(async move {
+        let mut report = GcReport::default();
+        let backend = &repo.backend;
+        backend.is_fit().await?;
+        // 0. Resolve removals whose process died.
+        report.removals_given_up = removal::give_up(repo, abandon_after).await?;
+        // 1. List removal marks before looking at runs.
+        let removed: HashSet<IndexKey> = repo.removed_keys().await?.into_iter().collect();
+        // 2. Abandon dead runs, so that they can never publish.
+        let mut runs = give_up(repo, abandon_after, &mut report).await?;
+        // 3. List candidates before open runs, so that none belongs to a run that starts later.
+        let candidates = backend.list(BLOCKS, BlockRef::parse).await?;
+        // 4. An open run protects itself, its bases and the runs it adopted.
+        runs.extend(backend.list(RUNS, parse_run_record).await?);
+        let (open, over) = open_or_over(repo, Vec::from_iter(runs)).await?;
+        let protected: HashSet<u64> =
+            open.iter().flat_map(|r| r.adopted.iter().chain([&r.target.run]).copied()).collect();
+        let bases: HashSet<&IndexKey> = open.iter().flat_map(|r| &r.bases).collect();
+        // 5. List indexes after runs: a run that is no longer open has published. List twice,
+        //    because the blocks of an index that a listing misses would count as garbage.
+        let is_dead = |key: &IndexKey| removed.contains(key) && !bases.contains(key);
+        let mut indexes = HashSet::new();
+        let mut live = HashSet::new();
+        for _ in 0..2 {
+            for key in repo.all_keys().await? {
+                if indexes.insert(key.clone()) && !is_dead(&key) {
+                    mark(repo, &key, &mut live).await?;
+                }
             }
         }
-    }
-    let published: HashSet<u64> = indexes.iter().map(|key| key.run).collect();
-    if let Some(run) = over.iter().find(|run| !published.contains(*run)) {
-        return Err(lost(run_record(*run)));
-    }
-    // 6. Delete indexes first, so that none refers to a deleted block. Delete the marks last.
-    for key in removed.iter().filter(|key| is_dead(key)) {
-        backend.delete(&profile_key(key.run)).await?;
-        if indexes.contains(key) {
-            backend.delete(&key.key()).await?;
-            report.backups += 1;
+        let published: HashSet<u64> = indexes.iter().map(|key| key.run).collect();
+        if let Some(run) = over.iter().find(|run| !published.contains(*run)) {
+            return Err(lost(run_record(*run)));
         }
-    }
-    backend.settle().await?;
-    let is_garbage = |b: &BlockRef| !protected.contains(&b.run) && !live.contains(b);
-    let garbage: Vec<BlockRef> = candidates.iter().copied().filter(is_garbage).collect();
-    report.blocks = garbage.len() as u64;
-    report.kept_blocks = (candidates.len() - garbage.len()) as u64;
-    delete_all(repo, garbage.into_iter().map(|b| b.key())).await?;
-    backend.settle().await?;
-    delete_all(repo, removed.iter().filter(|key| is_dead(key)).map(IndexKey::removed_key)).await?;
-    removal::forget(repo).await?;
-    report.temporary = backend.sweep(abandon_after).await?;
-    Ok(report)
+        // 6. Delete indexes first, so that none refers to a deleted block. Delete the marks last.
+        for key in removed.iter().filter(|key| is_dead(key)) {
+            backend.delete(&profile_key(key.run)).await?;
+            if indexes.contains(key) {
+                backend.delete(&key.key()).await?;
+                report.backups += 1;
+            }
+        }
+        backend.settle().await?;
+        let is_garbage = |b: &BlockRef| !protected.contains(&b.run) && !live.contains(b);
+        let garbage: Vec<BlockRef> = candidates.iter().copied().filter(is_garbage).collect();
+        report.blocks = garbage.len() as u64;
+        report.kept_blocks = (candidates.len() - garbage.len()) as u64;
+        delete_all(repo, garbage.into_iter().map(|b| b.key())).await?;
+        backend.settle().await?;
+        let marks: Vec<String> =
+            removed.iter().filter(|key| is_dead(key)).map(IndexKey::removed_key).collect();
+        delete_all(repo, marks.into_iter()).await?;
+        removal::forget(repo).await?;
+        report.temporary = backend.sweep(abandon_after).await?;
+        Ok(report)
+    })
 }
 
 async fn delete_all(repo: &Repository, keys: impl Iterator<Item = String>) -> Result<()> {

@@ -8,6 +8,7 @@ use crate::error::Result;
 use crate::index::BackupId;
 use crate::layout::{PINS, parse_run};
 use crate::repository::Repository;
+use futures_util::future::BoxFuture;
 use ogee_client::{MdsCallError, MdsClient};
 use ogee_common::rng;
 use ogee_proto::mds::ListBackupParentsRequest;
@@ -78,19 +79,27 @@ impl Repository {
 
     /// Explains to the user why a backup must stay, if a volume of any cluster depends on it. `own`
     /// must have been asked after [`Repository::begin_removal`]. Fails if the listing fails.
-    pub async fn why_needed(&self, id: BackupId, own: &BackupDependents) -> Result<Option<String>> {
-        if let Some(what) = own.first.get(&id) {
-            return Ok(Some(format!(
-                "{what} depends on backup {id}; wait until its hydrate task is done: \
-                 ogee task ls --open"
-            )));
-        }
-        let is_foreign = |pin: &BackupPin| pin.backup == id && pin.cluster != own.cluster;
-        Ok(self.pins().await?.into_iter().find(is_foreign).map(|BackupPin { cluster, .. }| {
-            format!(
-                "cluster {cluster} restored backup {id} lazily and may still need it; \
-                 in that cluster, run: ogee backup rm {id}"
-            )
-        }))
+    pub fn why_needed<'a>(
+        &'a self,
+        id: BackupId,
+        own: &'a BackupDependents,
+    ) -> BoxFuture<'a, Result<Option<String>>> {
+        Box::pin(async move {
+            if let Some(what) = own.first.get(&id) {
+                return Ok(Some(format!(
+                    "{what} depends on backup {id}; wait until its hydrate task is done: \
+                     ogee task ls --open"
+                )));
+            }
+            let is_foreign = |pin: &BackupPin| pin.backup == id && pin.cluster != own.cluster;
+            Ok(self.pins().await?.into_iter().find(is_foreign).map(
+                |BackupPin { cluster, .. }| {
+                    format!(
+                        "cluster {cluster} restored backup {id} lazily and may still need it; \
+                     in that cluster, run: ogee backup rm {id}"
+                    )
+                },
+            ))
+        })
     }
 }

@@ -22,6 +22,7 @@ use crate::error::{RepoError, RepoErrorKind, Result};
 use crate::index::{BackupId, IndexKey};
 use crate::layout::{REMOVALS, RemovalKey};
 use crate::repository::Repository;
+use futures_util::future::BoxFuture;
 use ogee_common::limits::{BACKUP_RECORD_BYTES_MAX, REMOVAL_ASK_EVERY, REMOVAL_WAIT};
 use ogee_common::{clock, rng};
 use serde::{Deserialize, Serialize};
@@ -56,21 +57,23 @@ impl Removal {
     /// # Errors
     /// [`RepoErrorKind::Abandoned`] if a collection abandoned the removal. If writing the mark
     /// fails, the next collection may still complete the removal.
-    pub async fn carry_out(self) -> Result<()> {
-        let backend = &self.repo.backend;
-        let decision = self.key.decision();
-        // Only the remover writes `GO`, so an existing one is from our attempt whose reply was
-        // lost.
-        if !backend.create(&decision, GO.to_vec()).await?
-            && decided(&self.repo, &self.key).await?.as_deref() != Some(GO)
-        {
-            backend.delete(&self.key.record()).await?;
-            let why =
-                "the removal took so long that a collection abandoned it; remove the backup again";
-            let id = BackupId(self.index.run).to_string();
-            return Err(RepoError::new(RepoErrorKind::Abandoned, "remove", id, why));
-        }
-        finish(&self.repo, &self.index, &self.key).await
+    pub fn carry_out(self) -> BoxFuture<'static, Result<()>> {
+        Box::pin(async move {
+            let backend = &self.repo.backend;
+            let decision = self.key.decision();
+            // Only the remover writes `GO`, so an existing one is from our attempt whose reply was
+            // lost.
+            if !backend.create(&decision, GO.to_vec()).await?
+                && decided(&self.repo, &self.key).await?.as_deref() != Some(GO)
+            {
+                backend.delete(&self.key.record()).await?;
+                let why = "the removal took so long that a collection abandoned it; remove the \
+                    backup again";
+                let id = BackupId(self.index.run).to_string();
+                return Err(RepoError::new(RepoErrorKind::Abandoned, "remove", id, why));
+            }
+            finish(&self.repo, &self.index, &self.key).await
+        })
     }
 
     /// Cancels the removal and keeps the backup. If the storage fails, lazy restores are refused
@@ -95,21 +98,23 @@ impl Repository {
     ///
     /// # Errors
     /// [`RepoErrorKind::NotFound`], or the record cannot be written.
-    pub async fn begin_removal(&self, id: BackupId) -> Result<Removal> {
-        let keys = self.index_keys().await?;
-        let why = "no such backup";
-        let missing = || RepoError::new(RepoErrorKind::NotFound, "remove", id.to_string(), why);
-        let index = keys.into_iter().find(|key| key.run == id.0).ok_or_else(missing)?;
-        // An abandoned run's tombstone stays forever, or the run could still publish.
-        if let Ok(None) = self.index(&index).await {
-            return Err(missing());
-        }
-        let key = RemovalKey { run: id.0, number: rng::nonzero_u64() };
-        let record = serde_json::to_vec(&RemovalRecord { began_unix_ms: clock::unix_ms() })
-            .expect("a record is a number");
-        self.backend.create(&key.record(), record).await?;
-        self.backend.settle().await?;
-        Ok(Removal { repo: self.clone(), index, key })
+    pub fn begin_removal(&self, id: BackupId) -> BoxFuture<'_, Result<Removal>> {
+        Box::pin(async move {
+            let keys = self.index_keys().await?;
+            let why = "no such backup";
+            let missing = || RepoError::new(RepoErrorKind::NotFound, "remove", id.to_string(), why);
+            let index = keys.into_iter().find(|key| key.run == id.0).ok_or_else(missing)?;
+            // An abandoned run's tombstone stays forever, or the run could still publish.
+            if let Ok(None) = self.index(&index).await {
+                return Err(missing());
+            }
+            let key = RemovalKey { run: id.0, number: rng::nonzero_u64() };
+            let record = serde_json::to_vec(&RemovalRecord { began_unix_ms: clock::unix_ms() })
+                .expect("a record is a number");
+            self.backend.create(&key.record(), record).await?;
+            self.backend.settle().await?;
+            Ok(Removal { repo: self.clone(), index, key })
+        })
     }
 
     /// Whether the backup is marked as removed or does not exist.
@@ -129,27 +134,34 @@ impl Repository {
     /// # Errors
     /// [`RepoErrorKind::NotFound`] if it is removed, [`RepoErrorKind::Abandoned`] while it is being
     /// removed.
-    pub async fn refuse_removed(&self, id: BackupId) -> Result<()> {
-        let refused = |kind, why| RepoError::new(kind, "depend on", id.to_string(), why);
-        let until = clock::now() + REMOVAL_WAIT;
-        loop {
-            let begun = self.backend.list(&RemovalKey::of(id.0), RemovalKey::parse_record).await?;
-            if self.removed_keys().await?.iter().any(|key| key.run == id.0) {
-                return Err(refused(RepoErrorKind::NotFound, "the backup was removed meanwhile"));
+    pub fn refuse_removed(&self, id: BackupId) -> BoxFuture<'_, Result<()>> {
+        Box::pin(async move {
+            let refused = |kind, why| RepoError::new(kind, "depend on", id.to_string(), why);
+            let until = clock::now() + REMOVAL_WAIT;
+            loop {
+                let begun =
+                    self.backend.list(&RemovalKey::of(id.0), RemovalKey::parse_record).await?;
+                if self.removed_keys().await?.iter().any(|key| key.run == id.0) {
+                    return Err(refused(
+                        RepoErrorKind::NotFound,
+                        "the backup was removed meanwhile",
+                    ));
+                }
+                if !self.all_keys().await?.iter().any(|key| key.run == id.0) {
+                    let why = "the backup was removed and collected meanwhile";
+                    return Err(refused(RepoErrorKind::NotFound, why));
+                }
+                if begun.is_empty() {
+                    return Ok(());
+                }
+                if clock::now() >= until {
+                    let why = "the backup is being removed; if the removal was interrupted, ogee \
+                        backup gc cancels it after an hour (--abandon-after)";
+                    return Err(refused(RepoErrorKind::Abandoned, why));
+                }
+                tokio::time::sleep(REMOVAL_ASK_EVERY).await;
             }
-            if !self.all_keys().await?.iter().any(|key| key.run == id.0) {
-                let why = "the backup was removed and collected meanwhile";
-                return Err(refused(RepoErrorKind::NotFound, why));
-            }
-            if begun.is_empty() {
-                return Ok(());
-            }
-            if clock::now() >= until {
-                let why = "the backup is being removed; if the removal was interrupted, ogee backup gc cancels it after an hour (--abandon-after)";
-                return Err(refused(RepoErrorKind::Abandoned, why));
-            }
-            tokio::time::sleep(REMOVAL_ASK_EVERY).await;
-        }
+        })
     }
 }
 

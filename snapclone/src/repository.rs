@@ -9,6 +9,7 @@ use crate::index::{
     BackupId, FORMAT, Index, IndexKey, REF_BYTES, decode_index, is_block_size, parse_leaf,
 };
 use crate::layout::{BlockRef, INDEXES, REMOVED, REPOSITORY};
+use futures_util::future::BoxFuture;
 use futures_util::{StreamExt, TryStreamExt, stream};
 use ogee_common::limits::{
     BACKUP_BLOCKS_PARALLEL, BACKUP_INDEX_BYTES_MAX, BACKUP_OBJECT_OVERHEAD, BACKUP_RECORD_BYTES_MAX,
@@ -60,53 +61,59 @@ impl Repository {
     /// # Errors
     /// [`RepoErrorKind::RepositoryExists`]; [`RepoErrorKind::NoCreateIfAbsent`] if the storage is
     /// unsuitable.
-    pub async fn create(backend: Backend, new: NewRepository) -> Result<Self> {
-        let exists = || {
-            let why = "a repository already exists; nothing was changed";
-            let url = backend.url();
-            RepoError::new(RepoErrorKind::RepositoryExists, "create a repository at", url, why)
-        };
-        let description = describe(&new)?;
-        if backend.find(REPOSITORY, BACKUP_RECORD_BYTES_MAX).await?.is_some() {
-            return Err(exists());
-        }
-        let is_made = backend.create(REPOSITORY, description.clone()).await?;
-        backend.settle().await?;
-        // The existing object may be from our own put whose reply was lost.
-        if !is_made && backend.get(REPOSITORY, BACKUP_RECORD_BYTES_MAX).await? != description {
-            return Err(exists());
-        }
-        Self::open(backend, new.key).await
+    pub fn create(backend: Backend, new: NewRepository) -> BoxFuture<'static, Result<Self>> {
+        Box::pin(async move {
+            let exists = || {
+                let why = "a repository already exists; nothing was changed";
+                let url = backend.url();
+                RepoError::new(RepoErrorKind::RepositoryExists, "create a repository at", url, why)
+            };
+            let description = describe(&new)?;
+            if backend.find(REPOSITORY, BACKUP_RECORD_BYTES_MAX).await?.is_some() {
+                return Err(exists());
+            }
+            let is_made = backend.create(REPOSITORY, description.clone()).await?;
+            backend.settle().await?;
+            // The existing object may be from our own put whose reply was lost.
+            if !is_made && backend.get(REPOSITORY, BACKUP_RECORD_BYTES_MAX).await? != description {
+                return Err(exists());
+            }
+            Self::open(backend, new.key).await
+        })
     }
 
     /// Opens a repository.
     ///
     /// # Errors
     /// [`RepoErrorKind::NoRepository`], a newer format, or a missing, unneeded or wrong key.
-    pub async fn open(backend: Backend, key: Option<KeyFile>) -> Result<Self> {
-        let found = backend.find(REPOSITORY, BACKUP_RECORD_BYTES_MAX).await?;
-        let found = found.ok_or_else(|| backend.no_repository())?;
-        let bad = |kind, why| RepoError::new(kind, "open", REPOSITORY, why);
-        let RepoDescription { format, id, block_bytes, encryption } =
-            serde_json::from_slice(&found).map_err(|e| {
-                bad(RepoErrorKind::Corrupt, "invalid repository description").because(e)
-            })?;
-        if format != FORMAT {
-            let why = "unsupported repository format; use a newer ogee";
-            return Err(bad(RepoErrorKind::Unusable, why));
-        }
-        if !is_block_size(block_bytes) {
-            return Err(bad(RepoErrorKind::Corrupt, "invalid block size"));
-        }
-        let why = match (&encryption, &key) {
-            (None, Some(_)) => "the repository is not encrypted; omit the key file",
-            (Some(_), None) => "the repository is encrypted; specify its key file",
-            (Some(e), Some(key)) if e.key_check != key.check() => "wrong key for this repository",
-            (None, None) | (Some(_), Some(_)) => {
-                return Ok(Self { backend, codec: ObjectCodec { key }, block_bytes, id });
+    pub fn open(backend: Backend, key: Option<KeyFile>) -> BoxFuture<'static, Result<Self>> {
+        Box::pin(async move {
+            let found = backend.find(REPOSITORY, BACKUP_RECORD_BYTES_MAX).await?;
+            let found = found.ok_or_else(|| backend.no_repository())?;
+            let bad = |kind, why| RepoError::new(kind, "open", REPOSITORY, why);
+            let RepoDescription { format, id, block_bytes, encryption } =
+                serde_json::from_slice(&found).map_err(|e| {
+                    bad(RepoErrorKind::Corrupt, "invalid repository description").because(e)
+                })?;
+            if format != FORMAT {
+                let why = "unsupported repository format; use a newer ogee";
+                return Err(bad(RepoErrorKind::Unusable, why));
             }
-        };
-        Err(bad(RepoErrorKind::WrongKey, why))
+            if !is_block_size(block_bytes) {
+                return Err(bad(RepoErrorKind::Corrupt, "invalid block size"));
+            }
+            let why = match (&encryption, &key) {
+                (None, Some(_)) => "the repository is not encrypted; omit the key file",
+                (Some(_), None) => "the repository is encrypted; specify its key file",
+                (Some(e), Some(key)) if e.key_check != key.check() => {
+                    "wrong key for this repository"
+                }
+                (None, None) | (Some(_), Some(_)) => {
+                    return Ok(Self { backend, codec: ObjectCodec { key }, block_bytes, id });
+                }
+            };
+            Err(bad(RepoErrorKind::WrongKey, why))
+        })
     }
 
     /// The repository's identity.
@@ -116,11 +123,13 @@ impl Repository {
 
     /// Lists all complete backups that are not removed, oldest first. Each unreadable backup yields
     /// an inner error.
-    pub async fn backups(&self) -> Result<Vec<Result<Index>>> {
-        let read = self.read_indexes().await?;
-        let mut found: Vec<_> = read.into_iter().map(|(_, index)| index).collect();
-        found.sort_by_key(|index| index.as_ref().map_or((0, 0), age));
-        Ok(found)
+    pub fn backups(&self) -> BoxFuture<'_, Result<Vec<Result<Index>>>> {
+        Box::pin(async move {
+            let read = self.read_indexes().await?;
+            let mut found: Vec<_> = read.into_iter().map(|(_, index)| index).collect();
+            found.sort_by_key(|index| index.as_ref().map_or((0, 0), age));
+            Ok(found)
+        })
     }
 
     /// Reads all visible indexes in key order, with an error for each unreadable one.
@@ -138,28 +147,31 @@ impl Repository {
     /// # Errors
     /// [`RepoErrorKind::NotFound`]; [`RepoErrorKind::Unusable`] if the prefix is ambiguous. If an
     /// unreadable index may be the newest match, returns its error instead of an older backup.
-    pub async fn find(&self, name: &str) -> Result<Index> {
-        let keys = self.index_keys().await?;
-        let fits = |k: &&IndexKey| name.len() >= 4 && BackupId(k.run).to_string().starts_with(name);
-        let by_id: Vec<_> = keys.iter().filter(fits).collect();
-        // A volume's name, such as db01, can be the start of an id. A whole id is always an id.
-        if by_id.iter().any(|key| BackupId(key.run).to_string() != name)
-            && self.backups().await?.iter().flatten().any(|index| index.volume == name)
-        {
-            let why = "it is both a volume and the start of a backup's id; \
-                use the full id or VOLUME@SNAPSHOT; see: ogee backup ls";
-            return Err(RepoError::new(RepoErrorKind::Unusable, "find", name, why));
-        }
-        if let [key] = by_id[..]
-            && let Some(index) = self.index(key).await?
-        {
-            return Ok(index);
-        }
-        if by_id.len() > 1 {
-            let why = "ambiguous backup id; use more digits";
-            return Err(RepoError::new(RepoErrorKind::Unusable, "find", name, why));
-        }
-        newest(self.read_indexes().await?, name)
+    pub fn find<'a>(&'a self, name: &'a str) -> BoxFuture<'a, Result<Index>> {
+        Box::pin(async move {
+            let keys = self.index_keys().await?;
+            let fits =
+                |k: &&IndexKey| name.len() >= 4 && BackupId(k.run).to_string().starts_with(name);
+            let by_id: Vec<_> = keys.iter().filter(fits).collect();
+            // A volume's name, such as db01, can be the start of an id. A whole id is always an id.
+            if by_id.iter().any(|key| BackupId(key.run).to_string() != name)
+                && self.backups().await?.iter().flatten().any(|index| index.volume == name)
+            {
+                let why = "it is both a volume and the start of a backup's id; \
+                    use the full id or VOLUME@SNAPSHOT; see: ogee backup ls";
+                return Err(RepoError::new(RepoErrorKind::Unusable, "find", name, why));
+            }
+            if let [key] = by_id[..]
+                && let Some(index) = self.index(key).await?
+            {
+                return Ok(index);
+            }
+            if by_id.len() > 1 {
+                let why = "ambiguous backup id; use more digits";
+                return Err(RepoError::new(RepoErrorKind::Unusable, "find", name, why));
+            }
+            newest(self.read_indexes().await?, name)
+        })
     }
 
     /// Keys of the indexes not marked as removed, sorted by volume and generation.
@@ -202,15 +214,17 @@ impl Repository {
     }
 
     /// Reads a block and verifies its length and address.
-    pub(crate) async fn block(&self, block: BlockRef, len: usize) -> Result<Vec<u8>> {
-        twice(|| self.block_once(block, len)).await
+    pub(crate) fn block(&self, block: BlockRef, len: usize) -> BoxFuture<'_, Result<Vec<u8>>> {
+        Box::pin(async move { twice(|| self.block_once(block, len)).await })
     }
 
     /// Checks that the storage has a block intact. Bypasses the page cache, which keeps data that
     /// the disk failed to write.
-    pub(crate) async fn check_block(&self, block: BlockRef, len: usize) -> Result<()> {
-        self.backend.evict(block.key()).await?;
-        self.block(block, len).await.map(drop)
+    pub(crate) fn check_block(&self, block: BlockRef, len: usize) -> BoxFuture<'_, Result<()>> {
+        Box::pin(async move {
+            self.backend.evict(block.key()).await?;
+            self.block(block, len).await.map(drop)
+        })
     }
 
     async fn block_once(&self, block: BlockRef, len: usize) -> Result<Vec<u8>> {
@@ -234,18 +248,21 @@ impl Repository {
     }
 
     /// Reads the block references of leaf `i`.
-    pub(crate) async fn leaf(
-        &self,
-        index: &Index,
+    pub(crate) fn leaf<'a>(
+        &'a self,
+        index: &'a Index,
         i: usize,
         leaf_ref: BlockRef,
-    ) -> Result<Vec<BlockRef>> {
-        let len = index.leaf_len(i);
-        if leaf_ref.is_zeros() {
-            return Ok(vec![BlockRef::ZEROS; len]);
-        }
-        let content = self.block(leaf_ref, len * REF_BYTES).await?;
-        parse_leaf(&content, len).ok_or_else(|| RepoError::corrupt(&leaf_ref.key(), "invalid leaf"))
+    ) -> BoxFuture<'a, Result<Vec<BlockRef>>> {
+        Box::pin(async move {
+            let len = index.leaf_len(i);
+            if leaf_ref.is_zeros() {
+                return Ok(vec![BlockRef::ZEROS; len]);
+            }
+            let content = self.block(leaf_ref, len * REF_BYTES).await?;
+            parse_leaf(&content, len)
+                .ok_or_else(|| RepoError::corrupt(&leaf_ref.key(), "invalid leaf"))
+        })
     }
 
     /// Streams all leaves of an index in order, with read-ahead.

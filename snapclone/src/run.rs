@@ -16,6 +16,7 @@ use crate::layout::{Address, BlockRef, RUNS, parse_run_record, run_blocks, run_r
 use crate::repository::{Repository, twice};
 use crate::throttle::Throttle;
 use bytes::Bytes;
+use futures_util::future::BoxFuture;
 use ogee_common::clock::{self, Instant};
 use ogee_common::limits::{
     BACKUP_ADOPTED_MAX, BACKUP_BASES_MAX, BACKUP_KNOWN_BLOCKS_MAX, BACKUP_RECORD_BYTES_MAX,
@@ -96,35 +97,37 @@ pub(crate) struct Run {
 
 impl Run {
     /// Opens a run for the next backup of `volume` and loads the deduplication table.
-    pub(crate) async fn start(repo: &Repository, volume: &str) -> Result<Self> {
-        let run = rng::nonzero_u64();
-        let (bases, newest) = choose_bases(repo, volume).await?;
-        let runs = repo.backend.list(RUNS, parse_run_record).await?;
-        let (mut same, _) = open_or_over(repo, runs).await?;
-        same.retain(|record| record.target.volume == volume);
-        let generation = same.iter().map(|r| r.target.generation).fold(newest, u64::max) + 1;
-        same.truncate(BACKUP_ADOPTED_MAX);
-        let record = RunRecord {
-            target: IndexKey { volume: volume.to_owned(), generation, run },
-            bases,
-            adopted: same.iter().map(|record| record.target.run).collect(),
-            seen_unix_ms: clock::unix_ms(),
-        };
-        let mut this = Self {
-            repo: repo.clone(),
-            record,
-            added: RunCounters::default(),
-            bases: Vec::new(),
-            known: Mutex::default(),
-            refreshed: Mutex::new(clock::now()),
-        };
-        repo.backend.replace(&run_record(run), this.record_json()).await?;
-        repo.backend.settle().await?;
-        this.bases = this.learn_bases().await?;
-        for record in &same {
-            this.learn_adopted(&record.target).await?;
-        }
-        Ok(this)
+    pub(crate) fn start<'a>(repo: &'a Repository, volume: &'a str) -> BoxFuture<'a, Result<Self>> {
+        Box::pin(async move {
+            let run = rng::nonzero_u64();
+            let (bases, newest) = choose_bases(repo, volume).await?;
+            let runs = repo.backend.list(RUNS, parse_run_record).await?;
+            let (mut same, _) = open_or_over(repo, runs).await?;
+            same.retain(|record| record.target.volume == volume);
+            let generation = same.iter().map(|r| r.target.generation).fold(newest, u64::max) + 1;
+            same.truncate(BACKUP_ADOPTED_MAX);
+            let record = RunRecord {
+                target: IndexKey { volume: volume.to_owned(), generation, run },
+                bases,
+                adopted: same.iter().map(|record| record.target.run).collect(),
+                seen_unix_ms: clock::unix_ms(),
+            };
+            let mut this = Self {
+                repo: repo.clone(),
+                record,
+                added: RunCounters::default(),
+                bases: Vec::new(),
+                known: Mutex::default(),
+                refreshed: Mutex::new(clock::now()),
+            };
+            repo.backend.replace(&run_record(run), this.record_json()).await?;
+            repo.backend.settle().await?;
+            this.bases = this.learn_bases().await?;
+            for record in &same {
+                this.learn_adopted(&record.target).await?;
+            }
+            Ok(this)
+        })
     }
 
     fn record_json(&self) -> Vec<u8> {
@@ -180,50 +183,54 @@ impl Run {
     }
 
     /// Stores a block unless it is all zeros or already stored, and returns its reference.
-    pub(crate) async fn store(
-        self: &Arc<Self>,
+    pub(crate) fn store<'a>(
+        self: &'a Arc<Self>,
         content: Bytes,
-        throttle: &Throttle,
-    ) -> Result<BlockRef> {
-        let len = content.len();
-        let (block, object) = loop {
-            let this = self.clone();
-            let content = content.clone();
-            let packed = compress::on_a_core(move || this.pack(&content)).await;
-            let known = match packed.map_err(|e| RepoError::thread("pack", "block", e))? {
-                PackedBlock::Zeros => return Ok(BlockRef::ZEROS),
-                PackedBlock::Known(block) => block,
-                PackedBlock::New(block, object) => break (block, object),
+        throttle: &'a Throttle,
+    ) -> BoxFuture<'a, Result<BlockRef>> {
+        Box::pin(async move {
+            let len = content.len();
+            let (block, object) = loop {
+                let this = self.clone();
+                let content = content.clone();
+                let packed = compress::on_a_core(move || this.pack(&content)).await;
+                let known = match packed.map_err(|e| RepoError::thread("pack", "block", e))? {
+                    PackedBlock::Zeros => return Ok(BlockRef::ZEROS),
+                    PackedBlock::Known(block) => block,
+                    PackedBlock::New(block, object) => break (block, object),
+                };
+                // A dead run's block may be torn, and a base's may have rotted. We have the
+                // content, so we store it again if it cannot be read back, for whatever reason.
+                let is_own = known.run == self.record.target.run;
+                if is_own || self.repo.check_block(known, len).await.is_ok() {
+                    return Ok(known);
+                }
+                // Only `start` learns blocks of other runs, so the second round is the last.
+                self.known.lock().remove(&known.address);
             };
-            // A dead run's block may be torn, and a base's may have rotted. We have the content, so
-            // we store it again if it cannot be read back, for whatever reason.
-            let is_own = known.run == self.record.target.run;
-            if is_own || self.repo.check_block(known, len).await.is_ok() {
-                return Ok(known);
+            let bytes = object.len() as u64;
+            throttle.pass(bytes).await;
+            if self.repo.backend.create(&block.key(), object).await? {
+                self.added.new_bytes.fetch_add(len as u64, Relaxed);
+                self.added.stored_bytes.fetch_add(bytes, Relaxed);
+                self.added.blocks.fetch_add(1, Relaxed);
             }
-            // Only `start` learns blocks of other runs, so the second round is the last.
-            self.known.lock().remove(&known.address);
-        };
-        let bytes = object.len() as u64;
-        throttle.pass(bytes).await;
-        if self.repo.backend.create(&block.key(), object).await? {
-            self.added.new_bytes.fetch_add(len as u64, Relaxed);
-            self.added.stored_bytes.fetch_add(bytes, Relaxed);
-            self.added.blocks.fetch_add(1, Relaxed);
-        }
-        self.known.lock().insert(block.address, block.run);
-        Ok(block)
+            self.known.lock().insert(block.address, block.run);
+            Ok(block)
+        })
     }
 
-    pub(crate) async fn store_leaf(
-        self: &Arc<Self>,
-        blocks: &[BlockRef],
-        throttle: &Throttle,
-    ) -> Result<BlockRef> {
-        if blocks.iter().all(BlockRef::is_zeros) {
-            return Ok(BlockRef::ZEROS);
-        }
-        self.store(Bytes::from(leaf_content(blocks)), throttle).await
+    pub(crate) fn store_leaf<'a>(
+        self: &'a Arc<Self>,
+        blocks: &'a [BlockRef],
+        throttle: &'a Throttle,
+    ) -> BoxFuture<'a, Result<BlockRef>> {
+        Box::pin(async move {
+            if blocks.iter().all(BlockRef::is_zeros) {
+                return Ok(BlockRef::ZEROS);
+            }
+            self.store(Bytes::from(leaf_content(blocks)), throttle).await
+        })
     }
 
     fn pack(&self, content: &[u8]) -> PackedBlock {
@@ -251,20 +258,23 @@ impl Run {
     }
 
     /// Publishes the index, and ends the run.
-    pub(crate) async fn publish(&self, index: &Index) -> Result<()> {
-        let backend = &self.repo.backend;
-        let target = &self.record.target;
-        backend.settle().await?;
-        let object = encode_index(&self.repo.codec, &target.key(), Some(index));
-        // The existing object may be from our own put whose reply was lost.
-        if !backend.create(&target.key(), object).await?
-            && self.repo.index(target).await?.as_ref() != Some(index)
-        {
-            let why = "garbage collection abandoned this backup because its heartbeat stopped; run it again";
-            return Err(RepoError::new(RepoErrorKind::Abandoned, "publish", target.key(), why));
-        }
-        backend.settle().await?;
-        backend.delete(&run_record(target.run)).await
+    pub(crate) fn publish<'a>(&'a self, index: &'a Index) -> BoxFuture<'a, Result<()>> {
+        Box::pin(async move {
+            let backend = &self.repo.backend;
+            let target = &self.record.target;
+            backend.settle().await?;
+            let object = encode_index(&self.repo.codec, &target.key(), Some(index));
+            // The existing object may be from our own put whose reply was lost.
+            if !backend.create(&target.key(), object).await?
+                && self.repo.index(target).await?.as_ref() != Some(index)
+            {
+                let why = "garbage collection abandoned this backup because its heartbeat \
+                    stopped; run it again";
+                return Err(RepoError::new(RepoErrorKind::Abandoned, "publish", target.key(), why));
+            }
+            backend.settle().await?;
+            backend.delete(&run_record(target.run)).await
+        })
     }
 }
 

@@ -13,6 +13,7 @@ use crate::error::{Result, TransferError};
 use crate::index::{Index, IndexKey, encode_index};
 use crate::layout::run_record;
 use crate::repository::Repository;
+use futures_util::future::BoxFuture;
 use serde::{Deserialize, Serialize};
 
 /// Names a run by its index key. The text form is `VOLUME/GENERATION-RUN`.
@@ -63,28 +64,35 @@ impl RunGuard for Unguarded {
 }
 
 /// Returns the index that one of `runs` published, if any.
-pub async fn published(repo: &Repository, runs: &[RunName]) -> Result<Option<Index>> {
-    for RunName(key) in runs {
-        if let Some(index) = repo.index(key).await? {
-            return Ok(Some(index));
+pub fn published<'a>(
+    repo: &'a Repository,
+    runs: &'a [RunName],
+) -> BoxFuture<'a, Result<Option<Index>>> {
+    Box::pin(async move {
+        for RunName(key) in runs {
+            if let Some(index) = repo.index(key).await? {
+                return Ok(Some(index));
+            }
         }
-    }
-    Ok(None)
+        Ok(None)
+    })
 }
 
 /// Stops all of `runs` from publishing. If one has already published, returns its index. If the
 /// repository fails, only some runs may be buried.
-pub async fn bury(repo: &Repository, runs: &[RunName]) -> Result<Option<Index>> {
-    let mut found = None;
-    for RunName(key) in runs {
-        let name = key.key();
-        // The existing object may be our own tombstone whose reply was lost. It holds no index.
-        if !repo.backend.create(&name, encode_index(&repo.codec, &name, None)).await? {
-            found = found.or(repo.index(key).await?);
+pub fn bury<'a>(repo: &'a Repository, runs: &'a [RunName]) -> BoxFuture<'a, Result<Option<Index>>> {
+    Box::pin(async move {
+        let mut found = None;
+        for RunName(key) in runs {
+            let name = key.key();
+            // The existing object may be our own tombstone whose reply was lost. It holds no index.
+            if !repo.backend.create(&name, encode_index(&repo.codec, &name, None)).await? {
+                found = found.or(repo.index(key).await?);
+            }
         }
-    }
-    repo.backend.settle().await?;
-    Ok(found)
+        repo.backend.settle().await?;
+        Ok(found)
+    })
 }
 
 /// Deletes the records of `runs`, so that collection need not wait for them to time out. Call

@@ -1,5 +1,6 @@
 //! Replicas that move, and how they are spread over the disks.
 
+use futures_util::future::BoxFuture;
 use ogee_client::{MdsCallError, MdsClient};
 use ogee_common::clock;
 use ogee_proto::mds as m;
@@ -42,11 +43,13 @@ impl From<m::Move> for MoveView {
 }
 
 impl MovesView {
-    pub async fn ask(mds: &MdsClient) -> Result<Self, MdsCallError> {
-        let m::MoveList { moves, waiting, stranded, bytes_left, bytes_per_second } =
-            mds.list_moves().await?;
-        let moves = moves.into_iter().map(MoveView::from).collect();
-        Ok(Self { moves, waiting, stranded, bytes_left, bytes_per_second })
+    pub fn ask(mds: &MdsClient) -> BoxFuture<'_, Result<Self, MdsCallError>> {
+        Box::pin(async move {
+            let m::MoveList { moves, waiting, stranded, bytes_left, bytes_per_second } =
+                mds.list_moves().await?;
+            let moves = moves.into_iter().map(MoveView::from).collect();
+            Ok(Self { moves, waiting, stranded, bytes_left, bytes_per_second })
+        })
     }
 }
 
@@ -94,26 +97,33 @@ pub struct RebalanceView {
 }
 
 impl RebalanceView {
-    pub async fn ask(mds: &MdsClient) -> Result<Self, MdsCallError> {
-        let running = mds.list_moves().await?;
-        let r = mds.show_rebalance().await?;
-        let disk =
-            |m::DiskShare { chunkserver, replicas, replicas_then, capacity_bytes, free_bytes }| {
+    pub fn ask(mds: &MdsClient) -> BoxFuture<'_, Result<Self, MdsCallError>> {
+        Box::pin(async move {
+            let running = mds.list_moves().await?;
+            let r = mds.show_rebalance().await?;
+            let disk = |m::DiskShare {
+                            chunkserver,
+                            replicas,
+                            replicas_then,
+                            capacity_bytes,
+                            free_bytes,
+                        }| {
                 DiskShareView { chunkserver, replicas, replicas_then, capacity_bytes, free_bytes }
             };
-        let disks = r.disks.into_iter().map(disk).collect();
-        Ok(Self {
-            paused: r.paused,
-            disks,
-            moves: r.moves,
-            bytes: r.bytes,
-            running: r.running,
-            waiting: running.waiting,
-            waits: r.waits,
-            bytes_left: r.bytes + running.bytes_left,
-            bytes_per_second: running.bytes_per_second,
-            limit_bytes_per_second: r.limit_bytes_per_second,
-            plan: r.plan.into_iter().map(MoveView::from).collect(),
+            let disks = r.disks.into_iter().map(disk).collect();
+            Ok(Self {
+                paused: r.paused,
+                disks,
+                moves: r.moves,
+                bytes: r.bytes,
+                running: r.running,
+                waiting: running.waiting,
+                waits: r.waits,
+                bytes_left: r.bytes + running.bytes_left,
+                bytes_per_second: running.bytes_per_second,
+                limit_bytes_per_second: r.limit_bytes_per_second,
+                plan: r.plan.into_iter().map(MoveView::from).collect(),
+            })
         })
     }
 }

@@ -1,5 +1,6 @@
 //! The volumes whose copysets or clients are in trouble.
 
+use futures_util::future::BoxFuture;
 use futures_util::{StreamExt, TryStreamExt, stream};
 use ogee_client::{Cluster, MdsCallError, MdsClient};
 use ogee_common::limits::{CHUNK_BYTES, CHUNKS_PER_SEGMENT, LAYOUT_PREFETCH_SEGMENTS};
@@ -71,32 +72,34 @@ async fn affected(
 }
 
 /// Worst first.
-pub async fn list(cluster: &Cluster) -> Result<Vec<AffectedVolume>, Error> {
-    let mds = cluster.mds();
-    let failed = |error| Error::of_call("find the affected volumes", &error);
-    let rank = |state: &str| STATES.iter().position(|(known, _)| *known == state);
-    let copysets = mds.list_copysets().await.map_err(failed)?.copysets;
-    let troubled: HashMap<_, _> =
-        copysets.iter().filter_map(|c| Some((c.id, rank(&c.state)?))).collect();
-    let mut of_clients: HashMap<u64, usize> = HashMap::new();
-    for problem in mds.cluster_status().await.map_err(failed)?.problems {
-        let Some(state) = rank(&problem.kind) else { continue };
-        // The worst comes first.
-        for volume in problem.volumes {
-            of_clients.entry(volume).or_insert(state);
+pub fn list(cluster: &Cluster) -> BoxFuture<'_, Result<Vec<AffectedVolume>, Error>> {
+    Box::pin(async move {
+        let mds = cluster.mds();
+        let failed = |error| Error::of_call("find the affected volumes", &error);
+        let rank = |state: &str| STATES.iter().position(|(known, _)| *known == state);
+        let copysets = mds.list_copysets().await.map_err(failed)?.copysets;
+        let troubled: HashMap<_, _> =
+            copysets.iter().filter_map(|c| Some((c.id, rank(&c.state)?))).collect();
+        let mut of_clients: HashMap<u64, usize> = HashMap::new();
+        for problem in mds.cluster_status().await.map_err(failed)?.problems {
+            let Some(state) = rank(&problem.kind) else { continue };
+            // The worst comes first.
+            for volume in problem.volumes {
+                of_clients.entry(volume).or_insert(state);
+            }
         }
-    }
-    let volumes = if troubled.is_empty() && of_clients.is_empty() {
-        vec![]
-    } else {
-        Client::from_engine(cluster.clone()).list_volumes(&ListOptions::new()).await?.volumes
-    };
-    let calls = stream::iter(volumes).map(|volume| {
-        let of_client = of_clients.get(&volume.id).copied();
-        affected(mds, volume, &troubled, of_client)
-    });
-    let found: Vec<_> = calls.buffered(CALLS_AT_ONCE).try_collect().await.map_err(failed)?;
-    let mut found: Vec<AffectedVolume> = found.into_iter().flatten().collect();
-    found.sort_by_key(|v| (rank(v.state), v.attached_by.is_empty() || v.client_gone));
-    Ok(found)
+        let volumes = if troubled.is_empty() && of_clients.is_empty() {
+            vec![]
+        } else {
+            Client::from_engine(cluster.clone()).list_volumes(&ListOptions::new()).await?.volumes
+        };
+        let calls = stream::iter(volumes).map(|volume| {
+            let of_client = of_clients.get(&volume.id).copied();
+            affected(mds, volume, &troubled, of_client)
+        });
+        let found: Vec<_> = calls.buffered(CALLS_AT_ONCE).try_collect().await.map_err(failed)?;
+        let mut found: Vec<AffectedVolume> = found.into_iter().flatten().collect();
+        found.sort_by_key(|v| (rank(v.state), v.attached_by.is_empty() || v.client_gone));
+        Ok(found)
+    })
 }

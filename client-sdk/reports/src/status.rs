@@ -1,6 +1,7 @@
 //! The cluster's health, its MDS nodes and its chunkservers.
 
 use crate::space::SpaceView;
+use futures_util::future::BoxFuture;
 use ogee_client::{MdsCallError, MdsClient};
 use ogee_common::clock::now;
 use ogee_common::limits::HEARTBEAT_DOWN_AFTER;
@@ -80,25 +81,28 @@ struct StatusCounts {
 
 impl StatusView {
     /// Queries the MDS. If its leader is new, waits until all have reported or are overdue.
-    pub async fn ask(mds: &MdsClient) -> Result<Self, MdsCallError> {
-        let mut status = mds.cluster_status().await?;
-        let asked = now();
-        while status.reports_awaited > 0 && asked.elapsed() < 2 * HEARTBEAT_DOWN_AFTER {
-            tokio::time::sleep(UNHEARD_PAUSE).await;
-            status = mds.cluster_status().await?;
-        }
-        let space = SpaceView::ask(mds, "").await;
-        let health = status.health.clone();
-        let view = |m::Problem { kind, severity, text, .. }| ProblemView { kind, severity, text };
-        let problems = status.problems.iter().cloned().map(view).collect();
-        let mds = status.mds.iter().cloned().map(MdsNodeView::from).collect();
-        Ok(Self {
-            cluster: hex::encode(&status.cluster),
-            mds,
-            counts: status,
-            health,
-            problems,
-            space,
+    pub fn ask(mds: &MdsClient) -> BoxFuture<'_, Result<Self, MdsCallError>> {
+        Box::pin(async move {
+            let mut status = mds.cluster_status().await?;
+            let asked = now();
+            while status.reports_awaited > 0 && asked.elapsed() < 2 * HEARTBEAT_DOWN_AFTER {
+                tokio::time::sleep(UNHEARD_PAUSE).await;
+                status = mds.cluster_status().await?;
+            }
+            let space = SpaceView::ask(mds, "").await;
+            let health = status.health.clone();
+            let view =
+                |m::Problem { kind, severity, text, .. }| ProblemView { kind, severity, text };
+            let problems = status.problems.iter().cloned().map(view).collect();
+            let mds = status.mds.iter().cloned().map(MdsNodeView::from).collect();
+            Ok(Self {
+                cluster: hex::encode(&status.cluster),
+                mds,
+                counts: status,
+                health,
+                problems,
+                space,
+            })
         })
     }
 }

@@ -1,5 +1,8 @@
 //! [`Client`]: the life cycle of volumes and snapshots. The MDS decides what is allowed; this file
 //! only builds requests, follows pages and recognises repeated creations.
+//!
+//! An `async fn` is compiled in every crate that awaits it. So the large calls keep their bodies in
+//! a `*_boxed` function, which is compiled once, here.
 
 use crate::error::Context;
 use crate::info::has_all;
@@ -8,6 +11,7 @@ use crate::{
     Limits, ListOptions, PoolInfo, Result, RollbackOptions, RolledBack, Selector, SnapshotInfo,
     TrashItem, TrashKind, Volume, VolumeInfo, VolumePage,
 };
+use futures_util::future::BoxFuture;
 use ogee_client::discovery::host_name;
 use ogee_client::{Cluster, ClusterConfig, MdsClient, RuntimeThread};
 use ogee_common::limits::SECTOR_BYTES;
@@ -109,32 +113,44 @@ impl Client {
         size_bytes: u64,
         options: &CreateOptions,
     ) -> Result<VolumeInfo> {
-        let pool = if options.pool.is_empty() { "default" } else { &options.pool };
-        let sector_bytes = options.sector_bytes.unwrap_or(SECTOR_BYTES);
-        let request = m::CreateVolumeRequest {
-            path: path.to_owned(),
-            size_bytes,
-            create_parents: true,
-            pool: pool.to_owned(),
-            limits: Some(options.limits.message()),
-            sector_bytes,
-            labels: options.labels.clone(),
-        };
-        match self.mds()?.create_volume(request).await.context(format!("create volume {path}")) {
-            Err(taken) if options.exist_ok && taken.kind() == ErrorKind::AlreadyExists => {
-                let found = self.volume(path).await?;
-                let same = [
-                    ("source", found.parent_volume_id.is_none()),
-                    ("size", found.size_bytes == size_bytes),
-                    ("limit", found.limits == options.limits.message().into()),
-                    ("pool", found.pool == pool),
-                    ("sector size", found.sector_bytes == sector_bytes),
-                    ("label", has_all(&found.labels, &options.labels)),
-                ];
-                if_same(found, &same, &taken)
+        self.create_volume_boxed(path, size_bytes, options).await
+    }
+
+    fn create_volume_boxed<'a>(
+        &'a self,
+        path: &'a str,
+        size_bytes: u64,
+        options: &'a CreateOptions,
+    ) -> BoxFuture<'a, Result<VolumeInfo>> {
+        Box::pin(async move {
+            let pool = if options.pool.is_empty() { "default" } else { &options.pool };
+            let sector_bytes = options.sector_bytes.unwrap_or(SECTOR_BYTES);
+            let request = m::CreateVolumeRequest {
+                path: path.to_owned(),
+                size_bytes,
+                create_parents: true,
+                pool: pool.to_owned(),
+                limits: Some(options.limits.message()),
+                sector_bytes,
+                labels: options.labels.clone(),
+            };
+            match self.mds()?.create_volume(request).await.context(format!("create volume {path}"))
+            {
+                Err(taken) if options.exist_ok && taken.kind() == ErrorKind::AlreadyExists => {
+                    let found = self.volume(path).await?;
+                    let same = [
+                        ("source", found.parent_volume_id.is_none()),
+                        ("size", found.size_bytes == size_bytes),
+                        ("limit", found.limits == options.limits.message().into()),
+                        ("pool", found.pool == pool),
+                        ("sector size", found.sector_bytes == sector_bytes),
+                        ("label", has_all(&found.labels, &options.labels)),
+                    ];
+                    if_same(found, &same, &taken)
+                }
+                made => made.map(VolumeInfo::of),
             }
-            made => made.map(VolumeInfo::of),
-        }
+        })
     }
 
     /// Creates a volume with the content of a snapshot, or with that of a volume at this moment.
@@ -148,33 +164,48 @@ impl Client {
         path: &str,
         options: &CloneOptions,
     ) -> Result<VolumeInfo> {
-        let source = source.into();
-        let parsed = source.either()?;
-        let request = m::CloneVolumeRequest {
-            path: parsed.path.to_string(),
-            source_snapshot: parsed.snapshot.clone().unwrap_or_default(),
-            new_path: path.to_owned(),
-            create_parents: true,
-            size_bytes: options.size_bytes,
-            labels: options.labels.clone(),
-        };
-        match self.mds()?.clone_volume(request).await.context(format!("clone {source} to {path}")) {
-            Err(taken) if options.exist_ok && taken.kind() == ErrorKind::AlreadyExists => {
-                let found = self.volume(path).await?;
-                let has_source = if parsed.snapshot.is_some() {
-                    found.parent_snapshot_id == Some(self.snapshot(source).await?.id)
-                } else {
-                    found.parent == self.volume(source).await?.path
-                };
-                let same = [
-                    ("source", has_source),
-                    ("size", options.size_bytes.is_none_or(|size| size == found.size_bytes)),
-                    ("label", has_all(&found.labels, &options.labels)),
-                ];
-                if_same(found, &same, &taken)
+        self.clone_volume_boxed(source.into(), path, options).await
+    }
+
+    fn clone_volume_boxed<'a>(
+        &'a self,
+        source: Selector,
+        path: &'a str,
+        options: &'a CloneOptions,
+    ) -> BoxFuture<'a, Result<VolumeInfo>> {
+        Box::pin(async move {
+            let parsed = source.either()?;
+            let request = m::CloneVolumeRequest {
+                path: parsed.path.to_string(),
+                source_snapshot: parsed.snapshot.clone().unwrap_or_default(),
+                new_path: path.to_owned(),
+                create_parents: true,
+                size_bytes: options.size_bytes,
+                labels: options.labels.clone(),
+            };
+            match self
+                .mds()?
+                .clone_volume(request)
+                .await
+                .context(format!("clone {source} to {path}"))
+            {
+                Err(taken) if options.exist_ok && taken.kind() == ErrorKind::AlreadyExists => {
+                    let found = self.volume(path).await?;
+                    let has_source = if parsed.snapshot.is_some() {
+                        found.parent_snapshot_id == Some(self.snapshot(source).await?.id)
+                    } else {
+                        found.parent == self.volume(source).await?.path
+                    };
+                    let same = [
+                        ("source", has_source),
+                        ("size", options.size_bytes.is_none_or(|size| size == found.size_bytes)),
+                        ("label", has_all(&found.labels, &options.labels)),
+                    ];
+                    if_same(found, &same, &taken)
+                }
+                made => made.map(VolumeInfo::of),
             }
-            made => made.map(VolumeInfo::of),
-        }
+        })
     }
 
     /// Looks up a volume.
@@ -191,34 +222,43 @@ impl Client {
     /// Lists volumes. A long listing is not one moment: a volume that is renamed meanwhile may
     /// appear twice or not at all. A filter by labels still reads every volume of the folder.
     pub async fn list_volumes(&self, options: &ListOptions) -> Result<VolumePage> {
-        let mut page = VolumePage { volumes: vec![], folders: vec![], next: None };
-        let limit = options.limit.unwrap_or(usize::MAX).max(1);
-        let mut request = m::ListVolumesRequest {
-            directory: options.folder.clone(),
-            recursive: !options.shallow,
-            start_after: options.after.clone(),
-            limit: u32::try_from(limit).unwrap_or(u32::MAX).max(LISTED_MIN),
-        };
-        loop {
-            let reply = match self.mds()?.list_volumes(request.clone()).await {
-                Err(error) if error.kind == MdsErrorKind::NotFound => return Ok(page),
-                reply => reply.context(format!("list folder /{}", options.folder))?,
+        self.list_volumes_boxed(options).await
+    }
+
+    fn list_volumes_boxed<'a>(
+        &'a self,
+        options: &'a ListOptions,
+    ) -> BoxFuture<'a, Result<VolumePage>> {
+        Box::pin(async move {
+            let mut page = VolumePage { volumes: vec![], folders: vec![], next: None };
+            let limit = options.limit.unwrap_or(usize::MAX).max(1);
+            let mut request = m::ListVolumesRequest {
+                directory: options.folder.clone(),
+                recursive: !options.shallow,
+                start_after: options.after.clone(),
+                limit: u32::try_from(limit).unwrap_or(u32::MAX).max(LISTED_MIN),
             };
-            for entry in reply.volumes {
-                let previous = std::mem::replace(&mut request.start_after, entry.path.clone());
-                if entry.directory {
-                    page.folders.push(entry.path);
-                } else if has_all(&entry.labels, &options.labels) {
-                    if page.volumes.len() == limit {
-                        return Ok(VolumePage { next: Some(previous), ..page });
+            loop {
+                let reply = match self.mds()?.list_volumes(request.clone()).await {
+                    Err(error) if error.kind == MdsErrorKind::NotFound => return Ok(page),
+                    reply => reply.context(format!("list folder /{}", options.folder))?,
+                };
+                for entry in reply.volumes {
+                    let previous = std::mem::replace(&mut request.start_after, entry.path.clone());
+                    if entry.directory {
+                        page.folders.push(entry.path);
+                    } else if has_all(&entry.labels, &options.labels) {
+                        if page.volumes.len() == limit {
+                            return Ok(VolumePage { next: Some(previous), ..page });
+                        }
+                        page.volumes.push(VolumeInfo::of(entry));
                     }
-                    page.volumes.push(VolumeInfo::of(entry));
+                }
+                if !reply.more {
+                    return Ok(page);
                 }
             }
-            if !reply.more {
-                return Ok(page);
-            }
-        }
+        })
     }
 
     /// Grows a volume to whole sectors. Its present size is no error, but a smaller one is an
@@ -343,26 +383,36 @@ impl Client {
         volume: impl Into<Selector>,
         options: &DeleteOptions,
     ) -> Result<Deleted> {
-        let path = volume.into().volume()?;
-        if !options.with_snapshots {
-            return self.delete_only_volume(path, options).await;
-        }
-        // The volume goes first, because only that step can be refused.
-        let snapshots = self.snapshots(&path).await?;
-        let path = snapshots.first().map_or(path, |snapshot| id_text(snapshot.volume_id));
-        let mut deleted = Deleted { until_unix_ms: 0, unfenced: false };
-        if snapshots.iter().all(|snapshot| snapshot.deleted_volume.is_none()) {
-            deleted = self.delete_only_volume(path, options).await?;
-        } else if options.permanently {
-            self.purge_from_trash(TrashKind::Volume, snapshots[0].volume_id).await?;
-        }
-        for snapshot in &snapshots {
-            match self.delete_snapshot(snapshot, options).await {
-                Err(error) if error.kind() != ErrorKind::NotFound => return Err(error),
-                _ => {}
+        self.delete_volume_boxed(volume.into(), options).await
+    }
+
+    fn delete_volume_boxed<'a>(
+        &'a self,
+        volume: Selector,
+        options: &'a DeleteOptions,
+    ) -> BoxFuture<'a, Result<Deleted>> {
+        Box::pin(async move {
+            let path = volume.volume()?;
+            if !options.with_snapshots {
+                return self.delete_only_volume(path, options).await;
             }
-        }
-        Ok(deleted)
+            // The volume goes first, because only that step can be refused.
+            let snapshots = self.snapshots(&path).await?;
+            let path = snapshots.first().map_or(path, |snapshot| id_text(snapshot.volume_id));
+            let mut deleted = Deleted { until_unix_ms: 0, unfenced: false };
+            if snapshots.iter().all(|snapshot| snapshot.deleted_volume.is_none()) {
+                deleted = self.delete_only_volume(path, options).await?;
+            } else if options.permanently {
+                self.purge_from_trash(TrashKind::Volume, snapshots[0].volume_id).await?;
+            }
+            for snapshot in &snapshots {
+                match self.delete_snapshot(snapshot, options).await {
+                    Err(error) if error.kind() != ErrorKind::NotFound => return Err(error),
+                    _ => {}
+                }
+            }
+            Ok(deleted)
+        })
     }
 
     async fn delete_only_volume(&self, path: String, options: &DeleteOptions) -> Result<Deleted> {
@@ -496,19 +546,30 @@ impl Client {
         snapshots: &[Selector],
         options: &RollbackOptions,
     ) -> Result<Vec<RolledBack>> {
-        let action = format!("roll back to {}", first_names(snapshots));
-        let all = if options.whole_group { &self.with_groups(snapshots).await? } else { snapshots };
-        let mut members = vec![];
-        for snapshot in all {
-            let (path, snapshot) = snapshot.snapshot()?;
-            members.push(m::RollbackVolumeRequest { path, snapshot, detach: options.force });
-        }
-        let done = self.mds()?.rollback_volumes(m::RollbackVolumesRequest { members }).await;
-        let of = |m::RolledBack { volume, undo }| RolledBack {
-            volume: VolumeInfo::of(volume.unwrap_or_default()),
-            undo,
-        };
-        Ok(done.context(action)?.members.into_iter().map(of).collect())
+        self.rollback_boxed(snapshots, options).await
+    }
+
+    fn rollback_boxed<'a>(
+        &'a self,
+        snapshots: &'a [Selector],
+        options: &'a RollbackOptions,
+    ) -> BoxFuture<'a, Result<Vec<RolledBack>>> {
+        Box::pin(async move {
+            let action = format!("roll back to {}", first_names(snapshots));
+            let all =
+                if options.whole_group { &self.with_groups(snapshots).await? } else { snapshots };
+            let mut members = vec![];
+            for snapshot in all {
+                let (path, snapshot) = snapshot.snapshot()?;
+                members.push(m::RollbackVolumeRequest { path, snapshot, detach: options.force });
+            }
+            let done = self.mds()?.rollback_volumes(m::RollbackVolumesRequest { members }).await;
+            let of = |m::RolledBack { volume, undo }| RolledBack {
+                volume: VolumeInfo::of(volume.unwrap_or_default()),
+                undo,
+            };
+            Ok(done.context(action)?.members.into_iter().map(of).collect())
+        })
     }
 
     /// These snapshots and all others of their groups, each once.

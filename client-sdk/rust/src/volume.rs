@@ -6,6 +6,7 @@
 
 use crate::{Access, Client, Error, ErrorKind, Extent, Result, Selector};
 use bytes::Bytes;
+use futures_util::future::BoxFuture;
 use ogee_client::{
     AbortOnDrop, BlockDevice, ExtentKind, OpenMode, ReadData, ReadPiece, SnapshotPosition,
     WriteOrder,
@@ -147,36 +148,42 @@ fn joined<T>(result: Result<Result<T>, JoinError>) -> Result<T> {
 }
 
 impl Volume {
-    pub(crate) async fn open(client: &Client, name: VolumeRef, access: Access) -> Result<Self> {
-        let io = client.io_thread()?;
-        let client = client.clone();
-        let opening = async move {
-            let mode = match access {
-                Access::Read => OpenMode::ReadOnly,
-                _ => OpenMode::ReadWrite { steal: access == Access::Steal },
+    pub(crate) fn open(
+        client: &Client,
+        name: VolumeRef,
+        access: Access,
+    ) -> BoxFuture<'_, Result<Self>> {
+        Box::pin(async move {
+            let io = client.io_thread()?;
+            let client = client.clone();
+            let opening = async move {
+                let mode = match access {
+                    Access::Read => OpenMode::ReadOnly,
+                    _ => OpenMode::ReadWrite { steal: access == Access::Steal },
+                };
+                let cluster = &client.0.cluster;
+                let mut reservation = None;
+                let device = if access == Access::Read || name.snapshot.is_some() {
+                    ogee_client::Volume::open(cluster, &name, mode).await
+                } else {
+                    let id = client.volume(name.to_string()).await?.id;
+                    reservation = Some(Reservation::take(&client, id, &name)?);
+                    ogee_client::Volume::open_known(cluster, VolumeId(id), &name, mode).await
+                };
+                let device = device.map_err(Error::of_open)?;
+                Ok(Self(Arc::new(CloseOnDrop(Arc::new(OpenVolume {
+                    size: device.resized(),
+                    device,
+                    order: Arc::default(),
+                    is_closed: AtomicBool::new(false),
+                    reservation: Mutex::new(reservation),
+                    io: Handle::current(),
+                    io_thread: thread::current().id(),
+                    client,
+                })))))
             };
-            let cluster = &client.0.cluster;
-            let mut reservation = None;
-            let device = if access == Access::Read || name.snapshot.is_some() {
-                ogee_client::Volume::open(cluster, &name, mode).await
-            } else {
-                let id = client.volume(name.to_string()).await?.id;
-                reservation = Some(Reservation::take(&client, id, &name)?);
-                ogee_client::Volume::open_known(cluster, VolumeId(id), &name, mode).await
-            };
-            let device = device.map_err(Error::of_open)?;
-            Ok(Self(Arc::new(CloseOnDrop(Arc::new(OpenVolume {
-                size: device.resized(),
-                device,
-                order: Arc::default(),
-                is_closed: AtomicBool::new(false),
-                reservation: Mutex::new(reservation),
-                io: Handle::current(),
-                io_thread: thread::current().id(),
-                client,
-            })))))
-        };
-        joined(io.spawn(opening).await)
+            joined(io.spawn(opening).await)
+        })
     }
 
     /// The id of the volume; for a snapshot, that of its volume.

@@ -9,8 +9,8 @@
 //! `session.rs`:
 //! 1. Revoke the connection of A's session to the present leader, whose term is at least term(A).
 //!    If the terms are equal, that leader has now proposed A or never will.
-//! 2. Open the layer again (`attempt.rs`). This entry is proposed after step 1, in the same term or
-//!    a later one. So A precedes it in the log or is never committed.
+//! 2. Open the layer again (`path/attempt.rs`). This entry is proposed after step 1, in the same
+//!    term or a later one. So A precedes it in the log or is never committed.
 
 use crate::session::ClientSession;
 use ogee_common::id::{CopysetId, SessionId, VolumeSeq};

@@ -31,7 +31,8 @@
 //! is current. The MDS then bypasses this client, and the seal cuts off the stray attempt. A detach
 //! reports unsettled writes to the MDS, with the same effect on later snapshots.
 //!
-//! Used by `volume.rs` (admission), `attempt.rs` (seq) and `watch.rs` (quiesces and their timers).
+//! Used by `volume.rs` (admission), `path/attempt.rs` (seq) and `volume/watch.rs` (quiesces and
+//! their timers).
 
 use crate::attachment::abandoned::AbandonedWrites;
 use crate::block_device::IoErrorKind;

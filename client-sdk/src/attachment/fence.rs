@@ -4,9 +4,9 @@
 //! client sends reads and writes to a copyset only after its state machine has accepted the attach
 //! epoch. From then on the copyset refuses all earlier epochs.
 //!
-//! `attempt.rs` raises the fence lazily, once per copyset for all handles, so a copyset without
-//! quorum does not block the others. It does so again if the copyset reports that the layer is not
-//! open. That is always safe: if another client has taken the volume, the reply is `Fenced`.
+//! `path/attempt.rs` raises the fence lazily, once per copyset for all handles, so a copyset
+//! without quorum does not block the others. It does so again if the copyset reports that the layer
+//! is not open. That is always safe: if another client has taken the volume, the reply is `Fenced`.
 //! OpenLayer also sets the minimum seq for writes, so every copyset is reopened after a snapshot
 //! bypassed this client (`admission.rs` explains why).
 

@@ -1,8 +1,8 @@
 //! Validates and opens the backup below a newly attached volume, and starts its background tasks.
 //!
-//! Used by `volume/open.rs`; the IO is in `device.rs`. Invariants: a grant is rejected unless its backup
-//! belongs to the bottom layer of its ancestry. If this process cannot read the backup, it does not
-//! attach. If it finds out only from the grant, it detaches before doing any IO.
+//! Used by `volume/open.rs`; the IO is in `device.rs`. Invariants: a grant is rejected unless its
+//! backup belongs to the bottom layer of its ancestry. If this process cannot read the backup, it
+//! does not attach. If it finds out only from the grant, it detaches before doing any IO.
 
 use crate::attachment::Attachment;
 use crate::attachment::types::{OpenError, OpenResult};

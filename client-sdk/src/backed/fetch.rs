@@ -1,7 +1,8 @@
 //! Fetches blocks of the backup below an open volume and offers them for copy-up.
 //!
 //! Created by `attach.rs`, used by `device.rs` and `prefetch.rs`. Invariants:
-//! - The source has verified all content. Volumes share content and fetches via `block_cache.rs`.
+//! - The source has verified all content. Volumes share content and fetches via
+//!   `cluster/block_cache.rs`.
 //! - The front ends' IO in flight bounds the blocks in flight.
 //! - Offers are dropped when their queue is full; the hydrator copies up those blocks later.
 //! - An unresponsive repository blocks IO until the caller's timeout, like a copyset without
@@ -10,10 +11,10 @@
 //! # When the layer is complete
 //!
 //! Once the layer has every page with data, the MDS drops its backup record, and the backup may be
-//! deleted. An attached client learns this from `watch.rs`, or asks the MDS when the backup fails
-//! or hangs. **A backup that is no longer needed never causes an error or an endless wait.** The
-//! caller then discards the copyset's earlier reply and asks again, because the copyset now has all
-//! of the backup's data.
+//! deleted. An attached client learns this from `volume/watch.rs`, or asks the MDS when the backup
+//! fails or hangs. **A backup that is no longer needed never causes an error or an endless wait.**
+//! The caller then discards the copyset's earlier reply and asks again, because the copyset now has
+//! all of the backup's data.
 //!
 //! A missing record proves completion only if the layer being read still exists: a deleted volume
 //! loses the record at once and its content later. So we ask for the record first and then for that

@@ -20,6 +20,7 @@ use crate::path::pages::CopyUp;
 use crate::path::request::CopysetAction;
 use crate::session::ClientSession;
 use bytes::Bytes;
+use futures_util::future::BoxFuture;
 use ogee_common::id::{AttachEpoch, ChunkIndex, CopysetId, VolumeId, VolumeSeq};
 use ogee_common::limits::{CHUNK_BYTES, PAGE_BYTES, SECTOR_BYTES};
 use ogee_common::name::{VolumePath, VolumeRef};
@@ -84,16 +85,18 @@ impl BackupLayer {
     ///
     /// # Errors
     /// `Gone` if the layer no longer exists; `TimedOut` according to the cluster's policy.
-    pub async fn missing_blocks(&self, block: u64) -> Result<Vec<u64>, IoError> {
-        let blocks = self.neighbours(block);
-        let chunk = chunk_at(self.parent.block_start(blocks.start));
-        let present = match self.present_at(&self.first, chunk).await {
-            Err(gone) if gone.kind == IoErrorKind::Gone => {
-                self.present_at(&self.base, chunk).await?
-            }
-            other => other?,
-        };
-        Ok(blocks.filter(|block| !is_present(&self.parent, &present, *block)).collect())
+    pub fn missing_blocks(&self, block: u64) -> BoxFuture<'_, Result<Vec<u64>, IoError>> {
+        Box::pin(async move {
+            let blocks = self.neighbours(block);
+            let chunk = chunk_at(self.parent.block_start(blocks.start));
+            let present = match self.present_at(&self.first, chunk).await {
+                Err(gone) if gone.kind == IoErrorKind::Gone => {
+                    self.present_at(&self.base, chunk).await?
+                }
+                other => other?,
+            };
+            Ok(blocks.filter(|block| !is_present(&self.parent, &present, *block)).collect())
+        })
     }
 
     async fn present_at(&self, at: &Attachment, chunk: ChunkIndex) -> Result<ChunkPages, IoError> {
@@ -115,17 +118,23 @@ impl BackupLayer {
     ///
     /// # Errors
     /// `Closed` if the layer is gone; `NoSpace` if the pool is low on space; `TimedOut`.
-    pub async fn copy_up(&self, block: u64, content: &Bytes) -> Result<(), IoError> {
-        let start = self.parent.block_start(block);
-        let copy_up = async {
-            let Some(copy_up) = CopyUp::new(start, content, |_| true) else { return Ok(()) };
-            let copyset = self.copyset(copy_up.chunk).await?;
-            self.path().copy_up(copyset, self.parent.layer, copy_up).await
-        };
-        self.base
-            .with_io_timeout(copy_up)
-            .await
-            .map_err(|e| e.during("copy up", start, content.len() as u64))
+    pub fn copy_up<'a>(
+        &'a self,
+        block: u64,
+        content: &'a Bytes,
+    ) -> BoxFuture<'a, Result<(), IoError>> {
+        Box::pin(async move {
+            let start = self.parent.block_start(block);
+            let copy_up = async {
+                let Some(copy_up) = CopyUp::new(start, content, |_| true) else { return Ok(()) };
+                let copyset = self.copyset(copy_up.chunk).await?;
+                self.path().copy_up(copyset, self.parent.layer, copy_up).await
+            };
+            self.base
+                .with_io_timeout(copy_up)
+                .await
+                .map_err(|e| e.during("copy up", start, content.len() as u64))
+        })
     }
 
     fn path(&self) -> DataPath<'_> {

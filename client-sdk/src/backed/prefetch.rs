@@ -9,7 +9,7 @@
 //!
 //! Invariants: at most `LAZY_AHEAD_PARALLEL` blocks are in flight, or `LAZY_AHEAD_YIELDING` while a
 //! guest read waits for the repository. Blocks already in the layer are not fetched. A read of a
-//! block that is in flight shares that fetch (`block_cache.rs`).
+//! block that is in flight shares that fetch (`cluster/block_cache.rs`).
 
 use crate::attachment::Attachment;
 use crate::attachment::layout::chunk_at;

@@ -1,6 +1,7 @@
 //! Renews a client's certificate through the MDS, once a third of its life has passed.
 
 use crate::mds_client::{MdsCallError, MdsClient};
+use futures_util::future::BoxFuture;
 use ogee_common::{rng, sim};
 use ogee_proto::access::{Holder, store_certificate};
 use ogee_proto::net::{Network, TlsError, UPKEEP_INTERVAL};
@@ -19,16 +20,23 @@ pub enum RenewalError {
     Folder(#[from] TlsError),
 }
 
-pub(super) async fn renew_if_due(network: &Network, mds: &MdsClient) -> Result<(), RenewalError> {
-    network.tend().await?;
-    let (Some(own), Some(dir)) = (network.certificate(), network.tls_dir()) else { return Ok(()) };
-    if own.life.is_due() && matches!(own.holder, Holder::Member(_)) {
-        let pem = mds.renew_certificate().await?.certificate;
-        let dir = dir.to_owned();
-        sim::spawn_blocking(move || store_certificate(&dir, &pem)).await.unwrap_or(Ok(()))?;
+pub(super) fn renew_if_due<'a>(
+    network: &'a Network,
+    mds: &'a MdsClient,
+) -> BoxFuture<'a, Result<(), RenewalError>> {
+    Box::pin(async move {
         network.tend().await?;
-    }
-    Ok(())
+        let (Some(own), Some(dir)) = (network.certificate(), network.tls_dir()) else {
+            return Ok(());
+        };
+        if own.life.is_due() && matches!(own.holder, Holder::Member(_)) {
+            let pem = mds.renew_certificate().await?.certificate;
+            let dir = dir.to_owned();
+            sim::spawn_blocking(move || store_certificate(&dir, &pem)).await.unwrap_or(Ok(()))?;
+            network.tend().await?;
+        }
+        Ok(())
+    })
 }
 
 /// Runs until the control thread ends.

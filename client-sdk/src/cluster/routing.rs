@@ -1,5 +1,5 @@
 //! The leader and replica addresses of each copyset, shared by all volumes and threads of a
-//! [`crate::Cluster`]. Pure bookkeeping; the IO is in `resolve.rs`.
+//! [`crate::Cluster`]. Pure bookkeeping; the IO is in `path/resolve.rs`.
 //!
 //! Invariant: the term of a copyset's target never decreases, so a retry never has a lower term
 //! than an earlier attempt. `session.rs` relies on this. Hints with a lower term are ignored, and

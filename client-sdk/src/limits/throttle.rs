@@ -9,8 +9,8 @@
 //! Invariants: without limits, an IO costs one load and one branch. An IO allocates only its queue
 //! entry, whose memory is reused. A timer task on the control thread, started with the first limit,
 //! wakes the waiters. After [`Throttle::close`] all IO passes, and admission refuses it. Time spent
-//! here does not count towards the IO timeout. The limits come from the MDS (`watch.rs`), and each
-//! client of a volume enforces them separately.
+//! here does not count towards the IO timeout. The limits come from the MDS (`volume/watch.rs`),
+//! and each client of a volume enforces them separately.
 
 use crate::limits::token_bucket::{Lane, ThrottleQueues};
 use ogee_common::clock::{self, Instant};

@@ -8,10 +8,10 @@
 //! a slow leader could never complete the request. It ends early if the route changes.
 //!
 //! Invariants:
-//! - No request precedes the fence, which shuts out earlier writers (`fence.rs`).
+//! - No request precedes the fence, which shuts out earlier writers (`attachment/fence.rs`).
 //! - An attempt without a reply is applied before its retry or never. It names the leader's term,
 //!   and a chunkserver drops what is left on an older connection (proof: `session.rs`).
-//! - No read or write overtakes an abandoned write to its copyset (`abandoned.rs`).
+//! - No read or write overtakes an abandoned write to its copyset (`attachment/abandoned.rs`).
 //! - Every attempt reads the current seq.
 //!
 //! A write with a stale seq is resent with the new one. The copyset now refuses the lower seq, so

@@ -1,9 +1,9 @@
 //! Finds a copyset's leader by asking its replicas, whose addresses come from the MDS.
 //!
-//! `attempt.rs` calls this, and retries, when `routing.rs` knows no leader. Invariants: each
-//! session runs one round per copyset at a time, at least [`ROUND_INTERVAL`] apart, however many
-//! IOs wait. Once a majority has replied, a hung replica does not stall the round. An unresponsive
-//! MDS does not delay a round if the replicas are already known.
+//! `attempt.rs` calls this, and retries, when `cluster/routing.rs` knows no leader. Invariants:
+//! each session runs one round per copyset at a time, at least [`ROUND_INTERVAL`] apart, however
+//! many IOs wait. Once a majority has replied, a hung replica does not stall the round. An
+//! unresponsive MDS does not delay a round if the replicas are already known.
 
 use crate::attachment::Attachment;
 use crate::cluster::replicas::refresh;

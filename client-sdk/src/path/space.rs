@@ -8,6 +8,7 @@ use crate::block_device::SnapshotPosition;
 use crate::failure::Result;
 use crate::path::attempt::DataPath;
 use crate::path::io::{ChunkDevice, Unplaced};
+use futures_util::future::BoxFuture;
 use futures_util::{StreamExt, TryStreamExt, stream};
 use ogee_common::id::ChunkIndex;
 use ogee_common::limits::{
@@ -39,32 +40,36 @@ impl VolumeSpace {
 
 impl DataPath<'_> {
     /// Measures a volume of `size` bytes. Calls `on_progress(done, total)` after each segment.
-    pub(crate) async fn space(
-        &self,
+    pub(crate) fn space<'a>(
+        &'a self,
         size: u64,
-        mut on_progress: impl FnMut(u32, u32),
-    ) -> Result<VolumeSpace> {
-        let parent: Option<SnapshotPosition> = self.at.positions().nth(1);
-        let segments = u32::try_from(size.div_ceil(SEGMENT_BYTES)).expect("volumes are bounded");
-        let mut space = VolumeSpace::default();
-        for segment in 0..segments {
-            let first = segment * CHUNKS_PER_SEGMENT;
-            // If a segment's first chunk is placed, all its chunks are, each in its own copyset.
-            if self.copyset(ChunkIndex(first), Unplaced::Fine).await?.is_some() {
-                let chunks = u32::try_from(size.div_ceil(u64::from(CHUNK_BYTES)))
-                    .expect("volumes are bounded");
-                let ask = |chunk| self.stored(ChunkIndex(chunk), parent);
-                let asked = stream::iter(first..chunks.min(first + CHUNKS_PER_SEGMENT))
-                    .map(ask)
-                    .buffer_unordered(EXTENT_CHUNKS_PARALLEL);
-                let mut asked = std::pin::pin!(asked);
-                while let Some(map) = asked.try_next().await? {
-                    space.add(&map, parent.is_some());
+        on_progress: &'a mut (dyn FnMut(u32, u32) + Send),
+    ) -> BoxFuture<'a, Result<VolumeSpace>> {
+        Box::pin(async move {
+            let parent: Option<SnapshotPosition> = self.at.positions().nth(1);
+            let segments =
+                u32::try_from(size.div_ceil(SEGMENT_BYTES)).expect("volumes are bounded");
+            let mut space = VolumeSpace::default();
+            for segment in 0..segments {
+                let first = segment * CHUNKS_PER_SEGMENT;
+                // If a segment's first chunk is placed, all its chunks are, each in its own
+                // copyset.
+                if self.copyset(ChunkIndex(first), Unplaced::Fine).await?.is_some() {
+                    let chunks = u32::try_from(size.div_ceil(u64::from(CHUNK_BYTES)))
+                        .expect("volumes are bounded");
+                    let ask = |chunk| self.stored(ChunkIndex(chunk), parent);
+                    let asked = stream::iter(first..chunks.min(first + CHUNKS_PER_SEGMENT))
+                        .map(ask)
+                        .buffer_unordered(EXTENT_CHUNKS_PARALLEL);
+                    let mut asked = std::pin::pin!(asked);
+                    while let Some(map) = asked.try_next().await? {
+                        space.add(&map, parent.is_some());
+                    }
                 }
+                on_progress(segment + 1, segments);
             }
-            on_progress(segment + 1, segments);
-        }
-        Ok(space)
+            Ok(space)
+        })
     }
 
     /// The chunk's page map; empty if the chunk is unplaced.

@@ -11,6 +11,7 @@ use crate::block_device::SnapshotPosition;
 use crate::cluster::Cluster;
 use crate::session::ClientSession;
 use crate::volume::watch;
+use futures_util::future::BoxFuture;
 use ogee_common::id::{AttachEpoch, LayerId, VolumeId, VolumeSeq};
 use ogee_common::limits::{ANCESTRY_DEPTH_MAX, PAGE_BYTES, SECTOR_BYTES, VOLUME_BYTES_MAX};
 use ogee_common::name::{VolumePath, VolumeRef};
@@ -34,60 +35,64 @@ pub(super) struct OpenedVolume {
 
 impl OpenedVolume {
     /// Attaches the volume with the id `number`, or else the one with this name.
-    pub(super) async fn open(
-        cluster: &Cluster,
+    pub(super) fn open<'a>(
+        cluster: &'a Cluster,
         number: Option<VolumeId>,
-        volume: &VolumeRef,
+        volume: &'a VolumeRef,
         mode: OpenMode,
-    ) -> OpenResult<Self> {
-        let name = volume.to_string();
-        if volume.snapshot.is_some() && mode != OpenMode::ReadOnly {
-            return Err(OpenError::SnapshotIsReadOnly { volume: name });
-        }
-        let request = AttachVolumeRequest {
-            path: volume.path.to_string(),
-            snapshot: volume.snapshot.clone().unwrap_or_default(),
-            read_only: mode == OpenMode::ReadOnly,
-            steal: matches!(
-                mode,
-                OpenMode::ReadWrite { steal: true } | OpenMode::ReadWriteAfter { steal: true, .. }
-            ),
-            after_epoch: match mode {
-                OpenMode::ReadWriteAfter { epoch, .. } => Some(epoch.0),
-                _ => None,
-            },
-            resume: mode == OpenMode::Resume,
-            client: cluster.0.client,
-            description: cluster.0.config.description.clone(),
-            reads_backups: cluster.0.config.backups.is_some(),
-            volume: number.map_or(0, |number| number.0),
-        };
-        if mode != OpenMode::ReadOnly {
-            Box::pin(backup_attach::check_before_attach(cluster, number, volume)).await?;
-        }
-        let attach = cluster.mds().attach_volume(request);
-        let grant =
-            attach.await.map_err(|source| OpenError::Attach { volume: name.clone(), source })?;
-        cluster.0.routes.remove_chunkservers(&grant.lost_chunkservers);
-        let volume = &called_now(volume, &grant);
-        let bad = |field| OpenError::BadGrant { volume: name.clone(), field };
-        let below = backup_attach::of(cluster, &grant, &name);
-        if matches!(below, Err(OpenError::NoRepository { .. })) {
-            backup_attach::release_grant(cluster, &grant).await;
-        }
-        let below = below?;
-        let mut volume = Self::with_grant(cluster, volume, mode, &grant).map_err(bad)?;
-        if let Some(below) = below {
-            volume.backup = Some(below.lazy.clone());
-            below.start(&volume.at, &volume.session);
-        }
-        volume.at.limit(volume_limits(grant.volume.as_ref().and_then(|v| v.limits.as_ref())));
-        if !volume.at.is_read_only() {
-            watch::start(&volume.at, volume.backup.as_ref());
-        }
-        // With the whole layout, a later MDS outage does not affect IO.
-        volume.at.spawn(watch::load_layout(Arc::downgrade(&volume.at)));
-        Ok(volume)
+    ) -> BoxFuture<'a, OpenResult<Self>> {
+        Box::pin(async move {
+            let name = volume.to_string();
+            if volume.snapshot.is_some() && mode != OpenMode::ReadOnly {
+                return Err(OpenError::SnapshotIsReadOnly { volume: name });
+            }
+            let request = AttachVolumeRequest {
+                path: volume.path.to_string(),
+                snapshot: volume.snapshot.clone().unwrap_or_default(),
+                read_only: mode == OpenMode::ReadOnly,
+                steal: matches!(
+                    mode,
+                    OpenMode::ReadWrite { steal: true }
+                        | OpenMode::ReadWriteAfter { steal: true, .. }
+                ),
+                after_epoch: match mode {
+                    OpenMode::ReadWriteAfter { epoch, .. } => Some(epoch.0),
+                    _ => None,
+                },
+                resume: mode == OpenMode::Resume,
+                client: cluster.0.client,
+                description: cluster.0.config.description.clone(),
+                reads_backups: cluster.0.config.backups.is_some(),
+                volume: number.map_or(0, |number| number.0),
+            };
+            if mode != OpenMode::ReadOnly {
+                backup_attach::check_before_attach(cluster, number, volume).await?;
+            }
+            let attach = cluster.mds().attach_volume(request);
+            let grant = attach
+                .await
+                .map_err(|source| OpenError::Attach { volume: name.clone(), source })?;
+            cluster.0.routes.remove_chunkservers(&grant.lost_chunkservers);
+            let volume = &called_now(volume, &grant);
+            let bad = |field| OpenError::BadGrant { volume: name.clone(), field };
+            let below = backup_attach::of(cluster, &grant, &name);
+            if matches!(below, Err(OpenError::NoRepository { .. })) {
+                backup_attach::release_grant(cluster, &grant).await;
+            }
+            let below = below?;
+            let mut volume = Self::with_grant(cluster, volume, mode, &grant).map_err(bad)?;
+            if let Some(below) = below {
+                volume.backup = Some(below.lazy.clone());
+                below.start(&volume.at, &volume.session);
+            }
+            volume.at.limit(volume_limits(grant.volume.as_ref().and_then(|v| v.limits.as_ref())));
+            if !volume.at.is_read_only() {
+                watch::start(&volume.at, volume.backup.as_ref());
+            }
+            // With the whole layout, a later MDS outage does not affect IO.
+            volume.at.spawn(watch::load_layout(Arc::downgrade(&volume.at)));
+            Ok(volume)
+        })
     }
 
     /// Checks a grant; the error names the field that is wrong.

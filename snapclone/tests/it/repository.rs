@@ -360,12 +360,9 @@ fn collection_may_die_anywhere_and_run_beside_backups() {
             let (old, _) = kept.remove(0);
             repo.remove(old.backup_id()).await.expect("removed");
             assert!(
-                for_polls(
-                    usize::from(round) * 2,
-                    Box::pin(collect(&repo, Duration::from_secs(3600)))
-                )
-                .await
-                .is_none_or(|c| c.is_ok())
+                for_polls(usize::from(round) * 2, collect(&repo, Duration::from_secs(3600)))
+                    .await
+                    .is_none_or(|c| c.is_ok())
             );
             collect(&repo, Duration::from_secs(3600)).await.expect("collected");
             let report = match started {
