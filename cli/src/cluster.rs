@@ -152,11 +152,11 @@ pub(crate) struct UpgradeArgs {
 
 /// The verdict with the worst problem, and then a line for each other one.
 fn headline(view: &StatusView) -> String {
-    let verdict = match &view.health[..] {
-        "served" if view.problems.is_empty() => "OK: all guests are served",
-        "served" => "OK: all guests are served; ",
-        "at-risk" => "AT RISK: ",
-        _ => "STALLED: ",
+    let verdict = match view.health {
+        m::Severity::Served if view.problems.is_empty() => "OK: all guests are served",
+        m::Severity::Served => "OK: all guests are served; ",
+        m::Severity::AtRisk => "AT RISK: ",
+        m::Severity::Stalled | m::Severity::Unspecified => "STALLED: ",
     };
     format!("{verdict}{}", joined(view.problems.iter().map(|p| &p.text), "\n  - "))
 }
@@ -172,7 +172,7 @@ fn up(view: &StatusView) -> String {
 
 fn mds(view: &StatusView) -> String {
     let nodes = joined(view.mds.iter().map(brief), ", ");
-    let tells = view.mds.len() > 1 && view.mds.iter().all(|n| !n.role.is_empty());
+    let tells = view.mds.len() > 1 && view.mds.iter().all(|n| n.role != m::MdsRole::Unspecified);
     if tells { format!("{nodes}; {}", margin(view.counts.mds_may_fail)) } else { nodes }
 }
 
@@ -235,9 +235,9 @@ pub(crate) fn text(view: &StatusView) -> String {
 /// The state, followed by `full` and `out` where they apply.
 fn standing(c: &m::Chunkserver) -> String {
     let full = if c.full { ", full" } else { "" };
-    let out = if c.out.is_empty() { String::new() } else { format!(", out ({})", c.out) };
+    let out = if c.out.is_none() { String::new() } else { format!(", out ({})", c.out()) };
     let slow = if c.slow.is_empty() { "" } else { ", slow" };
-    format!("{}{full}{slow}{out}", c.state)
+    format!("{}{full}{slow}{out}", c.state())
 }
 
 #[derive(Debug, Serialize)]
@@ -245,14 +245,13 @@ struct ReplicaView {
     replica: u64,
     chunkserver: u32,
     addr: String,
-    /// `current`, `silent`, `missing` or `stuck`.
-    state: String,
+    state: m::ReplicaState,
 }
 
 impl ReplicaView {
     fn brief(&self) -> String {
-        match &self.state[..] {
-            "current" => self.chunkserver.to_string(),
+        match self.state {
+            m::ReplicaState::Current => self.chunkserver.to_string(),
             state => format!("{} ({state})", self.chunkserver),
         }
     }
@@ -266,7 +265,7 @@ struct CopysetView {
     leader: u32,
     term: u64,
     replicas: Vec<ReplicaView>,
-    state: String,
+    state: m::CopysetState,
 }
 
 impl From<m::Copyset> for CopysetView {
@@ -275,10 +274,11 @@ impl From<m::Copyset> for CopysetView {
             replica,
             chunkserver,
             addr,
-            state,
+            state: m::ReplicaState::from_wire(state),
         };
+        let state = c.state();
         let replicas = c.replicas.into_iter().zip(c.replica_states).map(replica).collect();
-        Self { id: c.id, pool: c.pool, leader: c.leader, term: c.term, replicas, state: c.state }
+        Self { id: c.id, pool: c.pool, leader: c.leader, term: c.term, replicas, state }
     }
 }
 
@@ -304,8 +304,8 @@ pub(crate) async fn run(context: &Context, command: ClusterCommand) -> Result<()
 pub(crate) async fn status(context: &Context, args: StatusArgs) -> Result<()> {
     let view = StatusView::ask(&*context.mds()?).await.context("cluster status")?;
     context.out.result(&view, text)?;
-    if args.exit_code && view.health != "served" {
-        std::process::exit(if view.health == "at-risk" { 8 } else { 9 });
+    if args.exit_code && view.health != m::Severity::Served {
+        std::process::exit(if view.health == m::Severity::AtRisk { 8 } else { 9 });
     }
     Ok(())
 }

@@ -143,7 +143,9 @@ async fn wait_led(mds: &MdsClient, out: Output, pool: &m::Pool) {
     loop {
         let list = mds.list_copysets().await.unwrap_or_default();
         let is_ready = |c: &m::Copyset| {
-            c.leader != 0 && c.replica_states.iter().all(|s| s == "current" || s == "silent")
+            let mut states = c.replica_states.iter().copied().map(m::ReplicaState::from_wire);
+            c.leader != 0
+                && states.all(|s| matches!(s, m::ReplicaState::Current | m::ReplicaState::Silent))
         };
         let led = list.copysets.iter().filter(|c| c.pool == pool.id && is_ready(c)).count();
         if led >= pool.copysets as usize {

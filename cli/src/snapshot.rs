@@ -13,6 +13,7 @@ use ogee_cli_support::fail;
 use ogee_common::clock;
 use ogee_common::name::{VolumePath, VolumeRef};
 use ogee_common::size::ByteLen;
+use ogee_proto::mds::Consistency;
 use ogee_sdk::{
     CloneOptions, DeleteOptions, Labels, RollbackOptions, Selector, SnapshotInfo, VolumeInfo,
 };
@@ -116,11 +117,11 @@ struct GroupView {
 }
 
 fn how(view: &SnapshotInfo) -> &str {
-    match &view.consistency[..] {
-        "quiesced" => "its client paused writes",
-        "detached" => "not attached",
-        "bypassed" => "its client did not answer; crash-consistent",
-        other => other,
+    match Consistency::parse(&view.consistency).unwrap_or_default() {
+        Consistency::Quiesced => "its client paused writes",
+        Consistency::Detached => "not attached",
+        Consistency::Bypassed => "its client did not answer; crash-consistent",
+        Consistency::Unspecified => &view.consistency,
     }
 }
 

@@ -10,8 +10,9 @@ use ogee_cli_support::fail::{self, ErrorContext};
 use ogee_client::MdsClient;
 use ogee_common::rng;
 use ogee_common::size::ByteLen;
-use ogee_proto::mds as m;
-use ogee_snapclone::service::{HydrateTask, TaskView, Work};
+use ogee_proto::Work;
+use ogee_proto::mds::{self as m, HydrateTask, TaskState};
+use ogee_snapclone::service::TaskView;
 use serde_json::Value;
 use std::time::Duration;
 
@@ -47,23 +48,22 @@ pub(crate) struct TaskArg {
 
 /// What the task is about, in a few words.
 fn about(task: &TaskView) -> String {
-    let word = |name: &str| task.arguments[name].as_str().unwrap_or_default().to_owned();
-    match task.kind.as_str() {
-        "backup" if task.arguments["snapshot"].is_string() => {
-            format!("{}@{}", word("volume"), word("snapshot"))
+    match &task.work {
+        Some(Work::Backup(m::BackupTask { volume, snapshot: Some(snapshot), .. })) => {
+            format!("{volume}@{snapshot}")
         }
-        "backup" | "hydrate" => word("volume"),
-        "group" => {
-            let volumes = task.arguments["volumes"].as_array().map_or(&[][..], Vec::as_slice);
-            volumes.iter().filter_map(Value::as_str).collect::<Vec<_>>().join(", ")
-        }
-        "restore" => format!("{} as {}", word("backup"), word("volume")),
-        _ => word("backup"),
+        Some(Work::Backup(task)) => task.volume.clone(),
+        Some(Work::Group(task)) => task.volumes.join(", "),
+        Some(Work::Restore(task)) => format!("{} as {}", task.backup, task.volume),
+        Some(Work::Hydrate(task)) => task.volume.clone(),
+        Some(Work::Remove(task)) => task.backup.clone(),
+        Some(Work::Verify(task)) => task.backup.clone(),
+        Some(Work::Gc(_) | Work::Init(_)) | None => String::new(),
     }
 }
 
 fn percent_done(task: &TaskView) -> String {
-    let is_open = matches!(task.state.as_str(), "running" | "cancelling");
+    let is_open = matches!(task.state, TaskState::Running | TaskState::Cancelling);
     if is_open && task.total_bytes > 0 {
         format!("{}%", task.done_bytes.min(task.total_bytes) * 100 / task.total_bytes)
     } else {
@@ -78,7 +78,7 @@ fn why(task: &TaskView) -> &str {
 /// The state, and why nobody takes a queued task.
 fn state(task: &TaskView) -> String {
     match &task.waits_for[..] {
-        "" => task.state.clone(),
+        "" => task.state.to_string(),
         what => format!("{} and waits for {what}", task.state),
     }
 }
@@ -128,8 +128,10 @@ pub(crate) async fn run(context: &Context, command: TaskCommand) -> Result<()> {
         TaskCommand::Cancel(TaskArg { task }) => {
             let done = mds.cancel_service_task(m::ServiceTaskRequest { id: task }).await;
             let view = TaskView::from(done.context(format!("cancel task {task}"))?);
-            context.out.result(&view, |v| match v.state.as_str() {
-                "cancelling" => format!("task {task} is being cancelled: ogee task watch {task}"),
+            context.out.result(&view, |v| match v.state {
+                TaskState::Cancelling => {
+                    format!("task {task} is being cancelled: ogee task watch {task}")
+                }
                 state => format!("task {task} has ended: {state}"),
             })
         }
@@ -159,12 +161,7 @@ pub(crate) async fn leave_hydrate(
 
 async fn make(mds: &MdsClient, work: &Work, repository: String) -> Result<TaskView> {
     let key = [rng::nonzero_u64().to_be_bytes(), rng::nonzero_u64().to_be_bytes()].concat();
-    let request = m::CreateServiceTaskRequest {
-        kind: work.kind().to_owned(),
-        repository,
-        arguments: work.arguments(),
-        key: key.into(),
-    };
+    let request = work.request(repository, key);
     let made = mds.create_service_task(request).await;
     made.map(TaskView::from).context(format!("create a task of kind {}", work.kind()))
 }
@@ -189,7 +186,7 @@ async fn ls(context: &Context, mds: &Mds, open: bool) -> Result<()> {
     context.out.result(&tasks, |tasks| {
         table(tasks)
             .column("TASK", |t| t.task)
-            .column("KIND", |t| &t.kind)
+            .column("KIND", |t| t.kind)
             .column("REPOSITORY", |t| &t.repository)
             .column("ABOUT", about)
             .column("STATE", state)
@@ -206,7 +203,7 @@ async fn watch(context: &Context, mds: &Mds, id: u64) -> Result<()> {
         context.out.warn(&format!("task {id} is {}", state(&view)));
     }
     let mut bar = None;
-    while matches!(view.state.as_str(), "queued" | "running" | "cancelling") {
+    while view.state.is_open() {
         if view.total_bytes > 0 {
             let new = || Progress::new("task", view.total_bytes, context.out.json);
             // A new owner restarts from zero but catches up quickly; hold the bar until then.
@@ -216,11 +213,11 @@ async fn watch(context: &Context, mds: &Mds, id: u64) -> Result<()> {
         view = stat(mds, id).await?;
     }
     drop(bar);
-    match view.state.as_str() {
-        "done" => {
+    match view.state {
+        TaskState::Done => {
             context.out.result(&view, |v| format!("task {id} is done{}", result_lines(&v.result)))
         }
-        "cancelled" => Err(fail::conflict(format!("task {id} was cancelled"))),
+        TaskState::Cancelled => Err(fail::conflict(format!("task {id} was cancelled"))),
         _ => Err(fail::failure(format!("task {id} failed: {}", why(&view)))),
     }
 }

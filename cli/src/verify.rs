@@ -67,7 +67,8 @@ pub(crate) async fn run(context: &Context, command: VerifyCommand) -> Result<()>
 /// Ranges without any replica appear in no chunkserver's report.
 async fn check_nothing_lost(mds: &Mds, of: &VolumeRef) -> Result<()> {
     let problems = mds.cluster_status().await.context("get the cluster's status")?.problems;
-    let Some(loss) = problems.iter().find(|problem| problem.kind == "data-lost") else {
+    let Some(loss) = problems.iter().find(|problem| problem.kind() == m::ProblemKind::DataLost)
+    else {
         return Ok(());
     };
     let volume = lookup::stat(mds, &of.path).await?;

@@ -13,7 +13,10 @@ pub mod net;
 mod qos;
 pub mod service_manager;
 pub mod unix_socket;
+mod words;
+mod work;
 
+pub use mds::task_work::Work;
 pub use qos::{limit_changes, volume_limits};
 
 /// The gRPC messages, client and server of the MDS (`protos/mds.proto`).

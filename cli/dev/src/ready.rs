@@ -182,7 +182,8 @@ impl ExpectedChunkserver {
     fn is_up(&self, known: &[m::Chunkserver]) -> bool {
         let heard = |c: &m::Chunkserver| {
             let silent = Duration::from_millis(c.silent_ms);
-            c.state == "up" && self.started.is_none_or(|at| silent < now().duration_since(at))
+            c.state() == m::ChunkserverState::Up
+                && self.started.is_none_or(|at| silent < now().duration_since(at))
         };
         known.iter().any(|c| c.addr == self.addr && heard(c))
     }

@@ -18,8 +18,9 @@ use ogee_client::{BlockDevice, Cluster, OpenMode};
 use ogee_common::name::VolumeRef;
 use ogee_common::size::{ByteLen, parse_bytes};
 use ogee_common::{clock, rng};
-use ogee_proto::mds as m;
-use ogee_snapclone::service::{BackupTask, GroupTask, Work};
+use ogee_proto::Work;
+use ogee_proto::mds::{self as m, BackupTask, GroupTask};
+use ogee_snapclone::service::is_reserved_snapshot;
 use ogee_snapclone::{ExportReport, Repository, Source, Throttle, export};
 use serde::Serialize;
 
@@ -146,6 +147,7 @@ async fn leave(context: &Context, cluster: &Cluster, args: CreateArgs) -> Result
             throttle,
             full,
             keep: None,
+            reserved_snapshot: snapshot.as_deref().is_some_and(is_reserved_snapshot),
         }),
         several if several.iter().any(|source| source.snapshot.is_some()) => {
             let text = "--detach backs up several volumes from one consistency point; omit the snapshot names, or run one command per snapshot";

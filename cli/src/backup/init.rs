@@ -8,7 +8,8 @@ use crate::{Context, Result, task};
 use clap::Args;
 use ogee_common::limits::{BACKUP_BLOCK_BYTES_MAX, BACKUP_BLOCK_BYTES_MIN};
 use ogee_common::size::parse_bytes;
-use ogee_snapclone::service::{InitTask, Work};
+use ogee_proto::Work;
+use ogee_proto::mds::InitTask;
 
 #[derive(Debug, Clone, Args)]
 pub(crate) struct InitArgs {

@@ -9,7 +9,9 @@ use ogee_cli_support::fail::{self, ErrorContext};
 use ogee_client::MdsClient;
 use ogee_common::clock;
 use ogee_common::size::ByteLen;
-use ogee_snapclone::service::{BackupView, GcTask, OneTask, VerifyTask, Work};
+use ogee_proto::Work;
+use ogee_proto::mds::{GcTask, RemoveTask, VerifyTask};
+use ogee_snapclone::service::BackupView;
 use ogee_snapclone::{BackupDependents, BackupId, Repository, collect};
 use std::time::Duration;
 
@@ -139,7 +141,7 @@ pub(crate) async fn verify(context: &Context, args: &VerifyArgs) -> Result<()> {
 pub(crate) async fn rm(context: &Context, args: &RmArgs) -> Result<()> {
     let RmArgs { one: args, detach, force } = args;
     if *detach {
-        let work = Work::Remove(OneTask { backup: args.backup.clone() });
+        let work = Work::Remove(RemoveTask { backup: args.backup.clone() });
         return task::leave(context, &work, args.repo.name(context)?).await;
     }
     let repo = args.repo.open(context).await?;

@@ -22,8 +22,9 @@ use ogee_client::{Cluster, Volume};
 use ogee_common::clock;
 use ogee_common::name::VolumePath;
 use ogee_common::size::{ByteLen, parse_bytes};
+use ogee_proto::Work;
+use ogee_proto::mds::RestoreTask;
 use ogee_proto::{MdsErrorKind, mds as m};
-use ogee_snapclone::service::{RestoreTask, Work};
 use ogee_snapclone::{BackupId, Index, RepoErrorKind, Repository, Throttle, parent_of, restore};
 use serde::Serialize;
 

@@ -9,8 +9,9 @@ use ogee_cli_support::fail::{self, ErrorContext};
 use ogee_cli_support::lookup::whole;
 use ogee_common::name::VolumePath;
 use ogee_common::size::parse_bytes;
-use ogee_proto::mds as m;
-use ogee_snapclone::service::{BackupTask, GroupTask, Keep, ScheduleView, Work};
+use ogee_proto::Work;
+use ogee_proto::mds::{self as m, BackupTask, GroupTask, Keep};
+use ogee_snapclone::service::ScheduleView;
 
 #[derive(Debug, Clone, Subcommand)]
 pub(crate) enum ScheduleCommand {
@@ -144,7 +145,14 @@ async fn set(context: &Context, mds: &Mds, args: SetArgs) -> Result<()> {
             (group.clone(), Work::Group(GroupTask { volumes, group, throttle, full, keep }))
         }
         (None, [one]) => {
-            let task = BackupTask { volume: one.clone(), snapshot: None, throttle, full, keep };
+            let task = BackupTask {
+                volume: one.clone(),
+                snapshot: None,
+                reserved_snapshot: false,
+                throttle,
+                full,
+                keep,
+            };
             (one.clone(), Work::Backup(task))
         }
         (None, _) => {
@@ -154,12 +162,11 @@ async fn set(context: &Context, mds: &Mds, args: SetArgs) -> Result<()> {
     };
     let request = m::SetScheduleRequest {
         name,
-        kind: work.kind().to_owned(),
+        work: Some(work.into()),
         repository: super::repo_args::name_of(
             context,
             &ogee_snapclone::RepoLocation { url: args.repo, ..Default::default() },
         )?,
-        arguments: work.arguments(),
         every_ms: args.every * 1000,
     };
     let schedule = mds.set_schedule(request).await.context(&action)?;

@@ -2,6 +2,8 @@
 
 use crate::output::{or_dash, table};
 use crate::{Context, Result};
+use ogee_proto::mds::CopysetState;
+use ogee_reports::outage::Trouble;
 
 pub(super) async fn run(context: &Context) -> Result<()> {
     let found = ogee_reports::outage::list(&context.cluster()?).await?;
@@ -10,7 +12,9 @@ pub(super) async fn run(context: &Context) -> Result<()> {
             return "no volume is affected".to_owned();
         }
         let way_out = match found[0].state {
-            "stopped" => "\nif the disks will never come back: ogee cluster declare-lost --help",
+            Trouble::Copyset(CopysetState::Stopped) => {
+                "\nif the disks will never come back: ogee cluster declare-lost --help"
+            }
             _ => "",
         };
         let table = table(found)

@@ -72,9 +72,9 @@ pub(crate) fn run_daemon(args: &MdsArgs) -> Result<()> {
 
 /// The STATE column of `mds ls`.
 fn state(view: &MdsNodeView) -> String {
-    match (view.role.as_str(), view.up) {
-        ("removed", _) => "-".to_owned(),
-        ("older-copy", _) => format!(
+    match (view.role, view.up) {
+        (m::MdsRole::Removed, _) => "-".to_owned(),
+        (m::MdsRole::OlderCopy, _) => format!(
             "its disk is an older copy: ogee mds rm {}, then start it with an empty data_dir",
             view.id
         ),
@@ -85,9 +85,9 @@ fn state(view: &MdsNodeView) -> String {
 
 /// The short form for `ogee status`.
 pub(crate) fn brief(view: &MdsNodeView) -> String {
-    let notes = match (view.role.as_str(), view.leader, view.up) {
+    let notes = match (view.role, view.leader, view.up) {
         (_, true, _) => " (leader)".to_owned(),
-        (role @ ("standby" | "joining"), _, true) => format!(" ({role})"),
+        (role @ (m::MdsRole::Standby | m::MdsRole::Joining), _, true) => format!(" ({role})"),
         (_, _, true) => String::new(),
         (_, _, false) => format!(" (DOWN for {})", span(view.silent_ms)),
     };
@@ -132,9 +132,9 @@ async fn list(context: &Context) -> Result<()> {
             .column("ADDRESS", |n| &n.addr)
             .column("ROLE", |n| &n.role)
             .column("STATE", state)
-            .column("BEHIND", |n| or_dash((n.role != "removed").then_some(n.behind)))
+            .column("BEHIND", |n| or_dash((n.role != m::MdsRole::Removed).then_some(n.behind)))
             .column("ENCRYPTED", |n| crate::cluster::encrypted_cell(n.encrypted));
-        let present = nodes.iter().filter(|n| n.role != "removed").count();
+        let present = nodes.iter().filter(|n| n.role != m::MdsRole::Removed).count();
         format!("{table}{}; {margin}", counted(present, "node"))
     })
 }
@@ -145,10 +145,10 @@ mod tests {
 
     #[test]
     fn a_node_that_is_down_says_so() {
-        let peer = |role: &str, up, silent_ms| m::MdsPeer {
+        let peer = |role: m::MdsRole, up, silent_ms| m::MdsPeer {
             id: 2,
             addr: "a:1".into(),
-            leader: role == "leader",
+            leader: role == m::MdsRole::Leader,
             role: role.into(),
             up,
             silent_ms,
@@ -156,9 +156,9 @@ mod tests {
             encrypted: None,
         };
         let brief = |peer| brief(&MdsNodeView::from(peer));
-        assert_eq!(brief(peer("leader", true, 0)), "a:1 (leader)");
-        assert_eq!(brief(peer("voter", true, 10)), "a:1");
-        assert_eq!(brief(peer("standby", true, 10)), "a:1 (standby)");
-        assert_eq!(brief(peer("voter", false, 7000)), "a:1 (DOWN for 7s)");
+        assert_eq!(brief(peer(m::MdsRole::Leader, true, 0)), "a:1 (leader)");
+        assert_eq!(brief(peer(m::MdsRole::Voter, true, 10)), "a:1");
+        assert_eq!(brief(peer(m::MdsRole::Standby, true, 10)), "a:1 (standby)");
+        assert_eq!(brief(peer(m::MdsRole::Voter, false, 7000)), "a:1 (DOWN for 7s)");
     }
 }

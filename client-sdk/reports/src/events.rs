@@ -11,18 +11,29 @@ pub struct EventView {
     pub unix_ms: u64,
     /// `began` or `ended`.
     pub change: &'static str,
-    pub kind: String,
-    pub severity: String,
+    #[schema(value_type = String)]
+    pub kind: m::ProblemKind,
+    #[schema(value_type = String)]
+    pub severity: m::Severity,
     pub text: String,
     /// The cluster's health afterwards.
-    pub health: String,
+    #[schema(value_type = String)]
+    pub health: m::Severity,
 }
 
 impl From<m::Event> for EventView {
-    fn from(m::Event { id, unix_ms, ended, problem, health }: m::Event) -> Self {
-        let m::Problem { kind, severity, text, .. } = problem.unwrap_or_default();
-        let change = if ended { "ended" } else { "began" };
-        Self { id, unix_ms, change, kind, severity, text, health }
+    fn from(event: m::Event) -> Self {
+        let health = event.health();
+        let problem = event.problem.unwrap_or_default();
+        Self {
+            id: event.id,
+            unix_ms: event.unix_ms,
+            change: if event.ended { "ended" } else { "began" },
+            kind: problem.kind(),
+            severity: problem.severity(),
+            text: problem.text,
+            health,
+        }
     }
 }
 

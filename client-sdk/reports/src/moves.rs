@@ -12,7 +12,8 @@ pub struct MoveView {
     pub copyset: u32,
     pub from: u32,
     pub to: u32,
-    pub state: String,
+    #[schema(value_type = String)]
+    pub state: m::MoveState,
     pub seconds: u64,
     pub applied: u64,
     pub leader_applied: u64,
@@ -33,9 +34,8 @@ pub struct MovesView {
 
 impl From<m::Move> for MoveView {
     fn from(v: m::Move) -> Self {
-        let m::Move {
-            copyset, from, to, state, applied, leader_applied, bytes, copied_bytes, ..
-        } = v;
+        let m::Move { copyset, from, to, applied, leader_applied, bytes, copied_bytes, .. } = v;
+        let state = v.state();
         let started = Some(v.started_unix_ms).filter(|ms| *ms > 0);
         let seconds = started.map_or(0, |ms| clock::unix_ms().saturating_sub(ms) / 1000);
         Self { copyset, from, to, state, seconds, applied, leader_applied, bytes, copied_bytes }

@@ -4,23 +4,42 @@ use futures_util::future::BoxFuture;
 use futures_util::{StreamExt, TryStreamExt, stream};
 use ogee_client::{Cluster, MdsCallError, MdsClient};
 use ogee_common::limits::{CHUNK_BYTES, CHUNKS_PER_SEGMENT, LAYOUT_PREFETCH_SEGMENTS};
-use ogee_proto::{MdsErrorKind, mds as m};
+use ogee_proto::MdsErrorKind;
+use ogee_proto::mds::{self as m, CopysetState, ProblemKind};
 use ogee_sdk::{Client, Error, ListOptions, VolumeInfo};
 use serde::Serialize;
 use std::collections::HashMap;
 use utoipa::ToSchema;
 
-/// States of copysets and problems of clients, and what they mean for a guest; worst first.
-const STATES: [(&str, &str); 9] = [
-    ("stopped", "IO waits"),
-    ("full", "no new data"),
-    ("io-waits", "IO waits"),
-    ("guest-refused", "its guest is refused"),
-    ("data-lost", "IO on some ranges fails"),
-    ("unknown", "its replicas do not report or are still starting"),
-    ("client-silent", "its client does not report"),
-    ("at-risk", "next failure stops IO"),
-    ("link-broken", "its client has a broken link"),
+/// The state of a volume's copyset, or a problem that names the volume.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
+#[serde(untagged)]
+pub enum Trouble {
+    Copyset(CopysetState),
+    Problem(ProblemKind),
+}
+
+impl Trouble {
+    fn of(copyset: &m::Copyset) -> Self {
+        match copyset.state() {
+            // A state from a newer MDS is no reason to call the volume healthy.
+            CopysetState::Unspecified => Self::Copyset(CopysetState::Unknown),
+            state => Self::Copyset(state),
+        }
+    }
+}
+
+/// What each trouble means for a guest; worst first.
+const STATES: [(Trouble, &str); 9] = [
+    (Trouble::Copyset(CopysetState::Stopped), "IO waits"),
+    (Trouble::Copyset(CopysetState::Full), "no new data"),
+    (Trouble::Problem(ProblemKind::IoWaits), "IO waits"),
+    (Trouble::Problem(ProblemKind::GuestRefused), "its guest is refused"),
+    (Trouble::Problem(ProblemKind::DataLost), "IO on some ranges fails"),
+    (Trouble::Copyset(CopysetState::Unknown), "its replicas do not report or are still starting"),
+    (Trouble::Problem(ProblemKind::ClientSilent), "its client does not report"),
+    (Trouble::Copyset(CopysetState::AtRisk), "next failure stops IO"),
+    (Trouble::Problem(ProblemKind::LinkBroken), "its client has a broken link"),
 ];
 const CALLS_AT_ONCE: usize = 8;
 
@@ -28,7 +47,8 @@ const CALLS_AT_ONCE: usize = 8;
 pub struct AffectedVolume {
     pub volume: String,
     /// The worst state among its copysets and its client.
-    pub state: &'static str,
+    #[schema(value_type = String)]
+    pub state: Trouble,
     pub effect: &'static str,
     /// The part of the volume that is in this state, rounded up. Unknown for a client's problem.
     pub percent: Option<u32>,
@@ -76,13 +96,13 @@ pub fn list(cluster: &Cluster) -> BoxFuture<'_, Result<Vec<AffectedVolume>, Erro
     Box::pin(async move {
         let mds = cluster.mds();
         let failed = |error| Error::of_call("find the affected volumes", &error);
-        let rank = |state: &str| STATES.iter().position(|(known, _)| *known == state);
+        let rank = |state: Trouble| STATES.iter().position(|(known, _)| *known == state);
         let copysets = mds.list_copysets().await.map_err(failed)?.copysets;
         let troubled: HashMap<_, _> =
-            copysets.iter().filter_map(|c| Some((c.id, rank(&c.state)?))).collect();
+            copysets.iter().filter_map(|c| Some((c.id, rank(Trouble::of(c))?))).collect();
         let mut of_clients: HashMap<u64, usize> = HashMap::new();
         for problem in mds.cluster_status().await.map_err(failed)?.problems {
-            let Some(state) = rank(&problem.kind) else { continue };
+            let Some(state) = rank(Trouble::Problem(problem.kind())) else { continue };
             // The worst comes first.
             for volume in problem.volumes {
                 of_clients.entry(volume).or_insert(state);

@@ -21,7 +21,8 @@ pub struct StatusView {
     #[schema(value_type = StatusCounts)]
     pub counts: m::ClusterStatusReply,
     /// `served`, `at-risk` or `stalled`.
-    pub health: String,
+    #[schema(value_type = String)]
+    pub health: m::Severity,
     /// The reasons for `health`, worst first.
     pub problems: Vec<ProblemView>,
     /// Disk usage; `None` until it has been counted.
@@ -31,8 +32,10 @@ pub struct StatusView {
 
 #[derive(Debug, Clone, Serialize, ToSchema)]
 pub struct ProblemView {
-    pub kind: String,
-    pub severity: String,
+    #[schema(value_type = String)]
+    pub kind: m::ProblemKind,
+    #[schema(value_type = String)]
+    pub severity: m::Severity,
     pub text: String,
 }
 
@@ -90,10 +93,13 @@ impl StatusView {
                 status = mds.cluster_status().await?;
             }
             let space = SpaceView::ask(mds, "").await;
-            let health = status.health.clone();
-            let view =
-                |m::Problem { kind, severity, text, .. }| ProblemView { kind, severity, text };
-            let problems = status.problems.iter().cloned().map(view).collect();
+            let health = status.health();
+            let view = |p: &m::Problem| ProblemView {
+                kind: p.kind(),
+                severity: p.severity(),
+                text: p.text.clone(),
+            };
+            let problems = status.problems.iter().map(view).collect();
             let mds = status.mds.iter().cloned().map(MdsNodeView::from).collect();
             Ok(Self {
                 cluster: hex::encode(&status.cluster),
@@ -113,7 +119,8 @@ pub struct MdsNodeView {
     pub addr: String,
     pub leader: bool,
     /// `leader`, `voter`, `standby`, `joining`, `older-copy` or `removed`.
-    pub role: String,
+    #[schema(value_type = String)]
+    pub role: m::MdsRole,
     pub up: bool,
     pub silent_ms: u64,
     /// Replication lag in log entries.
@@ -124,7 +131,8 @@ pub struct MdsNodeView {
 
 impl From<m::MdsPeer> for MdsNodeView {
     fn from(p: m::MdsPeer) -> Self {
-        let m::MdsPeer { id, addr, leader, role, up, silent_ms, behind, encrypted } = p;
+        let role = p.role();
+        let m::MdsPeer { id, addr, leader, up, silent_ms, behind, encrypted, .. } = p;
         Self { id, addr, leader, role, up, silent_ms, behind, encrypted }
     }
 }
@@ -148,7 +156,9 @@ pub struct ChunkserverView {
 struct ChunkserverFields {
     id: u32,
     addr: String,
-    state: String,
+    #[serde(getter = "m::Chunkserver::state")]
+    #[schema(value_type = String)]
+    state: m::ChunkserverState,
     pool: String,
     zone: String,
     host: String,
@@ -159,6 +169,7 @@ struct ChunkserverFields {
     silent_ms: u64,
     disk_error: String,
     /// `silent` or `asked` if the chunkserver is out, otherwise empty.
+    #[serde(getter = "out_word")]
     out: String,
     /// The disk accepts no new data.
     full: bool,
@@ -166,6 +177,10 @@ struct ChunkserverFields {
     slow: String,
     /// Its data folder lies on dm-crypt; null if it has not reported.
     encrypted: Option<bool>,
+}
+
+fn out_word(server: &m::Chunkserver) -> String {
+    if server.out.is_some() { server.out().to_string() } else { String::new() }
 }
 
 impl From<m::Chunkserver> for ChunkserverView {

@@ -100,7 +100,7 @@ fn notes(sample: &m::IoSample, client: &m::ClientSample) -> Vec<String> {
     for c in sample.chunkservers.iter().filter(|c| used.contains(&c.id)) {
         let copied = ByteLen(copy_rate(c));
         let troubles = [
-            (c.state != "up", format!("is {}", c.state)),
+            (c.state() != m::ChunkserverState::Up, format!("is {}", c.state())),
             (!c.slow.is_empty(), format!("is slow: {}", c.slow)),
             (copied.0 > 0, format!("copies replicas at {copied}/s: ogee cluster moves")),
         ];
@@ -158,19 +158,21 @@ impl WhyView {
     fn add_problems(&mut self, sample: &m::IoSample, volume: &m::Volume) {
         let is_own = |problem: &m::Problem| problem.volumes.contains(&volume.id);
         let pool_has =
-            |state: &str| sample.copysets.iter().any(|c| c.pool == volume.pool && c.state == state);
-        let is_cause = |problem: &&m::Problem| match &problem.kind[..] {
-            "copysets-stopped" => pool_has("stopped"),
-            "disk-full" => pool_has("full"),
-            "link-broken" => problem.volumes.is_empty() || is_own(problem),
+            |state| sample.copysets.iter().any(|c| c.pool == volume.pool && c.state() == state);
+        let is_cause = |problem: &&m::Problem| match problem.kind() {
+            m::ProblemKind::CopysetsStopped => pool_has(m::CopysetState::Stopped),
+            m::ProblemKind::DiskFull => pool_has(m::CopysetState::Full),
+            m::ProblemKind::LinkBroken => problem.volumes.is_empty() || is_own(problem),
             _ => false,
         };
-        let losses = sample.problems.iter().filter(|p| p.kind == "data-lost" && is_own(p));
+        let losses =
+            sample.problems.iter().filter(|p| p.kind() == m::ProblemKind::DataLost && is_own(p));
         self.notes.extend(losses.map(|problem| problem.text.clone()));
         // A link cannot be the reason for these.
         let is_explained = matches!(self.culprit, Some(DelayCause::Limits | DelayCause::Disk(_)));
         let causes: Vec<&m::Problem> = sample.problems.iter().filter(is_cause).collect();
-        let is_stalled = sample.problems.iter().any(|p| p.kind == "io-waits" && is_own(p));
+        let is_stalled =
+            sample.problems.iter().any(|p| p.kind() == m::ProblemKind::IoWaits && is_own(p));
         let main = causes
             .iter()
             .find(|cause| is_stalled || (is_own(cause) && !is_explained))
@@ -224,8 +226,12 @@ mod tests {
             m::RequestTimes { chunkserver: 1, reads: 1, read_micros: 50_000, ..Default::default() };
         let requests = vec![read];
         let client = m::ClientSample { ios: 1, io_micros: 50_000, requests, ..Default::default() };
-        let disk =
-            m::Chunkserver { id: 1, state: "up".into(), load: Some(load), ..Default::default() };
+        let disk = m::Chunkserver {
+            id: 1,
+            state: m::ChunkserverState::Up.into(),
+            load: Some(load),
+            ..Default::default()
+        };
         let replicas = vec![m::Replica { chunkserver: 1, ..Default::default() }];
         WhyView::of(&m::IoSample {
             client: Some(client),

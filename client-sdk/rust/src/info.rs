@@ -178,7 +178,7 @@ impl SnapshotInfo {
             created_unix_ms: s.created_unix_ms,
             ready: s.ready,
             clones: s.clones,
-            consistency: s.consistency,
+            consistency: m::Consistency::from_wire(s.consistency).to_string(),
             group_size: s.group_size,
             shared: s.shared,
             layer: s.layer,
@@ -314,7 +314,7 @@ impl PoolInfo {
     pub(crate) fn of(p: m::Pool, disks: &[m::Chunkserver]) -> Self {
         let mut capacity_bytes = 0;
         let mut free_by_zone = BTreeMap::<&str, u64>::new();
-        for disk in disks.iter().filter(|disk| disk.pool == p.name && disk.out.is_empty()) {
+        for disk in disks.iter().filter(|disk| disk.pool == p.name && disk.out.is_none()) {
             capacity_bytes += disk.capacity_bytes;
             *free_by_zone.entry(&disk.zone).or_default() += disk.free_bytes;
         }

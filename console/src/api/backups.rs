@@ -9,11 +9,11 @@ use super::tasks::{Caller, make};
 use super::views::{Answer, Json, PageView, RepositoriesView};
 use super::{Api, Principal, Shared};
 use axum::Extension;
+use ogee_proto::Work;
+use ogee_proto::mds::{BackupTask, GcTask, RemoveTask, RestoreTask, VerifyTask};
 use ogee_snapclone::RepoErrorKind;
 use ogee_snapclone::Repository;
-use ogee_snapclone::service::{
-    ABANDON_AFTER_SECONDS, BackupTask, GcTask, OneTask, RestoreTask, VerifyTask, Work,
-};
+use ogee_snapclone::service::{ABANDON_AFTER_SECONDS, is_reserved_snapshot};
 use ogee_snapclone::service::{BackupView, TaskView};
 use ogee_snapclone::service::{chain, not_opened};
 use serde::Deserialize;
@@ -189,7 +189,15 @@ pub(super) async fn create(
             .map(|s| (s.volume, Some(s.name)))?,
         None => (api.client.volume(volume).await?.path, None),
     };
-    let work = Work::Backup(BackupTask { volume, snapshot, throttle, full, keep: None });
+    let reserved_snapshot = snapshot.as_deref().is_some_and(is_reserved_snapshot);
+    let work = Work::Backup(BackupTask {
+        volume,
+        snapshot,
+        throttle,
+        full,
+        keep: None,
+        reserved_snapshot,
+    });
     make(&api, &work, repository, &caller).await
 }
 
@@ -203,7 +211,7 @@ pub(super) async fn remove(
     caller: Caller,
 ) -> Answer<TaskView> {
     api.location(&repository)?;
-    let work = Work::Remove(OneTask { backup: backup_name(&backup)? });
+    let work = Work::Remove(RemoveTask { backup: backup_name(&backup)? });
     make(&api, &work, repository, &caller).await
 }
 

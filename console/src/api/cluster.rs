@@ -44,7 +44,10 @@ pub(super) struct LoadSample {
 pub(super) async fn record_load(weak: Weak<Api>) {
     while let Some(api) = weak.upgrade() {
         if let Ok(list) = api.mds.list_chunkservers().await {
-            let up = list.chunkservers.into_iter().filter(|disk| disk.state == "up");
+            let up = list
+                .chunkservers
+                .into_iter()
+                .filter(|disk| disk.state() == m::ChunkserverState::Up);
             let disks: Vec<_> = up.map(ChunkserverView::from).collect();
             let mut samples = api.load.lock();
             samples.push_back(LoadSample {

@@ -6,10 +6,9 @@ use super::problem::{MdsResult, Problem};
 use super::views::{Answer, Json, PageView};
 use super::volumes::PageQuery;
 use axum::http::StatusCode;
-use ogee_proto::mds as m;
-use ogee_snapclone::service::Keep;
+use ogee_proto::Work;
+use ogee_proto::mds::{self as m, BackupTask, Keep};
 use ogee_snapclone::service::ScheduleView;
-use ogee_snapclone::service::{BackupTask, Work};
 use serde::Deserialize;
 use utoipa::ToSchema;
 
@@ -67,15 +66,15 @@ pub(super) async fn put(
     let work = Work::Backup(BackupTask {
         volume: volume.clone(),
         snapshot: None,
+        reserved_snapshot: false,
         throttle: new.throttle,
         full: false,
         keep: Some(keep),
     });
     let request = m::SetScheduleRequest {
         name: volume,
-        kind: work.kind().to_owned(),
+        work: Some(work.into()),
         repository: new.repository,
-        arguments: work.arguments(),
         every_ms,
     };
     Ok(Json::ok(api.mds.set_schedule(request).await.context("set the schedule")?.into()))

@@ -7,16 +7,13 @@ use super::views::{Answer, Json, PageView};
 use super::{Api, Principal, Shared};
 use axum::Extension;
 use axum::http::HeaderMap;
+use ogee_proto::Work;
+use ogee_proto::mds::{TaskKind, TaskState};
 use ogee_proto::{MdsErrorKind, mds as m};
 use ogee_snapclone::service::TaskView;
-use ogee_snapclone::service::{KINDS, Work};
 use serde::Deserialize;
 use utoipa::IntoParams;
 
-/// The states of tasks that have not ended; `open` means any of them.
-const OPEN_STATES: [&str; 3] = ["queued", "running", "cancelling"];
-/// The states of tasks that have ended.
-const ENDED_STATES: [&str; 3] = ["done", "failed", "cancelled"];
 const LIST: &str = "tasks";
 
 #[derive(Debug, Deserialize, IntoParams)]
@@ -33,31 +30,33 @@ pub(super) struct TaskQuery {
     kind: Option<String>,
 }
 
-impl TaskQuery {
-    fn check(&self) -> Result<(), Problem> {
-        let known = |state: &str| is_open(state) || ENDED_STATES.contains(&state);
-        if let Some(state) = self.state.as_deref().filter(|state| !known(state)) {
-            return Err(Problem::invalid(format!("unknown state {state:?}")));
-        }
-        if let Some(kind) = self.kind.as_deref().filter(|kind| !KINDS.contains(kind)) {
-            return Err(Problem::invalid(format!("unknown task kind {kind:?}")));
-        }
-        Ok(())
-    }
-
-    fn suits(&self, task: &m::ServiceTask) -> bool {
-        let state = match self.state.as_deref() {
-            None => true,
-            Some("open") => OPEN_STATES.contains(&task.state.as_str()),
-            Some(state) => task.state == state,
-        };
-        state && self.kind.as_ref().is_none_or(|kind| *kind == task.kind)
-    }
+/// Which tasks a list shows.
+struct TaskFilter {
+    /// Only tasks that have not ended. The MDS applies this.
+    open: bool,
+    state: Option<TaskState>,
+    kind: Option<TaskKind>,
 }
 
-/// Whether a filter for this state matches only tasks that have not ended.
-fn is_open(state: &str) -> bool {
-    state == "open" || OPEN_STATES.contains(&state)
+impl TaskFilter {
+    fn parse(query: &TaskQuery) -> Result<Self, Problem> {
+        let unknown = |what, word: &str| Problem::invalid(format!("unknown {what} {word:?}"));
+        let (open, state) = match query.state.as_deref() {
+            None => (false, None),
+            Some("open") => (true, None),
+            Some(word) => {
+                let state = TaskState::parse(word).ok_or_else(|| unknown("state", word))?;
+                (state.is_open(), Some(state))
+            }
+        };
+        let kind = |word| TaskKind::parse(word).ok_or_else(|| unknown("task kind", word));
+        Ok(Self { open, state, kind: query.kind.as_deref().map(kind).transpose()? })
+    }
+
+    fn suits(&self, task: &TaskView) -> bool {
+        self.state.is_none_or(|state| state == task.state)
+            && self.kind.is_none_or(|kind| kind == task.kind)
+    }
 }
 
 fn task_id(text: &str) -> Result<u64, Problem> {
@@ -74,17 +73,16 @@ pub(super) async fn list(
     api: Shared,
     Filter(query): Filter<TaskQuery>,
 ) -> Answer<PageView<TaskView>> {
-    query.check()?;
+    let filter = TaskFilter::parse(&query)?;
     let limit = page_limit(query.limit)?;
     let mut start_after = after_id(LIST, query.cursor.as_deref())?;
-    let open = query.state.as_deref().is_some_and(is_open);
-    let mut found: Vec<m::ServiceTask> = vec![];
+    let mut found: Vec<TaskView> = vec![];
     // The MDS keeps a bounded number of tasks, so this ends.
     loop {
-        let request = m::ListServiceTasksRequest { start_after, limit: 0, open };
+        let request = m::ListServiceTasksRequest { start_after, limit: 0, open: filter.open };
         let page = api.mds.list_service_tasks(request).await.context("list tasks")?;
         let seen = page.tasks.last().map(|t| t.id);
-        found.extend(page.tasks.into_iter().filter(|t| query.suits(t)));
+        found.extend(page.tasks.into_iter().map(TaskView::from).filter(|t| filter.suits(t)));
         match seen {
             Some(seen) if page.more && found.len() <= limit => start_after = seen,
             _ => break,

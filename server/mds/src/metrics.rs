@@ -78,7 +78,7 @@ impl Metrics {
         self.disks(&scene, page)?;
         self.backups(page)?;
         let of_kind = |kind: &ProblemKind| {
-            status.problems.iter().filter(|problem| problem.kind == kind.as_str()).count() as u64
+            status.problems.iter().filter(|problem| problem.kind() == kind.to_wire()).count() as u64
         };
         let counts = ProblemKind::ALL.iter().map(|kind| (kind.as_str(), of_kind(kind)));
         page.gauges("mds_problems", "Problems that ogee status shows", "kind", counts)?;

@@ -14,8 +14,8 @@
 use super::daemon::Job;
 use super::failure::{Result, TaskFailure, tolerate};
 use super::maintenance::{gc_daily, remove_unless_needed};
-use super::retention::Keep;
-use super::task::BackupTask;
+use super::retention::Retention;
+use super::task::{SCHEDULED, UNSCHEDULED, is_reserved_snapshot};
 use crate::error::TransferError;
 use crate::export::{Source, export_guarded};
 use crate::index::Index;
@@ -26,7 +26,7 @@ use ogee_client::{BlockDevice, OpenMode, Volume};
 use ogee_common::failpoint;
 use ogee_common::name::{VolumePath, VolumeRef, id_text};
 use ogee_proto::MdsErrorKind::{AlreadyExists, NotFound};
-use ogee_proto::mds as m;
+use ogee_proto::mds::{self as m, BackupTask, Keep};
 use parking_lot::Mutex;
 use serde_json::{Value, json};
 
@@ -39,8 +39,9 @@ fn result(i: &Index) -> Value {
 
 /// Runs the task, resuming an earlier owner's work.
 pub(super) async fn make(job: &Job<'_>, task: &BackupTask) -> Result<Value> {
+    check_snapshot_name(task)?;
     let repo = job.open().await?;
-    let index = publish(job, task, &repo).await?;
+    let index = publish(job, task, &job.source(0)?, &repo).await?;
     failpoint::hit("backup-published");
     retain(job, task, &repo, &index).await?;
     failpoint::hit("backup-retained");
@@ -51,11 +52,26 @@ pub(super) async fn make(job: &Job<'_>, task: &BackupTask) -> Result<Value> {
     Ok(result(&index))
 }
 
-/// Publishes the backup, or returns the one that an earlier owner published.
-pub(super) async fn publish(job: &Job<'_>, task: &BackupTask, repo: &Repository) -> Result<Index> {
+/// The MDS has checked who may set `reserved_snapshot`.
+fn check_snapshot_name(task: &BackupTask) -> Result<()> {
+    match &task.snapshot {
+        Some(name) if is_reserved_snapshot(name) && !task.reserved_snapshot => {
+            Err(TaskFailure::Final(format!("snapshot {name} has a reserved name; ask an admin")))
+        }
+        _ => Ok(()),
+    }
+}
+
+/// Publishes the backup of `source`, or returns the one that an earlier owner published.
+pub(super) async fn publish(
+    job: &Job<'_>,
+    task: &BackupTask,
+    source: &str,
+    repo: &Repository,
+) -> Result<Index> {
     match published(repo, &job.lease.noted().runs).await? {
         Some(index) => Ok(index),
-        None => export(job, task, repo).await,
+        None => export(job, task, source, repo).await,
     }
 }
 
@@ -84,18 +100,24 @@ pub(super) async fn bury_and_forget(job: &Job<'_>, repo: &Repository) -> Result<
     Ok(found)
 }
 
-async fn export(job: &Job<'_>, task: &BackupTask, repo: &Repository) -> Result<Index> {
-    let name = snapshot(job, task).await?;
+async fn export(
+    job: &Job<'_>,
+    task: &BackupTask,
+    source: &str,
+    repo: &Repository,
+) -> Result<Index> {
+    let name = snapshot(job, task, source).await?;
     failpoint::hit("backup-snapshot");
     let mds = job.cluster.mds();
     let cluster = identity(job).await?;
-    let list = mds.list_snapshots(m::ListSnapshotsRequest { path: task.volume.clone() }).await;
+    let list = mds.list_snapshots(m::ListSnapshotsRequest { path: source.to_owned() }).await;
     let list =
         list.map_err(|e| TaskFailure::call(&format!("list snapshots of {}", task.volume), &e))?;
     let snapshot = name.snapshot.clone().unwrap_or_default();
     let taken = list.snapshots.iter().find(|s| s.name == snapshot).map_or(0, |s| s.created_unix_ms);
     let opened = Volume::open(job.cluster, &name, OpenMode::ReadOnly).await;
-    let volume = opened.map_err(|e| TaskFailure::open(&format!("open {name}"), e))?;
+    let volume =
+        opened.map_err(|e| TaskFailure::open(&format!("open {}@{snapshot}", task.volume), e))?;
     let source = Source {
         cluster,
         volume_id: volume.attach_info().volume.0,
@@ -133,23 +155,19 @@ pub(super) fn volume_path(text: &str) -> Result<VolumePath> {
 }
 
 /// Returns the snapshot to copy. Takes one if the task names none.
-async fn snapshot(job: &Job<'_>, task: &BackupTask) -> Result<VolumeRef> {
-    let path = volume_path(&task.volume)?;
+async fn snapshot(job: &Job<'_>, task: &BackupTask, source: &str) -> Result<VolumeRef> {
+    let path = volume_path(source)?;
     if let Some(snapshot) = &task.snapshot {
         return Ok(VolumeRef { path, snapshot: Some(snapshot.clone()) });
     }
     let name = own_snapshot(job, task);
-    let source = sources(job, std::slice::from_ref(&task.volume)).await?.concat();
     job.lease.check().await?;
-    let request = m::CreateSnapshotRequest { path: source, name: name.clone() };
+    let request = m::CreateSnapshotRequest { path: source.to_owned(), name: name.clone() };
     let made = job.cluster.mds().create_snapshot(request).await;
     // If it exists, an earlier owner took it.
     tolerate(made, AlreadyExists, &format!("create snapshot {}@{name}", task.volume))?;
     Ok(VolumeRef { path, snapshot: Some(name) })
 }
-
-/// Name prefix of the snapshots for scheduled backups.
-const SCHEDULED: &str = "scheduled-";
 
 fn own_snapshot(job: &Job<'_>, task: &BackupTask) -> String {
     if task.keep.is_some() { format!("{SCHEDULED}{}", job.lease.task()) } else { unscheduled(job) }
@@ -157,7 +175,7 @@ fn own_snapshot(job: &Job<'_>, task: &BackupTask) -> String {
 
 /// The snapshot name for an unscheduled backup.
 pub(super) fn unscheduled(job: &Job<'_>) -> String {
-    format!("backup-task-{}", job.lease.task())
+    format!("{UNSCHEDULED}{}", job.lease.task())
 }
 
 /// Removes the volume's expired scheduled backups.
@@ -203,24 +221,9 @@ async fn delete_snapshot(job: &Job<'_>, task: &BackupTask) -> Result<()> {
     }
 }
 
-/// The volumes at these paths as `id:N`, noted before any snapshot is taken. So the task finds its
-/// snapshots again even if a volume is renamed or deleted.
-pub(super) async fn sources(job: &Job<'_>, paths: &[String]) -> Result<Vec<String>> {
-    let mut ids = job.lease.noted().sources;
-    if ids.is_empty() {
-        for path in paths {
-            let found =
-                job.cluster.mds().stat_volume(m::StatVolumeRequest { path: path.clone() }).await;
-            ids.push(found.map_err(|e| TaskFailure::call(&format!("look up {path}"), &e))?.id);
-        }
-        job.lease.write_down(|note| note.sources.clone_from(&ids)).await?;
-    }
-    Ok(ids.into_iter().map(id_text).collect())
-}
-
 /// Deletes the snapshots that the task took. A missing snapshot or volume is not an error.
 pub(super) async fn delete_taken(job: &Job<'_>, name: &str) -> Result<()> {
-    for path in job.lease.noted().sources.into_iter().map(id_text) {
+    for path in job.sources.iter().copied().filter(|id| *id != 0).map(id_text) {
         job.lease.check().await?;
         let action = format!("delete snapshot {path}@{name}");
         let request = m::DeleteSnapshotRequest { path, name: name.to_owned() };
@@ -263,5 +266,23 @@ impl RunGuard for LeaseGuard<'_> {
         }
         failpoint::hit("backup-buried");
         Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_snapshot_named_like_a_tasks_own_is_backed_up_only_with_permission() {
+        let is_allowed = |name: &str, reserved_snapshot| {
+            let snapshot = Some(name.to_owned());
+            let task = BackupTask { snapshot, reserved_snapshot, ..BackupTask::default() };
+            check_snapshot_name(&task).is_ok()
+        };
+        for name in ["scheduled-9", "group-db-9.1", "backup-task-9"] {
+            assert!(!is_allowed(name, false) && is_allowed(name, true), "{name}");
+        }
+        assert!(is_allowed("nightly", false));
     }
 }

@@ -16,7 +16,7 @@ use super::config::SnapcloneConfig;
 use super::failure::{Result, TaskFailure, chain};
 use super::lease::{Lease, LeaseState};
 use super::metrics::{ServiceMetrics, watch_repositories};
-use super::task::{InitTask, KINDS, TaskNote, Work};
+use super::task::{TaskError, TaskNote};
 use super::{backup, group, hydrate, maintenance, restore};
 use crate::backend::RepoLocation;
 use crate::lazy::Repositories;
@@ -29,8 +29,10 @@ use ogee_common::limits::{
     SERVICE_TASK_ATTEMPTS, SERVICE_TASK_RENEW, SERVICE_TASK_RETRY_PAUSE, SERVICE_TASK_TAKES_MAX,
     SERVICE_TASK_TEXT_BYTES_MAX,
 };
+use ogee_common::name::id_text;
 use ogee_common::rng;
-use ogee_proto::mds as m;
+use ogee_proto::Work;
+use ogee_proto::mds::{self as m, InitTask, TaskEnd, TaskKind};
 use ogee_proto::net::Address;
 use ogee_proto::service_manager::notify_ready;
 use parking_lot::Mutex;
@@ -172,7 +174,7 @@ impl Daemon {
     /// Takes an unowned task. Also returns when the request was sent.
     async fn take(&self) -> Option<(m::ServiceTask, Instant)> {
         let asked = clock::now();
-        let kinds = KINDS.iter().map(ToString::to_string).collect();
+        let kinds = TaskKind::ALL.iter().map(|&kind| kind.into()).collect();
         let repositories = self.locations.keys().cloned().collect();
         let request = m::TakeServiceTaskRequest { owner: self.owner, kinds, repositories };
         match self.cluster.mds().take_service_task(request).await {
@@ -191,27 +193,41 @@ impl Daemon {
         slot: OwnedSemaphorePermit,
         stop: watch::Receiver<bool>,
     ) {
-        tracing::info!(target: "controlpath", task = task.id, kind = task.kind, fence = task.fence, "task taken");
+        let work = Work::from_wire(task.work.clone());
+        let kind = work.as_ref().map(Work::kind).unwrap_or_default().as_str();
+        tracing::info!(target: "controlpath", task = task.id, kind, fence = task.fence, "task taken");
         let mds = self.cluster.mds().clone();
-        let read = Work::parse(&task.kind, &task.arguments)
-            .and_then(|work| Ok((work, TaskNote::parse(&task.note)?)));
+        let read =
+            work.ok_or(TaskError::Kind).and_then(|work| Ok((work, TaskNote::parse(&task.note)?)));
         let (work, note) = match read {
             Ok(read) => read,
             Err(error) => {
                 let lease = Lease::new(mds, &task, TaskNote::default(), asked);
-                said(&lease, "failed", lease.end("failed", bounded(chain(&error))).await);
-                self.metrics.ended("other", "failed");
+                said(
+                    &lease,
+                    TaskEnd::Failed,
+                    lease.end(TaskEnd::Failed, bounded(chain(&error))).await,
+                );
+                self.metrics.ended("other", TaskEnd::Failed.as_str());
                 return;
             }
         };
         let lease = Arc::new(Lease::new(mds, &task, note, asked));
         let kept = lease.clone();
         let renewer = AbortOnDrop(tokio::spawn(async move { kept.keep().await }));
-        let _running = self.metrics.begin(work.kind());
+        let _running = self.metrics.begin(kind);
         let cluster = &self.cluster;
         let repository = &task.repository;
         let slot = Mutex::new(Some(slot));
-        let job = Job { daemon: &self, cluster, repository, lease: &lease, work: &work, slot };
+        let job = Job {
+            daemon: &self,
+            cluster,
+            repository,
+            lease: &lease,
+            work: &work,
+            sources: &task.sources,
+            slot,
+        };
         let outcome = Box::pin(job.outcome(stop)).await;
         tokio::select! {
             () = lease.until(LeaseState::Lost) => tracing::warn!(target: "controlpath", task = task.id, "task lost"),
@@ -236,8 +252,9 @@ fn report(ended: Result<(), tokio::task::JoinError>) {
 }
 
 /// Logs the result of ending a task.
-fn said(lease: &Lease, end: &str, result: Result<()>) {
+fn said(lease: &Lease, end: TaskEnd, result: Result<()>) {
     let task = lease.task();
+    let end = end.as_str();
     match result {
         Ok(()) => tracing::info!(target: "controlpath", task, end, "task ended"),
         Err(TaskFailure::Lost) => tracing::warn!(target: "controlpath", task, end, "task lost"),
@@ -269,6 +286,8 @@ pub(super) struct Job<'a> {
     pub(super) repository: &'a str,
     pub(super) lease: &'a Lease,
     work: &'a Work,
+    /// The ids of [`Work::sources`]; 0 for a volume that did not exist.
+    pub(super) sources: &'a [u64],
     /// Counts against the configured number of tasks.
     slot: Mutex<Option<OwnedSemaphorePermit>>,
 }
@@ -277,6 +296,17 @@ impl Job<'_> {
     /// Lets another task run while this one only waits. Returns `false` if that was done before.
     pub(super) fn release_slot(&self) -> bool {
         self.slot.lock().take().is_some()
+    }
+
+    /// The volume at this position of [`Work::sources`], as `id:N`. Its path may have changed.
+    pub(super) fn source(&self, position: usize) -> Result<String> {
+        let path = &self.work.sources()[position];
+        match self.sources.get(position) {
+            None | Some(0) => {
+                Err(TaskFailure::Final(format!("look up {path}: there is no volume {path:?}")))
+            }
+            Some(&id) => Ok(id_text(id)),
+        }
     }
 
     /// Opens the task's repository.
@@ -369,28 +399,30 @@ impl Job<'_> {
             TaskOutcome::Lost => {
                 return tracing::warn!(target: "controlpath", task = self.lease.task(), "task lost");
             }
-            TaskOutcome::Released => return self.end("released", String::new()).await,
-            TaskOutcome::Done(result) => return self.end("done", result.to_string()).await,
+            TaskOutcome::Released => return self.end(TaskEnd::Released, String::new()).await,
+            TaskOutcome::Done(result) => return self.end(TaskEnd::Done, result.to_string()).await,
             TaskOutcome::Cancelled => (true, String::new()),
             TaskOutcome::Failed(why) => (false, why),
         };
         match self.undo_at_last(is_cancelled).await {
-            Ok(Some(result)) => self.end("done", result.to_string()).await,
-            Ok(None) if is_cancelled => self.end("cancelled", String::new()).await,
-            Ok(None) => self.end("failed", why).await,
+            Ok(Some(result)) => self.end(TaskEnd::Done, result.to_string()).await,
+            Ok(None) if is_cancelled => self.end(TaskEnd::Cancelled, String::new()).await,
+            Ok(None) => self.end(TaskEnd::Failed, why).await,
             Err(TaskFailure::Lost) => {
                 tracing::warn!(target: "controlpath", task = self.lease.task(), "task lost")
             }
             Err(TaskFailure::Passing(left) | TaskFailure::Final(left)) => {
                 let why = if is_cancelled { "cancelled".to_owned() } else { why };
-                self.end("failed", format!("{why}; cleanup failed: {left}")).await;
+                self.end(TaskEnd::Failed, format!("{why}; cleanup failed: {left}")).await;
             }
         }
     }
 
-    async fn end(&self, end: &'static str, result: String) {
+    async fn end(&self, end: TaskEnd, result: String) {
         let ended = self.lease.end(end, bounded(result)).await;
-        self.daemon.metrics.ended(self.work.kind(), if ended.is_ok() { end } else { "lost" });
+        self.daemon
+            .metrics
+            .ended(self.work.kind().as_str(), if ended.is_ok() { end.as_str() } else { "lost" });
         said(self.lease, end, ended);
     }
 }

@@ -10,31 +10,31 @@
 //!
 //! Invariants: a task that ends as done has made one backup of each volume, all from the same
 //! consistency point. It takes no second consistency point once it has begun a backup of the first.
-//! Deleting a volume fails the task; the finished backups remain as bases for the next one.
+//! If the task fails, the finished backups remain as bases for the next one.
 
 use super::backup::{self, bury_and_forget, delete_taken, remove_old, unscheduled};
 use super::daemon::Job;
 use super::failure::{Result, TaskFailure, tolerate};
 use super::maintenance::gc_daily;
-use super::retention::{Keep, PointPart};
-use super::task::{BackupTask, GroupTask};
+use super::retention::{PointPart, Retention};
+use super::task::GROUP;
 use crate::index::Index;
 use crate::repository::Repository;
 use ogee_common::failpoint;
 use ogee_proto::MdsErrorKind::AlreadyExists;
-use ogee_proto::mds as m;
+use ogee_proto::mds::{self as m, BackupTask, GroupTask, Keep};
 use serde_json::{Value, json};
 
 /// The name of a scheduled group snapshot, which is numbered by its task id. `group-db-17.2` is
 /// number 17 of group `db`, with two volumes.
 fn scheduled(group: &str, task: u64, volumes: usize) -> String {
-    format!("group-{group}-{task}.{volumes}")
+    format!("{GROUP}{group}-{task}.{volumes}")
 }
 
 /// Parses a snapshot name of `group` into its number and the volume count.
 fn parse(group: &str, snapshot: &str) -> Option<(u64, usize)> {
     let (task, volumes) =
-        snapshot.strip_prefix("group-")?.strip_prefix(group)?.strip_prefix('-')?.split_once('.')?;
+        snapshot.strip_prefix(GROUP)?.strip_prefix(group)?.strip_prefix('-')?.split_once('.')?;
     let task = task.parse().ok()?;
     let volumes = volumes.parse().ok()?;
     (scheduled(group, task, volumes) == snapshot).then_some((task, volumes))
@@ -71,8 +71,9 @@ pub(super) async fn make(job: &Job<'_>, task: &GroupTask) -> Result<Value> {
             throttle: task.throttle,
             full: task.full,
             keep: None,
+            reserved_snapshot: true,
         };
-        backup::publish(job, &one, &repo).await?;
+        backup::publish(job, &one, &job.source(made(job))?, &repo).await?;
         failpoint::hit("group-published");
         bury_and_forget(job, &repo).await?;
         let next = made(job) + 1;
@@ -115,7 +116,7 @@ pub(super) async fn undo(
 
 /// Takes the consistency point, if no earlier owner has.
 async fn take(job: &Job<'_>, task: &GroupTask, point: &str) -> Result<()> {
-    let sources = backup::sources(job, &task.volumes).await?;
+    let sources = (0..task.volumes.len()).map(|i| job.source(i)).collect::<Result<Vec<_>>>()?;
     job.lease.check().await?;
     let member =
         |path: &String| m::CreateSnapshotRequest { path: path.clone(), name: point.to_owned() };

@@ -21,7 +21,6 @@ use super::congestion::{CongestionWindow, LatencySource};
 use super::daemon::Job;
 use super::failure::{Result, TaskFailure, chain};
 use super::maintenance::release_pins;
-use super::task::HydrateTask;
 use crate::export::first_block;
 use crate::layout::BlockRef;
 use crate::lazy::RepositoryBackup;
@@ -34,7 +33,7 @@ use ogee_common::backoff::Backoff;
 use ogee_common::failpoint;
 use ogee_common::limits::{HYDRATE_BLOCKS_PARALLEL, LAZY_RETRY_MAX, LAZY_RETRY_MIN};
 use ogee_common::rng;
-use ogee_proto::mds as m;
+use ogee_proto::mds::{self as m, HydrateTask};
 use serde_json::{Value, json};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 

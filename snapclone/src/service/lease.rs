@@ -51,8 +51,11 @@ impl Lease {
         note: TaskNote,
         asked: Instant,
     ) -> Self {
-        let first =
-            if task.state == "cancelling" { LeaseState::Cancelling } else { LeaseState::Held };
+        let first = if task.state() == m::TaskState::Cancelling {
+            LeaseState::Cancelling
+        } else {
+            LeaseState::Held
+        };
         Self {
             mds,
             holder: m::TaskHolder { id: task.id, owner: task.owner, fence: task.fence },
@@ -121,7 +124,7 @@ impl Lease {
         match answer {
             Ok(Ok(task)) => {
                 *self.heard.lock() = asked;
-                if task.state == "cancelling" {
+                if task.state() == m::TaskState::Cancelling {
                     self.worsen(LeaseState::Cancelling);
                 }
                 Ok(())
@@ -173,11 +176,11 @@ impl Lease {
         }
     }
 
-    /// Ends or releases the task. `end` is the MDS's name for the outcome. Fails if the lease is
-    /// lost or the MDS does not answer, which leaves the task to the next owner.
-    pub(super) async fn end(&self, end: &str, result: String) -> Result<()> {
+    /// Ends or releases the task. Fails if the lease is lost or the MDS does not answer, which
+    /// leaves the task to the next owner.
+    pub(super) async fn end(&self, end: m::TaskEnd, result: String) -> Result<()> {
         let request =
-            m::EndServiceTaskRequest { holder: Some(self.holder), end: end.to_owned(), result };
+            m::EndServiceTaskRequest { holder: Some(self.holder), end: end.into(), result };
         match self.mds.end_service_task(request).await {
             Ok(_) => Ok(()),
             Err(e) if is_gone(e.kind) => Err(TaskFailure::Lost),

@@ -7,7 +7,7 @@
 
 use super::daemon::Job;
 use super::failure::{Result, TaskFailure, chain};
-use super::task::{ABANDON_AFTER_SECONDS, GcTask, OneTask, VerifyTask, Work};
+use super::task::ABANDON_AFTER_SECONDS;
 use crate::error::RepoErrorKind;
 use crate::gc::collect;
 use crate::index::{BackupId, Index};
@@ -16,6 +16,8 @@ use crate::repository::Repository;
 use crate::verify::verify;
 use ogee_common::clock;
 use ogee_common::failpoint;
+use ogee_proto::Work;
+use ogee_proto::mds::{GcTask, RemoveTask, VerifyTask};
 use ring::digest::{SHA256, digest};
 use serde_json::{Value, json};
 use std::time::Duration;
@@ -93,7 +95,7 @@ pub(super) async fn remove_unless_needed(
 }
 
 /// Removes a backup. A damaged one must be named by its full id.
-pub(super) async fn remove(job: &Job<'_>, task: &OneTask) -> Result<Value> {
+pub(super) async fn remove(job: &Job<'_>, task: &RemoveTask) -> Result<Value> {
     let repo = job.open().await?;
     let known = job.lease.noted().backup;
     let name = known.as_deref().unwrap_or(&task.backup);

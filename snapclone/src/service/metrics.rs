@@ -5,12 +5,12 @@
 //! is bounded. They contain no volume names or tokens.
 
 use super::failure::not_opened;
-use super::task::KINDS;
 use crate::backend::{Backend, RepoLocation};
 use crate::error::RepoError;
 use crate::repository::Repository;
 use ogee_common::rng;
 use ogee_metrics::{MetricSource, MetricsServer, Page};
+use ogee_proto::mds::{TaskEnd, TaskKind};
 use parking_lot::Mutex;
 use std::collections::BTreeMap;
 use std::fmt;
@@ -85,8 +85,10 @@ impl MetricSource for ServiceMetrics {
         )?;
         let mut ended = self.ended.lock().clone();
         // Start at 0: Prometheus sees no increase in a counter that first appears as 1.
-        for key in KINDS.iter().flat_map(|kind| [(*kind, "done"), (*kind, "failed")]) {
-            ended.entry(key).or_default();
+        for kind in TaskKind::ALL {
+            for end in [TaskEnd::Done, TaskEnd::Failed] {
+                ended.entry((kind.as_str(), end.as_str())).or_default();
+            }
         }
         let ended = ended.into_iter().map(|((kind, end), n)| ([kind, end], n));
         let help = "Tasks that this instance finished or gave up";

@@ -4,7 +4,7 @@
 //! | file | contents |
 //! | --- | --- |
 //! | `config.rs`, `listen_addr.rs` | `snapclone.toml` |
-//! | `task.rs` | task kinds, arguments, and the note for the next owner |
+//! | `task.rs` | the names of a task's snapshots, and the note for the next owner |
 //! | `daemon.rs` | takes, runs and ends tasks |
 //! | `lease.rs` | an owner's lease on a task |
 //! | `failure.rs` | failure classes: lease lost, transient, permanent |
@@ -42,9 +42,5 @@ pub use daemon::{Service, ServiceError};
 pub use failure::{chain, not_opened};
 pub use listen_addr::ListenAddr;
 pub use metrics::ServiceMetrics;
-pub use retention::Keep;
-pub use task::{
-    ABANDON_AFTER_SECONDS, BackupTask, GcTask, GroupTask, HydrateTask, InitTask, KINDS, OneTask,
-    RestoreTask, TaskError, VerifyTask, Work,
-};
+pub use task::{ABANDON_AFTER_SECONDS, is_reserved_snapshot};
 pub use views::{BackupView, ScheduleView, TaskView};

@@ -15,7 +15,6 @@ use super::backup::volume_path;
 use super::daemon::Job;
 use super::failure::{Result, TaskFailure, tolerate};
 use super::maintenance::resolve;
-use super::task::RestoreTask;
 use crate::index::Index;
 use crate::repository::Repository;
 use crate::restore::restore;
@@ -24,7 +23,7 @@ use ogee_client::{OpenMode, Volume};
 use ogee_common::failpoint;
 use ogee_common::name::{VolumePath, VolumeRef};
 use ogee_proto::MdsErrorKind::{AlreadyExists, NotFound};
-use ogee_proto::mds as m;
+use ogee_proto::mds::{self as m, RestoreTask};
 use serde_json::{Value, json};
 
 /// Runs the task, resuming an earlier owner's work.

@@ -4,29 +4,11 @@
 //! repeated. If any backup is kept, the newest is. Raising a count never drops a backup. The
 //! backups of a group's consistency point are kept or removed together.
 
-use serde::{Deserialize, Serialize};
+use ogee_proto::mds::Keep;
 use std::collections::{BTreeMap, BTreeSet};
 
 const HOUR_MS: u64 = 3_600_000;
 const DAY_MS: u64 = 24 * HOUR_MS;
-
-/// How many backups each rule keeps. One backup may satisfy several rules.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(deny_unknown_fields, default)]
-pub struct Keep {
-    /// Keep this many of the newest backups.
-    #[serde(skip_serializing_if = "is_none")]
-    pub last: u32,
-    /// Keep the newest backup of each of the last n hours (UTC) that have one.
-    #[serde(skip_serializing_if = "is_none")]
-    pub hourly: u32,
-    /// Likewise for days.
-    #[serde(skip_serializing_if = "is_none")]
-    pub daily: u32,
-    /// Likewise for weeks, which start on Monday.
-    #[serde(skip_serializing_if = "is_none")]
-    pub weekly: u32,
-}
 
 /// A backup that is part of a group's consistency point.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -42,22 +24,24 @@ pub(super) struct PointPart {
     pub(super) taken_unix_ms: u64,
 }
 
-#[allow(clippy::trivially_copy_pass_by_ref)] // serde passes a reference
-fn is_none(n: &u32) -> bool {
-    *n == 0
-}
-
-impl Keep {
-    /// Whether the policy keeps at least one backup.
-    pub fn keeps_any(&self) -> bool {
-        [self.last, self.hourly, self.daily, self.weekly].iter().any(|n| *n > 0)
-    }
-
+/// Applies a policy to backups.
+pub(super) trait Retention {
     /// Returns the indices of the expired `backups`, given as (generation, milliseconds since
     /// 1970). Orders by generation, so that a clock that once ran ahead cannot make later backups
     /// look old.
-    #[must_use]
-    pub fn goes(&self, backups: &[(u64, u64)]) -> Vec<usize> {
+    fn goes(&self, backups: &[(u64, u64)]) -> Vec<usize>;
+
+    /// Returns the indices of the expired `parts`. An incomplete consistency point (a part failed,
+    /// was removed, or is unreadable) never displaces another. It expires when it would if it were
+    /// complete, which finishes an interrupted removal.
+    fn expired_parts(&self, parts: &[PointPart]) -> Vec<usize>;
+
+    /// Returns whether to keep each backup, given times in milliseconds since 1970, newest first.
+    fn stays(&self, times_unix_ms: &[u64]) -> Vec<bool>;
+}
+
+impl Retention for Keep {
+    fn goes(&self, backups: &[(u64, u64)]) -> Vec<usize> {
         let mut order: Vec<usize> = (0..backups.len()).collect();
         order.sort_by_key(|i| std::cmp::Reverse(backups[*i]));
         let times: Vec<u64> = order.iter().map(|i| backups[*i].1).collect();
@@ -65,10 +49,7 @@ impl Keep {
         judged.filter(|(_, stays)| !stays).map(|(i, _)| i).collect()
     }
 
-    /// Returns the indices of the expired `parts`. An incomplete consistency point (a part failed,
-    /// was removed, or is unreadable) never displaces another. It expires when it would if it were
-    /// complete, which finishes an interrupted removal.
-    pub(super) fn expired_parts(&self, parts: &[PointPart]) -> Vec<usize> {
+    fn expired_parts(&self, parts: &[PointPart]) -> Vec<usize> {
         let mut points: BTreeMap<u64, (BTreeSet<u64>, PointPart)> = BTreeMap::new();
         for part in parts {
             points
@@ -89,9 +70,7 @@ impl Keep {
         (0..parts.len()).filter(|i| gone.contains(&parts[*i].point)).collect()
     }
 
-    /// Returns whether to keep each backup, given times in milliseconds since 1970, newest first.
-    #[must_use]
-    pub fn stays(&self, times_unix_ms: &[u64]) -> Vec<bool> {
+    fn stays(&self, times_unix_ms: &[u64]) -> Vec<bool> {
         let mut stays: Vec<bool> =
             (0..times_unix_ms.len()).map(|i| i < self.last as usize).collect();
         keep_newest(&mut stays, times_unix_ms, (self.hourly, |t| t / HOUR_MS));

@@ -2,10 +2,10 @@
 //! are in bytes, times in milliseconds since 1970 (0 means not yet). No IO.
 
 use crate::index::Index;
-use crate::service::task::Work;
+use ogee_proto::Work;
 use ogee_proto::mds as m;
 use serde::Serialize;
-use serde_json::Value;
+use serde_json::{Value, json};
 use utoipa::ToSchema;
 
 /// A backup in a repository.
@@ -70,13 +70,18 @@ pub struct TaskView {
     /// The task's id.
     pub task: u64,
     /// `backup`, `group`, `restore`, `hydrate`, `remove`, `verify`, `gc` or `init`.
-    pub kind: String,
+    #[schema(value_type = String)]
+    pub kind: m::TaskKind,
     /// The repository's name.
     pub repository: String,
     /// The arguments, which depend on the kind.
     pub arguments: Value,
+    /// Kind and arguments for programs; `None` if this build does not know the kind.
+    #[serde(skip)]
+    pub work: Option<Work>,
     /// `queued`, `running`, `cancelling`, `done`, `failed` or `cancelled`.
-    pub state: String,
+    #[schema(value_type = String)]
+    pub state: m::TaskState,
     /// Why no instance takes a queued task; empty if one will.
     pub waits_for: String,
     /// The instance that took it last, 16 hexadecimal digits; empty if none has.
@@ -102,14 +107,52 @@ fn json_or_text(text: String) -> Value {
     serde_json::from_str(&text).unwrap_or(Value::String(text))
 }
 
+/// Removes the fields of an object that have the value `unset`.
+fn without(unset: &Value, mut object: Value) -> Value {
+    if let Some(fields) = object.as_object_mut() {
+        fields.retain(|_, value| value != unset);
+    }
+    object
+}
+
+fn retention(m::Keep { last, hourly, daily, weekly }: m::Keep) -> Value {
+    without(&json!(0), json!({"last": last, "hourly": hourly, "daily": daily, "weekly": weekly}))
+}
+
+fn arguments(work: &Work) -> Value {
+    let all = match work {
+        Work::Backup(t) => json!({
+            "volume": t.volume, "snapshot": t.snapshot, "throttle": t.throttle, "full": t.full,
+            "keep": t.keep.map(retention),
+        }),
+        Work::Group(t) => json!({
+            "volumes": t.volumes, "group": (!t.group.is_empty()).then_some(&t.group),
+            "throttle": t.throttle, "full": t.full, "keep": t.keep.map(retention),
+        }),
+        Work::Restore(t) => json!({
+            "backup": t.backup, "volume": t.volume, "tenant": t.tenant, "pool": t.pool,
+            "sector_bytes": t.sector_bytes, "throttle": t.throttle,
+        }),
+        Work::Hydrate(t) => json!({"volume": t.volume, "layer": t.layer, "throttle": t.throttle}),
+        Work::Remove(t) => json!({"backup": t.backup}),
+        Work::Verify(t) => json!({"backup": t.backup, "sample": t.sample, "tenant": t.tenant}),
+        Work::Gc(t) => json!({"abandon_after_seconds": t.abandon_after_seconds}),
+        Work::Init(t) => json!({"block_bytes": t.block_bytes}),
+    };
+    without(&Value::Null, all)
+}
+
 impl From<m::ServiceTask> for TaskView {
     fn from(t: m::ServiceTask) -> Self {
+        let state = t.state();
+        let work = Work::from_wire(t.work);
         Self {
             task: t.id,
-            kind: t.kind,
+            kind: work.as_ref().map(Work::kind).unwrap_or_default(),
             repository: t.repository,
-            arguments: json_or_text(t.arguments),
-            state: t.state,
+            arguments: work.as_ref().map(arguments).unwrap_or_default(),
+            work,
+            state,
             waits_for: t.waits_for,
             owner: if t.owner == 0 { String::new() } else { format!("{:016x}", t.owner) },
             takes: t.fence,
@@ -163,9 +206,9 @@ pub struct ScheduleView {
 
 impl From<m::Schedule> for ScheduleView {
     fn from(s: m::Schedule) -> Self {
-        let (volumes, keep, throttle) = match Work::parse(&s.kind, &s.arguments) {
-            Ok(Work::Backup(task)) => (vec![task.volume], task.keep, task.throttle),
-            Ok(Work::Group(task)) => (task.volumes, task.keep, task.throttle),
+        let (volumes, keep, throttle) = match Work::from_wire(s.work) {
+            Some(Work::Backup(task)) => (vec![task.volume], task.keep, task.throttle),
+            Some(Work::Group(task)) => (task.volumes, task.keep, task.throttle),
             _ => (vec![], None, 0),
         };
         let keep = keep.unwrap_or_default();
@@ -182,10 +225,23 @@ impl From<m::Schedule> for ScheduleView {
             last_due_unix_ms: s.last_due_unix_ms,
             next_due_unix_ms: s.last_due_unix_ms.saturating_add(s.every_ms),
             last_task: s.last_task,
-            last_state: s.last_state,
+            last_state: s.last_state.map_or("", |n| m::TaskState::from_wire(n).as_str()).to_owned(),
             last_result: json_or_text(s.last_result),
             failing: s.failing,
             created_unix_ms: s.created_unix_ms,
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn arguments_leave_out_what_is_not_set() {
+        let keep = Some(m::Keep { last: 2, ..Default::default() });
+        let work = Work::Backup(m::BackupTask { volume: "a".into(), keep, ..Default::default() });
+        let shown = json!({"volume": "a", "throttle": 0, "full": false, "keep": {"last": 2}});
+        assert_eq!(arguments(&work), shown);
     }
 }

@@ -17,6 +17,8 @@ use ogee_common::id::{
     AttachEpoch, ChunkserverId, CopysetId, LayerId, SegmentIndex, SnapshotGroupId, Term, VolumeId,
 };
 use ogee_disk::meta::{MemStore, MetaStore};
+use ogee_proto::Work;
+use ogee_proto::mds::BackupTask;
 use ogee_raft::{ApplyEntry, EntryKind, LogPos};
 use std::sync::Arc;
 
@@ -270,4 +272,9 @@ pub fn snapshot(
         CommandOutcome::Snapshot(info) => Ok(*info),
         other => panic!("{other:?}"),
     }
+}
+
+/// The work of backing up one volume.
+pub fn backup_of(path: &str) -> Work {
+    Work::Backup(BackupTask { volume: path.into(), ..BackupTask::default() })
 }

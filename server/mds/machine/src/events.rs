@@ -7,6 +7,7 @@
 use super::Step;
 use super::command::CommandOutcome;
 use super::tx::Tx;
+use ogee_proto::mds;
 use serde::{Deserialize, Serialize};
 
 pub(crate) const EVENTS_KEPT: u64 = 10_000;
@@ -23,11 +24,11 @@ pub enum Severity {
 }
 
 impl Severity {
-    pub const fn as_str(self) -> &'static str {
+    pub const fn to_wire(self) -> mds::Severity {
         match self {
-            Self::Served => "served",
-            Self::AtRisk => "at-risk",
-            Self::Stalled => "stalled",
+            Self::Served => mds::Severity::Served,
+            Self::AtRisk => mds::Severity::AtRisk,
+            Self::Stalled => mds::Severity::Stalled,
         }
     }
 }

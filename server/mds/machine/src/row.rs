@@ -26,6 +26,7 @@ use ogee_common::limits::SECTOR_BYTES;
 use ogee_common::name::Labels;
 use ogee_common::qos::VolumeLimits;
 use ogee_disk::meta::Table;
+use ogee_proto::mds;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
@@ -537,11 +538,11 @@ pub enum OutReason {
 }
 
 impl OutReason {
-    pub const fn as_str(self) -> &'static str {
+    pub const fn to_wire(self) -> mds::OutReason {
         match self {
-            Self::Silent => "silent",
-            Self::Asked => "asked",
-            Self::Lost => "lost",
+            Self::Silent => mds::OutReason::Silent,
+            Self::Asked => mds::OutReason::Asked,
+            Self::Lost => mds::OutReason::Lost,
         }
     }
 }

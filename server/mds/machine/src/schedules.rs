@@ -7,20 +7,23 @@
 //! - No task is created while the schedule's previous task is open.
 //! - Several missed due times (no leader, no snapclone) result in one task.
 //! - A last due time more than one interval ahead came from a fast clock and is ignored.
+//!
+//! A schedule names its volumes by path, and each of its tasks binds them to ids. So the backups go
+//! on when a restored volume takes the place of the original.
 
 use super::row::{ScheduleRow, ServiceTaskRow, ServiceTaskState};
 use super::service_tasks;
 use super::{CommandOutcome, CommandRefusal, Step, Tx};
 use ogee_common::id::ServiceTaskId;
 use ogee_common::limits::SCHEDULES_MAX;
+use ogee_proto::Work;
 use serde::{Deserialize, Serialize};
-use serde_json::Value;
 
 /// Commands on schedules. Add new variants at the end.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum ScheduleCommand {
     /// Creates or updates a schedule. It first runs at the next due time.
-    Set { name: String, kind: String, repository: String, arguments: String, every_ms: u64 },
+    Set { name: String, work: Work, repository: String, every_ms: u64 },
     /// Deletes a schedule but keeps its tasks.
     Delete { name: String },
     /// Creates the task for a due time.
@@ -30,11 +33,10 @@ pub enum ScheduleCommand {
 /// Carries out a command. Fails with `NotFound` or `Limit`.
 pub fn run(tx: &mut Tx<'_>, command: &ScheduleCommand, now_unix_ms: u64) -> Step {
     match command {
-        ScheduleCommand::Set { name, kind, repository, arguments, every_ms } => {
+        ScheduleCommand::Set { name, work, repository, every_ms } => {
             let row = ScheduleRow {
-                kind: kind.clone(),
+                work: work.clone(),
                 repository: repository.clone(),
-                arguments: arguments.clone(),
                 every_ms: *every_ms,
                 last_due_unix_ms: before(*every_ms, now_unix_ms),
                 last_task: ServiceTaskId(0),
@@ -51,8 +53,8 @@ pub fn run(tx: &mut Tx<'_>, command: &ScheduleCommand, now_unix_ms: u64) -> Step
             if let Some(row) = tx.get::<ScheduleRow>(name)?
                 && due(tx, &row, now_unix_ms)? == Some(*due_unix_ms)
             {
-                let of = (row.kind.as_str(), row.repository.as_str(), row.arguments.as_str());
-                let last_task = service_tasks::create(tx, of, None, now_unix_ms)?;
+                let last_task =
+                    service_tasks::create(tx, &row.work, &row.repository, None, now_unix_ms)?;
                 tx.put(name, &ScheduleRow { last_due_unix_ms: *due_unix_ms, last_task, ..row });
             }
         }
@@ -60,21 +62,13 @@ pub fn run(tx: &mut Tx<'_>, command: &ScheduleCommand, now_unix_ms: u64) -> Step
     Ok(CommandOutcome::Done)
 }
 
-/// Updates a volume's schedules after a rename. Their arguments are JSON defined by
-/// `ogee_snapclone::service`: `volume` is a path, and `volumes` is a list of paths.
+/// Updates a volume's schedules after a rename.
 pub fn follow(tx: &mut Tx<'_>, path: &str, new_path: &str) -> Step<()> {
-    for (name, row) in tx.scan::<ScheduleRow>(&(), None, SCHEDULES_MAX)? {
-        let Ok(mut arguments) = serde_json::from_str::<Value>(&row.arguments) else { continue };
+    for (name, mut row) in tx.scan::<ScheduleRow>(&(), None, SCHEDULES_MAX)? {
         let mut is_changed = false;
-        let many = arguments.get("volumes").and_then(Value::as_array).map_or(0, Vec::len);
-        let pointers = (0..many).map(|i| format!("/volumes/{i}")).chain(["/volume".to_owned()]);
-        for pointer in pointers {
-            if let Some(volume) =
-                arguments.pointer_mut(&pointer).filter(|v| v.as_str() == Some(path))
-            {
-                *volume = new_path.into();
-                is_changed = true;
-            }
+        for source in row.work.sources_mut().iter_mut().filter(|source| *source == path) {
+            new_path.clone_into(source);
+            is_changed = true;
         }
         if is_changed {
             // A single volume's schedule is named after the volume. Rename it too, unless another
@@ -82,7 +76,7 @@ pub fn follow(tx: &mut Tx<'_>, path: &str, new_path: &str) -> Step<()> {
             let is_free = !tx.has::<ScheduleRow>(&new_path.to_owned())?;
             let new_name = if name == path && is_free { new_path.to_owned() } else { name.clone() };
             tx.delete::<ScheduleRow>(&name);
-            tx.put(&new_name, &ScheduleRow { arguments: arguments.to_string(), ..row });
+            tx.put(&new_name, &row);
         }
     }
     Ok(())
@@ -110,7 +104,7 @@ pub fn is_failing(
 ) -> bool {
     let is_overdue = before(row.every_ms, now_unix_ms) > row.last_due_unix_ms;
     let mut own = tasks.iter().rev().filter(|(id, task)| {
-        let is_same_work = task.repository == row.repository && task.arguments == row.arguments;
+        let is_same_work = task.repository == row.repository && task.work == row.work;
         *id == row.last_task || (*id < row.last_task && is_same_work)
     });
     let verdict = own.find_map(|(id, task)| match task.state {

@@ -6,19 +6,21 @@
 //! - If two instances believe that they own a task, the fence lets at most one change it.
 //! - An owner cannot change a task after it has released or ended it.
 //! - A task ends as cancelled only if cancellation was requested.
+//! - A task knows the volumes to back up by id, so a rename or a reused name does not redirect it.
 //! - An idempotency key creates one task, as long as that task is kept.
 //! - At most [`SERVICE_TASKS_OPEN_MAX`] open and [`SERVICE_TASKS_KEPT_MAX`] ended tasks are kept.
 //!
-//! This module has no timeouts and does not interpret tasks. The leader decides whether an owner is
+//! This module has no timeouts and does not carry out tasks. The leader decides whether an owner is
 //! alive. A wrong decision wastes work but is safe.
 
 use super::row::{
     Counter, EndedServiceTaskRow, OpenServiceTaskRow, ServiceTaskKeyRow, ServiceTaskRow,
     ServiceTaskState as State,
 };
-use super::{CommandOutcome, CommandRefusal, Step, Tx};
-use ogee_common::id::ServiceTaskId;
+use super::{CommandOutcome, CommandRefusal, Step, Tx, namespace, unless_refused};
+use ogee_common::id::{ServiceTaskId, VolumeId};
 use ogee_common::limits::{SERVICE_TASKS_KEPT_MAX, SERVICE_TASKS_OPEN_MAX};
+use ogee_proto::Work;
 use serde::{Deserialize, Serialize};
 
 /// A daemon's claim to own a task.
@@ -46,7 +48,7 @@ pub enum TaskEnd {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum ServiceTaskCommand {
     /// Creates a task. `key` makes this idempotent.
-    Create { kind: String, repository: String, arguments: String, key: Option<[u8; 16]> },
+    Create { work: Work, repository: String, key: Option<[u8; 16]> },
     /// Requests cancellation.
     Cancel { task: ServiceTaskId },
     /// Takes a task if its fence still equals `fence`.
@@ -64,8 +66,8 @@ pub enum ServiceTaskCommand {
 /// meanwhile), `InvalidArgument`.
 pub fn run(tx: &mut Tx<'_>, command: &ServiceTaskCommand, now_unix_ms: u64) -> Step {
     let task = match command {
-        ServiceTaskCommand::Create { kind, repository, arguments, key } => {
-            create(tx, (kind, repository, arguments), *key, now_unix_ms)?
+        ServiceTaskCommand::Create { work, repository, key } => {
+            create(tx, work, repository, *key, now_unix_ms)?
         }
         ServiceTaskCommand::Cancel { task } => cancel(tx, *task, now_unix_ms)?,
         &ServiceTaskCommand::Take { task, owner, fence } => {
@@ -109,7 +111,8 @@ pub fn open(tx: &Tx<'_>) -> Step<Vec<(ServiceTaskId, ServiceTaskRow)>> {
 /// key of another task), or with `Limit`.
 pub fn create(
     tx: &mut Tx<'_>,
-    (kind, repository, arguments): (&str, &str, &str),
+    work: &Work,
+    repository: &str,
     key: Option<[u8; 16]>,
     now_unix_ms: u64,
 ) -> Step<ServiceTaskId> {
@@ -117,7 +120,7 @@ pub fn create(
         && let Some(ServiceTaskKeyRow(task)) = tx.get(&key)?
     {
         let row: ServiceTaskRow = tx.expect(&task)?;
-        if row.kind != kind || row.repository != repository || row.arguments != arguments {
+        if row.work != *work || row.repository != repository {
             return Err(CommandRefusal::ServiceTaskKeyTaken(task).into());
         }
         return Ok(task);
@@ -127,13 +130,27 @@ pub fn create(
         return Err(CommandRefusal::TooManyServiceTasks.into());
     }
     let task = ServiceTaskId(tx.next_id(Counter::ServiceTask)?);
+    let mut sources = vec![];
+    for path in work.sources() {
+        // A missing volume fails the task, and so its schedule, which the operator then sees.
+        let found = unless_refused(namespace::volume_even_if_deleted(tx, path))?;
+        sources.push(found.map_or(VolumeId(0), |(id, _)| id));
+    }
     let row = ServiceTaskRow {
-        kind: kind.to_owned(),
+        work: work.clone(),
         repository: repository.to_owned(),
-        arguments: arguments.to_owned(),
+        sources,
+        state: State::Queued,
+        owner: 0,
+        fence: 0,
+        note: String::new(),
+        result: String::new(),
+        done: 0,
+        total: 0,
         created_unix_ms: now_unix_ms,
+        started_unix_ms: 0,
+        ended_unix_ms: 0,
         key,
-        ..ServiceTaskRow::default()
     };
     tx.put(&task, &row);
     tx.put(&task, &OpenServiceTaskRow);

@@ -17,8 +17,7 @@ use ogee_mds_machine::tenants::TenantRow;
 use ogee_mds_machine::tx::Tx;
 use ogee_mds_machine::{Step, namespace, service_tasks, snapshots, unless_refused};
 use ogee_proto::access::{Principal, Role, Scope};
-use ogee_proto::mds;
-use serde_json::{Map, Value};
+use ogee_proto::{Work, mds};
 
 /// Checks what a request names. Each method fails with `Denied`, or with `NotFound` for an id.
 pub(crate) struct ScopeCheck<'a> {
@@ -158,36 +157,36 @@ impl ScopeCheck<'_> {
     }
 
     /// Only admins have tasks that remove backups, if only by crowding a schedule's retention.
-    fn harmless_task(&self, kind: &str, arguments: &str) -> Result<Map<String, Value>> {
-        let arguments: Map<_, _> = serde_json::from_str(arguments).unwrap_or_default();
-        let snapshot = arguments.get("snapshot").and_then(Value::as_str).unwrap_or_default();
-        let is_scheduled = ["keep", "group"].iter().any(|key| arguments.contains_key(*key))
-            || ["scheduled-", "group-", "backup-task-"].iter().any(|own| snapshot.starts_with(own));
-        let is_harmless = match kind {
-            "backup" | "group" | "restore" | "verify" => !arguments.is_empty() && !is_scheduled,
-            "hydrate" => self.who.scope == Scope::All,
-            _ => false,
+    fn harmless_task(&self, work: &Work) -> Result<()> {
+        let is_harmless = match work {
+            Work::Backup(task) => task.keep.is_none() && !task.reserved_snapshot,
+            Work::Group(task) => task.keep.is_none() && task.group.is_empty(),
+            Work::Restore(_) | Work::Verify(_) => true,
+            Work::Hydrate(_) => self.who.scope == Scope::All,
+            Work::Remove(_) | Work::Gc(_) | Work::Init(_) => false,
         };
-        self.admin_if(!is_harmless).map(|()| arguments)
+        self.admin_if(!is_harmless)
     }
 
     /// Snapclone runs a task with its own rights, and only it knows whose a backup is.
     pub(crate) fn new_task(&self, r: &mut mds::CreateServiceTaskRequest) -> Result<()> {
-        let mut arguments = self.harmless_task(&r.kind, &r.arguments)?;
-        if let Some(tenant) = self.who.tenant() {
-            if arguments.contains_key("backup") {
-                arguments.insert("tenant".to_owned(), tenant.into());
-            }
-            r.arguments = Value::from(arguments.clone()).to_string();
+        let Some(mds::TaskWork { work: Some(work) }) = &mut r.work else {
+            return self.admin_if(true);
+        };
+        self.harmless_task(work)?;
+        if let Some(own) = self.who.tenant()
+            && let Work::Restore(mds::RestoreTask { tenant, .. })
+            | Work::Verify(mds::VerifyTask { tenant, .. }) = work
+        {
+            *tenant = Some(own.to_owned());
         }
-        self.require(|_| Ok(is_task_of(self.who, &arguments)))
+        self.require(|_| Ok(is_task_of(self.who, work)))
     }
 
     pub(crate) fn task(&self, id: u64) -> Result<()> {
         self.require(|tx| {
             let row = service_tasks::find(tx, ServiceTaskId(id))?;
-            Ok(serde_json::from_str(&row.arguments)
-                .is_ok_and(|parsed| is_task_of(self.who, &parsed)))
+            Ok(is_task_of(self.who, &row.work))
         })
     }
 
@@ -196,7 +195,7 @@ impl ScopeCheck<'_> {
         self.task(id)?;
         if self.who.role == Role::Operator {
             let row = self.core.read(|tx| service_tasks::find(tx, ServiceTaskId(id)))?;
-            self.harmless_task(&row.kind, &row.arguments)?;
+            self.harmless_task(&row.work)?;
         }
         Ok(())
     }

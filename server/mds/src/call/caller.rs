@@ -6,10 +6,9 @@ use ogee_common::clock::{self, Instant};
 use ogee_common::id::VolumeId;
 use ogee_mds_machine::tx::Tx;
 use ogee_mds_machine::{Step, access, unless_refused};
-use ogee_proto::PRINCIPAL_METADATA;
 use ogee_proto::access::{Principal, Scope};
 use ogee_proto::net::Peer;
-use serde_json::{Map, Value};
+use ogee_proto::{PRINCIPAL_METADATA, Work};
 use std::fmt;
 use std::sync::Arc;
 
@@ -66,11 +65,9 @@ impl Caller {
         Ok(unless_refused(access::reaches(tx, who, volume))? == Some(true))
     }
 
-    /// Whether a list may show a task or a schedule with these arguments.
-    pub(crate) fn sees_task(&self, arguments: &str) -> bool {
-        self.limited().is_none_or(|who| {
-            serde_json::from_str(arguments).is_ok_and(|parsed| is_task_of(who, &parsed))
-        })
+    /// Whether a list may show a task or a schedule with this work.
+    pub(crate) fn sees_task(&self, work: &Work) -> bool {
+        self.limited().is_none_or(|who| is_task_of(who, work))
     }
 }
 
@@ -83,14 +80,20 @@ impl fmt::Display for Caller {
     }
 }
 
-/// Whether a task is about a principal's volumes, and no others. `ogee_snapclone::service` defines
-/// the arguments: `volume` is a path, `volumes` a list of paths, and `tenant` limits the backup.
-pub(crate) fn is_task_of(who: &Principal, arguments: &Map<String, Value>) -> bool {
-    let many = arguments.get("volumes").and_then(Value::as_array).into_iter().flatten();
-    let paths = many
-        .chain(arguments.get("volume"))
-        .map(|path| path.as_str().is_some_and(|path| who.covers(path)));
-    let tenant =
-        arguments.get("tenant").map(|tenant| who.tenant().is_some_and(|own| tenant == own));
-    paths.chain(tenant).reduce(|all, next| all && next).unwrap_or(false)
+/// Whether a task is about a principal's volumes, and no others. Its paths may be old, but a
+/// volume never leaves its tenant.
+pub(crate) fn is_task_of(who: &Principal, work: &Work) -> bool {
+    let is_own = |tenant: &str| who.tenant() == Some(tenant);
+    match work {
+        Work::Backup(task) => who.covers(&task.volume),
+        Work::Group(task) => {
+            !task.volumes.is_empty() && task.volumes.iter().all(|path| who.covers(path))
+        }
+        Work::Restore(task) => {
+            who.covers(&task.volume) && task.tenant.as_deref().is_none_or(is_own)
+        }
+        Work::Hydrate(task) => who.covers(&task.volume),
+        Work::Verify(task) => task.tenant.as_deref().is_some_and(is_own),
+        Work::Remove(_) | Work::Gc(_) | Work::Init(_) => false,
+    }
 }

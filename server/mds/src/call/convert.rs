@@ -60,9 +60,9 @@ pub(crate) fn listed(listed: ListingEntry) -> mds::Volume {
 
 pub(crate) fn snapshot(s: SnapshotInfo) -> mds::Snapshot {
     let consistency = match s.consistency {
-        Consistency::Quiesced => "quiesced",
-        Consistency::Detached => "detached",
-        Consistency::Bypassed => "bypassed",
+        Consistency::Quiesced => mds::Consistency::Quiesced,
+        Consistency::Detached => mds::Consistency::Detached,
+        Consistency::Bypassed => mds::Consistency::Bypassed,
     };
     mds::Snapshot {
         id: s.id.0,
@@ -79,7 +79,7 @@ pub(crate) fn snapshot(s: SnapshotInfo) -> mds::Snapshot {
         shared: s.shared,
         labels: s.labels,
         deleted_volume: s.deleted_volume.unwrap_or_default(),
-        consistency: consistency.to_owned(),
+        consistency: consistency.into(),
         group: s.group.map_or(0, |g| g.0),
     }
 }

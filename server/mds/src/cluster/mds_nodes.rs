@@ -113,12 +113,12 @@ impl MdsNodes {
             let leader = id == own;
             let is_older = reverted_logs.contains(&replica(id));
             let role = match &scene {
-                _ if row.removed => "removed",
-                _ if leader => "leader",
-                _ if is_older => "older-copy",
-                Some(scene) if scene.voters.contains(&id) => "voter",
-                Some(scene) if scene.learners.contains(&id) => "standby",
-                _ => "joining",
+                _ if row.removed => mds::MdsRole::Removed,
+                _ if leader => mds::MdsRole::Leader,
+                _ if is_older => mds::MdsRole::OlderCopy,
+                Some(scene) if scene.voters.contains(&id) => mds::MdsRole::Voter,
+                Some(scene) if scene.learners.contains(&id) => mds::MdsRole::Standby,
+                _ => mds::MdsRole::Joining,
             };
             let seen = self.watch.seen(id);
             let silent_ms = u64::try_from(seen.silent.as_millis()).unwrap_or(u64::MAX);
@@ -127,7 +127,7 @@ impl MdsNodes {
                 id,
                 addr: row.addr.clone(),
                 leader,
-                role: role.to_owned(),
+                role: role.into(),
                 up: !row.removed && (leader || (seen.is_up() && !is_older)),
                 silent_ms: if leader { 0 } else { silent_ms },
                 behind: if leader { 0 } else { behind.unwrap_or(0) },

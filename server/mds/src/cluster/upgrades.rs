@@ -13,7 +13,7 @@ use crate::call::caller::Caller;
 use crate::call::error::{CallError, Result};
 use crate::core::Core;
 use crate::memory::client_registry::ClientRegistry;
-use crate::memory::liveness::{Health, Liveness, Vitals};
+use crate::memory::liveness::{Liveness, Vitals};
 use crate::nodes::watch::NodeWatch;
 use ogee_mds_machine::command::Command;
 use ogee_mds_machine::row::{ChunkserverRow, VolumeRow};
@@ -58,7 +58,8 @@ impl Upgrades {
     /// Every daemon of the cluster, with what is known of its build.
     pub(crate) fn daemon_versions(&self) -> Result<Vec<mds::DaemonVersion>> {
         let own = self.core.nodes.own.number;
-        let nodes = self.mds_nodes.mds_nodes()?.0.into_iter().filter(|node| node.role != "removed");
+        let (nodes, _) = self.mds_nodes.mds_nodes()?;
+        let nodes = nodes.into_iter().filter(|node| node.role() != mds::MdsRole::Removed);
         let nodes = nodes.map(|node| {
             let build = if node.id == own {
                 mds::DaemonVersion {
@@ -77,7 +78,7 @@ impl Upgrades {
         let chunkservers = rows.into_iter().map(|(id, row)| {
             let vitals = self.live.vitals(id).0;
             // A new leader counts every chunkserver as up at first, so also require a report.
-            let up = vitals.is_some() && self.live.health(id) != Health::Down;
+            let up = vitals.is_some() && self.live.health(id) != mds::ChunkserverState::Down;
             let Vitals { version, level, protocol_min, protocol: protocol_max, .. } =
                 vitals.unwrap_or_default();
             let id = id.0;

@@ -84,8 +84,9 @@ pub(crate) struct HealthMemory {
 }
 
 fn message(problem: RecordedProblem, volumes: Vec<u64>) -> mds::Problem {
-    let severity = problem.severity.as_str().into();
-    mds::Problem { kind: problem.kind, severity, text: problem.text, volumes }
+    let severity = problem.severity.to_wire().into();
+    let kind = mds::ProblemKind::parse(&problem.kind).unwrap_or_default().into();
+    mds::Problem { kind, severity, text: problem.text, volumes }
 }
 
 /// Feeds the health model and reports its verdicts.
@@ -228,7 +229,7 @@ impl ClusterHealth {
         let caller = Caller::current();
         for problem in status.problems.iter_mut().filter(|_| caller.limited().is_some()) {
             // The text may name the volumes and hosts of others.
-            problem.text.clone_from(&problem.kind);
+            problem.text = problem.kind().to_string();
             problem
                 .volumes
                 .retain(|id| self.core.read(|tx| caller.sees(tx, VolumeId(*id))).unwrap_or(false));
@@ -241,7 +242,7 @@ impl ClusterHealth {
         let cluster = self.core.row::<ClusterRow>(&())?.ok_or(CommandRefusal::NotFormed)?;
         let term = self.core.log.lead().borrow().term;
         let (mut nodes, mds_may_fail) = self.mds_nodes.mds_nodes()?;
-        nodes.retain(|node| node.role != "removed");
+        nodes.retain(|node| node.role() != mds::MdsRole::Removed);
         let provisioned_bytes: u128 = self.core.shared.volume_totals(|totals| {
             let replicas = |pool| scene.pools.get(pool).map_or(1, |row| row.replicas);
             totals.bytes.iter().map(|(pool, bytes)| bytes * u128::from(replicas(pool))).sum()
@@ -256,7 +257,7 @@ impl ClusterHealth {
         let encrypted =
             scene.chunkservers.keys().filter(|id| self.live.encrypted(**id) == Some(true));
         Ok(mds::ClusterStatusReply {
-            health: worst_severity(&problems).as_str().into(),
+            health: worst_severity(&problems).to_wire().into(),
             problems: problems.into_iter().map(|p| message(p.clone().into(), p.volumes)).collect(),
             cluster: cluster.cluster.to_vec().into(),
             certificate_seconds_left: self
@@ -367,7 +368,7 @@ impl ClusterHealth {
             unix_ms: row.unix_ms,
             ended: row.ended,
             problem: Some(message(row.problem, vec![])),
-            health: row.health.as_str().into(),
+            health: row.health.to_wire().into(),
         };
         Ok(mds::EventList { events: rows.into_iter().map(event).collect(), more })
     }

@@ -64,8 +64,8 @@ impl Topology {
         let mut list = self.copysets(&self.core.rows::<CopysetRow>()?)?;
         for copyset in &mut list.copysets {
             let Some(health) = health.get(&copyset.id) else { continue };
-            copyset.state = health.state.as_str().to_owned();
-            copyset.replica_states = health.replicas.iter().map(|r| r.as_str().into()).collect();
+            copyset.state = health.state.into();
+            copyset.replica_states = health.replicas.iter().map(|&r| r.into()).collect();
         }
         Ok(list)
     }
@@ -75,35 +75,38 @@ impl Topology {
         let rows = self.core.read(|tx| {
             let mut rows = vec![];
             for (id, row) in tx.all::<ChunkserverRow>()? {
-                let out = tx.get::<OutRow>(&id)?.map_or("", |out| out.reason.as_str()).to_owned();
+                let out = tx.get::<OutRow>(&id)?.map(|out| out.reason.to_wire().into());
                 rows.push((id, row, topology::hosted(tx, id)?.len(), out));
             }
             Ok(rows)
         })?;
         let full = self.live.full();
         let leads = self.live.lead_counts();
-        let show = |(id, row, copysets, out): (ChunkserverId, ChunkserverRow, usize, String)| {
-            let (vitals, silent) = self.live.vitals(id);
-            mds::Chunkserver {
-                id: id.0,
-                addr: row.addr,
-                pool: row.pool,
-                zone: row.zone,
-                host: row.host,
-                capacity_bytes: vitals.as_ref().map_or(row.capacity_bytes, |v| v.capacity_bytes),
-                free_bytes: vitals.as_ref().map_or(0, |v| v.free_bytes),
-                state: self.live.health(id).as_str().to_owned(),
-                copysets: count_of(copysets),
-                leaders: count_of(leads(id)),
-                silent_ms: u64::try_from(silent.as_millis()).unwrap_or(u64::MAX),
-                disk_error: vitals.map_or_else(String::new, |v| v.trouble()),
-                out,
-                full: full.contains(&id),
-                encrypted: self.live.encrypted(id),
-                slow: self.live.slow(id).unwrap_or_default(),
-                load: self.live.load(id).and_then(|load| load.window),
-            }
-        };
+        let show =
+            |(id, row, copysets, out): (ChunkserverId, ChunkserverRow, usize, Option<i32>)| {
+                let (vitals, silent) = self.live.vitals(id);
+                mds::Chunkserver {
+                    id: id.0,
+                    addr: row.addr,
+                    pool: row.pool,
+                    zone: row.zone,
+                    host: row.host,
+                    capacity_bytes: vitals
+                        .as_ref()
+                        .map_or(row.capacity_bytes, |v| v.capacity_bytes),
+                    free_bytes: vitals.as_ref().map_or(0, |v| v.free_bytes),
+                    state: self.live.health(id).into(),
+                    copysets: count_of(copysets),
+                    leaders: count_of(leads(id)),
+                    silent_ms: u64::try_from(silent.as_millis()).unwrap_or(u64::MAX),
+                    disk_error: vitals.map_or_else(String::new, |v| v.trouble()),
+                    out,
+                    full: full.contains(&id),
+                    encrypted: self.live.encrypted(id),
+                    slow: self.live.slow(id).unwrap_or_default(),
+                    load: self.live.load(id).and_then(|load| load.window),
+                }
+            };
         Ok(mds::ChunkserverList { chunkservers: rows.into_iter().map(show).collect() })
     }
 
@@ -121,7 +124,7 @@ impl Topology {
             leader: leader.chunkserver.0,
             term: leader.term.0,
             conf_epoch: row.conf_epoch,
-            state: String::new(),
+            state: mds::CopysetState::Unspecified.into(),
             replica_states: vec![],
         }
     }

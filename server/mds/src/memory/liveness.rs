@@ -13,6 +13,7 @@ use ogee_mds_planners::health::{
     CLIENT_SILENT_AFTER, DaemonFacts, DiskFacts, OBSERVATION, Presence, ReplicaFacts, SILENCE_MAX,
 };
 use ogee_mds_planners::slow::{LoadHistories, LoadHistory};
+use ogee_proto::mds::ChunkserverState;
 use ogee_proto::mds::{
     BrokenLink, ClientReport, CopysetReport, DiskLoad, Scrub, ScrubOrder, ScrubReport,
 };
@@ -68,26 +69,6 @@ impl Vitals {
                 format!("{n} damaged or missing replicas are being rebuilt")
             }
             _ => self.disk_error,
-        }
-    }
-}
-
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Health {
-    /// It reported recently.
-    Up,
-    /// Silent for [`HEARTBEAT_DOWN_AFTER`].
-    Down,
-    /// It reports a failed disk.
-    Failed,
-}
-
-impl Health {
-    pub(crate) const fn as_str(self) -> &'static str {
-        match self {
-            Self::Up => "up",
-            Self::Down => "down",
-            Self::Failed => "failed",
         }
     }
 }
@@ -483,19 +464,19 @@ impl Liveness {
     }
 
     pub(crate) fn is_up(&self, id: ChunkserverId) -> bool {
-        matches!(self.health(id), Health::Up)
+        matches!(self.health(id), ChunkserverState::Up)
     }
 
-    pub(crate) fn health(&self, id: ChunkserverId) -> Health {
+    pub(crate) fn health(&self, id: ChunkserverId) -> ChunkserverState {
         let state = self.0.lock();
         let silent = |at: Instant| at.elapsed() >= HEARTBEAT_DOWN_AFTER;
         match state.seen.get(&id) {
-            _ if state.displaced.contains(&id) => Health::Down,
-            Some((_, vitals)) if !vitals.disk_error.is_empty() => Health::Failed,
-            Some((at, _)) if silent(*at) => Health::Down,
-            Some(_) => Health::Up,
-            None if state.since.is_some_and(silent) => Health::Down,
-            None => Health::Up,
+            _ if state.displaced.contains(&id) => ChunkserverState::Down,
+            Some((_, vitals)) if !vitals.disk_error.is_empty() => ChunkserverState::Failed,
+            Some((at, _)) if silent(*at) => ChunkserverState::Down,
+            Some(_) => ChunkserverState::Up,
+            None if state.since.is_some_and(silent) => ChunkserverState::Down,
+            None => ChunkserverState::Up,
         }
     }
 
@@ -562,27 +543,31 @@ mod tests {
         let live = Liveness::default();
         let id = ChunkserverId(1);
         live.enter(Term(1));
-        assert_eq!(live.health(id), Health::Up, "the leader has not had the time to hear of it");
+        assert_eq!(
+            live.health(id),
+            ChunkserverState::Up,
+            "the leader has not had the time to hear of it"
+        );
         tokio::time::advance(HEARTBEAT_DOWN_AFTER).await;
-        assert_eq!(live.health(id), Health::Down);
+        assert_eq!(live.health(id), ChunkserverState::Down);
         live.heard(id, vitals(""));
-        assert_eq!(live.health(id), Health::Up);
+        assert_eq!(live.health(id), ChunkserverState::Up);
         live.heard(id, vitals("EIO"));
-        assert_eq!(live.health(id), Health::Failed);
+        assert_eq!(live.health(id), ChunkserverState::Failed);
         assert_eq!(live.vitals(id).0, Some(vitals("EIO")));
         live.enter(Term(1));
-        assert_eq!(live.health(id), Health::Failed);
+        assert_eq!(live.health(id), ChunkserverState::Failed);
         live.heard(id, vitals(""));
         live.displace(id);
         assert_eq!(
             (live.health(id), live.steady(Duration::ZERO).len()),
-            (Health::Down, 0),
+            (ChunkserverState::Down, 0),
             "another one has its address"
         );
         live.heard(id, vitals(""));
-        assert_eq!((live.health(id), live.steady(Duration::ZERO).len()), (Health::Up, 1));
+        assert_eq!((live.health(id), live.steady(Duration::ZERO).len()), (ChunkserverState::Up, 1));
         live.enter(Term(2));
-        assert_eq!(live.health(id), Health::Up);
+        assert_eq!(live.health(id), ChunkserverState::Up);
     }
 
     #[tokio::test(start_paused = true)]

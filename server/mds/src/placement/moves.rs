@@ -321,7 +321,7 @@ impl Moves {
             copyset: t.copyset.0,
             from: t.from.0,
             to: t.to.0,
-            state: "planned".to_owned(),
+            state: mds::MoveState::Planned.into(),
             bytes: t.bytes,
             ..mds::Move::default()
         };
@@ -378,10 +378,10 @@ impl Moves {
             .and_then(|c| c.replicas.iter().find(|r| Some(r.replica) == row.removed))
             .map_or(0, |r| r.chunkserver.0);
         let (state, bytes) = match (row.state, row.added.map(|added| added.created)) {
-            (_, None) => ("removing", 0),
-            (MoveState::Cancelling, _) => ("cancelling", bytes),
-            (MoveState::Adding, Some(false)) => ("waiting", bytes),
-            (MoveState::Adding, Some(true)) => ("copying", bytes),
+            (_, None) => (mds::MoveState::Removing, 0),
+            (MoveState::Cancelling, _) => (mds::MoveState::Cancelling, bytes),
+            (MoveState::Adding, Some(false)) => (mds::MoveState::Waiting, bytes),
+            (MoveState::Adding, Some(true)) => (mds::MoveState::Copying, bytes),
         };
         let to = row.target().unwrap_or(ChunkserverId(0));
         let applied = |chunkserver| self.live.applied(id, chunkserver);
@@ -394,7 +394,7 @@ impl Moves {
             from,
             to: to.0,
             started_unix_ms: row.started_unix_ms,
-            state: state.to_owned(),
+            state: state.into(),
             applied: applied(to),
             leader_applied: applied(self.live.leader(id).chunkserver),
         }

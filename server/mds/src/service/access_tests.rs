@@ -8,7 +8,7 @@ use futures_util::future::BoxFuture;
 use ogee_common::id::{AttachEpoch, VolumeSeq};
 use ogee_common::name::id_text;
 use ogee_mds_machine::access::{self, AccessCommand, MemberRow};
-use ogee_mds_machine::bench::{Bench, GIB};
+use ogee_mds_machine::bench::{Bench, GIB, backup_of};
 use ogee_mds_machine::command::Command;
 use ogee_mds_machine::refusal::CommandRefusal;
 use ogee_mds_machine::row::{ClusterRow, Consistency};
@@ -16,11 +16,11 @@ use ogee_mds_machine::schedules::ScheduleCommand;
 use ogee_mds_machine::service_tasks::ServiceTaskCommand;
 use ogee_mds_machine::tenants::{self, TenantRow};
 use ogee_mds_machine::trash::TrashCommand;
-use ogee_proto::PRINCIPAL_METADATA;
 use ogee_proto::access::{Authority, CERTIFICATE_LIFE, Certificate, CopyUpRight, Holder, Ticket};
 use ogee_proto::mds::mds_server::Mds;
 use ogee_proto::mds::{self as m, CertificateLife};
 use ogee_proto::net::{Network, Peer, TlsConfig};
+use ogee_proto::{PRINCIPAL_METADATA, Work};
 use std::sync::Arc;
 use tonic::{Code, Request, Status};
 
@@ -105,8 +105,8 @@ samples! { s;
     CloneVolumeRequest { path: s.path.clone(), source_snapshot: "s".into(), new_path:
         "own/new".into() }
     CreateLazyVolumeRequest { volume: Some(About::about(s)) }
-    CreateServiceTaskRequest { kind: "backup".into(), repository: "main".into(), arguments:
-        backup_of(s.folder) }
+    CreateServiceTaskRequest { repository: "main".into(), work:
+        Some(backup_of(&format!("{}/v", s.folder)).into()) }
     CreateSnapshotGroupRequest { members: vec![About::about(s)] }
     CreateSnapshotRequest { path: s.path.clone(), name: "new".into() }
     CreateVolumeRequest { path: s.new_path() }
@@ -171,10 +171,6 @@ fn is_denied<T>(answer: &Result<T, Status>) -> bool {
     answer.as_ref().is_err_and(|status| status.code() == Code::PermissionDenied)
 }
 
-fn backup_of(folder: &str) -> String {
-    format!(r#"{{"volume":"{folder}/v"}}"#)
-}
-
 fn storage_network() -> Network {
     let dir = tempfile::tempdir().unwrap();
     let holder = Holder::Member("storage:node".parse().unwrap());
@@ -204,21 +200,17 @@ fn three_tenants() -> Bench {
         b.snapshot(&name, Some("s"), Consistency::Detached).unwrap();
         b.create(&deleted, GIB).unwrap();
         b.run(trash(&deleted)).unwrap();
-        let work = || ["backup".to_owned(), "main".to_owned(), backup_of(folder)];
-        let [kind, repository, arguments] = work();
+        let work = backup_of(&name);
         b.run(Command::ServiceTask(ServiceTaskCommand::Create {
-            kind,
-            repository,
-            arguments,
+            work: work.clone(),
+            repository: "main".into(),
             key: None,
         }))
         .unwrap();
-        let [kind, repository, arguments] = work();
         b.run(Command::Schedule(ScheduleCommand::Set {
             name,
-            kind,
-            repository,
-            arguments,
+            work,
+            repository: "main".into(),
             every_ms: 1 << 30,
         }))
         .unwrap();
@@ -372,30 +364,57 @@ async fn both_ends_of_a_request_must_be_within_reach() {
 #[tokio::test(start_paused = true)]
 async fn a_tenant_has_no_task_that_reaches_further_than_itself() {
     let s = service();
-    let create = async |kind: &str, arguments: &str| {
+    let create = async |work: Option<Work>| {
         let task = m::CreateServiceTaskRequest {
-            kind: kind.into(),
+            work: Some(m::TaskWork { work }),
             repository: "main".into(),
-            arguments: arguments.into(),
             key: Bytes::new(),
         };
         s.create_service_task(from("operator:x@own", task)).await
     };
-    for (kind, arguments) in [
-        ("remove", r#"{"backup":"own/v"}"#),
-        ("gc", "{}"),
-        ("backup", r#"{"volume":"own/v","snapshot":"group-db-9.1"}"#),
-        ("hydrate", r#"{"volume":"own/v","layer":3}"#),
-        ("backup", r#"{"volume":"id:3"}"#),
-        ("backup", r#"["foreign/v"]"#),
-        ("backup", r#"{"volume":"own/v","keep":{"last":1}}"#),
-        ("group", r#"{"volumes":["own/v","foreign/v"]}"#),
-        ("restore", r#"{"backup":"own/v","volume":"foreign/new"}"#),
+    let keep = Some(m::Keep { last: 1, ..Default::default() });
+    let backup = || m::BackupTask { volume: "own/v".into(), ..Default::default() };
+    let group = || m::GroupTask { volumes: vec!["own/v".into()], ..Default::default() };
+    let restore = |volume: &str, tenant: &str| {
+        Work::Restore(m::RestoreTask {
+            backup: "own/v".into(),
+            volume: volume.into(),
+            tenant: Some(tenant.into()),
+            ..Default::default()
+        })
+    };
+    let verify = |tenant: Option<&str>| {
+        Work::Verify(m::VerifyTask { tenant: tenant.map(Into::into), ..Default::default() })
+    };
+    for work in [
+        Work::Remove(m::RemoveTask { backup: "own/v".into() }),
+        Work::Gc(m::GcTask::default()),
+        Work::Init(m::InitTask::default()),
+        Work::Backup(m::BackupTask {
+            snapshot: Some("group-db-9.1".into()),
+            reserved_snapshot: true,
+            ..backup()
+        }),
+        Work::Hydrate(m::HydrateTask { volume: "own/v".into(), layer: 3, throttle: 0 }),
+        backup_of("id:3"),
+        backup_of("foreign/v"),
+        Work::Backup(m::BackupTask { keep, ..backup() }),
+        Work::Group(m::GroupTask { keep, ..group() }),
+        Work::Group(m::GroupTask { group: "db".into(), ..group() }),
+        Work::Group(m::GroupTask { volumes: vec!["own/v".into(), "foreign/v".into()], ..group() }),
+        Work::Group(m::GroupTask::default()),
+        restore("foreign/new", "own"),
     ] {
-        assert!(is_denied(&create(kind, arguments).await), "{kind} {arguments}");
+        assert!(is_denied(&create(Some(work.clone())).await), "{work:?}");
     }
-    let made = create("restore", r#"{"backup":"b","volume":"own/new","tenant":"foreign"}"#).await;
-    assert!(made.unwrap().get_ref().arguments.contains(r#""tenant":"own""#));
+    assert!(is_denied(&create(None).await), "an unknown kind");
+    for (asked, stored) in [
+        (restore("own/new", "foreign"), restore("own/new", "own")),
+        (verify(None), verify(Some("own"))),
+        (Work::Group(group()), Work::Group(group())),
+    ] {
+        assert_eq!(create(Some(asked)).await.unwrap().into_inner().work, Some(stored.into()));
+    }
 }
 
 #[tokio::test(start_paused = true)]

@@ -3,7 +3,7 @@
 //! Invariant: leaders need no coordination. Each proposes runs by its own clock, and the state
 //! machine creates one task per due time ([`ogee_mds_machine::schedules`]).
 
-use super::service_tasks::text;
+use super::service_tasks::work;
 use crate::call::caller::Caller;
 use crate::call::error::{CallError, Result};
 use crate::call::names;
@@ -20,6 +20,7 @@ use ogee_mds_machine::info::page;
 use ogee_mds_machine::refusal::CommandRefusal;
 use ogee_mds_machine::row::{ScheduleRow, ServiceTaskRow, ServiceTaskState};
 use ogee_mds_machine::schedules::{self, ScheduleCommand};
+use ogee_proto::Work;
 use ogee_proto::mds::{self, Empty};
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -43,14 +44,13 @@ fn shown(
     let failing = schedules::is_failing(&row, tasks, has_lapsed, clock::unix_ms());
     let last = tasks.iter().find(|(id, _)| *id == row.last_task);
     let (last_state, last_result) = last
-        .map(|(_, task)| (task.state.as_str().to_owned(), task.result.clone()))
+        .map(|(_, task)| (Some(task.state.to_wire().into()), task.result.clone()))
         .unwrap_or_default();
     mds::Schedule {
         waits_for: leases.waits_for(&row.repository).unwrap_or_default(),
         name,
-        kind: row.kind,
+        work: Some(row.work.into()),
         repository: row.repository,
-        arguments: row.arguments,
         every_ms: row.every_ms,
         last_due_unix_ms: row.last_due_unix_ms,
         last_task: row.last_task.0,
@@ -80,10 +80,10 @@ impl Schedules {
         // In the order of ids, so the newest wins. The id finds it after a rename, too.
         let by_id: HashMap<_, _> = tasks.iter().map(|(id, task)| (*id, task)).collect();
         let by_work: HashMap<_, _> =
-            tasks.iter().map(|(_, task)| ((&task.repository, &task.arguments), task)).collect();
+            tasks.iter().map(|(_, task)| ((&task.repository, &task.work), task)).collect();
         let age = |(schedule, row): &(String, ScheduleRow)| {
             let task = by_id.get(&row.last_task).copied();
-            let task = task.or_else(|| by_work.get(&(&row.repository, &row.arguments)).copied());
+            let task = task.or_else(|| by_work.get(&(&row.repository, &row.work)).copied());
             let at = task.map_or(row.created_unix_ms.max(forgotten_until), |t| t.ended_unix_ms);
             BackupAge {
                 schedule: schedule.clone(),
@@ -122,19 +122,20 @@ impl Schedules {
 
     pub(crate) async fn set_schedule(&self, r: mds::SetScheduleRequest) -> Result<mds::Schedule> {
         let name = names::path("name", &r.name)?;
-        let kind = names::name("kind", &r.kind)?;
+        let work = work(r.work)?;
         let repository = names::name("repository", &r.repository)?;
-        let arguments = text("arguments", r.arguments)?;
         let range = SCHEDULE_EVERY_MIN.as_millis()..=SCHEDULE_EVERY_MAX.as_millis();
         let every_ms = r.every_ms;
         names::require(range.contains(&every_ms.into()), "interval", "10 seconds to 366 days")?;
         self.core.lead().await?;
         // A volume and a group may have the same name.
-        let is_free = self.core.row::<ScheduleRow>(&name)?.is_none_or(|known| known.kind == kind);
+        let is_free = self
+            .core
+            .row::<ScheduleRow>(&name)?
+            .is_none_or(|known| known.work.kind() == work.kind());
         let why = "a schedule of another kind has it (a volume's, or a group's); remove that first";
         names::require(is_free, "name", why)?;
-        let command =
-            ScheduleCommand::Set { name: name.clone(), kind, repository, arguments, every_ms };
+        let command = ScheduleCommand::Set { name: name.clone(), work, repository, every_ms };
         self.core.propose(Command::Schedule(command)).await?;
         self.core.read(|tx| match tx.get(&name)? {
             Some(row) => Ok(shown(name, row, &tx.all::<ServiceTaskRow>()?, &self.leases)),
@@ -157,7 +158,9 @@ impl Schedules {
         let after = Some(r.start_after).filter(|after| !after.is_empty());
         let mut rows = self.schedules(after.as_ref(), SCHEDULES_MAX)?;
         let caller = Caller::current();
-        rows.retain(|schedule| caller.sees_task(&schedule.arguments));
+        rows.retain(|schedule| {
+            Work::from_wire(schedule.work.clone()).is_some_and(|work| caller.sees_task(&work))
+        });
         let (schedules, more) = page(rows, SERVICE_TASKS_LISTED_MAX);
         Ok(mds::ScheduleList { schedules, more })
     }

@@ -20,8 +20,9 @@ use ogee_mds_machine::info::page;
 use ogee_mds_machine::refusal::CommandRefusal;
 use ogee_mds_machine::row::{OpenServiceTaskRow, ServiceTaskRow, ServiceTaskState};
 use ogee_mds_machine::service_tasks::{self, ServiceTaskCommand, ServiceTaskHolder, TaskEnd};
-use ogee_proto::mds;
+use ogee_proto::{Work, mds};
 use std::collections::HashSet;
+use std::hash::Hash;
 use std::sync::Arc;
 
 fn task_id(id: u64) -> Result<ServiceTaskId> {
@@ -37,7 +38,18 @@ fn holder(holder: Option<mds::TaskHolder>) -> Result<ServiceTaskHolder> {
     Ok(ServiceTaskHolder { task, owner, fence })
 }
 
-pub(crate) fn text(what: &'static str, text: String) -> Result<String> {
+pub(crate) fn work(field: Option<mds::TaskWork>) -> Result<Work> {
+    let wanted = "one that this MDS knows";
+    let work = Work::from_wire(field).ok_or(CallError::Argument { what: "kind", wanted })?;
+    names::require(
+        work.encoded_len() <= SERVICE_TASK_TEXT_BYTES_MAX,
+        "arguments",
+        "at most 4 KiB",
+    )?;
+    Ok(work)
+}
+
+fn text(what: &'static str, text: String) -> Result<String> {
     names::require(text.len() <= SERVICE_TASK_TEXT_BYTES_MAX, what, "at most 4 KiB")?;
     Ok(text)
 }
@@ -46,7 +58,7 @@ fn lost_race(refusal: &CommandRefusal) -> bool {
     matches!(refusal, CommandRefusal::ServiceTaskTaken(_) | CommandRefusal::NoSuchServiceTask(_))
 }
 
-fn choices(what: &'static str, list: Vec<String>) -> Result<HashSet<String>> {
+fn choices<T: Eq + Hash>(what: &'static str, list: Vec<T>) -> Result<HashSet<T>> {
     names::at_most(SERVICE_TASK_CHOICES_MAX, what, list.len())?;
     Ok(list.into_iter().collect())
 }
@@ -68,10 +80,10 @@ impl ServiceTasks {
         mds::ServiceTask {
             waits_for: waits_for.unwrap_or_default(),
             id: id.0,
-            kind: row.kind,
+            work: Some(row.work.into()),
             repository: row.repository,
-            arguments: row.arguments,
-            state: row.state.as_str().to_owned(),
+            sources: row.sources.iter().map(|volume| volume.0).collect(),
+            state: row.state.to_wire().into(),
             owner: row.owner,
             fence: row.fence,
             note: row.note,
@@ -96,10 +108,9 @@ impl ServiceTasks {
         r: mds::CreateServiceTaskRequest,
     ) -> Result<mds::ServiceTask> {
         let key = if r.key.is_empty() { None } else { Some(names::uuid("key", &r.key)?) };
-        let kind = names::name("kind", &r.kind)?;
+        let work = work(r.work)?;
         let repository = names::name("repository", &r.repository)?;
-        let arguments = text("arguments", r.arguments)?;
-        let command = ServiceTaskCommand::Create { kind, repository, arguments, key };
+        let command = ServiceTaskCommand::Create { work, repository, key };
         Ok(self.shown(self.change(command).await?))
     }
 
@@ -133,7 +144,7 @@ impl ServiceTasks {
             let ids = tx.scan::<OpenServiceTaskRow>(&(), Some(&after), scanned)?;
             ids.into_iter().map(|(id, _)| Ok((id, tx.expect(&id)?))).collect()
         })?;
-        tasks.retain(|(_, row)| caller.sees_task(&row.arguments));
+        tasks.retain(|(_, row)| caller.sees_task(&row.work));
         let (tasks, more) = page(tasks, limit);
         Ok(mds::ServiceTaskList { tasks: tasks.into_iter().map(|t| self.shown(t)).collect(), more })
     }
@@ -162,7 +173,7 @@ impl ServiceTasks {
             let is_free =
                 |id, row: &ServiceTaskRow| row.owner == 0 || self.leases.has_lapsed(id, row.fence);
             let suits = |row: &ServiceTaskRow| {
-                kinds.contains(&row.kind) && repositories.contains(&row.repository)
+                kinds.contains(&row.work.kind().into()) && repositories.contains(&row.repository)
             };
             let free = open.into_iter().find(|(id, row)| suits(row) && is_free(*id, row));
             let Some((task, row)) = free else { break };
@@ -170,7 +181,7 @@ impl ServiceTasks {
                 Ok((task, row)) => {
                     let noted = TaskProgress { done: row.done, total: row.total };
                     self.leases.heard(task, row.fence, noted);
-                    tracing::info!(target: "controlpath", task = task.0, kind = row.kind, owner, fence = row.fence, "task taken");
+                    tracing::info!(target: "controlpath", task = task.0, kind = row.work.kind().as_str(), owner, fence = row.fence, "task taken");
                     return Ok(mds::TakeServiceTaskReply { task: Some(self.shown((task, row))) });
                 }
                 Err(e) if e.is_refusal(lost_race) => {}
@@ -207,20 +218,21 @@ impl ServiceTasks {
         &self,
         r: mds::EndServiceTaskRequest,
     ) -> Result<mds::ServiceTask> {
+        let asked = r.end();
         let holder = holder(r.holder)?;
         let result = text("result", r.result)?;
-        let end = match r.end.as_str() {
-            "done" => TaskEnd::Done,
-            "failed" => TaskEnd::Failed,
-            "cancelled" => TaskEnd::Cancelled,
-            "released" => TaskEnd::Released,
-            _ => {
+        let end = match asked {
+            mds::TaskEnd::Done => TaskEnd::Done,
+            mds::TaskEnd::Failed => TaskEnd::Failed,
+            mds::TaskEnd::Cancelled => TaskEnd::Cancelled,
+            mds::TaskEnd::Released => TaskEnd::Released,
+            mds::TaskEnd::Unspecified => {
                 let wanted = "done, failed, cancelled or released";
                 return Err(CallError::Argument { what: "end", wanted });
             }
         };
         let task = self.change(ServiceTaskCommand::End { holder, end, result }).await?;
-        tracing::info!(target: "controlpath", task = holder.task.0, owner = holder.owner, end = r.end, "task ended");
+        tracing::info!(target: "controlpath", task = holder.task.0, owner = holder.owner, end = asked.as_str(), "task ended");
         Ok(self.shown(task))
     }
 }

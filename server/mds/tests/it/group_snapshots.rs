@@ -160,14 +160,14 @@ fn nobody_is_let_go_before_all_are_quiesced() {
         let made: Vec<_> = group
             .snapshots
             .iter()
-            .map(|s| (&s.volume_path[..], &s.name[..], &s.consistency[..], s.ready))
+            .map(|s| (&s.volume_path[..], &s.name[..], s.consistency(), s.ready))
             .collect();
         assert_eq!(
             made,
             [
-                ("b", "s", "quiesced", true),
-                ("a", "s", "quiesced", true),
-                ("c", "other", "detached", true)
+                ("b", "s", m::Consistency::Quiesced, true),
+                ("a", "s", m::Consistency::Quiesced, true),
+                ("c", "other", m::Consistency::Detached, true)
             ]
         );
         assert!(group.group != 0);
@@ -239,8 +239,8 @@ fn one_client_that_does_not_answer_is_sealed_off_while_the_others_are_quiesced()
         fleet.stick(false);
         b.let_go().await;
         let group = taken.await.expect("task").expect("group").into_inner();
-        let made: Vec<_> = group.snapshots.iter().map(|s| (&s.consistency[..], s.ready)).collect();
-        assert_eq!(made, [("bypassed", true), ("quiesced", true)]);
+        let made: Vec<_> = group.snapshots.iter().map(|s| (s.consistency(), s.ready)).collect();
+        assert_eq!(made, [(m::Consistency::Bypassed, true), (m::Consistency::Quiesced, true)]);
         assert!(fleet.done(a.grant.layer).contains(&m::layer_task::Kind::Seal(2)));
     });
 }
@@ -367,8 +367,11 @@ fn an_attach_or_detach_during_the_quiesce_starts_the_group_again() {
             client.ack(token).await.expect("ack");
         }
         let group = taken.await.expect("task").expect("group").into_inner();
-        let consistencies: Vec<_> = group.snapshots.iter().map(|s| &s.consistency[..]).collect();
-        assert_eq!(consistencies, ["quiesced", "detached", "quiesced"]);
+        let consistencies: Vec<_> = group.snapshots.iter().map(|s| s.consistency()).collect();
+        assert_eq!(
+            consistencies,
+            [m::Consistency::Quiesced, m::Consistency::Detached, m::Consistency::Quiesced]
+        );
     });
 }
 

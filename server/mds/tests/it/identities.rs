@@ -377,6 +377,6 @@ fn a_rebuild_that_began_too_early_deletes_nothing_and_lets_older_copies_be_accep
         all[0].failed.clear();
         assert_eq!(all[0].heartbeat(&mut c).await.drop, [], "it was accepted too");
         let moves = c.list_moves(m::Empty {}).await.expect("list").into_inner().moves;
-        assert_eq!(moves[0].state, "cancelling");
+        assert_eq!(moves[0].state(), m::MoveState::Cancelling);
     });
 }

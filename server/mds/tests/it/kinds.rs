@@ -111,8 +111,8 @@ fn a_new_disk_at_the_address_of_an_old_one() {
             .expect("register");
         let list = c.list_chunkservers(m::Empty {}).await.expect("list").into_inner().chunkservers;
         assert_eq!(
-            list.iter().map(|s| &s.state[..]).collect::<Vec<_>>(),
-            ["down", "up"],
+            list.iter().map(|s| s.state()).collect::<Vec<_>>(),
+            [m::ChunkserverState::Down, m::ChunkserverState::Up],
             "the old one is gone before its silence is noticed"
         );
     });

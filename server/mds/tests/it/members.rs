@@ -23,10 +23,12 @@ async fn listed(cluster: &MdsGroup) -> Option<m::MdsNodeList> {
 async fn until(cluster: &MdsGroup, voters: usize, standbys: usize) -> m::MdsNodeList {
     wait::for_value_async(&format!("{voters} voters and {standbys} standbys"), || async {
         let list = listed(cluster).await?;
-        let count = |roles: &[&str]| {
-            list.nodes.iter().filter(|n| n.up && roles.contains(&n.role.as_str())).count()
+        let count = |roles: &[m::MdsRole]| {
+            list.nodes.iter().filter(|n| n.up && roles.contains(&n.role())).count()
         };
-        let there = (count(&["leader", "voter"]), count(&["standby"])) == (voters, standbys);
+        let there =
+            (count(&[m::MdsRole::Leader, m::MdsRole::Voter]), count(&[m::MdsRole::Standby]))
+                == (voters, standbys);
         let there = there && usize::try_from(list.may_fail).expect("few") == (voters - 1) / 2;
         there.then_some(list)
     })
@@ -42,7 +44,7 @@ async fn number(cluster: &MdsGroup, at: usize) -> u32 {
             .await?
             .nodes
             .iter()
-            .rfind(|n| n.addr == addr && n.role != "removed")
+            .rfind(|n| n.addr == addr && n.role() != m::MdsRole::Removed)
             .map(|n| n.id)
     })
     .await
@@ -198,7 +200,7 @@ fn a_node_that_lost_its_disk_does_not_vote_changes_away() {
         remove(&cluster, old).await;
         let list = until(&cluster, 3, 0).await;
         assert_eq!(list.may_fail, 1);
-        assert!(list.nodes.iter().any(|n| n.id == old && n.role == "removed"));
+        assert!(list.nodes.iter().any(|n| n.id == old && n.role() == m::MdsRole::Removed));
     });
 }
 
@@ -411,7 +413,7 @@ fn a_node_with_an_older_disk_is_named_and_replaced_as_the_list_says() {
         cluster.restart(old);
         let list = wait::for_value_async("its disk to be known as older", || async {
             listed(&cluster).await.filter(|list| {
-                list.nodes.iter().any(|n| n.id == id && n.role == "older-copy" && !n.up)
+                list.nodes.iter().any(|n| n.id == id && n.role() == m::MdsRole::OlderCopy && !n.up)
             })
         });
         assert_eq!(list.await.may_fail, 0, "its vote is worth nothing");

@@ -81,8 +81,8 @@ fn a_client_that_quiesces_gives_an_exact_snapshot_at_once() {
         assert_eq!(next(&mut stream).await, state(2, 5 * GIB));
         let snapshot = taken.await.expect("task").expect("snapshot").into_inner();
         assert_eq!(
-            (snapshot.ready, &snapshot.consistency[..], snapshot.seq),
-            (true, "quiesced", 1)
+            (snapshot.ready, snapshot.consistency(), snapshot.seq),
+            (true, m::Consistency::Quiesced, 1)
         );
         assert_elapsed(began, Duration::ZERO);
         assert_eq!(
@@ -110,7 +110,7 @@ fn a_client_that_does_not_answer_is_bypassed() {
         let snapshot =
             c.create_snapshot(snapshot_of("a", "s1")).await.expect("snapshot").into_inner();
         assert_elapsed(began, QUIESCE_TIMEOUT);
-        assert_eq!((snapshot.ready, &snapshot.consistency[..]), (false, "bypassed"));
+        assert_eq!((snapshot.ready, snapshot.consistency()), (false, m::Consistency::Bypassed));
         assert!(matches!(next(&mut stream).await, Some(Event::Quiesce(_))));
         assert!(matches!(next(&mut stream).await, Some(Event::State(AttachState { seq: 2, .. }))));
         // Until the copysets are sealed, the snapshot is of no use, and no segment is placed in
@@ -161,7 +161,7 @@ fn a_new_stream_breaks_a_quiesce() {
         assert!(matches!(next(&mut again).await, Some(Event::State(AttachState { seq: 1, .. }))));
         assert_eq!(refused(c.ack_quiesce(ack(&grant, token)).await).0, MdsErrorKind::NotFound);
         let snapshot = taken.await.expect("task").expect("snapshot").into_inner();
-        assert_eq!(&snapshot.consistency[..], "bypassed");
+        assert_eq!(snapshot.consistency(), m::Consistency::Bypassed);
         assert_eq!(next(&mut stream).await, None, "the old stream ended");
     });
 }
@@ -360,8 +360,8 @@ fn limits_are_told_to_the_attached_client() {
             matches!(next(&mut stream).await, Some(Event::State(AttachState { seq: 2, limits: sent, .. })) if sent == limits(700))
         );
         assert_eq!(
-            taken.await.expect("task").expect("snapshot").into_inner().consistency,
-            "quiesced"
+            taken.await.expect("task").expect("snapshot").into_inner().consistency(),
+            m::Consistency::Quiesced
         );
         // A client that was away hears of them first.
         let mut again = c.watch_attach(watch(&grant, 7)).await.expect("watch").into_inner();

@@ -194,9 +194,9 @@ impl FakePool {
     }
 }
 
-async fn out(c: &mut Client, id: u32) -> String {
+async fn out(c: &mut Client, id: u32) -> Option<m::OutReason> {
     let list = c.list_chunkservers(m::Empty {}).await.expect("list").into_inner().chunkservers;
-    list.into_iter().find(|s| s.id == id).expect("known").out
+    list.into_iter().find(|s| s.id == id).expect("known").out.map(m::OutReason::from_wire)
 }
 
 async fn hosts(c: &mut Client) -> BTreeMap<u32, BTreeSet<u32>> {
@@ -227,9 +227,10 @@ fn a_silent_chunkserver_is_given_up_and_told_to_delete_when_it_is_back() {
         assert!(!pool.may_stop(&mut c, &others[..1]).await, "one has just stopped");
         let due = last_heard + Duration::from_secs(REBUILD_AFTER_SECONDS.into());
         // The leader checks once a second.
-        for (at, expected) in
-            [(due - LATENCY, ""), (due + Duration::from_secs(1) + LATENCY, "silent")]
-        {
+        for (at, expected) in [
+            (due - LATENCY, None),
+            (due + Duration::from_secs(1) + LATENCY, Some(m::OutReason::Silent)),
+        ] {
             pool.until("time to pass", &mut c, async |_, _| now() + HEARTBEAT_INTERVAL > at).await;
             tokio::time::sleep_until(at).await;
             assert_eq!(out(&mut c, victim).await, expected);
@@ -276,7 +277,7 @@ fn who_is_given_up_by_a_person_stays_so_and_is_forgotten_when_empty() {
         c.set_out(m::SetOutRequest { chunkserver: victim, out: true }).await.expect("out");
         // It is there all the time, leads its groups, and hands everything over.
         pool.until("it to be drained", &mut c, async |p, _| p.servers[2].held.is_empty()).await;
-        assert_eq!(out(&mut c, victim).await, "asked");
+        assert_eq!(out(&mut c, victim).await, Some(m::OutReason::Asked));
         c.remove_chunkserver(remove).await.expect("forgotten");
         assert!(hosts(&mut c).await.values().all(|on| on.len() == 3 && !on.contains(&victim)));
     });

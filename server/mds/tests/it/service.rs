@@ -60,8 +60,8 @@ fn a_golden_image_is_cloned_rolled_back_and_removed() {
             .expect("snapshot")
             .into_inner();
         assert_eq!(
-            (snapshot.ready, &snapshot.consistency[..], snapshot.seq),
-            (true, "detached", 1)
+            (snapshot.ready, snapshot.consistency(), snapshot.seq),
+            (true, m::Consistency::Detached, 1)
         );
 
         let clone = c
@@ -171,8 +171,8 @@ fn replicas_are_made_once_and_never_again_from_nothing() {
         let servers =
             c.list_chunkservers(m::Empty {}).await.expect("list").into_inner().chunkservers;
         assert_eq!(
-            servers.iter().map(|s| (&s.state[..], s.copysets)).collect::<Vec<_>>(),
-            [("up", 4); 3]
+            servers.iter().map(|s| (s.state(), s.copysets)).collect::<Vec<_>>(),
+            [(m::ChunkserverState::Up, 4); 3]
         );
         let pools = c.list_pools(m::Empty {}).await.expect("list").into_inner().pools;
         assert_eq!((pools[0].zones, pools[0].chunkservers, pools[0].copysets), (3, 3, 4));
@@ -210,8 +210,12 @@ fn every_leader_hears_of_a_replica_on_a_full_disk() {
             let servers =
                 c.list_chunkservers(m::Empty {}).await.expect("list").into_inner().chunkservers;
             assert_eq!(
-                servers.iter().map(|s| (&s.state[..], s.full)).collect::<Vec<_>>(),
-                [("up", false), ("up", full), ("up", false)]
+                servers.iter().map(|s| (s.state(), s.full)).collect::<Vec<_>>(),
+                [
+                    (m::ChunkserverState::Up, false),
+                    (m::ChunkserverState::Up, full),
+                    (m::ChunkserverState::Up, false)
+                ]
             );
             let status = c.cluster_status(m::Empty {}).await.expect("status").into_inner();
             assert_eq!((status.chunkservers_up, status.chunkservers_full), (3, u32::from(full)));

@@ -5,6 +5,7 @@ use crate::harness::{Client, MdsGroup, kind, refused};
 use crate::virtual_time::{LATENCY, assert_elapsed, simulate};
 use ogee_common::clock::now;
 use ogee_common::limits::SERVICE_TASK_LEASE;
+use ogee_mds_machine::bench::backup_of;
 use ogee_proto::MdsErrorKind as K;
 use ogee_proto::mds::{self as m};
 use ogee_test_support::wait;
@@ -12,9 +13,8 @@ use ogee_test_support::wait;
 fn new_task(key: u8) -> m::CreateServiceTaskRequest {
     let key = if key == 0 { vec![] } else { vec![key; 16] };
     m::CreateServiceTaskRequest {
-        kind: "backup".into(),
+        work: Some(backup_of("a").into()),
         repository: "main".into(),
-        arguments: "{}".into(),
         key: key.into(),
     }
 }
@@ -22,7 +22,7 @@ fn new_task(key: u8) -> m::CreateServiceTaskRequest {
 fn wish(owner: u64) -> m::TakeServiceTaskRequest {
     m::TakeServiceTaskRequest {
         owner,
-        kinds: vec!["backup".into()],
+        kinds: vec![m::TaskKind::Backup.into()],
         repositories: vec!["main".into()],
     }
 }
@@ -43,7 +43,7 @@ fn note(task: &m::ServiceTask, note: &str) -> m::NoteServiceTaskRequest {
     m::NoteServiceTaskRequest { holder: holder(task), note: note.into(), done: 1, total: 10 }
 }
 
-fn end(task: &m::ServiceTask, end: &str) -> m::EndServiceTaskRequest {
+fn end(task: &m::ServiceTask, end: m::TaskEnd) -> m::EndServiceTaskRequest {
     m::EndServiceTaskRequest { holder: holder(task), end: end.into(), result: "r".into() }
 }
 
@@ -54,9 +54,9 @@ fn a_task_has_one_owner_until_it_falls_silent() {
         let (_, mut c) = cluster.leader().await;
         let made = c.create_service_task(new_task(1)).await.expect("made").into_inner();
         let again = c.create_service_task(new_task(1)).await.expect("the same").into_inner();
-        assert_eq!((made.id, &made.state[..]), (again.id, "queued"));
+        assert_eq!((made.id, made.state()), (again.id, m::TaskState::Queued));
         let first = take(&mut c, 5).await.expect("a task");
-        assert_eq!((first.id, first.fence, &first.state[..]), (made.id, 1, "running"));
+        assert_eq!((first.id, first.fence, first.state()), (made.id, 1, m::TaskState::Running));
         assert_eq!(take(&mut c, 6).await, None, "it is somebody's");
         c.note_service_task(note(&first, "begun")).await.expect("noted");
         let renewed = c.renew_service_task(renewal(&first, 3)).await.expect("renewed").into_inner();
@@ -82,14 +82,17 @@ fn a_task_has_one_owner_until_it_falls_silent() {
         );
         assert_eq!(refused(c.renew_service_task(renewal(&first, 5)).await).0, K::Fenced);
         assert_eq!(refused(c.note_service_task(note(&first, "late")).await).0, K::Fenced);
-        assert_eq!(refused(c.end_service_task(end(&first, "done")).await).0, K::Fenced);
-        c.end_service_task(end(&second, "done")).await.expect("done");
+        assert_eq!(refused(c.end_service_task(end(&first, m::TaskEnd::Done)).await).0, K::Fenced);
+        c.end_service_task(end(&second, m::TaskEnd::Done)).await.expect("done");
         let done = c
-            .end_service_task(end(&second, "done"))
+            .end_service_task(end(&second, m::TaskEnd::Done))
             .await
             .expect("a repetition is no error")
             .into_inner();
-        assert_eq!((&done.state[..], &done.note[..], &done.result[..]), ("done", "begun", "r"));
+        assert_eq!(
+            (done.state(), &done.note[..], &done.result[..]),
+            (m::TaskState::Done, "begun", "r")
+        );
         assert_eq!(refused(c.renew_service_task(renewal(&second, 5)).await).0, K::Fenced);
     });
 }
@@ -101,29 +104,33 @@ fn what_is_given_back_is_taken_at_once_and_what_is_cancelled_is_undone_first() {
         let (_, mut c) = cluster.leader().await;
         let id = c.create_service_task(new_task(0)).await.expect("made").into_inner().id;
         let first = take(&mut c, 5).await.expect("a task");
-        c.end_service_task(end(&first, "released")).await.expect("given back");
+        c.end_service_task(end(&first, m::TaskEnd::Released)).await.expect("given back");
         let second = take(&mut c, 6).await.expect("at once");
         assert_eq!(second.fence, 2);
         assert_eq!(
-            refused(c.end_service_task(end(&second, "cancelled")).await).0,
+            refused(c.end_service_task(end(&second, m::TaskEnd::Cancelled)).await).0,
             K::InvalidArgument,
             "nobody wished it"
         );
         let wished =
             c.cancel_service_task(m::ServiceTaskRequest { id }).await.expect("wished").into_inner();
-        assert_eq!(wished.state, "cancelling");
+        assert_eq!(wished.state(), m::TaskState::Cancelling);
         assert_eq!(
-            c.renew_service_task(renewal(&second, 0)).await.expect("still its").into_inner().state,
-            "cancelling"
+            c.renew_service_task(renewal(&second, 0))
+                .await
+                .expect("still its")
+                .into_inner()
+                .state(),
+            m::TaskState::Cancelling
         );
-        c.end_service_task(end(&second, "cancelled")).await.expect("undone");
+        c.end_service_task(end(&second, m::TaskEnd::Cancelled)).await.expect("undone");
         let never = c.create_service_task(new_task(0)).await.expect("made").into_inner().id;
         let wished = c
             .cancel_service_task(m::ServiceTaskRequest { id: never })
             .await
             .expect("wished")
             .into_inner();
-        assert_eq!(wished.state, "cancelled", "nothing was begun");
+        assert_eq!(wished.state(), m::TaskState::Cancelled, "nothing was begun");
         let page = m::ListServiceTasksRequest { start_after: 0, limit: 1, open: false };
         let page = c.list_service_tasks(page).await.expect("a page").into_inner();
         assert_eq!((page.tasks.len(), page.tasks[0].id, page.more), (1, id, true));
@@ -138,11 +145,15 @@ fn wrong_calls_are_refused() {
         let cluster = MdsGroup::start(1);
         let (_, mut c) = cluster.leader().await;
         let made = c.create_service_task(new_task(1)).await.expect("made").into_inner();
-        let other = m::CreateServiceTaskRequest { arguments: "{1}".into(), ..new_task(1) };
+        let other =
+            m::CreateServiceTaskRequest { work: Some(backup_of("b").into()), ..new_task(1) };
         assert_eq!(refused(c.create_service_task(other).await).0, K::AlreadyExists);
-        let long = m::CreateServiceTaskRequest { arguments: "x".repeat(4097), ..new_task(0) };
+        let long = m::CreateServiceTaskRequest {
+            work: Some(backup_of(&"x".repeat(4097)).into()),
+            ..new_task(0)
+        };
         assert_eq!(refused(c.create_service_task(long).await).0, K::InvalidArgument);
-        let nameless = m::CreateServiceTaskRequest { kind: "a b".into(), ..new_task(0) };
+        let nameless = m::CreateServiceTaskRequest { work: None, ..new_task(0) };
         assert_eq!(refused(c.create_service_task(nameless).await).0, K::InvalidArgument);
         let short = m::CreateServiceTaskRequest { key: vec![1; 15].into(), ..new_task(0) };
         assert_eq!(refused(c.create_service_task(short).await).0, K::InvalidArgument);
@@ -151,10 +162,10 @@ fn wrong_calls_are_refused() {
             K::NotFound
         );
         assert_eq!(refused(c.take_service_task(wish(0)).await).0, K::InvalidArgument);
-        let many = m::TakeServiceTaskRequest { kinds: vec!["x".into(); 65], ..wish(1) };
+        let many = m::TakeServiceTaskRequest { kinds: vec![m::TaskKind::Gc.into(); 65], ..wish(1) };
         assert_eq!(refused(c.take_service_task(many).await).0, K::Limit);
         for stranger in [
-            m::TakeServiceTaskRequest { kinds: vec!["restore".into()], ..wish(1) },
+            m::TakeServiceTaskRequest { kinds: vec![m::TaskKind::Restore.into()], ..wish(1) },
             m::TakeServiceTaskRequest { repositories: vec!["other".into()], ..wish(1) },
         ] {
             assert_eq!(
@@ -166,7 +177,10 @@ fn wrong_calls_are_refused() {
         assert_eq!(refused(c.renew_service_task(nobody).await).0, K::InvalidArgument);
         let taken = take(&mut c, 5).await.expect("a task");
         assert_eq!(taken.id, made.id);
-        assert_eq!(refused(c.end_service_task(end(&taken, "eaten")).await).0, K::InvalidArgument);
+        assert_eq!(
+            refused(c.end_service_task(end(&taken, m::TaskEnd::Unspecified)).await).0,
+            K::InvalidArgument
+        );
     });
 }
 

@@ -300,7 +300,7 @@ impl Operator {
     async fn is_whole(&self) -> bool {
         let mds = self.cluster.mds();
         let Ok(list) = mds.list_chunkservers().await else { return false };
-        for out in list.chunkservers.iter().filter(|c| !c.out.is_empty()) {
+        for out in list.chunkservers.iter().filter(|c| c.out.is_some()) {
             // Tried again.
             drop(mds.set_out(m::SetOutRequest { chunkserver: out.id, out: false }).await);
         }
@@ -321,7 +321,7 @@ impl Operator {
         let voters = nodes
             .nodes
             .iter()
-            .filter(|n| n.up && ["leader", "voter"].contains(&n.role.as_str()))
+            .filter(|n| n.up && [m::MdsRole::Leader, m::MdsRole::Voter].contains(&n.role()))
             .count();
         // Between two sets of voters they are three already, and one may still be all that the
         // older set has.
@@ -337,8 +337,9 @@ impl Operator {
         let mds = self.cluster.mds();
         loop {
             let nodes = mds.list_mds_nodes().await.map(|list| list.nodes).unwrap_or_default();
-            let left =
-                nodes.iter().filter(|n| host_of(&n.addr) == Some(host) && n.role != "removed");
+            let left = nodes
+                .iter()
+                .filter(|n| host_of(&n.addr) == Some(host) && n.role() != m::MdsRole::Removed);
             let left: Vec<u32> = left.map(|n| n.id).collect();
             if !nodes.is_empty() && left.is_empty() {
                 return Ok(());

@@ -17,6 +17,7 @@ use anyhow::{Context, Result, ensure};
 use ogee_client::MdsClient;
 use ogee_common::clock::unix_ms;
 use ogee_proto::mds as m;
+use ogee_proto::mds::Severity;
 use rand::Rng;
 use rand::rngs::StdRng;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -309,7 +310,9 @@ impl PartialScript<'_> {
 
     fn wait_until_ok(&mut self) -> Result<()> {
         let now = self.now();
-        self.until("status is OK", |seen| seen.asked_ms > now && seen.status.health == "served")
+        self.until("status is OK", |seen| {
+            seen.asked_ms > now && seen.status.health() == Severity::Served
+        })
     }
 
     fn until(&mut self, what: &str, done: impl Fn(&ObservationState) -> bool) -> Result<()> {
@@ -341,7 +344,8 @@ impl PartialScript<'_> {
                 guest.host
             );
             ensure!(
-                seen.status.health != "served" || seen.asked_ms < guest.served_ms + NOT_OK_AFTER_MS,
+                seen.status.health() != Severity::Served
+                    || seen.asked_ms < guest.served_ms + NOT_OK_AFTER_MS,
                 "status is OK, and guest {} has waited for {NOT_OK_AFTER_MS} ms",
                 guest.host
             );
@@ -350,7 +354,7 @@ impl PartialScript<'_> {
             && self.guests.iter().all(|guest| guest.must_be_served && guest.can_report)
             && seen.asked_ms > self.changed_ms + NOT_OK_AFTER_MS;
         ensure!(
-            !all_works || seen.status.health != "stalled",
+            !all_works || seen.status.health() != Severity::Stalled,
             "status sees a stall, but all IO runs"
         );
         Ok(())

@@ -1,7 +1,8 @@
 //! Rows of service tasks. See [`crate::service_tasks`]; invariants and format as in
 //! [`super`].
 
-use ogee_common::id::ServiceTaskId;
+use ogee_common::id::{ServiceTaskId, VolumeId};
+use ogee_proto::{Work, mds};
 use serde::{Deserialize, Serialize};
 
 /// The state of a service task.
@@ -17,9 +18,8 @@ use serde::{Deserialize, Serialize};
 ///     │                              └─┘ Take by another, End(Released)
 ///     └─ Cancel, never taken ──> Cancelled
 /// ```
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub enum ServiceTaskState {
-    #[default]
     Queued,
     /// Taken by an owner, which may have died since.
     Running,
@@ -32,14 +32,14 @@ pub enum ServiceTaskState {
 }
 
 impl ServiceTaskState {
-    pub const fn as_str(self) -> &'static str {
+    pub const fn to_wire(self) -> mds::TaskState {
         match self {
-            Self::Queued => "queued",
-            Self::Running => "running",
-            Self::Cancelling => "cancelling",
-            Self::Done => "done",
-            Self::Failed => "failed",
-            Self::Cancelled => "cancelled",
+            Self::Queued => mds::TaskState::Queued,
+            Self::Running => mds::TaskState::Running,
+            Self::Cancelling => mds::TaskState::Cancelling,
+            Self::Done => mds::TaskState::Done,
+            Self::Failed => mds::TaskState::Failed,
+            Self::Cancelled => mds::TaskState::Cancelled,
         }
     }
 
@@ -49,14 +49,15 @@ impl ServiceTaskState {
     }
 }
 
-/// A service task. Its strings are opaque to the MDS; the daemons interpret them.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+/// A service task. Only the daemons interpret its note and its result.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ServiceTaskRow {
-    /// The type of task, as the daemons name it.
-    pub kind: String,
+    /// As it was requested. Its paths may be out of date.
+    pub work: Work,
     /// Name of the backup repository. Only daemons that know this repository take the task.
     pub repository: String,
-    pub arguments: String,
+    /// The volumes at [`Work::sources`] when the task was created; 0 where there was none.
+    pub sources: Vec<VolumeId>,
     pub state: ServiceTaskState,
     /// The instance that took the task last; 0 if never taken or released.
     pub owner: u64,
@@ -66,7 +67,7 @@ pub struct ServiceTaskRow {
     pub note: String,
     /// The result or the error.
     pub result: String,
-    /// Last saved progress. The unit depends on `kind`.
+    /// Last saved progress. The unit depends on the work.
     pub done: u64,
     /// Total work, in the unit of `done`; 0 if unknown.
     pub total: u64,
@@ -94,9 +95,8 @@ pub struct ServiceTaskKeyRow(pub ServiceTaskId);
 /// A template for periodic service tasks. See [`crate::schedules`].
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ScheduleRow {
-    pub kind: String,
+    pub work: Work,
     pub repository: String,
-    pub arguments: String,
     /// The interval. Due times are its multiples since 1970.
     pub every_ms: u64,
     /// The last due time that got a task, or that preceded the schedule.

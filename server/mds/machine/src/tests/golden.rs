@@ -5,6 +5,7 @@
 use crate::access::{
     AccessCommand, MemberRow, SharedRow, UsedInvitationRow, VolumeAccessRow, WithdrawalRow,
 };
+use crate::bench::backup_of;
 use crate::bench::registration;
 use crate::command::RollbackPart;
 use crate::command::{
@@ -261,9 +262,9 @@ fn version_rows(l: &mut Lines) {
 
 fn service_task_rows(l: &mut Lines) {
     let row = |state| ServiceTaskRow {
-        kind: "backup".into(),
+        work: backup_of("x"),
         repository: "main".into(),
-        arguments: "{}".into(),
+        sources: vec![VolumeId(3)],
         state,
         owner: 77,
         fence: 2,
@@ -287,9 +288,8 @@ fn service_task_rows(l: &mut Lines) {
     l.row(&12, &EndedServiceTaskRow(ServiceTaskId(4)));
     l.row(&[7; 16], &ServiceTaskKeyRow(ServiceTaskId(4)));
     let schedule = ScheduleRow {
-        kind: "backup".into(),
+        work: backup_of("x"),
         repository: "main".into(),
-        arguments: "{}".into(),
         every_ms: 1000,
         last_due_unix_ms: 1001,
         last_task: ServiceTaskId(4),
@@ -575,9 +575,8 @@ fn schedule_commands() -> impl Iterator<Item = ScheduleCommand> {
     [
         ScheduleCommand::Set {
             name: text(),
-            kind: text(),
+            work: backup_of("x"),
             repository: text(),
-            arguments: text(),
             every_ms: 300,
         },
         ScheduleCommand::Delete { name: text() },
@@ -619,7 +618,7 @@ fn service_task_commands() -> impl Iterator<Item = ServiceTaskCommand> {
     let text = || String::from("x");
     let holder = ServiceTaskHolder { task, owner: 77, fence: 2 };
     let first = [
-        C::Create { kind: text(), repository: text(), arguments: text(), key: Some([7; 16]) },
+        C::Create { work: backup_of("x"), repository: text(), key: Some([7; 16]) },
         C::Cancel { task },
         C::Take { task, owner: 77, fence: 1 },
         C::Note { holder, note: text(), done: 3, total: 300 },

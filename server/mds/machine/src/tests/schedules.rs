@@ -1,13 +1,16 @@
 //! Schedules: each due time makes one task at most, whatever leaders with whatever clocks propose
 //! how often.
 
+use crate::bench::backup_of;
 use crate::bench::{Bench, GIB};
 use crate::command::{Command, Envelope};
 use crate::row::{OpenServiceTaskRow, ScheduleRow, ServiceTaskRow};
 use crate::schedules::{self, ScheduleCommand};
 use crate::service_tasks::{ServiceTaskCommand, ServiceTaskHolder, TaskEnd};
-use ogee_common::id::ServiceTaskId;
+use ogee_common::id::{ServiceTaskId, VolumeId};
 use ogee_proto::MdsErrorKind as Kind;
+use ogee_proto::Work;
+use ogee_proto::mds::{GcTask, GroupTask};
 use proptest::prelude::*;
 use std::collections::BTreeSet;
 
@@ -21,11 +24,9 @@ fn at(bench: &mut Bench, now_unix_ms: u64, command: ScheduleCommand) -> Result<(
 
 fn set(bench: &mut Bench, now: u64, every_ms: u64) {
     let name = "a".into();
-    let kind = "backup".into();
     let repository = "main".into();
-    let arguments = "{}".into();
-    at(bench, now, ScheduleCommand::Set { name, kind, repository, arguments, every_ms })
-        .expect("set");
+    let work = backup_of("a");
+    at(bench, now, ScheduleCommand::Set { name, work, repository, every_ms }).expect("set");
 }
 
 fn due(bench: &Bench, now: u64) -> Option<u64> {
@@ -41,6 +42,10 @@ fn run(bench: &mut Bench, now: u64, due_unix_ms: u64) {
 
 fn made(bench: &Bench) -> usize {
     bench.read(|tx| Ok(tx.scan::<ServiceTaskRow>(&(), None, 1000)?)).len()
+}
+
+fn sources(bench: &Bench, task: u64) -> Vec<VolumeId> {
+    bench.read(|tx| Ok(tx.expect::<ServiceTaskRow>(&ServiceTaskId(task))?.sources))
 }
 
 /// Ends every task.
@@ -100,20 +105,23 @@ fn schedules_follow_their_volume() {
     for path in ["a", "b"] {
         bench.create(path, GIB).expect("create");
     }
-    let set = |bench: &mut Bench, name: &str, arguments: &str| {
+    let set = |bench: &mut Bench, name: &str, work: Work| {
         let name = name.into();
-        let kind = "backup".into();
         let repository = "main".into();
-        let arguments = arguments.into();
-        at(bench, 1, ScheduleCommand::Set { name, kind, repository, arguments, every_ms: EVERY })
+        at(bench, 1, ScheduleCommand::Set { name, work, repository, every_ms: EVERY })
             .expect("set");
     };
-    set(&mut bench, "a", r#"{"volume":"a","full":false}"#);
-    set(&mut bench, "both", r#"{"group":"a","volumes":["b","a"]}"#);
-    set(&mut bench, "odd", "no JSON");
-    let all = |bench: &Bench| -> Vec<(String, String)> {
+    let group_with = |path: &str| {
+        let volumes = vec!["b".into(), path.into()];
+        Work::Group(GroupTask { group: "a".into(), volumes, ..GroupTask::default() })
+    };
+    let gc = Work::Gc(GcTask::default());
+    set(&mut bench, "a", backup_of("a"));
+    set(&mut bench, "both", group_with("a"));
+    set(&mut bench, "odd", gc.clone());
+    let all = |bench: &Bench| -> Vec<(String, Work)> {
         let rows = bench.read(|tx| Ok(tx.scan::<ScheduleRow>(&(), None, 10)?));
-        rows.into_iter().map(|(name, row)| (name, row.arguments)).collect()
+        rows.into_iter().map(|(name, row)| (name, row.work)).collect()
     };
     let before = all(&bench);
     let path = "a".to_owned();
@@ -139,15 +147,8 @@ fn schedules_follow_their_volume() {
     bench
         .run(Command::RenameVolume { path, new_path, create_parents: true, with_schedules: true })
         .expect("rename");
-    let expected = [
-        ("both", r#"{"group":"a","volumes":["b","f/new"]}"#),
-        ("f/new", r#"{"full":false,"volume":"f/new"}"#),
-        ("odd", "no JSON"),
-    ];
-    assert_eq!(
-        all(&bench),
-        expected.map(|(name, arguments)| (name.to_owned(), arguments.to_owned()))
-    );
+    let expected = [("both", group_with("f/new")), ("f/new", backup_of("f/new")), ("odd", gc)];
+    assert_eq!(all(&bench), expected.map(|(name, work)| (name.to_owned(), work)));
     // One that has the new name is not lost.
     let path = "f/new".to_owned();
     let new_path = "odd".to_owned();
@@ -156,7 +157,41 @@ fn schedules_follow_their_volume() {
         .expect("rename");
     let names: Vec<_> = all(&bench).into_iter().map(|(name, _)| name).collect();
     assert_eq!(names, ["both", "f/new", "odd"]);
-    assert!(all(&bench)[1].1.contains(r#""volume":"odd""#));
+    assert_eq!(all(&bench)[1].1, backup_of("odd"));
+}
+
+#[test]
+fn a_reused_name_gets_no_task_of_the_old_volume_and_its_schedule_only_as_a_replacement() {
+    for with_schedules in [true, false] {
+        let mut bench = Bench::with_pool(1);
+        let old = bench.create("a", GIB).expect("create").id;
+        set(&mut bench, 1, EVERY);
+        run(&mut bench, EVERY, EVERY);
+        let rename = Command::RenameVolume {
+            path: "a".into(),
+            new_path: "b".into(),
+            create_parents: false,
+            with_schedules,
+        };
+        bench.run(rename).expect("rename");
+        let new = bench.create("a", GIB).expect("create").id;
+        assert_eq!(sources(&bench, 1), [old]);
+        end_all(&mut bench);
+        let (name, next) = if with_schedules { ("b", old) } else { ("a", new) };
+        let run = ScheduleCommand::Run { name: name.into(), due_unix_ms: 2 * EVERY };
+        at(&mut bench, 2 * EVERY, run).expect("run");
+        assert_eq!(sources(&bench, 2), [next]);
+    }
+}
+
+#[test]
+fn the_schedule_of_a_deleted_volume_makes_tasks_without_a_source() {
+    let mut bench = Bench::with_pool(1);
+    bench.create("a", GIB).expect("create");
+    set(&mut bench, 1, EVERY);
+    bench.delete("a").expect("delete");
+    run(&mut bench, EVERY, EVERY);
+    assert_eq!(sources(&bench, 1), [VolumeId(0)]);
 }
 
 #[test]

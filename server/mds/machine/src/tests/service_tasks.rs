@@ -3,6 +3,7 @@
 //! a task last has changed it.
 
 use crate::bench::Bench;
+use crate::bench::backup_of;
 use crate::command::{Command, CommandOutcome};
 use crate::refusal::CommandRefusal;
 use crate::row::{
@@ -165,9 +166,8 @@ impl World {
         };
         match op {
             Op::Create { kind, key } => Ask::Create {
-                kind: format!("kind-{kind}"),
+                work: backup_of(&kind.to_string()),
                 repository: "r".into(),
-                arguments: "{}".into(),
                 key: key.map(|k| [k; 16]),
             },
             Op::Cancel { task } => Ask::Cancel { task: ServiceTaskId(*task) },
@@ -199,7 +199,7 @@ impl World {
             .iter()
             .map(|(id, row)| {
                 let holder = (row.owner != 0).then_some(row.owner);
-                let kind = row.kind.as_bytes()[5] - b'0';
+                let kind = row.work.sources()[0].parse().expect("a number");
                 let key = row.key.map(|k| k[0]);
                 (
                     id.0,
@@ -257,10 +257,7 @@ proptest! {
 }
 
 fn create(bench: &mut Bench, key: Option<[u8; 16]>) -> Result<ServiceTaskId, CommandRefusal> {
-    let kind = "backup".into();
-    let repository = "r".into();
-    let arguments = "{}".into();
-    Ok(run(bench, Ask::Create { kind, repository, arguments, key })?.0)
+    Ok(run(bench, Ask::Create { work: backup_of("a"), repository: "r".into(), key })?.0)
 }
 
 fn key(n: usize) -> [u8; 16] {

@@ -6,59 +6,13 @@
 use super::{CopysetFacts, DiskFacts, HealthFacts, Presence, ReplicaFacts, is_majority};
 use crate::balance::LedCopyset;
 use ogee_mds_machine::row::ReplicaRow;
+use ogee_proto::mds::{CopysetState, ReplicaState};
 use std::time::Duration;
 
 /// A replica that lags more cannot stand in for another one without a stall.
 const LAG_MAX: Duration = Duration::from_secs(10);
 /// A replica that lags more is not made leader: the transfer would pause IO.
 const HEIR_LAG_MAX: Duration = Duration::from_millis(1500);
-
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum ReplicaState {
-    Current,
-    /// Its chunkserver is silent, and no leader vouches for it.
-    Silent,
-    /// It is damaged or absent, or its disk has failed.
-    Missing,
-    /// It runs, but it lags or has no contact with the leader.
-    Stuck,
-}
-
-impl ReplicaState {
-    pub const fn as_str(self) -> &'static str {
-        match self {
-            Self::Current => "current",
-            Self::Silent => "silent",
-            Self::Missing => "missing",
-            Self::Stuck => "stuck",
-        }
-    }
-}
-
-/// Ordered from best to worst.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub enum CopysetState {
-    Ok,
-    Degraded,
-    AtRisk,
-    Full,
-    /// It is new; or none of its chunkservers reports, but there are clients and none waits.
-    Unknown,
-    Stopped,
-}
-
-impl CopysetState {
-    pub const fn as_str(self) -> &'static str {
-        match self {
-            Self::Ok => "ok",
-            Self::Degraded => "degraded",
-            Self::AtRisk => "at-risk",
-            Self::Full => "full",
-            Self::Unknown => "unknown",
-            Self::Stopped => "stopped",
-        }
-    }
-}
 
 #[derive(Debug, Clone)]
 pub struct CopysetHealth {

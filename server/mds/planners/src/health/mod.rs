@@ -18,9 +18,10 @@ mod stop;
 #[cfg(test)]
 mod tests;
 
-pub use self::copysets::{CopysetHealth, CopysetState, ReplicaState};
+pub use self::copysets::CopysetHealth;
 pub use self::problems::{Problem, ProblemKind, worst_severity};
 pub use self::stop::{OBSERVATION, SILENCE_MAX};
+pub use ogee_proto::mds::{CopysetState, ReplicaState};
 
 use ogee_common::id::{ChunkserverId, CopysetId, ReplicaId};
 use ogee_mds_machine::row::ReplicaRow;

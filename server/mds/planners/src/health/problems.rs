@@ -10,7 +10,7 @@ use super::{
 use ogee_common::id::ChunkserverId;
 use ogee_common::sim::{self, InjectedBug};
 use ogee_mds_machine::events::{RecordedProblem, Severity};
-use ogee_proto::mds::BrokenLink;
+use ogee_proto::mds::{self, BrokenLink};
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Display;
@@ -32,7 +32,7 @@ pub fn worst_severity(problems: &[Problem]) -> Severity {
 }
 
 macro_rules! kinds {
-    ($($kind:ident $name:literal $severity:ident,)+) => {
+    ($($kind:ident $severity:ident,)+) => {
         /// Within a severity, causes come before their effects.
         #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
         pub enum ProblemKind { $($kind,)+ }
@@ -42,7 +42,11 @@ macro_rules! kinds {
 
             /// The name in JSON, metrics and events.
             pub const fn as_str(self) -> &'static str {
-                match self { $(Self::$kind => $name,)+ }
+                self.to_wire().as_str()
+            }
+
+            pub const fn to_wire(self) -> mds::ProblemKind {
+                match self { $(Self::$kind => mds::ProblemKind::$kind,)+ }
             }
 
             pub const fn severity(self) -> Severity {
@@ -53,37 +57,37 @@ macro_rules! kinds {
 }
 
 kinds! {
-    CopysetsStopped "copysets-stopped" Stalled,
-    DiskFull "disk-full" Stalled,
-    IoWaits "io-waits" Stalled,
-    DataLost "data-lost" AtRisk,
-    GuestRefused "guest-refused" AtRisk,
-    MetadataOutdated "metadata-outdated" AtRisk,
-    ReportsAwaited "reports-awaited" AtRisk,
-    LinkBroken "link-broken" AtRisk,
-    DiskLost "disk-lost" AtRisk,
-    DiskFailed "disk-failed" AtRisk,
-    ChunkserverSilent "chunkserver-silent" AtRisk,
-    CopysetsUnknown "copysets-unknown" AtRisk,
-    CopysetsAtRisk "copysets-at-risk" AtRisk,
-    ReplicasStuck "replicas-stuck" AtRisk,
-    PagesDamaged "pages-damaged" AtRisk,
-    ReplicasDiffer "replicas-differ" AtRisk,
-    NoCopysets "no-copysets" AtRisk,
-    TooFewReplicas "too-few-replicas" AtRisk,
-    SharedFailureDomain "shared-failure-domain" AtRisk,
-    MdsAtRisk "mds-at-risk" AtRisk,
-    ClientSilent "client-silent" AtRisk,
-    CertificateExpiring "certificate-expiring" AtRisk,
-    BackupsFailing "backups-failing" AtRisk,
-    CopysetsDegraded "copysets-degraded" Served,
-    MdsNodeSilent "mds-node-silent" Served,
-    ClockSkew "clock-skew" Served,
-    DiskSlow "disk-slow" Served,
-    DiskLow "disk-low" Served,
-    DiskNearlyFull "disk-nearly-full" Served,
-    Orphans "orphans" Served,
-    Upgrading "upgrading" Served,
+    CopysetsStopped Stalled,
+    DiskFull Stalled,
+    IoWaits Stalled,
+    DataLost AtRisk,
+    GuestRefused AtRisk,
+    MetadataOutdated AtRisk,
+    ReportsAwaited AtRisk,
+    LinkBroken AtRisk,
+    DiskLost AtRisk,
+    DiskFailed AtRisk,
+    ChunkserverSilent AtRisk,
+    CopysetsUnknown AtRisk,
+    CopysetsAtRisk AtRisk,
+    ReplicasStuck AtRisk,
+    PagesDamaged AtRisk,
+    ReplicasDiffer AtRisk,
+    NoCopysets AtRisk,
+    TooFewReplicas AtRisk,
+    SharedFailureDomain AtRisk,
+    MdsAtRisk AtRisk,
+    ClientSilent AtRisk,
+    CertificateExpiring AtRisk,
+    BackupsFailing AtRisk,
+    CopysetsDegraded Served,
+    MdsNodeSilent Served,
+    ClockSkew Served,
+    DiskSlow Served,
+    DiskLow Served,
+    DiskNearlyFull Served,
+    Orphans Served,
+    Upgrading Served,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]

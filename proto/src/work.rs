@@ -1,0 +1,152 @@
+//! What the MDS, snapclone and their clients all need to know about the work of a service task.
+//!
+//! In rows and commands of the MDS, a [`Work`] is the protobuf encoding of its [`TaskWork`]. So a
+//! new field leaves the stored ones readable.
+
+use crate::Work;
+use crate::mds::{CreateServiceTaskRequest, Keep, TaskKind, TaskState, TaskWork};
+use prost::Message;
+use serde::de::Error;
+use serde::{Deserialize, Deserializer, Serialize, Serializer};
+use std::slice;
+
+impl Work {
+    /// The work in a message's field. `None` if it is missing, or of a kind from a newer build.
+    pub fn from_wire(field: Option<TaskWork>) -> Option<Self> {
+        field?.work
+    }
+
+    /// The kind, without the arguments.
+    pub const fn kind(&self) -> TaskKind {
+        match self {
+            Self::Backup(_) => TaskKind::Backup,
+            Self::Group(_) => TaskKind::Group,
+            Self::Restore(_) => TaskKind::Restore,
+            Self::Hydrate(_) => TaskKind::Hydrate,
+            Self::Remove(_) => TaskKind::Remove,
+            Self::Verify(_) => TaskKind::Verify,
+            Self::Gc(_) => TaskKind::Gc,
+            Self::Init(_) => TaskKind::Init,
+        }
+    }
+
+    /// The request that creates this task. The same `key` makes one task, unless it is empty.
+    pub fn request(&self, repository: String, key: Vec<u8>) -> CreateServiceTaskRequest {
+        CreateServiceTaskRequest { work: Some(self.clone().into()), repository, key: key.into() }
+    }
+
+    /// The paths of the volumes to back up.
+    pub fn sources(&self) -> &[String] {
+        match self {
+            Self::Backup(task) => slice::from_ref(&task.volume),
+            Self::Group(task) => &task.volumes,
+            Self::Restore(_)
+            | Self::Hydrate(_)
+            | Self::Remove(_)
+            | Self::Verify(_)
+            | Self::Gc(_)
+            | Self::Init(_) => &[],
+        }
+    }
+
+    /// Like [`Self::sources`], for a rename.
+    pub fn sources_mut(&mut self) -> &mut [String] {
+        match self {
+            Self::Backup(task) => slice::from_mut(&mut task.volume),
+            Self::Group(task) => &mut task.volumes,
+            Self::Restore(_)
+            | Self::Hydrate(_)
+            | Self::Remove(_)
+            | Self::Verify(_)
+            | Self::Gc(_)
+            | Self::Init(_) => &mut [],
+        }
+    }
+}
+
+impl From<Work> for TaskWork {
+    fn from(work: Work) -> Self {
+        Self { work: Some(work) }
+    }
+}
+
+impl Serialize for Work {
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        TaskWork::from(self.clone()).encode_to_vec().serialize(serializer)
+    }
+}
+
+impl<'de> Deserialize<'de> for Work {
+    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
+        let bytes = Vec::<u8>::deserialize(deserializer)?;
+        let message = TaskWork::decode(&bytes[..]).map_err(D::Error::custom)?;
+        message.work.ok_or_else(|| D::Error::custom("unknown task kind"))
+    }
+}
+
+impl Keep {
+    /// Whether the policy keeps at least one backup.
+    pub fn keeps_any(&self) -> bool {
+        [self.last, self.hourly, self.daily, self.weekly].iter().any(|n| *n > 0)
+    }
+}
+
+impl TaskState {
+    /// Whether the task is not known to have ended.
+    pub const fn is_open(self) -> bool {
+        !matches!(self, Self::Done | Self::Failed | Self::Cancelled)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::mds::{
+        BackupTask, GcTask, GroupTask, HydrateTask, InitTask, RemoveTask, RestoreTask, VerifyTask,
+    };
+
+    #[test]
+    fn work_comes_back_and_what_is_not_understood_does_not() {
+        let backup = "vm1@nightly".to_owned();
+        let all = [
+            Work::Backup(BackupTask {
+                volume: "f/a".into(),
+                snapshot: None,
+                throttle: 0,
+                full: true,
+                reserved_snapshot: false,
+                keep: Some(Keep { last: 2, ..Keep::default() }),
+            }),
+            Work::Group(GroupTask {
+                volumes: vec!["f/a".into(), "b".into()],
+                group: "g".into(),
+                throttle: 1,
+                full: false,
+                keep: Some(Keep::default()),
+            }),
+            Work::Restore(RestoreTask {
+                backup: backup.clone(),
+                volume: "b".into(),
+                tenant: Some("a".into()),
+                pool: "default".into(),
+                sector_bytes: 4096,
+                throttle: 5,
+            }),
+            Work::Hydrate(HydrateTask { volume: "b".into(), layer: 7, throttle: 5 }),
+            Work::Remove(RemoveTask { backup: backup.clone() }),
+            Work::Verify(VerifyTask { backup, sample: 2, tenant: None }),
+            Work::Gc(GcTask { abandon_after_seconds: 3600 }),
+            Work::Init(InitTask { block_bytes: None }),
+        ];
+        assert_eq!(all.each_ref().map(Work::kind), TaskKind::ALL);
+        for work in all {
+            let stored = postcard::to_allocvec(&work).expect("bytes");
+            assert_eq!(postcard::from_bytes::<Work>(&stored).expect("work"), work);
+        }
+        // An empty message in field 15.
+        let newer: &[u8] = &[0x7a, 0];
+        assert_eq!(Work::from_wire(Some(TaskWork::decode(newer).expect("a message"))), None);
+        let stored = postcard::to_allocvec(newer).expect("bytes");
+        assert!(postcard::from_bytes::<Work>(&stored).is_err());
+    }
+}
