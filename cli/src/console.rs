@@ -2,10 +2,10 @@
 
 use crate::Result;
 use crate::connect::Context;
-use crate::signals::StopSignals;
 use clap::Args;
 use ogee_cli_support::fail::{self, OrError};
 use ogee_console::{HttpListener, Tokens, rest_api, with_page};
+use ogee_os::signals::StopSignals;
 use ogee_proto::access::random_secret;
 use ogee_proto::net::Address;
 use ogee_snapclone::service::ListenAddr;
@@ -50,7 +50,7 @@ pub(crate) async fn run(context: &Context, args: ConsoleArgs) -> Result<()> {
     };
     let path = args.tokens.unwrap_or_default().display().to_string();
     let tokens = tokens.or_usage(path)?;
-    crate::logging::start_for_daemon();
+    ogee_os::logging::start_for_daemon();
     let mut signals = StopSignals::listen()?;
     let listener =
         HttpListener::open(&listen, args.https_dir.as_deref()).or_failure("serve the console")?;

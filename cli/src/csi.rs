@@ -1,13 +1,14 @@
 //! `ogee csi`: checks the certificate, opens the socket and starts [`ogee_csi`].
 
+use crate::Result;
 use crate::connect::{Context, cluster_arguments};
-use crate::signals::StopSignals;
-use crate::{Result, logging};
 use clap::{Args, Subcommand};
 use ogee_cli_support::fail::{self, OrError};
-use ogee_cli_support::process::program;
 use ogee_common::name::VolumePath;
 use ogee_csi::MapCommand;
+use ogee_os::logging;
+use ogee_os::process::program;
+use ogee_os::signals::StopSignals;
 use ogee_proto::access::{Holder, Role, Scope};
 use ogee_proto::unix_socket::BoundSocket;
 use std::path::{Path, PathBuf};

@@ -2,7 +2,6 @@
 
 use crate::connect::{Context, end_reading, open_for_reading};
 use crate::output::{Progress, bytes_per_second, elapsed_seconds};
-use crate::signals::StopSignals;
 use crate::{Result, names};
 use clap::Args;
 use ogee_cli_support::fail::{self, ErrorContext};
@@ -11,6 +10,7 @@ use ogee_common::clock;
 use ogee_common::name::VolumeRef;
 use ogee_common::size::ByteLen;
 use ogee_image::export::{self, ExportFormat, ExportRequest, Replace, shown};
+use ogee_os::signals::StopSignals;
 use serde::Serialize;
 use std::path::PathBuf;
 

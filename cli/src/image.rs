@@ -5,7 +5,6 @@
 
 use crate::open::grow_volume;
 use crate::output::{Progress, bytes_per_second, elapsed_seconds};
-use crate::signals::StopSignals;
 use crate::volume::{sector_size, volume_size};
 use crate::{Context, Result, names};
 use clap::{Args, Subcommand};
@@ -22,6 +21,7 @@ use ogee_image::import::{
     Image, ImageFormat, ImageRequest, OpenedImage, SafetyOverrides, WantedChecksum, has_gpt,
     rounded_up, sector_bytes, target_size, warnings,
 };
+use ogee_os::signals::StopSignals;
 use serde::Serialize;
 use std::path::PathBuf;
 

@@ -1,7 +1,6 @@
 //! `ogee import-diff`: advances a copy of a volume from one snapshot to the next.
 
 use crate::output::elapsed_seconds;
-use crate::signals::StopSignals;
 use crate::{Context, Result};
 use clap::Args;
 use ogee_cli_support::fail::ErrorContext;
@@ -10,6 +9,7 @@ use ogee_common::name::VolumePath;
 use ogee_common::size::ByteLen;
 use ogee_image::DiffHeader;
 use ogee_image::apply_diff::Difference;
+use ogee_os::signals::StopSignals;
 use serde::Serialize;
 use std::path::{Path, PathBuf};
 

@@ -25,7 +25,7 @@
 //! | `task.rs` | `task`; submitting tasks to snapclone |
 //! | `output/`, `names.rs` | tables, JSON; names |
 //!
-//! The hosts' daemons, errors, logging, signals and opening volumes are in [`ogee_host`]. The
+//! The hosts' daemons are in [`ogee_host`], and the commands' errors in [`ogee_cli_support`]. The
 //! work behind other commands is in [`ogee_image`], [`ogee_setup`] and [`ogee_dev`].
 //!
 //! Invariants: an error is exactly one line on standard error, with the exit code that `ogee
@@ -78,7 +78,8 @@ use connect::Context;
 use error::CliError;
 use mds::MdsArgs;
 use ogee_cli_support::fail::{self, OrError};
-use ogee_cli_support::{error, logging, open, sdk_error, signals};
+use ogee_cli_support::{error, open, sdk_error};
+use ogee_os::logging;
 use output::Output;
 use std::ffi::OsString;
 use std::io::Write;

@@ -1,5 +1,6 @@
 //! Rules of the repository that a test can check: see `docs/STYLE.md`.
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 use std::path::{Path, PathBuf};
 
@@ -132,6 +133,45 @@ fn only_dev_dependencies_enable_the_test_hooks() {
         }
     }
     report("manifests that enable the test hooks", &bad);
+}
+
+/// Pairs of different top-level folders. A crate in the first depends on a crate in the second,
+/// perhaps only for its tests.
+fn dependencies_between_folders() -> BTreeSet<(String, String)> {
+    let mut manifests = vec![];
+    files(&root(), "toml", &mut manifests);
+    let mut folder_of_crate = BTreeMap::new();
+    let mut uses = vec![];
+    for manifest in manifests.iter().filter(|path| path.ends_with("Cargo.toml")) {
+        let path = manifest.strip_prefix(root()).expect("below the root").to_string_lossy();
+        let Some((folder, _)) = path.split_once('/') else { continue };
+        let text = fs::read_to_string(manifest).expect("UTF-8");
+        let name = text.lines().find_map(|line| line.strip_prefix("name = ")).expect("a package");
+        folder_of_crate.insert(name.trim_matches('"').to_owned(), folder.to_owned());
+        let keys = text.lines().filter_map(|line| line.split(['.', ' ']).next());
+        let ours = keys.filter(|key| key.starts_with("ogee-"));
+        uses.extend(ours.map(|used| (folder.to_owned(), used.to_owned())));
+    }
+    let pairs = uses.into_iter().map(|(from, used)| (from, folder_of_crate[&used].clone()));
+    pairs.filter(|(from, to)| from != to).collect()
+}
+
+/// Cargo forbids circles only between crates, and not even there for dev-dependencies.
+#[test]
+fn no_top_level_folders_depend_on_each_other_in_a_circle() {
+    let mut edges = dependencies_between_folders();
+    assert!(edges.len() > 20, "found only {} dependencies", edges.len());
+    // In a circle, each edge has one before it and one after it. Remove all others.
+    loop {
+        let count = edges.len();
+        let (users, used): (BTreeSet<_>, BTreeSet<_>) = edges.iter().cloned().unzip();
+        edges.retain(|(from, to)| used.contains(from) && users.contains(to));
+        if edges.len() == count {
+            break;
+        }
+    }
+    let bad: Vec<_> = edges.iter().map(|(from, to)| format!("{from} uses {to}")).collect();
+    report("folders in a circle", &bad);
 }
 
 /// A program of system tests that the Makefile does not name never runs.

@@ -1,11 +1,17 @@
 //! Code for hosts that use volumes. [`vhost`] is the daemon for virtual machines. [`nbd`] is the
 //! NBD daemon and the supervisor of `/dev/nbdN`. They share the other modules.
 //!
-//! This crate parses no arguments and prints no results: `cli` does both.
+//! This crate parses no arguments and prints no results: `cli` does both. Its entry points return
+//! boxed futures, so that their code is compiled here and not again in each caller.
 
+mod error;
+pub mod mds_error;
 pub mod nbd;
+pub mod open;
 mod served;
 pub mod socket_lock;
 pub mod vhost;
 pub mod vhost_control;
 pub mod volume_metrics;
+
+pub use error::{HostError, VolumeStep};

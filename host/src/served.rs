@@ -11,12 +11,11 @@
 //! Invariant: an outdated record becomes the marker by a rename, before a new record is written and
 //! before anything is served. Nothing is synced, because an older record only refuses more.
 
-use ogee_cli_support::error::{CliError, Result};
-use ogee_cli_support::fail::OnFile;
-use ogee_cli_support::{beside, folder_of};
+use crate::error::{HostError, OnFile, Result};
 use ogee_client::Volume;
 use ogee_common::id::{AttachEpoch, LayerId};
 use ogee_common::limits::RECOVERY_IDS_SKIPPED;
+use ogee_os::files::{beside, folder_of};
 use ogee_proto::mds;
 use rustix::fs::OFlags;
 use std::fs::{self, File};
@@ -74,7 +73,7 @@ impl ServedRecord {
 
     /// Overwrites the record in place, which needs no free space.
     pub(crate) fn write(&self, version: VolumeVersion) -> Result<()> {
-        let failed = |e| CliError::file("write", &self.path, e);
+        let failed = |e| HostError::file("write", &self.path, e);
         fs::create_dir_all(folder_of(&self.path)).map_err(failed)?;
         let mut options = File::options();
         options.write(true).create(true).truncate(false).mode(0o644);

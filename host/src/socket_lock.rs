@@ -29,11 +29,11 @@
 //! foreign files are never modified; the file stays while the volume may be attached, and is
 //! removed once the volume is detached and no guest is waiting.
 
-use ogee_cli_support::error::{CliError, Result};
-use ogee_cli_support::fail::{self, OnFile, OrError};
-use ogee_cli_support::{beside, folder_of, lock_file, process};
+use crate::error::{HostError, OnFile, OrFailure, Result};
 use ogee_common::id::VolumeId;
 use ogee_common::rng;
+use ogee_os::files::{beside, folder_of, try_lock};
+use ogee_os::process;
 use rustix::fs::OFlags;
 use std::fs::{self, File};
 use std::io::{Read, Seek, Write};
@@ -123,13 +123,12 @@ impl SocketLock {
                 Follows::Another
             }
             Some(before) => {
-                let volume = &contents.volume;
-                let now = volume_id.0;
-                let was = before.0;
-                let path = self.path.display();
-                return Err(fail::conflict(format!(
-                    "{volume} is now a different volume ({now}, was {was}), and a client of the old one may be waiting here; stop it, then remove {path}"
-                )));
+                return Err(HostError::LockOfOtherVolume {
+                    volume: contents.volume.clone(),
+                    now: volume_id,
+                    was: before,
+                    path: self.path.clone(),
+                });
             }
         };
         contents.volume_id = Some(volume_id);
@@ -164,7 +163,7 @@ impl SocketLock {
     /// Overwrites the file in place. The leading lines keep their length and rarely change, so a
     /// crash during the write loses nothing.
     fn save(&self) -> Result<()> {
-        let failed = |e| CliError::file("write", &self.path, e);
+        let failed = |e| HostError::file("write", &self.path, e);
         let mut text = self.text();
         if let Some(volume_id) = self.contents.volume_id {
             text += &format!("{:016x}\n", volume_id.0);
@@ -250,30 +249,31 @@ impl SocketLock {
     }
 
     fn lock(path: &Path, socket: &Path) -> Result<File> {
-        let in_use = format!("{}: another process serves this socket", socket.display());
+        let in_use = || HostError::SocketInUse { socket: socket.to_owned() };
         if !folder_of(path).is_dir() {
-            let text = format!("listen on {}: no such directory", socket.display());
-            return Err(fail::not_found(text));
+            return Err(HostError::NoSocketFolder { socket: socket.to_owned() });
         }
         let flags = i32::try_from(OFlags::NOFOLLOW.bits()).unwrap_or_default();
         let mut options = File::options();
         options.read(true).write(true).create(true).truncate(false).mode(0o600).custom_flags(flags);
         for _ in 0..ATTEMPTS {
             let file = options.open(path).on_file("open", path)?;
-            lock_file(&file, path, &in_use)?;
+            if !try_lock(&file, path)? {
+                return Err(in_use());
+            }
             let ours = file.metadata().on_file("look at", path)?;
             let is_ours = |now: fs::Metadata| (now.dev(), now.ino()) == (ours.dev(), ours.ino());
             if fs::symlink_metadata(path).is_ok_and(is_ours) {
                 return Ok(file);
             }
         }
-        Err(fail::conflict(in_use))
+        Err(in_use())
     }
 
     /// Parses the file. Returns `None` if it is empty or ends before the client id.
     fn read(mut file: &File, path: &Path) -> Result<Option<LockFileContents>> {
         let mut text = String::new();
-        let failed = |e| CliError::file("read", path, e);
+        let failed = |e| HostError::file("read", path, e);
         file.rewind().map_err(failed)?;
         file.take(FILE_BYTES_MAX).read_to_string(&mut text).map_err(failed)?;
         file.rewind().map_err(failed)?;
@@ -282,10 +282,7 @@ impl SocketLock {
         }
         let mut lines = text.lines();
         if lines.next() != Some(MAGIC) {
-            let path = path.display();
-            let text =
-                format!("{path}: not an ogee lock file; remove it, or use another socket path");
-            return Err(fail::conflict(text));
+            return Err(HostError::NotALockFile { path: path.to_owned() });
         }
         let hex = |text| u64::from_str_radix(text, 16).ok();
         let volume = lines.next();
@@ -308,7 +305,7 @@ impl SocketLock {
     }
 
     fn write(&self) -> Result<()> {
-        let failed = |e| CliError::file("write", &self.path, e);
+        let failed = |e| HostError::file("write", &self.path, e);
         self.file.set_len(0).map_err(failed)?;
         (&self.file).write_all(self.text().as_bytes()).map_err(failed)
     }
@@ -321,7 +318,7 @@ impl SocketLock {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use ogee_cli_support::error::ErrorKind;
+    use ogee_os::error::ErrorKind;
 
     #[test]
     fn a_dead_daemon_is_followed_as_the_same_client_and_a_live_one_is_not() {

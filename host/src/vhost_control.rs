@@ -3,9 +3,9 @@
 //! A reply is limited to [`VHOST_CONTROL_REPLY_BYTES_MAX`] bytes and must arrive within
 //! [`VHOST_CONTROL_REPLY_LIMIT`]. A timeout does not cancel the request in the daemon.
 
+use crate::error::{HostError, Result};
 use crate::vhost::protocol::{Reply, Request, parse_reply, request_line};
-use ogee_cli_support::error::{CliError, ErrorKind};
-use ogee_cli_support::fail;
+use futures_util::future::BoxFuture;
 use ogee_common::limits::{VHOST_CONTROL_REPLY_BYTES_MAX, VHOST_CONTROL_REPLY_LIMIT};
 use std::io::{self, ErrorKind as IoKind};
 use std::path::Path;
@@ -13,41 +13,30 @@ use tokio::io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader};
 use tokio::net::UnixStream;
 
 /// Sends one request to the daemon and returns its reply.
-pub async fn ask(control: &Path, request: Request) -> Result<Reply, CliError> {
-    let line = request_line(request)?;
-    let failed = |e: io::Error| {
-        let (kind, hint) = match e.kind() {
-            IoKind::NotFound => {
-                (ErrorKind::NotFound, " (is it running? see: ogee vhost-blk serve --help)")
+pub fn ask(control: &Path, request: Request) -> BoxFuture<'_, Result<Reply>> {
+    Box::pin(async move {
+        let line = request_line(request)?;
+        let failed = |source| HostError::AskDaemon { control: control.to_owned(), source };
+        let answer = async {
+            let mut stream = UnixStream::connect(control).await?;
+            // Read even if the write fails: a daemon that rejects us may reply and close early.
+            let sent = stream.write_all(line.as_bytes()).await;
+            let mut answer = vec![];
+            let limit = u64::try_from(VHOST_CONTROL_REPLY_BYTES_MAX).unwrap_or(u64::MAX);
+            let read = BufReader::new(stream).take(limit).read_until(b'\n', &mut answer).await;
+            if answer.last() == Some(&b'\n') {
+                return Ok(answer);
             }
-            IoKind::ConnectionRefused => (ErrorKind::Unavailable, " (nothing is listening)"),
-            _ => (ErrorKind::Failure, ""),
+            sent?;
+            read?;
+            Err(io::Error::new(IoKind::UnexpectedEof, "it closed the connection without an answer"))
         };
-        CliError::caused(kind, format!("ask the daemon at {}{hint}", control.display()), e)
-    };
-    let answer = async {
-        let mut stream = UnixStream::connect(control).await?;
-        // Read even if the write fails: a daemon that rejects us may reply and close early.
-        let sent = stream.write_all(line.as_bytes()).await;
-        let mut answer = vec![];
-        let limit = u64::try_from(VHOST_CONTROL_REPLY_BYTES_MAX).unwrap_or(u64::MAX);
-        let read = BufReader::new(stream).take(limit).read_until(b'\n', &mut answer).await;
-        if answer.last() == Some(&b'\n') {
-            return Ok(answer);
+        match tokio::time::timeout(VHOST_CONTROL_REPLY_LIMIT, answer).await {
+            Ok(answer) => parse_reply(&answer.map_err(failed)?),
+            Err(_) => Err(HostError::DaemonTimeout {
+                control: control.to_owned(),
+                limit: VHOST_CONTROL_REPLY_LIMIT,
+            }),
         }
-        sent?;
-        read?;
-        Err(io::Error::new(IoKind::UnexpectedEof, "it closed the connection without an answer"))
-    };
-    match tokio::time::timeout(VHOST_CONTROL_REPLY_LIMIT, answer).await {
-        Ok(answer) => parse_reply(&answer.map_err(failed)?),
-        Err(_) => {
-            let limit = VHOST_CONTROL_REPLY_LIMIT.as_secs();
-            let text = format!(
-                "the daemon at {} did not answer within {limit} s; the request is still in progress",
-                control.display()
-            );
-            Err(fail::unavailable(text))
-        }
-    }
+    })
 }

@@ -2,7 +2,7 @@
 //!
 //! Invariant: this only reads counters and does not affect the IO path.
 
-use ogee_cli_support::error::{CliError, ErrorKind, Result};
+use crate::error::{HostError, Result};
 use ogee_client::{LATENCY_BUCKETS, OpStats, Volume, VolumeStats};
 use ogee_metrics::{Latencies, MetricSource, MetricsServer, Page};
 use std::collections::BTreeMap;
@@ -13,13 +13,10 @@ use std::sync::Arc;
 type StatsOf = fn(&VolumeStats) -> &OpStats;
 
 /// Serves metrics until the returned server is dropped. Fails if the address cannot be bound
-/// ([`ErrorKind::Conflict`] if it is in use).
+/// (`ErrorKind::Conflict` if it is in use).
 pub fn serve_metrics(addr: SocketAddr, figures: Arc<dyn MetricSource>) -> Result<MetricsServer> {
-    MetricsServer::start(addr, figures).map_err(|error| {
-        let is_taken = error.source.kind() == std::io::ErrorKind::AddrInUse;
-        let kind = if is_taken { ErrorKind::Conflict } else { ErrorKind::Failure };
-        CliError::caused(kind, format!("serve metrics on {addr}"), error.source)
-    })
+    MetricsServer::start(addr, figures)
+        .map_err(|error| HostError::Metrics { addr, source: error.source })
 }
 
 /// The kinds of IO, by their names in metrics and replies.

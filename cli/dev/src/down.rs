@@ -4,8 +4,8 @@ use super::{certificates, layout, process};
 use crate::error::CliError;
 use crate::{DevCluster, Result};
 use ogee_cli_support::fail::{self, OnFile};
-use ogee_cli_support::process::ProcessHandle;
 use ogee_common::clock::{Instant, now};
+use ogee_os::process::ProcessHandle;
 use serde::Serialize;
 use std::time::Duration;
 

@@ -12,8 +12,8 @@ use crate::Result;
 use crate::config::{self, DevDaemon};
 use crate::error::CliError;
 use ogee_cli_support::fail::{self, OnFile, OrError};
-use ogee_cli_support::replace_file;
 use ogee_common::file_lock;
+use ogee_os::files::replace_file;
 use ogee_proto::net::TlsConfig;
 use std::fs::{File, TryLockError};
 use std::net::SocketAddr;
@@ -95,7 +95,7 @@ impl DaemonSpec {
             Role::Chunkserver => config::chunkserver_config(&daemon),
         };
         let text = text.or_failure(format!("write {}", config.display()))?;
-        replace_file(&config, &text, None)
+        Ok(replace_file(&config, &text, None)?)
     }
 
     /// Called once the cluster has served. From then on, an MDS node that lost its data must not
@@ -107,7 +107,7 @@ impl DaemonSpec {
         let config = self.config();
         let text = std::fs::read_to_string(&config).on_file("read", &config)?;
         config::settled_config(&text)
-            .map_or(Ok(()), |settled| replace_file(&config, &settled, None))
+            .map_or(Ok(()), |settled| Ok(replace_file(&config, &settled, None)?))
     }
 }
 

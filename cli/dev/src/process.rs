@@ -7,8 +7,8 @@
 use super::layout::DaemonSpec;
 use crate::Result;
 use ogee_cli_support::fail::{OnFile, OrError};
-use ogee_cli_support::process::{DETACH_VARIABLE, ProcessHandle, program};
-use ogee_cli_support::replace_file;
+use ogee_os::files::replace_file;
+use ogee_os::process::{DETACH_VARIABLE, ProcessHandle, program};
 use std::io::{Read, Seek, SeekFrom};
 use std::os::unix::ffi::OsStrExt;
 use std::os::unix::process::CommandExt;
@@ -40,7 +40,7 @@ pub fn recorded_pid(daemon: &DaemonSpec) -> Option<u32> {
 /// `on_new_disk`, a chunkserver treats an empty folder as a new disk.
 pub(crate) fn start(daemon: &DaemonSpec, on_new_disk: bool) -> Result<Child> {
     let log = daemon.log();
-    let out = ogee_cli_support::open_to_append(&log)?;
+    let out = ogee_os::files::open_to_append(&log)?;
     let err = out.try_clone().on_file("open", &log)?;
     let spawned = Command::new(program())
         .arg0("ogee")

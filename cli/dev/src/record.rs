@@ -12,9 +12,9 @@
 
 use crate::Result;
 use ogee_cli_support::fail::{self, OrError};
-use ogee_cli_support::replace_file;
 use ogee_cli_support::text::read_if_exists;
 use ogee_client::discovery::DEV_RECORD as FILE;
+use ogee_os::files::replace_file;
 use serde::{Deserialize, Serialize};
 use std::net::SocketAddr;
 use std::path::Path;
@@ -57,7 +57,7 @@ impl DevClusterRecord {
     pub(crate) fn save(&self, dir: &Path) -> Result<()> {
         let path = dir.join(FILE);
         let body = toml::to_string(self).or_failure(format!("write {}", path.display()))?;
-        replace_file(&path, &format!("{HEADER}{body}"), None)
+        Ok(replace_file(&path, &format!("{HEADER}{body}"), None)?)
     }
 }
 

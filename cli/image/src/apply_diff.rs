@@ -10,10 +10,9 @@
 
 use crate::Result;
 use crate::error::{CliError, ErrorKind};
-use crate::open::{close_volume, grow_volume, release};
+use crate::open::{close_volume, grow_volume};
 use crate::rbd_diff::{DiffError, DiffHeader, DiffRange, DiffReader};
 use crate::sdk_error::io_failed;
-use crate::signals::StopSignals;
 use bytes::Bytes;
 use futures_util::{StreamExt, stream::FuturesUnordered};
 use ogee_cli_support::fail::{self, ErrorContext, OnFile, OrError};
@@ -24,6 +23,8 @@ use ogee_client::{BlockDevice, Cluster, ExtentKind, ExtentWalk, SnapshotPosition
 use ogee_common::limits::REQUEST_BYTES_MAX;
 use ogee_common::name::{VolumePath, check_name};
 use ogee_common::size::ByteLen;
+use ogee_host::open::release;
+use ogee_os::signals::StopSignals;
 use ogee_proto::mds as m;
 use std::fs::File;
 use std::io::{BufReader, Read};

@@ -25,6 +25,6 @@ mod tree_hash;
 pub use rbd_diff::DiffHeader;
 
 use error::CliError;
-use ogee_cli_support::{error, open, sdk_error, signals};
+use ogee_cli_support::{error, open, sdk_error};
 
 type Result<T, E = CliError> = std::result::Result<T, E>;

@@ -283,7 +283,7 @@ fn replace(path: &Path, text: &str) -> Result<()> {
     if let Some(dir) = path.parent() {
         std::fs::create_dir_all(dir).on_file("create", dir)?;
     }
-    ogee_cli_support::replace_file(path, text, Some(0o644))
+    Ok(ogee_os::files::replace_file(path, text, Some(0o644))?)
 }
 
 /// Enables and starts a systemd unit. Returns once the daemon is ready.

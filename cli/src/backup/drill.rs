@@ -9,7 +9,6 @@ use super::repo_args::{RepoArgs, open_configured, repo_failed, transfer_failed};
 use crate::open::close_volume;
 use crate::output::{Progress, date, elapsed_ms, elapsed_seconds, milliseconds};
 use crate::sdk_error::call_failed;
-use crate::signals::StopSignals;
 use crate::volume::sector_size;
 use crate::{Context, Result, names};
 use clap::Args;
@@ -22,6 +21,7 @@ use ogee_common::name::VolumePath;
 use ogee_common::size::ByteLen;
 use ogee_common::{clock, rng};
 use ogee_image::boot::BootArgs;
+use ogee_os::signals::StopSignals;
 use ogee_proto::mds as m;
 use ogee_snapclone::{Index, Repositories, Repository, compare, parent_of};
 use serde::Serialize;
@@ -141,7 +141,7 @@ async fn drill_and_report(context: &Context, args: &DrillArgs) -> Result<()> {
 fn write_report(args: &DrillArgs, report: &DrillReport) -> Result<()> {
     let Some(file) = &args.report else { return Ok(()) };
     let json = serde_json::to_string_pretty(report).or_failure("write the report as JSON")?;
-    ogee_cli_support::replace_file(file, &format!("{json}\n"), None)
+    Ok(ogee_os::files::replace_file(file, &format!("{json}\n"), None)?)
 }
 
 async fn drill(context: &Context, args: &DrillArgs, report: &mut DrillReport) -> Result<()> {

@@ -6,8 +6,8 @@ use crate::sdk_error::io_failed;
 use crate::{Context, Result};
 use clap::Args;
 use ogee_cli_support::fail::{self, ErrorContext};
-use ogee_cli_support::shell_words;
 use ogee_common::name::check_name;
+use ogee_os::process::shell_words;
 use ogee_snapclone::{
     Index, RepoError, RepoErrorKind, RepoLocation, Repositories, Repository, TransferError,
 };

@@ -5,9 +5,7 @@
 //! `--replace` keeps the old volume under another name, so the rollback can be undone.
 
 use super::repo_args::{RepoArgs, open_configured, repo_failed, transfer_failed};
-use crate::open::look_up;
 use crate::output::{Progress, elapsed_seconds};
-use crate::signals::StopSignals;
 use crate::volume::sector_size;
 use crate::{Context, Result, names, task};
 use clap::Args;
@@ -22,6 +20,8 @@ use ogee_client::{Cluster, Volume};
 use ogee_common::clock;
 use ogee_common::name::VolumePath;
 use ogee_common::size::{ByteLen, parse_bytes};
+use ogee_host::open::look_up;
+use ogee_os::signals::StopSignals;
 use ogee_proto::Work;
 use ogee_proto::mds::RestoreTask;
 use ogee_proto::{MdsErrorKind, mds as m};

@@ -7,8 +7,8 @@ use clap::{Args, Subcommand};
 use ogee_chunkserver::daemon::{DaemonError, DaemonErrorKind};
 use ogee_chunkserver::{ChunkserverConfig, StartOptions};
 use ogee_cli_support::fail::{self, OrError};
-use ogee_cli_support::process::detach_if_asked;
 use ogee_dev::NEW_DISK_VARIABLE;
+use ogee_os::process::detach_if_asked;
 use ogee_setup::refuse_root_on;
 
 #[derive(Debug, Clone, Args)]

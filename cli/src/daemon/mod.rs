@@ -4,12 +4,13 @@
 mod check;
 pub(crate) mod chunkserver;
 
-use crate::signals::StopSignals;
-use crate::{Result, logging};
+use crate::Result;
 use clap::Args;
 use ogee_cli_support::fail::OrError;
-use ogee_cli_support::process::detach_if_asked;
 use ogee_mds::{MdsConfig, MdsError};
+use ogee_os::logging;
+use ogee_os::process::detach_if_asked;
+use ogee_os::signals::StopSignals;
 use ogee_proto::net::TlsConfig;
 use ogee_setup::refuse_root_on;
 use ogee_snapclone::service::SnapcloneConfig;

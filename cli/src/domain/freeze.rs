@@ -12,14 +12,15 @@
 
 use super::virsh;
 use crate::Result;
+use crate::error::CliError;
 use crate::output::print_line;
 use clap::Args;
 use ogee_cli_support::fail::{self, OrError};
-use ogee_cli_support::process::program;
-use ogee_cli_support::signals::StopSignals;
 use ogee_common::backoff::Backoff;
 use ogee_common::clock;
 use ogee_host::vhost::protocol::ControlRefusal;
+use ogee_os::process::program;
+use ogee_os::signals::StopSignals;
 use serde::{Deserialize, Serialize};
 use std::os::linux::net::SocketAddrExt;
 use std::os::unix::net::{SocketAddr, UnixListener};
@@ -90,7 +91,7 @@ impl FrozenGuest {
             )));
         };
         match line.ok().flatten().and_then(|line| serde_json::from_str(&line).ok()) {
-            Some(GuardReport::Failed(error)) => Err(error.into()),
+            Some(GuardReport::Failed(error)) => Err(CliError::new(error.kind, error.message)),
             Some(report) => Ok(report),
             None => Err(fail::failure(format!(
                 "the process that thaws was killed; unless another backup runs: virsh domfsthaw {}",
@@ -104,7 +105,7 @@ impl FrozenGuest {
 pub(crate) async fn run_guard(args: &GuardArgs) -> Result<()> {
     report(&match freeze_and_thaw(args).await {
         Ok(held) => GuardReport::Thawed { held },
-        Err(error) => GuardReport::Failed(error.into()),
+        Err(error) => GuardReport::Failed(ControlRefusal::new(error.kind(), error.chain())),
     });
     Ok(())
 }

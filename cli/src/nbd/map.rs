@@ -10,13 +10,13 @@ use crate::output::{joined, or_dash, table};
 use clap::{Args, ValueEnum};
 use ogee_cli_support::duration::timeout_seconds;
 use ogee_cli_support::fail::{self, ErrorContext, OrError};
-use ogee_cli_support::process::DETACH_VARIABLE;
 use ogee_cli_support::work::blocking;
 use ogee_common::name::VolumeRef;
 use ogee_common::size::ByteLen;
 use ogee_host::nbd::map::{
     self as mapping, DIR_DEFAULT, Mapped, MappingFiles, MappingPlan, MappingRecord, records,
 };
+use ogee_os::process::DETACH_VARIABLE;
 use ogee_proto::mds::StatVolumeRequest;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -95,12 +95,13 @@ enum ShutdownTask {
 
 impl ShutdownArgs {
     pub(crate) fn run(&self) -> Result<()> {
-        crate::logging::start_for_daemon();
+        ogee_os::logging::start_for_daemon();
         let limit = Duration::from_secs(self.timeout);
         match self.task {
-            ShutdownTask::Unmap => mapping::unmap_at_shutdown(limit),
-            ShutdownTask::Watch => mapping::watch_at_shutdown(limit),
+            ShutdownTask::Unmap => mapping::unmap_at_shutdown(limit)?,
+            ShutdownTask::Watch => mapping::watch_at_shutdown(limit)?,
         }
+        Ok(())
     }
 }
 
@@ -125,14 +126,15 @@ pub(crate) async fn map(context: &Context, args: MapArgs) -> Result<()> {
     let out = context.out;
     if args.foreground {
         let ready = move |mapped: &Mapped| {
-            out.result(mapped, |mapped| {
+            let text = |mapped: &Mapped| {
                 format!("ready: {} on {}", mapped.volume, mapped.device.display())
-            })
+            };
+            Ok(out.result(mapped, text)?)
         };
-        let kept = mapping::supervise(plan, ready).await;
+        let kept = mapping::supervise(plan, Box::new(ready)).await;
         // In the background, the parent command adds this context.
         let is_background = std::env::var_os(DETACH_VARIABLE).is_some();
-        return kept.map_err(|e| if is_background { e } else { e.within(within) });
+        return if is_background { Ok(kept?) } else { kept.context(within) };
     }
     let mapped = map_one(context, plan).await.context(within)?;
     out.result(&mapped, |mapped| mapped.device.display().to_string())
@@ -184,7 +186,8 @@ async fn map_one(context: &Context, plan: MappingPlan) -> Result<Mapped> {
     let files = plan.files.clone();
     // A new supervisor may adopt the device of a dead one.
     let had_record = files.record().is_some();
-    let mapped = blocking("start the supervisor", move || mapping::start_supervisor(&plan)).await?;
+    let mapped =
+        blocking("start the supervisor", move || Ok(mapping::start_supervisor(&plan)?)).await?;
     if had_record && let Some(volume_id) = files.record().and_then(|record| record.volume_id) {
         let found = context.mds()?.stat_volume(StatVolumeRequest { path }).await;
         match found.context(format!("check that {} is this volume", mapped.device.display())) {
@@ -233,7 +236,7 @@ async fn unmap_all(context: &Context, args: &UnmapArgs, mapped: Vec<MappingRecor
     let mut failed = None;
     for record in mapped.into_iter().rev() {
         let done = mapping::unmap(&args.dir.socket_dir, record, args.force).await;
-        unmapped.extend(keep_first_error(context, &mut failed, done));
+        unmapped.extend(keep_first_error(context, &mut failed, done.map_err(Into::into)));
     }
     failed.map_or(Ok(()), Err)?;
     let lines = unmapped.iter().map(|one| format!("{} is unmapped", one.unmapped.display()));

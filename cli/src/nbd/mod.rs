@@ -10,14 +10,17 @@ use crate::vhost::{DetachArgs, NbdAttachArgs, client};
 use crate::{Context, Result};
 use clap::{Args, Subcommand, ValueEnum};
 use ogee_cli_support::duration;
+use ogee_cli_support::fail::ErrorContext;
 use ogee_client::Cluster;
 use ogee_common::limits::NBD_CONNECTIONS_DEFAULT;
 use ogee_common::name::VolumeRef;
 use ogee_common::size::ByteLen;
+use ogee_host::HostError;
 use ogee_host::nbd::TlsOptions;
 use ogee_host::nbd::serve::{self, NbdLauncher, NbdReadyView, NbdServeConfig, ReadyExport};
 use ogee_nbd::TlsMode;
 use ogee_proto::net::Address;
+use std::io::Write;
 use std::net::SocketAddr;
 use std::num::NonZeroU64;
 use std::path::PathBuf;
@@ -153,7 +156,9 @@ pub(crate) async fn run(context: &Context, command: NbdCommand) -> Result<()> {
     match command {
         NbdCommand::Serve(args) => {
             let io_timeout = args.io_timeout.map(Duration::from_secs);
-            serve::run(&NbdServeLauncher { context, io_timeout }, &args.into()).await
+            let names: Vec<_> = args.volumes.iter().map(ToString::to_string).collect();
+            let served = serve::run(&NbdServeLauncher { context, io_timeout }, &args.into()).await;
+            served.context(format!("serve {} over NBD", names.join(", ")))
         }
         NbdCommand::Attach(args) => client::attach_nbd(context, args).await,
         NbdCommand::Detach(args) => client::detach(context, args).await,
@@ -198,12 +203,17 @@ struct NbdServeLauncher<'a> {
 }
 
 impl NbdLauncher for NbdServeLauncher<'_> {
-    fn connect(&self, client: Option<NonZeroU64>) -> Result<Cluster> {
-        self.context.cluster_as(client, self.io_timeout)
+    fn connect(&self, client: Option<NonZeroU64>) -> Result<Cluster, HostError> {
+        Ok(self.context.cluster_as(client, self.io_timeout)?)
     }
 
-    fn ready(&self, ready: &NbdReadyView) -> Result<()> {
-        self.context.out.result(ready, ready_text)
+    fn ready(&self, ready: &NbdReadyView) -> Result<(), HostError> {
+        Ok(self.context.out.result(ready, ready_text)?)
+    }
+
+    fn resized(&self, size_bytes: u64) {
+        // The supervisor may be dead. The next one learns the size from its own server.
+        let _ = writeln!(std::io::stdout(), "{size_bytes}");
     }
 }
 

@@ -8,13 +8,13 @@
 use super::{HookArgs, client};
 use crate::Result;
 use crate::domain::{DiskSocket, child};
-use crate::error::ErrorKind;
+use crate::error::{CliError, ErrorKind};
 use ogee_cli_support::fail::{ErrorContext, OrError};
-use ogee_cli_support::shell_words;
 use ogee_common::limits::VHOST_QUEUES_MAX;
 use ogee_host::vhost::protocol::{Attach, Detach, Listed, Phase, Reply, Request, Which};
 use ogee_host::vhost::spec::{Protocol, Spec};
 use ogee_host::vhost_control::ask;
+use ogee_os::process::shell_words;
 use std::io::Read as _;
 use std::os::unix::net::UnixStream;
 use std::path::{Path, PathBuf};
@@ -78,7 +78,8 @@ async fn check_restore(control: &Path, spec: Spec, domain: &str) -> Result<()> {
     match ask(control, Request::CheckRestore(spec)).await {
         Err(error) if error.kind() == ErrorKind::Conflict => {
             let boot = shell_words(&["virsh", "start", domain, "--force-boot"].map(str::to_owned));
-            Err(error.with_advice(&format!("boot it without its saved memory: {boot}")))
+            Err(CliError::from(error)
+                .with_advice(&format!("boot it without its saved memory: {boot}")))
         }
         // `Prepare` reports other errors, and the socket's daemon checks the guest again.
         _ => Ok(()),
@@ -96,7 +97,7 @@ async fn attach(control: &Path, spec: Spec, domain: &str) -> Result<()> {
         {
             Ok(())
         }
-        Err(error) => Err(error),
+        Err(error) => Err(error.into()),
     }
 }
 
@@ -109,7 +110,8 @@ async fn served(control: &Path, socket: &Path) -> Option<Listed> {
 async fn detach(control: &Path, socket: PathBuf, domain: &str) -> Result<()> {
     let request =
         Detach { of: Which::Socket(socket), force: false, guest: Some(domain.to_owned()) };
-    ask(control, Request::Detach(request)).await.map(drop)
+    ask(control, Request::Detach(request)).await?;
+    Ok(())
 }
 
 /// The VM's disks whose sockets are in `folder`, where each socket is named after its volume.

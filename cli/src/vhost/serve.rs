@@ -5,6 +5,7 @@ use crate::daemon::allow_many_files;
 use crate::output::counted;
 use crate::{Context, Result};
 use ogee_client::Cluster;
+use ogee_host::HostError;
 use ogee_host::vhost::Launcher;
 use ogee_host::vhost::protocol::Listed;
 use ogee_host::vhost::serve::{self, ServeConfig};
@@ -46,7 +47,7 @@ pub(super) async fn run(context: &Context, args: &ServeArgs) -> Result<()> {
     let ServeArgs { control, control_group, state, socket_mode, socket_group, metrics, .. } =
         args.clone();
     let config = ServeConfig { control, control_group, state, socket_mode, socket_group, metrics };
-    serve::run(&ServeLauncher { context, args }, &config).await
+    Ok(serve::run(&ServeLauncher { context, args }, &config).await?)
 }
 
 struct ServeLauncher<'a> {
@@ -55,14 +56,14 @@ struct ServeLauncher<'a> {
 }
 
 impl Launcher for ServeLauncher<'_> {
-    fn connect(&self, client: Option<NonZeroU64>) -> Result<Cluster> {
-        self.context.cluster_as(client, self.args.io_timeout.map(Duration::from_secs))
+    fn connect(&self, client: Option<NonZeroU64>) -> Result<Cluster, HostError> {
+        Ok(self.context.cluster_as(client, self.args.io_timeout.map(Duration::from_secs))?)
     }
 
-    fn ready(&self, volumes: Vec<Listed>, metrics: Option<SocketAddr>) -> Result<()> {
+    fn ready(&self, volumes: Vec<Listed>, metrics: Option<SocketAddr>) -> Result<(), HostError> {
         let ServeArgs { control, state, .. } = self.args;
         let ready =
             ServeReadyView { ready: true, control, state: state.as_ref(), volumes, metrics };
-        self.context.out.result(&ready, ServeReadyView::text)
+        Ok(self.context.out.result(&ready, ServeReadyView::text)?)
     }
 }

@@ -5,14 +5,15 @@ use crate::{Context, Result};
 use clap::Args;
 use ogee_cli_support::duration;
 use ogee_cli_support::fail::{ErrorContext, OnFile};
-use ogee_cli_support::shell_words;
 use ogee_client::Cluster;
 use ogee_common::name::VolumeRef;
 use ogee_common::size::ByteLen;
+use ogee_host::HostError;
 use ogee_host::vhost::Launcher;
 use ogee_host::vhost::protocol::Listed;
 use ogee_host::vhost::single::{self, SingleConfig};
 use ogee_host::vhost::spec::{Protocol, Spec, serial};
+use ogee_os::process::shell_words;
 use ogee_proto::net::Address;
 use ogee_snapclone::BootProfile;
 use ogee_vhost_blk::{
@@ -139,11 +140,15 @@ struct SingleLauncher<'a> {
 }
 
 impl Launcher for SingleLauncher<'_> {
-    fn connect(&self, client: Option<NonZeroU64>) -> Result<Cluster> {
-        self.context.cluster_as(client, self.args.io_timeout.map(Duration::from_secs))
+    fn connect(&self, client: Option<NonZeroU64>) -> Result<Cluster, HostError> {
+        Ok(self.context.cluster_as(client, self.args.io_timeout.map(Duration::from_secs))?)
     }
 
-    fn ready(&self, mut volumes: Vec<Listed>, metrics: Option<SocketAddr>) -> Result<()> {
+    fn ready(
+        &self,
+        mut volumes: Vec<Listed>,
+        metrics: Option<SocketAddr>,
+    ) -> Result<(), HostError> {
         let Some(Listed { volume, socket, size_bytes, read_only, queues, .. }) = volumes.pop()
         else {
             return Ok(());
@@ -166,6 +171,6 @@ impl Launcher for SingleLauncher<'_> {
             libvirt_xml: LibvirtDisk::new(&socket, queues).ok().map(|disk| disk.xml()),
             metrics,
         };
-        self.context.out.result(&ready, SingleReadyView::text)
+        Ok(self.context.out.result(&ready, SingleReadyView::text)?)
     }
 }

@@ -4,88 +4,17 @@
 //! in `--json` output. The top level prints the chain once: `ogee: import a.raw: open a.raw: No
 //! such file or directory`. These errors are final, because the SDK has already retried.
 
-use ogee_proto::unix_socket::SocketError;
+use ogee_host::HostError;
+use ogee_os::error::{OsError, chain};
 use std::error::Error;
+
+pub use ogee_os::error::ErrorKind;
 
 /// A result whose error is worded for users.
 pub type Result<T, E = CliError> = std::result::Result<T, E>;
 
 /// Not `Sync`, because the errors of the vhost-user crates are not.
 type Source = Box<dyn Error + Send>;
-
-/// The class of an error, for scripts to act on. Its number is the exit code.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum ErrorKind {
-    /// Anything without a code of its own: a file that cannot be read, damaged data, a bug.
-    Failure = 1,
-    /// The command line, a name, a size or an input format is wrong.
-    Usage = 2,
-    /// A volume, snapshot, pool or file that was named does not exist.
-    NotFound = 3,
-    /// The object already exists, is attached, or is in use.
-    Conflict = 4,
-    /// The cluster did not answer in time or has no leader.
-    Unavailable = 5,
-    /// A limit was reached, or no space is left.
-    NoSpace = 6,
-    /// An upgrade was refused. The running daemon keeps serving, and automatic retries would only
-    /// disturb it.
-    NotTakenOver = 7,
-    /// The caller's certificate does not allow this.
-    Denied = 10,
-}
-
-impl ErrorKind {
-    /// All kinds, ordered by exit code.
-    pub const ALL: [Self; 8] = [
-        Self::Failure,
-        Self::Usage,
-        Self::NotFound,
-        Self::Conflict,
-        Self::Unavailable,
-        Self::NoSpace,
-        Self::NotTakenOver,
-        Self::Denied,
-    ];
-
-    /// The exit code; also in the table of `ogee --help`.
-    #[must_use]
-    pub const fn exit_code(self) -> u8 {
-        self as u8
-    }
-
-    /// Maps an exit code back to its kind. Unknown codes map to [`ErrorKind::Failure`].
-    #[must_use]
-    pub fn of_exit_code(code: Option<i32>) -> Self {
-        let kind = Self::ALL.into_iter().find(|kind| code == Some(kind.exit_code().into()));
-        kind.unwrap_or(Self::Failure)
-    }
-
-    /// The kind for a UNIX socket that cannot be created.
-    pub const fn of_socket(error: &SocketError) -> Self {
-        match error {
-            SocketError::PathTooLong { .. } | SocketError::NotASocket { .. } => Self::Usage,
-            SocketError::NoDirectory { .. } => Self::NotFound,
-            SocketError::InUse { .. } => Self::Conflict,
-            SocketError::Io { .. } => Self::Failure,
-        }
-    }
-
-    /// The name used in JSON errors.
-    #[must_use]
-    pub const fn as_str(self) -> &'static str {
-        match self {
-            Self::Failure => "failure",
-            Self::Usage => "usage",
-            Self::NotFound => "not-found",
-            Self::Conflict => "conflict",
-            Self::Unavailable => "unavailable",
-            Self::NoSpace => "no-space",
-            Self::NotTakenOver => "not-taken-over",
-            Self::Denied => "denied",
-        }
-    }
-}
 
 /// The error of a failed command.
 #[derive(Debug, thiserror::Error)]
@@ -114,13 +43,7 @@ impl CliError {
 
     /// A failed file operation: `verb` and the path. A missing file is [`ErrorKind::NotFound`].
     pub fn file(verb: &str, path: &std::path::Path, source: std::io::Error) -> Self {
-        let kind = match source.kind() {
-            std::io::ErrorKind::NotFound => ErrorKind::NotFound,
-            std::io::ErrorKind::AlreadyExists => ErrorKind::Conflict,
-            std::io::ErrorKind::StorageFull => ErrorKind::NoSpace,
-            _ => ErrorKind::Failure,
-        };
-        Self::caused(kind, format!("{verb} {}", path.display()), source)
+        Self::caused(ErrorKind::of_file(&source), format!("{verb} {}", path.display()), source)
     }
 
     /// Prefixes the error with an outer operation and keeps its kind.
@@ -157,17 +80,7 @@ impl CliError {
 
     /// The whole chain in one line, outermost first.
     pub fn chain(&self) -> String {
-        let mut line = one_line(&self.context);
-        let mut next = self.source();
-        while let Some(cause) = next {
-            let text = one_line(&cause.to_string());
-            // Some libraries include the source in their message. Do not repeat it.
-            if !line.ends_with(&text) {
-                line += &format!(": {text}");
-            }
-            next = cause.source();
-        }
-        line
+        chain(self)
     }
 
     /// Formats the error for standard error, as one line of text or one JSON object.
@@ -186,8 +99,26 @@ impl CliError {
     }
 }
 
-fn one_line(text: &str) -> String {
-    text.split_whitespace().collect::<Vec<_>>().join(" ")
+impl From<HostError> for CliError {
+    fn from(error: HostError) -> Self {
+        // The outermost message stays apart from its causes, because advice goes between them.
+        let causes = error.source().map(|cause| Box::<dyn Error + Send + Sync>::from(chain(cause)));
+        let source = causes.map(|causes| causes as Source);
+        Self { kind: error.kind(), reason: error.reason(), context: error.to_string(), source }
+    }
+}
+
+impl From<OsError> for CliError {
+    fn from(error: OsError) -> Self {
+        HostError::from(error).into()
+    }
+}
+
+/// For the callbacks that a command gives to a host's daemon.
+impl From<CliError> for HostError {
+    fn from(error: CliError) -> Self {
+        Self::Relayed { kind: error.kind, reason: error.reason, message: error.chain() }
+    }
 }
 
 #[cfg(test)]
@@ -216,15 +147,5 @@ mod tests {
             (error.kind(), error.chain()),
             (ErrorKind::NoSpace, "write /dev/sdb: no space; repeat it".to_owned())
         );
-    }
-
-    #[test]
-    fn every_kind_has_its_own_code_and_word() {
-        let all = ErrorKind::ALL;
-        let codes: std::collections::BTreeSet<u8> = all.iter().map(|k| k.exit_code()).collect();
-        let words: std::collections::BTreeSet<&str> = all.iter().map(|k| k.as_str()).collect();
-        assert_eq!(codes.into_iter().collect::<Vec<_>>(), (1..=7).chain([10]).collect::<Vec<_>>());
-        assert_eq!(words.len(), all.len());
-        assert!(all.iter().all(|k| ErrorKind::of_exit_code(Some(i32::from(k.exit_code()))) == *k));
     }
 }

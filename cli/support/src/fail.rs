@@ -3,6 +3,7 @@
 use crate::error::{CliError, ErrorKind};
 use crate::sdk_error::call_failed;
 use ogee_client::MdsCallError;
+use ogee_host::HostError;
 use std::error::Error;
 use std::path::Path;
 
@@ -51,6 +52,12 @@ impl<T> ErrorContext<T> for Result<T, MdsCallError> {
 impl<T> ErrorContext<T> for Result<T, CliError> {
     fn context(self, what: impl AsRef<str>) -> Result<T, CliError> {
         self.map_err(|e| e.within(what.as_ref()))
+    }
+}
+
+impl<T> ErrorContext<T> for Result<T, HostError> {
+    fn context(self, what: impl AsRef<str>) -> Result<T, CliError> {
+        self.map_err(CliError::from).context(what)
     }
 }
 

@@ -1,18 +1,17 @@
 //! Converts SDK errors into command errors: a kind, which sets the exit code, and a message that
-//! names the object and gives advice. One table covers MDS errors, another IO errors.
+//! names the object and gives advice. [`ogee_host::mds_error`] has the table for MDS errors.
 
 use crate::error::{CliError, ErrorKind};
 use ogee_client::discovery::DiscoveryError;
 use ogee_client::{IoError, IoErrorKind, MdsCallError};
+use ogee_host::mds_error::{advice, describe};
 use ogee_proto::MdsErrorKind;
 
 /// Converts a failed MDS call. `action` names the operation and its object: `create volume golden`.
 #[must_use]
 pub fn call_failed(action: &str, error: &MdsCallError) -> CliError {
-    let (kind, hint) = advice(error.kind, &error.message);
-    let unknown =
-        if error.may_have_acted() { "; the operation may still have succeeded" } else { "" };
-    let text = format!("{action}: {}{unknown}{hint}", error.message);
+    let (kind, _) = advice(error.kind, &error.message);
+    let text = format!("{action}: {}", describe(error));
     CliError::new(kind, text).with_reason(error.kind.as_str())
 }
 
@@ -33,29 +32,6 @@ impl From<DiscoveryError> for CliError {
             DiscoveryError::NoDevCluster(_) => Self::new(ErrorKind::NotFound, error.to_string()),
             _ => Self::new(ErrorKind::Usage, error.to_string()),
         }
-    }
-}
-
-/// Returns the error kind, and advice that the MDS cannot give itself.
-fn advice(kind: MdsErrorKind, message: &str) -> (ErrorKind, &'static str) {
-    match kind {
-        MdsErrorKind::NotFound => (ErrorKind::NotFound, ""),
-        MdsErrorKind::AlreadyExists
-        | MdsErrorKind::Attached
-        | MdsErrorKind::InUse
-        | MdsErrorKind::Fenced => (ErrorKind::Conflict, ""),
-        MdsErrorKind::Denied => (ErrorKind::Denied, ""),
-        MdsErrorKind::InvalidArgument => (ErrorKind::Usage, ""),
-        MdsErrorKind::NoSpace | MdsErrorKind::Limit => (ErrorKind::NoSpace, ""),
-        // A node has answered, and the message says what is wrong with a certificate.
-        MdsErrorKind::Unavailable if message.contains(": TLS: ") => (ErrorKind::Denied, ""),
-        MdsErrorKind::NotLeader | MdsErrorKind::Unavailable => (
-            ErrorKind::Unavailable,
-            " (is the cluster running? see: systemctl status ogee-mds; a cluster in ./ogee-dev \
-             is chosen before the host's: ogee dev status)",
-        ),
-        MdsErrorKind::Outdated => (ErrorKind::Unavailable, ""),
-        MdsErrorKind::WrongCluster => (ErrorKind::Failure, ""),
     }
 }
 

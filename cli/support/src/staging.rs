@@ -7,12 +7,13 @@
 use crate::error::{CliError, ErrorKind};
 use crate::fail::{self, ErrorContext, OrError};
 use crate::lookup::open_to_write;
-use crate::open::{close_volume, release};
+use crate::open::close_volume;
 use crate::sdk_error::call_failed;
 use ogee_client::{Cluster, MdsCallError, Volume};
 use ogee_common::clock;
 use ogee_common::id::VolumeId;
 use ogee_common::name::VolumePath;
+use ogee_host::open::release;
 use ogee_proto::{MdsErrorKind, mds as m};
 use serde::Serialize;
 use std::fmt;

@@ -2,7 +2,7 @@
 
 use crate::error::CliError;
 use crate::fail::{self, OrError};
-use crate::signals::StopSignals;
+use ogee_os::signals::StopSignals;
 
 /// Runs blocking file work off the runtime. `action` names it if it panics.
 pub async fn blocking<T: Send + 'static>(

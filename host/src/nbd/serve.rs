@@ -6,31 +6,30 @@
 //! detached again, even if a later step fails. The exception is the volume of a mapped device, which
 //! stays attached for the next server. A migration's destination would take it otherwise.
 
+use crate::error::{HostError, Result, VolumeStep};
+use crate::open::{
+    close_volume, look_up_incoming, look_up_known, look_up_served, open_deferred, open_same,
+};
 use crate::served::{ServedRecord, VolumeVersion};
 use crate::socket_lock::SocketLock;
 use crate::volume_metrics::{self, serve_metrics};
-use ogee_cli_support::error::{CliError, ErrorKind, Result};
-use ogee_cli_support::fail::{self, ErrorContext, OrError};
-use ogee_cli_support::logging;
-use ogee_cli_support::lookup::position_of;
-use ogee_cli_support::open::{
-    close_volume, look_up_incoming, look_up_known, look_up_served, open_deferred, open_same,
-};
-use ogee_cli_support::signals::StopSignals;
+use futures_util::future::LocalBoxFuture;
 use ogee_client::{BlockDevice, Cluster, DeferredVolume, OpenMode, SnapshotPosition, Volume};
-use ogee_common::id::VolumeId;
+use ogee_common::id::{LayerId, VolumeId, VolumeSeq};
 use ogee_common::limits::NBD_CHANGED_CONTEXTS_MAX;
 use ogee_common::name::{VolumePath, VolumeRef};
 use ogee_metrics::{MetricSource, MetricsServer, Page};
 use ogee_nbd::{
-    CommandKind, CommandTotals, Export, ListenError, ListenOn, NbdConfig, NbdListening, NbdStats,
-    NbdTls, ServeError, Stage, TlsMode,
+    CommandKind, CommandTotals, Export, ListenOn, NbdConfig, NbdListening, NbdStats, NbdTls, Stage,
+    TlsMode,
 };
+use ogee_os::error::ErrorKind;
+use ogee_os::logging;
+use ogee_os::signals::StopSignals;
 use ogee_proto::mds::{ListSnapshotsRequest, Snapshot};
 use ogee_proto::net::{ClientProof, ServerTls};
 use serde::Serialize;
 use std::convert::Infallible;
-use std::io::Write;
 use std::net::SocketAddr;
 use std::num::NonZeroU64;
 use std::path::{Path, PathBuf};
@@ -43,6 +42,9 @@ pub trait NbdLauncher {
 
     /// Reports that the exports are served. An error stops the daemon.
     fn ready(&self, ready: &NbdReadyView) -> Result<()>;
+
+    /// Tells the supervisor of a mapping that its volume has a new size.
+    fn resized(&self, size_bytes: u64);
 }
 
 /// Options of `ogee nbd serve`.
@@ -171,8 +173,11 @@ pub fn socket_uri(socket: &Path) -> String {
 }
 
 /// Serves until a signal, and detaches the volumes.
-pub async fn run(launcher: &dyn NbdLauncher, config: &NbdServeConfig) -> Result<()> {
-    serve(launcher, config).await.context(format!("serve {} over NBD", config.names().join(", ")))
+pub fn run<'a>(
+    launcher: &'a dyn NbdLauncher,
+    config: &'a NbdServeConfig,
+) -> LocalBoxFuture<'a, Result<()>> {
+    Box::pin(serve(launcher, config))
 }
 
 async fn serve(launcher: &dyn NbdLauncher, config: &NbdServeConfig) -> Result<()> {
@@ -193,7 +198,7 @@ async fn serve(launcher: &dyn NbdLauncher, config: &NbdServeConfig) -> Result<()
     }
     let closed = tokio::select! {
         closed = close_all(&volumes) => closed,
-        () = signals.wait() => Err(fail::failure("second signal: the volumes stay attached")),
+        () = signals.wait() => Err(HostError::SecondSignal { effect: "the volumes stay attached" }),
     };
     match socket_lock {
         // An unanswered attach may have been granted. The next server must know it as its own.
@@ -220,7 +225,7 @@ impl NbdListeners {
         server.threads = config.threads.unwrap_or(server.threads);
         server.tls = tls;
         server.close_on_growth = config.close_on_growth;
-        let listening = NbdListening::open(names, server).map_err(serve_failed)?;
+        let listening = NbdListening::open(names, server)?;
         let figures =
             Arc::new(ExportMetrics { stats: listening.stats(), volumes: OnceLock::new() });
         let metrics =
@@ -305,13 +310,13 @@ async fn expect(
 ) -> Result<DeferredVolume> {
     let CheckedVolume { name, volume_id, version, .. } = *checked;
     if name.snapshot.is_some() {
-        return Err(fail::usage(format!("{name} is a snapshot; omit --incoming")));
+        return Err(HostError::IncomingSnapshotExport { name: name.clone() });
     }
     let source = match last {
         Some(last) => last.epoch,
-        None => {
-            DeferredVolume::find_source(cluster, volume_id).await.context(format!("open {name}"))?
-        }
+        None => DeferredVolume::find_source(cluster, volume_id)
+            .await
+            .map_err(|e| HostError::mds(VolumeStep::Open, name, e))?,
     };
     if let (Some(record), None) = (config.record(), last) {
         record.write(VolumeVersion { epoch: source, ..version })?;
@@ -325,15 +330,12 @@ async fn expect(
     }
 }
 
-fn outdated_device(config: &NbdServeConfig, name: &VolumeRef) -> CliError {
+fn outdated_device(config: &NbdServeConfig, name: &VolumeRef) -> HostError {
     if let Some(record) = config.record() {
         // Only `ogee nbd ls` reads the marker, and the next server tries again.
         let _ = std::fs::write(record.marker, "");
     }
-    fail::conflict(format!(
-        "{name} was rolled back or attached by another client, so the caches of its device are \
-         outdated; drop them: ogee nbd unmap {name} --force, then unmount and map again"
-    ))
+    HostError::OutdatedDevice { name: name.clone() }
 }
 
 /// Attaches the volume of a mapped device, unless it has changed since it was `last` served.
@@ -391,12 +393,10 @@ async fn attach_all(
         }
     }
     if let [first, second, ..] = in_use[..] {
-        let first = looked[first].name;
-        let second = looked[second].name;
-        return Err(fail::conflict(format!(
-            "running clients have {first} and {second}, and --steal takes only one volume; stop \
-             those clients first (ogee volume info {first})"
-        )));
+        return Err(HostError::StealsSeveral {
+            first: looked[first].name.clone(),
+            second: looked[second].name.clone(),
+        });
     }
     if let Some(index) = in_use.pop() {
         let CheckedVolume { name, volume_id, .. } = looked[index];
@@ -426,13 +426,14 @@ async fn look<'a>(
         look_up_incoming(cluster, &VolumeRef { path, snapshot: None }, None).await?;
     }
     let list = cluster.mds().list_snapshots(ListSnapshotsRequest { path: path.clone() }).await;
-    let snapshots = list.context(format!("list snapshots of {path}"))?.snapshots;
+    let snapshots =
+        list.map_err(|e| HostError::ListSnapshots { path, error: Box::new(e) })?.snapshots;
     if let Some(wanted) = &name.snapshot
         && !snapshots.iter().any(|snapshot| {
             snapshot.name == *wanted || ogee_common::name::id_text(snapshot.id) == *wanted
         })
     {
-        return Err(fail::not_found(format!("open {name}: no such snapshot")));
+        return Err(HostError::NoSuchSnapshot { name: name.clone() });
     }
     let volume_id = VolumeId(found.id);
     let takes = found.attached && writes;
@@ -456,6 +457,8 @@ fn changed_since(volume: &Volume, snapshots: &[Snapshot]) -> Vec<(String, Snapsh
     list.sort_by_key(|snapshot| std::cmp::Reverse((snapshot.layer, snapshot.seq)));
     let served = volume.attach_info().name.snapshot.as_deref();
     let others = list.into_iter().filter(|s| s.ready && Some(s.name.as_str()) != served);
+    let position_of =
+        |s: &Snapshot| SnapshotPosition { layer: LayerId(s.layer), seq: VolumeSeq(s.seq) };
     let positions = others.map(|s| (format!("ogee:changed:{}", s.name), position_of(s)));
     positions.filter(|(_, at)| volume.can_compare(*at)).take(NBD_CHANGED_CONTEXTS_MAX).collect()
 }
@@ -469,7 +472,7 @@ async fn serve_open(
     signals: &mut StopSignals,
 ) -> Result<()> {
     let NbdListeners { listening, metrics, figures } = listeners;
-    let server = listening.serve(exports.clone()).map_err(serve_failed)?;
+    let server = listening.serve(exports.clone())?;
     let at = metrics.as_ref().map(MetricsServer::addr);
     launcher.ready(&ready_view(config, &exports, &server.tcp_addrs(), at, &figures.volumes()))?;
     let sizes = exports[0].device.resized();
@@ -484,24 +487,25 @@ async fn serve_open(
     });
     let mut running = std::pin::pin!(running);
     tokio::select! {
-        ended = &mut running => return ended.map_err(serve_failed),
-        never = print_sizes(sizes), if config.mapped => match never {},
+        ended = &mut running => return ended.map_err(HostError::from),
+        never = report_sizes(launcher, sizes), if config.mapped => match never {},
         () = signals.wait() => {}
     }
     let _ = stop.send(());
     tokio::select! {
-        ended = &mut running => ended.map_err(serve_failed),
+        ended = &mut running => ended.map_err(HostError::from),
         () = signals.wait() => {
-            Err(fail::failure("second signal: requests in flight are left unanswered"))
+            Err(HostError::SecondSignal { effect: "requests in flight are left unanswered" })
         }
     }
 }
 
-/// Tells the supervisor of a mapping each new size, as a line with the number of bytes.
-async fn print_sizes(mut sizes: tokio::sync::watch::Receiver<u64>) -> Infallible {
+async fn report_sizes(
+    launcher: &dyn NbdLauncher,
+    mut sizes: tokio::sync::watch::Receiver<u64>,
+) -> Infallible {
     while sizes.changed().await.is_ok() {
-        // The supervisor may be dead. The next one learns the size from its own server.
-        let _ = writeln!(std::io::stdout(), "{}", *sizes.borrow_and_update());
+        launcher.resized(*sizes.borrow_and_update());
     }
     std::future::pending().await
 }
@@ -528,33 +532,6 @@ fn ready_view(
     };
     let exports = exports.iter().enumerate().map(export).collect();
     NbdReadyView { ready: true, socket: socket.clone(), listen: listen.to_vec(), exports, metrics }
-}
-
-pub(crate) fn serve_failed(error: ServeError) -> CliError {
-    let kind = match &error {
-        ServeError::ExportCount { .. }
-        | ServeError::ExportTwice { .. }
-        | ServeError::ExportName { .. }
-        | ServeError::Threads { .. }
-        | ServeError::Connections { .. }
-        | ServeError::Listen(ListenError::NothingInherited | ListenError::NotAListener { .. }) => {
-            ErrorKind::Usage
-        }
-        ServeError::Listen(ListenError::Socket(error)) => ErrorKind::of_socket(error),
-        ServeError::Listen(ListenError::Tcp { source, .. })
-            if source.kind() == std::io::ErrorKind::AddrInUse =>
-        {
-            ErrorKind::Conflict
-        }
-        ServeError::Contexts { .. }
-        | ServeError::Listen(_)
-        | ServeError::Thread(_)
-        | ServeError::NotDrained { .. } => ErrorKind::Failure,
-    };
-    let advice = "use --socket PATH or --listen ADDR, or start from a systemd socket unit";
-    let is_nowhere = matches!(error, ServeError::Listen(ListenError::NothingInherited));
-    let error = CliError::caused(kind, "NBD server", error);
-    if is_nowhere { error.followed_by(advice) } else { error }
 }
 
 /// The metrics of `ogee nbd serve`: connections, requests and volume statistics.
@@ -631,9 +608,7 @@ impl TlsOptions {
     /// Loads and validates the certificates.
     fn load(&self) -> Result<NbdTls> {
         let proof = if self.anonymous { ClientProof::Nothing } else { ClientProof::Certificate };
-        let certificates = ServerTls::load(&self.dir, proof).or_usage("set up TLS");
-        let certificates =
-            certificates.map_err(|e| e.with_advice("to create a certificate: ogee tls server"))?;
+        let certificates = ServerTls::load(&self.dir, proof).map_err(HostError::NbdTls)?;
         Ok(NbdTls { certificates: Arc::new(certificates), mode: self.mode })
     }
 }

@@ -24,12 +24,10 @@ use super::protocol::{ControlRefusal, DiskStats, Listed, Phase, RequestStats};
 use super::running::{Disk, DiskServer, ServedVolume, ServerThread, SocketStats, reserve};
 use super::spec::{Protocol, Spec};
 use super::state::SavedAttachment;
+use crate::error::{HostError, Result, VolumeStep};
+use crate::open::{look_up_incoming, look_up_known, open_deferred, open_same, release};
 use crate::served::VolumeVersion;
 use crate::volume_metrics::KINDS;
-use ogee_cli_support::error::{CliError, ErrorKind, Result};
-use ogee_cli_support::fail::{self, ErrorContext};
-use ogee_cli_support::open::{look_up_incoming, look_up_known, open_deferred, open_same, release};
-use ogee_cli_support::shell_words;
 use ogee_client::{
     DeferredVolume, IncomingEnd, IncomingVolume, OpStats, OpenMode, Volume, VolumeStats,
 };
@@ -39,6 +37,7 @@ use ogee_common::limits::{
     BOOT_PROFILE_RECORD_BYTES, CLIENT_REPORT_INTERVAL, VHOST_REATTACH_PAUSE,
 };
 use ogee_common::name::{VolumePath, VolumeRef};
+use ogee_os::error::ErrorKind;
 use ogee_proto::mds;
 use ogee_vhost_blk::{Identity, ServeEnd, VhostBlkStats};
 use parking_lot::Mutex;
@@ -366,7 +365,7 @@ impl Attachment {
         let volume = if self.spec.incoming && known.epoch.0 == 0 {
             if asked.is_some() {
                 let source = DeferredVolume::find_source(cluster, known.volume_id).await;
-                known.first = source.context(format!("open {name}"))?.0;
+                known.first = source.map_err(|e| HostError::mds(VolumeStep::Open, &name, e))?.0;
                 self.learn(known);
             }
             let source = AttachEpoch(known.first);
@@ -403,7 +402,7 @@ impl Attachment {
         let name = self.name();
         let volume = look_up_incoming(&context.cluster, &name, self.spec.serial.as_deref()).await?;
         if volume.id() != volume_id {
-            return Err(fail::unavailable(format!("{name} was renamed just now")));
+            return Err(HostError::Renamed { name });
         }
         Ok(volume)
     }
@@ -442,10 +441,7 @@ impl Attachment {
             LaterWriter::Somebody => {}
         }
         let Some(mode) = asked else {
-            let text = format!(
-                "{name} was attached by another client, or rolled back, since it was served here"
-            );
-            return Err(self.guest_ends_first(context, fail::conflict(text)));
+            return Err(self.guest_ends_first(context, HostError::ChangedSinceServed { name }));
         };
         // Save this before the attach. Otherwise, after a crash right after the attach, the next
         // daemon would consider the range unbroken.
@@ -488,27 +484,29 @@ impl Attachment {
     }
 
     /// Improves the error if a volume that was served here has been deleted.
-    fn if_gone(&self, context: &DaemonContext, known: AttachHistory, error: CliError) -> CliError {
+    fn if_gone(
+        &self,
+        context: &DaemonContext,
+        known: AttachHistory,
+        error: HostError,
+    ) -> HostError {
         if error.kind() != ErrorKind::NotFound || known.epoch.0 == 0 {
             return error;
         }
-        let text = format!("{} (volume {}) was deleted", self.name(), known.volume_id.0);
-        self.guest_ends_first(context, fail::not_found(text))
+        self.guest_ends_first(
+            context,
+            HostError::Deleted { name: self.name(), id: known.volume_id },
+        )
     }
 
     /// Adds advice for a volume that must no longer be served. The user must stop the guest first,
     /// or it would reconnect to whatever volume is attached to the socket next.
-    fn guest_ends_first(&self, context: &DaemonContext, error: CliError) -> CliError {
-        let DaemonMode::Control { path, .. } = &context.mode else {
-            return error
-                .with_advice("stop the virtual machine that has this socket, then this daemon");
+    fn guest_ends_first(&self, context: &DaemonContext, error: HostError) -> HostError {
+        let control = match &context.mode {
+            DaemonMode::Control { path, .. } => Some(path.clone()),
+            DaemonMode::Single(_) => None,
         };
-        let socket = self.spec.socket.to_string_lossy();
-        let control = path.to_string_lossy();
-        let words = ["ogee", "vhost-blk", "detach", "--socket", &socket, "--control", &control];
-        let command = shell_words(&words.map(str::to_owned));
-        error
-            .with_advice(&format!("stop the virtual machine that has this socket, then: {command}"))
+        HostError::GuestMustStop { why: Box::new(error), socket: self.spec.socket.clone(), control }
     }
 
     /// Serves until asked to stop. Returns an error if the server exits by itself.

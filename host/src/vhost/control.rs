@@ -10,12 +10,12 @@
 
 use super::daemon::Daemon;
 use super::protocol::{ControlRefusal, Reply, parse_request, reply_line};
-use ogee_cli_support::error::{CliError, ErrorKind, Result};
-use ogee_cli_support::fail::OnFile;
+use crate::error::{HostError, OnFile, Result};
 use ogee_common::limits::{
     VHOST_CONTROL_ACCEPT_PAUSE, VHOST_CONTROL_CONNECTIONS_MAX, VHOST_CONTROL_IDLE,
     VHOST_CONTROL_LINE_BYTES_MAX,
 };
+use ogee_os::error::ErrorKind;
 use ogee_proto::unix_socket::BoundSocket;
 use std::fs::Permissions;
 use std::io::{self, Write};
@@ -46,8 +46,8 @@ enum ControlLine {
 impl ControlSocket {
     /// Listens at `path`, accessible to the owner and optionally to `group`.
     pub(super) fn bind(path: &Path, group: Option<u32>) -> Result<Self> {
-        let (socket, listener) = BoundSocket::bind(path, Some(0o600))
-            .map_err(|e| CliError::caused(ErrorKind::of_socket(&e), "control socket", e))?;
+        let (socket, listener) =
+            BoundSocket::bind(path, Some(0o600)).map_err(HostError::ControlSocket)?;
         if group.is_some() {
             lchown(path, None, group).on_file("set the group of", path)?;
             let mode = Permissions::from_mode(0o660);

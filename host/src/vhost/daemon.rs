@@ -15,17 +15,17 @@ use super::single::SingleVolumeState;
 use super::spec::{Protocol, Spec};
 use super::state::{PersistentTable, SavedAttachment};
 use super::table::AttachmentTable;
+use crate::error::{HostError, OnFile, Result};
+use crate::open::{look_up, look_up_known, open_same};
 use crate::served::{ServedRecord, VolumeVersion};
 use crate::volume_metrics::fill_by_volume;
-use ogee_cli_support::error::{CliError, ErrorKind, Result};
-use ogee_cli_support::fail::{self, OnFile};
-use ogee_cli_support::open::{look_up, look_up_known, open_same};
 use ogee_client::{Cluster, OpenMode};
 use ogee_common::clock::{self, Instant};
 use ogee_common::id::VolumeId;
 use ogee_common::limits::VHOST_ATTACHES_PARALLEL;
 use ogee_common::name::VolumeRef;
 use ogee_metrics::Page;
+use ogee_os::error::ErrorKind;
 use ogee_proto::mds;
 use parking_lot::MutexGuard;
 use std::collections::{BTreeMap, HashMap};
@@ -323,7 +323,7 @@ impl Daemon {
 
     /// Starts an added attachment and waits for its first attempt. Removes it on failure.
     async fn start(&self, attachment: &Arc<Attachment>, begin: StartReason) -> Result<()> {
-        let ending = |_| Err(fail::unavailable("the daemon is shutting down"));
+        let ending = |_| Err(HostError::ShuttingDown);
         let started = self.begin(attachment, begin).await.unwrap_or_else(ending);
         if started.is_err() {
             // Let the task release whatever it opened first.
@@ -350,10 +350,11 @@ impl Daemon {
     async fn number(&self, which: &Which) -> Result<Option<VolumeId>, ControlRefusal> {
         let Which::Volume(text) = which else { return Ok(None) };
         let Ok(name) = VolumeRef::parse(text) else { return Ok(None) };
-        let advice = "cannot resolve the volume's name; use --socket PATH";
         match look_up(&self.context.cluster, &name).await {
             Ok(found) => Ok(Some(VolumeId(found.id))),
-            Err(e) if e.kind() == ErrorKind::Unavailable => Err(e.with_advice(advice).into()),
+            Err(e) if e.kind() == ErrorKind::Unavailable => {
+                Err(HostError::NameUnresolved { why: Box::new(e) }.into())
+            }
             Err(_) => Ok(None),
         }
     }
@@ -467,8 +468,8 @@ impl Daemon {
             if let AttachmentEnd::Failed(refusal) = ended {
                 let volume = attachment.name();
                 tracing::warn!(target: "controlpath", %volume, error = refusal.message, "volume may still be attached");
-                let text = format!("end {volume}: {}", refusal.message);
-                result = result.and(Err(CliError::new(refusal.kind, text)));
+                result =
+                    result.and(Err(HostError::End { name: volume, why: Box::new(refusal.into()) }));
             }
         }
         result.map(|()| is_released)

@@ -9,9 +9,10 @@
 use super::daemon::DaemonContext;
 use super::known::{AttachHistory, LaterWriter};
 use super::state::SavedAttachment;
-use ogee_cli_support::open::look_up_known;
-use ogee_cli_support::process::this_boot;
+use crate::open::look_up_known;
 use ogee_common::name::VolumeRef;
+use ogee_os::error::ErrorKind;
+use ogee_os::process::this_boot;
 use ogee_proto::{MdsErrorKind, mds};
 use serde::{Deserialize, Serialize};
 use std::sync::Arc;
@@ -79,7 +80,7 @@ async fn released(
     match look_up_known(&context.cluster, name, volume_id).await {
         Ok(found)
             if found.attached && epoch.0 != 0 && known.since(&found) == LaterWriter::Nobody => {}
-        Err(error) if error.kind() != ogee_cli_support::error::ErrorKind::NotFound => {
+        Err(error) if error.kind() != ErrorKind::NotFound => {
             return Err(error.chain());
         }
         _ => return Ok(()),

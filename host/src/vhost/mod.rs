@@ -35,7 +35,7 @@ mod state;
 mod table;
 mod take_over;
 
-use ogee_cli_support::error::Result;
+use crate::error::Result;
 use ogee_client::Cluster;
 use protocol::Listed;
 use std::net::SocketAddr;

@@ -7,14 +7,12 @@
 use super::daemon::DaemonContext;
 use super::running::with_socket;
 use super::spec::Spec;
-use crate::nbd::serve::serve_failed;
-use ogee_cli_support::error::Result;
-use ogee_cli_support::fail::OrError;
-use ogee_cli_support::process;
+use crate::error::{HostError, OrFailure, Result};
 use ogee_client::DeferredVolume;
 use ogee_nbd::{
     ClientObserver, Export, ListenOn, NbdConfig, NbdListening, NbdStats, NbdThreads, ServeError,
 };
+use ogee_os::process;
 use parking_lot::Mutex;
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -124,7 +122,7 @@ impl NbdSocket {
         let open = move |spec: Spec| {
             let Spec { socket: path, socket_mode: mode, socket_group: group, .. } = spec;
             config.listen.push(ListenOn::Unix { path, mode, group });
-            NbdListening::open(&[""], config).map_err(serve_failed)
+            NbdListening::open(&[""], config).map_err(HostError::from)
         };
         Ok(Self { listening: with_socket(context, spec, open).await?, threads })
     }
@@ -161,7 +159,7 @@ impl NbdExport {
     /// Removes the socket and drains the requests, up to the drain timeout.
     pub(super) async fn end(self) -> Result<()> {
         drop(self.stop);
-        self.task.await.or_failure("run the NBD server")?.map_err(serve_failed)
+        self.task.await.or_failure("run the NBD server")?.map_err(HostError::from)
     }
 }
 

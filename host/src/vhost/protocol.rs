@@ -14,9 +14,9 @@
 //! program, so there is only one version so far.
 
 use super::spec::{Protocol, Spec};
-use ogee_cli_support::error::{CliError, ErrorKind, Result};
-use ogee_cli_support::fail::{self, OrError};
+use crate::error::{HostError, OrFailure, Result};
 use ogee_common::limits::VHOST_CONTROL_LINE_BYTES_MAX;
+use ogee_os::error::ErrorKind;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use std::path::PathBuf;
 
@@ -212,15 +212,15 @@ impl ControlRefusal {
     }
 }
 
-impl From<CliError> for ControlRefusal {
-    fn from(error: CliError) -> Self {
+impl From<HostError> for ControlRefusal {
+    fn from(error: HostError) -> Self {
         Self::new(error.kind(), error.chain())
     }
 }
 
-impl From<ControlRefusal> for CliError {
+impl From<ControlRefusal> for HostError {
     fn from(refusal: ControlRefusal) -> Self {
-        Self::new(refusal.kind, refusal.message)
+        Self::Relayed { kind: refusal.kind, reason: None, message: refusal.message }
     }
 }
 
@@ -273,7 +273,7 @@ pub fn parse_request(line: &[u8]) -> Result<Request, ControlRefusal> {
 /// not UTF-8.
 pub fn request_line(request: Request) -> Result<String> {
     let asked = RequestEnvelope { version: VERSION, request };
-    Ok(serde_json::to_string(&asked).or_usage("write the request as JSON")? + "\n")
+    Ok(serde_json::to_string(&asked).map_err(HostError::EncodeRequest)? + "\n")
 }
 
 /// Encodes a reply as a line, including the newline.
@@ -291,10 +291,7 @@ pub fn parse_reply(line: &[u8]) -> Result<Reply> {
     match (version, reply) {
         (VERSION, Reply::Error(refusal)) => Err(refusal.into()),
         (VERSION, reply) => Ok(reply),
-        (version, _) => Err(fail::failure(format!(
-            "the daemon speaks version {version} on its control socket, this command version \
-             {VERSION}"
-        ))),
+        (version, _) => Err(HostError::ControlVersion { theirs: version, ours: VERSION }),
     }
 }
 

@@ -8,14 +8,13 @@
 use super::daemon::{DaemonContext, DaemonMode};
 use super::nbd_export::NbdExport;
 use super::spec::Spec;
-use ogee_cli_support::error::{CliError, ErrorKind, Result};
-use ogee_cli_support::fail::{self, OrError};
-use ogee_cli_support::logging;
-use ogee_cli_support::open::{close_incoming, close_volume};
+use crate::error::{HostError, OrFailure, Result};
+use crate::open::{close_incoming, close_volume};
 use ogee_client::{BlockDevice, DeferredVolume, IncomingEnd, IncomingVolume, Volume};
 use ogee_common::id::VolumeId;
 use ogee_common::name::VolumeRef;
 use ogee_nbd::NbdStats;
+use ogee_os::logging;
 use ogee_vhost_blk::{
     Identity, ServeEnd, ServeError, StopHandle, VhostBlkConfig, VhostBlkServer, VhostBlkSocket,
     VhostBlkStats,
@@ -25,23 +24,14 @@ use std::sync::Arc;
 use std::thread::JoinHandle;
 use tokio::sync::watch;
 
-pub(super) fn serve_failed(error: ServeError) -> CliError {
-    let kind = match &error {
-        ServeError::NumQueues { .. } | ServeError::QueueSize { .. } => ErrorKind::Usage,
-        ServeError::Socket(error) => ErrorKind::of_socket(error),
-        _ => ErrorKind::Failure,
-    };
-    CliError::caused(kind, "vhost-user socket", error)
-}
-
 /// Creates a volume's socket before the attach. The socket accepts no connections yet. Fails if the
-/// directory is missing ([`ErrorKind::NotFound`]), the path is not a socket ([`ErrorKind::Usage`]),
-/// the socket is in use ([`ErrorKind::Conflict`]), or the group or mode cannot be set.
+/// directory is missing (`ErrorKind::NotFound`), the path is not a socket (`ErrorKind::Usage`),
+/// the socket is in use (`ErrorKind::Conflict`), or the group or mode cannot be set.
 pub(super) async fn reserve(context: &DaemonContext, spec: &Spec) -> Result<VhostBlkSocket> {
     let change_marker = context.served_record(spec).map(|record| record.marker);
     let reserve = |spec: Spec| {
         VhostBlkSocket::reserve(VhostBlkConfig { change_marker, ..spec.config() })
-            .map_err(serve_failed)
+            .map_err(HostError::VhostServer)
     };
     with_socket(context, spec, reserve).await
 }
@@ -249,14 +239,14 @@ impl ServerThread {
         identity: Identity,
         name: &VolumeRef,
     ) -> Result<DiskServer> {
-        let stop = StopHandle::new().map_err(serve_failed)?;
-        let mut server =
-            VhostBlkServer::on(socket, device, identity, stop.clone()).map_err(serve_failed)?;
+        let stop = StopHandle::new().map_err(HostError::VhostServer)?;
+        let mut server = VhostBlkServer::on(socket, device, identity, stop.clone())
+            .map_err(HostError::VhostServer)?;
         if let Some(single) = context.single()
             && let Err(error) = server.allow_upgrade(single.terms()?)
         {
             logging::start_for_daemon();
-            tracing::warn!(target: "controlpath", error = serve_failed(error).chain(),
+            tracing::warn!(target: "controlpath", error = HostError::VhostServer(error).chain(),
                 "this daemon can be restarted, but not upgraded under its guest");
         }
         Self::spawn(server, stop, &name.to_string()).map(DiskServer::VhostUser)
@@ -296,8 +286,7 @@ impl ServerThread {
     pub(super) async fn end(mut self) -> Result<ServeEnd> {
         self.stop.stop();
         self.ended().await;
-        let why = "the server's thread panicked; see the daemon's log";
-        let ended = self.thread.join().map_err(|_| fail::failure(why))?;
-        ended.map_err(serve_failed)
+        let ended = self.thread.join().map_err(|_| HostError::ServerPanicked)?;
+        ended.map_err(HostError::VhostServer)
     }
 }

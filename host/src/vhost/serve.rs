@@ -11,14 +11,14 @@ use super::Launcher;
 use super::control::ControlSocket;
 use super::daemon::{Daemon, DaemonMode};
 use super::state::{PersistentTable, SavedAttachment, StateFile, TableStore};
+use crate::error::{HostError, Result};
 use crate::socket_lock::SocketLock;
 use crate::volume_metrics::serve_metrics;
-use ogee_cli_support::beside;
-use ogee_cli_support::error::Result;
-use ogee_cli_support::fail;
-use ogee_cli_support::logging;
-use ogee_cli_support::signals::StopSignals;
+use futures_util::future::LocalBoxFuture;
 use ogee_metrics::MetricsServer;
+use ogee_os::files::beside;
+use ogee_os::logging;
+use ogee_os::signals::StopSignals;
 use rustix::fs::Mode;
 use rustix::process::umask;
 use std::net::SocketAddr;
@@ -48,7 +48,14 @@ pub struct ServeConfig {
 
 /// Runs `ogee vhost-blk serve`. Fails if the control socket or metrics address cannot be bound, the
 /// state file is invalid, or a detach fails at shutdown.
-pub async fn run(launcher: &dyn Launcher, config: &ServeConfig) -> Result<()> {
+pub fn run<'a>(
+    launcher: &'a dyn Launcher,
+    config: &'a ServeConfig,
+) -> LocalBoxFuture<'a, Result<()>> {
+    Box::pin(serve(launcher, config))
+}
+
+async fn serve(launcher: &dyn Launcher, config: &ServeConfig) -> Result<()> {
     let mut signals = StopSignals::listen()?;
     let socket_lock = SocketLock::take(&config.control, MANY_VOLUMES)?;
     let PreparedDaemon { daemon, control, metrics, volumes } =
@@ -80,7 +87,7 @@ pub async fn run(launcher: &dyn Launcher, config: &ServeConfig) -> Result<()> {
     let _ = accepting.await;
     let ended = tokio::select! {
         ended = daemon.end() => ended,
-        () = signals.wait() => Err(fail::failure("second signal: volumes stay attached")),
+        () = signals.wait() => Err(HostError::SecondSignal { effect: "volumes stay attached" }),
     };
     // If a volume may still be attached, keep the client id for the next daemon.
     if let Ok(true) = ended {

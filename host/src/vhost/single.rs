@@ -10,16 +10,17 @@ use super::known::AttachHistory;
 use super::spec::Spec;
 use super::state::{PersistentTable, SavedAttachment, TableStore};
 use super::{Launcher, take_over};
+use crate::error::{HostError, Result};
+use crate::open::{look_up_known, look_up_served};
 use crate::socket_lock::{Follows, SocketLock};
 use crate::volume_metrics::serve_metrics;
-use ogee_cli_support::error::{CliError, ErrorKind, Result};
-use ogee_cli_support::fail;
-use ogee_cli_support::open::{look_up_known, look_up_served};
-use ogee_cli_support::signals::StopSignals;
+use futures_util::future::LocalBoxFuture;
 use ogee_client::{Cluster, Volume};
 use ogee_common::id::VolumeId;
 use ogee_common::name::VolumeRef;
 use ogee_metrics::MetricsServer;
+use ogee_os::error::ErrorKind;
+use ogee_os::signals::StopSignals;
 use ogee_vhost_blk::{HandOverTerms, VhostBlkStats};
 use parking_lot::Mutex;
 use std::convert::Infallible;
@@ -93,7 +94,14 @@ pub(super) struct LockedSocket {
 
 /// Serves one volume until a signal arrives or another daemon takes over. Returns the volume if it
 /// was attached at startup and detached at the end.
-pub async fn run(launcher: &dyn Launcher, config: &SingleConfig) -> Result<Option<Volume>> {
+pub fn run<'a>(
+    launcher: &'a dyn Launcher,
+    config: &'a SingleConfig,
+) -> LocalBoxFuture<'a, Result<Option<Volume>>> {
+    Box::pin(serve(launcher, config))
+}
+
+async fn serve(launcher: &dyn Launcher, config: &SingleConfig) -> Result<Option<Volume>> {
     let mut signals = StopSignals::listen()?;
     let spec = &config.spec;
     let name = config.spec.name()?;
@@ -135,7 +143,7 @@ pub async fn run(launcher: &dyn Launcher, config: &SingleConfig) -> Result<Optio
     let ended = tokio::select! {
         ended = attachment.wait_ended() => ended,
         () = signals.wait() => {
-            return Err(fail::failure("second signal: the volume stays attached"));
+            return Err(HostError::SecondSignal { effect: "the volume stays attached" });
         }
     };
     match ended {
@@ -163,7 +171,7 @@ async fn lock_socket(
         if socket_lock.identify(volume_id)? == Follows::Another {
             cluster = launcher.connect(NonZeroU64::new(socket_lock.client()))?;
         }
-        Ok::<_, CliError>((cluster, volume_id))
+        Ok::<_, HostError>((cluster, volume_id))
     };
     let (cluster, volume_id) = identify.await.inspect_err(|_| socket_lock.not_attached())?;
     let begin = StartReason::Asked { steal: config.steal };
@@ -185,10 +193,9 @@ async fn resolve_volume(
     match look_up_known(cluster, name, before).await {
         Err(error) if error.kind() == ErrorKind::NotFound => Ok(named),
         // Never take a volume from another client unless the user named that volume.
-        Ok(found) if takes => Err(fail::conflict(format!(
-            "the guest of this socket still runs, and its volume is called {} now; to keep serving it, omit --steal and --incoming; for the new {name}, use another socket",
-            found.path
-        ))),
+        Ok(found) if takes => {
+            Err(HostError::GuestHasRenamedVolume { name: name.clone(), new_path: found.path })
+        }
         found => found.map(|_| before),
     }
 }

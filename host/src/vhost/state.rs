@@ -17,10 +17,10 @@ use super::protocol::ControlRefusal;
 use super::single::SingleVolumeState;
 use super::spec::Spec;
 use super::table::AttachmentTable;
-use ogee_cli_support::error::{CliError, ErrorKind, Result};
-use ogee_cli_support::fail::{self, OnFile, OrError};
-use ogee_cli_support::{beside, lock_file, replace_file};
+use crate::error::{HostError, OnFile, OrFailure, Result};
 use ogee_common::limits::{VHOST_STATE_BYTES_MAX, VHOST_VOLUMES_MAX};
+use ogee_os::error::ErrorKind;
+use ogee_os::files::{beside, replace_file, try_lock};
 use parking_lot::{Mutex, MutexGuard};
 use serde::{Deserialize, Serialize};
 use std::fs::File;
@@ -85,11 +85,13 @@ impl StateFile {
         let lock_path = beside(path, ".lock");
         let lock = File::options().create(true).append(true).mode(0o600).open(&lock_path);
         let lock = lock.on_file("open", &lock_path)?;
-        lock_file(&lock, &lock_path, &format!("{}: another daemon uses it", path.display()))?;
+        if !try_lock(&lock, &lock_path)? {
+            return Err(HostError::StateInUse { path: path.to_owned() });
+        }
         let volumes = match File::open(path) {
             Ok(file) => read(file, path)?,
             Err(e) if e.kind() == std::io::ErrorKind::NotFound => vec![],
-            Err(e) => return Err(CliError::file("open", path, e)),
+            Err(e) => return Err(HostError::file("open", path, e)),
         };
         Ok((Self { path: path.to_owned(), _lock: lock }, volumes))
     }
@@ -97,7 +99,7 @@ impl StateFile {
     /// Durably replaces the contents. Blocks. After an error, the file has either the old or the
     /// new contents.
     pub(crate) fn save(&self, volumes: Vec<SavedAttachment>) -> Result<()> {
-        replace_file(&self.path, &text_of(volumes)?, Some(0o600))
+        Ok(replace_file(&self.path, &text_of(volumes)?, Some(0o600))?)
     }
 }
 
@@ -110,10 +112,7 @@ fn read(file: File, path: &Path) -> Result<Vec<SavedAttachment>> {
     let mut text = vec![];
     let limit = u64::try_from(VHOST_STATE_BYTES_MAX).unwrap_or(u64::MAX);
     file.take(limit + 1).read_to_end(&mut text).on_file("read", path)?;
-    parse(&text).map_err(|why| {
-        let text = format!("{}: invalid state file: {why}", path.display());
-        fail::failure(text + "; fix it, or move it away to start with nothing attached")
-    })
+    parse(&text).map_err(|why| HostError::InvalidState { path: path.to_owned(), why })
 }
 
 /// Parses and validates a state file.

@@ -6,26 +6,20 @@
 
 use super::Launcher;
 use super::attachment::StartReason;
-use super::running::{Disk, DiskServer, ServedVolume, ServerThread, serve_failed};
+use super::running::{Disk, DiskServer, ServedVolume, ServerThread};
 use super::single::LockedSocket;
 use super::spec::Spec;
+use crate::error::{HostError, OrFailure, Result, VolumeStep};
+use crate::open::{look_up_incoming, look_up_known, open_same};
 use crate::socket_lock::SocketLock;
-use ogee_cli_support::error::{CliError, ErrorKind, Result};
-use ogee_cli_support::fail;
-use ogee_cli_support::open::{look_up_incoming, look_up_known, open_same};
-use ogee_cli_support::sdk_error::call_failed;
-use ogee_cli_support::signals::StopSignals;
-use ogee_cli_support::work::blocking;
 use ogee_client::{BlockDevice, OpenError, OpenMode, StandbyVolume};
 use ogee_common::id::{LayerId, VolumeId};
 use ogee_common::name::{VolumePath, VolumeRef};
+use ogee_os::signals::StopSignals;
 use ogee_vhost_blk::{
     HandOverError, Identity, StopHandle, TakenOver, Upgrade, VhostBlkConfig, VhostBlkServer,
-    WireError,
 };
 use std::num::NonZeroU64;
-
-const TAKING: &str = "take over";
 
 /// The string that both daemons must agree on. They compare it verbatim.
 pub(super) fn subject(spec: &Spec) -> String {
@@ -39,8 +33,8 @@ pub(super) fn subject(spec: &Spec) -> String {
 pub(super) async fn ask(spec: &Spec, signals: &mut StopSignals) -> Result<Option<Upgrade>> {
     let config = spec.config();
     let terms = subject(spec);
-    let begin = move || Upgrade::begin(&config, &terms).map_err(failed);
-    or_stopped(signals, blocking(TAKING, begin)).await
+    let begin = move || Upgrade::begin(&config, &terms);
+    or_stopped(signals, blocking(begin)).await
 }
 
 /// Cancels `work` on a signal. Only for steps that take nothing from the running daemon.
@@ -50,7 +44,7 @@ async fn or_stopped<T>(
 ) -> Result<T> {
     tokio::select! {
         done = work => done,
-        () = signals.wait() => Err(failed(HandOverError::Stopped)),
+        () = signals.wait() => Err(HostError::HandOver(HandOverError::Stopped)),
     }
 }
 
@@ -91,8 +85,7 @@ pub(super) async fn run(
         let volume = tokio::select! {
             attached = standby.attach() => attached.map_err(|e| not_attached(name, e))?,
             () = signals.wait() => {
-                let text = format!("attach {name}: stopped before the MDS answered");
-                return Err(fail::unavailable(text));
+                return Err(HostError::AttachStopped { name: name.clone() });
             }
         };
         taken.run(Disk::Attached(volume), name)?
@@ -122,11 +115,11 @@ fn check_volume(name: &VolumeRef, found: VolumeId, upgrade: &Upgrade) -> Result<
     if found.0 == upgrade.volume() {
         return Ok(());
     }
-    let text = format!(
-        "{name} is volume {found} now, and the running daemon serves volume {}: it keeps serving",
-        upgrade.volume()
-    );
-    Err(CliError::new(ErrorKind::NotTakenOver, text))
+    Err(HostError::UpgradeOfOtherVolume {
+        name: name.clone(),
+        found,
+        served: VolumeId(upgrade.volume()),
+    })
 }
 
 /// Performs the hand-over. A signal aborts it, or, if that is too late, stops the server as soon as
@@ -143,11 +136,10 @@ async fn take<D: BlockDevice>(
     let change_marker = spec.served_record(None).map(|record| record.marker);
     let config = VhostBlkConfig { identity, change_marker, ..spec.config() };
     let client = upgrade.client();
-    let stop = StopHandle::new().map_err(serve_failed)?;
+    let stop = StopHandle::new().map_err(HostError::VhostServer)?;
     let stops = stop.clone();
-    let take =
-        move || upgrade.prepare(device, config, stops).map_err(failed)?.take().map_err(failed);
-    let mut taking = std::pin::pin!(blocking(TAKING, take));
+    let take = move || upgrade.prepare(device, config, stops)?.take();
+    let mut taking = std::pin::pin!(blocking(take));
     let taken = tokio::select! {
         taken = &mut taking => taken,
         () = signals.wait() => {
@@ -156,31 +148,26 @@ async fn take<D: BlockDevice>(
         }
     };
     let TakenOver { server, socket_lock } = taken?;
-    let lost = || fail::failure("the running daemon did not hand over its socket lock");
-    let socket_lock =
-        SocketLock::handed_over(&spec.socket, &spec.volume, socket_lock.ok_or_else(lost)?, client)?;
+    let socket_lock = SocketLock::handed_over(
+        &spec.socket,
+        &spec.volume,
+        socket_lock.ok_or(HostError::LockNotHandedOver)?,
+        client,
+    )?;
     Ok(TakenServer { server, stop, socket_lock })
 }
 
-fn not_attached(name: &VolumeRef, error: OpenError) -> CliError {
-    match error {
-        OpenError::Attach { source, .. } => {
-            call_failed(&format!("attach {name} for the running daemon's guest"), &source)
-        }
-        other => CliError::caused(ErrorKind::Failure, format!("attach {name}"), other),
-    }
+fn not_attached(name: &VolumeRef, error: OpenError) -> HostError {
+    let step = match error {
+        OpenError::Attach { .. } => VolumeStep::AttachForGuest,
+        _ => VolumeStep::Attach,
+    };
+    HostError::open(step, name, error)
 }
 
-fn failed(error: HandOverError) -> CliError {
-    use ogee_vhost_blk::SocketError;
-    let kind = match &error {
-        HandOverError::Refused(_)
-        | HandOverError::Version { .. }
-        | HandOverError::OtherUser { .. } => ErrorKind::NotTakenOver,
-        HandOverError::Wire(WireError::TimedOut { .. }) => ErrorKind::Unavailable,
-        HandOverError::Socket(SocketError::PathTooLong { .. }) => ErrorKind::Usage,
-        HandOverError::Serve(_) => ErrorKind::Usage,
-        _ => ErrorKind::Failure,
-    };
-    CliError::caused(kind, "take over from the running daemon", error)
+/// Runs a blocking step of the hand-over off the runtime.
+async fn blocking<T: Send + 'static>(
+    step: impl FnOnce() -> Result<T, HandOverError> + Send + 'static,
+) -> Result<T> {
+    tokio::task::spawn_blocking(step).await.or_failure("take over")?.map_err(HostError::HandOver)
 }

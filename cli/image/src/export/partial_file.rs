@@ -8,7 +8,7 @@ use crate::Result;
 use crate::error::CliError;
 use crate::import::lock_for_writing;
 use ogee_cli_support::fail::{self, OnFile};
-use ogee_cli_support::{beside, lock_file, sync_folder_of};
+use ogee_os::files::{beside, sync_folder_of, try_lock};
 use rustix::fs::{CWD, RenameFlags, renameat_with};
 use rustix::io::Errno;
 use std::fs::{File, OpenOptions};
@@ -50,8 +50,10 @@ impl PartialFile {
         let open =
             OpenOptions::new().read(true).write(true).create(true).truncate(false).open(&partial);
         let file = open.on_file("create", &partial)?;
-        let in_use = format!("{} is being written by another process", partial.display());
-        lock_file(&file, &partial, &in_use)?;
+        if !try_lock(&file, &partial)? {
+            let in_use = format!("{} is being written by another process", partial.display());
+            return Err(fail::conflict(in_use));
+        }
         let target = target.to_owned();
         let this =
             Self { file, partial, target, replace, _old: old, scratch_dir: None, committed: false };
@@ -99,7 +101,7 @@ impl PartialFile {
             _ => CliError::file("rename to", &self.target, e),
         })?;
         self.committed = true;
-        sync_folder_of(&self.target)
+        Ok(sync_folder_of(&self.target)?)
     }
 }
 

@@ -10,7 +10,6 @@ use super::target::Target;
 use crate::Result;
 use crate::copy_out::{copy_changes, copy_out};
 use crate::rbd_diff::DiffHeader;
-use crate::signals::StopSignals;
 use clap::ValueEnum;
 use ogee_cli_support::fail;
 use ogee_cli_support::lookup::{find_snapshot, position_of};
@@ -18,6 +17,7 @@ use ogee_cli_support::progress::Progress;
 use ogee_cli_support::work::{blocking, unless_stopped};
 use ogee_client::{BlockDevice, Cluster, Volume};
 use ogee_common::name::VolumeRef;
+use ogee_os::signals::StopSignals;
 use std::fs::File;
 use std::path::{Path, PathBuf};
 

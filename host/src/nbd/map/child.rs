@@ -8,10 +8,10 @@
 
 use super::files::MappingFiles;
 use super::shutdown::scoped_command;
+use crate::error::{HostError, OrFailure, Result};
 use crate::served::ServedRecord;
-use ogee_cli_support::error::{CliError, ErrorKind, Result};
-use ogee_cli_support::fail::{self, OrError};
-use ogee_cli_support::process::{DETACH_VARIABLE, ProcessHandle, is_readable, program};
+use ogee_os::error::ErrorKind;
+use ogee_os::process::{DETACH_VARIABLE, ProcessHandle, is_readable, program};
 use rustix::event::{PollFd, PollFlags, poll};
 use std::ffi::OsString;
 use std::fs::File;
@@ -73,9 +73,9 @@ pub(crate) fn start(
         ChildSession::Own => command.env(DETACH_VARIABLE, "1"),
         ChildSession::Parents => command.env_remove(DETACH_VARIABLE).process_group(0),
     };
-    let failed = |e| CliError::caused(ErrorKind::Failure, "start an ogee process", e);
+    let failed = |e| HostError::internal("start an ogee process", e);
     let mut child = command.spawn().map_err(failed)?;
-    let mut stdout = child.stdout.take().ok_or(fail::failure("no pipe to the new process"))?;
+    let mut stdout = child.stdout.take().ok_or(HostError::NoPipe)?;
     match next_line(&mut stdout, stop).map_err(failed)? {
         Some(line) => {
             let line =
@@ -94,7 +94,7 @@ pub(crate) fn start(
             let kind = ErrorKind::of_exit_code(status.code());
             let said =
                 last_error(files, logged).unwrap_or_else(|| format!("it exited with {status}"));
-            Err(CliError::new(kind, said))
+            Err(HostError::Relayed { kind, reason: None, message: said })
         }
     }
 }
@@ -159,7 +159,7 @@ pub(crate) fn release_volume(files: &MappingFiles) -> Result<()> {
 
 /// Stops the server of a mapping, if one runs. The volume stays attached for the next server.
 pub(crate) fn end_server(files: &MappingFiles) -> Result<()> {
-    find_server(files).map_or(Ok(()), |server| server.end(END_LIMIT))
+    find_server(files).map_or(Ok(()), |server| Ok(server.end(END_LIMIT)?))
 }
 
 fn is_server(arguments: &[&[u8]], socket: &[u8]) -> bool {

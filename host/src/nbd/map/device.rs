@@ -5,8 +5,7 @@
 //! It misses a use that starts after the check, so `unmap` also opens the device exclusively, which
 //! excludes mounts and swap.
 
-use ogee_cli_support::error::Result;
-use ogee_cli_support::fail::OnFile;
+use crate::error::{OnFile, Result};
 use std::collections::BTreeSet;
 use std::fs::DirEntry;
 use std::path::{Path, PathBuf};

@@ -17,10 +17,9 @@
 use super::child;
 use super::device::{System, device_path};
 use super::supervisor::backend;
+use crate::error::{HostError, OnFile, OrFailure, Result};
 use crate::served::ServedRecord;
-use ogee_cli_support::error::{CliError, Result};
-use ogee_cli_support::fail::{OnFile, OrError};
-use ogee_cli_support::lock_file;
+use ogee_os::files::{open_to_append, replace_file, try_lock};
 use serde::{Deserialize, Serialize};
 use sha2::{Digest, Sha256};
 use std::fs::{DirBuilder, File};
@@ -112,7 +111,7 @@ impl MappingFiles {
     /// Opens the log for appending.
     pub(crate) fn open_log(&self) -> Result<File> {
         let path = self.log();
-        let file = ogee_cli_support::open_to_append(&path)?;
+        let file = open_to_append(&path)?;
         if file.metadata().is_ok_and(|log| log.len() > LOG_BYTES_MAX) {
             file.set_len(0).on_file("shorten", &path)?;
         }
@@ -123,8 +122,8 @@ impl MappingFiles {
     /// `ErrorKind::Conflict` if there is another one.
     pub(crate) fn lock(&self) -> Result<File> {
         let path = self.file("lock");
-        let file = ogee_cli_support::open_to_append(&path)?;
-        lock_file(&file, &path, "another process supervises this mapping").map(|()| file)
+        let file = open_to_append(&path)?;
+        try_lock(&file, &path)?.then_some(file).ok_or(HostError::Supervised)
     }
 
     /// The record, if there is a readable one.
@@ -135,7 +134,7 @@ impl MappingFiles {
     /// Writes the record atomically.
     pub(crate) fn save(&self, record: &MappingRecord) -> Result<()> {
         let text = serde_json::to_string(record).or_failure("write the record of a mapping")?;
-        ogee_cli_support::replace_file(&self.file("json"), &text, None)
+        Ok(replace_file(&self.file("json"), &text, None)?)
     }
 
     /// Removes the record: nothing is mapped any more.
@@ -154,7 +153,7 @@ pub fn records(dir: &Path) -> Result<Vec<MappingRecord>> {
     let entries = match std::fs::read_dir(dir) {
         Ok(entries) => entries,
         Err(e) if e.kind() == std::io::ErrorKind::NotFound => return Ok(vec![]),
-        Err(e) => return Err(CliError::file("read", dir, e)),
+        Err(e) => return Err(HostError::file("read", dir, e)),
     };
     let files = entries.filter_map(|entry| Some(entry.ok()?.path()));
     let json = files.filter(|path| path.extension().is_some_and(|e| e == "json"));
@@ -259,7 +258,7 @@ fn line(dir: &Path, record: MappingRecord) -> MappingRow {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use ogee_cli_support::error::ErrorKind;
+    use ogee_os::error::ErrorKind;
 
     fn record(volume: &str, index: u32) -> MappingRecord {
         MappingRecord {

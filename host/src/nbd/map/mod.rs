@@ -27,18 +27,17 @@ pub use shutdown::{unmap_at_shutdown, watch_at_shutdown};
 pub use supervisor::{MappingOptions, MappingPlan};
 pub use unmap::{Unmapped, find_device, unmap};
 
+use crate::error::{HostError, OrFailure, Result};
 use child::ChildSession;
 use device::{System, device_path};
-use ogee_cli_support::error::Result;
-use ogee_cli_support::fail::{self, OrError};
-use ogee_cli_support::process::detach_if_asked;
-use ogee_cli_support::signals::StopSignals;
+use futures_util::future::BoxFuture;
 use ogee_nbd::kernel::KernelNbd;
+use ogee_os::process::detach_if_asked;
+use ogee_os::signals::StopSignals;
 use serde::{Deserialize, Serialize};
 use std::ffi::OsString;
 use std::os::unix::net::UnixStream;
 use std::path::PathBuf;
-use supervisor::{kernel_failed, mapped_already};
 
 /// A mapping that is ready. A supervisor in the background sends this to its parent as JSON.
 #[derive(Debug, Clone, Serialize, Deserialize)]
@@ -69,15 +68,15 @@ pub fn start_supervisor(plan: &MappingPlan) -> Result<Mapped> {
         && child::find_supervisor(record.supervisor_pid, &volume).is_some()
     {
         return match plan.options.device {
-            Some(wanted) if wanted != record.index => Err(mapped_already(record.index)),
-            _ if plan.options.read_only && !record.read_only => Err(fail::conflict(format!(
-                "already mapped for writing; first: ogee nbd unmap {volume}"
-            ))),
+            Some(wanted) if wanted != record.index => Err(HostError::MappedAlready(record.index)),
+            _ if plan.options.read_only && !record.read_only => {
+                Err(HostError::MappedForWriting { name: plan.volume.clone() })
+            }
             _ => Ok(Mapped::of(&record, true)),
         };
     }
     // Report the most common mistakes directly instead of in a log.
-    KernelNbd::open().map_err(kernel_failed)?;
+    KernelNbd::open().map_err(HostError::Kernel)?;
     plan.files.make_dir()?;
     let mut arguments: Vec<OsString> =
         vec!["nbd".into(), "map".into(), volume.into(), "--foreground".into()];
@@ -85,28 +84,30 @@ pub fn start_supervisor(plan: &MappingPlan) -> Result<Mapped> {
     arguments.extend([OsString::from("--socket-dir"), plan.files.dir().into()]);
     arguments.extend(plan.cluster.iter().cloned());
     let ready = child::start(&plan.files, &arguments, ChildSession::Own, None)?;
-    let ready = ready.ok_or_else(|| fail::failure("the supervisor was stopped"))?;
+    let ready = ready.ok_or(HostError::SupervisorStopped)?;
     serde_json::from_value(ready.line).or_failure("parse the supervisor's output")
 }
 
+/// Reports that a mapping is ready. An error stops the supervisor.
+pub type OnMapped = Box<dyn FnOnce(&Mapped) -> Result<()> + Send>;
+
 /// Runs the supervisor in this process. Calls `ready` once with the mapping.
-pub async fn supervise(
-    plan: MappingPlan,
-    ready: impl FnOnce(&Mapped) -> Result<()> + Send + 'static,
-) -> Result<()> {
-    detach_if_asked();
-    let mut signals = StopSignals::listen()?;
-    plan.files.make_dir()?;
-    let (stop, stopped) = UnixStream::pair().or_failure("create a socket pair")?;
-    let mut supervising = tokio::task::spawn_blocking(move || {
-        supervisor::supervise(&plan, &stopped, |record| ready(&Mapped::of(record, false)))
-    });
-    let ended = tokio::select! {
-        ended = &mut supervising => ended,
-        () = signals.wait() => {
-            drop(stop);
-            supervising.await
-        }
-    };
-    ended.or_failure("supervise the mapping")?
+pub fn supervise(plan: MappingPlan, ready: OnMapped) -> BoxFuture<'static, Result<()>> {
+    Box::pin(async move {
+        detach_if_asked();
+        let mut signals = StopSignals::listen()?;
+        plan.files.make_dir()?;
+        let (stop, stopped) = UnixStream::pair().or_failure("create a socket pair")?;
+        let mut supervising = tokio::task::spawn_blocking(move || {
+            supervisor::supervise(&plan, &stopped, |record| ready(&Mapped::of(record, false)))
+        });
+        let ended = tokio::select! {
+            ended = &mut supervising => ended,
+            () = signals.wait() => {
+                drop(stop);
+                supervising.await
+            }
+        };
+        ended.or_failure("supervise the mapping")?
+    })
 }

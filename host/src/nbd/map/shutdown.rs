@@ -14,10 +14,8 @@
 use super::child;
 use super::device::{System, device_path};
 use super::files::{DIR_DEFAULT, MappingFiles, MappingRecord, records};
-use super::supervisor::kernel_failed;
 use super::unmap::take_down;
-use ogee_cli_support::error::Result;
-use ogee_cli_support::fail::{self, OrError};
+use crate::error::{HostError, OrFailure, Result};
 use ogee_common::clock;
 use ogee_nbd::kernel::KernelNbd;
 use std::fs::File;
@@ -131,8 +129,8 @@ fn abandon(files: &MappingFiles, record: &MappingRecord) -> Result<()> {
     if let Some(server) = child::find_server(files) {
         server.kill()?;
     }
-    let mut kernel = KernelNbd::open().map_err(kernel_failed)?;
-    kernel.disconnect(record.index).map_err(kernel_failed)?;
+    let mut kernel = KernelNbd::open().map_err(HostError::Kernel)?;
+    kernel.disconnect(record.index).map_err(HostError::Kernel)?;
     files.forget();
     Ok(())
 }
@@ -148,12 +146,15 @@ fn for_each_mapping(
     let dir = Path::new(DIR_DEFAULT);
     let mapped = records(dir)?;
     let one = |record: &MappingRecord| {
-        work(&MappingFiles::of(dir, &record.volume), record).map_err(|e| e.within(&record.volume))
+        work(&MappingFiles::of(dir, &record.volume), record).map_err(|e| HostError::AtShutdown {
+            volume: record.volume.clone(),
+            source: Box::new(e),
+        })
     };
     std::thread::scope(|scope| {
         let threads: Vec<_> = mapped.iter().map(|record| scope.spawn(|| one(record))).collect();
-        threads.into_iter().try_for_each(|thread| {
-            thread.join().unwrap_or_else(|_| Err(fail::failure("a thread panicked")))
-        })
+        threads
+            .into_iter()
+            .try_for_each(|thread| thread.join().unwrap_or(Err(HostError::ThreadPanicked)))
     })
 }

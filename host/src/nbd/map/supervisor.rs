@@ -22,15 +22,14 @@
 use super::child::{self, ChildSession, ReadyChild};
 use super::device::{System, device_path};
 use super::files::{MappingFiles, MappingRecord};
+use crate::error::{HostError, OrFailure, Result};
 use crate::served::ServedRecord;
-use ogee_cli_support::error::{CliError, ErrorKind, Result};
-use ogee_cli_support::fail::{self, OrError};
-use ogee_cli_support::logging;
-use ogee_cli_support::process::ProcessHandle;
 use ogee_common::backoff::Backoff;
 use ogee_common::name::VolumeRef;
 use ogee_nbd::client::{self, Negotiated};
 use ogee_nbd::kernel::{Attach, KernelError, KernelNbd, is_taken};
+use ogee_os::logging;
+use ogee_os::process::ProcessHandle;
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use std::ffi::OsString;
 use std::fs::File;
@@ -111,7 +110,7 @@ pub(crate) fn supervise(
     ready: impl FnOnce(&MappingRecord) -> Result<()>,
 ) -> Result<()> {
     let lock = plan.files.lock()?;
-    let kernel = KernelNbd::open().map_err(kernel_failed)?;
+    let kernel = KernelNbd::open().map_err(HostError::Kernel)?;
     // Stop a server left by a previous supervisor, because we cannot watch its sockets. The kernel
     // resends its requests in flight to the new server.
     child::end_server(&plan.files)?;
@@ -130,7 +129,9 @@ pub(crate) fn supervise(
     let mut supervisor =
         Supervisor { plan, kernel, system, stop, server, live, saved, number, _lock: lock };
     let (index, size_bytes) = match (found, plan.options.device) {
-        (Some(index), Some(wanted)) if index != wanted => return Err(mapped_already(index)),
+        (Some(index), Some(wanted)) if index != wanted => {
+            return Err(HostError::MappedAlready(index));
+        }
         (Some(index), _) => (index, plan.files.record().map_or(0, |record| record.size_bytes)),
         (None, _) => match supervisor.attach()? {
             Some(attached) => attached,
@@ -163,9 +164,9 @@ impl Supervisor<'_> {
         if steal {
             // Check first, so that we do not steal the volume and then fail to get a device.
             if let Some(index) = device.filter(|index| self.system.is_attached(*index)) {
-                return Err(kernel_failed(KernelError::InUse { index }));
+                return Err(HostError::Kernel(KernelError::InUse { index }));
             }
-            self.kernel.check_permission().map_err(kernel_failed)?;
+            self.kernel.check_permission().map_err(HostError::Kernel)?;
         }
         // A new device has no caches.
         ServedRecord::beside(&self.plan.files.socket()).forget()?;
@@ -190,7 +191,7 @@ impl Supervisor<'_> {
         let backend = self.plan.backend();
         let fds: Vec<_> = sockets.iter().map(AsFd::as_fd).collect();
         let options = self.attach_options(size_and_flags, None, &backend);
-        let index = self.kernel.connect(&options, &fds).map_err(kernel_failed)?;
+        let index = self.kernel.connect(&options, &fds).map_err(HostError::Kernel)?;
         self.live = sockets;
         Ok((index, size_and_flags.size_bytes))
     }
@@ -274,7 +275,7 @@ impl Supervisor<'_> {
             match self.kernel.reconnect(index, &options, socket.as_fd()) {
                 Ok(()) => size_bytes = negotiated.size_bytes,
                 Err(error) if error.is_errno(EINVAL) => return Ok(None),
-                Err(error) => return Err(kernel_failed(error)),
+                Err(error) => return Err(HostError::Kernel(error)),
             }
             if !is_taken(&socket).or_failure("check a connection")? {
                 // The kernel has not noticed yet that the old one is dead.
@@ -306,7 +307,7 @@ impl Supervisor<'_> {
         let limit = limit.and_then(|limit| Timespec::try_from(limit).ok());
         match poll(&mut waits, limit.as_ref()) {
             Ok(_) | Err(rustix::io::Errno::INTR) => {}
-            Err(e) => return Err(CliError::caused(ErrorKind::Failure, "wait for connections", e)),
+            Err(e) => return Err(HostError::internal("wait for connections", e)),
         }
         let reported: Vec<bool> = waits.iter().map(|wait| !wait.revents().is_empty()).collect();
         drop(waits);
@@ -322,7 +323,7 @@ impl Supervisor<'_> {
         {
             match self.kernel.resize(index, &self.plan.backend(), grown) {
                 Ok(()) => *size_bytes = grown,
-                Err(e) => tracing::warn!(target: "controlpath", "{}", kernel_failed(e).chain()),
+                Err(e) => tracing::warn!(target: "controlpath", "{}", HostError::Kernel(e).chain()),
             }
         }
         if let Some(running) = &mut self.server
@@ -386,27 +387,6 @@ impl Supervisor<'_> {
     }
 }
 
-/// The error for a volume that is mapped on another device than the wanted one.
-pub(crate) fn mapped_already(index: u32) -> CliError {
-    fail::conflict(format!("already mapped on {}", device_path(index).display()))
-}
-
-/// Converts a kernel error and adds advice.
-pub(crate) fn kernel_failed(error: KernelError) -> CliError {
-    let (kind, advice) = match &error {
-        KernelError::NoModule => (
-            ErrorKind::Failure,
-            "; load it: modprobe nbd; without the module use nbdfuse and a loop device (docs/guide/bare-host.md), or ogee vhost-blk for a virtual machine",
-        ),
-        KernelError::InUse { .. } => {
-            (ErrorKind::Conflict, "; choose another one, or omit --device")
-        }
-        KernelError::Refused { .. } => (ErrorKind::Failure, "; dmesg may say why"),
-        _ => (ErrorKind::Failure, ""),
-    };
-    CliError::new(kind, CliError::caused(kind, "the kernel's NBD client", error).chain() + advice)
-}
-
 /// How a volume is mapped. The command line and `/etc/ogee/nbdtab` set these options.
 #[derive(Debug, Clone)]
 pub struct MappingOptions {
@@ -448,16 +428,17 @@ impl MappingOptions {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use ogee_os::error::ErrorKind;
 
     #[test]
     fn a_missing_module_says_what_to_do() {
-        let error = kernel_failed(KernelError::NoModule);
+        let error = HostError::Kernel(KernelError::NoModule);
         assert_eq!(error.kind(), ErrorKind::Failure);
-        let line = error.render(false);
+        let line = error.chain();
         assert!(
             line.contains("modprobe nbd") && line.contains("nbdfuse") && !line.contains('\n'),
             "{line}"
         );
-        assert_eq!(kernel_failed(KernelError::InUse { index: 3 }).kind(), ErrorKind::Conflict);
+        assert_eq!(HostError::Kernel(KernelError::InUse { index: 3 }).kind(), ErrorKind::Conflict);
     }
 }

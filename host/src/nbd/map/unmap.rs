@@ -9,9 +9,8 @@
 use super::child::{self, END_LIMIT};
 use super::device::{System, device_path};
 use super::files::{MappingFiles, MappingRecord};
-use super::supervisor::kernel_failed;
-use ogee_cli_support::error::{CliError, Result};
-use ogee_cli_support::fail::{self, OrError};
+use crate::error::{HostError, OrFailure, Result};
+use futures_util::future::BoxFuture;
 use ogee_nbd::kernel::KernelNbd;
 use rustix::fs::OFlags;
 use serde::Serialize;
@@ -54,15 +53,18 @@ fn record_of_device(
 }
 
 /// Takes down a mapping recorded in `dir`. Without `force`, refuses a device that is in use.
-pub async fn unmap(dir: &Path, record: MappingRecord, force: bool) -> Result<Unmapped> {
-    let device = device_path(record.index);
-    let within = format!("unmap {} ({})", device.display(), record.volume);
-    let files = MappingFiles::of(dir, &record.volume);
-    let work = tokio::task::spawn_blocking(move || {
-        take_down(&files, &record, force)?;
-        Ok(Unmapped { unmapped: device, volume: record.volume })
-    });
-    work.await.or_failure("unmap")?.map_err(|e: CliError| e.within(within))
+pub fn unmap(dir: &Path, record: MappingRecord, force: bool) -> BoxFuture<'_, Result<Unmapped>> {
+    Box::pin(async move {
+        let device = device_path(record.index);
+        let files = MappingFiles::of(dir, &record.volume);
+        let work = tokio::task::spawn_blocking(move || match take_down(&files, &record, force) {
+            Ok(()) => Ok(Unmapped { unmapped: device, volume: record.volume }),
+            Err(error) => {
+                Err(HostError::Unmap { device, volume: record.volume, source: Box::new(error) })
+            }
+        });
+        work.await.or_failure("unmap")?
+    })
 }
 
 pub(super) fn take_down(files: &MappingFiles, record: &MappingRecord, force: bool) -> Result<()> {
@@ -73,8 +75,8 @@ pub(super) fn take_down(files: &MappingFiles, record: &MappingRecord, force: boo
         supervisor.end(END_LIMIT)?;
     }
     if is_ours {
-        let mut kernel = KernelNbd::open().map_err(kernel_failed)?;
-        kernel.disconnect(record.index).map_err(kernel_failed)?;
+        let mut kernel = KernelNbd::open().map_err(HostError::Kernel)?;
+        kernel.disconnect(record.index).map_err(HostError::Kernel)?;
     }
     // The last close lets the kernel forget size and name.
     drop(held);
@@ -85,31 +87,25 @@ pub(super) fn take_down(files: &MappingFiles, record: &MappingRecord, force: boo
 
 /// Opens the device exclusively and flushes it.
 fn flushed(files: &MappingFiles, record: &MappingRecord) -> Result<File> {
-    let in_use =
-        |how: &str| fail::conflict(format!("it is {how}; stop that first, or use --force"));
     let mut polls = 0;
     while let Some(user) = System::default().user(record.index)? {
         polls += 1;
         if polls >= POLLS_MAX || !user.starts_with("opened") {
-            return Err(in_use(&user));
+            return Err(HostError::DeviceInUse { user: Some(user) });
         }
         std::thread::sleep(POLL_INTERVAL);
     }
     if child::find_server(files).is_none() {
-        return Err(fail::conflict(format!(
-            "its server is not running; ogee nbd map {} starts it, --force loses unwritten data",
-            record.volume
-        )));
+        return Err(HostError::NoServer { volume: record.volume.clone() });
     }
     let path = device_path(record.index);
     let flags = i32::try_from(OFlags::EXCL.bits()).unwrap_or_default();
     let opened = File::options().read(true).custom_flags(flags).open(&path);
     let device = opened.map_err(|e| match e.kind() {
-        std::io::ErrorKind::ResourceBusy => in_use("in use"),
-        _ => CliError::file("open", &path, e),
+        std::io::ErrorKind::ResourceBusy => HostError::DeviceInUse { user: None },
+        _ => HostError::file("open", &path, e),
     })?;
-    let advice = "--force loses unwritten data";
-    device.sync_all().map_err(|e| CliError::file("flush", &path, e).with_advice(advice))?;
+    device.sync_all().map_err(|source| HostError::Flush { device: path, source })?;
     Ok(device)
 }
 

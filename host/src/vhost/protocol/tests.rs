@@ -2,6 +2,7 @@
 
 use super::*;
 use crate::vhost::spec::tests::spec;
+use ogee_os::error::ErrorKind;
 use proptest::prelude::*;
 
 fn usage(line: &[u8]) -> String {

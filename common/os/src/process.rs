@@ -3,7 +3,7 @@
 //! Invariant: a [`ProcessHandle`] opens its pidfd before it checks the command line, so a signal
 //! never hits another process.
 
-use crate::error::{CliError, ErrorKind, Result};
+use crate::error::{OsError, Result};
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::fd::{AsFd, BorrowedFd, OwnedFd};
 use rustix::process::{Pid, PidfdFlags, Signal, pidfd_open, pidfd_send_signal};
@@ -86,8 +86,8 @@ impl ProcessHandle {
         waited.map_err(|e| self.failed("watch", e))?.map_err(|e| self.failed("watch", e))
     }
 
-    fn failed(&self, verb: &str, error: impl Into<std::io::Error>) -> CliError {
-        CliError::caused(ErrorKind::Failure, format!("{verb} process {}", self.pid), error.into())
+    fn failed(&self, verb: &'static str, error: impl Into<std::io::Error>) -> OsError {
+        OsError::Process { verb, pid: self.pid, source: error.into() }
     }
 }
 
@@ -141,6 +141,12 @@ pub fn this_boot() -> String {
     id.map(|id| id.trim().to_owned()).unwrap_or_default()
 }
 
+/// Joins `words` into a shell command line, with quotes where needed.
+pub fn shell_words(words: &[String]) -> String {
+    let quoter = shlex::Quoter::new().allow_nul(true);
+    quoter.join(words.iter().map(String::as_str)).expect("only a NUL can be refused")
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -174,5 +180,14 @@ mod tests {
         assert!(live_stat(child.id()).is_none(), "a zombie is not alive");
         assert!(child.wait().is_ok());
         running.kill().expect("an ended process is no error");
+    }
+
+    #[test]
+    fn words_survive_a_shell() {
+        let words =
+            ["-device".to_owned(), "path=/a b/it's,reconnect=1".to_owned(), "$(x)".to_owned()];
+        let script = format!("printf '%s\\n' {}", shell_words(&words));
+        let out = std::process::Command::new("sh").args(["-c", &script]).output().expect("a shell");
+        assert_eq!(String::from_utf8_lossy(&out.stdout).lines().collect::<Vec<_>>(), words);
     }
 }

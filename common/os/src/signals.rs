@@ -1,6 +1,6 @@
 //! SIGINT and SIGTERM, which ask a running command to stop.
 
-use crate::error::{CliError, ErrorKind, Result};
+use crate::error::{OsError, Result};
 use tokio::signal::unix::{Signal, SignalKind, signal};
 
 /// Listens as soon as it is created, so that an early signal is not lost.
@@ -13,9 +13,8 @@ pub struct StopSignals {
 impl StopSignals {
     /// Installs handlers for SIGINT and SIGTERM. Needs a tokio runtime.
     pub fn listen() -> Result<Self> {
-        let failed = |e| CliError::caused(ErrorKind::Failure, "listen for SIGINT and SIGTERM", e);
-        let interrupt = signal(SignalKind::interrupt()).map_err(failed)?;
-        let terminate = signal(SignalKind::terminate()).map_err(failed)?;
+        let interrupt = signal(SignalKind::interrupt()).map_err(OsError::Signals)?;
+        let terminate = signal(SignalKind::terminate()).map_err(OsError::Signals)?;
         Ok(Self { interrupt, terminate })
     }
 

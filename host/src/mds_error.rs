@@ -1,0 +1,37 @@
+//! The class of a failed MDS call, and its wording. The daemons send both over the control socket,
+//! and the commands print the same.
+
+use ogee_client::MdsCallError;
+use ogee_os::error::ErrorKind;
+use ogee_proto::MdsErrorKind;
+
+/// The MDS's message, whether the call may have succeeded anyway, and advice.
+pub fn describe(error: &MdsCallError) -> String {
+    let (_, hint) = advice(error.kind, &error.message);
+    let unknown =
+        if error.may_have_acted() { "; the operation may still have succeeded" } else { "" };
+    format!("{}{unknown}{hint}", error.message)
+}
+
+/// Returns the error kind, and advice that the MDS cannot give itself.
+pub fn advice(kind: MdsErrorKind, message: &str) -> (ErrorKind, &'static str) {
+    match kind {
+        MdsErrorKind::NotFound => (ErrorKind::NotFound, ""),
+        MdsErrorKind::AlreadyExists
+        | MdsErrorKind::Attached
+        | MdsErrorKind::InUse
+        | MdsErrorKind::Fenced => (ErrorKind::Conflict, ""),
+        MdsErrorKind::Denied => (ErrorKind::Denied, ""),
+        MdsErrorKind::InvalidArgument => (ErrorKind::Usage, ""),
+        MdsErrorKind::NoSpace | MdsErrorKind::Limit => (ErrorKind::NoSpace, ""),
+        // A node has answered, and the message says what is wrong with a certificate.
+        MdsErrorKind::Unavailable if message.contains(": TLS: ") => (ErrorKind::Denied, ""),
+        MdsErrorKind::NotLeader | MdsErrorKind::Unavailable => (
+            ErrorKind::Unavailable,
+            " (is the cluster running? see: systemctl status ogee-mds; a cluster in ./ogee-dev \
+             is chosen before the host's: ogee dev status)",
+        ),
+        MdsErrorKind::Outdated => (ErrorKind::Unavailable, ""),
+        MdsErrorKind::WrongCluster => (ErrorKind::Failure, ""),
+    }
+}
