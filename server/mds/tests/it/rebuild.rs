@@ -257,7 +257,7 @@ fn a_silent_chunkserver_is_given_up_and_told_to_delete_when_it_is_back() {
         pool.until("its replicas to be deleted", &mut c, async |p, _| p.dropped.len() == old.len())
             .await;
         assert_eq!(pool.dropped, old);
-        pool.until("it to be taken back", &mut c, async |_, c| out(c, victim).await.is_empty())
+        pool.until("it to be taken back", &mut c, async |_, c| out(c, victim).await.is_none())
             .await;
     });
 }
