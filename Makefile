@@ -167,7 +167,7 @@ test-migration: deps quick ## 50 live migrations over NBD, with cancels and kill
 
 # OGEE_BINARY=path tests that binary, and nothing is compiled.
 test-csi: $(if $(OGEE_BINARY),,deps quick) ## the CSI plugin under Kubernetes and Nomad (root)
-	integrations/csi/tests/platforms.sh "$(HOME)/.cache/ogee-csi" "$(or $(OGEE_BINARY),$(QUICK_DIR)/ogee)"
+	vm-tests/csi/platforms.sh "$(HOME)/.cache/ogee-csi" "$(or $(OGEE_BINARY),$(QUICK_DIR)/ogee)"
 
 test-rest: quick ## generated requests against the REST API and its OpenAPI file
 	scripts/schemathesis.sh "$(QUICK_DIR)/ogee"

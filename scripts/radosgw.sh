@@ -8,7 +8,7 @@
 # It has one user and one bucket, named `bucket`. Packages: testing/bench/install-deps.sh --radosgw.
 set -euo pipefail
 
-ceph_sh=$(cd "$(dirname "$0")" && pwd -P)/bench/ceph.sh
+ceph_sh=$(cd "$(dirname "$0")/.." && pwd -P)/testing/bench/ceph.sh
 gateway=client.rgw.ogee
 
 die() { echo "radosgw.sh: $*" >&2; exit 1; }

@@ -7,7 +7,6 @@ leave their figures beside the logs, in ~/.cache/ogee-bench/logs.
 
 import argparse
 import contextlib
-import fcntl
 import hashlib
 import json
 import os
@@ -19,16 +18,21 @@ import time
 from pathlib import Path
 from typing import NamedTuple
 
-import hosts
-from hosts import CACHE, IN_CHROOT, LOGS, WORK, BenchError, eventually, run
+import testbed
+from harness import Failure
+from harness.cli import use_binary
+from harness.commands import run
+from harness.debian import bootstrap
+from harness.namespaces import is_isolated, run_isolated, try_lock
+from harness.waiting import eventually
 from render import DATA
 from systems import SOCKET, Ceph, LocalFile, Ogee
+from testbed import CACHE, CHROOT, IN_CHROOT, LOGS, PACKAGES, WORK
 
 SECONDS = 60
 SIZE_MIB = 2048
 # A machine counts as idle below this share of its CPU time.
 IDLE_SHARE = 0.15
-INNER = "OGEE_BENCH_IN_NAMESPACES"
 # Each system, and the variants in which it serves its volume.
 SYSTEMS = {Ogee: ["ogee"], Ceph: ["ceph", "ceph-cache"], LocalFile: ["file"]}
 
@@ -67,10 +71,10 @@ def disk_read_bytes():
 
 def disk_written_bytes():
     """Asks the device, because /proc counts a whole folio for one dirty page."""
-    source = run("findmnt", "-nvo", "SOURCE", "--target", CACHE).split()[-1]
+    source = run(["findmnt", "-nvo", "SOURCE", "--target", CACHE]).split()[-1]
     path = Path("/sys/class/block", Path(source).resolve().name, "stat")
     if not path.exists():
-        raise BenchError(f"{CACHE} is not on a block device; link it to a folder that is")
+        raise Failure(f"{CACHE} is not on a block device; link it to a folder that is")
     return int(path.read_text().split()[6]) * 512
 
 
@@ -95,7 +99,7 @@ def probe():
             count += 1
         return round(count / (time.monotonic() - start))
 
-    run("sync", "--file-system", WORK)
+    run(["sync", "--file-system", WORK])
     before = counters()
     time.sleep(2)
     busy = since(before)["cpu_seconds"] / 2 / os.cpu_count()
@@ -109,9 +113,9 @@ def probe():
 
 def describe(options):
     def version(package):
-        return run(*IN_CHROOT, "dpkg-query", "-Wf", "${source:Upstream-Version}", package)
+        return run([*IN_CHROOT, "dpkg-query", "-Wf", "${source:Upstream-Version}", package])
 
-    cpu = run("env", "LC_ALL=C", "lscpu")
+    cpu = run(["env", "LC_ALL=C", "lscpu"])
     return {
         "date": time.strftime("%Y-%m-%d", time.gmtime()),
         "cpu": re.search(r"Model name:\s*(.*)", cpu)[1],
@@ -119,10 +123,10 @@ def describe(options):
         "virtual": "Hypervisor vendor" in cpu,
         "memory_gib": round(os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE") / 2**30),
         "kernel": os.uname().release,
-        "disk": " on ".join(run("findmnt", "-nvo", "FSTYPE,SOURCE", "-T", CACHE).split()[-2:]),
-        "ogee": run(options.ogee, "--version").split()[1],
+        "disk": " on ".join(run(["findmnt", "-nvo", "FSTYPE,SOURCE", "-T", CACHE]).split()[-2:]),
+        "ogee": run([options.ogee, "--version"]).split()[1],
         "build": options.build,
-        "binary_sha256": run("sha256sum", options.ogee).split()[0],
+        "binary_sha256": run(["sha256sum", options.ogee]).split()[0],
         "ceph": version("ceph-osd").split("+")[0],
         "qemu": version("qemu-block-extra").split("+")[0],
         "seconds": options.seconds,
@@ -132,8 +136,8 @@ def describe(options):
 
 def generate(options, arguments):
     """Runs the load generator, which fails if any IO does."""
-    return json.loads(run(options.ogee, "--json", "bench", "--vhost-socket", SOCKET, "--ramp", 0,
-                          *arguments.split(), timeout=options.seconds + 600))
+    return json.loads(run([options.ogee, "--json", "bench", "--vhost-socket", SOCKET, "--ramp", 0,
+                           *arguments.split()], timeout=options.seconds + 600))
 
 
 def transfer(options, rw, io_kib, depth, total_mib):
@@ -158,13 +162,13 @@ def measure(options, system, name):
         if load.cache == "cold":
             conditions.enter_context(system.uncached())
         if load.delayed:
-            conditions.enter_context(hosts.delayed())
-        round_trip_ms = hosts.round_trip_ms()
-        run("sync", "--file-system", WORK)
+            conditions.enter_context(testbed.delayed())
+        round_trip_ms = testbed.round_trip_ms()
+        run(["sync", "--file-system", WORK])
         before = counters()
         report = generate(options, f"--rw {load.rw} --bs {load.bs} --iodepth {load.depth} "
                                    f"--runtime {options.seconds} --seed {list(LOADS).index(name)}")
-        run("sync", "--file-system", WORK)
+        run(["sync", "--file-system", WORK])
         costs = since(before)
     eventually(system.check_health)
     kept = "block_bytes ios seconds iops mean_us p50_us p99_us p999_us max_us errors".split()
@@ -193,11 +197,12 @@ def measure_system(options, kind):
 def measure_all(options):
     started = time.monotonic()
     is_full = (options.only, options.seconds, options.size_mib) == (list(LOADS), SECONDS, SIZE_MIB)
-    hosts.set_up()
+    use_binary(options.ogee)
+    testbed.set_up()
     loads = {name: {**LOADS[name]._asdict(), "variants": {}} for name in options.only}
     data = {"run": describe(options), "probes": [probe()], "loads": loads}
     if is_full and data["probes"][0]["busy_share"] > IDLE_SHARE:
-        raise BenchError("the machine is busy; stop the other work, or make a trial with --seconds")
+        raise Failure("the machine is busy; stop the other work, or make a trial with --seconds")
     results = LOGS / DATA.name
     try:
         for kind in SYSTEMS:
@@ -212,28 +217,23 @@ def measure_all(options):
         # The checkout's owner must be able to write the plots, also after sudo.
         DATA.parent.mkdir(exist_ok=True)
         results = shutil.copy(results, DATA)
-        run("chown", f"--reference={hosts.HERE}", DATA.parent, DATA)
+        run(["chown", f"--reference={testbed.HERE}", DATA.parent, DATA])
     print(f"bench: the figures are in {results}")
 
 
 def run_in_namespaces():
-    CACHE.mkdir(parents=True, exist_ok=True)
-    with open(CACHE / "lock", "w") as lock:
-        try:
-            fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
-        except BlockingIOError:
-            sys.exit(f"bench: another run uses {CACHE}; wait for its end")
-        hosts.make_chroot()
-        for folder in CACHE / "work", LOGS:
-            shutil.rmtree(folder, ignore_errors=True)
-            folder.mkdir()
-        apart = "setpriv --pdeathsig KILL unshare --net --pid --kill-child --mount-proc".split()
-        # The shell collects Ceph's daemons when they end.
-        command = [*apart, "sh", "-c", '"$@"; exit $?', "sh", sys.executable, "-B", *sys.argv]
-        try:
-            return subprocess.run(command, env={**os.environ, INNER: "1"}).returncode
-        finally:
-            shutil.rmtree(CACHE / "work", ignore_errors=True)
+    if not try_lock(CACHE):
+        sys.exit(f"bench: another run uses {CACHE}; wait for its end")
+    if not CHROOT.exists():
+        bootstrap(CHROOT, "trixie", PACKAGES)
+    for folder in CACHE / "work", LOGS:
+        shutil.rmtree(folder, ignore_errors=True)
+        folder.mkdir()
+    try:
+        # Ceph's daemons leave their parents.
+        return run_isolated(reap=True)
+    finally:
+        shutil.rmtree(CACHE / "work", ignore_errors=True)
 
 
 def parse_options():
@@ -259,8 +259,8 @@ def parse_options():
 def main():
     options = parse_options()
     try:
-        return measure_all(options) if INNER in os.environ else run_in_namespaces()
-    except (BenchError, subprocess.TimeoutExpired) as error:
+        return measure_all(options) if is_isolated() else run_in_namespaces()
+    except (Failure, subprocess.TimeoutExpired) as error:
         return f"bench: {error} (logs: {LOGS})"
     except KeyboardInterrupt:
         return 130

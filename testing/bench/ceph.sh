@@ -6,7 +6,7 @@
 #   ceph.sh purge DIR      stop it and remove DIR
 #
 # OGEE_BENCH_OSD_GIB sets an OSD's size (6), and OGEE_BENCH_OSD_CONF adds settings. The cluster is on
-# loopback. With OGEE_BENCH_SUBNET=A.B.C it is in the network namespaces host1 to host3 instead,
+# loopback. With OGEE_BENCH_SUBNET=A.B.C it is in the network namespaces node1 to node3 instead,
 # whose addresses are A.B.C.1 to A.B.C.3.
 #
 # Authentication, checksums and the messenger have Ceph's defaults. These settings differ:
@@ -93,7 +93,7 @@ CONF
 }
 
 on_host() { # NUMBER COMMAND...
-    ${OGEE_BENCH_SUBNET:+nsenter --net=/run/netns/host$1} "${@:2}"
+    ${OGEE_BENCH_SUBNET:+nsenter --net=/run/netns/node$1} "${@:2}"
 }
 
 start_mon() { on_host 1 ceph-mon -c "$DIR/ceph.conf" -i m >"$DIR/log/mon.start" 2>&1; }

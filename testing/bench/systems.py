@@ -10,8 +10,14 @@ import shutil
 import threading
 from concurrent.futures import ThreadPoolExecutor
 
-from hosts import (CLIENT, HERE, IN_CHROOT, LOGS, STORAGE_HOSTS, SUBNET, WORK, BenchError, daemon,
-                   eventually, on, run)
+from harness import Failure
+from harness.cli import binary, text
+from harness.cluster import Host, listed, use_tls
+from harness.commands import run
+from harness.daemons import Daemon
+from harness.namespaces import SUBNET, on_host
+from harness.waiting import eventually, wait_for
+from testbed import CLIENT, HERE, IN_CHROOT, LOGS, STORAGE_HOSTS, WORK, running
 
 SOCKET = WORK / "vhost.sock"
 # Each shard of the cache must hold its uneven share of the volume. Most of it stays unused.
@@ -26,8 +32,8 @@ bluestore_cache_kv_onode_ratio = 0.04"""
 @contextlib.contextmanager
 def back_end(name, *command):
     SOCKET.unlink(missing_ok=True)
-    with daemon(name, *on(CLIENT), *command):
-        eventually(lambda: run("test", "-S", SOCKET))
+    with running(Daemon(LOGS / name, [*on_host(CLIENT), *command])):
+        wait_for(f"the socket of {name}", SOCKET.is_socket)
         yield
 
 
@@ -40,48 +46,31 @@ def storage_daemon(blockdev, writethrough="off"):
 
 class Ogee:
     def __init__(self, options, cleanup):
-        self.home = home = WORK / "ogee"
+        home = WORK / "ogee"
         home.mkdir()
         cleanup.callback(shutil.rmtree, home)
-        mds = f"{SUBNET}.1:7000"
-        self.command = ["env", f"OGEE_MDS={mds}", f"OGEE_TLS_DIR={home}/admin", options.ogee]
-
-        def certify(member, folder):
-            run(options.ogee, "tls", "member", member, "--authority", home / "ca", "--out", folder)
-
-        def start(kind, host, settings):
-            name = f"{kind}{host}"
-            config = home / f"{name}.toml"
-            lines = [f'data_dir = "{home}/{name}"', f'tls.dir = "{home}/tls{host}"', *settings]
-            config.write_text("\n".join(lines))
-            cleanup.enter_context(daemon(name, *on(host), options.ogee, kind, "--config", config))
-
-        run(options.ogee, "tls", "authority", home / "ca")
-        certify("admin:bench", home / "admin")
-        for host in STORAGE_HOSTS:
-            certify(f"storage:host{host}", home / f"tls{host}")
-        start("mds", 1, ["node = 1", 'cluster = "bench"', f'listen = "{mds}"', "bootstrap = true",
-                         f'peers = [{{ id = 1, addr = "{mds}" }}]'])
-        for host in STORAGE_HOSTS:
-            start("chunkserver", host, [f'listen = "{SUBNET}.{host}:7100"', f'mds = ["{mds}"]',
-                                        f'zone = "host{host}"', f'host = "host{host}"'])
-        eventually(lambda: self.ask("pool create default"))
+        self.hosts = [Host(number, 1, folder=home, logs=LOGS) for number in STORAGE_HOSTS]
+        use_tls(self.hosts)
+        # The load generator outlives these certificates.
+        cleanup.callback(os.environ.pop, "OGEE_TLS_DIR")
+        for host in self.hosts:
+            for server in host.servers:
+                cleanup.enter_context(running(server.start()))
+        listed(self.hosts)
+        text("pool create default")
         eventually(self.check_health)
-        self.ask(f"volume create data --size {options.size_mib}M")
-
-    def ask(self, line):
-        return run(*on(CLIENT), *self.command, *line.split())
+        text(f"volume create data --size {options.size_mib}M")
 
     def check_health(self):
-        self.ask("status --exit-code")
+        text("status --exit-code")
 
     def serve(self, _variant):
-        return back_end("vhost-blk", *self.command, "vhost-blk", "data", "--socket", SOCKET)
+        return back_end("vhost-blk", binary(), "vhost-blk", "data", "--socket", SOCKET)
 
     @contextlib.contextmanager
     def uncached(self):
         done = threading.Event()
-        paths = list(self.home.glob("chunkserver*/blocks/*"))
+        paths = [path for host in self.hosts for path in host.disk.data.glob("blocks/*")]
 
         def drop():
             for path in paths:
@@ -93,8 +82,8 @@ class Ogee:
                 drop()
 
         if not paths:
-            raise BenchError("found no block files to drop from the cache")
-        run("sync", *paths)
+            raise Failure("found no block files to drop from the cache")
+        run(["sync", *paths])
         drop()
         with ThreadPoolExecutor() as pool:
             dropping = pool.submit(keep_dropping)
@@ -109,12 +98,12 @@ class Ceph:
     def __init__(self, options, cleanup):
         home = WORK / "ceph"
         self.conf = home / "ceph.conf"
-        script = [*on(CLIENT), *IN_CHROOT, f"OGEE_BENCH_SUBNET={SUBNET}",
+        script = [*on_host(CLIENT), *IN_CHROOT, f"OGEE_BENCH_SUBNET={SUBNET}",
                   f"OGEE_BENCH_OSD_GIB={2 + options.size_mib // 512}",
                   f"OGEE_BENCH_OSD_CONF={OSD_CONF}", shutil.copy(HERE / "ceph.sh", WORK)]
-        cleanup.callback(run, *script, "purge", home)
+        cleanup.callback(run, [*script, "purge", home])
         cleanup.callback(shutil.copytree, home / "log", LOGS / "ceph")
-        run(*script, "up", home)
+        run([*script, "up", home], timeout=600)
         self.ask("ceph osd set noscrub")
         self.ask("ceph osd set nodeep-scrub")
         # A guest's first flush turns the client cache on, but the generator never flushes.
@@ -122,13 +111,13 @@ class Ceph:
         self.ask(f"rbd create data --size {options.size_mib}M")
 
     def ask(self, line):
-        return run(*on(CLIENT), *IN_CHROOT, f"CEPH_CONF={self.conf}", *line.split())
+        return run([*on_host(CLIENT), *IN_CHROOT, f"CEPH_CONF={self.conf}", *line.split()])
 
     def check_health(self):
         status = json.loads(self.ask("ceph status -f json"))
         states = {group["state_name"] for group in status["pgmap"]["pgs_by_state"]}
         if states != {"active+clean"} or status["osdmap"]["num_up_osds"] != len(STORAGE_HOSTS):
-            raise BenchError(f"Ceph is not healthy: {states}, {status['osdmap']}")
+            raise Failure(f"Ceph is not healthy: {states}, {status['osdmap']}")
 
     def serve(self, variant):
         # QEMU sets `rbd_cache` to the opposite of `cache.direct`.
@@ -146,7 +135,7 @@ class Ceph:
 class LocalFile:
     def __init__(self, options, cleanup):
         self.path = WORK / "local.img"
-        run("truncate", f"--size={options.size_mib}M", self.path)
+        run(["truncate", f"--size={options.size_mib}M", self.path])
         cleanup.callback(self.path.unlink)
 
     def check_health(self):

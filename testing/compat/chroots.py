@@ -10,17 +10,16 @@ import shutil
 import subprocess
 from pathlib import Path
 
+from harness import Failure
+from harness.commands import capture, run
+from harness.debian import bootstrap
+
 CACHE = Path(os.environ.get("OGEE_COMPAT_CACHE", Path.home() / ".cache/ogee-compat"))
-MIRROR = os.environ.get("DEBIAN_MIRROR", "http://deb.debian.org/debian")
 SUITES = {"12": "bookworm", "13": "trixie", "sid": "sid"}
 # The folder of this run, as the programs in a chroot see it.
 INSIDE = "/compat"
 GUEST_TOOLS = ["grub-common", "grub-pc-bin", "mtools", "dosfstools", "fdisk", "cpio", "xz-utils"]
 GUESTS = ["amd64", "arm64", "ppc64el", "s390x"]
-
-
-class Failure(Exception):
-    """A row does not work; the text says why."""
 
 
 class KnownFailure(Failure):
@@ -30,17 +29,16 @@ class KnownFailure(Failure):
 class Chroot:
     """One Debian release."""
 
-    def __init__(self, release, run_dir, log):
+    def __init__(self, release, run_dir):
         self.release = release
         self.root = CACHE / release
         self.run_dir = run_dir
-        self.log = log
         self.mounted = False
 
     def ready(self, packages):
         """Makes the chroot if it is missing, mounts what it needs, and installs the packages."""
         if not self.root.is_dir():
-            bootstrap(self.root, SUITES[self.release], "amd64", [], self.log)
+            bootstrap(self.root, SUITES[self.release], architectures=["amd64"])
         if not self.mounted:
             self.mount()
         missing = [p for p in packages if self.version(p) is None]
@@ -59,11 +57,11 @@ class Chroot:
         """Shows the run's folder, /dev, /proc and /sys in the chroot."""
         inside = self.root / INSIDE.strip("/")
         inside.mkdir(exist_ok=True)
-        subprocess.run(["mount", "--bind", self.run_dir, inside], check=True)
-        subprocess.run(["mount", "--rbind", "/dev", self.root / "dev"], check=True)
-        subprocess.run(["mount", "-t", "proc", "proc", self.root / "proc"], check=True)
+        run(["mount", "--bind", self.run_dir, inside])
+        run(["mount", "--rbind", "/dev", self.root / "dev"])
+        run(["mount", "-t", "proc", "proc", self.root / "proc"])
         # libvirt reads there which processors are online.
-        subprocess.run(["mount", "--rbind", "/sys", self.root / "sys"], check=True)
+        run(["mount", "--rbind", "/sys", self.root / "sys"])
         self.mounted = True
 
     def command(self, command):
@@ -74,7 +72,7 @@ class Chroot:
 
     def run(self, command, limit=120, check=True):
         """Runs a command to its end. Its output, with the errors, is in `stdout`."""
-        done = run(self.command(command), limit, self.log)
+        done = capture(self.command(command), timeout=limit, stderr=subprocess.STDOUT)
         if check and done.returncode != 0:
             said = done.stdout.strip() or f"exit code {done.returncode}"
             raise Failure(f"{Path(str(command[0])).name}: {said[-600:]}")
@@ -90,50 +88,7 @@ class Chroot:
         return said.split(":")[-1].split("-")[0].split("+")[0]
 
 
-def run(command, limit, log, **options):
-    """Runs a command and keeps what it said in the log."""
-    log.write(f"$ {' '.join(map(str, command))}\n")
-    log.flush()
-    try:
-        done = subprocess.run(
-            list(map(str, command)), stdin=subprocess.DEVNULL, stdout=subprocess.PIPE,
-            stderr=subprocess.STDOUT, text=True, errors="replace", timeout=limit, **options)
-    except subprocess.TimeoutExpired as error:
-        said = (error.stdout or b"").decode(errors="replace")
-        log.write(said)
-        raise Failure(f"{command[0]} did not end in {limit} s: {said[-300:]}") from error
-    log.write(done.stdout)
-    log.flush()
-    return done
-
-
-def bootstrap(root, suite, architectures, packages, log):
-    """A new chroot. It appears under its name when it is complete."""
-    new = root.with_name(f"{root.name}.new")
-    shutil.rmtree(new, ignore_errors=True)
-    print(f"compat: making a chroot of Debian {suite} in {root}", flush=True)
-    command = ["mmdebstrap", "--mode=root", "--variant=apt", f"--architectures={architectures}"]
-    command += ["--aptopt=Apt::Install-Recommends \"false\""]
-    # The chroot uses this host's mirror, so it follows this host's rule for old package lists.
-    rule = run(["apt-config", "dump", "Acquire::Check-Valid-Until"], 30, log).stdout.strip()
-    command += [f"--aptopt={rule}"] if rule else []
-    command += [f"--include={','.join(packages)}"] if packages else []
-    done = run([*command, suite, new, MIRROR], 1800, log)
-    if done.returncode != 0:
-        shutil.rmtree(new, ignore_errors=True)
-        raise Failure(f"mmdebstrap {suite}: {done.stdout[-600:]}")
-    # Not by mmdebstrap's --dpkgopt: it then filters each package with a Python program.
-    (new / "etc/dpkg/dpkg.cfg.d/small").write_text(
-        "force-unsafe-io\n"
-        + "".join(f"path-exclude=/usr/share/{x}/*\n" for x in ("doc", "man", "locale")))
-    # No package may start a daemon.
-    policy = new / "usr/sbin/policy-rc.d"
-    policy.write_text("#!/bin/sh\nexit 101\n")
-    policy.chmod(0o755)
-    new.rename(root)
-
-
-def guest_images(run_dir, log):
+def guest_images(run_dir):
     """The folder with the disks that guests boot from. They are made once."""
     here = Path(__file__).parent
     images = CACHE / "images"
@@ -143,9 +98,9 @@ def guest_images(run_dir, log):
         return images
     tools = CACHE / "tools"
     if not tools.is_dir():
-        bootstrap(tools, "bookworm", ",".join(GUESTS), GUEST_TOOLS, log)
+        bootstrap(tools, "bookworm", GUEST_TOOLS, GUESTS)
     print("compat: making the guests' disks", flush=True)
-    chroot = Chroot("tools", run_dir, log)
+    chroot = Chroot("tools", run_dir)
     chroot.mount()
     new = run_dir / "images"
     new.mkdir()

@@ -8,7 +8,9 @@ import random
 import shutil
 from pathlib import Path
 
-from chroots import INSIDE, Failure
+import volumes
+from chroots import INSIDE
+from harness import Failure, cli
 
 SIZE = 64 * 2**20
 IMAGE = f"{INSIDE}/image"
@@ -141,7 +143,7 @@ CLIENTS = {
 }
 
 
-def use(row, chroot, cluster, _images):
+def use(row, chroot, _images):
     """Lets the program use a new volume."""
     _, packages, action = CLIENTS[row.kind]
     chroot.ready(packages)
@@ -150,14 +152,13 @@ def use(row, chroot, cluster, _images):
     image = chroot.run_dir / "image"
     if not image.exists():
         make_image(image)
-    cluster.ogee("volume", "create", row.name, "--size", SIZE)
+    cli.text(["volume", "create", row.name, "--size", SIZE])
     path = chroot.run_dir / f"{row.name}.sock"
     command = ["vhost-blk"] if row.kind == "libblkio" else ["nbd", "serve"]
     inside = f"{INSIDE}/{path.name}"
     address = inside if row.kind == "libblkio" else f"nbd+unix:///{row.name}?socket={inside}"
-    with cluster.serve(row.name, *command, row.name, "--socket", path) as daemon:
+    with volumes.served(row, chroot.run_dir, cli.command([*command, row.name, "--socket", path])):
         action(chroot, address)
-        row.notes += daemon.stop()
-    if cluster.data(row.name, 0, SIZE) != image.read_bytes():
+    if volumes.read(row.name, 0, SIZE, chroot.run_dir) != image.read_bytes():
         raise Failure("the volume does not hold what was written")
-    cluster.ogee("volume", "rm", row.name)
+    cli.text(["volume", "rm", row.name])

@@ -12,12 +12,11 @@ ends with it. Chroots and guests' disks stay in ~/.cache/ogee-compat.
 """
 
 import argparse
-import fcntl
+import logging
 import os
 import re
 import shutil
 import signal
-import subprocess
 import sys
 import textwrap
 import time
@@ -27,15 +26,15 @@ from pathlib import Path
 import clients
 import guests
 import libvirt
-from chroots import CACHE, SUITES, Chroot, Failure, KnownFailure, guest_images
-from cluster import Cluster
+from chroots import CACHE, SUITES, Chroot, KnownFailure, guest_images
+from harness import ROOT, Failure
+from harness.cli import use_binary
+from harness.cluster import dev_up
+from harness.namespaces import is_isolated, run_isolated, try_lock
 
-SOURCE = Path(__file__).resolve().parents[2]
-TABLE = SOURCE / "docs/guide/compatibility.md"
+TABLE = ROOT / "docs/guide/compatibility.md"
 # What comes after this line of the page is written here.
 BEGIN = "<!-- written by `make compat` -->"
-# Set in the process that has the namespaces.
-INNER = "OGEE_COMPAT_INNER"
 
 
 @dataclass
@@ -79,28 +78,28 @@ def all_rows():
             yield Row("nbd", kind, release, title, clients.use)
 
 
-def run_rows(rows, ogee, run_dir):
+def run_rows(rows, run_dir):
     """Runs them one after the other and yields each with its result."""
-    with (run_dir / "log").open("a", encoding="utf-8") as log:
-        images = guest_images(run_dir, log) if any(r.group != "nbd" for r in rows) else None
-        cluster = Cluster(ogee, SOURCE, run_dir, log)
-        chroots = {release: Chroot(release, run_dir, log) for release in SUITES}
-        for row in rows:
-            begun = time.monotonic()
-            try:
-                row.action(row, chroots[row.release], cluster, images)
-                result = "works"
-            except clients.NotRun as reason:
-                result = f"not run here: {reason}"
-            except KnownFailure as reason:
-                result = f"does not work: {reason}"
-            except (Failure, OSError, subprocess.SubprocessError) as failure:
-                result = f"FAILS: {failure}"
-            for note in row.notes:
-                result += f"; the daemon says: {note}"
-            seconds = time.monotonic() - begun
-            print(f"{row.name:22} {seconds:4.0f} s  {row.versions:30} {result}", flush=True)
-            yield row, result
+    logging.basicConfig(filename=run_dir / "log", level=logging.INFO, format="%(message)s")
+    images = guest_images(run_dir) if any(r.group != "nbd" for r in rows) else None
+    dev_up(run_dir / "cluster")
+    chroots = {release: Chroot(release, run_dir) for release in SUITES}
+    for row in rows:
+        begun = time.monotonic()
+        try:
+            row.action(row, chroots[row.release], images)
+            result = "works"
+        except clients.NotRun as reason:
+            result = f"not run here: {reason}"
+        except KnownFailure as reason:
+            result = f"does not work: {reason}"
+        except (Failure, OSError) as failure:
+            result = f"FAILS: {failure}"
+        for note in row.notes:
+            result += f"; the daemon says: {note}"
+        seconds = time.monotonic() - begun
+        print(f"{row.name:22} {seconds:4.0f} s  {row.versions:30} {result}", flush=True)
+        yield row, result
 
 
 def read_table():
@@ -141,11 +140,11 @@ def write_row(row, result):
     new.rename(TABLE)
 
 
-def inner(rows, ogee, run_dir):
+def inner(rows, run_dir):
     """What happens in the namespaces."""
     try:
         failed = False
-        for row, result in run_rows(rows, ogee, run_dir):
+        for row, result in run_rows(rows, run_dir):
             write_row(row, result)
             failed |= result.startswith("FAILS")
         return int(failed)
@@ -176,36 +175,28 @@ def main():
     if not arguments.ogee or not arguments.ogee.is_file():
         parser.error("--ogee must name the binary to test")
     run_dir = CACHE / "run"
-    if os.environ.get(INNER):
-        return inner(rows, arguments.ogee.resolve(), run_dir)
+    if is_isolated():
+        use_binary(arguments.ogee)
+        return inner(rows, run_dir)
     if os.geteuid() != 0 or not shutil.which("mmdebstrap"):
         parser.error("it needs root and the package mmdebstrap")
-    CACHE.mkdir(parents=True, exist_ok=True)
-    with (CACHE / "lock").open("w") as lock:
-        try:
-            fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
-        except BlockingIOError:
-            parser.error(f"another run uses {CACHE}; wait for its end")
-        # Asked to end, it tidies up; subprocess.run() kills what still runs.
-        signal.signal(signal.SIGTERM, lambda *_: sys.exit(143))
-        # What a killed run left.
-        shutil.rmtree(run_dir, ignore_errors=True)
-        run_dir.mkdir()
-        # They end with this process, also when it is killed.
-        apart = ["setpriv", "--pdeathsig", "KILL", "unshare"]
-        apart += ["--mount", "--pid", "--fork", "--kill-child", "--mount-proc"]
-        try:
-            # The namespace's first process must collect the orphans that end, which a shell does:
-            # libvirt waits until a QEMU that it killed is gone.
-            command = [*apart, "sh", "-c", '"$@"; exit $?', "sh", sys.executable, *sys.argv]
-            return subprocess.run(command, env={**os.environ, INNER: "1"}, check=False).returncode
-        except KeyboardInterrupt:
-            return 130
-        finally:
-            if arguments.keep:
-                print(f"compat: logs and consoles are in {run_dir}")
-            else:
-                shutil.rmtree(run_dir, ignore_errors=True)
+    if not try_lock(CACHE):
+        parser.error(f"another run uses {CACHE}; wait for its end")
+    # Asked to end, it tidies up; run_isolated() kills what still runs.
+    signal.signal(signal.SIGTERM, lambda *_: sys.exit(143))
+    # What a killed run left.
+    shutil.rmtree(run_dir, ignore_errors=True)
+    run_dir.mkdir()
+    try:
+        # libvirt waits until a QEMU that it killed is gone, so somebody must reap it.
+        return run_isolated(own_network=False, reap=True)
+    except KeyboardInterrupt:
+        return 130
+    finally:
+        if arguments.keep:
+            print(f"compat: logs and consoles are in {run_dir}")
+        else:
+            shutil.rmtree(run_dir, ignore_errors=True)
 
 
 if __name__ == "__main__":

@@ -10,11 +10,13 @@ import json
 import re
 import shutil
 import socket
-import subprocess
 import time
 from dataclasses import dataclass, replace
 
-from chroots import INSIDE, Failure, KnownFailure
+import volumes
+from chroots import INSIDE, KnownFailure
+from harness import Failure, cli
+from harness.daemons import Daemon
 
 # Codes that move the cursor and set colours.
 TERMINAL = re.compile(r"\x1b(\[[0-9;?]*[a-zA-Z]|c)")
@@ -119,28 +121,18 @@ class Console:
             time.sleep(0.1)
 
 
-class Guest:
+class Guest(Daemon):
     """A running QEMU."""
 
-    def __init__(self, chroot, machine, socket_name, console_path):
-        self.console = Console(console_path, machine.known_sign)
+    def __init__(self, chroot, machine, socket_name, log_stem):
         self.qmp_path = chroot.run_dir / "qmp"
         self.qmp_path.unlink(missing_ok=True)
-        with console_path.open("wb") as out:
-            self.process = subprocess.Popen(
-                chroot.command(command_line(chroot, machine, socket_name)),
-                stdin=subprocess.DEVNULL, stdout=out, stderr=subprocess.STDOUT)
-
-    def __enter__(self):
-        return self
-
-    def __exit__(self, *_):
-        self.process.kill()
-        self.process.wait()
+        super().__init__(log_stem, chroot.command(command_line(chroot, machine, socket_name)))
+        self.console = Console(self.log, machine.known_sign)
 
     def expect(self, boots, end):
         """Waits until the guest has done its work that many times."""
-        self.console.expect(boots, end, self.process)
+        self.console.expect(boots, end, self)
 
     def reset(self):
         """Presses the reset button."""
@@ -176,7 +168,7 @@ def command_line(chroot, machine, socket_name):
     return command
 
 
-def boot(row, chroot, cluster, images):
+def boot(row, chroot, images):
     """Boots the machine twice from a clone."""
     machine = MACHINES[row.kind]
     if machine.architecture == "s390x" and row.release == "12":
@@ -184,11 +176,12 @@ def boot(row, chroot, cluster, images):
     chroot.ready(machine.packages)
     row.versions = chroot.version(machine.packages[0])
     prepare(chroot, machine, images)
-    clone(row.name, machine.architecture, cluster, images)
+    clone(row.name, machine.architecture, images)
     end = time.monotonic() + row.limit
     path = chroot.run_dir / f"{row.name}.sock"
-    with cluster.serve(row.name, "vhost-blk", row.name, "--socket", path) as daemon:
-        with Guest(chroot, machine, path.name, chroot.run_dir / f"{row.name}.console") as guest:
+    serve = cli.command(["vhost-blk", row.name, "--socket", path])
+    with volumes.served(row, chroot.run_dir, serve) as daemon:
+        with Guest(chroot, machine, path.name, chroot.run_dir / f"{row.name}-console") as guest:
             try:
                 guest.expect(1, end)
                 if machine.resets:
@@ -199,25 +192,24 @@ def boot(row, chroot, cluster, images):
                     raise KnownFailure(machine.advice) from failure
                 complaints = daemon.complaints()[-2:]
                 raise Failure("; ".join([str(failure), *complaints])) from failure
-        row.notes += daemon.stop()
-    check(row.name, cluster, images)
+    check(row.name, chroot.run_dir, images)
 
 
-def clone(volume, architecture, cluster, images):
+def clone(volume, architecture, images):
     """Makes a volume that a guest of the architecture can boot from."""
     golden = f"golden-{architecture}"
-    if golden not in cluster.ogee("volume", "ls"):
-        cluster.ogee("image", "import", images / f"{architecture}.raw", golden)
-        cluster.ogee("snapshot", "create", f"{golden}@v1")
-    cluster.ogee("clone", f"{golden}@v1", volume)
+    if golden not in cli.text(["volume", "ls"]):
+        cli.text(["image", "import", images / f"{architecture}.raw", golden])
+        cli.text(["snapshot", "create", f"{golden}@v1"])
+    cli.text(["clone", f"{golden}@v1", volume])
 
 
-def check(volume, cluster, images):
+def check(volume, run_dir, images):
     """The volume must hold what the guest wrote; then it is removed."""
     start = int((images / "data-offset").read_text()) + WRITTEN_AT
-    if cluster.data(volume, start, len(WRITTEN)) != WRITTEN:
+    if volumes.read(volume, start, len(WRITTEN), run_dir) != WRITTEN:
         raise Failure("the volume does not hold what the guest wrote")
-    cluster.ogee("volume", "rm", volume)
+    cli.text(["volume", "rm", volume])
 
 
 def prepare(chroot, machine, images):

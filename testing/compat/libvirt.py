@@ -5,12 +5,15 @@ AppArmor in it.
 """
 
 import re
-import subprocess
 import time
 
-from chroots import INSIDE, Failure
-from cluster import Daemon
+import volumes
+from chroots import INSIDE
 from guests import Console, check, clone
+from harness import ROOT, Failure, cli
+from harness.cluster import mds
+from harness.commands import run
+from harness.daemons import Daemon
 
 PACKAGES = ["libvirt-daemon", "libvirt-daemon-driver-qemu", "libvirt-clients", "qemu-system-x86",
             "seabios"]
@@ -30,18 +33,18 @@ VIRSH = ["virsh", "--quiet", "--connect", "qemu:///system"]
 CONTROL = "/run/ogee/vhost-blk.control"
 
 
-def set_up(chroot, cluster):
+def set_up(chroot):
     """Puts Ogee, its hook and libvirt's settings into the chroot."""
     chroot.ready(PACKAGES)
     program = chroot.root / OGEE[1:]
     program.parent.mkdir(parents=True, exist_ok=True)
     program.touch()
-    subprocess.run(["mount", "--bind", cluster.binary, program], check=True)
+    run(["mount", "--bind", cli.binary(), program])
     if "libvirt-qemu" not in (chroot.root / "etc/passwd").read_text():
         chroot.run(["useradd", "--system", "--user-group", "--no-create-home", "libvirt-qemu"])
     hook = chroot.root / "etc/libvirt/hooks/qemu.d/ogee"
     hook.parent.mkdir(parents=True, exist_ok=True)
-    hook.write_text((cluster.source / "integrations/libvirt/hook").read_text())
+    hook.write_text((ROOT / "integrations/libvirt/hook").read_text())
     hook.chmod(0o755)
     (chroot.root / "etc/libvirt/qemu.conf").write_text(SETTINGS)
     (chroot.run_dir / "libvirtd.conf").write_text(
@@ -49,30 +52,28 @@ def set_up(chroot, cluster):
     (chroot.root / "run/ogee").mkdir(exist_ok=True)
 
 
-def start(row, chroot, cluster, images):
+def start(row, chroot, images):
     """Defines a domain, starts and resets it, plugs a disk in, and destroys it."""
-    set_up(chroot, cluster)
+    set_up(chroot)
     package = "virtinst" if row.kind == "install" else "libvirt-daemon"
     chroot.ready([package])
     row.versions = chroot.version(package)
-    clone(row.name, "amd64", cluster, images)
-    serve = ["env", f"OGEE_MDS={cluster.env['OGEE_MDS']}", OGEE, "vhost-blk", "serve"]
+    clone(row.name, "amd64", images)
+    serve = ["env", f"OGEE_MDS={mds()}", OGEE, "vhost-blk", "serve"]
     serve += ["--control", CONTROL, "--socket-mode", "660", "--socket-group", "libvirt-qemu"]
     libvirtd = ["libvirtd", "-f", f"{INSIDE}/libvirtd.conf", "-p", f"{INSIDE}/libvirtd.pid"]
-    log = chroot.run_dir / row.name
-    with Daemon(chroot.command(serve), log.with_suffix(".daemon")) as daemon, \
-            Daemon(chroot.command(libvirtd), log.with_suffix(".libvirtd"), ready="") as virtd:
-        machine(row, chroot, cluster)
+    with volumes.served(row, chroot.run_dir, chroot.command(serve)), \
+            Daemon(chroot.run_dir / f"{row.name}-libvirtd", chroot.command(libvirtd)) as virtd:
+        machine(row, chroot)
         if row.name in chroot.run([OGEE, "vhost-blk", "ls", "--control", CONTROL]).stdout:
             raise Failure("the volume is still attached after `virsh destroy`")
-        virtd.stop()
-        row.notes += daemon.stop()
-    check(row.name, cluster, images)
+        virtd.stop(volumes.STOP_SECONDS)
+    check(row.name, chroot.run_dir, images)
 
 
-def install(row, chroot, cluster):
+def install(row, chroot):
     """Makes and starts the domain by virt-install, with the options that the guide prints."""
-    guide = (cluster.source / "docs/guide/libvirt.md").read_text()
+    guide = (ROOT / "docs/guide/libvirt.md").read_text()
     options = re.search("```\n(--memorybacking.*?)```", guide, re.DOTALL)[1]
     options = options.replace("\\\n", "").replace("vm1", row.name)
     options += f" --name {row.name} --memory 512 --import --osinfo linux2020 --virt-type qemu"
@@ -96,7 +97,7 @@ def define(row, chroot):
     chroot.run([*VIRSH, "start", row.name])
 
 
-def machine(row, chroot, cluster):
+def machine(row, chroot):
     """The life of the domain."""
     # The first call waits for libvirtd, which asks QEMU what it can do.
     chroot.run(["sh", "-c", "for i in $(seq 600); do virsh -c qemu:///system version && exit; "
@@ -105,13 +106,13 @@ def machine(row, chroot, cluster):
     guest = Console(chroot.run_dir / f"{row.name}.console")
     try:
         if row.kind == "install":
-            install(row, chroot, cluster)
+            install(row, chroot)
         else:
             define(row, chroot)
         guest.expect(1, end)
         chroot.run([*VIRSH, "reset", row.name])
         guest.expect(2, end)
-        cluster.ogee("volume", "create", f"{row.name}-data", "--size", "64M")
+        cli.text(["volume", "create", f"{row.name}-data", "--size", "64M"])
         chroot.run([OGEE, "vhost-blk", "plug", f"{row.name}-data", "--guest", row.name])
     finally:
         chroot.run([*VIRSH, "destroy", row.name], check=False)

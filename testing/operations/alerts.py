@@ -9,21 +9,27 @@ import math
 import os
 import re
 import signal
-import subprocess
 import tempfile
 import time
 from pathlib import Path
 from urllib.parse import urlencode
 from urllib.request import ProxyHandler, build_opener
 
-from hosts import DISK_METRICS, DISK_PORT, MDS_METRICS, OGEE, ROOT, begin_faults, isolate_from_load
-from hosts import Guest, cluster, ogee, say, scenario, sh, spawn, text, wait_for
+from harness import ROOT
+from harness.cli import command, ogee, text
+from harness.cluster import DISK_METRICS, DISK_PORT, MDS_METRICS, mds
+from harness.commands import run
+from harness.daemons import Daemon, begin_faults
+from harness.waiting import say, wait_for
+from scenario import PREFILL, Guest, cluster, isolate_from_load, scenario
 
 CACHE = Path(os.environ.get("OGEE_CACHE", Path.home() / ".cache/ogee-vm")) / "prometheus"
 TOOLS = CACHE / "usr/bin"
 BLOCK_FILE = "blocks/0000"
 RULES = ROOT / "packaging/prometheus/ogee.rules.yml"
 PROMETHEUS, GUEST, SNAPCLONE = "127.0.0.1:9090", "127.0.0.1:9200", "127.0.0.1:9300"
+# Made once, because newer Pythons load all root certificates for each opener.
+HTTP = build_opener(ProxyHandler({}))
 FIRING = 'ALERTS{alertstate="firing"}'
 # In seconds: what becomes of every `for`, and of an hour and a day in expressions.
 PENDING, HOUR, DAY = 4, 15, 30
@@ -36,13 +42,14 @@ def unpack_prometheus():
     CACHE.mkdir(parents=True, exist_ok=True)
     with tempfile.TemporaryDirectory(dir=CACHE) as folder:
         # Since Debian 13, promtool is a package of its own.
-        sh(f"""cd '{folder}'
+        run(f"""cd '{folder}'
             unpack() {{ apt-get -qq download $1; dpkg-deb -x $1_*.deb .; }}
-            unpack prometheus; [ -e usr/bin/promtool ] || unpack promtool; mv usr ..""")
+            unpack prometheus; [ -e usr/bin/promtool ] || unpack promtool; mv usr ..""",
+            timeout=None)
 
 
 def get(address, path):
-    with build_opener(ProxyHandler({})).open(f"http://{address}/{path}") as reply:
+    with HTTP.open(f"http://{address}/{path}") as reply:
         return reply.read().decode()
 
 
@@ -66,9 +73,9 @@ class Alerts:
             "global": {"scrape_interval": "1s", "evaluation_interval": "1s"},
             "scrape_configs": [{"job_name": "ogee", "static_configs": [{"targets": targets}]}],
             "rule_files": ["rules.yml"]}))
-        spawn("prometheus", [TOOLS / "prometheus", "--config.file=prometheus.yml",
-                             "--storage.tsdb.path=tsdb", f"--web.listen-address={PROMETHEUS}"])
-        wait_for("Prometheus", lambda: "Server is ready" in Path("prometheus.log").read_text())
+        options = ["--config.file=prometheus.yml", "--storage.tsdb.path=tsdb",
+                   f"--web.listen-address={PROMETHEUS}"]
+        Daemon("prometheus", [TOOLS / "prometheus", *options]).wait_to_say("Server is ready")
         # Before its first scrape, Prometheus rightly misses the MDS leader.
         wait_for("scrapes", lambda: len(query("up == 1")) == len(targets)
                  and query("ogee:days_until_full") and "NoMdsLeader" not in names(query("ALERTS")))
@@ -107,7 +114,7 @@ def check_metrics(address):
     page = page.replace("nbd_request_microseconds", "nbd_request_seconds")
     for name in re.findall(r"# TYPE (\w+) counter", page):
         page = re.sub(rf"(# \w+ {name}) ", r"\1_total ", page)
-    subprocess.run([TOOLS / "promtool", "check", "metrics"], input=page, text=True, check=True)
+    run([TOOLS / "promtool", "check", "metrics"], stdin=page)
 
 
 def check_dashboard():
@@ -123,10 +130,10 @@ def check_dashboard():
 
 
 def start_snapclone():
-    Path("snapclone.toml").write_text(f"""mds = {json.dumps(os.environ["OGEE_MDS"].split(","))}
+    Path("snapclone.toml").write_text(f"""mds = {json.dumps(mds().split(","))}
         metrics = "{SNAPCLONE}"
         repository = [{{ name = "main", url = "file://{Path.cwd()}/backups" }}]\n""")
-    return spawn("snapclone", [OGEE, "snapclone", "--config", "snapclone.toml"])
+    return Daemon("snapclone", command("snapclone --config snapclone.toml"))
 
 
 def first_data(host):
@@ -142,9 +149,9 @@ def disk_faults(alerts, host, archived):
     disk = str(host.listed()["id"])
     text(f"scrub start {disk}")
     alerts.expect("DataDamaged", instance=f"{host.ip}:{DISK_METRICS}")
-    host.disk.faults.write_text("sync segment- 0 always delay:300")
+    host.disk_faults.write_text("sync segment- 0 always delay:300")
     alerts.expect("DiskSlow", chunkserver=disk)
-    host.disk.faults.unlink()
+    host.disk_faults.unlink()
 
 
 def backup_faults(alerts, snapclone):
@@ -160,21 +167,21 @@ def backup_faults(alerts, snapclone):
 
 def host_faults(alerts, hosts):
     # The guest reaches only the MDS.
-    sh(f"ip rule add dport {DISK_PORT} blackhole")
+    run(f"ip rule add dport {DISK_PORT} blackhole")
     alerts.expect("GuestsWait NeedsAttention")
-    sh(f"ip rule del dport {DISK_PORT} blackhole")
+    run(f"ip rule del dport {DISK_PORT} blackhole")
     follower, other, _ = sorted(hosts, key=lambda host: host.listed()["leaders"])
     # The follower still reaches the MDS and the guest, but not its peers.
     partition = [f"to 10.0.0.0/30 {port} {DISK_PORT} blackhole" for port in ("sport", "dport")]
     for rule in partition:
-        sh(f"ip -n {follower.name} rule add {rule}")
+        run(f"ip -n {follower.name} rule add {rule}")
     alerts.expect("ReplicasStuck NextFailureStopsIo NeedsAttention")
     follower.disk.stop(signal.SIGKILL)
     alerts.expect("ChunkserverDown NextFailureStopsIo")
     other.disk.stop(signal.SIGKILL)
     alerts.expect("ChunkserverDown IoStandsStill")
     for rule in partition:
-        sh(f"ip -n {follower.name} rule del {rule}")
+        run(f"ip -n {follower.name} rule del {rule}")
     other.disk.start()
     follower.disk.start()
     alerts.expect("", may="NextFailureStopsIo ReplicasStuck")  # While they catch up.
@@ -195,7 +202,7 @@ def space_faults(alerts, hosts):
 
     wait_for("a full disk", is_full)
     alerts.expect("DiskNearlyFull DiskFull", may="SpaceEndsSoon")
-    sh("rm */foreign*")
+    run("rm */foreign*")
 
 
 def mds_faults(alerts, hosts):
@@ -215,14 +222,14 @@ def mds_faults(alerts, hosts):
     stop_all()
     alerts.expect("NoMdsLeader")
 
-    sh("mkdir yesterday; cp -a --sparse=always node?-mds yesterday")
+    run("mkdir yesterday; cp -a --sparse=always node?-mds yesterday")
     copies = {path: path.read_bytes() for path in Path().glob("*-chunkserver/metadata-copy")}
     start_all()
     alerts.expect("", may="MdsNodeDown")
     ogee("volume create today --size 1M")
     wait_for("newer copies", lambda: all(path.read_bytes() != old for path, old in copies.items()))
     stop_all()
-    sh("rm -r node?-mds; mv yesterday/* .")
+    run("rm -r node?-mds; mv yesterday/* .")
     start_all()
     alerts.expect("MetadataOutdated", may="NoMdsLeader MdsNodeDown")
     alerts.expect("MetadataOutdated")
@@ -230,12 +237,12 @@ def mds_faults(alerts, hosts):
 
 
 def story():
-    sh(f"'{TOOLS}/promtool' test rules '{RULES.with_suffix('.test.yml')}'")
+    run(f"'{TOOLS}/promtool' test rules '{RULES.with_suffix('.test.yml')}'")
     isolate_from_load()
     hosts = cluster(mds_nodes=3, size="512M", copysets=1)
     one = hosts[0]
     ogee("volume create archive --size 1M")
-    ogee("bench archive --prefill --rw read --bs 1M --runtime 1")
+    ogee(f"bench archive {PREFILL}")
     # No guest writes to these, so damage stays until the scrub finds it.
     archived = wait_for("data", lambda: first_data(one))
     text(f"backup init --repo file://{Path.cwd()}/backups")

@@ -8,12 +8,14 @@ import os
 import re
 import shutil
 import signal
-import socket
 import sys
 from pathlib import Path
 
-from hosts import OGEE, Guest, attempt, cluster, ogee, say, scenario, spawn, wait_for
-from hosts import WATCHDOG_SECONDS, begin_faults, feed_watchdog
+from harness.cli import attempt, command, ogee
+from harness.cluster import mds
+from harness.daemons import Daemon, begin_faults
+from harness.waiting import WATCHDOG_SECONDS, feed_watchdog, listens, say, wait_for
+from scenario import Guest, cluster, scenario
 
 VENV = Path(os.environ.get("OGEE_PLAYWRIGHT", Path.home() / ".cache/ogee-playwright"))
 sys.path[1:1] = map(str, VENV.glob("lib/*/site-packages"))
@@ -349,25 +351,20 @@ def trouble_never_looks_healthy(user, hosts, console):
 
 
 def start_console():
-    def listens():
-        with socket.socket() as probe:
-            return probe.connect_ex(ADDRESS) == 0
-
     users = zip(["vera", "otto", "ada"], TOKENS, TOKENS.values())
     Path("tokens").touch(0o600)
     Path("tokens").write_text("".join(" ".join(line) + "\n" for line in users))
-    options = ["--tokens", "tokens", "--repo-config", "snapclone.toml"]
-    console = spawn("console", [OGEE, "console", *options])
-    wait_for("the console", listens)
+    console = Daemon("console", command("console --tokens tokens --repo-config snapclone.toml"))
+    wait_for("the console", lambda: listens(ADDRESS))
     return console
 
 
 def populate():
     """Makes a few volumes, and a backup that takes much longer than this test."""
-    Path("snapclone.toml").write_text(f"""mds = ["{os.environ["OGEE_MDS"]}"]
+    Path("snapclone.toml").write_text(f"""mds = ["{mds()}"]
         repository = [{{ name = "main", url = "file://{Path.cwd()}/backups" }}]""")
     ogee(f"backup init --repo file://{Path.cwd()}/backups")
-    spawn("snapclone", [OGEE, "snapclone", "--config", "snapclone.toml"])
+    Daemon("snapclone", command("snapclone --config snapclone.toml"))
     Path("image").write_bytes(os.urandom(16 << 20))
     for line in """image import image debian --format raw
         volume resize debian --size 1G; snapshot create debian@v1; clone debian@v1 web1

@@ -5,8 +5,10 @@ The hosts restart one by one, two hosts join, a disk is replaced, and a host is 
 
 import signal
 
-from hosts import Guest, Host, attempt, cluster, ogee, say, scenario, sh, text
-from hosts import wait_for, wait_for_balance
+from harness.cli import attempt, ogee, text
+from harness.commands import run
+from harness.waiting import say, wait_for
+from scenario import PREFILL, Guest, LanHost, cluster, leaders, scenario, wait_for_balance
 
 NOT_OK_TO_STOP = 4  # An exit code.
 
@@ -22,7 +24,7 @@ def rolling_restart(hosts):
 
 def grow(hosts):
     ogee("cluster rebalance --pause --limit 4MiB")
-    hosts.append(Host(4, 3).start())
+    hosts.append(LanHost(4, 3).start())
     targets = [hosts[3].listed()["id"]] * 7
     wait_for("the plan", lambda: [m["to"] for m in ogee("cluster rebalance")["plan"]] == targets)
     assert hosts[3].listed()["copysets"] == 0, "it was paused"
@@ -32,17 +34,17 @@ def grow(hosts):
     say(text("cluster rebalance"))
     ogee("cluster rebalance --limit 0")
     wait_for_balance([7, 7, 8, 8])
-    hosts.append(Host(5, 3).start())
+    hosts.append(LanHost(5, 3).start())
     hosts[4].listed()
     wait_for_balance([6] * 5)
-    wait_for("leaders on the new hosts", lambda: all(h.listed()["leaders"] for h in hosts))
+    wait_for("leaders on the new hosts", lambda: all(leaders(hosts)))
 
 
 def story():
     hosts = cluster(mds_nodes=3, copysets=10)
     ogee("volume create vm1 --size 512M")
     ogee("volume create archive --size 320M")
-    ogee("bench archive --prefill --rw read --bs 1M --runtime 1")
+    ogee(f"bench archive {PREFILL}")
     archive = ogee("checksum archive")["sha256"]
     guest = Guest("vm1").start()
 
@@ -57,7 +59,7 @@ def story():
     broken = hosts[1].listed()["id"]
     disk = hosts[1].disk
     disk.stop(signal.SIGKILL)
-    sh(f"rm -r {disk.data}")
+    run(f"rm -r {disk.data}")
     ogee(f"cluster out {broken}")
     disk.start("--new-disk")
     wait_for("the new disk", lambda: hosts[1].listed()["id"] != broken)

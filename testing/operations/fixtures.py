@@ -13,13 +13,17 @@ import json
 import os
 import signal
 import socket
-import subprocess
 from pathlib import Path
 
-from hosts import ROOT, Guest, Host, begin_faults, ogee, say, scenario, sh, text, wait_for
+from harness import KIB, MIB, ROOT
+from harness.cli import ogee, text
+from harness.cluster import listed, use_tls
+from harness.commands import run
+from harness.daemons import begin_faults
+from harness.waiting import say, wait_for
+from scenario import Guest, LanHost, scenario
 
 FIXTURES = ROOT / "testing/fixtures"
-KIB, MIB = 1 << 10, 1 << 20
 # The archives name this folder, wherever the scratch folder is.
 FOLDER = "/run/fixture"
 REPOSITORIES = {
@@ -34,35 +38,27 @@ class Cluster:
 
     def __init__(self):
         socket.sethostname("fixture")
-        sh(f"mount -t tmpfs none /run; mkdir /run/netns {FOLDER}; mount -c --bind . {FOLDER}")
+        run(f"mount -t tmpfs none /run; mkdir /run/netns {FOLDER}; mount -c --bind . {FOLDER}")
         os.chdir(FOLDER)
-        sh(f"umask 077; echo {'0123456789abcdef' * 4} >backup.key")
-        self.hosts = [Host(number, 3, reserve=30 * MIB) for number in (1, 2, 3)]
-        self.daemons = [daemon for host in self.hosts for daemon in host.daemons]
-        text("tls authority ca")
-        text("tls member admin:ann --authority ca --out client")
-        os.environ["OGEE_TLS_DIR"] = f"{FOLDER}/client"
-        for host in self.hosts:
-            text(f"tls member storage:{host.name} --authority ca --out {host.name}-tls")
-            for daemon in host.daemons:
-                with open(f"{daemon.name}.toml", "a") as config:
-                    config.write(f'tls.dir = "{FOLDER}/{host.name}-tls"\n')
+        run(f"umask 077; echo {'0123456789abcdef' * 4} >backup.key")
+        self.hosts = [LanHost(number, 3, reserve=30 * MIB) for number in (1, 2, 3)]
+        self.servers = [server for host in self.hosts for server in host.servers]
+        use_tls(self.hosts)
 
     def start(self):
-        def serves(daemon):
-            assert all(d.process.poll() is None for d in self.daemons), "a daemon has ended"
-            return "chunkserver serves" in log(daemon)[lengths[daemon]:]
+        def all_serve():
+            for server in self.servers:
+                server.process.check_running()
+            return all("chunkserver serves" in host.disk.process.said() for host in self.hosts)
 
-        lengths = {host.disk: len(log(host.disk)) for host in self.hosts}
         for host in self.hosts:
             host.start()
-        for host in self.hosts:
-            wait_for(f"the start of {host.name}", lambda: serves(host.disk))
-            host.listed()
+        wait_for("the chunkservers", all_serve)
+        listed(self.hosts)
 
     def stop(self, how=signal.SIGTERM):
-        for daemon in sorted(self.daemons, key=lambda daemon: daemon.kind == "mds"):
-            daemon.stop(how)
+        for server in sorted(self.servers, key=lambda server: server.kind == "mds"):
+            server.stop(how)
 
     def check_disks(self):
         """Reads each disk's last checkpoint. A running cluster would hide a bad replica."""
@@ -70,11 +66,6 @@ class Cluster:
         reports = [ogee(f"{command} {host.disk.name}.toml") for host in self.hosts]
         assert all(r["used_blocks"] and not r["marked_pages"] for r in reports), reports
         return reports
-
-
-def log(daemon):
-    file = Path(f"{daemon.name}.log")
-    return file.read_text() if file.exists() else ""
 
 
 def digest(content):
@@ -98,14 +89,13 @@ def write(volume, content, tag, ranges, zeros=()):
         data = b"".join(f"{volume} {tag} {at}".ljust(32).encode()[-32:] * 16 for at in sectors)
         content[offset:offset + length] = data
         Path(f"data-{offset}").write_bytes(data)
-        commands += ["-c", f"write -q -s data-{offset} {offset} {length}"]
+        commands.append(f"write -q -s data-{offset} {offset} {length}")
     for offset, length in zeros:
         content[offset:offset + length] = bytes(length)
-        commands += ["-c", f"write -q -z -u {offset} {length}"]
+        commands.append(f"write -q -z -u {offset} {length}")
     guest = Guest(volume)
-    subprocess.run(["qemu-io", "-f", "raw", *commands, guest.uri], check=True)
-    guest.server.terminate()
-    assert guest.server.wait() == 0
+    guest.qemu_io(commands)
+    guest.server.stop()
 
 
 def make(cluster):
@@ -178,7 +168,7 @@ def make(cluster):
     cluster.stop(signal.SIGKILL)
     assert cluster.check_disks() == checkpoints, "a checkpoint came before the kill; run it again"
 
-    version = text("--version").strip()
+    version = text("--version")
     Path("expected.json").write_text(json.dumps({
         "made_by": version,
         "sha256": {name: digest(content) for name, content in model.items()},
@@ -186,14 +176,14 @@ def make(cluster):
     }, indent=1))
     archive = FIXTURES / f"{version.split()[1]}.tar.zst"
     # RocksDB's LOG files are for people, and describe this machine.
-    sh(f"""tar --create --sparse --sort=name --numeric-owner --exclude='LOG*' \
+    run(f"""tar --create --sparse --sort=name --numeric-owner --exclude='LOG*' \
         --use-compress-program='zstd -12' --file='{archive}' {CONTENTS}""")
     say(f"{archive}: {archive.stat().st_size // KIB} KiB")
 
 
 def check(cluster, archive):
     say(f"{archive.name}: read")
-    sh(f"rm -rf {CONTENTS}; tar --extract --file='{archive}'")
+    run(f"rm -rf {CONTENTS}; tar --extract --file='{archive}'")
     expected = json.loads(Path("expected.json").read_text())
     digests = expected["sha256"]
     volumes = [name for name in digests if "@" not in name]

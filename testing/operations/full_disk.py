@@ -1,7 +1,9 @@
 """A disk that other files fill gives replicas away before it is full, and a full cluster takes
 writes again when it gets new hosts."""
 
-from hosts import Host, attempt, cluster, ogee, say, scenario, text, wait_for, wait_for_balance
+from harness.cli import attempt, ogee, text
+from harness.waiting import say, wait_for
+from scenario import PREFILL, LanHost, cluster, scenario, wait_for_balance
 
 # As on a disk of real size, the disk is low (88 %) only after it is nearly full (85 %).
 RESERVE = 30 << 20
@@ -15,7 +17,7 @@ def complaints():
 def story():
     hosts = cluster(size="1G", copysets=8, reserve=RESERVE)
     ogee("volume create data --size 384M")
-    ogee("bench data --prefill --rw read --bs 1M --runtime 1")
+    ogee(f"bench data {PREFILL}")
     content = ogee("checksum data")["sha256"]
 
     def is_all_full():
@@ -27,10 +29,10 @@ def story():
 
     wait_for("full disks and a full volume", is_all_full)
     ogee("volume create more --size 16M")
-    write = "bench more --prefill --rw read --runtime 1 --bs 1M"
+    write = f"bench more {PREFILL}"
     assert attempt(write).returncode != 0
 
-    hosts += [Host(number, 1, "1G", RESERVE).start() for number in (4, 5)]
+    hosts += [LanHost(number, 1, "1G", RESERVE).start() for number in (4, 5)]
     wait_for("space everywhere", lambda: not complaints())
     wait_for_balance()
     ogee(write)
@@ -53,7 +55,8 @@ def story():
             hosts[3].fill(next(percents, 97))
         return False
 
-    wait_for("a replica to move away", has_given_away)
+    # A heartbeat must report each percent before the next one comes.
+    wait_for("a replica to move away", has_given_away, pause=0.5)
     say(text("cluster rebalance --watch"))
     assert ogee("checksum data")["sha256"] == content
 

@@ -3,31 +3,18 @@
 The simulation checks how long this takes. Here the kernel drops the packets.
 """
 
-import contextlib
-import subprocess
-from pathlib import Path
-
-from hosts import DISK_PORT, Guest, attempt, begin_faults, cluster, ogee, say, scenario, sh, text
-from hosts import wait_for
-
-HYPERVISOR = "10.0.0.254"
-
-
-@contextlib.contextmanager
-def dropped(host, packets):
-    begin_faults()
-    nft = f"nsenter --net=/run/netns/{host.name} nft"
-    sh(f"""{nft} 'add table ip fault; add chain ip fault in {{ type filter hook input priority 0; }}'
-        {nft} 'add rule ip fault in iifname eth0 {packets} drop'""")
-    yield
-    sh(f"{nft} delete table ip fault")
+from harness.cli import attempt, ogee, text
+from harness.cluster import DISK_PORT
+from harness.faults import dropped
+from harness.namespaces import OWN_IP
+from harness.waiting import say, wait_for
+from scenario import Guest, cluster, leaders, scenario
 
 
 def use_every_copyset(guest, segment):
     """A new segment also needs the MDS. The watchdog ends the test if this hangs."""
     offsets = [f"{1024 * segment + 16 * chunk}M" for chunk in range(12)]
-    commands = [f"-c{verb} -P 7 {offset} 64k" for verb in ("write", "read") for offset in offsets]
-    subprocess.run(["qemu-io", "-f", "raw", *commands, guest.uri], check=True, capture_output=True)
+    guest.qemu_io(f"{verb} -P 7 {offset} 64k" for verb in ("write", "read") for offset in offsets)
 
 
 def wait_for_words(command, *words):
@@ -47,14 +34,14 @@ def story():
         wait_for_words("status", "OK: all guests are served")
         return max(hosts, key=lambda host: host.listed()["leaders"])
 
-    wait_for("a leader on each host", lambda: all(host.listed()["leaders"] for host in hosts))
+    wait_for("a leader on each host", lambda: all(leaders(hosts)))
     victim = next(hosts[node["id"] - 1] for node in ogee("status")["mds"] if node["leader"])
-    with dropped(victim, f"ip saddr {HYPERVISOR}"):
+    with dropped(victim, f"ip saddr {OWN_IP}"):
         use_every_copyset(guest, 1)
         wait_for_words("status", "client", "cannot reach", victim.ip, "uses a relay")
         wait_for_words("why vm1 --seconds 1", "A link is broken", victim.ip)
         assert [volume["volume"] for volume in ogee("cluster outage")] == ["vm1"]
-        assert "using a relay" in Path("vm1.log").read_text()
+        assert "using a relay" in guest.server.said()
 
     victim = busiest()
     with dropped(victim, "ip length > 1400"):

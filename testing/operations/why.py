@@ -3,8 +3,12 @@
 
 import time
 
-from hosts import Guest, cluster, ogee, say, scenario, sh, starved, text, wait_for
-from hosts import begin_faults, isolate_from_load
+from harness.cli import ogee, text
+from harness.commands import run
+from harness.daemons import begin_faults
+from harness.faults import starved
+from harness.waiting import say, wait_for
+from scenario import Guest, cluster, isolate_from_load, leaders, scenario
 
 
 def expect_cause(cause, host=None):
@@ -18,7 +22,7 @@ def expect_cause(cause, host=None):
 
 
 def wait_for_even_leaders(hosts):
-    wait_for("even leaders", lambda: all(host.listed()["leaders"] == 2 for host in hosts))
+    wait_for("even leaders", lambda: leaders(hosts) == [2, 2, 2])
 
 
 def story():
@@ -39,11 +43,11 @@ def story():
 
     begin_faults()
     # Only what the client sends is slow; replication takes another route.
-    sh(f"""ip link add slow type veth peer name slow netns {two.name}; ip link set slow up
+    run(f"""ip link add slow type veth peer name slow netns {two.name}; ip link set slow up
         ip -n {two.name} link set slow up; ip route add {two.ip} dev slow src 10.0.0.254
         tc qdisc add dev slow root tbf rate 100kbit burst 1600 latency 2s""")
     expect_cause("network", two)
-    sh("ip link del slow")
+    run("ip link del slow")
 
     wait_for_even_leaders(hosts)
     with starved(three.disk.process):
@@ -54,7 +58,7 @@ def story():
     wait_for("its leaders to come back", lambda: three.listed()["leaders"] == 2)
 
     # The two fast disks are a majority: the slow one is reported, but guests do not wait for it.
-    two.disk.faults.write_text("sync segment- 0 always delay:150")
+    two.disk_faults.write_text("sync segment- 0 always delay:150")
     wait_for("no leaders", lambda: two.listed()["leaders"] == 0 and two.listed()["slow"])
     found = ogee("why vm1")
     assert found["culprit"] != {"cause": "disk", "chunkserver": two.listed()["id"]}, found
@@ -63,14 +67,14 @@ def story():
     three.disk.stop()
     assert wait_for("the risk", lambda: ogee("cluster outage"))[0]["state"] == "at-risk"
     # Until the client has found the new leaders, its retries are a second cause.
-    wait_for("new leaders", lambda: one.listed()["leaders"] + two.listed()["leaders"] == 6)
+    wait_for("new leaders", lambda: sum(leaders([one, two])) == 6)
     wait_for("IO without retries", lambda: (causes := ogee("why vm1")["causes"])
              and all(found["cause"] != "retries" for found in causes))
     expect_cause("disk", two)
     say(text("why vm1"))
 
     two.disk.stop()
-    two.disk.faults.unlink()
+    two.disk_faults.unlink()
     wait_for("the outage", lambda: ogee("status")["copysets_with_leader"] == 0)
     hit = [(v["volume"], v["state"], v["percent"]) for v in ogee("cluster outage")]
     assert hit == [("vm1", "stopped", 100)], hit

@@ -7,7 +7,7 @@ import os
 import signal
 from contextlib import contextmanager
 
-from systems import sh
+from harness.faults import dropped
 
 
 def server_of(host, rng):
@@ -51,7 +51,7 @@ def crashed_host(hosts, _rng):
     """The page cache survives. `make power-cuts` covers its loss."""
     host = hosts[2]
     os.kill(host.pid, signal.SIGKILL)
-    host.container.wait()
+    host.nspawn.wait()
     yield host.name
     host.boot()
 
@@ -59,32 +59,27 @@ def crashed_host(hosts, _rng):
 @contextmanager
 def hung_disk(hosts, rng):
     disk = rng.choice([disk for host in hosts for disk in host.disks])
-    sh(f"fsfreeze --freeze {disk.drive}")
-    yield disk.path.name
-    sh(f"fsfreeze --unfreeze {disk.drive}")
+    with disk.hung():
+        yield disk.path.name
 
 
 @contextmanager
-def dropped(host, packets):
-    nft = f"nsenter --target {host.pid} --net nft"
-    sh(f"""{nft} add table ip fault
-        {nft} 'add chain ip fault in {{ type filter hook input priority 0; }}'
-        {nft} 'add rule ip fault in iifname host0 {packets} drop'""")
-    yield f"{host.name} {packets}"
-    sh(f"{nft} delete table ip fault")
+def lost_packets(host, packets):
+    with dropped(host, packets):
+        yield f"{host.name} {packets}"
 
 
 def isolated_host(hosts, rng):
-    return dropped(rng.choice(hosts[1:]), "")
+    return lost_packets(rng.choice(hosts[1:]), "")
 
 
 def cut_link(hosts, rng):
     host, peer = rng.sample(hosts, 2)
-    return dropped(host, f"ip saddr {peer.ip}")
+    return lost_packets(host, f"ip saddr {peer.ip}")
 
 
 def wrong_mtu(hosts, _rng):
-    return dropped(hosts[2], "ip length > 1400")
+    return lost_packets(hosts[2], "ip length > 1400")
 
 
 ALL = [killed_server, killed_vhost_daemon, stopped_server, hung_server, crashed_host, hung_disk,

@@ -1,28 +1,52 @@
 """What the users of the cluster do. Each `step` checks its own result, and none is retried."""
 
 import hashlib
+import json
 import random
-import subprocess
 import threading
 import time
-from pathlib import Path
 
 import nbd
 
-from cluster import REPOSITORY, wait_for
+from harness import MIB
+from harness.commands import run
+from harness.daemons import Daemon
+from harness.waiting import wait_for
 
-MIB = 1 << 20
+REPOSITORY = "--repo main --repo-config /etc/ogee/snapclone.toml"
 VOLUME_MIB = 128
+
+
+def prepare(hosts):
+    """Gives a new cluster a pool, a backup repository, `golden@v1` and two hosts for guests."""
+    first = hosts[0]
+    first.path("/etc/ogee/snapclone.toml").write_text(f"""
+        mds = {json.dumps([f"{host.ip}:7000" for host in hosts])}
+        [[repository]]
+        name = "main"
+        url = "file:///srv/backup"\n""")
+    first.path("/etc/ogee/vhost-blk.conf").write_text(
+        "OGEE_VHOST_OPTIONS=--repo-config /etc/ogee/snapclone.toml\n")
+    run(f"mv guest.raw {first.path('/root')}")
+    first.run("""ogee pool create default
+        install -d -o ogee-service -g ogee-host -m 2750 /srv/backup
+        systemctl enable --now ogee-snapclone
+        ogee image import /root/guest.raw golden --format raw
+        ogee snapshot create golden@v1""")
+    first.task("backup init")
+    for host in hosts[:2]:
+        host.run("systemctl enable --now ogee-vhost-blk")
+        wait_for("the host's daemon", lambda: host.attempt("ogee vhost-blk ls").returncode == 0)
 
 
 class Guest:
     """A VM that boots from a clone of the golden image, and runs a load of `guest-init`."""
 
     def __init__(self, host, load, cache):
-        self.console, self.rounds = Path(f"guest-{load}.log"), 0
+        self.rounds = 0
         host.run(f"ogee clone golden@v1 {load}; ogee vhost-blk attach {load}")
         # QEMU 9.2 renamed the option.
-        usage = subprocess.check_output(["qemu-system-x86_64", "-help"], text=True)
+        usage = run("qemu-system-x86_64 -help")
         reconnect = "reconnect-ms=200" if "reconnect-ms" in usage else "reconnect=1"
         command = f"""nsenter --target {host.pid} --pid qemu-system-x86_64 -accel tcg
             -M q35,memory-backend=mem -m 256 -object memory-backend-memfd,id=mem,size=256M,share=on
@@ -32,16 +56,15 @@ class Guest:
             -kernel {cache}/guest.kernel -initrd {cache}/guest.initrd -append""".split()
         command.append("console=ttyS0 quiet panic=-1 no_timer_check root=/dev/vda rootfstype=ext4 "
                        f"init=/guest-init load={load}")
-        with open(self.console, "w") as log:
-            self.qemu = subprocess.Popen(command, stdin=subprocess.DEVNULL, stdout=log, stderr=log)
+        self.qemu = Daemon(f"guest-{load}", command)
 
     def step(self):
         def has_advanced():
-            said = self.console.read_text(errors="replace")
+            said = self.qemu.said()
             assert self.qemu.poll() is None and "I/O error" not in said, said[-3000:]
             return said.count("SOAK round") > self.rounds
 
-        wait_for(f"a round in {self.console}", has_advanced)
+        wait_for(f"a round in {self.qemu.log}", has_advanced)
         self.rounds += 1
 
 

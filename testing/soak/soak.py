@@ -3,13 +3,11 @@
 
 import argparse
 import csv
-import fcntl
 import os
 import random
 import re
 import shutil
 import signal
-import subprocess
 import sys
 import threading
 import time
@@ -17,19 +15,25 @@ import traceback
 from collections import Counter
 from pathlib import Path
 
-import cluster
 import faults
 import loads
 import record
 import systems
-from cluster import WATCHDOG_SECONDS, wait_for
+from harness import TIMEOUT_SECONDS
+from harness.commands import run
+from harness.containers import Container, set_up_cluster
+from harness.namespaces import interrupt_on, make_lan, run_isolated, try_lock
+from harness.waiting import wait_for
 
+# The file systems of each host's disks.
+DISKS = [["ext4"], ["xfs", "ext4"], ["xfs"]]
 FAULT_SECONDS = 25
 # What no fault excuses: a panic, or a unit that fails other than by our SIGKILL.
 BAD_LINE = re.compile(r"panicked at|Main process exited(?!.*status=9/KILL)|timed out\. Killing")
 
 
 def say(text):
+    """With the time of day, as in the hosts' journals."""
     print(time.strftime("%H:%M:%S"), text, flush=True)
 
 
@@ -40,7 +44,7 @@ class Activities:
         self.over, self.threads, self.failures, self.steps = threading.Event(), [], [], Counter()
 
     def repeat(self, name, period, step):
-        def run():
+        def loop():
             due = 0
             try:
                 while not self.over.wait(max(0, due - time.monotonic())):
@@ -51,7 +55,7 @@ class Activities:
                 self.failures.append(f"{name}: {traceback.format_exc()}")
                 self.over.set()
 
-        self.threads.append(threading.Thread(target=run, name=name, daemon=True))
+        self.threads.append(threading.Thread(target=loop, name=name, daemon=True))
         self.threads[-1].start()
 
     def finish(self):
@@ -70,7 +74,7 @@ def wait_until_whole(host):
             print(time.strftime("%H:%M:%S"), problems, file=log)
         return not problems
 
-    wait_for("a whole cluster; see problems.log", is_whole)
+    wait_for("a whole cluster; see problems.log", is_whole, pause=1)
 
 
 def soak(args, hosts):
@@ -118,7 +122,7 @@ def soak(args, hosts):
 
     say("checking all data")
     wait_until_whole(first)
-    signal.alarm(WATCHDOG_SECONDS)
+    signal.alarm(TIMEOUT_SECONDS)
     volume.compare_all()
     signal.alarm(0)
     first.run("ogee cluster rebalance --watch")
@@ -137,12 +141,15 @@ def soak(args, hosts):
 
 
 def run_in_namespaces(args):
-    for number in (signal.SIGTERM, signal.SIGHUP, signal.SIGALRM):
-        signal.signal(number, signal.default_int_handler)
-    systems.sh("mount -t tmpfs none /run")
+    interrupt_on(signal.SIGTERM, signal.SIGHUP, signal.SIGALRM)
+    run("mount -t tmpfs none /run")
     hosts = []
     try:
-        hosts = cluster.start(args.dir / "base")
+        make_lan()
+        layers = [Path("package").absolute(), args.dir / "base"]
+        hosts = [Container(number, layers, disks) for number, disks in enumerate(DISKS, 1)]
+        set_up_cluster(hosts)
+        loads.prepare(hosts)
         soak(args, hosts)
     except Exception:
         say(f"FAILED: {traceback.format_exc()}")
@@ -152,7 +159,7 @@ def run_in_namespaces(args):
         sys.exit(1)
     finally:
         # A process that waits for a frozen disk could not even be killed.
-        systems.sh("for drive in *.drive; do fsfreeze --unfreeze $drive || true; done")
+        run("for drive in *.drive; do fsfreeze --unfreeze $drive || true; done")
         for host in hosts:
             Path(f"{host.name}-journal.log").write_text(host.journal())
 
@@ -167,30 +174,26 @@ def main():
     parser.add_argument("--stage", help=argparse.SUPPRESS)
     args = parser.parse_args()
     args.dir, args.package = args.dir.resolve(), args.package.resolve()
-    run = args.dir / "last-run"
+    work = args.dir / "last-run"
     if args.stage == "prepare":
-        return systems.prepare(args.dir, run, args.package)
+        return systems.prepare(args.dir, work, args.package)
     if args.stage == "run":
-        os.chdir(run)
+        os.chdir(work)
         say(f"seed {args.seed}")
         return run_in_namespaces(args)
     if os.geteuid() != 0 or not args.package.is_file() or args.minutes < 1:
         parser.error("it needs root, a package and at least a minute; type: make soak")
-    run.mkdir(parents=True, exist_ok=True)
-    try:
-        fcntl.flock(os.open(args.dir, os.O_RDONLY), fcntl.LOCK_EX | fcntl.LOCK_NB)
-    except BlockingIOError:
+    if not try_lock(args.dir):
         parser.error(f"another run uses {args.dir}; wait for its end")
-    shutil.rmtree(run)
-    run.mkdir()
-    say(f"installing Debian and the package; logs, samples and plots go to {run}")
+    shutil.rmtree(work, ignore_errors=True)
+    work.mkdir()
+    say(f"installing Debian and the package; logs, samples and plots go to {work}")
     # Ctrl-C reaches the stage too, which must get the time to thaw its disks.
     signal.signal(signal.SIGINT, lambda *_: None)
-    for stage, namespaces in ("prepare", "--mount"), ("run", "--net --pid --fork --mount-proc"):
-        command = ["unshare", *namespaces.split(), sys.executable, "-B", *sys.argv]
-        if code := subprocess.run([*command, "--stage", stage]).returncode:
+    for stage in "prepare", "run":
+        if code := run_isolated("--stage", stage, own_network=stage == "run", tied=False):
             sys.exit(code)
-    for image in run.glob("*.img"):
+    for image in work.glob("*.img"):
         image.unlink()
 
 

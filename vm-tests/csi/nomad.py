@@ -4,7 +4,13 @@ import json
 import os
 from pathlib import Path
 
-from harness import MIB, join, main, mds, ogee, run, same, start, step, succeeds, until
+from harness import MIB
+from harness.cli import ogee
+from harness.cluster import mds
+from harness.commands import run, succeeds
+from harness.daemons import Daemon
+from harness.waiting import say, wait_for
+from nodes import join, main, same
 
 
 def create(name, mib, source=""):
@@ -31,7 +37,7 @@ def create(name, mib, source=""):
 def test():
     certificate = join("operator", "controller", "--tenant k8s")
     # Keep Nomad away from the machine's control groups.
-    run("umount --recursive --lazy /sys/fs/cgroup; mount -t tmpfs memory /run")
+    run("umount --recursive --lazy /sys/fs/cgroup || true; mount -t tmpfs memory /run")
     Path("agent.hcl").write_text("""
         disable_update_check = true
         client {
@@ -41,8 +47,8 @@ def test():
             "driver.allowlist" = "raw_exec"
           }
         }""")
-    start("nomad", "env TMPDIR=/run nomad agent -dev -config agent.hcl")
-    until("Nomad", lambda: succeeds("nomad node status | grep -w ready"), 1)
+    Daemon("logs/nomad", "env TMPDIR=/run nomad agent -dev -config agent.hcl")
+    wait_for("Nomad", lambda: succeeds("nomad node status | grep -w ready"), pause=1)
     run("nomad job run -detach -", f"""
         job "ogee" {{
           task "controller" {{
@@ -58,9 +64,9 @@ def test():
           }}
         }}""")
     healthy = "nomad plugin status -type csi ogee | grep 'Controllers Healthy *= 1'"
-    until("the plugin", lambda: succeeds(healthy), 1)
+    wait_for("the plugin", lambda: succeeds(healthy), pause=1)
 
-    step("Nomad creates, grows, snapshots, restores, clones, lists and deletes")
+    say("Nomad creates, grows, snapshots, restores, clones, lists and deletes")
     volume = create("data", 32)["id"]
     same(create("data", 64)["id"], volume)
     run("nomad volume snapshot create data monday")

@@ -6,8 +6,13 @@ import time
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
-from harness import (BLOCK, EXT4, MIB, MIGRATING, XFS, Node, Plugin, join, main, mds, ogee, refused,
-                     run, same, start, step, succeeds, until)
+from harness import MIB
+from harness.cli import ogee
+from harness.cluster import mds
+from harness.commands import run, succeeds
+from harness.daemons import Daemon
+from harness.waiting import say, wait_for
+from nodes import BLOCK, EXT4, MIGRATING, XFS, Node, Plugin, join, main, refused, same
 
 controller = None
 
@@ -158,7 +163,7 @@ def an_interrupted_format_starts_again_and_a_larger_clone_mounts_beside_its_sour
     # The format is far from its end when we see the marker.
     ogee(f"volume set {use.volume} --write-iops 1")
     refused("DEADLINE_EXCEEDED", use.stage, timeout=1)
-    until("the marker", lambda: first_bytes(use.volume) == "ogee csi", 0)
+    wait_for("the marker", lambda: first_bytes(use.volume) == "ogee csi", pause=0.25)
     refused("ABORTED", use.unstage)
     kill(n1, n1.pid)
     ogee(f"volume set {use.volume} --write-iops none")
@@ -196,7 +201,7 @@ def data_that_cannot_be_read_prevents_a_format(n1, _):
             offsets = range(0, os.fstat(blocks).st_size, len(page))
             found = [(blocks, at) for at in offsets if os.pread(blocks, len(page), at) == page]
             return len(found) >= 256 and found
-        places += until("the data is in the block file", find_all)
+        places += wait_for("the data is in the block file", find_all)
     for blocks, at in places:
         os.pwrite(blocks, bytes(len(page)), at)
     use = Use(n1, f"id:{ogee('volume info k8s/rot')['id']}", EXT4)
@@ -238,7 +243,7 @@ def a_file_system_outlives_the_plugin_and_leaves_a_node_that_is_cut_off(n1, n2):
     new.down()
     # The volume is free, and still the old node does not get it.
     n1.reconnect()
-    until("the late write fails", lambda: n1.succeeds("test -e /run/failed"))
+    wait_for("the late write fails", lambda: n1.succeeds("test -e /run/failed"))
     back = Use(n1, old.volume, EXT4)
     refused("FAILED_PRECONDITION", back.publish, path="/run/next")
     old.unpublish()
@@ -274,7 +279,7 @@ def the_plugin_repairs_mappings_without_being_called(n1, n2):
     target = Use(n2, source.volume, MIGRATING).up()
     # A new supervisor goes on waiting.
     kill(n2, n2.mappings()[0]["supervisor_pid"])
-    until("the repair", lambda: n2.succeeds("grep restarted /run/ogee/nbd/*.log"))
+    wait_for("the repair", lambda: n2.succeeds("grep restarted /run/ogee/nbd/*.log"))
     source.write("source")
     target.write("target")
     source.down()
@@ -294,7 +299,7 @@ def a_machine_starts_elsewhere_once_its_dead_node_is_fenced(n1, n2):
     dead = Use(n2, create("vm2", 8, MIGRATING), MIGRATING).up()
     dead.write("last")
     n2.cut_power()
-    until("the MDS notices", lambda: ogee(f"volume info {dead.volume}")["client_gone"])
+    wait_for("the MDS notices", lambda: ogee(f"volume info {dead.volume}")["client_gone"])
     new = Use(n1, dead.volume, MIGRATING)
     assert "does not answer" in refused("UNAVAILABLE", new.stage)
     dead.evict()
@@ -305,12 +310,12 @@ def a_machine_starts_elsewhere_once_its_dead_node_is_fenced(n1, n2):
 def test():
     global controller
     operator = join("operator", "controller", "--tenant k8s")
-    start("controller", f"ogee csi controller --endpoint csi.sock --tls-dir {operator}")
+    Daemon("logs/controller", f"ogee csi controller --endpoint csi.sock --tls-dir {operator}")
     controller = Plugin("unix:csi.sock")
     same(controller.GetPluginInfo().name, "csi.ogee")
     wide = join("host", "wide", "--all-volumes")
     assert succeeds(f"ogee csi node --endpoint x --tls-dir {wide} 2>&1 | grep 'does not fit'")
-    step("volumes and snapshots")
+    say("volumes and snapshots")
     with ThreadPoolExecutor() as threads:
         booting = threads.map(lambda number: start_plugin(Node(number, "512M")), (1, 2))
         volumes_and_snapshots()
@@ -327,7 +332,7 @@ def test():
         a_machine_starts_elsewhere_once_its_dead_node_is_fenced,
     ]
     for case in quick if "--quick" in sys.argv else quick + slow:
-        step(case.__name__.replace("_", " "))
+        say(case.__name__.replace("_", " "))
         case(*nodes)
     for node in Node.booted:
         same(node.mappings(), [])

@@ -15,8 +15,12 @@ from pathlib import Path
 import grpc
 import yaml
 
-from harness import (BLOCK, EXT4, HERE, MIB, ROOT, Node, Plugin, join, main, mds, run, same,
-                     start, step, succeeds, until)
+from harness import MIB, ROOT
+from harness.cluster import mds
+from harness.commands import run, succeeds
+from harness.daemons import Daemon
+from harness.waiting import say, wait_for
+from nodes import BLOCK, EXT4, HERE, Node, Plugin, join, main, same
 
 # Appends the next number to a file and to a device, and then reports it.
 WRITER = """
@@ -51,28 +55,28 @@ def resource(kind, name, **spec):
 
 
 def start_control_plane():
-    run("""set -e
+    run("""
         openssl genrsa -out accounts.key
         echo test,admin,1,system:masters >tokens
         kubectl config set-cluster c --server https://127.0.0.1:6443 --insecure-skip-tls-verify
         kubectl config set-credentials u --token test
         kubectl config set-context c --cluster c --user u
         kubectl config use-context c""")
-    start("etcd", "etcd --data-dir /dev/shm/etcd")
-    start("apiserver", "kube-apiserver --etcd-servers http://127.0.0.1:2379 --cert-dir certs "
-          "--bind-address 127.0.0.1 --advertise-address 192.0.2.1 --token-auth-file tokens "
-          "--service-account-key-file accounts.key --service-account-issuer test "
-          "--service-account-signing-key-file accounts.key --allow-privileged "
-          "--service-cluster-ip-range 198.51.100.0/24 --disable-admission-plugins ServiceAccount "
-          "--kubelet-preferred-address-types InternalIP")
-    until("the API server", lambda: succeeds("kubectl get --raw /readyz"), 2)
+    Daemon("logs/etcd", "etcd --data-dir /dev/shm/etcd")
+    Daemon("logs/apiserver", "kube-apiserver --etcd-servers http://127.0.0.1:2379 --cert-dir certs "
+           "--bind-address 127.0.0.1 --advertise-address 192.0.2.1 --token-auth-file tokens "
+           "--service-account-key-file accounts.key --service-account-issuer test "
+           "--service-account-signing-key-file accounts.key --allow-privileged "
+           "--service-cluster-ip-range 198.51.100.0/24 --disable-admission-plugins ServiceAccount "
+           "--kubelet-preferred-address-types InternalIP")
+    wait_for("the API server", lambda: succeeds("kubectl get --raw /readyz"), pause=2)
     common = "--kubeconfig kubeconfig --leader-elect=false --secure-port 0"
-    start("manager", f"kube-controller-manager {common} --flex-volume-plugin-dir flex")
-    start("scheduler", f"kube-scheduler {common}")
+    Daemon("logs/manager", f"kube-controller-manager {common} --flex-volume-plugin-dir flex")
+    Daemon("logs/scheduler", f"kube-scheduler {common}")
 
 
 def make_images():
-    run(f"""set -e
+    run(f"""
         mkdir -p layer/opt/ogee layer/tmp image
         ln -s usr/bin usr/sbin usr/lib usr/lib64 layer
         ln -s /usr/local/bin/ogee layer/opt/ogee
@@ -190,7 +194,7 @@ class Writer:
 
     def goes_on(self):
         before = self.written()
-        until("the pod writes", lambda: self.written() > before + 1, 2)
+        wait_for("the pod writes", lambda: self.written() > before + 1, pause=2)
 
 
 def capacity_seen_by_kubelet(node):
@@ -200,8 +204,8 @@ def capacity_seen_by_kubelet(node):
 
 
 def scenario(n1, n2):
-    step("the manifests start the plugins")
-    until("the nodes", lambda: succeeds("kubectl get node n1 n2"), 2)
+    say("the manifests start the plugins")
+    wait_for("the nodes", lambda: succeeds("kubectl get node n1 n2"), pause=2)
     run("kubectl label node n1 csi.ogee/controller=true")
     install()
     registrar = start_registrar()
@@ -209,66 +213,68 @@ def scenario(n1, n2):
         node.connect_to_plugin()
         node.start("registrar", "socat UNIX-LISTEN:/var/lib/kubelet/plugins_registry/ogee,fork "
                    "TCP:127.0.0.1:3")
-        until("the registration", lambda: get(f"csinode/{node.name}")["spec"]["drivers"], 2)
+        wait_for("the registration",
+                 lambda: get(f"csinode/{node.name}")["spec"]["drivers"], pause=2)
     find = "ls /var/lib/kubelet/pods/*/volumes/*/socket/csi.sock"
-    until("the controller", lambda: n1.succeeds(find), 2)
+    wait_for("the controller", lambda: n1.succeeds(find), pause=2)
     n1.run(f"ln -s $({find}) /run/controller")
     n1.start("forward", "socat TCP-LISTEN:3,fork UNIX:/run/controller")
     controller = Plugin(f"{n1.address}:3")
     threading.Thread(target=attacher, args=[controller], daemon=True).start()
 
-    step("a pod writes to a file system and to a device")
+    say("a pod writes to a file system and to a device")
     files = provision(controller, "files", "Filesystem", EXT4)
     raw = provision(controller, "raw", "Block", BLOCK)
     first = Writer("first", n1)
 
-    step("a read-only mount is read-only outside the plugin's container too")
+    say("a read-only mount is read-only outside the plugin's container too")
     staging = n1.run("ls -d /var/lib/kubelet/plugins/kubernetes.io/csi/csi.ogee/*/globalmount")
     reader = {"volume": files, "path": "/var/lib/kubelet/reader"}
     n1.plugin.NodePublishVolume(staging=staging, capability=EXT4, read_only=True, **reader)
     same(n1.run(f"findmnt -no VFS-OPTIONS {reader['path']}"), "ro,relatime")
     n1.plugin.NodeUnpublishVolume(**reader)
 
-    step("the file system grows")
+    say("the file system grows")
     size = {"storage": "96Mi"}
     patch("pvc/files", {"spec": {"resources": {"requests": size}}})
     controller.ControllerExpandVolume(volume=files, range={"min": 96 * MIB})
     patch("pvc/files --subresource status", {"status": {
         "allocatedResources": size, "allocatedResourceStatuses": {"storage": "NodeResizePending"}}})
     patch("pv/files", {"spec": {"capacity": size}})
-    until("the claim's size", lambda: get("pvc/files")["status"]["capacity"] == size, 2)
-    until("the statistics", lambda: capacity_seen_by_kubelet(n1) > 80 * MIB, 3)
+    wait_for("the claim's size", lambda: get("pvc/files")["status"]["capacity"] == size, pause=2)
+    wait_for("the statistics", lambda: capacity_seen_by_kubelet(n1) > 80 * MIB, pause=3)
 
-    step("the plugin's pod goes away, and the mappings stay")
+    say("the plugin's pod goes away, and the mappings stay")
     before = n1.mappings()
     selector = lambda value: {"spec": {"template": {"spec": {"nodeSelector": {"off": value}}}}}
     patch("-n ogee-csi daemonset/node", selector("yes"))
-    until("the plugins end", lambda: not get("-n ogee-csi pod -l app=ogee-csi-node")["items"], 2)
+    wait_for("the plugins end",
+             lambda: not get("-n ogee-csi pod -l app=ogee-csi-node")["items"], pause=2)
     first.goes_on()
     patch("-n ogee-csi daemonset/node", selector(None))
     for node in n1, n2:
         node.connect_to_plugin()
     same(n1.mappings(), before)
 
-    step("the pod moves")
+    say("the pod moves")
     run("kubectl delete pod first")
     second = Writer("second", n2, after=first)
     same(n1.mappings(), [])
 
-    step("its node is cut off, and the pod moves back")
+    say("its node is cut off, and the pod moves back")
     n2.cut_off()
     run("kubectl taint node n2 node.kubernetes.io/out-of-service=nodeshutdown:NoExecute")
     third = Writer("third", n1, after=second)
     last = second.written()
 
-    step("that node returns, writes nothing and cleans up")
+    say("that node returns, writes nothing and cleans up")
     n2.reconnect()
-    until("no mount is left", lambda: "/nbd1" not in n2.run("cat /proc/self/mountinfo"), 2)
-    until("no mapping is left", lambda: not n2.mappings(), 2)
+    wait_for("no mount is left", lambda: "/nbd1" not in n2.run("cat /proc/self/mountinfo"), pause=2)
+    wait_for("no mapping is left", lambda: not n2.mappings(), pause=2)
     same(second.written(), last)
     third.goes_on()
     run("kubectl delete pod third")
-    until("the volumes are free", lambda: not get("volumeattachments")["items"], 2)
+    wait_for("the volumes are free", lambda: not get("volumeattachments")["items"], pause=2)
     run(f"ogee export {files} files.raw && e2fsck -fn files.raw")
     same(run("debugfs -R 'cat log' files.raw").split()[:third.written()],
          [str(n + 1) for n in range(third.written())])

@@ -1,79 +1,42 @@
 """A secure cluster, nodes with real kernels, and a CSI client, for the tests in this folder.
 
-A test runs as the first process of its own PID, mount and network namespaces. So ports are fixed,
-and nothing outlives it. Its first argument is the program `ogee`.
+A test runs in namespaces of its own. Its first argument is the program `ogee`.
 """
 import contextlib
 import importlib
 import json
 import os
-import shutil
 import signal
 import socket
 import subprocess
 import sys
-import tempfile
-import time
 import traceback
 from pathlib import Path
 
 import grpc
 
+from harness import ROOT, TIMEOUT_SECONDS
+from harness.cli import binary, ogee, use_binary
+from harness.cluster import dev_up
+from harness.commands import run
+from harness.daemons import Daemon
+from harness.namespaces import interrupt_on, is_isolated, isolate_in_scratch_folder
+from harness.waiting import listens, say, wait_for
+
 HERE = Path(__file__).resolve().parent
-ROOT = HERE.parents[2]
-WATCHDOG = 300  # seconds; it only turns a hang into an error
-MIB = 1 << 20
 EXT4 = {"mount": {"fs_type": "ext4", "flags": ["noatime"]}, "mode": {"code": 1}}
 XFS = {"mount": {"fs_type": "xfs"}, "mode": {"code": 1}}
 BLOCK = {"block": {}, "mode": {"code": 1}}
 MIGRATING = {"block": {}, "mode": {"code": 5}}
-STARTED = time.monotonic()
-
-
-def step(text):
-    print(f"{time.monotonic() - STARTED:4.0f} s  {text}", flush=True)
 
 
 def same(found, wanted):
     assert found == wanted, f"found {found!r}, wanted {wanted!r}"
 
 
-def run(command, text=None):
-    done = subprocess.run(
-        command, shell=True, input=text, text=True, capture_output=True, timeout=WATCHDOG)
-    assert done.returncode == 0, f"{command}: {done.stdout}{done.stderr}"
-    return done.stdout.strip()
-
-
-def succeeds(command):
-    return not subprocess.run(command, shell=True, capture_output=True, timeout=WATCHDOG).returncode
-
-
-def start(name, command, stdin=subprocess.DEVNULL):
-    with open(f"logs/{name}.log", "a") as log:
-        return subprocess.Popen(f"exec {command}", shell=True, stdin=stdin, stdout=log, stderr=log)
-
-
-def until(what, poll, interval=0.3):
-    end = time.monotonic() + WATCHDOG
-    while not (value := poll()):
-        assert time.monotonic() < end, f"waited in vain for: {what}"
-        time.sleep(interval)
-    return value
-
-
-def ogee(arguments):
-    """Runs a command as the cluster's admin."""
-    return json.loads(run(f"ogee {arguments} --json"))
-
-
 def join(role, name, options=""):
     token = ogee(f"access invite {role} {name} {options}")["token"]
     return ogee(f"access join {token} --out tls/{name}")["dir"]
-
-
-def mds():
-    return ",".join(ogee("dev status")["mds"])
 
 
 class Plugin:
@@ -91,7 +54,7 @@ class Plugin:
         call = self.channel.unary_unary(
             f"/{method.containing_service.full_name}/{name}",
             request.SerializeToString, getattr(wire, method.output_type.name).FromString)
-        return lambda timeout=WATCHDOG, **fields: call(
+        return lambda timeout=TIMEOUT_SECONDS, **fields: call(
             request(**fields), timeout=timeout, wait_for_ready=True)
 
 
@@ -119,26 +82,26 @@ class Node:
         run(f"ip tuntap add {tap} mode tap && ip address add 10.0.{number}.1/24 dev {tap} && "
             f"ip link set {tap} up && echo 1 >/proc/sys/net/ipv4/conf/{tap}/route_localnet")
         # vm-tests/scripts/uml.sh explains the variables.
-        self.kernel = start(
-            self.name,
+        self.kernel = Daemon(
+            f"logs/{self.name}",
             "setsid env -u TMPDIR GLIBC_TUNABLES=glibc.pthread.rseq=0 "
             "LD_PRELOAD=$PWD/xstate.so linux.uml "
             f"mem={memory} rootfstype=hostfs ro con=null con0=fd:0,fd:1 eth0=tuntap,{tap} "
             f"uml_dir=$PWD init=$PWD/bin/node-init NUMBER={number} FOLDER=$PWD", subprocess.PIPE)
-        until(f"{self.name} boots", lambda: succeeds(f"socat /dev/null TCP:{self.address}:1"))
+        wait_for(f"{self.name} boots", lambda: listens((self.address, 1)))
         # Debian 12 and 13 name the folder of a hostfs by different options, so we bind it.
         self.run("mkdir /run/logs /run/outside; mount -t hostfs none /run/outside; "
                  f"mount --bind /run/outside{os.getcwd()}/logs /run/logs; umount /run/outside")
         Node.booted.append(self)
 
     def connect_to_plugin(self):
-        listens = "socat /dev/null UNIX:/var/lib/kubelet/plugins/csi.ogee/csi.sock"
-        until("the plugin", lambda: self.succeeds(listens), 0.5)
+        connect = "socat /dev/null UNIX:/var/lib/kubelet/plugins/csi.ogee/csi.sock"
+        wait_for("the plugin", lambda: self.succeeds(connect), pause=0.5)
         self.plugin = Plugin(f"{self.address}:2")
         same(self.plugin.NodeGetInfo().id, self.name)
 
     def attempt(self, script):
-        with socket.create_connection((self.address, 1), WATCHDOG) as shell:
+        with socket.create_connection((self.address, 1), TIMEOUT_SECONDS) as shell:
             shell.sendall(f"(set -e; {script}\n) </dev/null; echo \" $?\"; exit\n".encode())
             output, _, code = shell.makefile(errors="replace").read().rpartition(" ")
         return int(code), output.strip()
@@ -179,34 +142,31 @@ class Node:
 
 def main(test):
     """Runs `test` in a scratch folder, with a cluster that has the tenant `k8s`."""
-    if os.getpid() != 1:
-        unshare = "unshare --net --mount --pid --fork --kill-child --mount-proc".split()
-        os.execvp("unshare", [*unshare, sys.executable, "-B", *sys.argv])
-    # The first process gets only the signals that it handles.
-    for number in signal.SIGINT, signal.SIGTERM:
-        signal.signal(number, signal.default_int_handler)
-    program = Path(sys.argv[1]).resolve()
-    folder = tempfile.mkdtemp(prefix="ogee-", dir=os.environ.get("OGEE_TEST_DIR", "/var/tmp"))
-    os.chdir(folder)
+    if not is_isolated():
+        use_binary(Path(sys.argv[1]).resolve())
+    isolate_in_scratch_folder()
+    interrupt_on(signal.SIGINT, signal.SIGTERM)
+    folder = os.getcwd()
     sys.path.append(folder)
     for name in list(os.environ):
-        if name.startswith("OGEE_") or name.lower().endswith("_proxy"):
+        if name.lower().endswith("_proxy"):
             del os.environ[name]
     os.environ.update(HOME=folder, PATH=f"{folder}/bin:{os.environ['PATH']}:/usr/sbin")
     try:
-        run(f"""set -e
-            mkdir bin logs
-            ln '{program}' bin/ogee || cp '{program}' bin/ogee
+        run(f"""mkdir bin logs
+            ln '{binary()}' bin/ogee || cp '{binary()}' bin/ogee
             cp '{HERE}/node-init' bin
             ip link set lo up
             mount -t tmpfs -o size=4G guests /dev/shm
-            protoc -I '{HERE.parent}' --python_out . csi.proto
-            cc -O2 -shared -fPIC -Wl,-z,now -o xstate.so '{ROOT}/vm-tests/scripts/uml-xstate.c'
-            ogee dev up --tls --chunkservers 3 --mds 1 --timeout {WATCHDOG}
-            ogee tenant set k8s --size 20G""")
+            protoc -I '{ROOT}/integrations/csi' --python_out . csi.proto
+            cc -O2 -shared -fPIC -Wl,-z,now -o xstate.so '{ROOT}/vm-tests/scripts/uml-xstate.c'""")
+        # A build may replace the original while the test runs.
+        use_binary("bin/ogee")
+        dev_up("ogee-dev", "--tls", "--chunkservers", 3, "--mds", 1)
+        ogee("tenant set k8s --size 20G")
         test()
         same(run("grep -r --include '*.log' panicked . || true"), "")
-        step("passed")
+        say("passed")
     except BaseException:
         traceback.print_exc()
         for node in Node.booted:
@@ -217,6 +177,3 @@ def main(test):
         os.rename("logs", f"{folder}-logs")
         print(f"the logs are in {folder}-logs")
         sys.exit(1)
-    finally:
-        succeeds("ogee dev down")
-        shutil.rmtree(folder, ignore_errors=True)

@@ -1,0 +1,126 @@
+"""Clusters of plain processes: `ogee dev up`, or hosts with configuration files.
+
+Both set the environment, so that later commands of this process find the cluster.
+"""
+
+import json
+import os
+import signal
+from pathlib import Path
+
+from . import TIMEOUT_SECONDS
+from .cli import attempt, binary, ogee, text
+from .daemons import Daemon, begin_faults
+from .namespaces import SUBNET, on_host
+from .waiting import wait_for
+
+MDS_PORT, DISK_PORT, MDS_METRICS, DISK_METRICS = 7000, 7100, 9000, 9100
+
+
+def dev_up(folder, *options):
+    """Starts a cluster on loopback. The user's own OGEE_* variables do not reach it."""
+    for name in list(os.environ):
+        if name.startswith("OGEE_") and name != "OGEE_BIN":
+            del os.environ[name]
+    text(["dev", "up", "--dir", folder, "--timeout", TIMEOUT_SECONDS, *options])
+    os.environ["OGEE_DIR"] = os.path.abspath(folder)
+
+
+def mds():
+    """The addresses of the MDS nodes, with commas between them."""
+    return os.environ.get("OGEE_MDS") or ",".join(ogee("dev status")["mds"])
+
+
+class Server:
+    """An MDS node or a chunkserver. `process` is the Daemon of its last start."""
+
+    def __init__(self, host, kind, settings):
+        self.host, self.kind, self.name = host, kind, f"{host.name}-{kind}"
+        self.env, self.process = {}, None
+        self.data = host.folder / self.name
+        self.data.mkdir()
+        self.config = host.folder / f"{self.name}.toml"
+        self.config.write_text(f'data_dir = "{self.data}"\n{settings}\n')
+
+    def configure(self, line):
+        with self.config.open("a") as config:
+            print(line, file=config)
+
+    def start(self, *options):
+        command = [*self.host.in_network, binary(), self.kind, "--config", self.config, *options]
+        self.process = Daemon(self.host.logs / self.name, command, env=self.env)
+        return self.process
+
+    def stop(self, how=signal.SIGTERM):
+        begin_faults()
+        self.process.send_signal(how)
+        self.process.wait()
+
+
+class Host:
+    """The servers in the namespace of `add_host(number)`.
+
+    Each host has a chunkserver, `disk`. The first `mds_nodes` hosts also have an MDS node, `mds`.
+    """
+
+    def __init__(self, number, mds_nodes, folder=Path(), logs=Path()):
+        self.name, self.ip, self.in_network = f"node{number}", f"{SUBNET}.{number}", on_host(number)
+        self.folder, self.logs = folder.absolute(), logs
+        nodes = [f"{SUBNET}.{n + 1}:{MDS_PORT}" for n in range(mds_nodes)]
+        os.environ["OGEE_MDS"] = ",".join(nodes)
+        self.disk = Server(self, "chunkserver", f"""listen = "{self.ip}:{DISK_PORT}"
+            metrics = "{self.ip}:{DISK_METRICS}"
+            zone = "{self.name}"
+            host = "{self.name}"
+            mds = {json.dumps(nodes)}""")
+        self.servers = [self.disk]
+        if number <= mds_nodes:
+            peers = ", ".join(f'{{ id = {n + 1}, addr = "{a}" }}' for n, a in enumerate(nodes))
+            self.mds = Server(self, "mds", f"""node = {number}
+                cluster = "test"
+                listen = "{self.ip}:{MDS_PORT}"
+                metrics = "{self.ip}:{MDS_METRICS}"
+                bootstrap = true
+                peers = [{peers}]""")
+            self.servers.insert(0, self.mds)
+
+    def start(self):
+        for server in self.servers:
+            server.start()
+        return self
+
+    def stop(self):
+        for server in reversed(self.servers):
+            server.stop()
+
+    def listed(self):
+        """Its line of `ogee cluster chunkservers`, as soon as it is up."""
+        return listed([self])[0]
+
+
+def listed(hosts):
+    """Each host's line of `ogee cluster chunkservers`, as soon as all of them are up."""
+    names = [host.name for host in hosts]
+
+    def poll():
+        disks = json.loads(attempt("--json cluster chunkservers").stdout or "[]")
+        up = {disk["host"]: disk for disk in disks if disk["state"] == "up"}
+        return up.keys() >= set(names) and [up[name] for name in names]
+
+    return wait_for(f"the disks of {names}", poll)
+
+
+def use_tls(hosts):
+    """Gives hosts certificates of a new authority before their start, and makes us the admin."""
+    folder = hosts[0].folder
+
+    def certify(member, name):
+        text(["tls", "member", member, "--authority", folder / "ca", "--out", folder / name])
+        return str(folder / name)
+
+    text(["tls", "authority", folder / "ca"])
+    for host in hosts:
+        certificate = certify(f"storage:{host.name}", f"{host.name}-tls")
+        for server in host.servers:
+            server.configure(f'tls.dir = "{certificate}"')
+    os.environ["OGEE_TLS_DIR"] = certify("admin:ann", "client")

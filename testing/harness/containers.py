@@ -1,0 +1,95 @@
+"""Hosts as containers, each with a systemd and the package, set up as the guide says.
+
+The caller runs in namespaces of its own, so nothing here outlives it.
+"""
+
+import json
+import re
+from pathlib import Path
+
+from .commands import capture, run
+from .daemons import Daemon
+from .debian import overlay
+from .faults import LoopDisk
+from .namespaces import SUBNET
+from .waiting import wait_for
+
+
+class Disk(LoopDisk):
+    """The disk of one chunkserver. Its host has it at /srv/`name`."""
+
+    def __init__(self, host, name, file_system):
+        super().__init__(Path(f"{host}-{name}").absolute(), 6, file_system)
+        self.name, self.unit = name, f"ogee-chunkserver@{name}"
+
+
+class Container:
+    """A host on the bridge. It boots from `layers`, and has a disk for each of `file_systems`."""
+
+    def __init__(self, number, layers, file_systems):
+        self.name, self.ip = f"node-{number}", f"{SUBNET}.{number}"
+        self.disks = [Disk(self.name, f"disk{n + 1}", fs) for n, fs in enumerate(file_systems)]
+        self.root = overlay(Path(self.name).absolute(), *layers)
+        (self.root / "etc/hostname").write_text(f"{self.name}\n")
+        (self.root / "etc/machine-id").write_text(f"{number:032}\n")
+        (self.root / "etc/systemd/network/10-host0.network").write_text(
+            f"[Match]\nName=host0\n[Network]\nAddress={self.ip}/24\n")
+        self.boot()
+
+    def boot(self):
+        command = f"""systemd-nspawn --quiet --register=no --keep-unit --link-journal=no --boot
+            --directory={self.root} --machine={self.name} --network-bridge=lan""".split()
+        command += [f"--bind={disk.path}:/srv/{disk.name}" for disk in self.disks]
+        self.nspawn = Daemon(self.name, in_own_cgroup(self.name, command))
+
+        def init():
+            self.nspawn.check_running()
+            return capture(f"pgrep -P {self.nspawn.pid} -x systemd").stdout
+
+        self.pid = int(wait_for(f"the boot of {self.name}", init))
+        self.in_network = ["nsenter", "--target", self.pid, "--net"]
+        wait_for("its address", lambda: self.ip in self.attempt("ip address").stdout, pause=1)
+
+    def path(self, inside):
+        return Path(f"/proc/{self.pid}/root{inside}")
+
+    def attempt(self, line):
+        """Runs a line of shell on this host, as root. It may fail."""
+        enter = f"nsenter --target {self.pid} --all env -i PATH=/usr/sbin:/usr/bin HOME=/root"
+        return capture([*enter.split(), "bash", "-ec", line])
+
+    def run(self, line):
+        done = self.attempt(line)
+        assert done.returncode == 0, f"{self.name}# {line}\n{done.stdout}{done.stderr}"
+        return done.stdout
+
+    def ogee(self, line):
+        return json.loads(self.run(f"ogee --json {line}"))
+
+    def task(self, line):
+        """Has snapclone run a command of `ogee backup`, and waits for it."""
+        self.run(f"ogee task watch {self.ogee(f'{line} --repo main --detach')['task']}")
+
+    def journal(self):
+        return run(f"journalctl -D {self.root}/var/log/journal -o short-iso -u 'ogee-*'")
+
+
+def in_own_cgroup(name, command):
+    """Containers in one cgroup would take each other's units for their own, and kill them."""
+    roots = [Path("/sys/fs/cgroup", part) for part in ("", "unified", "systemd")]
+    groups = [root / f"ogee-soak-{name}" for root in roots if (root / "cgroup.procs").exists()]
+    join = "".join(f"""[ ! -d {group} ] || find {group} -depth -type d -delete
+        mkdir {group}; echo $$ >{group}/cgroup.procs\n""" for group in groups)
+    return ["sh", "-ec", f'{join}exec "$@"', "sh", *command]
+
+
+def set_up_cluster(hosts):
+    """Makes a cluster of three containers with `ogee setup`."""
+    first, token = hosts[0], ""
+    for host in hosts:
+        disks = " ".join(f"--disk /srv/{disk.name}" for disk in host.disks)
+        said = host.run(f"ogee setup {host.ip} {disks} --start {token}")
+        token = re.search(r"--token \S+", said)[0]
+    for host in hosts:
+        host.run(f"ogee setup {host.ip} --join {','.join(h.ip for h in hosts if h != host)}")
+    wait_for("three MDS nodes", lambda: "1 more may fail" in first.attempt("ogee mds ls").stdout)
