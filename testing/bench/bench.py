@@ -248,7 +248,7 @@ def parse_options():
     if not options.build:
         sys.exit("bench: say how the binary was built: add BENCH_BUILD='commit, profile'")
     if not shutil.which(options.ogee):
-        sys.exit(f"bench: {options.ogee} is not a program; build one with `make dist`")
+        sys.exit(f"bench: {options.ogee} is not a program; build one with `make build`")
     if options.seconds < 1 or options.size_mib < 16:
         sys.exit("bench: give at least --seconds 1 and --size-mib 16")
     if os.geteuid() != 0:
