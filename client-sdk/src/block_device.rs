@@ -5,6 +5,7 @@
 //! device; buffers are owned by the callee until the future completes.
 
 use bytes::Bytes;
+use futures_util::future::BoxFuture;
 use ogee_common::id::{LayerId, VolumeSeq};
 use smallvec::SmallVec;
 
@@ -167,6 +168,12 @@ pub struct IoError {
 
 pub(crate) type IoResult<T> = Result<T, IoError>;
 
+/// An IO of a [`BlockDevice`]. It begins when it is first polled.
+///
+/// The box keeps the IO path in the crate of its device. Without it, every crate that awaits an IO
+/// would compile the whole path again (ADR 0009).
+pub type IoFuture<'a, T> = BoxFuture<'a, IoResult<T>>;
+
 /// How a guest came to use a device.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Arrival {
@@ -191,7 +198,7 @@ pub trait BlockDevice: Clone + Send + Sync + 'static {
     fn for_thread(&self) -> Self;
 
     /// Reads `len` bytes at `offset`.
-    fn read(&self, offset: u64, len: u32) -> impl Future<Output = IoResult<ReadData>> + Send;
+    fn read(&self, offset: u64, len: u32) -> IoFuture<'_, ReadData>;
 
     /// Writes `data` at `offset`; durable when it returns.
     ///
@@ -203,19 +210,19 @@ pub trait BlockDevice: Clone + Send + Sync + 'static {
     /// Dropping the future also leaves the outcome unknown. Whatever such a write changes, it must
     /// change before any later read or write of that range and before any later flush, through any
     /// handle. Front ends rely on this when their client is gone.
-    fn write(&self, offset: u64, data: Bytes) -> impl Future<Output = IoResult<()>> + Send;
+    fn write(&self, offset: u64, data: Bytes) -> IoFuture<'_, ()>;
 
     /// Waits until every write completed before the call is durable.
     ///
     /// # Errors
     /// [`IoErrorKind::Closed`], [`IoErrorKind::Fenced`], [`IoErrorKind::TimedOut`].
-    fn flush(&self) -> impl Future<Output = IoResult<()>> + Send;
+    fn flush(&self) -> IoFuture<'_, ()>;
 
     /// Makes the range read as zeros and frees its space. Fails like [`BlockDevice::write`].
-    fn discard(&self, offset: u64, len: u64) -> impl Future<Output = IoResult<()>> + Send;
+    fn discard(&self, offset: u64, len: u64) -> IoFuture<'_, ()>;
 
     /// Makes the range read as zeros. Fails like [`BlockDevice::write`].
-    fn write_zeroes(&self, offset: u64, len: u64) -> impl Future<Output = IoResult<()>> + Send;
+    fn write_zeroes(&self, offset: u64, len: u64) -> IoFuture<'_, ()>;
 
     /// Reports which parts of a range hold data, and which may have changed since a position.
     ///
@@ -227,8 +234,8 @@ pub trait BlockDevice: Clone + Send + Sync + 'static {
         _offset: u64,
         len: u64,
         _since: Option<SnapshotPosition>,
-    ) -> impl Future<Output = IoResult<Vec<Extent>>> + Send {
-        async move { Ok(vec![Extent { len, kind: ExtentKind::Data, changed: true }]) }
+    ) -> IoFuture<'_, Vec<Extent>> {
+        Box::pin(async move { Ok(vec![Extent { len, kind: ExtentKind::Data, changed: true }]) })
     }
 
     /// Announces a guest before its first IO, and again whenever it restarts. Returns immediately.
@@ -241,8 +248,8 @@ pub trait BlockDevice: Clone + Send + Sync + 'static {
 
     /// Prepares this handle for its first IO, as far as possible without a write attach. Call it on
     /// the runtime that will drive the handle. Sends no IO and never fails.
-    fn warm_up(&self) -> impl Future<Output = ()> + Send {
-        async {}
+    fn warm_up(&self) -> BoxFuture<'_, ()> {
+        Box::pin(async {})
     }
 
     /// Whether [`BlockDevice::leave`] is allowed. False while an attach request is in flight,
@@ -258,8 +265,8 @@ pub trait BlockDevice: Clone + Send + Sync + 'static {
     /// The device to give to a new client, if it differs from this one. A volume that is served
     /// read-only may be rolled back, or its name may pass to another volume. Existing clients keep
     /// their device.
-    fn renewed(&self) -> impl Future<Output = Option<Self>> + Send {
-        async { None }
+    fn renewed(&self) -> BoxFuture<'_, Option<Self>> {
+        Box::pin(async { None })
     }
 
     /// A watch that carries the size in bytes and changes when the volume is resized.

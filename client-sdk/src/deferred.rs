@@ -18,7 +18,8 @@
 
 use crate::attachment::types::{OpenError, OpenMode, OpenResult};
 use crate::block_device::{
-    BlockDevice, DeviceInfo, Extent, IoError, IoErrorKind, IoResult, ReadData, SnapshotPosition,
+    BlockDevice, DeviceInfo, Extent, IoError, IoErrorKind, IoFuture, IoResult, ReadData,
+    SnapshotPosition,
 };
 use crate::cluster::Cluster;
 use crate::control::AbortOnDrop;
@@ -295,40 +296,50 @@ impl BlockDevice for DeferredVolume {
         Self { pending: self.pending.clone(), ..self.first.for_thread().into() }
     }
 
-    async fn read(&self, offset: u64, len: u32) -> IoResult<ReadData> {
-        self.reader("read", offset, len.into())?.read(offset, len).await
+    fn read(&self, offset: u64, len: u32) -> IoFuture<'_, ReadData> {
+        Box::pin(async move { self.reader("read", offset, len.into())?.read(offset, len).await })
     }
 
-    async fn write(&self, offset: u64, data: Bytes) -> IoResult<()> {
-        self.writer("write", offset, data.len() as u64).await?.write(offset, data).await
+    fn write(&self, offset: u64, data: Bytes) -> IoFuture<'_, ()> {
+        Box::pin(async move {
+            self.writer("write", offset, data.len() as u64).await?.write(offset, data).await
+        })
     }
 
-    async fn flush(&self) -> IoResult<()> {
-        self.reader("flush", 0, 0)?.flush().await
+    fn flush(&self) -> IoFuture<'_, ()> {
+        Box::pin(async move { self.reader("flush", 0, 0)?.flush().await })
     }
 
-    async fn discard(&self, offset: u64, len: u64) -> IoResult<()> {
-        self.writer("discard", offset, len).await?.discard(offset, len).await
+    fn discard(&self, offset: u64, len: u64) -> IoFuture<'_, ()> {
+        Box::pin(
+            async move { self.writer("discard", offset, len).await?.discard(offset, len).await },
+        )
     }
 
-    async fn write_zeroes(&self, offset: u64, len: u64) -> IoResult<()> {
-        self.writer("write zeroes", offset, len).await?.write_zeroes(offset, len).await
+    fn write_zeroes(&self, offset: u64, len: u64) -> IoFuture<'_, ()> {
+        Box::pin(async move {
+            self.writer("write zeroes", offset, len).await?.write_zeroes(offset, len).await
+        })
     }
 
-    async fn extents(
+    fn extents(
         &self,
         offset: u64,
         len: u64,
         since: Option<SnapshotPosition>,
-    ) -> IoResult<Vec<Extent>> {
-        self.reader("extents", offset, len)?.extents(offset, len, since).await
+    ) -> IoFuture<'_, Vec<Extent>> {
+        Box::pin(
+            async move { self.reader("extents", offset, len)?.extents(offset, len, since).await },
+        )
     }
 
-    async fn renewed(&self) -> Option<Self> {
-        match self.pending {
-            None => self.first.renewed().await.map(Self::from),
-            Some(_) => None,
-        }
+    fn renewed(&self) -> BoxFuture<'_, Option<Self>> {
+        Box::pin(async move {
+            match self.pending {
+                None => self.first.renewed().await.map(Self::from),
+                Some(_) => None,
+            }
+        })
     }
 
     fn resized(&self) -> watch::Receiver<u64> {

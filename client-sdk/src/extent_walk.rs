@@ -101,6 +101,8 @@ mod tests {
         asked: Arc<AtomicUsize>,
     }
 
+    use crate::block_device::IoFuture;
+
     impl BlockDevice for Mapped {
         fn info(&self) -> DeviceInfo {
             let size_bytes = self.extents.iter().map(|(len, _)| len).sum();
@@ -111,44 +113,46 @@ mod tests {
             self.clone()
         }
 
-        async fn read(&self, _: u64, _: u32) -> Result<ReadData, IoError> {
-            Ok(ReadData::default())
+        fn read(&self, _: u64, _: u32) -> IoFuture<'_, ReadData> {
+            Box::pin(async move { Ok(ReadData::default()) })
         }
 
-        async fn write(&self, _: u64, _: Bytes) -> Result<(), IoError> {
-            Ok(())
+        fn write(&self, _: u64, _: Bytes) -> IoFuture<'_, ()> {
+            Box::pin(async move { Ok(()) })
         }
 
-        async fn flush(&self) -> Result<(), IoError> {
-            Ok(())
+        fn flush(&self) -> IoFuture<'_, ()> {
+            Box::pin(async move { Ok(()) })
         }
 
-        async fn discard(&self, _: u64, _: u64) -> Result<(), IoError> {
-            Ok(())
+        fn discard(&self, _: u64, _: u64) -> IoFuture<'_, ()> {
+            Box::pin(async move { Ok(()) })
         }
 
-        async fn write_zeroes(&self, _: u64, _: u64) -> Result<(), IoError> {
-            Ok(())
+        fn write_zeroes(&self, _: u64, _: u64) -> IoFuture<'_, ()> {
+            Box::pin(async move { Ok(()) })
         }
 
-        async fn extents(
+        fn extents(
             &self,
             offset: u64,
             len: u64,
             _: Option<SnapshotPosition>,
-        ) -> Result<Vec<Extent>, IoError> {
-            self.asked.fetch_add(1, Relaxed);
-            let mut start = 0;
-            let mut reported = vec![];
-            for (bytes, kind) in self.extents.iter() {
-                let end = start + bytes;
-                if end > offset && reported.len() < 2 {
-                    let len = (end - start.max(offset)).min(len);
-                    reported.push(Extent { len, kind: *kind, changed: true });
+        ) -> IoFuture<'_, Vec<Extent>> {
+            Box::pin(async move {
+                self.asked.fetch_add(1, Relaxed);
+                let mut start = 0;
+                let mut reported = vec![];
+                for (bytes, kind) in self.extents.iter() {
+                    let end = start + bytes;
+                    if end > offset && reported.len() < 2 {
+                        let len = (end - start.max(offset)).min(len);
+                        reported.push(Extent { len, kind: *kind, changed: true });
+                    }
+                    start = end;
                 }
-                start = end;
-            }
-            Ok(reported)
+                Ok(reported)
+            })
         }
 
         fn resized(&self) -> watch::Receiver<u64> {

@@ -31,7 +31,7 @@
 use crate::attachment::types::{OpenError, OpenMode};
 use crate::backup_source::can_read;
 use crate::block_device::{
-    Arrival, BlockDevice, DeviceInfo, Extent, IoError, IoErrorKind, IoResult, ReadData,
+    Arrival, BlockDevice, DeviceInfo, Extent, IoError, IoErrorKind, IoFuture, IoResult, ReadData,
     SnapshotPosition,
 };
 use crate::cluster::Cluster;
@@ -362,33 +362,43 @@ impl BlockDevice for IncomingVolume {
         Self { shared: Arc::clone(&self.shared), handle: Arc::default() }
     }
 
-    async fn read(&self, offset: u64, len: u32) -> IoResult<ReadData> {
-        self.volume("read", offset, u64::from(len)).await?.read(offset, len).await
+    fn read(&self, offset: u64, len: u32) -> IoFuture<'_, ReadData> {
+        Box::pin(async move {
+            self.volume("read", offset, u64::from(len)).await?.read(offset, len).await
+        })
     }
 
-    async fn write(&self, offset: u64, data: Bytes) -> IoResult<()> {
-        self.volume("write", offset, data.len() as u64).await?.write(offset, data).await
+    fn write(&self, offset: u64, data: Bytes) -> IoFuture<'_, ()> {
+        Box::pin(async move {
+            self.volume("write", offset, data.len() as u64).await?.write(offset, data).await
+        })
     }
 
-    async fn flush(&self) -> IoResult<()> {
-        self.volume("flush", 0, 0).await?.flush().await
+    fn flush(&self) -> IoFuture<'_, ()> {
+        Box::pin(async move { self.volume("flush", 0, 0).await?.flush().await })
     }
 
-    async fn discard(&self, offset: u64, len: u64) -> IoResult<()> {
-        self.volume("discard", offset, len).await?.discard(offset, len).await
+    fn discard(&self, offset: u64, len: u64) -> IoFuture<'_, ()> {
+        Box::pin(
+            async move { self.volume("discard", offset, len).await?.discard(offset, len).await },
+        )
     }
 
-    async fn write_zeroes(&self, offset: u64, len: u64) -> IoResult<()> {
-        self.volume("write zeroes", offset, len).await?.write_zeroes(offset, len).await
+    fn write_zeroes(&self, offset: u64, len: u64) -> IoFuture<'_, ()> {
+        Box::pin(async move {
+            self.volume("write zeroes", offset, len).await?.write_zeroes(offset, len).await
+        })
     }
 
-    async fn extents(
+    fn extents(
         &self,
         offset: u64,
         len: u64,
         since: Option<SnapshotPosition>,
-    ) -> IoResult<Vec<Extent>> {
-        self.volume("extents", offset, len).await?.extents(offset, len, since).await
+    ) -> IoFuture<'_, Vec<Extent>> {
+        Box::pin(async move {
+            self.volume("extents", offset, len).await?.extents(offset, len, since).await
+        })
     }
 
     fn guest_starts(&self, arrival: Arrival) {

@@ -25,6 +25,7 @@
 //! | `mds_calls`, `mds_client` | calls to the MDS |
 //! | `block_device`, `limits`, `stats` and the rest | shared types |
 
+mod any_device;
 mod attachment;
 mod backed;
 mod backup_source;
@@ -47,8 +48,8 @@ mod stats;
 mod volume;
 
 pub use attachment::profile::PageRun;
-pub use attachment::types::AttachInfo;
-pub use attachment::types::{OpenError, OpenMode};
+pub use any_device::AnyDevice;
+pub use attachment::types::{AttachInfo, OpenError, OpenMode};
 pub use attachment::write_order::{QueuedWrite, WriteOrder};
 pub use backed::layer::BackupLayer;
 pub use backup_source::{
@@ -56,7 +57,7 @@ pub use backup_source::{
     UnknownRepository,
 };
 pub use block_device::{
-    Arrival, BlockDevice, DeviceInfo, Extent, ExtentKind, IoError, IoErrorKind, ReadData,
+    Arrival, BlockDevice, DeviceInfo, Extent, ExtentKind, IoError, IoErrorKind, IoFuture, ReadData,
     ReadPiece, SnapshotPosition,
 };
 pub use cluster::Cluster;

@@ -3,7 +3,9 @@
 //! It counts requests and keeps every guarantee of the trait except durability. A single lock makes
 //! a completed write visible to every later read.
 
-use crate::block_device::{BlockDevice, DeviceInfo, IoError, IoErrorKind, ReadData, ReadPiece};
+use crate::block_device::{
+    BlockDevice, DeviceInfo, IoError, IoErrorKind, IoFuture, ReadData, ReadPiece,
+};
 use bytes::Bytes;
 use ogee_common::limits::{IO_BYTES_MAX, SECTOR_BYTES};
 use parking_lot::Mutex;
@@ -110,37 +112,53 @@ impl BlockDevice for MemoryDevice {
         self.clone()
     }
 
-    async fn read(&self, offset: u64, len: u32) -> Result<ReadData, IoError> {
-        self.0.counters.reads.fetch_add(1, Ordering::Relaxed);
-        if len > IO_BYTES_MAX {
-            let kind = IoErrorKind::InvalidInput;
-            return Err(IoError { kind, verb: "read", offset, len: u64::from(len), source: None });
-        }
-        let range = self.range("read", offset, u64::from(len))?;
-        let bytes = Bytes::copy_from_slice(&self.0.data.lock()[range]);
-        Ok(ReadData { pieces: smallvec::smallvec![ReadPiece::Data(bytes)] })
+    fn read(&self, offset: u64, len: u32) -> IoFuture<'_, ReadData> {
+        Box::pin(async move {
+            self.0.counters.reads.fetch_add(1, Ordering::Relaxed);
+            if len > IO_BYTES_MAX {
+                let kind = IoErrorKind::InvalidInput;
+                return Err(IoError {
+                    kind,
+                    verb: "read",
+                    offset,
+                    len: u64::from(len),
+                    source: None,
+                });
+            }
+            let range = self.range("read", offset, u64::from(len))?;
+            let bytes = Bytes::copy_from_slice(&self.0.data.lock()[range]);
+            Ok(ReadData { pieces: smallvec::smallvec![ReadPiece::Data(bytes)] })
+        })
     }
 
-    async fn write(&self, offset: u64, data: Bytes) -> Result<(), IoError> {
-        self.0.counters.writes.fetch_add(1, Ordering::Relaxed);
-        let range = self.range("write", offset, data.len() as u64)?;
-        self.0.data.lock()[range].copy_from_slice(&data);
-        Ok(())
+    fn write(&self, offset: u64, data: Bytes) -> IoFuture<'_, ()> {
+        Box::pin(async move {
+            self.0.counters.writes.fetch_add(1, Ordering::Relaxed);
+            let range = self.range("write", offset, data.len() as u64)?;
+            self.0.data.lock()[range].copy_from_slice(&data);
+            Ok(())
+        })
     }
 
-    async fn flush(&self) -> Result<(), IoError> {
-        self.0.counters.flushes.fetch_add(1, Ordering::Relaxed);
-        Ok(())
+    fn flush(&self) -> IoFuture<'_, ()> {
+        Box::pin(async move {
+            self.0.counters.flushes.fetch_add(1, Ordering::Relaxed);
+            Ok(())
+        })
     }
 
-    async fn discard(&self, offset: u64, len: u64) -> Result<(), IoError> {
-        self.0.counters.discards.fetch_add(1, Ordering::Relaxed);
-        self.zero("discard", offset, len)
+    fn discard(&self, offset: u64, len: u64) -> IoFuture<'_, ()> {
+        Box::pin(async move {
+            self.0.counters.discards.fetch_add(1, Ordering::Relaxed);
+            self.zero("discard", offset, len)
+        })
     }
 
-    async fn write_zeroes(&self, offset: u64, len: u64) -> Result<(), IoError> {
-        self.0.counters.write_zeroes.fetch_add(1, Ordering::Relaxed);
-        self.zero("write zeroes", offset, len)
+    fn write_zeroes(&self, offset: u64, len: u64) -> IoFuture<'_, ()> {
+        Box::pin(async move {
+            self.0.counters.write_zeroes.fetch_add(1, Ordering::Relaxed);
+            self.zero("write zeroes", offset, len)
+        })
     }
 
     fn resized(&self) -> watch::Receiver<u64> {

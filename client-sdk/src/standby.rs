@@ -18,7 +18,8 @@
 
 use crate::attachment::types::{OpenError, OpenMode};
 use crate::block_device::{
-    BlockDevice, DeviceInfo, Extent, IoError, IoErrorKind, IoResult, ReadData, SnapshotPosition,
+    BlockDevice, DeviceInfo, Extent, IoError, IoErrorKind, IoFuture, IoResult, ReadData,
+    SnapshotPosition,
 };
 use crate::cluster::Cluster;
 use crate::volume::Volume;
@@ -136,37 +137,47 @@ impl BlockDevice for StandbyVolume {
         }
     }
 
-    async fn read(&self, offset: u64, len: u32) -> IoResult<ReadData> {
-        self.volume("read", offset, u64::from(len))?.read(offset, len).await
+    fn read(&self, offset: u64, len: u32) -> IoFuture<'_, ReadData> {
+        Box::pin(
+            async move { self.volume("read", offset, u64::from(len))?.read(offset, len).await },
+        )
     }
 
-    async fn write(&self, offset: u64, data: Bytes) -> IoResult<()> {
-        self.volume("write", offset, data.len() as u64)?.write(offset, data).await
+    fn write(&self, offset: u64, data: Bytes) -> IoFuture<'_, ()> {
+        Box::pin(async move {
+            self.volume("write", offset, data.len() as u64)?.write(offset, data).await
+        })
     }
 
-    async fn flush(&self) -> IoResult<()> {
-        self.volume("flush", 0, 0)?.flush().await
+    fn flush(&self) -> IoFuture<'_, ()> {
+        Box::pin(async move { self.volume("flush", 0, 0)?.flush().await })
     }
 
-    async fn discard(&self, offset: u64, len: u64) -> IoResult<()> {
-        self.volume("discard", offset, len)?.discard(offset, len).await
+    fn discard(&self, offset: u64, len: u64) -> IoFuture<'_, ()> {
+        Box::pin(async move { self.volume("discard", offset, len)?.discard(offset, len).await })
     }
 
-    async fn write_zeroes(&self, offset: u64, len: u64) -> IoResult<()> {
-        self.volume("write zeroes", offset, len)?.write_zeroes(offset, len).await
+    fn write_zeroes(&self, offset: u64, len: u64) -> IoFuture<'_, ()> {
+        Box::pin(async move {
+            self.volume("write zeroes", offset, len)?.write_zeroes(offset, len).await
+        })
     }
 
-    async fn extents(
+    fn extents(
         &self,
         offset: u64,
         len: u64,
         since: Option<SnapshotPosition>,
-    ) -> IoResult<Vec<Extent>> {
-        self.volume("extents", offset, len)?.extents(offset, len, since).await
+    ) -> IoFuture<'_, Vec<Extent>> {
+        Box::pin(
+            async move { self.volume("extents", offset, len)?.extents(offset, len, since).await },
+        )
     }
 
-    async fn warm_up(&self) {
-        self.reader.warm_up().await;
+    fn warm_up(&self) -> BoxFuture<'_, ()> {
+        Box::pin(async move {
+            self.reader.warm_up().await;
+        })
     }
 
     fn leave(&self) {

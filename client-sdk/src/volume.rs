@@ -15,7 +15,7 @@ use crate::attachment::types::{AttachInfo, OpenMode, OpenResult};
 use crate::backed::device::BackedDevice;
 use crate::backed::fetch::LazyBackup;
 use crate::block_device::{
-    BlockDevice, DeviceInfo, Extent, IoErrorKind, IoResult, ReadData, SnapshotPosition,
+    BlockDevice, DeviceInfo, Extent, IoErrorKind, IoFuture, IoResult, ReadData, SnapshotPosition,
 };
 use crate::cluster::Cluster;
 use crate::failure::IoFailure;
@@ -61,23 +61,25 @@ pub struct Volume {
 }
 
 impl BlockDevice for Volume {
-    async fn write(&self, offset: u64, data: Bytes) -> IoResult<()> {
-        let len = data.len() as u64;
-        let io = async {
-            self.check_write(offset, len, LEN_MAX)?;
-            // Waits while a snapshot pauses writes. Quiesce and detach wait for the permit.
-            let permit = self.at.admission.enter_write().await?;
-            // Waits for earlier overlapping writes, so that their retries cannot undo this one.
-            let queued = self.at.order.enter(offset..offset + len);
-            queued.ready().await;
-            // Only a volume in a lazy restore is backed.
-            match self.backed() {
-                None => io::write(&self.path(), &permit, offset, data).await,
-                Some(backed) => Box::pin(io::write(&backed, &permit, offset, data)).await,
-            }
-        };
-        // Waits for the volume's rate limits, then runs `io`.
-        self.timed(IoKind::Write, offset, len, io).await
+    fn write(&self, offset: u64, data: Bytes) -> IoFuture<'_, ()> {
+        Box::pin(async move {
+            let len = data.len() as u64;
+            let io = async {
+                self.check_write(offset, len, LEN_MAX)?;
+                // Waits while a snapshot pauses writes. Quiesce and detach wait for the permit.
+                let permit = self.at.admission.enter_write().await?;
+                // Waits for earlier overlapping writes, so that their retries cannot undo this one.
+                let queued = self.at.order.enter(offset..offset + len);
+                queued.ready().await;
+                // Only a volume in a lazy restore is backed.
+                match self.backed() {
+                    None => io::write(&self.path(), &permit, offset, data).await,
+                    Some(backed) => Box::pin(io::write(&backed, &permit, offset, data)).await,
+                }
+            };
+            // Waits for the volume's rate limits, then runs `io`.
+            self.timed(IoKind::Write, offset, len, io).await
+        })
     }
 
     fn info(&self) -> DeviceInfo {
@@ -94,71 +96,83 @@ impl BlockDevice for Volume {
         Self { session: self.session.for_thread(self.at.cluster.client), ..self.clone() }
     }
 
-    async fn read(&self, offset: u64, len: u32) -> IoResult<ReadData> {
-        let io = async {
-            self.check(offset, u64::from(len), LEN_MAX)?;
-            if let Some(recorder) = self.at.recorder.get() {
-                recorder.touch(offset, len);
-            }
-            let _permit = self.at.admission.enter_read()?;
-            match self.backed() {
-                None => io::read(&self.path(), offset, len).await,
-                Some(backed) => Box::pin(io::read(&backed, offset, len)).await,
-            }
-        };
-        self.timed(IoKind::Read, offset, u64::from(len), io).await
+    fn read(&self, offset: u64, len: u32) -> IoFuture<'_, ReadData> {
+        Box::pin(async move {
+            let io = async {
+                self.check(offset, u64::from(len), LEN_MAX)?;
+                if let Some(recorder) = self.at.recorder.get() {
+                    recorder.touch(offset, len);
+                }
+                let _permit = self.at.admission.enter_read()?;
+                match self.backed() {
+                    None => io::read(&self.path(), offset, len).await,
+                    Some(backed) => Box::pin(io::read(&backed, offset, len)).await,
+                }
+            };
+            self.timed(IoKind::Read, offset, u64::from(len), io).await
+        })
     }
 
     /// A write is durable when it completes. So this only settles the writes of all handles that
     /// were cancelled or timed out. It does not wait for writes in flight, which may lack space.
-    async fn flush(&self) -> IoResult<()> {
-        let io = async {
-            // Settling sends requests, so a detach must wait for it.
-            let _permit = self.at.admission.enter_read()?;
-            self.path().settle_abandoned().await
-        };
-        self.timed(IoKind::Flush, 0, 0, io).await
+    fn flush(&self) -> IoFuture<'_, ()> {
+        Box::pin(async move {
+            let io = async {
+                // Settling sends requests, so a detach must wait for it.
+                let _permit = self.at.admission.enter_read()?;
+                self.path().settle_abandoned().await
+            };
+            self.timed(IoKind::Flush, 0, 0, io).await
+        })
     }
 
-    async fn discard(&self, offset: u64, len: u64) -> IoResult<()> {
-        self.zero(IoKind::Discard, offset, len).await
+    fn discard(&self, offset: u64, len: u64) -> IoFuture<'_, ()> {
+        Box::pin(async move { self.zero(IoKind::Discard, offset, len).await })
     }
 
-    async fn write_zeroes(&self, offset: u64, len: u64) -> IoResult<()> {
-        self.zero(IoKind::WriteZeroes, offset, len).await
+    fn write_zeroes(&self, offset: u64, len: u64) -> IoFuture<'_, ()> {
+        Box::pin(async move { self.zero(IoKind::WriteZeroes, offset, len).await })
     }
 
     /// Extents have page granularity. The result ends soon after the second extent starts, or after
     /// 1 GiB of placed chunks. Unless [`Volume::can_compare`] accepts `since`, everything counts as
     /// changed. Sends one query per placed chunk (16 MiB). Not
     /// counted as an IO.
-    async fn extents(
+    fn extents(
         &self,
         offset: u64,
         len: u64,
         since: Option<SnapshotPosition>,
-    ) -> IoResult<Vec<Extent>> {
-        let io = async {
-            self.check(offset, len, u64::MAX)?;
-            let _permit = self.at.admission.enter_read()?;
-            match self.backed() {
-                None => extents(&self.path(), offset, len, since).await,
-                Some(backed) => Box::pin(extents(&backed, offset, len, since)).await,
-            }
-        };
-        self.at.with_io_timeout(io).await.map_err(|failure| failure.during("extents", offset, len))
+    ) -> IoFuture<'_, Vec<Extent>> {
+        Box::pin(async move {
+            let io = async {
+                self.check(offset, len, u64::MAX)?;
+                let _permit = self.at.admission.enter_read()?;
+                match self.backed() {
+                    None => extents(&self.path(), offset, len, since).await,
+                    Some(backed) => Box::pin(extents(&backed, offset, len, since)).await,
+                }
+            };
+            self.at
+                .with_io_timeout(io)
+                .await
+                .map_err(|failure| failure.during("extents", offset, len))
+        })
     }
 
     /// Finds the leaders of the copysets that the layout names and connects to them.
-    async fn warm_up(&self) {
-        for copyset in self.at.layout.copysets(WARM_COPYSETS_MAX) {
-            // The first IO retries an unreachable leader.
-            let _ = self.path().connection(copyset).await;
-        }
+    fn warm_up(&self) -> BoxFuture<'_, ()> {
+        Box::pin(async move {
+            for copyset in self.at.layout.copysets(WARM_COPYSETS_MAX) {
+                // The first IO retries an unreachable leader.
+                let _ = self.path().connection(copyset).await;
+            }
+        })
     }
 
     /// Applies only to a live volume that is open read-only.
-    async fn renewed(&self) -> Option<Self> {
+    fn renewed(&self) -> BoxFuture<'_, Option<Self>> {
+Box::pin(async move {
         if !self.at.is_read_only() || self.at.info.name.snapshot.is_some() {
             return None;
         }
@@ -167,6 +181,7 @@ impl BlockDevice for Volume {
             Renewal::Gone => self.gone(),
         };
         Some(Self { serial: self.serial.clone(), ..now.for_thread() })
+    })
     }
 
     fn leave(&self) {

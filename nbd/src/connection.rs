@@ -54,9 +54,9 @@ pub(crate) fn io_error(verb: &'static str) -> impl FnOnce(io::Error) -> Connecti
 
 /// State shared by the connections of one thread.
 #[derive(Debug)]
-pub(crate) struct WorkerContext<D> {
+pub(crate) struct WorkerContext {
     /// Indexed by [`Agreement::export`].
-    pub(crate) exports: Vec<OpenExport<D>>,
+    pub(crate) exports: Vec<OpenExport>,
     /// Each export's name and description, and its size at startup.
     pub(crate) infos: Vec<ExportInfo>,
     pub(crate) handshake_timeout: Duration,
@@ -70,9 +70,9 @@ pub(crate) struct WorkerContext<D> {
     pub(crate) stop: watch::Receiver<bool>,
 }
 
-impl<D: BlockDevice> WorkerContext<D> {
+impl WorkerContext {
     /// Returns fresh handles for exports whose device was replaced since the server started.
-    async fn renewed(&self) -> Vec<Option<OpenExport<D>>> {
+    async fn renewed(&self) -> Vec<Option<OpenExport>> {
         let renewed = self.exports.iter().map(|export| async {
             let device = export.device.renewed().await?;
             let sector_bytes = device.info().sector_bytes;
@@ -85,7 +85,7 @@ impl<D: BlockDevice> WorkerContext<D> {
     }
 
     /// Returns the current export details, because volumes can grow.
-    fn infos_now(&self, renewed: &[Option<OpenExport<D>>]) -> Vec<ExportInfo> {
+    fn infos_now(&self, renewed: &[Option<OpenExport>]) -> Vec<ExportInfo> {
         let mut infos = self.infos.clone();
         for ((info, export), renewed) in infos.iter_mut().zip(&self.exports).zip(renewed) {
             let now = renewed.as_ref().unwrap_or(export).device.info();
@@ -97,11 +97,7 @@ impl<D: BlockDevice> WorkerContext<D> {
 }
 
 /// Serves one client until it disconnects, an error occurs, or the server stops.
-pub(crate) async fn serve<D: BlockDevice>(
-    mut stream: Stream,
-    thread: &WorkerContext<D>,
-    peer: &str,
-) {
+pub(crate) async fn serve(mut stream: Stream, thread: &WorkerContext, peer: &str) {
     tracing::debug!(target: "controlpath", peer, "NBD client connected");
     thread.counters.connected();
     match run(&mut stream, thread, peer).await {
@@ -117,9 +113,9 @@ pub(crate) async fn serve<D: BlockDevice>(
     thread.counters.disconnected();
 }
 
-async fn run<D: BlockDevice>(
+async fn run(
     stream: &mut Stream,
-    thread: &WorkerContext<D>,
+    thread: &WorkerContext,
     peer: &str,
 ) -> Result<(), ConnectionError> {
     let mut renewed = thread.renewed().await;
@@ -164,10 +160,10 @@ async fn run<D: BlockDevice>(
 }
 
 /// Runs the handshake. Returns `None` if the client left.
-async fn shake_hands<D: BlockDevice>(
+async fn shake_hands(
     stream: &mut Stream,
     infos: &[ExportInfo],
-    thread: &WorkerContext<D>,
+    thread: &WorkerContext,
 ) -> Result<Option<(Agreement, BytesMut)>, ConnectionError> {
     let tls = thread.tls.as_ref();
     let offer = tls.map_or(TlsOffer::Absent, |tls| tls.mode.offer(stream.is_clear_tcp()));

@@ -15,7 +15,9 @@ use crate::wire::Errno;
 use bytes::{Bytes, BytesMut};
 use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
-use ogee_client::{BlockDevice, IoError, IoErrorKind, QueuedWrite, SnapshotPosition, WriteOrder};
+use ogee_client::{
+    AnyDevice, BlockDevice, IoError, IoErrorKind, QueuedWrite, SnapshotPosition, WriteOrder,
+};
 use ogee_common::limits::{
     NBD_CACHE_BYTES_MAX, NBD_EXTENTS_MAX, NBD_STATUS_QUESTIONS_MAX, NBD_ZERO_WRITES_PARALLEL,
     REQUEST_BYTES_MAX,
@@ -24,9 +26,9 @@ use std::sync::Arc;
 
 /// One server thread's view of an export.
 #[derive(Debug)]
-pub(crate) struct OpenExport<D> {
+pub(crate) struct OpenExport {
     /// This thread's own handle.
-    pub(crate) device: D,
+    pub(crate) device: AnyDevice,
     /// The logical sector size, which is the unit of device IO.
     pub(crate) sector_bytes: u32,
     /// Shared by all threads.
@@ -47,12 +49,7 @@ pub(crate) struct RequestWork {
 
 impl RequestWork {
     /// Enters a write into the export's write order.
-    pub(crate) fn new<D>(
-        command: Command,
-        payload: Bytes,
-        export: &OpenExport<D>,
-        is_tcp: bool,
-    ) -> Self {
+    pub(crate) fn new(command: Command, payload: Bytes, export: &OpenExport, is_tcp: bool) -> Self {
         let range = match &command {
             Command::Write { offset } => Some(*offset..offset + payload.len() as u64),
             Command::Trim { offset, len } | Command::WriteZeroes { offset, len, .. } => {
@@ -86,10 +83,7 @@ impl RequestWork {
 }
 
 /// Executes a request.
-pub(crate) async fn execute<D: BlockDevice>(
-    export: &OpenExport<D>,
-    work: RequestWork,
-) -> RequestOutcome {
+pub(crate) async fn execute(export: &OpenExport, work: RequestWork) -> RequestOutcome {
     if let Some(queued) = &work.queued {
         queued.ready().await;
     }
@@ -100,8 +94,8 @@ pub(crate) async fn execute<D: BlockDevice>(
     // Dropping `work.queued` here unblocks overlapping writes.
 }
 
-async fn call<D: BlockDevice>(
-    export: &OpenExport<D>,
+async fn call(
+    export: &OpenExport,
     command: Command,
     payload: Bytes,
 ) -> Result<RequestOutcome, IoError> {
@@ -167,8 +161,8 @@ async fn call<D: BlockDevice>(
 
 /// Returns a range's extents in a context. The device may cover only part of the range, so this
 /// keeps asking while the result is a single extent.
-async fn block_status<D: BlockDevice>(
-    export: &OpenExport<D>,
+async fn block_status(
+    export: &OpenExport,
     context: usize,
     (offset, len): (u64, u64),
     extents_max: usize,
@@ -193,11 +187,7 @@ async fn block_status<D: BlockDevice>(
 }
 
 /// Writes allocated zeros, as NO_HOLE requires.
-async fn write_real_zeros<D: BlockDevice>(
-    device: &D,
-    offset: u64,
-    len: u64,
-) -> Result<(), IoError> {
+async fn write_real_zeros(device: &AnyDevice, offset: u64, len: u64) -> Result<(), IoError> {
     let zeros = BytesMut::zeroed(REQUEST_BYTES_MAX as usize).freeze();
     let mut at = offset;
     let end = offset + len;
@@ -219,7 +209,7 @@ async fn write_real_zeros<D: BlockDevice>(
 }
 
 /// Reads and discards the range, to warm the chunkservers' caches.
-async fn read_ahead<D: BlockDevice>(device: &D, offset: u64, len: u64) -> Result<(), IoError> {
+async fn read_ahead(device: &AnyDevice, offset: u64, len: u64) -> Result<(), IoError> {
     let mut at = offset;
     let end = offset + len.min(NBD_CACHE_BYTES_MAX);
     while at < end {

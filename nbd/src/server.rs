@@ -17,8 +17,9 @@ use crate::stream::Accepted;
 use crate::succession::Succession;
 use crate::threads::NbdThreads;
 use futures_util::StreamExt;
+use futures_util::future::BoxFuture;
 use futures_util::stream::FuturesUnordered;
-use ogee_client::{BlockDevice, SnapshotPosition, WriteOrder};
+use ogee_client::{AnyDevice, BlockDevice, SnapshotPosition, WriteOrder};
 use ogee_common::limits::{
     NBD_ACCEPT_PAUSE, NBD_CHANGED_CONTEXTS_MAX, NBD_CONNECTIONS_DEFAULT, NBD_CONNECTIONS_MAX,
     NBD_EXPORTS_MAX, NBD_HANDSHAKE_TIMEOUT, NBD_STOP_DRAIN, NBD_STRING_BYTES_MAX, NBD_THREADS_MAX,
@@ -38,7 +39,7 @@ const THREADS_DEFAULT: usize = 4;
 
 /// A device to serve.
 #[derive(Debug, Clone)]
-pub struct Export<D> {
+pub struct Export<D = AnyDevice> {
     /// The name that clients request.
     pub name: String,
     /// A human-readable description.
@@ -232,8 +233,15 @@ impl NbdListening {
     }
 
     /// Adds the exports, which must have the names passed to `open`, and checks their contexts.
-    pub fn serve<D>(self, exports: Vec<Export<D>>) -> Result<NbdServer<D>, ServeError> {
+    pub fn serve(self, exports: Vec<Export<impl BlockDevice>>) -> Result<NbdServer, ServeError> {
         let Self { config, listeners, stats } = self;
+        let hide_type = |Export { name, description, device, changed_since }| Export {
+            name,
+            description,
+            device: AnyDevice::new(device),
+            changed_since,
+        };
+        let exports: Vec<Export> = exports.into_iter().map(hide_type).collect();
         if let Some(export) = exports.iter().find(|export| !has_sound_contexts(export)) {
             return Err(ServeError::Contexts { export: export.name.clone() });
         }
@@ -243,17 +251,20 @@ impl NbdListening {
 
 /// A listening server with its exports.
 #[derive(Debug)]
-pub struct NbdServer<D> {
-    exports: Vec<Export<D>>,
+pub struct NbdServer {
+    exports: Vec<Export>,
     config: NbdConfig,
     listeners: Vec<Listener>,
     stats: NbdStats,
 }
 
-impl<D: BlockDevice> NbdServer<D> {
+impl NbdServer {
     /// Validates the configuration and listens. Clients can connect now, and wait until
     /// [`NbdServer::run`] serves them. Needs a tokio runtime.
-    pub fn bind(exports: Vec<Export<D>>, config: NbdConfig) -> Result<Self, ServeError> {
+    pub fn bind(
+        exports: Vec<Export<impl BlockDevice>>,
+        config: NbdConfig,
+    ) -> Result<Self, ServeError> {
         let names: Vec<&str> = exports.iter().map(|export| &export.name[..]).collect();
         NbdListening::open(&names, config)?.serve(exports)
     }
@@ -272,7 +283,7 @@ impl<D: BlockDevice> NbdServer<D> {
     ///
     /// # Errors
     /// [`ServeError::Thread`], and [`ServeError::NotDrained`] after a stop.
-    pub async fn run(self, stop: impl Future<Output = ()>) -> Result<(), ServeError> {
+    pub async fn run(self, stop: impl Future<Output = ()> + Send) -> Result<(), ServeError> {
         let threads = NbdThreads::start(self.config.threads).map_err(ServeError::Thread)?;
         self.run_on(&threads, stop).await
     }
@@ -281,39 +292,49 @@ impl<D: BlockDevice> NbdServer<D> {
     pub async fn run_on(
         self,
         threads: &NbdThreads,
-        stop: impl Future<Output = ()>,
+        stop: impl Future<Output = ()> + Send,
     ) -> Result<(), ServeError> {
-        let cancel = CancellationToken::new();
-        let cancels = cancel.clone().drop_guard();
-        let (stopping, stopped) = watch::channel(false);
-        let orders: Vec<_> = self.exports.iter().map(|_| Default::default()).collect();
-        let spare_shares = Arc::new(Semaphore::new(SPARE_SHARES));
-        let mut workers = vec![];
-        for (number, runtime) in threads.runtimes.iter().enumerate().take(self.config.threads) {
-            let context = self.thread(number, &orders, &spare_shares, &stopped);
-            let worker = ServerWorker::start(runtime.clone(), context, cancel.clone());
-            workers.push(worker.await.map_err(ServeError::Thread)?);
-        }
-        let slots = Arc::new(Semaphore::new(self.config.connections_max));
-        let accepting = accept_all(&self.listeners, threads, &workers, &slots, &self.stats);
-        tokio::select! {
-            () = stop => {}
-            () = accepting => {}
-        }
-        // From here on, the kernel refuses new clients.
-        drop(self.listeners);
-        stopping.send_replace(true);
-        let all = u32::try_from(self.config.connections_max).expect("it was bounded");
-        let limit = self.config.drain_timeout;
-        let drained = tokio::time::timeout(limit, slots.acquire_many(all)).await;
-        let connections = self.config.connections_max - slots.available_permits();
-        if drained.is_ok() {
-            return Ok(());
-        }
-        // No request may run after we return.
-        drop(cancels);
-        drop(slots.acquire_many(all).await);
-        Err(ServeError::NotDrained { connections, limit })
+        self.serve_until(threads, Box::pin(stop)).await
+    }
+
+    fn serve_until<'a>(
+        self,
+        threads: &'a NbdThreads,
+        stop: BoxFuture<'a, ()>,
+    ) -> BoxFuture<'a, Result<(), ServeError>> {
+        Box::pin(async move {
+            let cancel = CancellationToken::new();
+            let cancels = cancel.clone().drop_guard();
+            let (stopping, stopped) = watch::channel(false);
+            let orders: Vec<_> = self.exports.iter().map(|_| Default::default()).collect();
+            let spare_shares = Arc::new(Semaphore::new(SPARE_SHARES));
+            let mut workers = vec![];
+            for (number, runtime) in threads.runtimes.iter().enumerate().take(self.config.threads) {
+                let context = self.thread(number, &orders, &spare_shares, &stopped);
+                let worker = ServerWorker::start(runtime.clone(), context, cancel.clone());
+                workers.push(worker.await.map_err(ServeError::Thread)?);
+            }
+            let slots = Arc::new(Semaphore::new(self.config.connections_max));
+            let accepting = accept_all(&self.listeners, threads, &workers, &slots, &self.stats);
+            tokio::select! {
+                () = stop => {}
+                () = accepting => {}
+            }
+            // From here on, the kernel refuses new clients.
+            drop(self.listeners);
+            stopping.send_replace(true);
+            let all = u32::try_from(self.config.connections_max).expect("it was bounded");
+            let limit = self.config.drain_timeout;
+            let drained = tokio::time::timeout(limit, slots.acquire_many(all)).await;
+            let connections = self.config.connections_max - slots.available_permits();
+            if drained.is_ok() {
+                return Ok(());
+            }
+            // No request may run after we return.
+            drop(cancels);
+            drop(slots.acquire_many(all).await);
+            Err(ServeError::NotDrained { connections, limit })
+        })
     }
 
     fn thread(
@@ -322,15 +343,15 @@ impl<D: BlockDevice> NbdServer<D> {
         orders: &[(Arc<WriteOrder>, Arc<Succession>)],
         spare_shares: &Arc<Semaphore>,
         stop: &watch::Receiver<bool>,
-    ) -> WorkerContext<D> {
-        let open = |(export, (order, succession)): (&Export<D>, &(_, _))| OpenExport {
+    ) -> WorkerContext {
+        let open = |(export, (order, succession)): (&Export, &(_, _))| OpenExport {
             device: export.device.clone(),
             sector_bytes: export.device.info().sector_bytes,
             order: Arc::clone(order),
             succession: Arc::clone(succession),
             changed_since: export.changed_since.iter().map(|(_, position)| *position).collect(),
         };
-        let info = |export: &Export<D>| {
+        let info = |export: &Export| {
             let device = export.device.info();
             ExportInfo {
                 name: export.name.clone(),
@@ -355,7 +376,7 @@ impl<D: BlockDevice> NbdServer<D> {
     }
 }
 
-fn has_sound_contexts<D>(export: &Export<D>) -> bool {
+fn has_sound_contexts(export: &Export) -> bool {
     let names: BTreeSet<&str> =
         export.changed_since.iter().map(|(name, _)| name.as_str()).collect();
     let is_sound = |name: &&str| name.len() <= NBD_STRING_BYTES_MAX && name.starts_with("ogee:");
@@ -365,10 +386,10 @@ fn has_sound_contexts<D>(export: &Export<D>) -> bool {
 }
 
 /// Accepts on every listener, forever.
-async fn accept_all<D: BlockDevice>(
+async fn accept_all(
     listeners: &[Listener],
     threads: &NbdThreads,
-    workers: &[ServerWorker<D>],
+    workers: &[ServerWorker],
     slots: &Arc<Semaphore>,
     stats: &NbdStats,
 ) {
@@ -396,16 +417,16 @@ async fn accept_all<D: BlockDevice>(
 
 /// One server's part of a thread.
 #[derive(Debug)]
-struct ServerWorker<D> {
+struct ServerWorker {
     runtime: Handle,
-    shared: Arc<WorkerContext<D>>,
+    shared: Arc<WorkerContext>,
     cancel: CancellationToken,
 }
 
-impl<D: BlockDevice> ServerWorker<D> {
+impl ServerWorker {
     async fn start(
         runtime: Handle,
-        mut shared: WorkerContext<D>,
+        mut shared: WorkerContext,
         cancel: CancellationToken,
     ) -> io::Result<Self> {
         let prepared = runtime.spawn(async move {

@@ -117,9 +117,9 @@ impl<'a> Transmission<'a> {
     }
 
     /// Serves until the client disconnects, an error occurs, or `stop` ends.
-    pub(crate) async fn run<D: BlockDevice>(
+    pub(crate) async fn run(
         mut self,
-        export: &OpenExport<D>,
+        export: &OpenExport,
         stop: impl Future<Output = ()>,
     ) -> Result<(), ConnectionError> {
         let gone = CancellationToken::new();
@@ -277,7 +277,7 @@ impl<'a> Transmission<'a> {
     }
 
     /// Takes one request from the input.
-    fn next<D: BlockDevice>(&mut self, export: &OpenExport<D>) -> NextRequest {
+    fn next(&mut self, export: &OpenExport) -> NextRequest {
         let head_bytes = RequestHeader::bytes(self.agreed.framing);
         let head = match RequestHeader::decode(self.agreed.framing, &self.input) {
             Ok(Some(head)) => head,

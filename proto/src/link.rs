@@ -12,6 +12,7 @@ use crate::data::{
 };
 use crate::net::{Network, Plane, ReadHalf, Stream, WriteHalf};
 use bytes::Bytes;
+use futures_util::future::BoxFuture;
 use ogee_common::clock::{self, Instant};
 use ogee_common::limits::{CONNECTION_REPLY_BYTES_MAX, CONNECTION_REQUESTS_MAX};
 use parking_lot::Mutex;
@@ -185,16 +186,22 @@ pub struct Link(Arc<LinkInner>);
 
 impl Link {
     /// Connects, says hello and waits for the answer, at most a second.
-    pub async fn connect(network: &Network, addr: SocketAddr, hello: &HelloHeader) -> Result<Self> {
-        let connect = |source| LinkError::Connect { addr, source };
-        let attempt = async {
-            let stream = network.connect(addr, Plane::Data).await.map_err(connect)?;
-            Self::handshake(addr, stream, hello).await
-        };
-        match tokio::time::timeout(CONNECT_TIMEOUT, attempt).await {
-            Ok(result) => result,
-            Err(_) => Err(connect(io::ErrorKind::TimedOut.into())),
-        }
+    pub fn connect<'a>(
+        network: &'a Network,
+        addr: SocketAddr,
+        hello: &'a HelloHeader,
+    ) -> BoxFuture<'a, Result<Self>> {
+        Box::pin(async move {
+            let connect = |source| LinkError::Connect { addr, source };
+            let attempt = async {
+                let stream = network.connect(addr, Plane::Data).await.map_err(connect)?;
+                Self::handshake(addr, stream, hello).await
+            };
+            match tokio::time::timeout(CONNECT_TIMEOUT, attempt).await {
+                Ok(result) => result,
+                Err(_) => Err(connect(io::ErrorKind::TimedOut.into())),
+            }
+        })
     }
 
     async fn handshake(addr: SocketAddr, stream: Stream, hello: &HelloHeader) -> Result<Self> {

@@ -34,7 +34,7 @@ use crate::refusal::FrontEndRefusal;
 use crate::resubmit::recover;
 use crate::server::VhostBlkConfig;
 use crate::stats::VhostBlkStats;
-use ogee_client::{Arrival, BlockDevice};
+use ogee_client::{AnyDevice, Arrival, BlockDevice};
 use ogee_common::clock;
 use ogee_common::limits::{VHOST_QUEUE_SIZE_MAX, VHOST_UPGRADE_DRAIN, VHOST_UPGRADE_WARM_UP};
 use parking_lot::Mutex;
@@ -58,7 +58,7 @@ const USED_ENTRIES_AT: u64 = 4;
 const USED_ENTRY_BYTES: u64 = 8;
 
 /// Opens a handle's connections ahead of the first request.
-async fn warm_up(device: &impl BlockDevice, ready: SyncSender<()>) {
+async fn warm_up(device: &AnyDevice, ready: SyncSender<()>) {
     if tokio::time::timeout(VHOST_UPGRADE_WARM_UP, device.warm_up()).await.is_err() {
         tracing::warn!(target: "controlpath", "not all connections are open at the take-over");
     }
@@ -105,8 +105,8 @@ impl Queue {
 }
 
 /// The device as one front end sees it.
-pub(crate) struct Backend<D> {
-    pub(crate) device: D,
+pub(crate) struct Backend {
+    pub(crate) device: AnyDevice,
     pub(crate) config: ConfigSpace,
     /// See [`VhostBlkConfig::identity`].
     pub(crate) identity: Identity,
@@ -160,10 +160,10 @@ pub(crate) enum FreezeError {
     Turning,
 }
 
-impl<D: BlockDevice> Backend<D> {
+impl Backend {
     /// Creates a back end with idle queues and starts their tasks.
     pub(crate) fn start(
-        device: D,
+        device: AnyDevice,
         config: &VhostBlkConfig,
         stats: Arc<VhostBlkStats>,
     ) -> io::Result<Arc<Self>> {
@@ -426,7 +426,7 @@ impl<D: BlockDevice> Backend<D> {
     }
 
     /// Runs the loop of a queue until its ring stops.
-    async fn run_queue(&self, index: usize, device: &D) -> Result<(), FrontEndRefusal> {
+    async fn run_queue(&self, index: usize, device: &AnyDevice) -> Result<(), FrontEndRefusal> {
         let queue = &self.queues[index];
         let Some(_running) = queue.phase.enter() else { return Ok(()) };
         let Some(kick) = started_kick(&queue.vring).transpose() else { return Ok(()) };
@@ -462,9 +462,9 @@ impl<D: BlockDevice> Backend<D> {
 
 /// Ends the connection when a queue stops because guest memory is lost. Only a new connection maps
 /// the memory again, and the front end makes none while this one is open.
-struct HangUpIfMemoryLost<'a, D>(&'a Backend<D>);
+struct HangUpIfMemoryLost<'a>(&'a Backend);
 
-impl<D> Drop for HangUpIfMemoryLost<'_, D> {
+impl Drop for HangUpIfMemoryLost<'_> {
     fn drop(&mut self) {
         // The protocol thread finishes its reply, and then finds the end of the stream.
         if self.0.memory_guard.is_lost()

@@ -9,7 +9,7 @@
 //! SET_BACKEND_REQ_FD.
 
 use crate::io_threads::{IoTask, IoThreads};
-use ogee_client::BlockDevice;
+use ogee_client::{AnyDevice, BlockDevice};
 use parking_lot::Mutex;
 use rustix::io::retry_on_intr;
 use rustix::net::{RecvAncillaryBuffer, RecvAncillaryMessage, RecvFlags, recvmsg};
@@ -98,11 +98,7 @@ pub(crate) struct ResizeWatch {
 
 impl ResizeWatch {
     /// Reports each change after this call, until [`ResizeWatch::end`] or until the device closes.
-    pub(crate) fn start(
-        threads: &IoThreads,
-        device: &impl BlockDevice,
-        channel: Arc<Channel>,
-    ) -> Self {
+    pub(crate) fn start(threads: &IoThreads, device: &AnyDevice, channel: Arc<Channel>) -> Self {
         let mut size = device.resized();
         size.mark_unchanged();
         let (running, mut ended) = oneshot::channel();

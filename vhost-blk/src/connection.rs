@@ -16,14 +16,14 @@ use std::sync::{Arc, Mutex};
 use vhost::vhost_user::BackendReqHandler;
 
 /// Reads messages and sends replies. It keeps the negotiated features in private fields.
-pub(crate) type Requests<D> = BackendReqHandler<Mutex<Handler<D>>>;
+pub(crate) type Requests = BackendReqHandler<Mutex<Handler>>;
 
-pub(crate) struct Connection<D> {
+pub(crate) struct Connection {
     /// Used to poll the socket, and to close it from another thread.
     pub(crate) stream: Arc<UnixStream>,
-    pub(crate) backend: Arc<Backend<D>>,
+    pub(crate) backend: Arc<Backend>,
     /// Only the protocol thread uses this, unless it is parked.
-    pub(crate) handler: Arc<Mutex<Handler<D>>>,
+    pub(crate) handler: Arc<Mutex<Handler>>,
     pub(crate) channel: Arc<Channel>,
     pub(crate) parking: Parking,
 }
@@ -37,12 +37,9 @@ pub(crate) enum ConnectionEnd {
     Left,
 }
 
-impl<D: BlockDevice> Connection<D> {
+impl Connection {
     /// Wraps a newly accepted socket.
-    pub(crate) fn new(
-        stream: UnixStream,
-        backend: Arc<Backend<D>>,
-    ) -> io::Result<(Self, Requests<D>)> {
+    pub(crate) fn new(stream: UnixStream, backend: Arc<Backend>) -> io::Result<(Self, Requests)> {
         let handler = Arc::new(Mutex::new(Handler::new(Arc::clone(&backend))));
         let requests = BackendReqHandler::from_stream(stream.try_clone()?, Arc::clone(&handler));
         let stream = backend.share_stream(stream);
@@ -52,7 +49,7 @@ impl<D: BlockDevice> Connection<D> {
     }
 
     /// Handles the front end's messages until the connection closes or is handed over.
-    pub(crate) fn converse(&self, mut requests: Requests<D>) -> ConnectionEnd {
+    pub(crate) fn converse(&self, mut requests: Requests) -> ConnectionEnd {
         loop {
             match self.parking.next(&self.stream) {
                 Ok(ProtocolStep::Message) => {}

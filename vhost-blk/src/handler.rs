@@ -58,8 +58,8 @@ struct QueueFiles {
 }
 
 /// The handler of one connection. The channel to the front end is not here: see `channel.rs`.
-pub(crate) struct Handler<D> {
-    backend: Arc<Backend<D>>,
+pub(crate) struct Handler {
+    backend: Arc<Backend>,
     owned: bool,
     acked_features: u64,
     /// Only the `vhost` crate acts on these. We keep a copy for a hand-over.
@@ -81,8 +81,8 @@ pub(crate) fn refused(error: impl Into<Box<dyn StdError + Send + Sync>>) -> Erro
     Error::ReqHandlerError(io::Error::other(error))
 }
 
-impl<D: BlockDevice> Handler<D> {
-    pub(crate) fn new(backend: Arc<Backend<D>>) -> Self {
+impl Handler {
+    pub(crate) fn new(backend: Arc<Backend>) -> Self {
         let used_in_log = vec![None; backend.queues.len()];
         let files = backend.queues.iter().map(|_| QueueFiles::default()).collect();
         Self {
@@ -189,7 +189,7 @@ impl<D: BlockDevice> Handler<D> {
     }
 }
 
-impl<D: BlockDevice> VhostUserBackendReqHandlerMut for Handler<D> {
+impl VhostUserBackendReqHandlerMut for Handler {
     fn set_owner(&mut self) -> Result<()> {
         if std::mem::replace(&mut self.owned, true) {
             return Err(Error::InvalidOperation("already claimed"));

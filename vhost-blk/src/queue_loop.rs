@@ -40,7 +40,7 @@ use crate::resubmit::Overlaps;
 use crate::stats::{RequestKind, VhostBlkStats};
 use futures_util::future::MaybeDone;
 use futures_util::stream::{FuturesUnordered, StreamExt};
-use ogee_client::{BlockDevice, IoError};
+use ogee_client::{AnyDevice, BlockDevice, IoError};
 use ogee_common::limits::{
     VHOST_HUGE_REQUEST_BYTES, VHOST_QUEUE_REQUESTS_MAX, VHOST_SMALL_WRITE_BYTES,
 };
@@ -103,9 +103,9 @@ impl<'a> PayloadBytes<'a> {
     }
 }
 
-pub(crate) struct QueueLoop<'a, D> {
+pub(crate) struct QueueLoop<'a> {
     pub(crate) index: usize,
-    pub(crate) device: &'a D,
+    pub(crate) device: &'a AnyDevice,
     pub(crate) budget: &'a DeviceBudget,
     pub(crate) stats: &'a VhostBlkStats,
     pub(crate) phase: &'a QueuePhase,
@@ -118,7 +118,7 @@ pub(crate) struct QueueLoop<'a, D> {
     pub(crate) turn: RefCell<TurnLog>,
 }
 
-impl<D: BlockDevice> QueueLoop<'_, D> {
+impl QueueLoop<'_> {
     /// Runs until the ring stops and nothing is in flight. Resubmits `again` before new chains.
     /// Fails, before it takes any chain, if the kick cannot be watched.
     pub(crate) async fn run(
@@ -451,8 +451,8 @@ impl<D: BlockDevice> QueueLoop<'_, D> {
 }
 
 /// Runs a request against the device and counts it.
-async fn execute<D: BlockDevice>(
-    queue: &QueueLoop<'_, D>,
+async fn execute(
+    queue: &QueueLoop<'_>,
     head: u16,
     request: Request,
     memory: Arc<GuestMemoryMmap>,
@@ -480,10 +480,7 @@ async fn execute<D: BlockDevice>(
 
 /// Runs a request on the device.
 /// Returns the number of bytes covered and the reply data.
-async fn call<D: BlockDevice>(
-    device: &D,
-    operation: Operation,
-) -> Result<(u64, ReplyData), CallError> {
+async fn call(device: &AnyDevice, operation: Operation) -> Result<(u64, ReplyData), CallError> {
     match operation {
         Operation::Write { offset, data } => {
             let len = data.len() as u64;

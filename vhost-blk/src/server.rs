@@ -21,7 +21,7 @@ use crate::stats::VhostBlkStats;
 use crate::stop::{StopHandle, new_event, wait_for_one};
 use nix::sys::socket::getsockopt;
 use nix::sys::socket::sockopt::PeerCredentials;
-use ogee_client::BlockDevice;
+use ogee_client::{AnyDevice, BlockDevice};
 use ogee_common::limits::{VHOST_CHAIN_DESCRIPTORS_MAX, VHOST_QUEUES_MAX, VHOST_STOP_DRAIN};
 use ogee_proto::unix_socket::{BoundSocket, ReservedSocket, SocketError};
 use parking_lot::Mutex;
@@ -149,9 +149,9 @@ enum WakeReason {
 }
 
 /// A front-end connection taken over from another process.
-pub(crate) struct TakenConnection<D: BlockDevice> {
-    pub(crate) connection: Connection<D>,
-    pub(crate) requests: Requests<D>,
+pub(crate) struct TakenConnection {
+    pub(crate) connection: Connection,
+    pub(crate) requests: Requests,
     /// The rings that were running.
     pub(crate) started: Vec<usize>,
 }
@@ -178,17 +178,17 @@ impl VhostBlkSocket {
 }
 
 /// A bound socket and the device behind it.
-pub struct VhostBlkServer<D: BlockDevice> {
-    device: D,
+pub struct VhostBlkServer {
+    device: AnyDevice,
     config: VhostBlkConfig,
     listener: UnixListener,
     stats: Arc<VhostBlkStats>,
     stop: StopHandle,
     socket: Option<BoundSocket>,
     acceptor: Option<Acceptor>,
-    taken: Option<TakenConnection<D>>,
+    taken: Option<TakenConnection>,
     /// The back end of the connected front end.
-    current: Mutex<Option<Arc<Backend<D>>>>,
+    current: Mutex<Option<Arc<Backend>>>,
 }
 
 /// Stops the hand-over listener's thread, even if the server thread panics.
@@ -202,10 +202,14 @@ impl Drop for EndOnDrop<'_> {
     }
 }
 
-impl<D: BlockDevice> VhostBlkServer<D> {
+impl VhostBlkServer {
     /// Validates `config` and listens on the socket. Front ends can connect now, but get no reply
     /// until [`VhostBlkServer::run`].
-    pub fn bind(device: D, config: VhostBlkConfig, stop: StopHandle) -> Result<Self, ServeError> {
+    pub fn bind(
+        device: impl BlockDevice,
+        config: VhostBlkConfig,
+        stop: StopHandle,
+    ) -> Result<Self, ServeError> {
         let identity = config.identity;
         Self::on(VhostBlkSocket::reserve(config)?, device, identity, stop)
     }
@@ -215,21 +219,21 @@ impl<D: BlockDevice> VhostBlkServer<D> {
     /// Fails if another process took the socket's path after it was reserved.
     pub fn on(
         socket: VhostBlkSocket,
-        device: D,
+        device: impl BlockDevice,
         identity: Identity,
         stop: StopHandle,
     ) -> Result<Self, ServeError> {
         let VhostBlkSocket { config, socket } = socket;
         let config = VhostBlkConfig { identity, ..config };
         let (socket, listener) = socket.listen()?;
-        let mut server = Self::with_listener(device, config, stop, listener)?;
+        let mut server = Self::with_listener(AnyDevice::new(device), config, stop, listener)?;
         server.socket = Some(socket);
         Ok(server)
     }
 
     /// Creates a server on a socket that is already listening.
     pub(crate) fn with_listener(
-        device: D,
+        device: AnyDevice,
         config: VhostBlkConfig,
         stop: StopHandle,
         listener: UnixListener,
@@ -264,7 +268,7 @@ impl<D: BlockDevice> VhostBlkServer<D> {
         stats: Arc<VhostBlkStats>,
         upgrades: UnixListener,
         terms: HandOverTerms,
-        taken: Option<TakenConnection<D>>,
+        taken: Option<TakenConnection>,
     ) -> Result<(), ServeError> {
         self.socket = Some(BoundSocket::adopt(&self.config.socket)?);
         self.acceptor = Some(Acceptor::adopt(&self.config, terms, upgrades)?);
@@ -311,7 +315,7 @@ impl<D: BlockDevice> VhostBlkServer<D> {
         self.current.lock().as_ref().map_or(0, |backend| backend.rings_in_use())
     }
 
-    fn serve_all(&self, taken: Option<TakenConnection<D>>) -> Result<ServeEnd, ServeError> {
+    fn serve_all(&self, taken: Option<TakenConnection>) -> Result<ServeEnd, ServeError> {
         if let Some(TakenConnection { connection, requests, started }) = taken {
             let handler = Arc::clone(&connection.handler);
             handler.lock().unwrap_or_else(PoisonError::into_inner).start_rings(&started);
@@ -354,7 +358,7 @@ impl<D: BlockDevice> VhostBlkServer<D> {
     }
 
     /// Hands over to the successor that is ready, if any. Returns true on success.
-    fn hand_over(&self, connection: Option<&Connection<D>>) -> bool {
+    fn hand_over(&self, connection: Option<&Connection>) -> bool {
         let Some(acceptor) = &self.acceptor else { return false };
         let successor = acceptor.successor();
         successor.is_some_and(|successor| {
@@ -382,8 +386,8 @@ impl<D: BlockDevice> VhostBlkServer<D> {
 
     fn serve_connection(
         &self,
-        connection: &Connection<D>,
-        requests: Requests<D>,
+        connection: &Connection,
+        requests: Requests,
     ) -> Result<ServeEnd, ServeError> {
         let backend = &connection.backend;
         let _unwinding = EndOnPanic(backend);
@@ -400,11 +404,7 @@ impl<D: BlockDevice> VhostBlkServer<D> {
     }
 
     /// Runs the connection until it ends. Closes it if the server is stopped.
-    fn watch(
-        &self,
-        connection: &Connection<D>,
-        requests: Requests<D>,
-    ) -> Result<ServeEnd, ServeError> {
+    fn watch(&self, connection: &Connection, requests: Requests) -> Result<ServeEnd, ServeError> {
         self.stats.count_connection();
         let peer = getsockopt(&connection.stream, PeerCredentials);
         self.stats.note_front_end(peer.map_or(0, |peer| peer.pid().cast_unsigned()));
@@ -449,7 +449,7 @@ impl<D: BlockDevice> VhostBlkServer<D> {
     /// Waits for a disconnect, a hand-over or a stop. A stop drains and closes the connection.
     fn wait_for_end(
         &self,
-        connection: &Connection<D>,
+        connection: &Connection,
         gone: &EventConsumer,
     ) -> Result<ServeEnd, ServeError> {
         loop {
@@ -471,7 +471,7 @@ impl<D: BlockDevice> VhostBlkServer<D> {
     }
 
     /// Completes requests in flight, and drops those that remain after the drain timeout.
-    fn drain(&self, backend: &Backend<D>) {
+    fn drain(&self, backend: &Backend) {
         backend.close(PhaseEvent::Drain);
         if !backend.wait_idle(self.config.drain_timeout) {
             tracing::warn!(target: "controlpath", timeout = ?self.config.drain_timeout,
@@ -482,7 +482,7 @@ impl<D: BlockDevice> VhostBlkServer<D> {
 
     /// Waits for a disconnected front end's requests to finish. Cancels them after the drain
     /// timeout: on a full pool they would keep the volume in use, so that nobody could delete it.
-    fn leave_front_end(&self, backend: &Backend<D>) {
+    fn leave_front_end(&self, backend: &Backend) {
         backend.close(PhaseEvent::Discard);
         self.stats.set_draining(true);
         if !self.stop.is_stopped() {
@@ -498,9 +498,9 @@ impl<D: BlockDevice> VhostBlkServer<D> {
 
 /// Stops the queues if the server panics. In a process with other servers they would otherwise keep
 /// serving a ring that the front end passes to the next server.
-struct EndOnPanic<'a, D: BlockDevice>(&'a Arc<Backend<D>>);
+struct EndOnPanic<'a>(&'a Arc<Backend>);
 
-impl<D: BlockDevice> Drop for EndOnPanic<'_, D> {
+impl Drop for EndOnPanic<'_> {
     fn drop(&mut self) {
         if std::thread::panicking() {
             self.0.close(PhaseEvent::GiveUp);
@@ -511,8 +511,8 @@ impl<D: BlockDevice> Drop for EndOnPanic<'_, D> {
 }
 
 /// Calls [`VhostBlkServer::bind`] and then [`VhostBlkServer::run`].
-pub fn serve<D: BlockDevice>(
-    device: D,
+pub fn serve(
+    device: impl BlockDevice,
     config: VhostBlkConfig,
     stop: StopHandle,
 ) -> Result<ServeEnd, ServeError> {

@@ -5,7 +5,7 @@ use super::*;
 use bytes::Bytes;
 use clap::Parser;
 use ogee_client::{
-    BlockDevice, DeviceInfo, IoError, IoErrorKind, MemoryDevice, ReadData, ReadPiece,
+    BlockDevice, DeviceInfo, IoError, IoErrorKind, IoFuture, MemoryDevice, ReadData, ReadPiece,
 };
 use std::sync::atomic::{AtomicU64, Ordering};
 
@@ -73,49 +73,53 @@ impl BlockDevice for FaultyDevice {
         self.clone()
     }
 
-    async fn read(&self, offset: u64, len: u32) -> Result<ReadData, IoError> {
-        let number = self.ios.fetch_add(1, Ordering::Relaxed);
-        let data = self.device.read(offset, len).await?;
-        if !matches!(self.fault, Fault::FlipBits(from) if number >= from) {
-            return Ok(data);
-        }
-        let mut bytes = data.to_vec();
-        bytes[1000] ^= 4;
-        Ok(ReadData { pieces: [ReadPiece::Data(bytes.into())].into_iter().collect() })
-    }
-
-    async fn write(&self, offset: u64, data: Bytes) -> Result<(), IoError> {
-        let number = self.ios.fetch_add(1, Ordering::Relaxed);
-        match self.fault {
-            Fault::LoseWrites(from) if number >= from => Ok(()),
-            Fault::Misdirect(from) if number >= from => {
-                self.device.write((offset + 4096) % SIZE, data).await
+    fn read(&self, offset: u64, len: u32) -> IoFuture<'_, ReadData> {
+        Box::pin(async move {
+            let number = self.ios.fetch_add(1, Ordering::Relaxed);
+            let data = self.device.read(offset, len).await?;
+            if !matches!(self.fault, Fault::FlipBits(from) if number >= from) {
+                return Ok(data);
             }
-            Fault::FailOne(at) if at == number => {
-                let len = data.len() as u64;
-                self.device.write(offset, data).await?;
-                Err(IoError {
-                    kind: IoErrorKind::TimedOut,
-                    verb: "write",
-                    offset,
-                    len,
-                    source: None,
-                })
+            let mut bytes = data.to_vec();
+            bytes[1000] ^= 4;
+            Ok(ReadData { pieces: [ReadPiece::Data(bytes.into())].into_iter().collect() })
+        })
+    }
+
+    fn write(&self, offset: u64, data: Bytes) -> IoFuture<'_, ()> {
+        Box::pin(async move {
+            let number = self.ios.fetch_add(1, Ordering::Relaxed);
+            match self.fault {
+                Fault::LoseWrites(from) if number >= from => Ok(()),
+                Fault::Misdirect(from) if number >= from => {
+                    self.device.write((offset + 4096) % SIZE, data).await
+                }
+                Fault::FailOne(at) if at == number => {
+                    let len = data.len() as u64;
+                    self.device.write(offset, data).await?;
+                    Err(IoError {
+                        kind: IoErrorKind::TimedOut,
+                        verb: "write",
+                        offset,
+                        len,
+                        source: None,
+                    })
+                }
+                _ => self.device.write(offset, data).await,
             }
-            _ => self.device.write(offset, data).await,
-        }
+        })
     }
 
-    async fn flush(&self) -> Result<(), IoError> {
-        self.device.flush().await
+    fn flush(&self) -> IoFuture<'_, ()> {
+        Box::pin(async move { self.device.flush().await })
     }
 
-    async fn discard(&self, offset: u64, len: u64) -> Result<(), IoError> {
-        self.device.discard(offset, len).await
+    fn discard(&self, offset: u64, len: u64) -> IoFuture<'_, ()> {
+        Box::pin(async move { self.device.discard(offset, len).await })
     }
 
-    async fn write_zeroes(&self, offset: u64, len: u64) -> Result<(), IoError> {
-        self.device.write_zeroes(offset, len).await
+    fn write_zeroes(&self, offset: u64, len: u64) -> IoFuture<'_, ()> {
+        Box::pin(async move { self.device.write_zeroes(offset, len).await })
     }
 
     fn resized(&self) -> tokio::sync::watch::Receiver<u64> {

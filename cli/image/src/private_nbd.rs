@@ -33,7 +33,7 @@ pub(crate) fn bind<D: BlockDevice>(
     name: &str,
     listen: ListenOn,
     action: &str,
-) -> Result<NbdServer<D>> {
+) -> Result<NbdServer> {
     let name = name.to_owned();
     let description = String::new();
     let export = Export { name, description, device: device.clone(), changed_since: vec![] };
@@ -41,8 +41,8 @@ pub(crate) fn bind<D: BlockDevice>(
 }
 
 /// Serves while `work` runs. An error of `work` takes precedence.
-pub(crate) async fn serve_during<D: BlockDevice, T>(
-    server: NbdServer<D>,
+pub(crate) async fn serve_during<T>(
+    server: NbdServer,
     action: &str,
     work: impl Future<Output = Result<T>>,
 ) -> Result<T> {

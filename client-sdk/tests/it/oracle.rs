@@ -182,9 +182,9 @@ async fn the_future_of_an_io_is_small() {
     let f = Fixture::new().await;
     let v = f.open().await;
     let sizes = [
-        std::mem::size_of_val(&v.read(0, 4096)),
-        std::mem::size_of_val(&v.write(0, Bytes::new())),
-        std::mem::size_of_val(&v.flush()),
+        std::mem::size_of_val(&*v.read(0, 4096)),
+        std::mem::size_of_val(&*v.write(0, Bytes::new())),
+        std::mem::size_of_val(&*v.flush()),
     ];
     assert!(sizes.iter().all(|size| *size < 4096), "{sizes:?}");
 }

@@ -253,11 +253,7 @@ impl ServerThread {
     }
 
     /// Runs a server that is already listening. `stop` must be that server's handle.
-    pub(super) fn spawn(
-        server: VhostBlkServer<impl BlockDevice>,
-        stop: StopHandle,
-        volume: &str,
-    ) -> Result<Self> {
+    pub(super) fn spawn(server: VhostBlkServer, stop: StopHandle, volume: &str) -> Result<Self> {
         // Start logging only now, so that an earlier error prints as a single line.
         logging::start_for_daemon();
         let stats = server.stats();

@@ -95,13 +95,13 @@ pub(super) async fn run(
 }
 
 /// A server that was taken over but is not running yet.
-struct TakenServer<D: BlockDevice> {
-    server: VhostBlkServer<D>,
+struct TakenServer {
+    server: VhostBlkServer,
     stop: StopHandle,
     socket_lock: SocketLock,
 }
 
-impl<D: BlockDevice> TakenServer<D> {
+impl TakenServer {
     fn run(self, disk: Disk, name: &VolumeRef) -> Result<(SocketLock, ServedVolume)> {
         let server =
             DiskServer::VhostUser(ServerThread::spawn(self.server, self.stop, &name.to_string())?);
@@ -130,7 +130,7 @@ async fn take<D: BlockDevice>(
     device: D,
     layer: LayerId,
     signals: &mut StopSignals,
-) -> Result<TakenServer<D>> {
+) -> Result<TakenServer> {
     let attaches = SocketLock::attaches_beside(&spec.socket);
     let identity = Identity { layer: layer.0, attaches };
     let change_marker = spec.served_record(None).map(|record| record.marker);

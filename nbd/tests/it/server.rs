@@ -4,7 +4,10 @@
 use crate::certificates;
 use bytes::{BufMut, Bytes, BytesMut};
 use certificates::Authority;
-use ogee_client::{BlockDevice, DeviceInfo, IoError, MemoryDevice, ReadData, SnapshotPosition};
+use futures_util::future::BoxFuture;
+use ogee_client::{
+    BlockDevice, DeviceInfo, IoError, IoFuture, MemoryDevice, ReadData, SnapshotPosition,
+};
 use ogee_common::id::{LayerId, VolumeSeq};
 use ogee_common::limits::NBD_CONNECTION_REQUESTS_MAX;
 use ogee_nbd::client::ClientError;
@@ -80,9 +83,11 @@ impl HeldDevice {
 }
 
 impl BlockDevice for HeldDevice {
-    async fn renewed(&self) -> Option<Self> {
-        self.runtime.get_or_init(tokio::runtime::Handle::current);
-        None
+    fn renewed(&self) -> BoxFuture<'_, Option<Self>> {
+        Box::pin(async move {
+            self.runtime.get_or_init(tokio::runtime::Handle::current);
+            None
+        })
     }
 
     fn info(&self) -> DeviceInfo {
@@ -91,24 +96,26 @@ impl BlockDevice for HeldDevice {
     fn for_thread(&self) -> Self {
         self.clone()
     }
-    async fn read(&self, offset: u64, len: u32) -> Result<ReadData, IoError> {
-        self.inner.read(offset, len).await
+    fn read(&self, offset: u64, len: u32) -> IoFuture<'_, ReadData> {
+        Box::pin(async move { self.inner.read(offset, len).await })
     }
-    async fn write(&self, offset: u64, data: Bytes) -> Result<(), IoError> {
-        if offset == 4096 {
-            self.waiting.fetch_add(1, Ordering::SeqCst);
-            self.permits.acquire().await.expect("never closed").forget();
-        }
-        self.inner.write(offset, data).await
+    fn write(&self, offset: u64, data: Bytes) -> IoFuture<'_, ()> {
+        Box::pin(async move {
+            if offset == 4096 {
+                self.waiting.fetch_add(1, Ordering::SeqCst);
+                self.permits.acquire().await.expect("never closed").forget();
+            }
+            self.inner.write(offset, data).await
+        })
     }
-    async fn flush(&self) -> Result<(), IoError> {
-        self.inner.flush().await
+    fn flush(&self) -> IoFuture<'_, ()> {
+        Box::pin(async move { self.inner.flush().await })
     }
-    async fn discard(&self, offset: u64, len: u64) -> Result<(), IoError> {
-        self.inner.discard(offset, len).await
+    fn discard(&self, offset: u64, len: u64) -> IoFuture<'_, ()> {
+        Box::pin(async move { self.inner.discard(offset, len).await })
     }
-    async fn write_zeroes(&self, offset: u64, len: u64) -> Result<(), IoError> {
-        self.inner.write_zeroes(offset, len).await
+    fn write_zeroes(&self, offset: u64, len: u64) -> IoFuture<'_, ()> {
+        Box::pin(async move { self.inner.write_zeroes(offset, len).await })
     }
     fn resized(&self) -> watch::Receiver<u64> {
         self.inner.resized()

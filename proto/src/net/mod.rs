@@ -28,6 +28,7 @@ pub use upkeep::UPKEEP_INTERVAL;
 pub use wire::{Connecting, Pipe, Port, Wire, use_wire};
 
 use crate::access::Invitation;
+use futures_util::future::BoxFuture;
 use std::io;
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -111,11 +112,17 @@ impl Network {
     ///
     /// # Errors
     /// As [`Network::connect`]; also when the name is unknown.
-    pub async fn connect_host(&self, host: &str, plane: Plane) -> io::Result<Stream> {
-        if let Some(relay) = self.relay_to(host) {
-            return Box::pin(self.tunnel(&relay, host, plane)).await;
-        }
-        self.connect_directly(host, plane).await
+    pub fn connect_host<'a>(
+        &'a self,
+        host: &'a str,
+        plane: Plane,
+    ) -> BoxFuture<'a, io::Result<Stream>> {
+        Box::pin(async move {
+            if let Some(relay) = self.relay_to(host) {
+                return Box::pin(self.tunnel(&relay, host, plane)).await;
+            }
+            self.connect_directly(host, plane).await
+        })
     }
 
     /// Connects to `host` through the daemon at `relay`. The stream breaks once `relay` is dropped.
@@ -170,19 +177,21 @@ impl Network {
     ///
     /// # Errors
     /// TLS is required, but the client does not use it or has no certificate from our authority.
-    pub async fn admit(&self, accepted: Accepted) -> io::Result<Stream> {
-        let stream = match accepted.stream {
-            AcceptedStream::Socket(stream) => stream,
-            AcceptedStream::Wire(pipe) => return Ok(Stream::wire(pipe)),
-        };
-        let Some(tls) = &self.tls else {
-            let peer = Peer { addr: Some(accepted.addr), certificate: None };
-            return Ok(Stream::plain(stream).with_peer(peer, None));
-        };
-        match tokio::time::timeout(HANDSHAKE_TIMEOUT, tls.accept(stream, accepted.addr)).await {
-            Ok(admitted) => admitted,
-            Err(_) => Err(io::Error::new(io::ErrorKind::TimedOut, "no TLS handshake in time")),
-        }
+    pub fn admit(&self, accepted: Accepted) -> BoxFuture<'_, io::Result<Stream>> {
+        Box::pin(async move {
+            let stream = match accepted.stream {
+                AcceptedStream::Socket(stream) => stream,
+                AcceptedStream::Wire(pipe) => return Ok(Stream::wire(pipe)),
+            };
+            let Some(tls) = &self.tls else {
+                let peer = Peer { addr: Some(accepted.addr), certificate: None };
+                return Ok(Stream::plain(stream).with_peer(peer, None));
+            };
+            match tokio::time::timeout(HANDSHAKE_TIMEOUT, tls.accept(stream, accepted.addr)).await {
+                Ok(admitted) => admitted,
+                Err(_) => Err(io::Error::new(io::ErrorKind::TimedOut, "no TLS handshake in time")),
+            }
+        })
     }
 }
 

@@ -11,6 +11,7 @@ use super::certificates::roots;
 use super::tls::{Source, Tls};
 use super::{Address, Network, TlsError};
 use crate::access::{Authority, Certificate, Holder, Role, store_certificate};
+use futures_util::future::BoxFuture;
 use ogee_common::sim;
 use std::fs::{self, File};
 use std::io;
@@ -94,10 +95,12 @@ impl Network {
     }
 
     /// Follows changes of the folder once, and renews the certificate if that needs no MDS.
-    pub async fn tend(&self) -> Result<(), TlsError> {
-        let Some(tls) = self.tls.clone() else { return Ok(()) };
-        // It is cancelled only when the process ends.
-        sim::spawn_blocking(move || tls.tend()).await.unwrap_or(Ok(()))
+    pub fn tend(&self) -> BoxFuture<'_, Result<(), TlsError>> {
+        Box::pin(async move {
+            let Some(tls) = self.tls.clone() else { return Ok(()) };
+            // It is cancelled only when the process ends.
+            sim::spawn_blocking(move || tls.tend()).await.unwrap_or(Ok(()))
+        })
     }
 
     /// Calls [`Network::tend`] until it is dropped. For storage daemons.
@@ -115,21 +118,24 @@ impl Network {
 
     /// Ends the connections of these names and refuses new ones. An error means that this holds
     /// only until the process ends.
-    pub async fn revoke(&self, names: Vec<String>) -> io::Result<()> {
-        let (Some(tls), Some(dir)) = (&self.tls, self.tls_dir()) else { return Ok(()) };
-        tls.sessions.revoke(names.clone());
-        let dir = dir.to_owned();
-        let store = move || {
-            let folder = dir.join(REVOKED_FOLDER);
-            for path in names.iter().map(|name| folder.join(name)).filter(|path| !path.exists()) {
-                fs::create_dir_all(&folder)?;
-                File::create(path)?.sync_all()?;
-                File::open(&folder)?.sync_all()?;
-                File::open(&dir)?.sync_all()?;
-            }
-            Ok(())
-        };
-        sim::spawn_blocking(store).await.map_err(io::Error::other)?
+    pub fn revoke(&self, names: Vec<String>) -> BoxFuture<'_, io::Result<()>> {
+        Box::pin(async move {
+            let (Some(tls), Some(dir)) = (&self.tls, self.tls_dir()) else { return Ok(()) };
+            tls.sessions.revoke(names.clone());
+            let dir = dir.to_owned();
+            let store = move || {
+                let folder = dir.join(REVOKED_FOLDER);
+                for path in names.iter().map(|name| folder.join(name)).filter(|path| !path.exists())
+                {
+                    fs::create_dir_all(&folder)?;
+                    File::create(path)?.sync_all()?;
+                    File::open(&folder)?.sync_all()?;
+                    File::open(&dir)?.sync_all()?;
+                }
+                Ok(())
+            };
+            sim::spawn_blocking(store).await.map_err(io::Error::other)?
+        })
     }
 
     /// The names that this process knows as revoked.

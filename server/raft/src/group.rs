@@ -8,6 +8,7 @@ use crate::state::{GroupState, GroupStatus, InitializeError, MembershipError};
 use crate::storage::applied_prefix::LogDivergence;
 use crate::types::{Membership, PeerNode, TypeConfig, matching};
 use bytes::Bytes;
+use futures_util::future::BoxFuture;
 use ogee_common::clock;
 use ogee_common::id::{ReplicaId, Term};
 use openraft::async_runtime::WatchReceiver as _;
@@ -55,13 +56,16 @@ impl RaftGroup {
 
     /// Sets the members of a new group. Call it on every replica with the same members. Does
     /// nothing if the replica already has members.
-    pub async fn initialize(&self, members: Members) -> Result<(), InitializeError> {
-        let nodes = members.into_iter().map(|(replica, process)| (replica.0, PeerNode { process }));
-        match self.0.raft.initialize(nodes.collect::<BTreeMap<_, _>>()).await {
-            Ok(()) | Err(APIError(NotInitialized::NotAllowed(_))) => Ok(()),
-            Err(APIError(NotInitialized::NotInMembers(_))) => Err(InitializeError::NotMember),
-            Err(Fatal(_)) => Err(InitializeError::Stopped),
-        }
+    pub fn initialize(&self, members: Members) -> BoxFuture<'_, Result<(), InitializeError>> {
+        Box::pin(async move {
+            let nodes =
+                members.into_iter().map(|(replica, process)| (replica.0, PeerNode { process }));
+            match self.0.raft.initialize(nodes.collect::<BTreeMap<_, _>>()).await {
+                Ok(()) | Err(APIError(NotInitialized::NotAllowed(_))) => Ok(()),
+                Err(APIError(NotInitialized::NotInMembers(_))) => Err(InitializeError::NotMember),
+                Err(Fatal(_)) => Err(InitializeError::Stopped),
+            }
+        })
     }
 
     /// Proposes a command. The call itself queues it, not the first poll. The future resolves when
@@ -190,85 +194,95 @@ impl RaftGroup {
     /// [`crate::RaftTuning::tail_entries`] are purged now. During a snapshot install, this returns
     /// immediately without a checkpoint. Fails with `Stopped`, also if the state machine fails
     /// during the call.
-    pub async fn checkpoint(&self) -> Result<(), RaftError> {
-        let replica = &self.0;
-        let _one_at_a_time = replica.checkpointing.lock().await;
-        let mut installing = replica.installing.subscribe();
-        if *installing.borrow_and_update() {
-            return Ok(());
-        }
-        if let Some(proposals) = &replica.proposals
-            && self.is_leader()
-        {
-            // openraft purges only what its core has applied, and a leader's core lags.
-            let goal = proposals.sync_core();
-            let mut metrics = replica.metrics.clone();
-            let caught_up =
-                metrics.wait_until(|now| now.last_applied.is_some_and(|id| id.index >= goal));
-            // Without a majority this times out, and a later checkpoint purges the rest.
-            let _ = tokio::time::timeout(replica.tuning.heartbeat, caught_up).await;
-        }
-        let mut ended = replica.machine.checkpoints();
-        let before = *ended.borrow_and_update();
-        replica.raft.trigger().snapshot().await.map_err(|_| RaftError::Stopped)?;
-        let mut state = replica.state.subscribe();
-        tokio::select! {
-            _ = ended.wait_for(|n| *n > before) => {}
-            _ = state.wait_for(|s| s.status != GroupStatus::Running) => return Err(RaftError::Stopped),
-            _ = installing.wait_for(|on| *on) => return Ok(()),
-        }
-        let checkpoint = replica.machine.checkpointed().await;
-        if let Some(upto) = checkpoint.and_then(|at| at.checked_sub(replica.tuning.tail_entries)) {
-            // openraft clamps this to the last checkpoint it knows. If it has not seen this one
-            // yet, the rest is purged after the next checkpoint.
-            replica.raft.trigger().purge_log(upto).await.map_err(|_| RaftError::Stopped)?;
-        }
-        Ok(())
+    pub fn checkpoint(&self) -> BoxFuture<'_, Result<(), RaftError>> {
+        Box::pin(async move {
+            let replica = &self.0;
+            let _one_at_a_time = replica.checkpointing.lock().await;
+            let mut installing = replica.installing.subscribe();
+            if *installing.borrow_and_update() {
+                return Ok(());
+            }
+            if let Some(proposals) = &replica.proposals
+                && self.is_leader()
+            {
+                // openraft purges only what its core has applied, and a leader's core lags.
+                let goal = proposals.sync_core();
+                let mut metrics = replica.metrics.clone();
+                let caught_up =
+                    metrics.wait_until(|now| now.last_applied.is_some_and(|id| id.index >= goal));
+                // Without a majority this times out, and a later checkpoint purges the rest.
+                let _ = tokio::time::timeout(replica.tuning.heartbeat, caught_up).await;
+            }
+            let mut ended = replica.machine.checkpoints();
+            let before = *ended.borrow_and_update();
+            replica.raft.trigger().snapshot().await.map_err(|_| RaftError::Stopped)?;
+            let mut state = replica.state.subscribe();
+            tokio::select! {
+                _ = ended.wait_for(|n| *n > before) => {}
+                _ = state.wait_for(|s| s.status != GroupStatus::Running) => return Err(RaftError::Stopped),
+                _ = installing.wait_for(|on| *on) => return Ok(()),
+            }
+            let checkpoint = replica.machine.checkpointed().await;
+            if let Some(upto) =
+                checkpoint.and_then(|at| at.checked_sub(replica.tuning.tail_entries))
+            {
+                // openraft clamps this to the last checkpoint it knows. If it has not seen this one
+                // yet, the rest is purged after the next checkpoint.
+                replica.raft.trigger().purge_log(upto).await.map_err(|_| RaftError::Stopped)?;
+            }
+            Ok(())
+        })
     }
 
     /// Purges the first entries, so that a new member gets a snapshot instead of the whole log. The
     /// state machine can pace a snapshot and report its progress; a replay runs at full speed.
     /// Best effort: a replay is correct too.
-    pub async fn purge_log_start(&self) {
-        if self.purged_index() > 0 || self.checkpoint().await.is_err() {
-            return;
-        }
-        // openraft ignores the request until it has heard of the checkpoint.
-        for _ in 0..10 {
-            if self.purged_index() > 0 || self.0.raft.trigger().purge_log(1).await.is_err() {
+    pub fn purge_log_start(&self) -> BoxFuture<'_, ()> {
+        Box::pin(async move {
+            if self.purged_index() > 0 || self.checkpoint().await.is_err() {
                 return;
             }
-            tokio::time::sleep(self.0.tuning.tick).await;
-        }
+            // openraft ignores the request until it has heard of the checkpoint.
+            for _ in 0..10 {
+                if self.purged_index() > 0 || self.0.raft.trigger().purge_log(1).await.is_err() {
+                    return;
+                }
+                tokio::time::sleep(self.0.tuning.tick).await;
+            }
+        })
     }
 
     /// Transfers leadership to `to`. Does nothing unless this replica leads. It then refuses reads
     /// and proposals for the rest of the term, even if the transfer fails.
-    pub async fn transfer_leader(&self, to: ReplicaId) {
-        let term = {
-            let metrics = self.0.metrics.borrow_watched();
-            (metrics.state == ServerState::Leader).then_some(metrics.current_term)
-        };
-        if let Some(term) = term
-            && to != self.0.id
-        {
-            self.0.give_up_lease(term);
-            // An error means that the replica has stopped, so it no longer leads anyway.
-            let _ = self.0.raft.trigger().transfer_leader(to.0).await;
-        }
+    pub fn transfer_leader(&self, to: ReplicaId) -> BoxFuture<'_, ()> {
+        Box::pin(async move {
+            let term = {
+                let metrics = self.0.metrics.borrow_watched();
+                (metrics.state == ServerState::Leader).then_some(metrics.current_term)
+            };
+            if let Some(term) = term
+                && to != self.0.id
+            {
+                self.0.give_up_lease(term);
+                // An error means that the replica has stopped, so it no longer leads anyway.
+                let _ = self.0.raft.trigger().transfer_leader(to.0).await;
+            }
+        })
     }
 
     /// Starts an election unless a leader's lease is still valid. Does nothing for one lease after
     /// a restart, because a leader may still rely on an earlier lease grant of this replica.
-    pub async fn elect(&self) {
-        if clock::now() < self.0.votes_from {
-            return;
-        }
-        let Some(_pending_vote) = self.0.admit_vote(clock::now()) else {
-            return;
-        };
-        // An error means that the replica has stopped.
-        let _ = self.0.raft.trigger().elect(true).await;
+    pub fn elect(&self) -> BoxFuture<'_, ()> {
+        Box::pin(async move {
+            if clock::now() < self.0.votes_from {
+                return;
+            }
+            let Some(_pending_vote) = self.0.admit_vote(clock::now()) else {
+                return;
+            };
+            // An error means that the replica has stopped.
+            let _ = self.0.raft.trigger().elect(true).await;
+        })
     }
 
     /// Voters, by replica and process.
@@ -341,20 +355,24 @@ impl RaftGroup {
     }
 
     /// Removes a learner. Returns when the change is committed.
-    pub async fn remove_learner(&self, replica: ReplicaId) -> Result<(), MembershipError> {
-        let gone = ChangeMembers::RemoveNodes(BTreeSet::from([replica.0]));
-        let result = self.0.raft.change_membership(gone, false).await;
-        self.changed(result.err())
+    pub fn remove_learner(&self, replica: ReplicaId) -> BoxFuture<'_, Result<(), MembershipError>> {
+        Box::pin(async move {
+            let gone = ChangeMembers::RemoveNodes(BTreeSet::from([replica.0]));
+            let result = self.0.raft.change_membership(gone, false).await;
+            self.changed(result.err())
+        })
     }
 
     /// Adds a learner, which starts to catch up. Returns when the change is committed.
-    pub async fn add_learner(
+    pub fn add_learner(
         &self,
         replica: ReplicaId,
         process: u32,
-    ) -> Result<(), MembershipError> {
-        let result = self.0.raft.add_learner(replica.0, PeerNode { process }, false).await;
-        self.changed(result.err())
+    ) -> BoxFuture<'_, Result<(), MembershipError>> {
+        Box::pin(async move {
+            let result = self.0.raft.add_learner(replica.0, PeerNode { process }, false).await;
+            self.changed(result.err())
+        })
     }
 
     /// Replaces the voters with `voters`, which must already be members. The other voters leave the
@@ -363,15 +381,20 @@ impl RaftGroup {
     /// A leader never removes itself. If it is not in `voters`, it transfers leadership to one of
     /// them and returns `NotLeader`. The caller then retries on the new leader. If none of them
     /// votes yet, they first become voters beside the old ones.
-    pub async fn change_voters(&self, voters: BTreeSet<ReplicaId>) -> Result<(), MembershipError> {
-        if !voters.contains(&self.0.id) {
-            if self.successor(&voters).is_none() {
-                let both = self.members().into_keys().chain(voters.iter().copied()).collect();
-                self.commit_voters(both).await?;
+    pub fn change_voters(
+        &self,
+        voters: BTreeSet<ReplicaId>,
+    ) -> BoxFuture<'_, Result<(), MembershipError>> {
+        Box::pin(async move {
+            if !voters.contains(&self.0.id) {
+                if self.successor(&voters).is_none() {
+                    let both = self.members().into_keys().chain(voters.iter().copied()).collect();
+                    self.commit_voters(both).await?;
+                }
+                return Err(self.hand_over(&voters).await);
             }
-            return Err(self.hand_over(&voters).await);
-        }
-        self.commit_voters(voters).await
+            self.commit_voters(voters).await
+        })
     }
 
     async fn commit_voters(&self, voters: BTreeSet<ReplicaId>) -> Result<(), MembershipError> {
@@ -422,7 +445,9 @@ impl RaftGroup {
 
     /// Stops the replica and keeps its log and state. [`crate::RaftProcess::close_group`] also
     /// unregisters it.
-    pub async fn shutdown(&self) {
-        self.0.shutdown().await;
+    pub fn shutdown(&self) -> BoxFuture<'_, ()> {
+        Box::pin(async move {
+            self.0.shutdown().await;
+        })
     }
 }

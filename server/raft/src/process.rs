@@ -30,6 +30,7 @@ use crate::transport::links::{Identity, LinkEvents, Links};
 use crate::transport::peer::GroupNetwork;
 use crate::tuning::{RaftTuning, TuningError};
 use crate::types::{CoreMetrics, MetricsWatch, TypeConfig};
+use futures_util::future::BoxFuture;
 use ogee_common::id::ReplicaId;
 use ogee_common::{clock, sim};
 use ogee_proto::data::{Frame, Opcode, RaftHeader, Status};
@@ -186,92 +187,96 @@ impl RaftProcess {
         Ok(RaftGroup(opened))
     }
 
-    async fn start(
+    fn start(
         &self,
         group: u64,
         id: ReplicaId,
         mut log: LogStore,
         machine: Arc<SharedMachine>,
         fetch: Arc<dyn FetchHandler>,
-    ) -> Result<Replica, OpenError> {
-        log.protect_applied(machine.applied_prefix().clone());
-        let vote = log.read_vote().await.map_err(|e| OpenError::load(group, e))?;
-        let has_voted = vote.is_some_and(|v| v.leader_id.term > 0);
-        let started = if has_voted { ReplicaStart::Again } else { ReplicaStart::Fresh };
-        let vote_delay = if has_voted { self.tuning.lease() } else { std::time::Duration::ZERO };
-        let config = self.tuning.openraft().validate().map_err(|e| OpenError::Config(e.into()))?;
-        let published = CoreMetrics::default();
-        let catch_up = CatchUp::new(published.clone());
-        let lazy = Arc::<LazyReplication>::default();
-        log.whole_during(catch_up.clone());
-        let fast_path = self.tuning.fast_path;
-        let proposals = fast_path.reserved_slots.then(|| {
-            Arc::new(Proposals::new(id.0, self.links.process(), log.clone(), lazy.clone()))
-        });
-        let net = GroupNetwork {
-            links: self.links.clone(),
-            group,
-            replica: id.0,
-            machine: machine.clone(),
-            timer: Arc::new(ElectionTimer::new(&self.tuning, started)),
-            lease: Arc::default(),
-            // Tolerate one lost or late coalesced heartbeat before all groups fall back to their
-            // own heartbeats.
-            fresh: self.tuning.heartbeat * 3,
-            catch_up,
-            published,
-            gone: Arc::default(),
-            reversions: Arc::default(),
-            lazy,
-            lazy_replication: fast_path.lazy_replication,
-            proposals: proposals.clone(),
-            bypass: log.wal_bypass(),
-        };
-        let observer = proposals.clone().map(|proposals| proposals as Arc<dyn ApplyObserver>);
-        let adapter = MachineAdapter { shared: machine, observer };
-        let store = SlotLog { log: log.clone(), proposals };
-        let raft = Raft::new(id.0, Arc::new(config), net.clone(), store, adapter)
-            .await
-            .map_err(|e| OpenError::load(group, e))?;
-        // Cannot fail: nothing else sets it.
-        let _ = net.published.set(raft.metrics());
-        let now = clock::now();
-        let state = watch::Sender::new(GroupState::starting());
-        let server = raft.server_metrics();
-        tokio::spawn(publish_state((group, id.0), server, raft.metrics(), state.clone()));
-        Ok(Replica {
-            group,
-            id,
-            metrics: raft.metrics(),
-            state: state.clone(),
-            deferred: fast_path
-                .deferred_appends
-                .then(|| DeferredAppends::new(raft.clone(), log, net.timer.clone(), state)),
-            lazy: net.lazy,
-            raft,
-            machine: net.machine,
-            fetch,
-            bypass: net.bypass,
-            links: net.links,
-            wal: self.wal.clone(),
-            disk: self.disk.clone(),
-            timer: net.timer,
-            tuning: self.tuning.clone(),
-            lease: net.lease,
-            grants: Arc::default(),
-            heartbeats: HeartbeatCount::default(),
-            quorum_seen: parking_lot::Mutex::new(None),
-            tolerant_until: parking_lot::Mutex::new(now),
-            previous_commit: AtomicU64::new(0),
-            gone: net.gone,
-            reversions: net.reversions,
-            votes_from: now + vote_delay,
-            installing: watch::Sender::new(false),
-            manifest: Default::default(),
-            handed_over: AtomicU64::new(u64::MAX),
-            proposals: net.proposals,
-            budget: Arc::default(),
-            checkpointing: tokio::sync::Mutex::new(()),
+    ) -> BoxFuture<'_, Result<Replica, OpenError>> {
+        Box::pin(async move {
+            log.protect_applied(machine.applied_prefix().clone());
+            let vote = log.read_vote().await.map_err(|e| OpenError::load(group, e))?;
+            let has_voted = vote.is_some_and(|v| v.leader_id.term > 0);
+            let started = if has_voted { ReplicaStart::Again } else { ReplicaStart::Fresh };
+            let vote_delay =
+                if has_voted { self.tuning.lease() } else { std::time::Duration::ZERO };
+            let config =
+                self.tuning.openraft().validate().map_err(|e| OpenError::Config(e.into()))?;
+            let published = CoreMetrics::default();
+            let catch_up = CatchUp::new(published.clone());
+            let lazy = Arc::<LazyReplication>::default();
+            log.whole_during(catch_up.clone());
+            let fast_path = self.tuning.fast_path;
+            let proposals = fast_path.reserved_slots.then(|| {
+                Arc::new(Proposals::new(id.0, self.links.process(), log.clone(), lazy.clone()))
+            });
+            let net = GroupNetwork {
+                links: self.links.clone(),
+                group,
+                replica: id.0,
+                machine: machine.clone(),
+                timer: Arc::new(ElectionTimer::new(&self.tuning, started)),
+                lease: Arc::default(),
+                // Tolerate one lost or late coalesced heartbeat before all groups fall back to their
+                // own heartbeats.
+                fresh: self.tuning.heartbeat * 3,
+                catch_up,
+                published,
+                gone: Arc::default(),
+                reversions: Arc::default(),
+                lazy,
+                lazy_replication: fast_path.lazy_replication,
+                proposals: proposals.clone(),
+                bypass: log.wal_bypass(),
+            };
+            let observer = proposals.clone().map(|proposals| proposals as Arc<dyn ApplyObserver>);
+            let adapter = MachineAdapter { shared: machine, observer };
+            let store = SlotLog { log: log.clone(), proposals };
+            let raft = Raft::new(id.0, Arc::new(config), net.clone(), store, adapter)
+                .await
+                .map_err(|e| OpenError::load(group, e))?;
+            // Cannot fail: nothing else sets it.
+            let _ = net.published.set(raft.metrics());
+            let now = clock::now();
+            let state = watch::Sender::new(GroupState::starting());
+            let server = raft.server_metrics();
+            tokio::spawn(publish_state((group, id.0), server, raft.metrics(), state.clone()));
+            Ok(Replica {
+                group,
+                id,
+                metrics: raft.metrics(),
+                state: state.clone(),
+                deferred: fast_path
+                    .deferred_appends
+                    .then(|| DeferredAppends::new(raft.clone(), log, net.timer.clone(), state)),
+                lazy: net.lazy,
+                raft,
+                machine: net.machine,
+                fetch,
+                bypass: net.bypass,
+                links: net.links,
+                wal: self.wal.clone(),
+                disk: self.disk.clone(),
+                timer: net.timer,
+                tuning: self.tuning.clone(),
+                lease: net.lease,
+                grants: Arc::default(),
+                heartbeats: HeartbeatCount::default(),
+                quorum_seen: parking_lot::Mutex::new(None),
+                tolerant_until: parking_lot::Mutex::new(now),
+                previous_commit: AtomicU64::new(0),
+                gone: net.gone,
+                reversions: net.reversions,
+                votes_from: now + vote_delay,
+                installing: watch::Sender::new(false),
+                manifest: Default::default(),
+                handed_over: AtomicU64::new(u64::MAX),
+                proposals: net.proposals,
+                budget: Arc::default(),
+                checkpointing: tokio::sync::Mutex::new(()),
+            })
         })
     }
 
@@ -329,32 +334,35 @@ impl RaftProcess {
     /// Purges entries outside the newest `keep_bytes` of the log, as far as checkpoints allow. Also
     /// purges entries that a follower needs but whose data was overwritten, so that it gets a
     /// snapshot. Returns the groups that need a new checkpoint before more can be purged.
-    pub async fn trim_log(&self, keep_bytes: u64) -> Vec<u64> {
-        let mut held = vec![];
-        let mut outside: BTreeMap<u64, u64> = self.wal.outside(keep_bytes).into_iter().collect();
-        self.groups.for_each(|replica| {
-            let gone = replica.gone.load(Ordering::Relaxed);
-            if gone > self.wal.group(replica.group).purged.map_or(0, |purged| purged.index) {
-                let upto = outside.entry(replica.group).or_default();
-                *upto = gone.max(*upto);
+    pub fn trim_log(&self, keep_bytes: u64) -> BoxFuture<'_, Vec<u64>> {
+        Box::pin(async move {
+            let mut held = vec![];
+            let mut outside: BTreeMap<u64, u64> =
+                self.wal.outside(keep_bytes).into_iter().collect();
+            self.groups.for_each(|replica| {
+                let gone = replica.gone.load(Ordering::Relaxed);
+                if gone > self.wal.group(replica.group).purged.map_or(0, |purged| purged.index) {
+                    let upto = outside.entry(replica.group).or_default();
+                    *upto = gone.max(*upto);
+                }
+            });
+            for (group, upto) in outside {
+                let Some(replica) = self.groups.get(group) else { continue };
+                let (checkpoint, applied) = {
+                    let metrics = replica.metrics.borrow_watched();
+                    (metrics.snapshot.map(|at| at.index), metrics.last_applied.map(|at| at.index))
+                };
+                // A new checkpoint can only free applied entries.
+                if checkpoint < applied.min(Some(upto)) && !*replica.installing.borrow() {
+                    held.push(group);
+                }
+                if let Some(checkpoint) = checkpoint {
+                    // An error means that the replica has stopped.
+                    let _ = replica.raft.trigger().purge_log(upto.min(checkpoint)).await;
+                }
             }
-        });
-        for (group, upto) in outside {
-            let Some(replica) = self.groups.get(group) else { continue };
-            let (checkpoint, applied) = {
-                let metrics = replica.metrics.borrow_watched();
-                (metrics.snapshot.map(|at| at.index), metrics.last_applied.map(|at| at.index))
-            };
-            // A new checkpoint can only free applied entries.
-            if checkpoint < applied.min(Some(upto)) && !*replica.installing.borrow() {
-                held.push(group);
-            }
-            if let Some(checkpoint) = checkpoint {
-                // An error means that the replica has stopped.
-                let _ = replica.raft.trigger().purge_log(upto.min(checkpoint)).await;
-            }
-        }
-        held
+            held
+        })
     }
 
     /// The log that all groups share.
@@ -364,20 +372,22 @@ impl RaftProcess {
 
     /// Stops and unregisters a replica. Waits if it is being opened. Its log stays until
     /// [`Wal::remove_group`].
-    pub async fn close_group(&self, group: u64) {
-        let replica = loop {
-            let ended = self.open_ended.notified();
-            {
-                let mut groups = self.groups.0.write();
-                if !matches!(groups.get(&group), Some(None)) {
-                    break groups.remove(&group).flatten();
+    pub fn close_group(&self, group: u64) -> BoxFuture<'_, ()> {
+        Box::pin(async move {
+            let replica = loop {
+                let ended = self.open_ended.notified();
+                {
+                    let mut groups = self.groups.0.write();
+                    if !matches!(groups.get(&group), Some(None)) {
+                        break groups.remove(&group).flatten();
+                    }
                 }
+                ended.await;
+            };
+            if let Some(replica) = replica {
+                RaftGroup(replica).shutdown().await;
             }
-            ended.await;
-        };
-        if let Some(replica) = replica {
-            RaftGroup(replica).shutdown().await;
-        }
+        })
     }
 
     /// Stops all replicas and closes all connections.

@@ -39,6 +39,7 @@ use self::core::{WalCore, WalPhase};
 use self::error::Result;
 use self::group::GroupLog;
 use bytes::Bytes;
+use futures_util::future::BoxFuture;
 use ogee_common::limits::{WAL_ENTRY_BYTES_MAX, WAL_QUEUE_BYTES_MAX};
 use ogee_disk::{ALIGN, DataDir};
 use parking_lot::{Mutex, MutexGuard};
@@ -134,28 +135,36 @@ impl Wal {
     /// starts the writer on the calling tokio runtime. Fails with `Corrupt` if the log is damaged,
     /// `Unsupported` if a newer version wrote it, `NoSpace` if the next segment cannot be created,
     /// `TooBig` for invalid options, or `Io`.
-    pub async fn open(dir: &DataDir, sub: &str, mut options: WalOptions) -> Result<Self> {
-        if ogee_common::sim::running() {
-            // Small segments roll often and let hundreds of simulated disks fit in memory.
-            options.segment_bytes = options.segment_bytes.min(SEGMENT_BYTES_SIMULATED);
-        }
-        if options.segment_bytes < 64 << 10 || !options.segment_bytes.is_multiple_of(ALIGN as u64) {
-            return Err(WalError::new(WalErrorKind::TooBig, "choose segment size"));
-        }
-        let segments = segments::SegmentDir { dir: dir.clone(), sub: sub.to_owned() };
-        let segment_bytes = options.segment_bytes;
-        let (core, writer) = writer::WalWriter::prepare(segments, options).await?;
-        let shared = Arc::new(WalShared {
-            core: Mutex::new(core),
-            work: Notify::new(),
-            drained: Notify::new(),
-            less_space: Notify::new(),
-            ended: watch::Sender::new(None),
-            counters: stats::WalCounters::default(),
-            segment_bytes,
-        });
-        let task = tokio::spawn(writer.run(Arc::clone(&shared)));
-        Ok(Self { handle: Arc::new(WalHandle { shared, writer: Mutex::new(Some(task)) }) })
+    pub fn open<'a>(
+        dir: &'a DataDir,
+        sub: &'a str,
+        mut options: WalOptions,
+    ) -> BoxFuture<'a, Result<Self>> {
+        Box::pin(async move {
+            if ogee_common::sim::running() {
+                // Small segments roll often and let hundreds of simulated disks fit in memory.
+                options.segment_bytes = options.segment_bytes.min(SEGMENT_BYTES_SIMULATED);
+            }
+            if options.segment_bytes < 64 << 10
+                || !options.segment_bytes.is_multiple_of(ALIGN as u64)
+            {
+                return Err(WalError::new(WalErrorKind::TooBig, "choose segment size"));
+            }
+            let segments = segments::SegmentDir { dir: dir.clone(), sub: sub.to_owned() };
+            let segment_bytes = options.segment_bytes;
+            let (core, writer) = writer::WalWriter::prepare(segments, options).await?;
+            let shared = Arc::new(WalShared {
+                core: Mutex::new(core),
+                work: Notify::new(),
+                drained: Notify::new(),
+                less_space: Notify::new(),
+                ended: watch::Sender::new(None),
+                counters: stats::WalCounters::default(),
+                segment_bytes,
+            });
+            let task = tokio::spawn(writer.run(Arc::clone(&shared)));
+            Ok(Self { handle: Arc::new(WalHandle { shared, writer: Mutex::new(Some(task)) }) })
+        })
     }
 
     /// Fails with `Corrupt` unless there is a log in `sub`. Call it before [`Wal::open`] if other

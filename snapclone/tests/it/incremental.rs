@@ -5,7 +5,8 @@
 use crate::support;
 use bytes::Bytes;
 use ogee_client::{
-    BlockDevice, DeviceInfo, Extent, ExtentKind, IoError, MemoryDevice, ReadData, SnapshotPosition,
+    BlockDevice, DeviceInfo, Extent, ExtentKind, IoError, IoFuture, MemoryDevice, ReadData,
+    SnapshotPosition,
 };
 use ogee_common::id::{LayerId, VolumeSeq};
 use ogee_snapclone::{Backend, ExportReport, Repository, Source, Throttle, collect, export};
@@ -41,49 +42,53 @@ impl BlockDevice for Snapshot {
         self.clone()
     }
 
-    async fn read(&self, offset: u64, len: u32) -> Result<ReadData, IoError> {
-        self.reads.lock().expect("no panics").insert(offset / BLOCK as u64);
-        self.device.read(offset, len).await
+    fn read(&self, offset: u64, len: u32) -> IoFuture<'_, ReadData> {
+        Box::pin(async move {
+            self.reads.lock().expect("no panics").insert(offset / BLOCK as u64);
+            self.device.read(offset, len).await
+        })
     }
 
-    async fn write(&self, offset: u64, data: Bytes) -> Result<(), IoError> {
-        self.device.write(offset, data).await
+    fn write(&self, offset: u64, data: Bytes) -> IoFuture<'_, ()> {
+        Box::pin(async move { self.device.write(offset, data).await })
     }
 
-    async fn flush(&self) -> Result<(), IoError> {
-        self.device.flush().await
+    fn flush(&self) -> IoFuture<'_, ()> {
+        Box::pin(async move { self.device.flush().await })
     }
 
-    async fn discard(&self, offset: u64, len: u64) -> Result<(), IoError> {
-        self.device.discard(offset, len).await
+    fn discard(&self, offset: u64, len: u64) -> IoFuture<'_, ()> {
+        Box::pin(async move { self.device.discard(offset, len).await })
     }
 
-    async fn write_zeroes(&self, offset: u64, len: u64) -> Result<(), IoError> {
-        self.device.write_zeroes(offset, len).await
+    fn write_zeroes(&self, offset: u64, len: u64) -> IoFuture<'_, ()> {
+        Box::pin(async move { self.device.write_zeroes(offset, len).await })
     }
 
     /// At most 100 pages at once, so that the caller must ask again.
-    async fn extents(
+    fn extents(
         &self,
         offset: u64,
         len: u64,
         since: Option<SnapshotPosition>,
-    ) -> Result<Vec<Extent>, IoError> {
-        let depth = |layer| self.positions.iter().position(|m| m.layer == layer);
-        let since =
-            since.filter(|s| depth(s.layer).is_some_and(|d| s.seq <= self.positions[d].seq));
-        let first = usize::try_from(offset).expect("small") / PAGE;
-        let end = first + (usize::try_from(len).expect("small") / PAGE).min(100);
-        let extent = |page: usize| {
-            let written = self.written.get(&page);
-            let is_newer = |s: SnapshotPosition, w: &SnapshotPosition| {
-                depth(w.layer) < depth(s.layer) || (w.layer == s.layer && w.seq > s.seq)
+    ) -> IoFuture<'_, Vec<Extent>> {
+        Box::pin(async move {
+            let depth = |layer| self.positions.iter().position(|m| m.layer == layer);
+            let since =
+                since.filter(|s| depth(s.layer).is_some_and(|d| s.seq <= self.positions[d].seq));
+            let first = usize::try_from(offset).expect("small") / PAGE;
+            let end = first + (usize::try_from(len).expect("small") / PAGE).min(100);
+            let extent = |page: usize| {
+                let written = self.written.get(&page);
+                let is_newer = |s: SnapshotPosition, w: &SnapshotPosition| {
+                    depth(w.layer) < depth(s.layer) || (w.layer == s.layer && w.seq > s.seq)
+                };
+                let kind = if written.is_some() { ExtentKind::Data } else { ExtentKind::Hole };
+                let changed = since.is_none_or(|s| written.is_some_and(|w| is_newer(s, w)));
+                Extent { len: PAGE as u64, kind, changed }
             };
-            let kind = if written.is_some() { ExtentKind::Data } else { ExtentKind::Hole };
-            let changed = since.is_none_or(|s| written.is_some_and(|w| is_newer(s, w)));
-            Extent { len: PAGE as u64, kind, changed }
-        };
-        Ok((first..end).map(extent).collect())
+            Ok((first..end).map(extent).collect())
+        })
     }
 
     fn resized(&self) -> watch::Receiver<u64> {

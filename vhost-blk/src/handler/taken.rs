@@ -17,7 +17,7 @@ use vhost_user_backend::VringT;
 use virtio_queue::QueueT;
 use vm_memory::{GuestAddress, GuestAddressSpace, GuestMemoryBackend, GuestMemoryRegion};
 
-impl<D: BlockDevice> Handler<D> {
+impl Handler {
     /// Exports the negotiated state and the ring positions. The caller adds the channel.
     pub(crate) fn state(&self) -> Result<FrontEndState> {
         self.backend.check_memory()?;

@@ -13,7 +13,7 @@ use crate::handover::acceptor::{Acceptor, Successor, refuse};
 use crate::handover::state::HandOverState;
 use crate::handover::wire::{FrameKind, WireError, receive, send};
 use crate::queue_phase::PhaseEvent;
-use ogee_client::BlockDevice;
+use ogee_client::{AnyDevice, BlockDevice};
 use ogee_common::clock;
 use ogee_common::limits::VHOST_UPGRADE_STEP;
 use std::io;
@@ -54,12 +54,12 @@ impl SourceError {
 }
 
 /// Tries to hand over to `successor`. Returns true if this daemon must now exit.
-pub(crate) fn hand_over<D: BlockDevice>(
+pub(crate) fn hand_over(
     acceptor: &Acceptor,
     successor: &Successor<'_>,
     listener: &UnixListener,
-    device: &D,
-    connection: Option<&Connection<D>>,
+    device: &AnyDevice,
+    connection: Option<&Connection>,
 ) -> bool {
     let began = clock::now();
     let paused =
@@ -91,9 +91,9 @@ pub(crate) fn hand_over<D: BlockDevice>(
     true
 }
 
-fn pause<D: BlockDevice>(
-    connection: &Connection<D>,
-    device: &D,
+fn pause(
+    connection: &Connection,
+    device: &AnyDevice,
     timeouts: HandOverTimeouts,
 ) -> Result<(), SourceError> {
     if !connection.parking.park(timeouts.step) {
@@ -105,11 +105,11 @@ fn pause<D: BlockDevice>(
 }
 
 /// Sends the state and waits for `Accepted`.
-fn offer<D: BlockDevice>(
+fn offer(
     acceptor: &Acceptor,
     successor: &Successor<'_>,
     listener: &UnixListener,
-    connection: Option<&Connection<D>>,
+    connection: Option<&Connection>,
 ) -> Result<(), SourceError> {
     let front_end = match connection {
         Some(connection) => {
@@ -142,7 +142,7 @@ fn offer<D: BlockDevice>(
 }
 
 /// Drops requests in flight and stops the queue loops. The new daemon resubmits the requests.
-fn let_go<D: BlockDevice>(backend: &Backend<D>) {
+fn let_go(backend: &Backend) {
     backend.close(PhaseEvent::GiveUp);
     // The loops never block, so they exit promptly.
     while !backend.wait_idle(VHOST_UPGRADE_STEP) {}

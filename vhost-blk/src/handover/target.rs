@@ -23,7 +23,7 @@ use crate::queue_phase::PhaseEvent;
 use crate::server::{TakenConnection, VhostBlkConfig, VhostBlkServer};
 use crate::stats::VhostBlkStats;
 use crate::stop::StopHandle;
-use ogee_client::BlockDevice;
+use ogee_client::{AnyDevice, BlockDevice};
 use ogee_common::limits::VHOST_STOP_DRAIN;
 use ogee_proto::unix_socket::{SOCKET_PATH_BYTES_MAX, SocketError};
 use std::fs::File;
@@ -105,12 +105,13 @@ impl Upgrade {
 
     /// Starts the queue tasks and opens their connections. Blocks, so do not call it from a tokio
     /// worker thread.
-    pub fn prepare<D: BlockDevice>(
+    pub fn prepare(
         self,
-        device: D,
+        device: impl BlockDevice,
         config: VhostBlkConfig,
         stop: StopHandle,
-    ) -> Result<PreparedUpgrade<D>, HandOverError> {
+    ) -> Result<PreparedUpgrade, HandOverError> {
+        let device = AnyDevice::new(device);
         let stats = Arc::new(VhostBlkStats::default());
         let backend = Backend::start(device.clone(), &config, Arc::clone(&stats));
         let backend = backend.map_err(io_error("make queues"))?;
@@ -124,25 +125,25 @@ impl Upgrade {
 }
 
 /// A daemon that is ready to take over.
-pub struct PreparedUpgrade<D: BlockDevice> {
+pub struct PreparedUpgrade {
     upgrade: Upgrade,
-    device: D,
+    device: AnyDevice,
     config: VhostBlkConfig,
     stop: StopHandle,
     stats: Arc<VhostBlkStats>,
     /// `None` once the server owns the back end.
-    backend: Option<Arc<Backend<D>>>,
+    backend: Option<Arc<Backend>>,
 }
 
 /// The result of a hand-over. The caller must attach the device before it runs the server.
-pub struct TakenOver<D: BlockDevice> {
+pub struct TakenOver {
     /// The server, with its front end if there was one.
-    pub server: VhostBlkServer<D>,
+    pub server: VhostBlkServer,
     /// The lock on the socket.
     pub socket_lock: Option<File>,
 }
 
-impl<D: BlockDevice> Drop for PreparedUpgrade<D> {
+impl Drop for PreparedUpgrade {
     fn drop(&mut self) {
         if let Some(backend) = self.backend.take() {
             backend.close(PhaseEvent::GiveUp);
@@ -151,13 +152,13 @@ impl<D: BlockDevice> Drop for PreparedUpgrade<D> {
     }
 }
 
-impl<D: BlockDevice> PreparedUpgrade<D> {
+impl PreparedUpgrade {
     /// Stops the running daemon and takes its sockets, its lock and its front end.
     ///
     /// # Errors
     /// The running daemon keeps serving. This is not guaranteed after [`HandOverError::NoGo`] or a
     /// failed system call in this process.
-    pub fn take(mut self) -> Result<TakenOver<D>, HandOverError> {
+    pub fn take(mut self) -> Result<TakenOver, HandOverError> {
         let stream = self.upgrade.stream.try_clone().map_err(io_error("duplicate connection"))?;
         self.check_stop()?;
         send(&stream, FrameKind::Ready, &[], &[])?;
@@ -209,8 +210,8 @@ impl<D: BlockDevice> PreparedUpgrade<D> {
         &self,
         stream: UnixStream,
         mut state: FrontEndState,
-        backend: Arc<Backend<D>>,
-    ) -> Result<TakenConnection<D>, HandOverError> {
+        backend: Arc<Backend>,
+    ) -> Result<TakenConnection, HandOverError> {
         let handler = Arc::new(Mutex::new(Handler::new(Arc::clone(&backend))));
         let requests = led(&stream, &handler, &state)?;
         let channel = Arc::new(Channel::default());
@@ -228,11 +229,11 @@ impl<D: BlockDevice> PreparedUpgrade<D> {
 
 /// Builds the request handler for `stream`. The `vhost` crate keeps the negotiated features
 /// private, so this replays the negotiation on a socket pair and then swaps in `stream`.
-fn led<D: BlockDevice>(
+fn led(
     stream: &UnixStream,
-    handler: &Arc<Mutex<Handler<D>>>,
+    handler: &Arc<Mutex<Handler>>,
     state: &FrontEndState,
-) -> Result<Requests<D>, HandOverError> {
+) -> Result<Requests, HandOverError> {
     let (ours, mut theirs) = UnixStream::pair().map_err(io_error("create a socket pair"))?;
     let slot = FdSlot::of(&ours);
     let mut requests = BackendReqHandler::from_stream(ours, Arc::clone(handler));

@@ -41,7 +41,7 @@ struct Daemon {
 }
 
 impl Daemon {
-    fn run(server: VhostBlkServer<FaultDevice>, stop: StopHandle) -> Self {
+    fn run(server: VhostBlkServer, stop: StopHandle) -> Self {
         let stats = server.stats();
         Self { stats, stop, thread: Some(std::thread::spawn(move || server.run())) }
     }

@@ -6,6 +6,7 @@
 use crate::storage::log_store::LogStore;
 use crate::storage::repair::{self, RepairError};
 use crate::types::{Entry, LogId, Membership, PeerNode, Vote};
+use futures_util::future::BoxFuture;
 use ogee_common::clock;
 use ogee_common::id::ReplicaId;
 use ogee_wal::completion;
@@ -29,35 +30,37 @@ pub enum Restart {
     Alone,
 }
 
-pub(crate) async fn prepare(
+pub(crate) fn prepare(
     log: &mut LogStore,
     applied: Option<LogId>,
     replica: ReplicaId,
     process: u32,
     restart: Restart,
-) -> Result<(), RepairError> {
-    repair::align(log, applied).await?;
-    if restart == Restart::Normal {
-        return Ok(());
-    }
-    let logged = log.get_log_state().await?.last_log_id;
-    let last = logged.into_iter().chain(applied).max_by_key(|id| id.index);
-    let voted = log.read_vote().await?.map_or(0, |vote| vote.leader_id.term);
-    let known = voted.max(last.map_or(0, |id| id.leader_id.term));
-    // The same copy of a disk may be restored twice. Only the clock tells the two times apart.
-    let term = (known + TERM_LEAP).max(clock::unix_ms() * 1000);
-    log.save_vote(&Vote::new(term + 1, replica.0)).await?;
-    if restart == Restart::HigherTerm {
-        return Ok(());
-    }
-    if let Some(checkpoint) = last.filter(|_| last != logged) {
-        log.purge(checkpoint).await?;
-    }
-    let nodes = BTreeMap::from([(replica.0, PeerNode { process })]);
-    let alone = Membership::new(vec![BTreeSet::from([replica.0])], nodes);
-    let payload = EntryPayload::Membership(alone.map_err(io::Error::other)?);
-    let log_id = LogId::new(term.into(), last.map_or(0, |id| id.index + 1));
-    let (done, durable) = completion();
-    log.append_for_core(&[Entry { log_id, payload }], done).await?;
-    Ok(durable.wait("replace the members").await.map_err(io::Error::from)?)
+) -> BoxFuture<'_, Result<(), RepairError>> {
+    Box::pin(async move {
+        repair::align(log, applied).await?;
+        if restart == Restart::Normal {
+            return Ok(());
+        }
+        let logged = log.get_log_state().await?.last_log_id;
+        let last = logged.into_iter().chain(applied).max_by_key(|id| id.index);
+        let voted = log.read_vote().await?.map_or(0, |vote| vote.leader_id.term);
+        let known = voted.max(last.map_or(0, |id| id.leader_id.term));
+        // The same copy of a disk may be restored twice. Only the clock tells the two times apart.
+        let term = (known + TERM_LEAP).max(clock::unix_ms() * 1000);
+        log.save_vote(&Vote::new(term + 1, replica.0)).await?;
+        if restart == Restart::HigherTerm {
+            return Ok(());
+        }
+        if let Some(checkpoint) = last.filter(|_| last != logged) {
+            log.purge(checkpoint).await?;
+        }
+        let nodes = BTreeMap::from([(replica.0, PeerNode { process })]);
+        let alone = Membership::new(vec![BTreeSet::from([replica.0])], nodes);
+        let payload = EntryPayload::Membership(alone.map_err(io::Error::other)?);
+        let log_id = LogId::new(term.into(), last.map_or(0, |id| id.index + 1));
+        let (done, durable) = completion();
+        log.append_for_core(&[Entry { log_id, payload }], done).await?;
+        Ok(durable.wait("replace the members").await.map_err(io::Error::from)?)
+    })
 }

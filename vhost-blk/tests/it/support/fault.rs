@@ -1,7 +1,9 @@
 //! A device that fails or holds back what a test tells it to.
 
 use bytes::Bytes;
-use ogee_client::{Arrival, BlockDevice, DeviceInfo, IoError, IoErrorKind, MemoryDevice, ReadData};
+use ogee_client::{
+    Arrival, BlockDevice, DeviceInfo, IoError, IoErrorKind, IoFuture, MemoryDevice, ReadData,
+};
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 use tokio::sync::watch;
@@ -79,30 +81,40 @@ impl BlockDevice for FaultDevice {
         self.clone()
     }
 
-    async fn read(&self, offset: u64, len: u32) -> Result<ReadData, IoError> {
-        self.admit("read", offset, u64::from(len)).await?;
-        let short = *self.short_reads.borrow();
-        self.memory.read(offset, if short { len - 512 } else { len }).await
+    fn read(&self, offset: u64, len: u32) -> IoFuture<'_, ReadData> {
+        Box::pin(async move {
+            self.admit("read", offset, u64::from(len)).await?;
+            let short = *self.short_reads.borrow();
+            self.memory.read(offset, if short { len - 512 } else { len }).await
+        })
     }
 
-    async fn write(&self, offset: u64, data: Bytes) -> Result<(), IoError> {
-        self.admit("write", offset, data.len() as u64).await?;
-        self.memory.write(offset, data).await
+    fn write(&self, offset: u64, data: Bytes) -> IoFuture<'_, ()> {
+        Box::pin(async move {
+            self.admit("write", offset, data.len() as u64).await?;
+            self.memory.write(offset, data).await
+        })
     }
 
-    async fn flush(&self) -> Result<(), IoError> {
-        self.admit("flush", 0, 0).await?;
-        self.memory.flush().await
+    fn flush(&self) -> IoFuture<'_, ()> {
+        Box::pin(async move {
+            self.admit("flush", 0, 0).await?;
+            self.memory.flush().await
+        })
     }
 
-    async fn discard(&self, offset: u64, len: u64) -> Result<(), IoError> {
-        self.admit("discard", offset, len).await?;
-        self.memory.discard(offset, len).await
+    fn discard(&self, offset: u64, len: u64) -> IoFuture<'_, ()> {
+        Box::pin(async move {
+            self.admit("discard", offset, len).await?;
+            self.memory.discard(offset, len).await
+        })
     }
 
-    async fn write_zeroes(&self, offset: u64, len: u64) -> Result<(), IoError> {
-        self.admit("write zeroes", offset, len).await?;
-        self.memory.write_zeroes(offset, len).await
+    fn write_zeroes(&self, offset: u64, len: u64) -> IoFuture<'_, ()> {
+        Box::pin(async move {
+            self.admit("write zeroes", offset, len).await?;
+            self.memory.write_zeroes(offset, len).await
+        })
     }
 
     fn guest_starts(&self, arrival: Arrival) {
