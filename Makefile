@@ -1,22 +1,27 @@
 # Two commands do everything on a fresh machine: `make demo` and `make test`.
-# Plain cargo works too. make adds the system packages, and a RocksDB that is compiled once for all
-# profiles (scripts/rocksdb.sh). Build products live outside the checkout, so clones share the
-# compiled dependencies.
+# Plain cargo works too. make adds the system packages and a ready RocksDB. Build products live
+# outside the checkout, so clones share the compiled dependencies.
 export CARGO_TARGET_DIR ?= $(HOME)/.cache/ogee-target
-ROCKSDB_VERSION := $(shell sed -n '/^name = "librocksdb-sys"/{n;s/version = "\(.*\)"/\1/p}' Cargo.lock)
-export ROCKSDB_LIB_DIR ?= $(HOME)/.cache/ogee-rocksdb/$(ROCKSDB_VERSION)
-export ROCKSDB_STATIC = 1
 # Tests call mkfs and sfdisk, which are not on an ordinary user's PATH.
 export PATH := $(PATH):/usr/sbin:/sbin
 # Tests of disk access need a real file system, and Debian 13 keeps /tmp in memory.
 export TMPDIR ?= /var/tmp
 
+# The demo and the tests download RocksDB if micromamba, mamba or conda is there. ROCKSDB=source
+# compiles it all the same, as the release build always does.
+ROCKSDB ?= conda
+CARGO := scripts/with-rocksdb.sh $(ROCKSDB) cargo
+PHASE := scripts/phases.py run
+
 # With another choice of packages, cargo unifies features anew and recompiles dependencies.
 ALL := --locked --workspace
 # The build for system tests and the demo (docs/adr/0009-build-profiles.md).
-QUICK := $(ALL) --profile quick
-QUICK_DIR := $(CARGO_TARGET_DIR)/quick
+DEV := $(ALL) --profile dev
+DEV_DIR := $(CARGO_TARGET_DIR)/debug
+RELEASE_DIR := $(CARGO_TARGET_DIR)/release
+UNIT_TESTS := it corpus groups meta_flips tidy
 SYSTEM_TESTS := libvirt_xml ogee process host operations torture power_cuts sim vm
+UNIT := $(ALL) --lib --bins $(addprefix --test ,$(UNIT_TESTS))
 
 # Network namespaces and mounts need root.
 SUDO := $(if $(filter-out 0,$(shell id -u)),$(CURDIR)/scripts/as-root.sh)
@@ -33,36 +38,31 @@ help: ## list the targets
 	@echo; echo 'CARGO_TARGET_DIR is $(CARGO_TARGET_DIR), and PREFIX is $(PREFIX).'
 
 deps: nextest ## install everything that `make test` needs
-	@.ci/install-deps.sh test
-	@scripts/moto.sh
-	@scripts/playwright.sh
+	@$(PHASE) "install packages" \
+		sh -ec '.ci/install-deps.sh test; scripts/moto.sh; scripts/playwright.sh'
 
 nextest:
 	@.ci/install-deps.sh build
 	@cargo nextest --version >/dev/null 2>&1 || cargo install --locked cargo-nextest@0.9.143
 
 # Every target that compiles depends on this one.
-rocksdb:
+compilers:
 	@.ci/install-deps.sh build
 	@scripts/claim-target.sh
-	@scripts/rocksdb.sh "$(ROCKSDB_LIB_DIR)"
 
-build: rocksdb ## build the optimised `ogee`: $(CARGO_TARGET_DIR)/release/ogee
-	cargo build --locked --release
+build: compilers ## build the optimised `ogee`: $(CARGO_TARGET_DIR)/release/ogee
+	scripts/with-rocksdb.sh source cargo build --locked --release
 
-# `ogee` with test hooks, and the programs that test it. Naming a test selects the
-# dev-dependencies' features, so this shares its work with `make test-system`.
-quick: rocksdb
-	cargo build $(QUICK) --bins --test torture
-
-dist: rocksdb ## the same with profile-guided optimisation: $(CARGO_TARGET_DIR)/dist/ogee
-	scripts/dist.sh
+# `ogee` with test hooks, and the programs that test it. Naming an example selects the features of
+# the dev-dependencies, so this and the demo share their work with the tests.
+programs: compilers
+	$(CARGO) build $(DEV) --bins --example demo
 
 PREFIX ?= /usr/local
-install: dist ## put it into $(PREFIX)/bin
-	install -D -m 755 "$(CARGO_TARGET_DIR)/dist/ogee" "$(DESTDIR)$(PREFIX)/bin/ogee"
+install: build ## put it into $(PREFIX)/bin
+	install -D -m 755 "$(RELEASE_DIR)/ogee" "$(DESTDIR)$(PREFIX)/bin/ogee"
 
-LIBOGEE := $(CARGO_TARGET_DIR)/release/libogee.so
+LIBOGEE := $(RELEASE_DIR)/libogee.so
 libogee: ## build the C library
 	cargo build --locked --release -p ogee-c
 
@@ -90,9 +90,8 @@ install-units: ## put the systemd units, their user, the folder of sockets and t
 	chmod 755 "$(DESTDIR)/etc/libvirt/hooks/qemu.d/ogee"
 
 # OGEE_BINARY=path packages that binary and the libogee.so beside it, and nothing is compiled.
-deb: deb-proxmox $(if $(OGEE_BINARY),,dist libogee) ## make the Debian package: $(CARGO_TARGET_DIR)/deb/ogee_*.deb
-	$(if $(OGEE_BINARY),,ln -f "$(LIBOGEE)" "$(CARGO_TARGET_DIR)/dist/")
-	scripts/deb.sh "$(or $(OGEE_BINARY),$(CARGO_TARGET_DIR)/dist/ogee)" "$(CARGO_TARGET_DIR)/deb"
+deb: deb-proxmox $(if $(OGEE_BINARY),,build) ## make the Debian package: $(CARGO_TARGET_DIR)/deb/ogee_*.deb
+	scripts/deb.sh "$(or $(OGEE_BINARY),$(RELEASE_DIR)/ogee)" "$(CARGO_TARGET_DIR)/deb"
 
 deb-proxmox: ## make the package of the Proxmox VE plugin, in the same folder
 	scripts/deb-proxmox.sh "$(CARGO_TARGET_DIR)/deb"
@@ -104,90 +103,100 @@ test-deb: deb ## install the package on Debian 12 and 13, in containers and in a
 		$(SUDO) scripts/try-$$try.sh "$(CARGO_TARGET_DIR)"/deb/ogee_*.deb $$release || exit; \
 	done; done
 
-demo: rocksdb ## boot a VM from a lazy clone, snapshot, damage, roll back, kill a chunkserver
+demo: compilers ## boot a VM from a lazy clone, snapshot, damage, roll back, kill a chunkserver
 	@.ci/install-deps.sh demo
-	cargo build $(QUICK) --bin ogee --bin demo
-	@"$(QUICK_DIR)/demo"
+	$(CARGO) build $(DEV) --bin ogee --example demo
+	@"$(DEV_DIR)/examples/demo"
 
 book: ## build the guide with mdBook: $(CARGO_TARGET_DIR)/book/index.html
 	@scripts/book.py "$(CARGO_TARGET_DIR)"
 
-check: nextest lint ## the quick answer: lints, and the tests that need neither root nor other tools
-	cargo nextest run $(ALL)
+check: nextest clippy ## the quick answer: clippy, and the tests that need neither root nor other tools
+	$(CARGO) nextest run $(UNIT)
 
-test: deps lint test-unit test-doc test-system ## everything that CI runs
+reset-phases: compilers
+	@scripts/phases.py reset
+
+test: reset-phases deps test-unit test-doc test-system ## all tests of CI, and where their time went
+	@scripts/phases.py report target/nextest/default/junit.xml target/nextest/system/junit.xml
 
 test-fresh: ## `make demo test` as an ordinary user of a new Debian 13 (root; over an hour)
 	scripts/try-fresh.sh
 
-lint: rocksdb ## rustfmt and clippy
+clippy: compilers
 	cargo fmt --all --check
-	cargo clippy $(ALL) --all-targets -- -D warnings
+	@$(PHASE) clippy $(CARGO) clippy $(ALL) --all-targets -- -D warnings
+
+# With --examples the dependencies get the same features as for clippy, and are not checked again.
+lint: clippy ## rustfmt, clippy and rustdoc, without warnings
+	@RUSTDOCFLAGS="-D warnings" $(PHASE) rustdoc $(CARGO) doc $(ALL) --no-deps --lib --examples
 
 deny: ## check the dependencies' licences, sources and advisories (needs the network)
 	@cargo deny --version >/dev/null 2>&1 || cargo install --locked cargo-deny
 	cargo deny $(ALL) check
 
 # ONLY selects tests by name or by a filter of nextest: ONLY=rot:: or ONLY="-E 'binary(vm)'".
-test-unit: deps rocksdb ## unit and component tests, also those that need other tools
-	OGEE_ALL_HISTORIES=1 cargo nextest run $(ALL) --run-ignored all $(ONLY)
+test-unit: deps compilers ## unit and component tests, also those that need other tools
+	@$(PHASE) "compile unit tests" $(CARGO) test $(UNIT) --no-run
+	@OGEE_ALL_HISTORIES=1 $(PHASE) "run unit tests" \
+		$(CARGO) nextest run $(UNIT) --run-ignored all $(ONLY)
 
-# With --examples the dependencies get the same features as for clippy, and are not checked again.
-test-doc: rocksdb ## doctests, and rustdoc without warnings
-	cargo test $(ALL) --doc
-	RUSTDOCFLAGS="-D warnings" cargo doc $(ALL) --no-deps --lib --examples
+test-doc: compilers ## doctests
+	@$(PHASE) doctests $(CARGO) test $(ALL) --doc
 
-test-system: deps rocksdb ## the simulation, real processes, mounts, guests and scenarios (root)
-	cargo build $(QUICK) --lib --examples $(addprefix --test ,$(SYSTEM_TESTS))
-	$(AS_ROOT) cargo nextest run $(ALL) --cargo-profile quick $(addprefix --test ,$(SYSTEM_TESTS)) \
+test-system: deps compilers ## the simulation, real processes, mounts, guests and scenarios (root)
+	@$(PHASE) "compile system tests" \
+		$(CARGO) build $(DEV) --lib --bins --examples $(addprefix --test ,$(SYSTEM_TESTS))
+	@$(AS_ROOT) $(PHASE) "run system tests" \
+		$(CARGO) nextest run $(ALL) --cargo-profile dev $(addprefix --test ,$(SYSTEM_TESTS)) \
 		--profile system --run-ignored all --test-threads $$((3 * $$(nproc))) $(ONLY)
 
 # make power-cuts CUTS=20 SEED=7 ONLY=xfs
 CUTS ?= 150
-power-cuts: deps quick ## 300 power cuts under load, on ext4 and XFS (root)
+power-cuts: deps programs ## 300 power cuts under load, on ext4 and XFS (root)
 	$(AS_ROOT) OGEE_POWER_CUTS=$(CUTS) $(if $(SEED),OGEE_SEED=$(SEED)) \
-		cargo test $(QUICK) --test power_cuts -- --ignored --test-threads 1 $(ONLY)
+		$(CARGO) test $(DEV) --test power_cuts -- --ignored --test-threads 1 $(ONLY)
 
 # In a folder of a real disk: the OSDs use direct IO.
-test-radosgw: deps rocksdb ## the tests of S3 against Ceph's radosgw
+test-radosgw: deps compilers ## the tests of S3 against Ceph's radosgw
 	@testing/bench/install-deps.sh --radosgw
-	cargo test $(ALL) --test it --no-run
+	$(CARGO) test $(ALL) --test it --no-run
 	scripts/radosgw.sh run "$(CARGO_TARGET_DIR)/radosgw" \
-		cargo test $(ALL) --test it -- --include-ignored s3:: --test-threads 1
+		$(CARGO) test $(ALL) --test it -- --include-ignored s3:: --test-threads 1
 
-test-s3-servers: deps rocksdb ## the same against MinIO, SeaweedFS, Garage and rclone
+test-s3-servers: deps compilers ## the same against MinIO, SeaweedFS, Garage and rclone
 	scripts/s3-servers.sh test "$(HOME)/.cache/ogee-s3-servers" \
-		cargo test $(ALL) --test it -- --include-ignored
+		$(CARGO) test $(ALL) --test it -- --include-ignored
 
-test-renewal: deps quick ## twenty renewals of one-minute certificates under a guest; seven minutes
-	OGEE_RENEWALS=20 cargo test $(QUICK) --test vm -- --ignored renewal::
+test-renewal: deps programs ## twenty renewals of one-minute certificates under a guest; seven minutes
+	OGEE_RENEWALS=20 $(CARGO) test $(DEV) --test vm -- --ignored renewal::
 
-test-migration: deps quick ## 50 live migrations over NBD, with cancels and killed daemons
-	OGEE_MIGRATIONS=50 cargo test $(QUICK) --test vm -- --ignored migrate_nbd::
+test-migration: deps programs ## 50 live migrations over NBD, with cancels and killed daemons
+	OGEE_MIGRATIONS=50 $(CARGO) test $(DEV) --test vm -- --ignored migrate_nbd::
 
 # OGEE_BINARY=path tests that binary, and nothing is compiled.
-test-csi: $(if $(OGEE_BINARY),,deps quick) ## the CSI plugin under Kubernetes and Nomad (root)
-	vm-tests/csi/platforms.sh "$(HOME)/.cache/ogee-csi" "$(or $(OGEE_BINARY),$(QUICK_DIR)/ogee)"
+test-csi: $(if $(OGEE_BINARY),,deps programs) ## the CSI plugin under Kubernetes and Nomad (root)
+	vm-tests/csi/platforms.sh "$(HOME)/.cache/ogee-csi" "$(or $(OGEE_BINARY),$(DEV_DIR)/ogee)"
 
-test-rest: quick ## generated requests against the REST API and its OpenAPI file
-	scripts/schemathesis.sh "$(QUICK_DIR)/ogee"
+test-rest: programs ## generated requests against the REST API and its OpenAPI file
+	scripts/schemathesis.sh "$(DEV_DIR)/ogee"
 
-test-postgres: deps quick ## PostgreSQL on a mounted volume through kills (root; install postgresql)
-	$(AS_ROOT) cargo test $(QUICK) --test postgres -- --include-ignored --nocapture
+test-postgres: deps programs ## PostgreSQL on a mounted volume through kills (root; install postgresql)
+	$(AS_ROOT) $(CARGO) test $(DEV) --test postgres -- --include-ignored --nocapture
 
 # Updates docs/guide/compatibility.md. ROWS='qemu-sid nbd' selects rows. OGEE_BINARY=path tests that
 # binary, and nothing is compiled.
-compat: $(if $(OGEE_BINARY),,deps quick) ## QEMU, libvirt and NBD of three Debian releases (root)
-	$(SUDO) testing/compat/compat.py --ogee "$(or $(OGEE_BINARY),$(QUICK_DIR)/ogee)" $(ROWS)
+compat: $(if $(OGEE_BINARY),,deps programs) ## QEMU, libvirt and NBD of three Debian releases (root)
+	$(SUDO) testing/compat/compat.py --ogee "$(or $(OGEE_BINARY),$(DEV_DIR)/ogee)" $(ROWS)
 
 # make torture TORTURE_ARGS='--seconds 90 --runs 20 --seed 7'
 TORTURE_ARGS ?= --minutes 20
-torture: deps quick ## real processes under random faults, then the other long searches (root)
-	$(SUDO) "$(QUICK_DIR)/torture" $(TORTURE_ARGS)
-	"$(QUICK_DIR)/operator" $(or $(SEED),1) $(STEPS)
+torture: deps programs ## real processes under random faults, then the other long searches (root)
+	$(SUDO) "$(DEV_DIR)/torture" $(TORTURE_ARGS)
+	"$(DEV_DIR)/operator" $(or $(SEED),1) $(STEPS)
 	$(MAKE) sim SEEDS=500
-	OGEE_SEED=$$(date +%s) cargo test $(QUICK) --test process -- --include-ignored upgrade::
-	OGEE_FUZZ_ROUNDS=20 cargo test $(QUICK) --test corpus
+	OGEE_SEED=$$(date +%s) $(CARGO) test $(DEV) --test process -- --include-ignored upgrade::
+	OGEE_FUZZ_ROUNDS=20 $(CARGO) test $(DEV) --test corpus
 
 # PACKAGE=file tests that package, and nothing is compiled. SOAK_ARGS='--minutes 10 --hold'
 soak: $(if $(PACKAGE),,deb) ## the package on three hosts for two hours, a fault each minute (root)
@@ -197,15 +206,15 @@ soak: $(if $(PACKAGE),,deb) ## the package on three hosts for two hours, a fault
 
 # make operator SEED=7 STEPS=2000; the same seed types the same commands.
 STEPS ?= 2000
-operator: quick ## random volume commands under kills, compared with a model
-	"$(QUICK_DIR)/operator" $(or $(SEED),1) $(STEPS)
+operator: programs ## random volume commands under kills, compared with a model
+	"$(DEV_DIR)/operator" $(or $(SEED),1) $(STEPS)
 
 # make mds-load MDS_LOAD_ARGS='--chunkservers 120 --volumes 12000'. OGEE_BIN names another build.
-mds-load: quick ## a real MDS under 1,000 simulated chunkservers and 100,000 volumes
-	"$(QUICK_DIR)/mds-load" $(MDS_LOAD_ARGS)
+mds-load: programs ## a real MDS under 1,000 simulated chunkservers and 100,000 volumes
+	"$(DEV_DIR)/mds-load" $(MDS_LOAD_ARGS)
 
-clone-cycles: rocksdb ## 500,000 clones come and go; memory, disk and rebuilds must not grow
-	OGEE_CLONE_CYCLES=$(or $(CYCLES),500000) cargo test $(ALL) --lib --test it -- \
+clone-cycles: compilers ## 500,000 clones come and go; memory, disk and rebuilds must not grow
+	OGEE_CLONE_CYCLES=$(or $(CYCLES),500000) $(CARGO) test $(ALL) --lib --test it -- \
 		--nocapture clone_cycles
 
 # make sim SEEDS=2000 FROM=1 JOBS=2. SEED=7 replays one seed; RUST_LOG=debug shows its log.
@@ -215,17 +224,17 @@ FROM ?= 1
 JOBS ?= 2
 SEED_RANGE := --from $(FROM) --seeds $(SEEDS) --jobs $(JOBS) \
 	$(if $(BUG),--bug $(BUG)) $(if $(PROFILE),--profile $(PROFILE))
-sim: rocksdb ## simulate seed after seed, without end unless SEEDS= is given
-	cargo test $(QUICK) --test sim -- $(if $(SEED),one $(SEED) $(BUG) $(PROFILE),$(SEED_RANGE))
+sim: compilers ## simulate seed after seed, without end unless SEEDS= is given
+	$(CARGO) test $(DEV) --test sim -- $(if $(SEED),one $(SEED) $(BUG) $(PROFILE),$(SEED_RANGE))
 
-fuzz: rocksdb ## libFuzzer on each decoder for a minute (CI replays what it found)
-	scripts/fuzz.sh
+fuzz: compilers ## libFuzzer on each decoder for a minute (CI replays what it found)
+	scripts/with-rocksdb.sh $(ROCKSDB) scripts/fuzz.sh
 
 # OGEE_BINARY=path BENCH_BUILD='commit, profile' measures that binary, and nothing is compiled.
 # BENCH_ARGS='--only write-4k --seconds 5' makes a trial, which changes no page.
-BENCH_BUILD ?= $(if $(OGEE_BINARY),,$(shell git describe --always --dirty), make dist)
-bench: $(if $(OGEE_BINARY),,dist) ## Ogee beside Ceph; writes BENCHMARKS.md (root, idle machine)
+BENCH_BUILD ?= $(if $(OGEE_BINARY),,$(shell git describe --always --dirty), make build)
+bench: $(if $(OGEE_BINARY),,build) ## Ogee beside Ceph; writes BENCHMARKS.md (root, idle machine)
 	@testing/bench/install-deps.sh
 	$(SUDO) python3 -B testing/bench/bench.py --build "$(BENCH_BUILD)" \
-		--ogee "$(or $(OGEE_BINARY),$(CARGO_TARGET_DIR)/dist/ogee)" $(BENCH_ARGS)
+		--ogee "$(or $(OGEE_BINARY),$(RELEASE_DIR)/ogee)" $(BENCH_ARGS)
 	python3 -B testing/bench/render.py

@@ -13,7 +13,7 @@ for tool in linux.uml modprobe; do
 done
 cc -O2 -shared -fPIC -Wl,-z,now -o "$folder/xstate.so" "$here/uml-xstate.c" -ldl
 cp "$here/uml-init" "$folder/init"
-ln -s "$2" "$folder/ogee"
+"$here/../../scripts/copy-program.sh" "$2" "$folder/bin"
 
 # The guest reaches this namespace's 127.0.0.1 under that very address.
 ip link set lo up

@@ -50,11 +50,11 @@ pub fn require_test_hooks(program: &Path) -> Result<()> {
     Ok(())
 }
 
-/// A program lies in its build folder, and a test in `deps` below it.
+/// A program lies in its build folder, a test in `deps` below it, and the demo in `examples`.
 fn build_folder() -> Result<PathBuf> {
     let mut path = std::env::current_exe().context("find the running program")?;
     path.pop();
-    if path.ends_with("deps") {
+    if path.ends_with("deps") || path.ends_with("examples") {
         path.pop();
     }
     Ok(path)

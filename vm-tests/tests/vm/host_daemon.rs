@@ -78,10 +78,9 @@ impl Host<'_> {
 pub(crate) fn hook(folder: &Path) -> String {
     // libvirtd's user may not enter the folder of the build, which lies in somebody's home.
     let program = folder.join("ogee");
-    let built = binary().expect("a built ogee");
-    if std::fs::hard_link(&built, &program).is_err() {
-        std::fs::copy(&built, &program).expect("copied");
-    }
+    let mut copy = std::process::Command::new(concat!(env!("CARGO_MANIFEST_DIR"), "/../scripts/copy-program.sh"));
+    let status = copy.arg(binary().expect("a built ogee")).arg(folder).status();
+    assert!(status.expect("the script runs").success());
     let script = HOOK.replace("/run/ogee", &folder.display().to_string());
     script.replace("/usr/local/bin/ogee", &program.display().to_string())
 }

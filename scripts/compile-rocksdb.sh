@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# Builds the static RocksDB of the locked version once: scripts/rocksdb.sh DIR makes DIR/librocksdb.a.
+# Builds the static RocksDB of the locked version once: compile-rocksdb.sh DIR makes DIR/librocksdb.a.
 #
 # Cargo could compile RocksDB as part of the build, and a plain `cargo build` does. This script is
 # two to three times as fast, because it compiles a dozen source files with each compiler run: they

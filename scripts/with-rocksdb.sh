@@ -1,0 +1,55 @@
+#!/usr/bin/env bash
+# Runs cargo with a ready RocksDB of the locked version:  with-rocksdb.sh conda|source COMMAND...
+#
+#   conda   conda-forge's shared library, if micromamba, mamba or conda can get it. Else `source`.
+#   source  a static library, which compile-rocksdb.sh makes. Such programs run on other hosts too.
+#
+# Both are kept in OGEE_ROCKSDB_CACHE, or ~/.cache/ogee-rocksdb. If ROCKSDB_LIB_DIR is set, the
+# caller has a library already, and COMMAND runs as it is.
+set -euo pipefail
+scripts=$(dirname "${BASH_SOURCE[0]}")
+origin=$1
+shift
+[[ $origin =~ ^(conda|source)$ ]] ||
+    { echo "rocksdb: unknown origin '$origin'; type ROCKSDB=conda or ROCKSDB=source" >&2; exit 2; }
+[ -z "${ROCKSDB_LIB_DIR:-}" ] || exec "$@"
+
+# The crate's version ends with RocksDB's: 0.19.0+11.8.1.
+crate=$(sed -n '/^name = "librocksdb-sys"/{n;s/version = "\(.*\)"/\1/p}' "$scripts/../Cargo.lock")
+version=${crate#*+}
+cache=${OGEE_ROCKSDB_CACHE:-$HOME/.cache/ogee-rocksdb}/$crate
+prefix=$cache/conda
+
+download() (
+    installer=$(command -v micromamba || command -v mamba || command -v conda) || return
+    mkdir -p "$cache"
+    exec 9>"$cache/conda.lock"
+    flock 9
+    [ ! -e "$prefix/complete" ] || return 0
+    # After a failure we stay with the compiled library, because a change recompiles everything.
+    [ ! -e "$cache/conda.failed" ] || [ ! -e "$cache/librocksdb.a" ] || return
+    echo "rocksdb: downloading version $version from conda-forge into $prefix" >&2
+    rm -rf "$prefix"
+    # The other variant brings jemalloc.
+    if "$installer" create --quiet --yes --prefix "$prefix" --override-channels \
+        --channel conda-forge "rocksdb=$version=*_default" >&2 && [ -e "$prefix/lib/librocksdb.so" ]
+    then
+        touch "$prefix/complete"
+    else
+        touch "$cache/conda.failed"
+        echo "rocksdb: the download failed, so it is compiled instead;" \
+            "to try the download again: rm $cache/conda.failed" >&2
+        return 1
+    fi
+)
+
+if [ "$origin" = conda ] && { [ -e "$prefix/complete" ] || download; }; then
+    export ROCKSDB_LIB_DIR=$prefix/lib
+    unset ROCKSDB_STATIC
+    # copy-program.sh fills the first folder, for a guest or a user who cannot reach the second.
+    export RUSTFLAGS="${RUSTFLAGS:-} -Clink-arg=-Wl,-rpath,\$ORIGIN/ogee-libs:$prefix/lib"
+else
+    "$scripts/compile-rocksdb.sh" "$cache"
+    export ROCKSDB_LIB_DIR=$cache ROCKSDB_STATIC=1
+fi
+exec "$@"
