@@ -1,7 +1,24 @@
 //! Compiles the gRPC messages. The parser is a Rust crate, so users of the SDK need no `protoc`.
+
+use heck::ToSnakeCase;
+use protox::prost_reflect::prost_types::FileDescriptorSet;
+use std::collections::BTreeSet;
+
 fn main() -> Result<(), Box<dyn std::error::Error>> {
-    println!("cargo:rerun-if-changed=protos/mds.proto");
-    let files = protox::compile(["mds.proto"], ["protos"])?;
+    println!("cargo:rerun-if-changed=protos");
+    let subjects = [
+        "volumes",
+        "access",
+        "topology",
+        "attach",
+        "nodes",
+        "health",
+        "chunkservers",
+        "recovery",
+        "tasks",
+    ];
+    let files = protox::compile(subjects.map(|name| format!("{name}.proto")), ["protos"])?;
+    std::fs::write(std::env::var("OUT_DIR")? + "/services.rs", services_of(&files))?;
     let mut words = String::new();
     for of in files.file.iter().flat_map(|file| &file.enum_type) {
         let values: Vec<&str> = of.value.iter().map(|value| value.name()).collect();
@@ -9,6 +26,8 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
     }
     std::fs::write(std::env::var("OUT_DIR")? + "/words.rs", words)?;
     tonic_prost_build::configure()
+        .build_client(false)
+        .build_server(false)
         .bytes(".")
         .btree_map("labels")
         .btree_map("set")
@@ -27,4 +46,29 @@ fn words_of(name: &str, values: &[&str]) -> Option<String> {
         pairs.push(format!("{variant} = {word:?}"));
     }
     Some(format!("words!({name}: {});\n", pairs.join(", ")))
+}
+
+/// The calls of `messages!` and `services!`. See `src/grpc.rs`.
+fn services_of(files: &FileDescriptorSet) -> String {
+    let mut messages = BTreeSet::new();
+    let mut services = String::new();
+    for file in &files.file {
+        for service in &file.service {
+            let mut unary = String::new();
+            let mut streaming = String::new();
+            for method in &service.method {
+                assert!(!method.client_streaming(), "src/grpc.rs has no streams of requests");
+                let [request, reply] = [method.input_type(), method.output_type()]
+                    .map(|full_name| full_name.rsplit('.').next().unwrap_or_default());
+                messages.extend([request, reply]);
+                let name = method.name().to_snake_case();
+                let path = format!("/{}.{}/{}", file.package(), service.name(), method.name());
+                let list = if method.server_streaming() { &mut streaming } else { &mut unary };
+                *list += &format!("{name} {path:?} {request} {reply};\n");
+            }
+            let name = service.name();
+            services += &format!("{name} {{ unary {{\n{unary}}} streaming {{\n{streaming}}} }}\n");
+        }
+    }
+    format!("messages!({});\nservices! {{\n{services}}}\n", Vec::from_iter(messages).join(" "))
 }

@@ -47,8 +47,8 @@ mod standby;
 mod stats;
 mod volume;
 
-pub use attachment::profile::PageRun;
 pub use any_device::AnyDevice;
+pub use attachment::profile::PageRun;
 pub use attachment::types::{AttachInfo, OpenError, OpenMode};
 pub use attachment::write_order::{QueuedWrite, WriteOrder};
 pub use backed::layer::BackupLayer;

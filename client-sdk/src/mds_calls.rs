@@ -1,54 +1,34 @@
-//! One method per MDS rpc, using the messages of `mds.proto`.
+//! One method per MDS rpc, using the messages of `proto/protos`.
 //!
-//! Invariant: a mutation sent by `call_once` runs once, however often it is retried. Its attempts
-//! share a request number, and the MDS returns the reply of the attempt that ran.
+//! Invariant: a mutation in a list marked `Once` runs once, however often it is retried. Its
+//! attempts share a request number, and the MDS returns the reply of the attempt that ran.
 
-use crate::mds_client::{Client, MdsClient, MdsResult, RpcAttempt};
-use ogee_common::limits::{MDS_ATTEMPT_TIMEOUT, MDS_SLOW_ATTEMPT_TIMEOUT};
-use ogee_common::rng;
-use ogee_proto::REQUEST_METADATA;
+use crate::mds_client::{Attempts, MdsClient, MdsResult};
+use ogee_proto::grpc::methods;
 use ogee_proto::mds as m;
-use tonic::metadata::AsciiMetadataValue;
 
-/// Methods that are retried as they are. The second form is for rpcs whose request is `Empty`.
+/// Takes a kind of [`Attempts`] and its methods. The second form is for requests that are `Empty`.
 macro_rules! rpcs {
-    ($($(#[$doc:meta])* $vis:vis $name:ident ( $request:ty ) -> $reply:ty ;)+) => {
+    ($attempts:ident: $($(#[$doc:meta])* $vis:vis $name:ident ( $request:ty ) -> $reply:ty ;)+) => {
         impl MdsClient {$(
             $(#[$doc])*
             $vis async fn $name(&self, request: $request) -> MdsResult<$reply> {
-                self.call(stringify!($name), MDS_ATTEMPT_TIMEOUT, move |mut client| {
-                    let request = request.clone();
-                    async move { client.$name(request).await }
-                })
-                .await
+                self.call(methods::$name, Attempts::$attempts, move || request.clone()).await
             }
         )+}
     };
-    ($($(#[$doc:meta])* $vis:vis $name:ident () -> $reply:ty ;)+) => {
+    ($attempts:ident: $($(#[$doc:meta])* $vis:vis $name:ident () -> $reply:ty ;)+) => {
         impl MdsClient {$(
             $(#[$doc])*
             $vis async fn $name(&self) -> MdsResult<$reply> {
-                let ask = |mut client: Client| async move { client.$name(m::Empty {}).await };
-                self.call(stringify!($name), MDS_ATTEMPT_TIMEOUT, ask).await
-            }
-        )+}
-    };
-}
-
-/// Methods that go through [`MdsClient::call_once`].
-macro_rules! slow_rpcs {
-    ($($(#[$doc:meta])* $vis:vis $name:ident ( $request:ty ) -> $reply:ty ;)+) => {
-        impl MdsClient {$(
-            $(#[$doc])*
-            $vis async fn $name(&self, request: $request) -> MdsResult<$reply> {
-                let ask = |mut client: Client, request| async move { client.$name(request).await };
-                self.call_once(stringify!($name), request, ask).await
+                self.call(methods::$name, Attempts::$attempts, m::Empty::default).await
             }
         )+}
     };
 }
 
 rpcs! {
+    Idempotent:
     /// A volume by its path.
     pub stat_volume(m::StatVolumeRequest) -> m::Volume;
     /// A volume by its id, even after a rename.
@@ -70,8 +50,6 @@ rpcs! {
     pub attach_volume(m::AttachVolumeRequest) -> m::AttachGrant;
     /// Releases an attach. [`crate::Volume::detach`] calls this when all IO is done.
     pub detach_volume(m::DetachVolumeRequest) -> m::Empty;
-    /// The event stream of an attach.
-    pub(crate) watch_attach(m::WatchAttachRequest) -> tonic::Streaming<m::AttachEvent>;
     /// Reports that all writes are paused and drained.
     pub(crate) ack_quiesce(m::AckQuiesceRequest) -> m::Empty;
     /// The placement of a range of segments.
@@ -139,6 +117,7 @@ rpcs! {
 }
 
 rpcs! {
+    Idempotent:
     /// The contents of the trash.
     pub list_trash() -> m::TrashList;
     /// Every chunkserver that ever registered.
@@ -161,7 +140,8 @@ rpcs! {
     pub list_mds_nodes() -> m::MdsNodeList;
 }
 
-slow_rpcs! {
+rpcs! {
+    Once:
     /// Gives chunkservers up for good, and lists one page of the volumes that lose data.
     pub declare_lost(m::DeclareLostRequest) -> m::DeclareLostReply;
     /// Reports that a layer no longer needs its backup. Idempotent.
@@ -234,41 +214,21 @@ slow_rpcs! {
 }
 
 impl MdsClient {
-    /// Calls a slow rpc. Its request number lets the MDS recognise a retry and return the reply of
-    /// the first attempt.
-    async fn call_once<R: Clone + Send + 'static, T: Send + 'static, F: RpcAttempt<T>>(
-        &self,
-        rpc: &'static str,
-        request: R,
-        ask: impl Fn(Client, tonic::Request<R>) -> F + Send + 'static,
-    ) -> MdsResult<T> {
-        let digits = format!("{:016x}{:016x}", rng::nonzero_u64(), rng::nonzero_u64());
-        let number = AsciiMetadataValue::try_from(digits).expect("hex digits are ASCII");
-        let attempt = move |client| {
-            let mut request = tonic::Request::new(request.clone());
-            request.metadata_mut().insert(REQUEST_METADATA, number.clone());
-            ask(client, request)
-        };
-        self.call(rpc, MDS_SLOW_ATTEMPT_TIMEOUT, attempt).await
-    }
-
     /// Deletes a volume that is detached. Its snapshots and clones stay.
     /// Errors: `not-found`, `attached`, `in-use`, `denied`, `unavailable`.
     pub async fn delete_volume(&self, request: m::DeleteVolumeRequest) -> MdsResult<()> {
-        let ask = |mut client: Client, request| async move { client.delete_volume(request).await };
-        self.call_once("delete_volume", request, ask).await.map(drop)
+        self.call(methods::delete_volume, Attempts::Once, move || request.clone()).await.map(drop)
     }
 
     /// Deletes a snapshot. Its clones keep their data.
     /// Errors: `not-found`, `unavailable`.
     pub async fn delete_snapshot(&self, request: m::DeleteSnapshotRequest) -> MdsResult<()> {
-        let ask =
-            |mut client: Client, request| async move { client.delete_snapshot(request).await };
-        self.call_once("delete_snapshot", request, ask).await.map(drop)
+        self.call(methods::delete_snapshot, Attempts::Once, move || request.clone()).await.map(drop)
     }
 }
 
 rpcs! {
+    Idempotent:
     /// A one-time token with which a principal can join.
     pub invite(m::InviteRequest) -> m::InviteReply;
     /// Exchanges an invitation for a certificate. Errors: `denied` if it is used or has expired.
@@ -280,6 +240,7 @@ rpcs! {
 }
 
 rpcs! {
+    Idempotent:
     /// This client's certificate with a new life.
     pub renew_certificate() -> m::Issued;
     /// Who has a certificate, and who is revoked.
@@ -288,7 +249,8 @@ rpcs! {
     pub list_tenants() -> m::TenantList;
 }
 
-slow_rpcs! {
+rpcs! {
+    Once:
     /// Removes a tenant without volumes. Errors: `in-use`.
     pub remove_tenant(m::RemoveTenantRequest) -> m::Empty;
     /// Makes a tenant, or replaces its quota.

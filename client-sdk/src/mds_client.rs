@@ -6,22 +6,28 @@
 //! the control thread, so any runtime can await them.
 
 use crate::control::AbortOnDrop;
+use bytes::Bytes;
+use futures_util::future::BoxFuture;
 use ogee_common::backoff::Backoff;
-use ogee_common::clock;
 use ogee_common::limits::{
-    MDS_ATTEMPT_TIMEOUT, MDS_CALL_TIMEOUT, MDS_NODES_MAX, RETRY_BACKOFF_MAX, RETRY_BACKOFF_MIN,
+    MDS_ATTEMPT_TIMEOUT, MDS_CALL_TIMEOUT, MDS_NODES_MAX, MDS_SLOW_ATTEMPT_TIMEOUT,
+    RETRY_BACKOFF_MAX, RETRY_BACKOFF_MIN,
 };
+use ogee_common::{clock, rng};
 use ogee_proto::access::Principal;
-use ogee_proto::mds::mds_client::MdsClient as Grpc;
+use ogee_proto::grpc::{Call, MdsStub, Method, RpcMessage};
+use ogee_proto::mds::{AttachEvent, WatchAttachRequest};
 use ogee_proto::net::{Network, channel};
-use ogee_proto::{ERROR_METADATA, LEADER_METADATA, MdsErrorKind, PRINCIPAL_METADATA};
+use ogee_proto::{
+    ERROR_METADATA, LEADER_METADATA, MdsErrorKind, PRINCIPAL_METADATA, REQUEST_METADATA,
+};
 use parking_lot::Mutex;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::runtime::Handle;
-use tonic::service::interceptor::{InterceptedService, Interceptor};
+use tonic::metadata::MetadataMap;
 use tonic::transport::Channel;
-use tonic::{Code, Response, Status};
+use tonic::{Code, Extensions, Request, Status, Streaming};
 
 /// Redirects followed without a pause; more means that the group is electing.
 const REDIRECTS_MAX: u32 = 3;
@@ -47,6 +53,11 @@ impl MdsCallError {
         self.outcome_unknown && !only_asks.iter().any(|start| self.rpc.starts_with(start))
     }
 
+    /// The error of a call that may have been carried out.
+    fn unknown(rpc: &'static str, message: &str) -> Self {
+        Self { outcome_unknown: true, ..Self::new(MdsErrorKind::Unavailable, rpc, message.into()) }
+    }
+
     /// The error of a call that was not carried out.
     pub(crate) fn new(kind: MdsErrorKind, rpc: &'static str, message: String) -> Self {
         Self { kind, rpc, message, outcome_unknown: false }
@@ -54,7 +65,6 @@ impl MdsCallError {
 }
 
 pub(crate) type MdsResult<T> = Result<T, MdsCallError>;
-pub(crate) type Client = Grpc<InterceptedService<Channel, OnBehalfOf>>;
 
 tokio::task_local! {
     static PRINCIPAL: Principal;
@@ -66,23 +76,14 @@ pub async fn on_behalf_of<T>(principal: Principal, work: impl Future<Output = T>
     PRINCIPAL.scope(principal, work).await
 }
 
-/// Adds the principal of [`on_behalf_of`] to a request.
-#[derive(Debug, Clone)]
-pub(crate) struct OnBehalfOf(Option<String>);
-
-impl Interceptor for OnBehalfOf {
-    fn call(&mut self, mut request: tonic::Request<()>) -> Result<tonic::Request<()>, Status> {
-        if let Some(principal) = &self.0 {
-            let value = principal.parse().map_err(|_| Status::invalid_argument("bad principal"))?;
-            request.metadata_mut().insert(PRINCIPAL_METADATA, value);
-        }
-        Ok(request)
-    }
+/// How the MDS treats the attempts of a call.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Attempts {
+    /// It carries out each of them, and answers at once.
+    Idempotent,
+    /// They share a request number, and a retry gets the reply of the first. That may take seconds.
+    Once,
 }
-
-/// The future of one attempt of an rpc.
-pub(crate) trait RpcAttempt<T>: Future<Output = Result<Response<T>, Status>> + Send {}
-impl<T, F: Future<Output = Result<Response<T>, Status>> + Send> RpcAttempt<T> for F {}
 
 #[derive(Debug)]
 struct Node {
@@ -148,37 +149,86 @@ impl MdsClient {
         head.iter().chain(tail).map(|n| n.addr.clone()).collect()
     }
 
-    /// Runs the call on the control thread and retries until it gets a reply or the deadline
-    /// passes. Each attempt may take up to `attempt`.
-    pub(crate) async fn call<T: Send + 'static, F: RpcAttempt<T>>(
+    /// Calls a method until it gets a reply or the deadline passes. `request` makes the message of
+    /// each attempt.
+    pub(crate) async fn call<Q: RpcMessage, A: RpcMessage>(
+        &self,
+        method: Method<Q, A>,
+        attempts: Attempts,
+        request: impl Fn() -> Q + Send + 'static,
+    ) -> MdsResult<A> {
+        let encoded = Box::new(move || request().to_bytes());
+        let reply = self.call_encoded(method.name, method.path, attempts, encoded).await?;
+        A::from_bytes(reply).map_err(|status| MdsCallError::unknown(method.name, status.message()))
+    }
+
+    /// Boxed and not generic, so that all calls of all crates share one copy of what follows.
+    fn call_encoded(
         &self,
         rpc: &'static str,
-        attempt: Duration,
-        ask: impl Fn(Client) -> F + Send + 'static,
+        path: &'static str,
+        attempts: Attempts,
+        encoded: Box<dyn Fn() -> Bytes + Send>,
+    ) -> BoxFuture<'_, MdsResult<Bytes>> {
+        Box::pin(self.on_control_thread(rpc, attempts, move |mut stub, empty| {
+            let request = empty.map(|()| encoded());
+            Box::pin(async move { stub.call_encoded(path, request).await })
+        }))
+    }
+
+    /// The event stream of an attach.
+    pub(crate) async fn watch_attach(
+        &self,
+        message: WatchAttachRequest,
+    ) -> MdsResult<Streaming<AttachEvent>> {
+        self.on_control_thread("watch_attach", Attempts::Idempotent, move |mut stub, empty| {
+            let request = empty.map(|()| message.clone());
+            Box::pin(async move { stub.watch_attach(request).await })
+        })
+        .await
+    }
+
+    /// Runs all attempts of a call. `ask` makes one, from a request that has only its metadata.
+    async fn on_control_thread<T: Send + 'static>(
+        &self,
+        rpc: &'static str,
+        attempts: Attempts,
+        ask: impl Fn(MdsStub, Request<()>) -> Call<'static, T> + Send + 'static,
     ) -> MdsResult<T> {
-        let this = self.clone();
-        let principal = OnBehalfOf(PRINCIPAL.try_with(ToString::to_string).ok());
+        let mut metadata = MetadataMap::new();
+        if let Ok(principal) = PRINCIPAL.try_with(ToString::to_string) {
+            let bad =
+                |_| MdsCallError::new(MdsErrorKind::InvalidArgument, rpc, "bad principal".into());
+            metadata.insert(PRINCIPAL_METADATA, principal.parse().map_err(bad)?);
+        }
+        let attempt = match attempts {
+            Attempts::Idempotent => MDS_ATTEMPT_TIMEOUT,
+            Attempts::Once => {
+                let digits = format!("{:016x}{:016x}", rng::nonzero_u64(), rng::nonzero_u64());
+                metadata.insert(REQUEST_METADATA, digits.parse().expect("hex digits are ASCII"));
+                MDS_SLOW_ATTEMPT_TIMEOUT
+            }
+        };
         let ask = move |channel| {
             // Some replies grow with the cluster: the trash, the findings of a recovery.
-            ask(Grpc::with_interceptor(channel, principal.clone())
-                .max_decoding_message_size(usize::MAX))
+            let stub = MdsStub::new(channel).with_unlimited_replies();
+            ask(stub, Request::from_parts(metadata.clone(), Extensions::new(), ()))
         };
+        let this = self.clone();
         // The call ends when its caller is dropped. Otherwise a retry could acknowledge a quiesce
         // that has already ended.
         let mut task =
             AbortOnDrop(self.0.control.spawn(async move { this.run(rpc, attempt, ask).await }));
-        (&mut task.0).await.unwrap_or_else(|_| {
-            let kind = MdsErrorKind::Unavailable;
-            let message = "the control thread has ended".into();
-            Err(MdsCallError { kind, rpc, message, outcome_unknown: true })
-        })
+        (&mut task.0)
+            .await
+            .unwrap_or_else(|_| Err(MdsCallError::unknown(rpc, "the control thread has ended")))
     }
 
-    async fn run<T, F: RpcAttempt<T>>(
+    async fn run<T>(
         &self,
         rpc: &'static str,
         attempt: Duration,
-        ask: impl Fn(Channel) -> F,
+        ask: impl Fn(Channel) -> Call<'static, T>,
     ) -> MdsResult<T> {
         let deadline = clock::now() + MDS_CALL_TIMEOUT;
         let mut unknown = false;
@@ -403,7 +453,7 @@ mod tests {
     async fn a_refused_connection_is_no_unknown_outcome() {
         // Nobody can listen on port 0.
         let dead = channel(&Network::default(), "127.0.0.1:0", MDS_ATTEMPT_TIMEOUT);
-        let mut client = Grpc::new(dead.expect("an address"));
+        let mut client = MdsStub::new(dead.expect("an address"));
         let status = client.list_pools(ogee_proto::mds::Empty {}).await.expect_err("refused");
         assert!(matches!(classify(&status), MdsVerdict::Redirect(None)), "{status:?}");
     }

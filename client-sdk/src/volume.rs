@@ -172,16 +172,16 @@ impl BlockDevice for Volume {
 
     /// Applies only to a live volume that is open read-only.
     fn renewed(&self) -> BoxFuture<'_, Option<Self>> {
-Box::pin(async move {
-        if !self.at.is_read_only() || self.at.info.name.snapshot.is_some() {
-            return None;
-        }
-        let now = match renew::renewed(&self.at).await? {
-            Renewal::Reopened(opened) => Self::new(opened),
-            Renewal::Gone => self.gone(),
-        };
-        Some(Self { serial: self.serial.clone(), ..now.for_thread() })
-    })
+        Box::pin(async move {
+            if !self.at.is_read_only() || self.at.info.name.snapshot.is_some() {
+                return None;
+            }
+            let now = match renew::renewed(&self.at).await? {
+                Renewal::Reopened(opened) => Self::new(opened),
+                Renewal::Gone => self.gone(),
+            };
+            Some(Self { serial: self.serial.clone(), ..now.for_thread() })
+        })
     }
 
     fn leave(&self) {

@@ -6,6 +6,7 @@
 
 pub mod access;
 pub mod data;
+pub mod grpc;
 pub mod link;
 pub mod load;
 pub mod metadata_copy;
@@ -19,7 +20,7 @@ mod work;
 pub use mds::task_work::Work;
 pub use qos::{limit_changes, volume_limits};
 
-/// The gRPC messages, client and server of the MDS (`protos/mds.proto`).
+/// The messages of the MDS, from `protos/`. [`grpc`] carries them.
 #[allow(missing_docs, clippy::all, unreachable_pub, clippy::unwrap_used, clippy::too_many_lines)]
 pub mod mds {
     tonic::include_proto!("ogee.mds.v1");

@@ -6,8 +6,9 @@
 
 use crate::cluster::reported::ReportedVolume;
 use crate::cluster::state::ClusterState;
-use crate::mds_client::Client;
-use ogee_common::limits::{CLIENT_REPORT_INTERVAL, IO_STALLED_AFTER, MDS_ATTEMPT_TIMEOUT};
+use crate::mds_client::Attempts;
+use ogee_common::limits::{CLIENT_REPORT_INTERVAL, IO_STALLED_AFTER};
+use ogee_proto::grpc::methods;
 use ogee_proto::mds::{ClientReport, WaitingIo};
 use std::collections::BTreeSet;
 use std::sync::Weak;
@@ -41,11 +42,8 @@ pub(crate) async fn report(weak: Weak<ClusterState>) {
         let network = cluster.config.network.clone();
         drop(cluster);
         let weak = weak.clone();
-        let attempt = move |mut client: Client| {
-            let report = weak.upgrade().map(|cluster| report_of(&cluster)).unwrap_or_default();
-            async move { client.report_client(report).await }
-        };
-        match mds.call("report_client", MDS_ATTEMPT_TIMEOUT, attempt).await {
+        let report = move || weak.upgrade().map(|cluster| report_of(&cluster)).unwrap_or_default();
+        match mds.call(methods::report_client, Attempts::Idempotent, report).await {
             Ok(reply) if ![0, probe_round].contains(&reply.probe_round) => {
                 probe_round = reply.probe_round;
                 network.suspect_all();

@@ -3,9 +3,11 @@
 
 use crate::chunkserver::Chunkservers;
 use bytes::Bytes;
+use futures_util::StreamExt;
 use ogee_client::ClusterConfig;
+use ogee_proto::grpc::services::*;
+use ogee_proto::grpc::{Call, MdsServer, ReplyStream};
 use ogee_proto::mds::attach_event::Event;
-use ogee_proto::mds::mds_server::{Mds, MdsServer};
 use ogee_proto::mds::*;
 use ogee_proto::net;
 use ogee_proto::{ERROR_METADATA, LEADER_METADATA, MdsErrorKind, REQUEST_METADATA};
@@ -81,12 +83,12 @@ impl FakeMds {
             let addr = listener.local_addr().expect("an address").to_string();
             shared.inner().nodes.push(addr);
             let service = MdsServer::new(Node { shared: shared.clone(), number });
-            let server = tonic::transport::Server::builder().add_service(service);
+            let server = tonic::transport::Server::builder();
             let incoming = futures_util::stream::try_unfold(listener, |listener| async {
                 let stream = net::Network::default().admit(net::accept(&listener).await?).await?;
                 std::io::Result::Ok(Some((stream, listener)))
             });
-            tokio::spawn(server.serve_with_incoming(incoming));
+            tokio::spawn(server.serve_with_incoming(service, incoming));
         }
         shared.inner().leader = nodes - 1;
         let volume = Volume {
@@ -219,498 +221,292 @@ fn number<T>(request: &Request<T>) -> String {
         .to_owned()
 }
 
-type Answer<T> = Result<Response<T>, Status>;
-
-fn absent<T>() -> Answer<T> {
-    Err(Status::unimplemented("not in this fake"))
-}
-
-#[tonic::async_trait]
-impl Mds for Node {
-    async fn create_volume(&self, r: Request<CreateVolumeRequest>) -> Answer<Volume> {
-        let mut inner = self.enter("create_volume")?;
-        let number = number(&r);
-        if let Some(volume) = inner.answered.get(&number) {
-            return Ok(Response::new(volume.clone()));
-        }
-        let r = r.into_inner();
-        if inner.volumes.contains_key(&r.path) {
-            return Err(refuse(MdsErrorKind::AlreadyExists));
-        }
-        let id = 100 + inner.volumes.len() as u64;
-        let volume =
-            Volume { id, path: r.path.clone(), size_bytes: r.size_bytes, ..Default::default() };
-        inner.volumes.insert(r.path, FakeVolume { volume: volume.clone(), ..Default::default() });
-        inner.answered.insert(number, volume.clone());
-        reply(inner, "create_volume", volume)
-    }
-
-    async fn delete_volume(&self, r: Request<DeleteVolumeRequest>) -> Answer<Empty> {
-        let mut inner = self.enter("delete_volume")?;
-        let number = number(&r);
-        if inner.answered.contains_key(&number) {
-            return Ok(Response::new(Empty {}));
-        }
-        match inner.volumes.remove(&r.into_inner().path) {
-            Some(gone) => {
-                inner.answered.insert(number, gone.volume);
-                reply(inner, "delete_volume", Empty {})
+impl VolumeService for Node {
+    fn create_volume(&self, r: Request<CreateVolumeRequest>) -> Call<'_, Volume> {
+        Box::pin(async move {
+            let mut inner = self.enter("create_volume")?;
+            let number = number(&r);
+            if let Some(volume) = inner.answered.get(&number) {
+                return Ok(Response::new(volume.clone()));
             }
-            None => Err(refuse(MdsErrorKind::NotFound)),
-        }
-    }
-
-    async fn stat_volume(&self, r: Request<StatVolumeRequest>) -> Answer<Volume> {
-        let inner = self.enter("stat_volume")?;
-        let backup = |v: &FakeVolume| v.backup.clone().filter(|_| !inner.stat_hides_backups);
-        let found = inner
-            .volumes
-            .get(&r.into_inner().path)
-            .map(|v| Volume { backup: backup(v), ..v.volume.clone() });
-        found.map(Response::new).ok_or_else(|| refuse(MdsErrorKind::NotFound))
-    }
-
-    async fn find_volume(&self, r: Request<FindVolumeRequest>) -> Answer<Volume> {
-        let inner = self.enter("find_volume")?;
-        let number = r.into_inner().volume;
-        let found = inner.volumes.values().find(|v| v.volume.id == number);
-        found.map(|v| Response::new(v.volume.clone())).ok_or_else(|| refuse(MdsErrorKind::NotFound))
-    }
-
-    async fn take_and_delete_volume(&self, r: Request<DeleteVolumeRequest>) -> Answer<Trashed> {
-        Ok(self.delete_volume(r).await?.map(|_| Trashed::default()))
-    }
-
-    async fn take_volume(&self, _: Request<TakeVolumeRequest>) -> Answer<TakeVolumeReply> {
-        absent()
-    }
-
-    async fn attach_volume(&self, r: Request<AttachVolumeRequest>) -> Answer<AttachGrant> {
-        let mut inner = self.enter("attach_volume")?;
-        let r = r.into_inner();
-        let by_number = |v: &&mut FakeVolume| v.volume.id == r.volume;
-        let found = if r.volume == 0 {
-            inner.volumes.get_mut(&r.path)
-        } else {
-            inner.volumes.values_mut().find(by_number)
-        };
-        let Some(v) = found else { return Err(refuse(MdsErrorKind::NotFound)) };
-        if v.backup.is_some() && !r.reads_backups {
-            return Err(refuse(MdsErrorKind::InvalidArgument));
-        }
-        if !r.read_only {
-            if v.client != 0 && v.client != r.client && !r.steal {
-                return Err(refuse(MdsErrorKind::Attached));
+            let r = r.into_inner();
+            if inner.volumes.contains_key(&r.path) {
+                return Err(refuse(MdsErrorKind::AlreadyExists));
             }
-            if r.resume && v.client != r.client {
-                return Err(refuse(MdsErrorKind::Fenced));
-            }
-            v.client = r.client;
-            v.volume.attach_epoch += 1;
-        }
-        let seq = r.snapshot.strip_prefix('s').and_then(|s| s.parse().ok()).unwrap_or(v.volume.seq);
-        let grant = AttachGrant {
-            lost_chunkservers: vec![],
-            volume: Some(v.volume.clone()),
-            layer: v.volume.layer,
-            seq,
-            epoch: if r.read_only { 0 } else { v.volume.attach_epoch },
-            size_bytes: v.volume.size_bytes,
-            ancestry: v.ancestry.clone(),
-            salvaged_at: v.salvaged_at.clone(),
-            cluster: Bytes::copy_from_slice(&CLUSTER),
-            backup: v.backup.clone(),
-            ticket: Default::default(),
-        };
-        reply(inner, "attach_volume", grant)
-    }
-
-    async fn detach_volume(&self, r: Request<DetachVolumeRequest>) -> Answer<Empty> {
-        let mut inner = self.enter("detach_volume")?;
-        self.shared.data.mark("detach");
-        let r = r.into_inner();
-        inner.detaches.push(r.unclean);
-        inner.volumes.values_mut().filter(|v| v.volume.id == r.volume).for_each(|v| v.client = 0);
-        reply(inner, "detach_volume", Empty {})
-    }
-
-    type WatchAttachStream = ReceiverStream<Result<AttachEvent, Status>>;
-
-    async fn watch_attach(
-        &self,
-        _r: Request<WatchAttachRequest>,
-    ) -> Answer<Self::WatchAttachStream> {
-        let mut inner = self.enter("watch_attach")?;
-        let (tx, rx) = mpsc::channel(16);
-        let state = AttachEvent { event: Some(Event::State(inner.state())) };
-        tx.try_send(Ok(state)).expect("an empty channel has room");
-        inner.watchers.push(tx);
-        inner.subscriptions += 1;
-        Ok(Response::new(ReceiverStream::new(rx)))
-    }
-
-    async fn ack_quiesce(&self, r: Request<AckQuiesceRequest>) -> Answer<Empty> {
-        let mut inner = self.enter("ack_quiesce")?;
-        self.shared.data.mark("ack");
-        inner.acks.push(r.into_inner().token);
-        reply(inner, "ack_quiesce", Empty {})
-    }
-
-    async fn get_layout(&self, r: Request<GetLayoutRequest>) -> Answer<Layout> {
-        let inner = self.enter("get_layout")?;
-        let r = r.into_inner();
-        if r.epoch != 0
-            && inner
+            let id = 100 + inner.volumes.len() as u64;
+            let volume =
+                Volume { id, path: r.path.clone(), size_bytes: r.size_bytes, ..Default::default() };
+            inner
                 .volumes
-                .values()
-                .any(|v| v.volume.id == r.volume && v.volume.attach_epoch != r.epoch)
-        {
-            return Err(refuse(MdsErrorKind::Fenced));
-        }
-        if r.live
-            && !inner.volumes.values().any(|v| (v.volume.id, v.volume.layer) == (r.volume, r.layer))
-        {
-            return Err(refuse(MdsErrorKind::NotFound));
-        }
-        let range = (r.layer, r.first)..(r.layer, r.first + r.count);
-        let segment = |((_, index), copysets): (&(u64, u32), &Vec<u32>)| Segment {
-            index: *index,
-            copysets: copysets.clone(),
-        };
-        let segments = inner.layout.range(range).map(segment).collect();
-        reply(inner, "get_layout", Layout { layer: r.layer, segments, ..Default::default() })
+                .insert(r.path, FakeVolume { volume: volume.clone(), ..Default::default() });
+            inner.answered.insert(number, volume.clone());
+            reply(inner, "create_volume", volume)
+        })
     }
 
-    async fn allocate_segment(&self, r: Request<AllocateSegmentRequest>) -> Answer<Layout> {
-        let mut inner = self.enter("allocate_segment")?;
-        let r = r.into_inner();
-        let layout = inner.place(r.layer, r.index);
-        reply(inner, "allocate_segment", layout)
+    fn delete_volume(&self, r: Request<DeleteVolumeRequest>) -> Call<'_, Empty> {
+        Box::pin(async move {
+            let mut inner = self.enter("delete_volume")?;
+            let number = number(&r);
+            if inner.answered.contains_key(&number) {
+                return Ok(Response::new(Empty {}));
+            }
+            match inner.volumes.remove(&r.into_inner().path) {
+                Some(gone) => {
+                    inner.answered.insert(number, gone.volume);
+                    reply(inner, "delete_volume", Empty {})
+                }
+                None => Err(refuse(MdsErrorKind::NotFound)),
+            }
+        })
     }
 
-    async fn get_copysets(&self, r: Request<GetCopysetsRequest>) -> Answer<CopysetList> {
-        let inner = self.enter("get_copysets")?;
-        let addrs = self.shared.data.addrs();
-        let replica = |(id, addr): (&u32, &std::net::SocketAddr)| Replica {
-            replica: u64::from(*id),
-            chunkserver: *id,
-            addr: addr.to_string(),
-        };
-        let replicas: Vec<Replica> = addrs.iter().map(replica).collect();
-        let copyset = |id: u32| Copyset { id, replicas: replicas.clone(), ..Default::default() };
-        let copysets = r.into_inner().ids.into_iter().map(copyset).collect();
-        reply(inner, "get_copysets", CopysetList { copysets })
+    fn take_and_delete_volume(&self, r: Request<DeleteVolumeRequest>) -> Call<'_, Trashed> {
+        Box::pin(async move { Ok(self.delete_volume(r).await?.map(|_| Trashed::default())) })
     }
 
-    async fn cluster_status(&self, _: Request<Empty>) -> Answer<ClusterStatusReply> {
-        let inner = self.enter("cluster_status")?;
-        reply(inner, "cluster_status", ClusterStatusReply::default())
+    fn stat_volume(&self, r: Request<StatVolumeRequest>) -> Call<'_, Volume> {
+        Box::pin(async move {
+            let inner = self.enter("stat_volume")?;
+            let backup = |v: &FakeVolume| v.backup.clone().filter(|_| !inner.stat_hides_backups);
+            let found = inner
+                .volumes
+                .get(&r.into_inner().path)
+                .map(|v| Volume { backup: backup(v), ..v.volume.clone() });
+            found.map(Response::new).ok_or_else(|| refuse(MdsErrorKind::NotFound))
+        })
     }
 
-    async fn declare_lost(&self, _: Request<DeclareLostRequest>) -> Answer<DeclareLostReply> {
-        absent()
+    fn find_volume(&self, r: Request<FindVolumeRequest>) -> Call<'_, Volume> {
+        Box::pin(async move {
+            let inner = self.enter("find_volume")?;
+            let number = r.into_inner().volume;
+            let found = inner.volumes.values().find(|v| v.volume.id == number);
+            found
+                .map(|v| Response::new(v.volume.clone()))
+                .ok_or_else(|| refuse(MdsErrorKind::NotFound))
+        })
     }
-    async fn list_salvage_tasks(&self, _: Request<SalvageTasksRequest>) -> Answer<SalvageTasks> {
-        absent()
-    }
-    async fn rename_volume(&self, _: Request<RenameVolumeRequest>) -> Answer<Volume> {
-        absent()
-    }
-    async fn create_lazy_volume(&self, _: Request<CreateLazyVolumeRequest>) -> Answer<Volume> {
-        absent()
-    }
-    async fn complete_backup_parent(
-        &self,
-        _: Request<CompleteBackupParentRequest>,
-    ) -> Answer<Empty> {
-        absent()
-    }
-    async fn list_backup_parents(
-        &self,
-        r: Request<ListBackupParentsRequest>,
-    ) -> Answer<BackupParentList> {
-        let inner = self.enter("list_backup_parents")?;
-        let after = r.into_inner().after;
-        let parents = inner
-            .volumes
-            .values()
-            .filter_map(|v| v.backup.clone())
-            .filter(|parent| parent.layer > after)
-            .collect();
-        reply(
-            inner,
-            "list_backup_parents",
-            BackupParentList { parents, more: false, cluster: Bytes::copy_from_slice(&CLUSTER) },
-        )
-    }
-    async fn list_volumes(&self, _: Request<ListVolumesRequest>) -> Answer<ListVolumesReply> {
-        absent()
-    }
-    async fn extend_volume(&self, _: Request<ExtendVolumeRequest>) -> Answer<Volume> {
-        absent()
-    }
-    async fn set_volume_limits(&self, _: Request<SetVolumeLimitsRequest>) -> Answer<Volume> {
-        absent()
-    }
-    async fn create_snapshot(&self, _: Request<CreateSnapshotRequest>) -> Answer<Snapshot> {
-        absent()
-    }
-    async fn create_snapshot_group(
+
+    fn create_snapshot_group(
         &self,
         r: Request<CreateSnapshotGroupRequest>,
-    ) -> Answer<SnapshotGroup> {
-        let mut inner = self.enter("create_snapshot_group")?;
-        let members = r.into_inner().members;
-        if members
-            .iter()
-            .any(|m| inner.snapshots.iter().any(|s| s.volume_path == m.path && s.name == m.name))
-        {
-            return Err(refuse(MdsErrorKind::AlreadyExists));
-        }
-        let group = inner.snapshots.len() as u64 + 1;
-        let made = members.into_iter().map(|m| Snapshot {
-            name: m.name,
-            volume_path: m.path,
-            group,
-            ..Default::default()
-        });
-        let snapshots: Vec<Snapshot> = made.collect();
-        inner.snapshots.extend(snapshots.clone());
-        reply(inner, "create_snapshot_group", SnapshotGroup { group, snapshots })
-    }
-    async fn list_snapshots(&self, r: Request<ListSnapshotsRequest>) -> Answer<ListSnapshotsReply> {
-        let inner = self.enter("list_snapshots")?;
-        let path = r.into_inner().path;
-        let snapshots = inner.snapshots.iter().filter(|s| s.volume_path == path).cloned().collect();
-        reply(inner, "list_snapshots", ListSnapshotsReply { snapshots })
-    }
-    async fn delete_snapshot(&self, _: Request<DeleteSnapshotRequest>) -> Answer<Empty> {
-        absent()
-    }
-    async fn clone_volume(&self, _: Request<CloneVolumeRequest>) -> Answer<Volume> {
-        absent()
-    }
-    async fn flatten_volume(&self, _: Request<FlattenVolumeRequest>) -> Answer<Volume> {
-        absent()
-    }
-    async fn rollback_volumes(
-        &self,
-        _: Request<ogee_proto::mds::RollbackVolumesRequest>,
-    ) -> Answer<ogee_proto::mds::RollbackVolumesReply> {
-        absent()
-    }
-    async fn set_labels(
-        &self,
-        _: Request<ogee_proto::mds::SetLabelsRequest>,
-    ) -> Answer<ogee_proto::mds::Empty> {
-        absent()
-    }
-    async fn list_all_snapshots(
-        &self,
-        _: Request<ogee_proto::mds::ListAllSnapshotsRequest>,
-    ) -> Answer<ogee_proto::mds::SnapshotPage> {
-        absent()
-    }
-    async fn rollback_volume(&self, _: Request<RollbackVolumeRequest>) -> Answer<Volume> {
-        absent()
-    }
-    async fn register_chunkserver(
-        &self,
-        _: Request<RegisterChunkserverRequest>,
-    ) -> Answer<RegisterChunkserverReply> {
-        absent()
-    }
-    async fn heartbeat(&self, _: Request<HeartbeatRequest>) -> Answer<HeartbeatReply> {
-        absent()
-    }
-    async fn list_chunkservers(&self, _: Request<Empty>) -> Answer<ChunkserverList> {
-        absent()
-    }
-    async fn set_pool(&self, _: Request<SetPoolRequest>) -> Answer<Pool> {
-        absent()
-    }
-    async fn remove_pool(&self, _: Request<RemovePoolRequest>) -> Answer<Empty> {
-        absent()
-    }
-    async fn create_pool(&self, _: Request<CreatePoolRequest>) -> Answer<Pool> {
-        absent()
-    }
-    async fn trash_volume(&self, _: Request<TrashVolumeRequest>) -> Answer<Trashed> {
-        absent()
-    }
-    async fn trash_snapshot(&self, _: Request<DeleteSnapshotRequest>) -> Answer<Trashed> {
-        absent()
-    }
-    async fn list_trash(&self, _: Request<Empty>) -> Answer<TrashList> {
-        absent()
-    }
-    async fn recover_trash(&self, _: Request<RecoverTrashRequest>) -> Answer<RecoverTrashReply> {
-        absent()
-    }
-    async fn set_trash_time(&self, _: Request<SetTrashTimeRequest>) -> Answer<Volume> {
-        absent()
-    }
-    async fn purge_trash(&self, _: Request<PurgeTrashRequest>) -> Answer<PurgeTrashReply> {
-        absent()
-    }
-    async fn list_pools(&self, _: Request<Empty>) -> Answer<PoolList> {
-        absent()
-    }
-    async fn list_copysets(&self, _: Request<Empty>) -> Answer<CopysetList> {
-        absent()
-    }
-    async fn set_out(&self, _: Request<SetOutRequest>) -> Answer<Empty> {
-        absent()
-    }
-    async fn remove_chunkserver(&self, _: Request<RemoveChunkserverRequest>) -> Answer<Empty> {
-        absent()
-    }
-    async fn list_events(&self, _: Request<ListEventsRequest>) -> Answer<EventList> {
-        absent()
-    }
-    async fn report_client(&self, _: Request<ClientReport>) -> Answer<ClientReportReply> {
-        Ok(tonic::Response::new(ClientReportReply::default()))
-    }
-    async fn check_stop(&self, _: Request<CheckStopRequest>) -> Answer<CheckStopReply> {
-        absent()
-    }
-    async fn upgrade_cluster(&self, _: Request<UpgradeClusterRequest>) -> Answer<ClusterVersions> {
-        absent()
-    }
-    async fn limit_rebalance(&self, _: Request<LimitRebalanceRequest>) -> Answer<Empty> {
-        absent()
-    }
-    async fn sample_io(&self, _: Request<SampleIoRequest>) -> Answer<IoSample> {
-        absent()
-    }
-    async fn report_io(&self, _: Request<ClientSample>) -> Answer<Empty> {
-        absent()
-    }
-    async fn pause_rebalance(&self, _: Request<PauseRebalanceRequest>) -> Answer<Empty> {
-        absent()
-    }
-    async fn show_rebalance(&self, _: Request<Empty>) -> Answer<Rebalance> {
-        absent()
-    }
-    async fn list_moves(&self, _: Request<Empty>) -> Answer<MoveList> {
-        absent()
-    }
-    async fn order_scrub(&self, _: Request<OrderScrubRequest>) -> Answer<OrderScrubReply> {
-        absent()
-    }
-    async fn meet_mds(&self, _: Request<MeetMdsRequest>) -> Answer<MeetMdsReply> {
-        absent()
-    }
-    async fn join_mds(&self, _: Request<JoinMdsRequest>) -> Answer<JoinMdsReply> {
-        absent()
-    }
-    async fn list_mds_nodes(&self, _: Request<Empty>) -> Answer<MdsNodeList> {
-        absent()
-    }
-    async fn remove_mds_node(&self, _: Request<RemoveMdsNodeRequest>) -> Answer<Empty> {
-        absent()
-    }
-    async fn list_scrubs(&self, _: Request<Empty>) -> Answer<ScrubList> {
-        absent()
-    }
-    async fn create_service_task(
-        &self,
-        _: Request<CreateServiceTaskRequest>,
-    ) -> Answer<ServiceTask> {
-        absent()
-    }
-    async fn stat_service_task(&self, _: Request<ServiceTaskRequest>) -> Answer<ServiceTask> {
-        absent()
-    }
-    async fn list_service_tasks(
-        &self,
-        _: Request<ListServiceTasksRequest>,
-    ) -> Answer<ServiceTaskList> {
-        absent()
-    }
-    async fn cancel_service_task(&self, _: Request<ServiceTaskRequest>) -> Answer<ServiceTask> {
-        absent()
-    }
-    async fn take_service_task(
-        &self,
-        _: Request<TakeServiceTaskRequest>,
-    ) -> Answer<TakeServiceTaskReply> {
-        absent()
-    }
-    async fn renew_service_task(&self, _: Request<RenewServiceTaskRequest>) -> Answer<ServiceTask> {
-        absent()
-    }
-    async fn note_service_task(&self, _: Request<NoteServiceTaskRequest>) -> Answer<ServiceTask> {
-        absent()
-    }
-    async fn end_service_task(&self, _: Request<EndServiceTaskRequest>) -> Answer<ServiceTask> {
-        absent()
-    }
-    async fn invite(&self, _: Request<InviteRequest>) -> Answer<InviteReply> {
-        absent()
-    }
-    async fn join(&self, _: Request<JoinRequest>) -> Answer<Issued> {
-        absent()
-    }
-    async fn renew_certificate(&self, _: Request<Empty>) -> Answer<Issued> {
-        absent()
-    }
-    async fn revoke(&self, _: Request<RevokeRequest>) -> Answer<Withdrawn> {
-        absent()
-    }
-    async fn list_members(&self, _: Request<Empty>) -> Answer<MemberList> {
-        absent()
-    }
-    async fn get_ticket(&self, _: Request<GetTicketRequest>) -> Answer<SealedTicket> {
-        absent()
-    }
-    async fn assign_volume(&self, _: Request<AssignVolumeRequest>) -> Answer<Withdrawn> {
-        absent()
-    }
-    async fn share_snapshot(&self, _: Request<ShareSnapshotRequest>) -> Answer<Snapshot> {
-        absent()
-    }
-    async fn set_tenant(&self, _: Request<SetTenantRequest>) -> Answer<Tenant> {
-        absent()
-    }
-    async fn remove_tenant(&self, _: Request<RemoveTenantRequest>) -> Answer<Empty> {
-        absent()
-    }
-    async fn list_tenants(&self, _: Request<Empty>) -> Answer<TenantList> {
-        absent()
-    }
-    async fn set_schedule(&self, _: Request<SetScheduleRequest>) -> Answer<Schedule> {
-        absent()
-    }
-    async fn delete_schedule(&self, _: Request<DeleteScheduleRequest>) -> Answer<Empty> {
-        absent()
-    }
-    async fn list_schedules(&self, _: Request<ListSchedulesRequest>) -> Answer<ScheduleList> {
-        absent()
-    }
-    async fn list_orphans(&self, _: Request<Empty>) -> Answer<OrphanList> {
-        absent()
-    }
-    async fn delete_orphan(&self, _: Request<Orphan>) -> Answer<Empty> {
-        absent()
-    }
-    async fn get_space(&self, _: Request<GetSpaceRequest>) -> Answer<Space> {
-        absent()
+    ) -> Call<'_, SnapshotGroup> {
+        Box::pin(async move {
+            let mut inner = self.enter("create_snapshot_group")?;
+            let members = r.into_inner().members;
+            if members.iter().any(|m| {
+                inner.snapshots.iter().any(|s| s.volume_path == m.path && s.name == m.name)
+            }) {
+                return Err(refuse(MdsErrorKind::AlreadyExists));
+            }
+            let group = inner.snapshots.len() as u64 + 1;
+            let made = members.into_iter().map(|m| Snapshot {
+                name: m.name,
+                volume_path: m.path,
+                group,
+                ..Default::default()
+            });
+            let snapshots: Vec<Snapshot> = made.collect();
+            inner.snapshots.extend(snapshots.clone());
+            reply(inner, "create_snapshot_group", SnapshotGroup { group, snapshots })
+        })
     }
 
-    async fn copy_metadata(&self, _: Request<CopyMetadataRequest>) -> Answer<CopyMetadataReply> {
-        absent()
+    fn list_snapshots(&self, r: Request<ListSnapshotsRequest>) -> Call<'_, ListSnapshotsReply> {
+        Box::pin(async move {
+            let inner = self.enter("list_snapshots")?;
+            let path = r.into_inner().path;
+            let snapshots =
+                inner.snapshots.iter().filter(|s| s.volume_path == path).cloned().collect();
+            reply(inner, "list_snapshots", ListSnapshotsReply { snapshots })
+        })
     }
-    async fn gather_recovery(&self, _: Request<GatherRecoveryRequest>) -> Answer<RecoveryState> {
-        absent()
-    }
-    async fn report_to_recovery(&self, _: Request<RecoveryFacts>) -> Answer<Empty> {
-        absent()
-    }
-    async fn offer_copy(&self, _: Request<CopyPiece>) -> Answer<OfferCopyReply> {
-        absent()
-    }
-    async fn finish_recovery(&self, _: Request<FinishRecoveryRequest>) -> Answer<RecoveryResult> {
-        absent()
+
+    fn list_backup_parents(
+        &self,
+        r: Request<ListBackupParentsRequest>,
+    ) -> Call<'_, BackupParentList> {
+        Box::pin(async move {
+            let inner = self.enter("list_backup_parents")?;
+            let after = r.into_inner().after;
+            let parents = inner
+                .volumes
+                .values()
+                .filter_map(|v| v.backup.clone())
+                .filter(|parent| parent.layer > after)
+                .collect();
+            reply(
+                inner,
+                "list_backup_parents",
+                BackupParentList {
+                    parents,
+                    more: false,
+                    cluster: Bytes::copy_from_slice(&CLUSTER),
+                },
+            )
+        })
     }
 }
+
+impl AccessService for Node {}
+
+impl TopologyService for Node {}
+
+impl AttachService for Node {
+    fn attach_volume(&self, r: Request<AttachVolumeRequest>) -> Call<'_, AttachGrant> {
+        Box::pin(async move {
+            let mut inner = self.enter("attach_volume")?;
+            let r = r.into_inner();
+            let by_number = |v: &&mut FakeVolume| v.volume.id == r.volume;
+            let found = if r.volume == 0 {
+                inner.volumes.get_mut(&r.path)
+            } else {
+                inner.volumes.values_mut().find(by_number)
+            };
+            let Some(v) = found else { return Err(refuse(MdsErrorKind::NotFound)) };
+            if v.backup.is_some() && !r.reads_backups {
+                return Err(refuse(MdsErrorKind::InvalidArgument));
+            }
+            if !r.read_only {
+                if v.client != 0 && v.client != r.client && !r.steal {
+                    return Err(refuse(MdsErrorKind::Attached));
+                }
+                if r.resume && v.client != r.client {
+                    return Err(refuse(MdsErrorKind::Fenced));
+                }
+                v.client = r.client;
+                v.volume.attach_epoch += 1;
+            }
+            let seq =
+                r.snapshot.strip_prefix('s').and_then(|s| s.parse().ok()).unwrap_or(v.volume.seq);
+            let grant = AttachGrant {
+                lost_chunkservers: vec![],
+                volume: Some(v.volume.clone()),
+                layer: v.volume.layer,
+                seq,
+                epoch: if r.read_only { 0 } else { v.volume.attach_epoch },
+                size_bytes: v.volume.size_bytes,
+                ancestry: v.ancestry.clone(),
+                salvaged_at: v.salvaged_at.clone(),
+                cluster: Bytes::copy_from_slice(&CLUSTER),
+                backup: v.backup.clone(),
+                ticket: Default::default(),
+            };
+            reply(inner, "attach_volume", grant)
+        })
+    }
+
+    fn detach_volume(&self, r: Request<DetachVolumeRequest>) -> Call<'_, Empty> {
+        Box::pin(async move {
+            let mut inner = self.enter("detach_volume")?;
+            self.shared.data.mark("detach");
+            let r = r.into_inner();
+            inner.detaches.push(r.unclean);
+            inner
+                .volumes
+                .values_mut()
+                .filter(|v| v.volume.id == r.volume)
+                .for_each(|v| v.client = 0);
+            reply(inner, "detach_volume", Empty {})
+        })
+    }
+
+    fn watch_attach(&self, _r: Request<WatchAttachRequest>) -> Call<'_, ReplyStream<AttachEvent>> {
+        Box::pin(async move {
+            let mut inner = self.enter("watch_attach")?;
+            let (tx, rx) = mpsc::channel(16);
+            let state = AttachEvent { event: Some(Event::State(inner.state())) };
+            tx.try_send(Ok(state)).expect("an empty channel has room");
+            inner.watchers.push(tx);
+            inner.subscriptions += 1;
+            Ok(Response::new(ReceiverStream::new(rx).boxed()))
+        })
+    }
+
+    fn ack_quiesce(&self, r: Request<AckQuiesceRequest>) -> Call<'_, Empty> {
+        Box::pin(async move {
+            let mut inner = self.enter("ack_quiesce")?;
+            self.shared.data.mark("ack");
+            inner.acks.push(r.into_inner().token);
+            reply(inner, "ack_quiesce", Empty {})
+        })
+    }
+
+    fn get_layout(&self, r: Request<GetLayoutRequest>) -> Call<'_, Layout> {
+        Box::pin(async move {
+            let inner = self.enter("get_layout")?;
+            let r = r.into_inner();
+            if r.epoch != 0
+                && inner
+                    .volumes
+                    .values()
+                    .any(|v| v.volume.id == r.volume && v.volume.attach_epoch != r.epoch)
+            {
+                return Err(refuse(MdsErrorKind::Fenced));
+            }
+            if r.live
+                && !inner
+                    .volumes
+                    .values()
+                    .any(|v| (v.volume.id, v.volume.layer) == (r.volume, r.layer))
+            {
+                return Err(refuse(MdsErrorKind::NotFound));
+            }
+            let range = (r.layer, r.first)..(r.layer, r.first + r.count);
+            let segment = |((_, index), copysets): (&(u64, u32), &Vec<u32>)| Segment {
+                index: *index,
+                copysets: copysets.clone(),
+            };
+            let segments = inner.layout.range(range).map(segment).collect();
+            reply(inner, "get_layout", Layout { layer: r.layer, segments, ..Default::default() })
+        })
+    }
+
+    fn allocate_segment(&self, r: Request<AllocateSegmentRequest>) -> Call<'_, Layout> {
+        Box::pin(async move {
+            let mut inner = self.enter("allocate_segment")?;
+            let r = r.into_inner();
+            let layout = inner.place(r.layer, r.index);
+            reply(inner, "allocate_segment", layout)
+        })
+    }
+
+    fn get_copysets(&self, r: Request<GetCopysetsRequest>) -> Call<'_, CopysetList> {
+        Box::pin(async move {
+            let inner = self.enter("get_copysets")?;
+            let addrs = self.shared.data.addrs();
+            let replica = |(id, addr): (&u32, &std::net::SocketAddr)| Replica {
+                replica: u64::from(*id),
+                chunkserver: *id,
+                addr: addr.to_string(),
+            };
+            let replicas: Vec<Replica> = addrs.iter().map(replica).collect();
+            let copyset =
+                |id: u32| Copyset { id, replicas: replicas.clone(), ..Default::default() };
+            let copysets = r.into_inner().ids.into_iter().map(copyset).collect();
+            reply(inner, "get_copysets", CopysetList { copysets })
+        })
+    }
+}
+
+impl NodeService for Node {}
+
+impl HealthService for Node {
+    fn cluster_status(&self, _: Request<Empty>) -> Call<'_, ClusterStatusReply> {
+        Box::pin(async move {
+            let inner = self.enter("cluster_status")?;
+            reply(inner, "cluster_status", ClusterStatusReply::default())
+        })
+    }
+
+    fn report_client(&self, _: Request<ClientReport>) -> Call<'_, ClientReportReply> {
+        Box::pin(async move { Ok(tonic::Response::new(ClientReportReply::default())) })
+    }
+}
+
+impl ChunkserverService for Node {}
+
+impl RecoveryService for Node {}
+
+impl TaskService for Node {}

@@ -29,7 +29,7 @@ use ogee_common::{clock, sim};
 use ogee_disk::{DataDir, MetaStore};
 use ogee_mds_machine::{MdsMachine, SharedRows};
 use ogee_proto::data::Role;
-use ogee_proto::mds::mds_server::MdsServer;
+use ogee_proto::grpc::MdsServer;
 use ogee_proto::net::{self, Address, Listener, Network, Stream};
 use ogee_proto::service_manager::notify_ready;
 use ogee_raft::{

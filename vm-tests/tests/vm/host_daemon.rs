@@ -78,7 +78,10 @@ impl Host<'_> {
 pub(crate) fn hook(folder: &Path) -> String {
     // libvirtd's user may not enter the folder of the build, which lies in somebody's home.
     let program = folder.join("ogee");
-    let mut copy = std::process::Command::new(concat!(env!("CARGO_MANIFEST_DIR"), "/../scripts/copy-program.sh"));
+    let mut copy = std::process::Command::new(concat!(
+        env!("CARGO_MANIFEST_DIR"),
+        "/../scripts/copy-program.sh"
+    ));
     let status = copy.arg(binary().expect("a built ogee")).arg(folder).status();
     assert!(status.expect("the script runs").success());
     let script = HOOK.replace("/run/ogee", &folder.display().to_string());

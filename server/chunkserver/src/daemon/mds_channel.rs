@@ -6,12 +6,11 @@
 use ogee_common::{rng, sim};
 use ogee_disk::DataDir;
 use ogee_proto::LEADER_METADATA;
-use ogee_proto::mds::mds_client::MdsClient;
+use ogee_proto::grpc::MdsStub;
 use ogee_proto::net::{Address, Network, channel};
 use parking_lot::Mutex;
 use std::sync::OnceLock;
 use std::time::Duration;
-use tonic::transport::Channel;
 use tonic::{Code, Response, Status};
 
 /// Name and maximum size of the address file.
@@ -31,7 +30,7 @@ pub(crate) struct MdsChannel {
     dir: OnceLock<DataDir>,
     pub(crate) network: Network,
     /// The client that worked last, with its address.
-    current: Mutex<Option<(Address, MdsClient<Channel>)>>,
+    current: Mutex<Option<(Address, MdsStub)>>,
 }
 
 impl MdsChannel {
@@ -77,11 +76,11 @@ impl MdsChannel {
         all
     }
 
-    fn client(&self, addr: &Address) -> Result<MdsClient<Channel>, Status> {
+    fn client(&self, addr: &Address) -> Result<MdsStub, Status> {
         let channel = channel(&self.network, &addr.to_string(), CALL_TIMEOUT);
         channel
             // A reply lists the pending tasks. If it were refused as too long, none would ever end.
-            .map(|channel| MdsClient::new(channel).max_decoding_message_size(usize::MAX))
+            .map(|channel| MdsStub::new(channel).with_unlimited_replies())
             .ok_or_else(|| Status::invalid_argument(format!("invalid address {addr}")))
     }
 
@@ -90,7 +89,7 @@ impl MdsChannel {
     pub(crate) async fn call<R: Clone, T, F>(
         &self,
         request: &R,
-        op: impl Fn(MdsClient<Channel>, R) -> F,
+        op: impl Fn(MdsStub, R) -> F,
     ) -> Result<T, Status>
     where
         F: Future<Output = Result<Response<T>, Status>>,

@@ -3,14 +3,13 @@
 //! Invariant: every call ends within its timeout. Connections are kept, one for each address.
 
 use super::own::OwnNode;
-use ogee_proto::mds::mds_client::MdsClient;
+use ogee_proto::grpc::MdsStub;
 use ogee_proto::mds::{JoinMdsReply, JoinMdsRequest, MeetMdsReply, MeetMdsRequest};
 use ogee_proto::net::{Address, Network, channel};
 use ogee_proto::{ERROR_METADATA, LEADER_METADATA, MdsErrorKind};
 use parking_lot::Mutex;
 use std::collections::{BTreeSet, HashMap, VecDeque};
 use std::time::Duration;
-use tonic::transport::Channel;
 use tonic::{Code, Status};
 
 /// A live node answers an identity probe immediately.
@@ -33,7 +32,7 @@ pub(crate) enum ProbeResult {
 #[derive(Debug)]
 pub(crate) struct Callers {
     pub(crate) network: Network,
-    clients: Mutex<HashMap<Address, MdsClient<Channel>>>,
+    clients: Mutex<HashMap<Address, MdsStub>>,
 }
 
 impl Callers {
@@ -41,12 +40,12 @@ impl Callers {
         Self { network, clients: Mutex::default() }
     }
 
-    fn client(&self, addr: &Address) -> Option<MdsClient<Channel>> {
+    fn client(&self, addr: &Address) -> Option<MdsStub> {
         let mut clients = self.clients.lock();
         if let Some(client) = clients.get(addr) {
             return Some(client.clone());
         }
-        let client = MdsClient::new(channel(&self.network, &addr.to_string(), MEET_TIMEOUT)?);
+        let client = MdsStub::new(channel(&self.network, &addr.to_string(), MEET_TIMEOUT)?);
         if clients.len() >= CLIENTS_MAX {
             clients.clear();
         }

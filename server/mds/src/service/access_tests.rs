@@ -17,7 +17,7 @@ use ogee_mds_machine::service_tasks::ServiceTaskCommand;
 use ogee_mds_machine::tenants::{self, TenantRow};
 use ogee_mds_machine::trash::TrashCommand;
 use ogee_proto::access::{Authority, CERTIFICATE_LIFE, Certificate, CopyUpRight, Holder, Ticket};
-use ogee_proto::mds::mds_server::Mds;
+use ogee_proto::grpc::services::*;
 use ogee_proto::mds::{self as m, CertificateLife};
 use ogee_proto::net::{Network, Peer, TlsConfig};
 use ogee_proto::{PRINCIPAL_METADATA, Work};
@@ -295,6 +295,13 @@ async fn cell(
         );
     }
     letters.replace("ofs", "yes")
+}
+
+#[test]
+fn every_call_of_the_protocol_is_served() {
+    for name in ogee_proto::grpc::methods::NAMES {
+        assert!(CALLS.iter().any(|(served, _)| served == name), "rpc.rs has no line for {name}");
+    }
 }
 
 #[tokio::test(start_paused = true)]

@@ -1,8 +1,8 @@
-//! Implements the gRPC trait, one line per call. A line begins with the subject and the method that
-//! handle the call.
+//! Implements the gRPC services, one line per call. A line begins with the subject and the method
+//! that handle the call.
 //!
 //! Each line names who may call, and how the request is checked against the caller's scope. So a
-//! call without a rule does not compile. `docs/internals/access-table.md` shows the outcome.
+//! call without a rule is not served. `docs/internals/access-table.md` shows the outcome.
 
 use super::subjects::Subjects;
 use crate::access::scope::ScopeCheck;
@@ -12,14 +12,15 @@ use crate::call::caller::Caller;
 use crate::call::error::Result;
 use crate::call::names;
 use crate::cluster::mds_nodes;
-use crate::memory::client_registry::EventStream;
 use crate::nodes::roster_store::RosterStore;
+use futures_util::{StreamExt, TryFutureExt};
 use ogee_common::name::id_text;
 use ogee_mds_machine::access;
 use ogee_mds_machine::refusal::CommandRefusal;
 use ogee_proto::MdsErrorKind;
 use ogee_proto::access::Role::{self, Admin, Host, Operator, Service, Storage, Viewer};
-use ogee_proto::mds::mds_server::Mds;
+use ogee_proto::grpc::services::*;
+use ogee_proto::grpc::{Call, ReplyStream};
 #[allow(clippy::wildcard_imports, reason = "the table names every message")]
 use ogee_proto::mds::*;
 use std::fmt::Debug;
@@ -74,6 +75,37 @@ const STORAGE: Rule = Rule { roles: &[Storage], ..REPORT };
 /// Checks a request against the caller's scope, and may narrow it. `None`: it names nothing that
 /// belongs to somebody, or only roles without a scope get this far.
 type Check<R> = Option<fn(&ScopeCheck<'_>, &mut R) -> Result<()>>;
+
+/// The check of a call whose handler leaves out what lies beyond the caller's scope.
+const fn filtered<R>() -> Check<R> {
+    None
+}
+
+struct CheckedRequest<'a, R> {
+    message: &'a mut R,
+    check: Check<R>,
+}
+
+/// A [`CheckedRequest`] of any type, so that [`MdsService::admit`] is compiled once.
+trait AnyRequest: Send {
+    fn message(&self) -> &dyn Debug;
+    fn has_check(&self) -> bool;
+    fn check(&mut self, scope: &ScopeCheck<'_>) -> Result<()>;
+}
+
+impl<R: Debug + Send> AnyRequest for CheckedRequest<'_, R> {
+    fn message(&self) -> &dyn Debug {
+        &self.message
+    }
+
+    fn has_check(&self) -> bool {
+        self.check.is_some()
+    }
+
+    fn check(&mut self, scope: &ScopeCheck<'_>) -> Result<()> {
+        self.check.map_or(Ok(()), |check| check(scope, self.message))
+    }
+}
 
 impl MdsService {
     fn check_role(&self, caller: &Caller, rule: Rule) -> Result<()> {
@@ -130,27 +162,24 @@ impl MdsService {
     }
 
     /// Applies a rule. Returns the call's line in the audit log, if it gets one.
-    async fn admit<R: Debug>(
+    async fn admit(
         &self,
         name: &'static str,
         rule: Rule,
-        check: Check<R>,
-        call: &mut Request<R>,
-    ) -> Result<(Arc<Caller>, Option<AuditLine>)> {
-        let caller = Caller::of(call, rule.is_audited)?;
+        caller: &Arc<Caller>,
+        request: &mut dyn AnyRequest,
+    ) -> Result<Option<AuditLine>> {
         if let Some(subjects) = &self.subjects {
             subjects.core.admission.turn(rule.priority).await;
         }
         let is_daemon = rule.roles.contains(&Storage)
             && caller.principal().is_none_or(|who| who.role == Storage);
         let line = (rule.is_audited && !is_daemon)
-            .then(|| AuditLine::begin(&caller, name, call.get_ref()));
-        let scope = self.scope_of(&caller, rule, check.is_some()).await;
-        let checked = scope.and_then(|scope| {
-            scope.zip(check).map_or(Ok(()), |(scope, check)| check(&scope, call.get_mut()))
-        });
-        let Err(error) = checked else { return Ok((caller, line)) };
-        let refusal = || AuditLine::begin(&caller, name, call.get_ref());
+            .then(|| AuditLine::begin(caller, name, &request.message()));
+        let scope = self.scope_of(caller, rule, request.has_check()).await;
+        let checked = scope.and_then(|scope| scope.map_or(Ok(()), |scope| request.check(&scope)));
+        let Err(error) = checked else { return Ok(line) };
+        let refusal = || AuditLine::begin(caller, name, &request.message());
         if let Some(line) = line.or_else(|| (error.kind() == MdsErrorKind::Denied).then(refusal)) {
             line.end(Some(&error));
         }
@@ -166,6 +195,9 @@ macro_rules! handler {
     (plain $service:ident $subject:ident $name:ident $call:ident) => {
         $service.subjects()?.$subject.$name($call.into_inner())
     };
+    (stream $service:ident $subject:ident $name:ident $call:ident) => {
+        $service.subjects()?.$subject.$name($call.into_inner()).map_ok(StreamExt::boxed)
+    };
     (bare $service:ident $subject:ident $name:ident $call:ident) => {
         $service.subjects()?.$subject.$name()
     };
@@ -174,171 +206,208 @@ macro_rules! handler {
     };
 }
 
-macro_rules! calls {
-    ($($kind:ident $subject:ident.$name:ident($request:ty) -> $reply:ty: $rule:ident, $check:expr;)+) => {
-        #[tonic::async_trait]
-        impl Mds for MdsService {
-            type WatchAttachStream = EventStream;
+#[cfg(test)]
+macro_rules! reply_text {
+    (stream $reply:ident) => {
+        format!("{:?}", $reply.metadata())
+    };
+    ($kind:ident $reply:ident) => {
+        format!("{:?}", $reply.into_inner())
+    };
+}
 
-            $(async fn $name(&self, mut call: Request<$request>) -> Result<Response<$reply>, Status> {
-                let check: Check<$request> = $check;
-                let (caller, line) = self.admit(stringify!($name), $rule, check, &mut call).await?;
-                let reply = caller.runs(handler!($kind self $subject $name call)).await;
-                if let Some(line) = line {
-                    line.end(reply.as_ref().err());
-                }
-                Ok(Response::new(reply?))
-            })+
-        }
+macro_rules! calls {
+    ($($service:ident {$(
+        $kind:ident $subject:ident.$name:ident($request:ty) -> $reply:ty: $rule:ident, $check:expr;
+    )+})+) => {
+        $(impl $service for MdsService {$(
+            fn $name(&self, mut call: Request<$request>) -> Call<'_, $reply> {
+                Box::pin(async move {
+                    let check: Check<$request> = $check;
+                    let caller = Caller::of(&call, $rule.is_audited)?;
+                    let mut request = CheckedRequest { message: call.get_mut(), check };
+                    let line = self.admit(stringify!($name), $rule, &caller, &mut request).await?;
+                    let reply = caller.runs(handler!($kind self $subject $name call)).await;
+                    if let Some(line) = line {
+                        line.end(reply.as_ref().err());
+                    }
+                    Ok(Response::new(reply?))
+                })
+            }
+        )+})+
 
         /// Every call, for the table of who may make it.
         #[cfg(test)]
-        pub(super) const CALLS: &[(&str, super::access_tests::Attempt)] = &[$(
+        pub(super) const CALLS: &[(&str, super::access_tests::Attempt)] = &[$($(
             (stringify!($name), |service, sample| Box::pin(async move {
                 let reply = service.$name(sample.request::<$request>()).await?;
-                Ok(format!("{:?}", reply.into_inner()))
+                Ok(reply_text!($kind reply))
             })),
-        )+];
+        )+)+];
     };
 }
 
 calls! {
-    // Managing volumes.
-    once volumes.create_volume(CreateVolumeRequest) -> Volume: MANAGE, Some(|c, r| c.path(&r.path));
-    once volumes.extend_volume(ExtendVolumeRequest) -> Volume: MANAGE, Some(|c, r| c.path(&r.path));
-    once volumes.set_volume_limits(SetVolumeLimitsRequest) -> Volume: MANAGE,
-        Some(|c, r| c.path(&r.path));
-    once volumes.set_labels(SetLabelsRequest) -> Empty: MANAGE, Some(|c, r| c.path(&r.path));
-    plain volumes.flatten_volume(FlattenVolumeRequest) -> Volume: MANAGE,
-        Some(|c, r| c.path(&r.path));
-    once snapshots.create_snapshot(CreateSnapshotRequest) -> Snapshot: MANAGE,
-        Some(|c, r| c.path(&r.path));
-    once snapshots.rollback_volume(RollbackVolumeRequest) -> Volume: MANAGE,
-        Some(|c, r| c.path(&r.path));
-    once takeovers.take_volume(TakeVolumeRequest) -> TakeVolumeReply: MANAGE,
-        Some(|c, r| c.path(&r.path));
-    once trash.trash_volume(TrashVolumeRequest) -> Trashed: MANAGE, Some(|c, r| c.path(&r.path));
-    once trash.trash_snapshot(DeleteSnapshotRequest) -> Trashed: MANAGE,
-        Some(|c, r| c.path(&r.path));
-    once members.assign_volume(AssignVolumeRequest) -> Withdrawn: MANAGE,
-        Some(|c, r| c.path(&r.path));
-    plain members.share_snapshot(ShareSnapshotRequest) -> Snapshot: MANAGE,
-        Some(|c, r| c.path(&r.path));
-    once volumes.rename_volume(RenameVolumeRequest) -> Volume: MANAGE,
-        Some(|c, r| c.paths([&r.path, &r.new_path]));
-    once groups.create_snapshot_group(CreateSnapshotGroupRequest) -> SnapshotGroup: MANAGE,
-        Some(|c, r| c.paths(r.members.iter().map(|member| &member.path)));
-    once snapshots.rollback_volumes(RollbackVolumesRequest) -> RollbackVolumesReply: MANAGE,
-        Some(|c, r| c.paths(r.members.iter().map(|member| &member.path)));
-    once snapshots.clone_volume(CloneVolumeRequest) -> Volume: MANAGE,
-        Some(|c, r| c.path(&r.new_path).and(c.source(&mut r.path, &mut r.source_snapshot)));
-    once trash.recover_trash(RecoverTrashRequest) -> RecoverTrashReply: MANAGE,
-        Some(|c, r| c.trash_item(r));
-    once lazy_volumes.create_lazy_volume(CreateLazyVolumeRequest) -> Volume: MANAGE,
-        Some(|c, _| c.all_volumes());
-    plain service_tasks.create_service_task(CreateServiceTaskRequest) -> ServiceTask: MANAGE,
-        Some(|c, r| c.new_task(r));
-    plain service_tasks.cancel_service_task(ServiceTaskRequest) -> ServiceTask: MANAGE,
-        Some(|c, r| c.own_task(r.id));
+    VolumeService {
+        once volumes.create_volume(CreateVolumeRequest) -> Volume: MANAGE,
+            Some(|c, r| c.path(&r.path));
+        once volumes.delete_volume(DeleteVolumeRequest) -> Empty: ADMIN, None;
+        once volumes.take_and_delete_volume(DeleteVolumeRequest) -> Trashed: ADMIN, None;
+        once volumes.rename_volume(RenameVolumeRequest) -> Volume: MANAGE,
+            Some(|c, r| c.paths([&r.path, &r.new_path]));
+        plain volumes.stat_volume(StatVolumeRequest) -> Volume: LOOK,
+            Some(|c, r| c.sharing(&r.path));
+        plain volumes.find_volume(FindVolumeRequest) -> Volume: LOOK,
+            Some(|c, r| c.sharing(&id_text(r.volume)));
+        plain volumes.list_volumes(ListVolumesRequest) -> ListVolumesReply: LOOK,
+            Some(|c, r| c.folder(&mut r.directory));
+        once volumes.extend_volume(ExtendVolumeRequest) -> Volume: MANAGE,
+            Some(|c, r| c.path(&r.path));
+        once volumes.set_volume_limits(SetVolumeLimitsRequest) -> Volume: MANAGE,
+            Some(|c, r| c.path(&r.path));
+        once volumes.set_labels(SetLabelsRequest) -> Empty: MANAGE, Some(|c, r| c.path(&r.path));
+        plain usage.get_space(GetSpaceRequest) -> Space: LOOK,
+            Some(|c, r| c.paths(Some(&r.path).filter(|path| !path.is_empty())));
+        once snapshots.create_snapshot(CreateSnapshotRequest) -> Snapshot: MANAGE,
+            Some(|c, r| c.path(&r.path));
+        once groups.create_snapshot_group(CreateSnapshotGroupRequest) -> SnapshotGroup: MANAGE,
+            Some(|c, r| c.paths(r.members.iter().map(|member| &member.path)));
+        plain snapshots.list_snapshots(ListSnapshotsRequest) -> ListSnapshotsReply: LOOK,
+            Some(|c, r| c.sharing(&r.path));
+        plain snapshots.list_all_snapshots(ListAllSnapshotsRequest) -> SnapshotPage: LOOK,
+            filtered();
+        once trash.delete_snapshot(DeleteSnapshotRequest) -> Empty: ADMIN, None;
+        once snapshots.clone_volume(CloneVolumeRequest) -> Volume: MANAGE,
+            Some(|c, r| c.path(&r.new_path).and(c.source(&mut r.path, &mut r.source_snapshot)));
+        once snapshots.rollback_volume(RollbackVolumeRequest) -> Volume: MANAGE,
+            Some(|c, r| c.path(&r.path));
+        once snapshots.rollback_volumes(RollbackVolumesRequest) -> RollbackVolumesReply: MANAGE,
+            Some(|c, r| c.paths(r.members.iter().map(|member| &member.path)));
+        plain volumes.flatten_volume(FlattenVolumeRequest) -> Volume: MANAGE,
+            Some(|c, r| c.path(&r.path));
+        once trash.trash_volume(TrashVolumeRequest) -> Trashed: MANAGE,
+            Some(|c, r| c.path(&r.path));
+        once trash.trash_snapshot(DeleteSnapshotRequest) -> Trashed: MANAGE,
+            Some(|c, r| c.path(&r.path));
+        bare trash.list_trash(Empty) -> TrashList: LOOK, filtered();
+        once trash.recover_trash(RecoverTrashRequest) -> RecoverTrashReply: MANAGE,
+            Some(|c, r| c.trash_item(r));
+        plain trash.purge_trash(PurgeTrashRequest) -> PurgeTrashReply: ADMIN, None;
+        plain trash.set_trash_time(SetTrashTimeRequest) -> Volume: ADMIN, None;
+        once lazy_volumes.create_lazy_volume(CreateLazyVolumeRequest) -> Volume: MANAGE,
+            Some(|c, _| c.all_volumes());
+        plain lazy_volumes.complete_backup_parent(CompleteBackupParentRequest) -> Empty: ADMIN,
+            None;
+        plain lazy_volumes.list_backup_parents(ListBackupParentsRequest) -> BackupParentList: LOOK,
+            filtered();
+    }
 
-    // Attaching. `get_ticket` checks the volume of the old ticket.
-    plain attaches.attach_volume(AttachVolumeRequest) -> AttachGrant: ATTACH,
-        Some(|c, r| c.attach(r));
-    plain attaches.detach_volume(DetachVolumeRequest) -> Empty: ATTACH, Some(|c, r| c.id(r.volume));
-    plain tickets.get_ticket(GetTicketRequest) -> SealedTicket: ATTACH, None;
-    plain attaches.watch_attach(WatchAttachRequest) -> EventStream: USE,
-        Some(|c, r| c.id(r.volume));
-    plain attaches.ack_quiesce(AckQuiesceRequest) -> Empty: USE, Some(|c, r| c.id(r.volume));
-    plain segments.allocate_segment(AllocateSegmentRequest) -> Layout: USE,
-        Some(|c, r| c.id(r.volume));
-    plain health.report_client(ClientReport) -> ClientReportReply: REPORT, None;
-    plain samples.report_io(ClientSample) -> Empty: USE, None;
+    AccessService {
+        plain members.invite(InviteRequest) -> InviteReply: ADMIN_IN_PERSON, None;
+        plain members.join(JoinRequest) -> Issued: INVITED, None;
+        bare members.renew_certificate(Empty) -> Issued: MEMBER, None;
+        plain members.revoke(RevokeRequest) -> Withdrawn: ADMIN_IN_PERSON, None;
+        bare members.list_members(Empty) -> MemberList: LOOK, Some(|c, _| c.all_volumes());
+        // The handler checks the volume of the old ticket.
+        plain tickets.get_ticket(GetTicketRequest) -> SealedTicket: ATTACH, None;
+        once members.assign_volume(AssignVolumeRequest) -> Withdrawn: MANAGE,
+            Some(|c, r| c.path(&r.path));
+        plain members.share_snapshot(ShareSnapshotRequest) -> Snapshot: MANAGE,
+            Some(|c, r| c.path(&r.path));
+        plain members.set_tenant(SetTenantRequest) -> Tenant: ADMIN, None;
+        once members.remove_tenant(RemoveTenantRequest) -> Empty: ADMIN, None;
+        bare members.list_tenants(Empty) -> TenantList: LOOK, filtered();
+    }
 
-    // Looking at volumes.
-    plain volumes.stat_volume(StatVolumeRequest) -> Volume: LOOK, Some(|c, r| c.sharing(&r.path));
-    plain samples.sample_io(SampleIoRequest) -> IoSample: LOOK, Some(|c, r| c.path(&r.path));
-    plain volumes.find_volume(FindVolumeRequest) -> Volume: LOOK,
-        Some(|c, r| c.sharing(&id_text(r.volume)));
-    plain volumes.list_volumes(ListVolumesRequest) -> ListVolumesReply: LOOK,
-        Some(|c, r| c.folder(&mut r.directory));
-    plain snapshots.list_snapshots(ListSnapshotsRequest) -> ListSnapshotsReply: LOOK,
-        Some(|c, r| c.sharing(&r.path));
-    plain segments.get_layout(GetLayoutRequest) -> Layout: LOOK, Some(|c, r| c.layout(r));
-    plain usage.get_space(GetSpaceRequest) -> Space: LOOK,
-        Some(|c, r| c.paths(Some(&r.path).filter(|path| !path.is_empty())));
-    plain service_tasks.stat_service_task(ServiceTaskRequest) -> ServiceTask: LOOK,
-        Some(|c, r| c.task(r.id));
+    TopologyService {
+        bare topology.list_chunkservers(Empty) -> ChunkserverList: LOOK, None;
+        plain moves.set_out(SetOutRequest) -> Empty: ADMIN, None;
+        plain moves.remove_chunkserver(RemoveChunkserverRequest) -> Empty: ADMIN_IN_PERSON, None;
+        plain salvages.declare_lost(DeclareLostRequest) -> DeclareLostReply: ADMIN_IN_PERSON, None;
+        once pools.create_pool(CreatePoolRequest) -> Pool: ADMIN, None;
+        once pools.set_pool(SetPoolRequest) -> Pool: ADMIN, None;
+        once pools.remove_pool(RemovePoolRequest) -> Empty: ADMIN, None;
+        bare pools.list_pools(Empty) -> PoolList: LOOK, None;
+        bare topology.list_copysets(Empty) -> CopysetList: LOOK, None;
+        bare moves.list_moves(Empty) -> MoveList: LOOK, None;
+        plain moves.pause_rebalance(PauseRebalanceRequest) -> Empty: ADMIN, None;
+        plain moves.limit_rebalance(LimitRebalanceRequest) -> Empty: ADMIN, None;
+        bare moves.show_rebalance(Empty) -> Rebalance: LOOK, None;
+        plain scrubs.order_scrub(OrderScrubRequest) -> OrderScrubReply: ADMIN, None;
+        bare scrubs.list_scrubs(Empty) -> ScrubList: LOOK, Some(|c, _| c.all_volumes());
+        plain upgrades.upgrade_cluster(UpgradeClusterRequest) -> ClusterVersions: LOOK,
+            Some(|c, r| c.admin_if(r.finalize));
+    }
 
-    // These handlers leave out what lies beyond the caller's scope.
-    plain snapshots.list_all_snapshots(ListAllSnapshotsRequest) -> SnapshotPage: LOOK, None;
-    bare trash.list_trash(Empty) -> TrashList: LOOK, None;
-    plain service_tasks.list_service_tasks(ListServiceTasksRequest) -> ServiceTaskList: LOOK, None;
-    plain schedules.list_schedules(ListSchedulesRequest) -> ScheduleList: LOOK, None;
-    bare members.list_tenants(Empty) -> TenantList: LOOK, None;
-    plain lazy_volumes.list_backup_parents(ListBackupParentsRequest) -> BackupParentList: LOOK,
-        None;
-    plain health.list_events(ListEventsRequest) -> EventList: LOOK, None;
-    bare health.cluster_status(Empty) -> ClusterStatusReply: LOOK, None;
-    plain upgrades.upgrade_cluster(UpgradeClusterRequest) -> ClusterVersions: LOOK,
-        Some(|c, r| c.admin_if(r.finalize));
+    AttachService {
+        plain attaches.attach_volume(AttachVolumeRequest) -> AttachGrant: ATTACH,
+            Some(|c, r| c.attach(r));
+        plain attaches.detach_volume(DetachVolumeRequest) -> Empty: ATTACH,
+            Some(|c, r| c.id(r.volume));
+        once takeovers.take_volume(TakeVolumeRequest) -> TakeVolumeReply: MANAGE,
+            Some(|c, r| c.path(&r.path));
+        stream attaches.watch_attach(WatchAttachRequest) -> ReplyStream<AttachEvent>: USE,
+            Some(|c, r| c.id(r.volume));
+        plain attaches.ack_quiesce(AckQuiesceRequest) -> Empty: USE, Some(|c, r| c.id(r.volume));
+        plain segments.get_layout(GetLayoutRequest) -> Layout: LOOK, Some(|c, r| c.layout(r));
+        plain segments.allocate_segment(AllocateSegmentRequest) -> Layout: USE,
+            Some(|c, r| c.id(r.volume));
+        plain topology.get_copysets(GetCopysetsRequest) -> CopysetList: LOOK, None;
+    }
 
-    // Looking at the cluster.
-    plain topology.get_copysets(GetCopysetsRequest) -> CopysetList: LOOK, None;
-    bare topology.list_chunkservers(Empty) -> ChunkserverList: LOOK, None;
-    bare pools.list_pools(Empty) -> PoolList: LOOK, None;
-    bare topology.list_copysets(Empty) -> CopysetList: LOOK, None;
-    bare moves.list_moves(Empty) -> MoveList: LOOK, None;
-    bare moves.show_rebalance(Empty) -> Rebalance: LOOK, None;
-    bare mds_nodes.list_mds_nodes(Empty) -> MdsNodeList: LOOK, None;
-    bare moves.list_orphans(Empty) -> OrphanList: LOOK, Some(|c, _| c.all_volumes());
-    bare scrubs.list_scrubs(Empty) -> ScrubList: LOOK, Some(|c, _| c.all_volumes());
-    plain health.check_stop(CheckStopRequest) -> CheckStopReply: LOOK, Some(|c, _| c.all_volumes());
-    bare members.list_members(Empty) -> MemberList: LOOK, Some(|c, _| c.all_volumes());
+    NodeService {
+        meet mds_nodes.meet_mds(MeetMdsRequest) -> MeetMdsReply: STORAGE, None;
+        plain mds_nodes.join_mds(JoinMdsRequest) -> JoinMdsReply: STORAGE, None;
+        bare mds_nodes.list_mds_nodes(Empty) -> MdsNodeList: LOOK, None;
+        plain mds_nodes.remove_mds_node(RemoveMdsNodeRequest) -> Empty: ADMIN_IN_PERSON, None;
+    }
 
-    // What cannot be undone, and running the cluster.
-    once volumes.delete_volume(DeleteVolumeRequest) -> Empty: ADMIN, None;
-    once volumes.take_and_delete_volume(DeleteVolumeRequest) -> Trashed: ADMIN, None;
-    once trash.delete_snapshot(DeleteSnapshotRequest) -> Empty: ADMIN, None;
-    plain trash.purge_trash(PurgeTrashRequest) -> PurgeTrashReply: ADMIN, None;
-    plain trash.set_trash_time(SetTrashTimeRequest) -> Volume: ADMIN, None;
-    plain schedules.set_schedule(SetScheduleRequest) -> Schedule: ADMIN, None;
-    plain schedules.delete_schedule(DeleteScheduleRequest) -> Empty: ADMIN, None;
-    plain lazy_volumes.complete_backup_parent(CompleteBackupParentRequest) -> Empty: ADMIN, None;
-    plain members.set_tenant(SetTenantRequest) -> Tenant: ADMIN, None;
-    once members.remove_tenant(RemoveTenantRequest) -> Empty: ADMIN, None;
-    once pools.create_pool(CreatePoolRequest) -> Pool: ADMIN, None;
-    once pools.set_pool(SetPoolRequest) -> Pool: ADMIN, None;
-    once pools.remove_pool(RemovePoolRequest) -> Empty: ADMIN, None;
-    plain moves.set_out(SetOutRequest) -> Empty: ADMIN, None;
-    plain moves.pause_rebalance(PauseRebalanceRequest) -> Empty: ADMIN, None;
-    plain moves.limit_rebalance(LimitRebalanceRequest) -> Empty: ADMIN, None;
-    plain scrubs.order_scrub(OrderScrubRequest) -> OrderScrubReply: ADMIN, None;
-    plain moves.remove_chunkserver(RemoveChunkserverRequest) -> Empty: ADMIN_IN_PERSON, None;
-    plain salvages.declare_lost(DeclareLostRequest) -> DeclareLostReply: ADMIN_IN_PERSON, None;
-    plain mds_nodes.remove_mds_node(RemoveMdsNodeRequest) -> Empty: ADMIN_IN_PERSON, None;
-    plain moves.delete_orphan(Orphan) -> Empty: ADMIN_IN_PERSON, None;
-    plain recovery.gather_recovery(GatherRecoveryRequest) -> RecoveryState: ADMIN_IN_PERSON, None;
-    plain recovery.finish_recovery(FinishRecoveryRequest) -> RecoveryResult: ADMIN_IN_PERSON, None;
-    plain members.invite(InviteRequest) -> InviteReply: ADMIN_IN_PERSON, None;
-    plain members.revoke(RevokeRequest) -> Withdrawn: ADMIN_IN_PERSON, None;
+    HealthService {
+        bare health.cluster_status(Empty) -> ClusterStatusReply: LOOK, filtered();
+        plain health.list_events(ListEventsRequest) -> EventList: LOOK, filtered();
+        plain health.check_stop(CheckStopRequest) -> CheckStopReply: LOOK,
+            Some(|c, _| c.all_volumes());
+        plain health.report_client(ClientReport) -> ClientReportReply: REPORT, None;
+        plain samples.sample_io(SampleIoRequest) -> IoSample: LOOK, Some(|c, r| c.path(&r.path));
+        plain samples.report_io(ClientSample) -> Empty: USE, None;
+    }
 
-    // Certificates.
-    plain members.join(JoinRequest) -> Issued: INVITED, None;
-    bare members.renew_certificate(Empty) -> Issued: MEMBER, None;
+    ChunkserverService {
+        plain registrar.register_chunkserver(RegisterChunkserverRequest) -> RegisterChunkserverReply:
+            STORAGE, None;
+        plain heartbeats.heartbeat(HeartbeatRequest) -> HeartbeatReply: STORAGE, None;
+        plain salvages.list_salvage_tasks(SalvageTasksRequest) -> SalvageTasks: STORAGE, None;
+    }
 
-    // Daemons.
-    plain service_tasks.take_service_task(TakeServiceTaskRequest) -> TakeServiceTaskReply: WORKER,
-        None;
-    plain service_tasks.renew_service_task(RenewServiceTaskRequest) -> ServiceTask: WORKER, None;
-    plain service_tasks.note_service_task(NoteServiceTaskRequest) -> ServiceTask: WORKER, None;
-    plain service_tasks.end_service_task(EndServiceTaskRequest) -> ServiceTask: WORKER, None;
-    plain copies.copy_metadata(CopyMetadataRequest) -> CopyMetadataReply: METADATA, None;
-    plain recovery.offer_copy(CopyPiece) -> OfferCopyReply: METADATA, None;
-    plain registrar.register_chunkserver(RegisterChunkserverRequest) -> RegisterChunkserverReply:
-        STORAGE, None;
-    plain heartbeats.heartbeat(HeartbeatRequest) -> HeartbeatReply: STORAGE, None;
-    plain recovery.report_to_recovery(RecoveryFacts) -> Empty: STORAGE, None;
-    plain salvages.list_salvage_tasks(SalvageTasksRequest) -> SalvageTasks: STORAGE, None;
-    plain mds_nodes.join_mds(JoinMdsRequest) -> JoinMdsReply: STORAGE, None;
-    meet mds_nodes.meet_mds(MeetMdsRequest) -> MeetMdsReply: STORAGE, None;
+    RecoveryService {
+        bare moves.list_orphans(Empty) -> OrphanList: LOOK, Some(|c, _| c.all_volumes());
+        plain moves.delete_orphan(Orphan) -> Empty: ADMIN_IN_PERSON, None;
+        plain copies.copy_metadata(CopyMetadataRequest) -> CopyMetadataReply: METADATA, None;
+        plain recovery.gather_recovery(GatherRecoveryRequest) -> RecoveryState: ADMIN_IN_PERSON,
+            None;
+        plain recovery.report_to_recovery(RecoveryFacts) -> Empty: STORAGE, None;
+        plain recovery.offer_copy(CopyPiece) -> OfferCopyReply: METADATA, None;
+        plain recovery.finish_recovery(FinishRecoveryRequest) -> RecoveryResult: ADMIN_IN_PERSON,
+            None;
+    }
+
+    TaskService {
+        plain service_tasks.create_service_task(CreateServiceTaskRequest) -> ServiceTask: MANAGE,
+            Some(|c, r| c.new_task(r));
+        plain service_tasks.stat_service_task(ServiceTaskRequest) -> ServiceTask: LOOK,
+            Some(|c, r| c.task(r.id));
+        plain service_tasks.list_service_tasks(ListServiceTasksRequest) -> ServiceTaskList: LOOK,
+            filtered();
+        plain service_tasks.cancel_service_task(ServiceTaskRequest) -> ServiceTask: MANAGE,
+            Some(|c, r| c.own_task(r.id));
+        plain service_tasks.take_service_task(TakeServiceTaskRequest) -> TakeServiceTaskReply:
+            WORKER, None;
+        plain service_tasks.renew_service_task(RenewServiceTaskRequest) -> ServiceTask: WORKER,
+            None;
+        plain service_tasks.note_service_task(NoteServiceTaskRequest) -> ServiceTask: WORKER, None;
+        plain service_tasks.end_service_task(EndServiceTaskRequest) -> ServiceTask: WORKER, None;
+        plain schedules.set_schedule(SetScheduleRequest) -> Schedule: ADMIN, None;
+        plain schedules.delete_schedule(DeleteScheduleRequest) -> Empty: ADMIN, None;
+        plain schedules.list_schedules(ListSchedulesRequest) -> ScheduleList: LOOK, filtered();
+    }
 }

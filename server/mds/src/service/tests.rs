@@ -21,7 +21,7 @@ use ogee_mds_machine::row::{
 };
 use ogee_mds_machine::{MdsMachine, SharedRows, attach, version};
 use ogee_proto::MdsErrorKind;
-use ogee_proto::mds::mds_server::Mds as _;
+use ogee_proto::grpc::services::*;
 use ogee_proto::mds::{
     AttachVolumeRequest, CreateSnapshotGroupRequest, CreateSnapshotRequest, FinishRecoveryRequest,
     RollbackVolumeRequest, StatVolumeRequest,

@@ -6,7 +6,7 @@ use futures_util::FutureExt as _;
 use ogee_common::limits::HEARTBEAT_INTERVAL;
 use ogee_mds::{MdsConfig, MdsError, PeerConfig};
 use ogee_proto::data::PROTOCOL_MAX;
-use ogee_proto::mds::mds_client::MdsClient;
+use ogee_proto::grpc::MdsStub;
 use ogee_proto::mds::{self as m, layer_task::Kind};
 use ogee_proto::net::{Network, channel};
 use ogee_proto::{ERROR_METADATA, LEADER_METADATA, MdsErrorKind};
@@ -22,11 +22,10 @@ use tempfile::TempDir;
 use tokio::sync::oneshot;
 use tokio::task::JoinHandle;
 use tonic::Status;
-use tonic::transport::Channel;
 
 pub(crate) const GIB: u64 = 1 << 30;
 
-pub(crate) type Client = MdsClient<Channel>;
+pub(crate) type Client = MdsStub;
 
 /// A node in its own simulated process.
 pub(crate) struct Node {
@@ -164,7 +163,7 @@ pub(crate) const REBUILD_AFTER_SECONDS: u32 = 8;
 
 pub(crate) fn client(addr: SocketAddr) -> Client {
     let channel = channel(&Network::default(), &addr.to_string(), Duration::from_secs(2));
-    MdsClient::new(channel.expect("a valid address"))
+    MdsStub::new(channel.expect("a valid address"))
 }
 
 pub(crate) fn copy_folder(from: &Path, to: &Path) {

@@ -444,7 +444,7 @@ async fn a_cluster_warns_of_old_certificates_and_comes_back_after_their_end() ->
     wait::for_value_async("the warning", async || {
         let leader = cluster.daemon(&cluster.mds_leader().ok()?).ok()?.addr.to_string();
         let channel = channel(&host.network, &leader, wait::WATCHDOG)?;
-        m::mds_client::MdsClient::new(channel).report_client(report.clone()).await.ok()?;
+        ogee_proto::grpc::MdsStub::new(channel).report_client(report.clone()).await.ok()?;
         run(&cluster, "status")
             .ok()?
             .contains("the certificate of host:hv1 is not being renewed")

@@ -4,14 +4,13 @@ use crate::World;
 use anyhow::{Result, bail};
 use ogee_common::limits::{MDS_ATTEMPT_TIMEOUT, MDS_CALL_TIMEOUT};
 use ogee_common::{clock, rng};
-use ogee_proto::mds::mds_client::MdsClient;
+use ogee_proto::grpc::MdsStub;
 use ogee_proto::net::{Network, channel};
 use ogee_proto::{ERROR_METADATA, LEADER_METADATA, REQUEST_METADATA};
 use ogee_test_support::wait::WATCHDOG;
 use parking_lot::Mutex;
 use std::sync::Arc;
 use std::time::Duration;
-use tonic::transport::Channel;
 use tonic::{Code, Request, Response, Status};
 
 const RETRY_PAUSE: Duration = Duration::from_millis(400);
@@ -28,13 +27,13 @@ pub(crate) struct Link {
     pub(crate) world: Arc<World>,
     attempt_timeout: Duration,
     /// How often it has moved on to the next node, and its connection there.
-    current: Mutex<(usize, MdsClient<Channel>)>,
+    current: Mutex<(usize, MdsStub)>,
 }
 
-fn connect(world: &World, turn: usize) -> (usize, MdsClient<Channel>) {
+fn connect(world: &World, turn: usize) -> (usize, MdsStub) {
     let addr = world.ports[turn % world.ports.len()].addr.to_string();
     let channel = channel(&Network::default(), &addr, MDS_ATTEMPT_TIMEOUT).expect("an address");
-    (turn, MdsClient::new(channel))
+    (turn, MdsStub::new(channel))
 }
 
 fn is_final(status: &Status) -> bool {
@@ -53,7 +52,7 @@ impl Link {
         &self,
         name: &'static str,
         message: R,
-        attempt: impl Fn(MdsClient<Channel>, Request<R>) -> F,
+        attempt: impl Fn(MdsStub, Request<R>) -> F,
     ) -> Result<T> {
         let began = clock::now();
         let limit = if self.world.args.outcomes_only { WATCHDOG } else { MDS_CALL_TIMEOUT };

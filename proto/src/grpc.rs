@@ -1,0 +1,243 @@
+//! Stubs for the gRPC services of the MDS: [`MdsStub`] calls them, and [`MdsServer`] serves the
+//! traits in [`services`]. `build.rs` lists their methods from `protos/`.
+//!
+//! tonic's own stubs instantiate its whole stack for each of about a hundred methods, in every
+//! crate that uses them. These hand encoded messages to tonic, so all of it is compiled once, here.
+//! On the wire it is ordinary gRPC.
+
+use crate::mds;
+use bytes::{Buf, BufMut, Bytes};
+use futures_util::future::BoxFuture;
+use futures_util::stream::BoxStream;
+use std::convert::Infallible;
+use std::marker::PhantomData;
+use std::sync::Arc;
+use std::task::{Context, Poll};
+use tonic::body::Body;
+use tonic::codec::{Codec, DecodeBuf, Decoder, EncodeBuf, Encoder};
+use tonic::codegen::http::{self, uri::PathAndQuery};
+use tonic::transport::Channel;
+use tonic::{IntoRequest, Request, Response, Status, Streaming};
+use tonic_prost::ProstCodec;
+use tower::service_fn;
+
+/// A call in progress, whose reply is a `T`.
+pub type Call<'a, T> = BoxFuture<'a, Result<Response<T>, Status>>;
+/// The replies that a server sends to a streaming call.
+pub type ReplyStream<T> = BoxStream<'static, Result<T, Status>>;
+
+/// A request or reply. Unlike prost's methods, these are not generic.
+pub trait RpcMessage: Sized {
+    /// The message in protobuf's encoding.
+    fn to_bytes(&self) -> Bytes;
+    /// The reverse. Fails with `INTERNAL` if the bytes are malformed, as gRPC asks.
+    fn from_bytes(bytes: Bytes) -> Result<Self, Status>;
+}
+
+/// A method with one request `Q` and one reply `A`. They are all in [`methods`].
+#[derive(Debug)]
+pub struct Method<Q, A> {
+    /// In snake case.
+    pub name: &'static str,
+    /// `/package.Service/Method`.
+    pub path: &'static str,
+    messages: PhantomData<fn(Q) -> A>,
+}
+
+/// Calls one MDS node, once for each call. Finding the leader and retrying is up to the caller.
+#[derive(Debug, Clone)]
+pub struct MdsStub(tonic::client::Grpc<Channel>);
+
+impl MdsStub {
+    /// A stub that accepts replies of up to 4 MiB.
+    pub fn new(channel: Channel) -> Self {
+        Self(tonic::client::Grpc::new(channel))
+    }
+
+    /// Accepts replies of any length.
+    #[must_use]
+    pub fn with_unlimited_replies(self) -> Self {
+        Self(self.0.max_decoding_message_size(usize::MAX))
+    }
+
+    /// Calls the method at [`Method::path`] with an encoded request.
+    pub fn call_encoded(&mut self, path: &'static str, request: Request<Bytes>) -> Call<'_, Bytes> {
+        Box::pin(async move {
+            self.ready().await?;
+            self.0.unary(request, PathAndQuery::from_static(path), Verbatim).await
+        })
+    }
+
+    async fn ready(&mut self) -> Result<(), Status> {
+        let ready = self.0.ready().await;
+        ready.map_err(|error| Status::unknown(format!("Service was not ready: {error}")))
+    }
+}
+
+/// Serves all services of the MDS. Give it to tonic's `Server`. Requests may have up to 4 MiB.
+#[derive(Clone)]
+pub struct MdsServer(Arc<dyn AllServices>);
+
+impl MdsServer {
+    /// Passes each call on to `services`.
+    pub fn new(services: impl AllServices) -> Self {
+        Self(Arc::new(services))
+    }
+}
+
+impl tower::Service<http::Request<Body>> for MdsServer {
+    type Response = http::Response<Body>;
+    type Error = Infallible;
+    type Future = BoxFuture<'static, Result<Self::Response, Infallible>>;
+
+    fn poll_ready(&mut self, _: &mut Context<'_>) -> Poll<Result<(), Infallible>> {
+        Poll::Ready(Ok(()))
+    }
+
+    fn call(&mut self, request: http::Request<Body>) -> Self::Future {
+        let services = self.0.clone();
+        Box::pin(async move { Ok(route(&*services, request).await) })
+    }
+}
+
+/// Decodes a request, runs its method and encodes the reply.
+type Handler = fn(&dyn AllServices, Request<Bytes>) -> Call<'_, Bytes>;
+
+/// The codec for messages that are encoded already.
+struct Verbatim;
+
+impl Codec for Verbatim {
+    type Encode = Bytes;
+    type Decode = Bytes;
+    type Encoder = Self;
+    type Decoder = Self;
+
+    fn encoder(&mut self) -> Self {
+        Self
+    }
+
+    fn decoder(&mut self) -> Self {
+        Self
+    }
+}
+
+impl Encoder for Verbatim {
+    type Item = Bytes;
+    type Error = Status;
+
+    fn encode(&mut self, message: Bytes, out: &mut EncodeBuf<'_>) -> Result<(), Status> {
+        out.put_slice(&message);
+        Ok(())
+    }
+}
+
+impl Decoder for Verbatim {
+    type Item = Bytes;
+    type Error = Status;
+
+    fn decode(&mut self, message: &mut DecodeBuf<'_>) -> Result<Option<Bytes>, Status> {
+        Ok(Some(message.copy_to_bytes(message.remaining())))
+    }
+}
+
+fn unsupported<T>() -> Call<'static, T> {
+    Box::pin(async { Err(Status::unimplemented("")) })
+}
+
+macro_rules! messages {
+    ($($message:ident)+) => {$(
+        impl RpcMessage for mds::$message {
+            fn to_bytes(&self) -> Bytes {
+                prost::Message::encode_to_vec(self).into()
+            }
+
+            fn from_bytes(bytes: Bytes) -> Result<Self, Status> {
+                prost::Message::decode(bytes).map_err(|error| Status::internal(error.to_string()))
+            }
+        }
+    )+};
+}
+
+macro_rules! services {
+    ($($service:ident {
+        unary { $($name:ident $path:literal $request:ident $reply:ident;)* }
+        streaming { $($stream:ident $stream_path:literal $stream_request:ident $item:ident;)* }
+    })+) => {
+        /// One trait for each service; `protos/` describes the methods. A method that a server does
+        /// not implement answers `UNIMPLEMENTED`.
+        #[allow(missing_docs)]
+        pub mod services {
+            use super::{Call, ReplyStream, Request, mds, unsupported};
+
+            $(pub trait $service {
+                $(fn $name(&self, _: Request<mds::$request>) -> Call<'_, mds::$reply> {
+                    unsupported()
+                })*
+                $(fn $stream(
+                    &self,
+                    _: Request<mds::$stream_request>,
+                ) -> Call<'_, ReplyStream<mds::$item>> {
+                    unsupported()
+                })*
+            })+
+        }
+
+        /// Whatever implements all [`services`].
+        pub trait AllServices: $(services::$service +)+ Send + Sync + 'static {}
+        impl<T: $(services::$service +)+ Send + Sync + 'static> AllServices for T {}
+
+        /// The [`Method`]s, under the names of their functions.
+        #[allow(missing_docs, non_upper_case_globals)]
+        pub mod methods {
+            use super::{Method, PhantomData, mds};
+
+            $($(pub const $name: Method<mds::$request, mds::$reply> =
+                Method { name: stringify!($name), path: $path, messages: PhantomData };)*)+
+
+            /// The names of all methods, also of those that stream.
+            pub const NAMES: &[&str] = &[$($(stringify!($name),)* $(stringify!($stream),)*)+];
+        }
+
+        #[allow(missing_docs)]
+        impl MdsStub {$(
+            $(pub async fn $name(
+                &mut self,
+                request: impl IntoRequest<mds::$request>,
+            ) -> Result<Response<mds::$reply>, Status> {
+                let request = request.into_request().map(|message| message.to_bytes());
+                let (metadata, reply, extensions) =
+                    self.call_encoded($path, request).await?.into_parts();
+                Ok(Response::from_parts(metadata, RpcMessage::from_bytes(reply)?, extensions))
+            })*
+            $(pub async fn $stream(
+                &mut self,
+                request: impl IntoRequest<mds::$stream_request>,
+            ) -> Result<Response<Streaming<mds::$item>>, Status> {
+                self.ready().await?;
+                let path = PathAndQuery::from_static($stream_path);
+                self.0.server_streaming(request.into_request(), path, ProstCodec::default()).await
+            })*
+        )+}
+
+        async fn route(all: &dyn AllServices, request: http::Request<Body>) -> http::Response<Body> {
+            let handler: Handler = match request.uri().path() {
+                $($($path => |all, request| Box::pin(async move {
+                    let (metadata, extensions, bytes) = request.into_parts();
+                    let message = RpcMessage::from_bytes(bytes)?;
+                    let reply = all.$name(Request::from_parts(metadata, extensions, message)).await?;
+                    Ok(reply.map(|message| message.to_bytes()))
+                }),)*)+
+                $($($stream_path => {
+                    let mut grpc = tonic::server::Grpc::new(ProstCodec::default());
+                    let method = service_fn(|request| all.$stream(request));
+                    return grpc.server_streaming(method, request).await;
+                })*)+
+                _ => return Status::unimplemented("").into_http(),
+            };
+            let method = service_fn(|request| handler(all, request));
+            tonic::server::Grpc::new(Verbatim).unary(method, request).await
+        }
+    };
+}
+
+include!(concat!(env!("OUT_DIR"), "/services.rs"));
