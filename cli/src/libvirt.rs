@@ -7,9 +7,9 @@
 use crate::{Context, Result};
 use clap::{Args, ValueEnum};
 use ogee_cli_support::fail::{self, OnFile, OrError};
-use ogee_common::limits::VHOST_QUEUES_MAX;
 use ogee_common::name::VolumeRef;
 use ogee_common::size::parse_bytes;
+use ogee_vhost_blk::limits::VHOST_QUEUES_MAX;
 use ogee_vhost_blk::{
     LIBVIRT_MEMORY_BACKING, LibvirtDisk, LibvirtDomain, LibvirtError, NUM_QUEUES_DEFAULT,
     SOCKET_PATH_BYTES_MAX, VirtType,

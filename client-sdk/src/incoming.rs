@@ -35,15 +35,14 @@ use crate::block_device::{
     SnapshotPosition,
 };
 use crate::cluster::Cluster;
+use crate::limits::{RETRY_BACKOFF_MAX, RETRY_BACKOFF_MIN};
 use crate::mds_client::MdsCallError;
 use crate::volume::{DetachError, Volume, serial as own_serial};
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use ogee_common::backoff::Backoff;
 use ogee_common::id::{LayerId, VolumeId};
-use ogee_common::limits::{
-    PAGE_BYTES, RETRY_BACKOFF_MAX, RETRY_BACKOFF_MIN, SECTOR_BYTES, VOLUME_BYTES_MAX,
-};
+use ogee_common::limits::{PAGE_BYTES, SECTOR_BYTES, VOLUME_BYTES_MAX};
 use ogee_common::name::{VolumePath, VolumeRef};
 use ogee_proto::MdsErrorKind;
 use ogee_proto::mds::StatVolumeRequest;

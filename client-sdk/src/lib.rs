@@ -6,7 +6,7 @@
 //! Used by vhost-blk, nbd, snapclone and the command line. `docs/internals/invariants.md` lists the
 //! invariants. The arguments for them are in `session.rs` (order of retries),
 //! `attachment/admission.rs` (exact snapshots), `attachment/fence.rs` (one writer) and
-//! `limits/token_bucket.rs` (limits).
+//! `qos/token_bucket.rs` (limits).
 //!
 //! Large async functions return a boxed future. Otherwise every crate that awaits one would compile
 //! it again.
@@ -23,7 +23,7 @@
 //! | `session` | one thread's connections to chunkservers |
 //! | `cluster` | the state and the background tasks of one client |
 //! | `mds_calls`, `mds_client` | calls to the MDS |
-//! | `block_device`, `limits`, `stats` and the rest | shared types |
+//! | `block_device`, `qos`, `stats` and the rest | shared types |
 
 mod any_device;
 mod attachment;
@@ -37,11 +37,12 @@ pub mod discovery;
 mod extent_walk;
 mod failure;
 mod incoming;
-mod limits;
+pub mod limits;
 mod mds_calls;
 mod mds_client;
 mod memory;
 mod path;
+mod qos;
 mod session;
 mod standby;
 mod stats;

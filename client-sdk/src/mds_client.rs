@@ -6,13 +6,11 @@
 //! the control thread, so any runtime can await them.
 
 use crate::control::AbortOnDrop;
+use crate::limits::{RETRY_BACKOFF_MAX, RETRY_BACKOFF_MIN};
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use ogee_common::backoff::Backoff;
-use ogee_common::limits::{
-    MDS_ATTEMPT_TIMEOUT, MDS_CALL_TIMEOUT, MDS_NODES_MAX, MDS_SLOW_ATTEMPT_TIMEOUT,
-    RETRY_BACKOFF_MAX, RETRY_BACKOFF_MIN,
-};
+use ogee_common::limits::{MDS_ATTEMPT_TIMEOUT, MDS_CALL_TIMEOUT, MDS_NODES_MAX, QUIESCE_TIMEOUT};
 use ogee_common::{clock, rng};
 use ogee_proto::access::Principal;
 use ogee_proto::grpc::{Call, MdsStub, Method, RpcMessage};
@@ -28,6 +26,11 @@ use tokio::runtime::Handle;
 use tonic::metadata::MetadataMap;
 use tonic::transport::Channel;
 use tonic::{Code, Extensions, Request, Status, Streaming};
+
+/// Timeout for one attempt of an MDS call that may quiesce a client or build a pool.
+const MDS_SLOW_ATTEMPT_TIMEOUT: Duration = Duration::from_secs(8);
+const _: () = assert!(MDS_SLOW_ATTEMPT_TIMEOUT.as_millis() > QUIESCE_TIMEOUT.as_millis());
+const _: () = assert!(MDS_CALL_TIMEOUT.as_millis() > MDS_SLOW_ATTEMPT_TIMEOUT.as_millis());
 
 /// Redirects followed without a pause; more means that the group is electing.
 const REDIRECTS_MAX: u32 = 3;

@@ -22,12 +22,12 @@ use crate::block_device::{
     SnapshotPosition,
 };
 use crate::cluster::Cluster;
+use crate::limits::{RETRY_BACKOFF_MAX, RETRY_BACKOFF_MIN};
 use crate::volume::Volume;
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use ogee_common::backoff::Backoff;
 use ogee_common::id::{LayerId, VolumeId};
-use ogee_common::limits::{RETRY_BACKOFF_MAX, RETRY_BACKOFF_MIN};
 use ogee_common::name::VolumeRef;
 use std::sync::{Arc, OnceLock};
 use tokio::sync::watch;

@@ -19,12 +19,12 @@ use crate::block_device::{
 };
 use crate::cluster::Cluster;
 use crate::failure::IoFailure;
-use crate::limits::token_bucket::Lane;
 use crate::mds_client::MdsCallError;
 use crate::path::attempt::DataPath;
 use crate::path::extents::extents;
 use crate::path::io::{self, LEN_MAX, check_range};
 use crate::path::space::VolumeSpace;
+use crate::qos::token_bucket::Lane;
 use crate::session::ClientSession;
 use crate::stats::{IoKind, OpTimer, VolumeStats};
 use crate::volume::open::OpenedVolume;

@@ -12,6 +12,7 @@
 
 mod api;
 mod curve;
+pub mod limits;
 mod listen;
 mod page;
 mod snapclone_daemon;

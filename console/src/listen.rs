@@ -1,9 +1,9 @@
 //! Serves a router over HTTP/1.1, on TCP with optional TLS or on a UNIX socket.
 //!
-//! Invariants: at most [`API_CONNECTIONS_MAX`] connections are served at once; others wait in the
+//! Invariants: at most `API_CONNECTIONS_MAX` connections are served at once; others wait in the
 //! kernel's backlog, and replace those that are idle. A client that does not send its request
 //! headers in time is disconnected. At shutdown the listener closes, and requests in flight get
-//! [`API_SHUTDOWN_TIMEOUT`] to finish.
+//! `API_SHUTDOWN_TIMEOUT` to finish.
 
 use axum::Router;
 use futures_util::future::BoxFuture;
@@ -11,9 +11,6 @@ use hyper::server::conn::http1;
 use hyper::service::service_fn;
 use hyper_util::rt::{TokioIo, TokioTimer};
 use ogee_common::clock::{self, Instant};
-use ogee_common::limits::{
-    API_CONNECTIONS_MAX, API_HEAD_BYTES_MAX, API_HEAD_TIMEOUT, API_IDLE_GRACE, API_SHUTDOWN_TIMEOUT,
-};
 use ogee_proto::net::{Address, ClientProof, ServerTls, TlsError};
 use ogee_proto::unix_socket::{BoundSocket, SocketError};
 use ogee_snapclone::service::ListenAddr;
@@ -27,6 +24,19 @@ use tokio::net::{TcpListener, UnixListener};
 use tokio::sync::watch;
 use tokio::task::{AbortHandle, JoinSet};
 use tower::ServiceExt;
+
+/// Bytes of the head of a request to snapclone's API: a path of `PATH_BYTES_MAX` bytes,
+/// percent-encoded, and a token.
+const API_HEAD_BYTES_MAX: usize = 32 << 10;
+/// Connections that one listener of snapclone's API serves at once; more wait in the kernel's
+/// queue.
+const API_CONNECTIONS_MAX: usize = 256;
+/// At that limit, a connection that has had no request for this long gives way to a new one.
+const API_IDLE_GRACE: Duration = Duration::from_secs(1);
+/// Timeout for receiving the head of an API request.
+const API_HEAD_TIMEOUT: Duration = Duration::from_secs(15);
+/// How long a stopping snapclone waits for API requests in flight.
+const API_SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Only the owner and group may connect to a UNIX socket.
 const SOCKET_MODE: u32 = 0o660;

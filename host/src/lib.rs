@@ -5,6 +5,7 @@
 //! boxed futures, so that their code is compiled here and not again in each caller.
 
 mod error;
+mod limits;
 pub mod mds_error;
 pub mod nbd;
 pub mod open;

@@ -1,16 +1,21 @@
 //! The client of the vhost daemon's control socket.
 //!
-//! A reply is limited to [`VHOST_CONTROL_REPLY_BYTES_MAX`] bytes and must arrive within
-//! [`VHOST_CONTROL_REPLY_LIMIT`]. A timeout does not cancel the request in the daemon.
+//! A reply is limited to `VHOST_CONTROL_REPLY_BYTES_MAX` bytes and must arrive within
+//! `VHOST_CONTROL_REPLY_LIMIT`. A timeout does not cancel the request in the daemon.
 
 use crate::error::{HostError, Result};
+use crate::limits::VHOST_CONTROL_REPLY_BYTES_MAX;
 use crate::vhost::protocol::{Reply, Request, parse_reply, request_line};
 use futures_util::future::BoxFuture;
-use ogee_common::limits::{VHOST_CONTROL_REPLY_BYTES_MAX, VHOST_CONTROL_REPLY_LIMIT};
 use std::io::{self, ErrorKind as IoKind};
 use std::path::Path;
+use std::time::Duration;
 use tokio::io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader};
 use tokio::net::UnixStream;
+
+/// Timeout for a reply on a control socket. The slowest case is an attach or detach while the MDS
+/// has no leader.
+const VHOST_CONTROL_REPLY_LIMIT: Duration = Duration::from_secs(60);
 
 /// Sends one request to the daemon and returns its reply.
 pub fn ask(control: &Path, request: Request) -> BoxFuture<'_, Result<Reply>> {

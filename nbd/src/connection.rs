@@ -14,12 +14,15 @@ use crate::stream::Stream;
 use crate::transmission::Transmission;
 use bytes::BytesMut;
 use ogee_client::BlockDevice;
-use ogee_common::limits::NBD_LINGER;
 use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::sync::{Semaphore, watch};
+
+/// After its last reply a stopping NBD server waits this long for the client to close, so that the
+/// reply is not lost.
+const NBD_LINGER: Duration = Duration::from_secs(1);
 
 /// Minimum read size, so that one read gets the first options and reveals plaintext after STARTTLS.
 /// Plaintext that arrives later breaks the TLS handshake.

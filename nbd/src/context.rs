@@ -6,9 +6,9 @@
 //! all connections to a server; adjacent extents with equal flags are merged.
 
 use crate::handshake::ExportInfo;
+use crate::limits::NBD_CHANGED_CONTEXTS_MAX;
 use crate::wire::{self, STATE_CHANGED, STATE_HOLE, STATE_ZERO};
 use ogee_client::{Extent, ExtentKind};
-use ogee_common::limits::NBD_CHANGED_CONTEXTS_MAX;
 
 const _: () = assert!(NBD_CHANGED_CONTEXTS_MAX < u64::BITS as usize);
 

@@ -18,11 +18,17 @@ use futures_util::stream::FuturesUnordered;
 use ogee_client::{
     AnyDevice, BlockDevice, IoError, IoErrorKind, QueuedWrite, SnapshotPosition, WriteOrder,
 };
-use ogee_common::limits::{
-    NBD_CACHE_BYTES_MAX, NBD_EXTENTS_MAX, NBD_STATUS_QUESTIONS_MAX, NBD_ZERO_WRITES_PARALLEL,
-    REQUEST_BYTES_MAX,
-};
+use ogee_common::limits::REQUEST_BYTES_MAX;
 use std::sync::Arc;
+
+/// Bytes that one NBD cache request reads; the rest of its range is not read ahead.
+const NBD_CACHE_BYTES_MAX: u64 = 32 << 20;
+/// Extents per context in one NBD reply: 32 KiB with extended headers.
+const NBD_EXTENTS_MAX: usize = 2048;
+/// Device queries per NBD block status request, as long as they all extend the same extent.
+const NBD_STATUS_QUESTIONS_MAX: usize = 16;
+/// Concurrent zero-filled writes, of `REQUEST_BYTES_MAX` each, per NBD request with NO_HOLE.
+const NBD_ZERO_WRITES_PARALLEL: usize = 8;
 
 /// One server thread's view of an export.
 #[derive(Debug)]

@@ -4,7 +4,7 @@
 //! connection owns one. If waiting requests fill it, the connection borrows the server's spare
 //! shares, so that it reaches the reads and discards behind them. No IO; time comes as ticks.
 
-use ogee_common::limits::{NBD_CONNECTION_BYTES_MAX, NBD_CONNECTION_REQUESTS_MAX};
+use crate::limits::{NBD_CONNECTION_BYTES_MAX, NBD_CONNECTION_REQUESTS_MAX};
 use std::time::Duration;
 use tokio::sync::{Semaphore, SemaphorePermit};
 

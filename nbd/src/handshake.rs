@@ -17,6 +17,7 @@
 //! allowed before it. The oldstyle handshake is not supported.
 
 use crate::context::{self, Contexts};
+use crate::limits::{NBD_OPTION_BYTES_MAX, NBD_STRING_BYTES_MAX};
 use crate::option;
 use crate::protection::{OptionVerdict, Protection, TlsOffer};
 use crate::wire::{
@@ -24,7 +25,9 @@ use crate::wire::{
     option_reply,
 };
 use bytes::{Buf, BufMut, BytesMut};
-use ogee_common::limits::{NBD_OPTION_BYTES_MAX, NBD_OPTIONS_MAX, NBD_STRING_BYTES_MAX};
+
+/// Options of one NBD handshake; clients need about ten.
+const NBD_OPTIONS_MAX: u32 = 1024;
 
 /// The export details that clients can query.
 #[derive(Debug, Clone, PartialEq, Eq)]

@@ -34,6 +34,7 @@ mod execute;
 mod flow;
 mod handshake;
 pub mod kernel;
+pub mod limits;
 mod listen;
 mod odd_range;
 mod option;

@@ -8,7 +8,7 @@
 
 use crate::context::StatusExtent;
 use bytes::{Bytes, BytesMut};
-use ogee_client::{AnyDevice, BlockDevice, IoError, IoErrorKind, ReadData, ReadPiece};
+use ogee_client::{BlockDevice, IoError, IoErrorKind, ReadData, ReadPiece};
 use std::ops::Range;
 
 /// Expands `range` to sector boundaries.
@@ -28,7 +28,7 @@ pub(crate) fn cut_up(range: Range<u64>, sector: u32) -> (Range<u64>, Range<u64>,
 
 /// Reads a range that may be unaligned.
 pub(crate) async fn read(
-    device: &AnyDevice,
+    device: &impl BlockDevice,
     sector: u32,
     offset: u64,
     len: u32,
@@ -52,7 +52,7 @@ pub(crate) async fn read(
 
 /// Writes a range that may be unaligned. The caller must hold its sectors in the write order.
 pub(crate) async fn write(
-    device: &AnyDevice,
+    device: &impl BlockDevice,
     sector: u32,
     offset: u64,
     data: Bytes,

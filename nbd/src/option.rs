@@ -3,9 +3,10 @@
 //! Invariants: no IO and no panics; a parser consumes the whole payload or fails.
 
 use crate::handshake::{ExportInfo, Framing};
+use crate::limits::NBD_PAYLOAD_BYTES_MAX;
 use crate::wire::{Fields, info, transmission_flag as flag};
 use bytes::BufMut;
-use ogee_common::limits::{NBD_PAYLOAD_BYTES_MAX, PAGE_BYTES};
+use ogee_common::limits::PAGE_BYTES;
 
 /// The data of INFO and GO.
 #[derive(Debug, Clone, PartialEq, Eq)]

@@ -7,11 +7,11 @@
 
 use crate::context::Contexts;
 use crate::handshake::{Agreement, Framing};
+use crate::limits::NBD_PAYLOAD_BYTES_MAX;
 use crate::wire::{
     EXTENDED_REQUEST_BYTES, EXTENDED_REQUEST_MAGIC, Errno, Fields, REQUEST_BYTES, REQUEST_MAGIC,
     command, command_flag as flag,
 };
-use ogee_common::limits::NBD_PAYLOAD_BYTES_MAX;
 
 /// A request header, not yet validated.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

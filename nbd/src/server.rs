@@ -10,6 +10,7 @@ use crate::connection::{WorkerContext, serve};
 use crate::execute::OpenExport;
 use crate::flow::SPARE_SHARES;
 use crate::handshake::ExportInfo;
+use crate::limits::{NBD_CHANGED_CONTEXTS_MAX, NBD_CONNECTIONS_DEFAULT, NBD_STRING_BYTES_MAX};
 use crate::listen::{ListenError, ListenOn, Listener};
 use crate::protection::TlsOffer;
 use crate::stats::NbdStats;
@@ -20,10 +21,6 @@ use futures_util::StreamExt;
 use futures_util::future::BoxFuture;
 use futures_util::stream::FuturesUnordered;
 use ogee_client::{AnyDevice, BlockDevice, SnapshotPosition, WriteOrder};
-use ogee_common::limits::{
-    NBD_ACCEPT_PAUSE, NBD_CHANGED_CONTEXTS_MAX, NBD_CONNECTIONS_DEFAULT, NBD_CONNECTIONS_MAX,
-    NBD_EXPORTS_MAX, NBD_HANDSHAKE_TIMEOUT, NBD_STOP_DRAIN, NBD_STRING_BYTES_MAX, NBD_THREADS_MAX,
-};
 use ogee_proto::net::ServerTls;
 use std::collections::BTreeSet;
 use std::io;
@@ -33,6 +30,21 @@ use std::time::Duration;
 use tokio::runtime::Handle;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, watch};
 use tokio_util::sync::CancellationToken;
+
+/// Exports of one NBD server: each costs a handle per thread, and all are named in one answer to
+/// LIST.
+const NBD_EXPORTS_MAX: usize = 64;
+/// An NBD handshake must be over within this time, so that a silent client does not hold a
+/// connection.
+const NBD_HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(60);
+/// Connections of one NBD server: with `NBD_CONNECTION_BYTES_MAX` this bounds its memory.
+const NBD_CONNECTIONS_MAX: usize = 1024;
+/// Threads of one NBD server.
+const NBD_THREADS_MAX: usize = 64;
+/// A stopping NBD server waits this long for requests in flight, then leaves them unanswered.
+const NBD_STOP_DRAIN: Duration = Duration::from_secs(10);
+/// Pause after a failed accept (no descriptors left) of an NBD server.
+const NBD_ACCEPT_PAUSE: Duration = Duration::from_millis(100);
 
 /// Default thread count, capped at the number of CPUs.
 const THREADS_DEFAULT: usize = 4;

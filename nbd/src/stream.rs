@@ -5,9 +5,7 @@
 //! dead host does not hold a connection for hours. Once TLS has started, no plaintext is sent or
 //! received. Writes may be buffered until a flush.
 
-use ogee_common::limits::{
-    NBD_KEEPALIVE, NBD_KEEPALIVE_INTERVAL, NBD_READ_BYTES, NBD_UNIX_SEND_BYTES,
-};
+use crate::limits::NBD_READ_BYTES;
 use ogee_proto::net::{ServerTls, ServerTlsStream};
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::net::sockopt::set_socket_send_buffer_size_force;
@@ -16,9 +14,18 @@ use std::io::{self, IoSlice};
 use std::os::fd::{AsFd, BorrowedFd};
 use std::pin::Pin;
 use std::task::{Context, Poll};
+use std::time::Duration;
 use tokio::io::{AsyncRead, AsyncWrite, BufReader, ReadBuf};
 use tokio::net::{TcpStream, UnixStream};
 use tokio_util::either::Either;
+
+/// Send buffer of an NBD UNIX socket, sized so that a large reply needs one system call. The
+/// kernel's default fits one 128 KiB reply.
+const NBD_UNIX_SEND_BYTES: usize = 512 << 10;
+/// Idle time before TCP keepalive probes start, so that a dead NBD client frees its connection.
+const NBD_KEEPALIVE: Duration = Duration::from_secs(60);
+/// Time between two probes; after nine (the kernel's default) the connection ends.
+const NBD_KEEPALIVE_INTERVAL: Duration = Duration::from_secs(10);
 
 /// An accepted connection, not yet registered with a runtime.
 #[derive(Debug)]

@@ -23,6 +23,7 @@ use crate::connection::{ConnectionError, io_error};
 use crate::execute::{OpenExport, RequestWork, execute, failed};
 use crate::flow::{FlowControl, Load, TICK};
 use crate::handshake::Agreement;
+use crate::limits::NBD_READ_BYTES;
 use crate::reply::{Replies, ReplyTo, RequestOutcome};
 use crate::request::{Command, RequestHeader, check};
 use crate::stats::{Counters, RequestStart};
@@ -32,7 +33,6 @@ use bytes::{Buf, BytesMut};
 use futures_util::stream::{FuturesUnordered, StreamExt};
 use ogee_client::BlockDevice;
 use ogee_common::clock;
-use ogee_common::limits::{NBD_READ_BYTES, NBD_READ_BYTES_MAX};
 use std::future::poll_fn;
 use std::io;
 use std::pin::{Pin, pin};
@@ -41,6 +41,11 @@ use tokio::io::{AsyncReadExt, AsyncWrite};
 use tokio::sync::Semaphore;
 use tokio::time::MissedTickBehavior;
 use tokio_util::sync::CancellationToken;
+
+/// Maximum size of a read from an NBD socket, used during large writes so that few payloads span
+/// two buffers and need a copy. A buffer lives as long as any payload in it, so this and
+/// `NBD_CONNECTION_REQUESTS_MAX` bound a connection's memory.
+const NBD_READ_BYTES_MAX: usize = 512 << 10;
 
 /// With less free space than this, a read allocates a new buffer.
 const SPARE_BYTES_MIN: usize = 4096;

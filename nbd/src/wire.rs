@@ -246,7 +246,7 @@ impl<'a> Fields<'a> {
     pub fn string(&mut self) -> Option<&'a str> {
         let len = usize::try_from(self.u32()?).ok()?;
         let text = std::str::from_utf8(self.bytes(len)?).ok()?;
-        (len <= ogee_common::limits::NBD_STRING_BYTES_MAX && !text.contains('\0')).then_some(text)
+        (len <= crate::limits::NBD_STRING_BYTES_MAX && !text.contains('\0')).then_some(text)
     }
 
     /// Whether nothing is left.

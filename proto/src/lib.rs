@@ -7,6 +7,7 @@
 pub mod access;
 pub mod data;
 pub mod grpc;
+pub mod limits;
 pub mod link;
 pub mod load;
 pub mod metadata_copy;

@@ -10,11 +10,12 @@ use crate::data::{
     DecodeError, Frame, FrameReader, HelloHeader, HelloReply, Opcode, OutFrame, PROTOCOL_MAX,
     PROTOCOL_MIN, Role, ServiceTime, Status,
 };
+use crate::limits::CONNECTION_REPLY_BYTES_MAX;
 use crate::net::{Network, Plane, ReadHalf, Stream, WriteHalf};
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use ogee_common::clock::{self, Instant};
-use ogee_common::limits::{CONNECTION_REPLY_BYTES_MAX, CONNECTION_REQUESTS_MAX};
+use ogee_common::limits::INFLIGHT_REQUESTS_MAX;
 use parking_lot::Mutex;
 use smallvec::SmallVec;
 use std::collections::{HashMap, VecDeque};
@@ -26,6 +27,11 @@ use std::time::Duration;
 use tokio::io::AsyncWriteExt;
 use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore, oneshot, watch};
 use tokio::task::JoinHandle;
+
+/// Requests of one connection whose replies a chunkserver has not sent; more stay in the socket.
+/// Many volumes share a connection, so those that wait for a stalled copyset must not fill it. This
+/// is room for 512 full virtqueues of the default size.
+const CONNECTION_REQUESTS_MAX: usize = 64 * INFLIGHT_REQUESTS_MAX;
 
 /// Buffers given to one `writev`; the kernel takes at most 1,024.
 const IOV_MAX: usize = 256;

@@ -8,6 +8,7 @@
 use crate::error::{RepoError, RepoErrorKind, Result, TransferError};
 use crate::index::{FORMAT, Index, Merkle, ref_text};
 use crate::layout::BlockRef;
+use crate::limits::{BACKUP_BLOCKS_PARALLEL, BACKUP_LEAF_BLOCKS};
 use crate::repository::Repository;
 use crate::run::Run;
 use crate::succession::{RunGuard, RunName, Unguarded};
@@ -18,7 +19,6 @@ use ogee_client::{
     BlockDevice, ExtentKind, ExtentWalk, IoError, ReadData, ReadPiece, SnapshotPosition,
 };
 use ogee_common::clock;
-use ogee_common::limits::{BACKUP_BLOCKS_PARALLEL, BACKUP_LEAF_BLOCKS};
 use std::cmp::Reverse;
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;

@@ -14,9 +14,11 @@ use crate::run::{open_or_over, read_record};
 use futures_util::future::BoxFuture;
 use futures_util::{StreamExt, TryStreamExt, stream};
 use ogee_common::clock;
-use ogee_common::limits::BACKUP_DELETES_PARALLEL;
 use std::collections::{BTreeSet, HashSet};
 use std::time::Duration;
+
+/// Objects that garbage collection deletes at once.
+const BACKUP_DELETES_PARALLEL: usize = 16;
 
 /// The result of [`collect`].
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]

@@ -1,17 +1,16 @@
 //! The index of a backup: its source, its leaves, and the Merkle root of its content. No IO.
 //!
-//! A leaf lists [`BACKUP_LEAF_BLOCKS`] blocks (40 bytes each: run, address) and is itself stored as
+//! A leaf lists `BACKUP_LEAF_BLOCKS` blocks (40 bytes each: run, address) and is itself stored as
 //! a block. Invariant: the root depends only on the volume's size and content and on the
 //! repository's key, so equal content has equal roots wherever its blocks are stored.
 
 use crate::codec::ObjectCodec;
 use crate::error::{RepoError, Result};
 use crate::layout::{Address, BlockRef, INDEXES, REMOVED, parse_run, unhex};
+use crate::limits::BACKUP_LEAF_BLOCKS;
 use ogee_client::SnapshotPosition;
 use ogee_common::id::{LayerId, VolumeSeq};
-use ogee_common::limits::{
-    BACKUP_BLOCK_BYTES_MAX, BACKUP_BLOCK_BYTES_MIN, BACKUP_LEAF_BLOCKS, VOLUME_BYTES_MAX,
-};
+use ogee_common::limits::{BACKUP_BLOCK_BYTES_MAX, BACKUP_BLOCK_BYTES_MIN, VOLUME_BYTES_MAX};
 use serde::{Deserialize, Serialize};
 
 /// The format of indexes and of the repository.

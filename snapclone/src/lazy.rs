@@ -15,6 +15,7 @@ use crate::codec::ObjectCodec;
 use crate::error::{RepoError, RepoErrorKind, Result};
 use crate::index::{BackupId, Index, Merkle};
 use crate::layout::{BlockRef, REPOSITORY, unhex};
+use crate::limits::{BACKUP_LEAF_BLOCKS, BACKUP_RECORD_BYTES_MAX};
 use crate::repository::Repository;
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
@@ -24,12 +25,15 @@ use ogee_client::{
     UnknownRepository,
 };
 use ogee_common::id::LayerId;
-use ogee_common::limits::{BACKUP_LEAF_BLOCKS, BACKUP_RECORD_BYTES_MAX, LAZY_LEAVES_MAX};
 use ogee_proto::mds;
 use parking_lot::Mutex;
 use std::collections::{BTreeMap, HashMap, VecDeque};
 use std::sync::{Arc, Weak};
 use tokio::sync::OnceCell;
+
+/// Leaves of a backup that an open volume keeps in memory: 40 KiB each, for 256 MiB of blocks of
+/// 256 KiB.
+const LAZY_LEAVES_MAX: usize = 256;
 
 /// The repositories that a process has access to, by name.
 #[derive(Debug, Clone, Default)]

@@ -34,6 +34,7 @@ mod gc;
 mod index;
 mod layout;
 mod lazy;
+mod limits;
 mod pin;
 mod profile;
 mod removal;

@@ -1,20 +1,21 @@
 //! Boot profiles: the pages that a boot reads, in order, stored with the backup for hydrators.
 //!
 //! A profile is only a hint: a wrong or missing one costs time, never data. Invariants: its size is
-//! bounded ([`BACKUP_PROFILE_BYTES_MAX`]), an invalid one is rejected, and it is collected with its
+//! bounded (`BACKUP_PROFILE_BYTES_MAX`), an invalid one is rejected, and it is collected with its
 //! backup. The format is in `docs/internals/formats/backup.md`.
 
 use crate::error::{RepoError, RepoErrorKind, Result};
 use crate::index::BackupId;
 use crate::layout::profile_key;
+use crate::limits::BACKUP_OBJECT_OVERHEAD;
 use crate::repository::Repository;
 use ogee_client::PageRun;
-use ogee_common::limits::{
-    BACKUP_OBJECT_OVERHEAD, BACKUP_PROFILE_BYTES_MAX, BOOT_PROFILE_RECORD_BYTES, PAGE_BYTES,
-    VOLUME_BYTES_MAX,
-};
+use ogee_common::limits::{BOOT_PROFILE_RECORD_BYTES, PAGE_BYTES, VOLUME_BYTES_MAX};
 use serde::{Deserialize, Serialize};
 use std::collections::HashSet;
+
+/// Bytes of a boot profile: text of 65,536 runs of pages.
+const BACKUP_PROFILE_BYTES_MAX: usize = 2 << 20;
 
 const FORMAT: u32 = 1;
 

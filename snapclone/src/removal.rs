@@ -21,13 +21,19 @@
 use crate::error::{RepoError, RepoErrorKind, Result};
 use crate::index::{BackupId, IndexKey};
 use crate::layout::{REMOVALS, RemovalKey};
+use crate::limits::BACKUP_RECORD_BYTES_MAX;
 use crate::repository::Repository;
 use futures_util::future::BoxFuture;
-use ogee_common::limits::{BACKUP_RECORD_BYTES_MAX, REMOVAL_ASK_EVERY, REMOVAL_WAIT};
 use ogee_common::{clock, rng};
 use serde::{Deserialize, Serialize};
 use std::collections::HashMap;
 use std::time::Duration;
+
+/// How long a lazy restore waits for a pending removal of its backup: somewhat longer than the
+/// remover waits for its MDS.
+const REMOVAL_WAIT: Duration = Duration::from_secs(20);
+/// Polling interval during that wait.
+const REMOVAL_ASK_EVERY: Duration = Duration::from_millis(500);
 
 /// The decision of a remover.
 const GO: &[u8] = b"go";

@@ -9,14 +9,15 @@ use crate::index::{
     BackupId, FORMAT, Index, IndexKey, REF_BYTES, decode_index, is_block_size, parse_leaf,
 };
 use crate::layout::{BlockRef, INDEXES, REMOVED, REPOSITORY};
+use crate::limits::{BACKUP_BLOCKS_PARALLEL, BACKUP_OBJECT_OVERHEAD, BACKUP_RECORD_BYTES_MAX};
 use futures_util::future::BoxFuture;
 use futures_util::{StreamExt, TryStreamExt, stream};
-use ogee_common::limits::{
-    BACKUP_BLOCKS_PARALLEL, BACKUP_INDEX_BYTES_MAX, BACKUP_OBJECT_OVERHEAD, BACKUP_RECORD_BYTES_MAX,
-};
 use ogee_common::rng;
 use serde::{Deserialize, Serialize};
 use std::collections::HashSet;
+
+/// Bytes of an index's content: a volume of 64 TiB has 262,144 leaves of 90 bytes of text.
+const BACKUP_INDEX_BYTES_MAX: usize = 32 << 20;
 
 /// Default block size; see `docs/internals/formats/backup.md`.
 const BLOCK_BYTES: u32 = 1 << 20;

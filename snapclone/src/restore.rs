@@ -7,13 +7,14 @@ use crate::error::{RepoError, RepoErrorKind, TransferError};
 use crate::export::{data_bytes, first_block, leaf_bytes};
 use crate::index::{Index, Merkle};
 use crate::layout::BlockRef;
+use crate::limits::BACKUP_BLOCKS_PARALLEL;
 use crate::repository::Repository;
 use crate::run::is_zero;
 use crate::throttle::Throttle;
 use bytes::Bytes;
 use futures_util::{TryStreamExt, stream};
 use ogee_client::BlockDevice;
-use ogee_common::limits::{BACKUP_BLOCKS_PARALLEL, CHUNK_BYTES};
+use ogee_common::limits::CHUNK_BYTES;
 use tokio::sync::Semaphore;
 
 /// Shorter runs of zeros are written with their neighbours, which is cheaper than another request.

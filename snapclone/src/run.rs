@@ -13,21 +13,28 @@ use crate::compress;
 use crate::error::{RepoError, RepoErrorKind, Result};
 use crate::index::{Index, IndexKey, encode_index, leaf_content};
 use crate::layout::{Address, BlockRef, RUNS, parse_run_record, run_blocks, run_record};
+use crate::limits::BACKUP_RECORD_BYTES_MAX;
 use crate::repository::{Repository, twice};
 use crate::throttle::Throttle;
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use ogee_common::clock::{self, Instant};
-use ogee_common::limits::{
-    BACKUP_ADOPTED_MAX, BACKUP_BASES_MAX, BACKUP_KNOWN_BLOCKS_MAX, BACKUP_RECORD_BYTES_MAX,
-    BACKUP_RUN_REFRESH,
-};
 use ogee_common::rng;
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use std::collections::HashMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
+use std::time::Duration;
+
+/// Blocks of other backups that a backup indexes for deduplication: about 200 MiB of memory.
+const BACKUP_KNOWN_BLOCKS_MAX: usize = 2 << 20;
+/// Other backups that one backup refers to.
+const BACKUP_BASES_MAX: usize = 64;
+/// Dead runs whose blocks one backup reuses.
+const BACKUP_ADOPTED_MAX: usize = 16;
+/// Interval between the heartbeats of a backup run.
+const BACKUP_RUN_REFRESH: Duration = Duration::from_secs(30);
 
 /// The record of an open run, as it is stored.
 #[derive(Debug, Clone, Serialize, Deserialize)]

@@ -27,10 +27,6 @@ use aws_sdk_s3::primitives::ByteStream;
 use aws_smithy_http_client::tls::rustls_provider::CryptoMode;
 use aws_smithy_http_client::tls::{Provider, TlsContext, TrustStore};
 use bytes::Bytes;
-use ogee_common::limits::{
-    S3_ATTEMPT_TIMEOUT, S3_ATTEMPTS, S3_CALL_TIMEOUT, S3_FIRST_ATTEMPTS, S3_PROBE_KEPT,
-    S3_RETRY_MAX, S3_RETRY_MIN,
-};
 use ogee_common::{clock, rng};
 use std::collections::HashMap;
 use std::env;
@@ -40,6 +36,22 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use std::time::Duration;
 use tokio::sync::OnceCell;
+
+/// Timeout for one attempt of an S3 request.
+const S3_ATTEMPT_TIMEOUT: Duration = Duration::from_secs(30);
+/// Timeout for an S3 request, including all retries.
+const S3_CALL_TIMEOUT: Duration = Duration::from_secs(120);
+/// Attempts per S3 request. The pauses total 40 to 81 s, enough to outlast a 30 s outage.
+const S3_ATTEMPTS: u32 = 32;
+/// Attempts per request (2 to 3 s) until the server has replied once. Its address may be wrong, and
+/// a user may be waiting for the error.
+const S3_FIRST_ATTEMPTS: u32 = 6;
+/// Pause before the first S3 retry. It doubles with each retry.
+const S3_RETRY_MIN: Duration = Duration::from_millis(100);
+/// Longest such pause.
+const S3_RETRY_MAX: Duration = Duration::from_secs(3);
+/// How long the objects that probe an S3 server's features are kept: longer than any probe runs.
+const S3_PROBE_KEPT: Duration = Duration::from_secs(24 * 3600);
 
 /// A bucket's location and connection options.
 #[derive(Debug, Clone, Default)]

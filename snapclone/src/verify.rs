@@ -7,11 +7,11 @@ use crate::error::{RepoError, RepoErrorKind, Result, TransferError};
 use crate::export::{BlockState, contents, first_block, leaf_bytes};
 use crate::index::{Index, Merkle};
 use crate::layout::BlockRef;
+use crate::limits::BACKUP_BLOCKS_PARALLEL;
 use crate::repository::Repository;
 use crate::run::is_zero;
 use futures_util::{StreamExt, TryStreamExt, stream};
 use ogee_client::{BlockDevice, ExtentWalk};
-use ogee_common::limits::BACKUP_BLOCKS_PARALLEL;
 use std::collections::HashSet;
 
 /// Maximum errors to list. Further ones are only counted.

@@ -26,6 +26,7 @@ use crate::handler::refused;
 use crate::identity::{Identity, admit};
 use crate::inflight::QueueRecord;
 use crate::io_threads::{IoTask, IoThreads};
+use crate::limits::{VHOST_QUEUE_SIZE_MAX, VHOST_UPGRADE_WARM_UP};
 use crate::memory_guard::MemoryGuard;
 use crate::queue_loop::{QueueLoop, TakenChain, Vring, started_kick};
 use crate::queue_mailbox::{QueueCommand, QueueMailbox};
@@ -36,7 +37,6 @@ use crate::server::VhostBlkConfig;
 use crate::stats::VhostBlkStats;
 use ogee_client::{AnyDevice, Arrival, BlockDevice};
 use ogee_common::clock;
-use ogee_common::limits::{VHOST_QUEUE_SIZE_MAX, VHOST_UPGRADE_DRAIN, VHOST_UPGRADE_WARM_UP};
 use parking_lot::Mutex;
 use std::cell::RefCell;
 use std::collections::VecDeque;
@@ -52,6 +52,10 @@ use vhost::vhost_user;
 use vhost_user_backend::VringT;
 use virtio_queue::QueueT;
 use vm_memory::{Bytes, GuestAddress, GuestAddressSpace, GuestMemoryAtomic, GuestMemoryMmap};
+
+/// How long a hand-over drains requests in flight; the new daemon resubmits the rest. This is
+/// longer than a write on a healthy cluster, and a fifth of the allowed pause.
+const VHOST_UPGRADE_DRAIN: Duration = Duration::from_millis(10);
 
 /// Offset of the first entry in a used ring.
 const USED_ENTRIES_AT: u64 = 4;

@@ -18,14 +18,13 @@
 //! | 26..28, 28..32 | min_io_size, opt_io_size | 8 or 1, and 0 logical blocks: 4 KiB, none |
 //! | 32 | writeback | 1, or 0 after the guest asked for write-through |
 //! | 34..36 | num_queues | |
-//! | 36..40, 40..44, 44..48 | discard: sectors, ranges, alignment, in sectors of 512 bytes | [`VHOST_ZERO_SECTORS_MAX`], [`VHOST_ZERO_RANGES_MAX`], 8 |
+//! | 36..40, 40..44, 44..48 | discard: sectors, ranges, alignment, in sectors of 512 bytes | [`VHOST_ZERO_SECTORS_MAX`], `VHOST_ZERO_RANGES_MAX`, 8 |
 //! | 48..52, 52..56, 56 | write-zeroes: sectors, ranges, may unmap | the same, 1 |
 //! | 57..256 | padding | 0 |
 
+use crate::limits::{VHOST_ZERO_RANGES_MAX, VHOST_ZERO_SECTORS_MAX};
 use ogee_client::DeviceInfo;
-use ogee_common::limits::{
-    PAGE_BYTES, SECTOR_BYTES, VHOST_ZERO_RANGES_MAX, VHOST_ZERO_SECTORS_MAX,
-};
+use ogee_common::limits::{PAGE_BYTES, SECTOR_BYTES};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use vhost::vhost_user::message::{VHOST_USER_CONFIG_OFFSET, VhostUserVirtioFeatures};
 use virtio_bindings::virtio_blk::{

@@ -9,7 +9,6 @@ use crate::channel::{Channel, peek_message};
 use crate::handler::Handler;
 use crate::parking::{Parking, ProtocolStep};
 use crate::refusal::FrontEndRefusal;
-use ogee_client::BlockDevice;
 use std::io;
 use std::os::unix::net::UnixStream;
 use std::sync::{Arc, Mutex};

@@ -22,7 +22,6 @@
 
 use crate::handover::state::SharedMemory;
 use crate::memory_guard::cannot_fault;
-use ogee_common::limits::VHOST_LOG_BYTES_MAX;
 use std::fs::File;
 use std::io;
 use std::sync::Arc;
@@ -33,6 +32,10 @@ use vm_memory::{
     FileOffset, GuestAddress, GuestMemoryBackend, GuestMemoryMmap, GuestMemoryRegion, MmapRegion,
     VolatileMemory,
 };
+
+/// Bytes of the dirty log that a front end shares for a live migration: a bit for each 4 KiB up to
+/// guest-physical address 32 TiB.
+const VHOST_LOG_BYTES_MAX: u64 = 1 << 30;
 
 /// Bytes of guest memory per bit (`VHOST_LOG_PAGE`), regardless of the host's page size.
 const LOG_PAGE_BYTES: u64 = 4096;

@@ -48,9 +48,7 @@ pub(crate) mod state;
 pub(crate) mod target;
 pub(crate) mod wire;
 
-use ogee_common::limits::{
-    VHOST_UPGRADE_ACCEPT, VHOST_UPGRADE_DRAIN_UNRECORDED, VHOST_UPGRADE_STEP,
-};
+use crate::limits::{VHOST_UPGRADE_ACCEPT, VHOST_UPGRADE_STEP};
 use ogee_proto::unix_socket::SocketError;
 use rustix::process::geteuid;
 use std::fs::File;
@@ -58,6 +56,9 @@ use std::io;
 use std::os::unix::net::UnixStream;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
+
+/// The drain time if the front end has no in-flight memory, so that requests cannot be resubmitted.
+const VHOST_UPGRADE_DRAIN_UNRECORDED: Duration = Duration::from_millis(500);
 
 /// When one of these expires, the running daemon cancels the hand-over and keeps serving.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

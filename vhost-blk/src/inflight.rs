@@ -41,8 +41,8 @@ mod slots;
 
 use crate::handover::state::{InflightState, SharedMemory};
 use crate::identity::{Identity, IdentityMismatch};
+use crate::limits::{VHOST_QUEUE_SIZE_MAX, VHOST_QUEUES_MAX};
 use crate::memory_guard::cannot_fault;
-use ogee_common::limits::{VHOST_QUEUE_SIZE_MAX, VHOST_QUEUES_MAX};
 use rustix::fs::{MemfdFlags, SealFlags, fcntl_add_seals, memfd_create};
 use slots::Slots;
 use std::fs::File;

@@ -50,6 +50,7 @@ mod identity;
 mod inflight;
 mod io_threads;
 mod libvirt;
+pub mod limits;
 mod memory_guard;
 mod parking;
 mod queue_loop;

@@ -22,7 +22,7 @@
 //! - An access to lost memory has no effect (docs/internals/guest-memory.md).
 //! - A turn that begins in phase `Holding` writes no guest memory and starts no request.
 //! - Chains in flight are limited by the ring size, the in-flight record's size (which may be
-//!   smaller) and [`VHOST_QUEUE_REQUESTS_MAX`]. The rest waits in the ring.
+//!   smaller) and `VHOST_QUEUE_REQUESTS_MAX`. The rest waits in the ring.
 //! - Every turn sleeps or yields, so a busy guest cannot keep the thread from other queues.
 //! - Reads and writes each have a budget of bytes (`budget.rs`). A large write beyond it is
 //!   *deferred*, even a resubmitted one: its data stays in guest memory, and other requests pass
@@ -31,6 +31,7 @@
 
 use crate::budget::{DeviceBudget, QueueBudget};
 use crate::inflight::QueueRecord;
+use crate::limits::VHOST_QUEUE_BYTES_MAX;
 use crate::memory_guard::MemoryGuard;
 use crate::queue_phase::{LoopPhase, PhaseEvent, QueuePhase, TurnLog};
 use crate::refusal::FrontEndRefusal;
@@ -41,9 +42,6 @@ use crate::stats::{RequestKind, VhostBlkStats};
 use futures_util::future::MaybeDone;
 use futures_util::stream::{FuturesUnordered, StreamExt};
 use ogee_client::{AnyDevice, BlockDevice, IoError};
-use ogee_common::limits::{
-    VHOST_HUGE_REQUEST_BYTES, VHOST_QUEUE_REQUESTS_MAX, VHOST_SMALL_WRITE_BYTES,
-};
 use std::cell::RefCell;
 use std::collections::VecDeque;
 use std::future::{Future, poll_fn};
@@ -58,6 +56,15 @@ use vhost_user_backend::{VringMutex, VringT};
 use virtio_queue::{DescriptorChain, QueueOwnedT, QueueT};
 use vm_memory::{GuestAddressSpace, GuestMemoryAtomic, GuestMemoryMmap};
 use vmm_sys_util::event::EventConsumer;
+
+/// Requests in flight of one virtqueue, however long its ring is; further ones wait in the ring.
+const VHOST_QUEUE_REQUESTS_MAX: u16 = 1024;
+/// A request beyond this size is huge. A device runs only `VHOST_HUGE_REQUESTS_MAX` such reads at
+/// once, and as many writes.
+const VHOST_HUGE_REQUEST_BYTES: usize = 8 << 20;
+/// A write of up to this size starts even beyond `VHOST_QUEUE_BYTES_MAX`: 64 KiB. A whole queue
+/// of them takes that much memory once more.
+const VHOST_SMALL_WRITE_BYTES: usize = VHOST_QUEUE_BYTES_MAX / VHOST_QUEUE_REQUESTS_MAX as usize;
 
 pub(crate) type Vring = VringMutex<GuestMemoryAtomic<GuestMemoryMmap>>;
 pub(crate) type Chain = DescriptorChain<Arc<GuestMemoryMmap>>;

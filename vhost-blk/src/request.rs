@@ -2,7 +2,7 @@
 //!
 //! The queue loop and the fuzz target call the parser. No chain makes it panic, hang or allocate an
 //! unchecked length. Data is bounded by [`IO_BYTES_MAX`], segments by
-//! [`VHOST_CHAIN_DESCRIPTORS_MAX`], and every segment is checked against guest memory first.
+//! `VHOST_CHAIN_DESCRIPTORS_MAX`, and every segment is checked against guest memory first.
 //!
 //! A request (virtio 1.2, 5.2.6) is a stream of device-readable bytes followed by device-writable
 //! ones. Descriptor boundaries may fall anywhere (2.7.4.2):
@@ -22,11 +22,9 @@
 //! The device checks the volume's bounds, because only it knows the current size.
 
 use crate::guest_buffer::{ReplyArea, Segment, Segments};
+use crate::limits::{VHOST_CHAIN_DESCRIPTORS_MAX, VHOST_ZERO_RANGES_MAX, VHOST_ZERO_SECTORS_MAX};
 use bytes::Bytes;
-use ogee_common::limits::{
-    IO_BYTES_MAX, SECTOR_BYTES, VHOST_CHAIN_DESCRIPTORS_MAX, VHOST_ZERO_RANGES_MAX,
-    VHOST_ZERO_SECTORS_MAX,
-};
+use ogee_common::limits::{IO_BYTES_MAX, SECTOR_BYTES};
 use smallvec::SmallVec;
 use std::ops::Deref;
 use virtio_bindings::virtio_blk::{
@@ -139,7 +137,7 @@ pub enum RequestRefusal {
         /// Descriptors read.
         descriptors: usize,
     },
-    /// The chain has more than [`VHOST_CHAIN_DESCRIPTORS_MAX`] descriptors.
+    /// The chain has more than `VHOST_CHAIN_DESCRIPTORS_MAX` descriptors.
     #[error("parse request: more than {VHOST_CHAIN_DESCRIPTORS_MAX} descriptors")]
     TooLong,
     /// A device-readable descriptor follows a device-writable one (virtio 1.2, 2.7.4.2).

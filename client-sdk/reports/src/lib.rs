@@ -1,7 +1,7 @@
 //! The state of a cluster as its operators see it. `ogee --json`, the REST API and the console all
 //! show these types, so they always agree. Nothing here changes the cluster.
 
-#![expect(missing_docs, reason = "most fields are those of mds.proto, which explains them")]
+#![expect(missing_docs, reason = "most fields are those of proto/protos, which explains them")]
 
 pub mod events;
 pub mod latency_breakdown;

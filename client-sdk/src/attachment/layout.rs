@@ -17,9 +17,7 @@ use crate::cluster::state::ClusterState;
 use crate::mds_client::{MdsCallError, MdsClient, MdsResult};
 use ogee_common::geometry::{segment_of, slot_in_segment};
 use ogee_common::id::{ChunkIndex, CopysetId, LayerId, SegmentIndex, VolumeId, VolumeSeq};
-use ogee_common::limits::{
-    CHUNK_BYTES, CHUNKS_PER_SEGMENT, LAYOUT_PREFETCH_SEGMENTS, LAYOUT_SPARSE_SEGMENTS,
-};
+use ogee_common::limits::{CHUNK_BYTES, CHUNKS_PER_SEGMENT, LAYOUT_PREFETCH_SEGMENTS};
 use ogee_proto::MdsErrorKind;
 use ogee_proto::mds;
 use parking_lot::RwLock;
@@ -27,6 +25,10 @@ use std::collections::{BTreeSet, HashMap};
 use std::ops::Range;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
+
+/// Segments per GetLayout call after an unplaced segment, because large volumes have long empty
+/// stretches. Covers 1 TiB; the MDS allows up to 4,096 segments.
+const LAYOUT_SPARSE_SEGMENTS: u32 = 1024;
 
 /// The copysets of a segment's chunks.
 pub(crate) type Placement = Arc<[CopysetId; CHUNKS_PER_SEGMENT as usize]>;

@@ -31,17 +31,24 @@ use crate::failure::{IoFailure, Result};
 use bytes::Bytes;
 use ogee_common::backoff::Backoff;
 use ogee_common::clock::{self, Instant};
-use ogee_common::limits::{
-    LAZY_ASK_EVERY, LAZY_ASK_TIMEOUT, LAZY_OFFERS_MAX, LAZY_OFFERS_REMEMBERED, LAZY_RETRY_MAX,
-    LAZY_RETRY_MIN,
-};
+use ogee_common::limits::{LAZY_RETRY_MAX, LAZY_RETRY_MIN};
 use ogee_proto::mds::{GetLayoutRequest, ListBackupParentsRequest};
 use parking_lot::Mutex;
 use std::collections::HashSet;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
 use tokio::runtime::Handle;
 use tokio::sync::mpsc;
+
+/// Blocks that wait to be copied up by an open volume; more are left to the hydrator.
+const LAZY_OFFERS_MAX: usize = 256;
+/// Offered blocks that a volume remembers. At the limit it forgets all, and may copy up some twice.
+const LAZY_OFFERS_REMEMBERED: usize = 65_536;
+/// While backup reads fail or hang, how often to ask the MDS whether the backup is still needed.
+const LAZY_ASK_EVERY: Duration = Duration::from_secs(2);
+/// Timeout for that MDS query. The client then tries the backup again.
+const LAZY_ASK_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// The content of a block; `None`: zeros.
 pub(crate) type Block = Option<Bytes>;

@@ -1,13 +1,19 @@
 //! What a volume's reads tell its prefetch task (`prefetch.rs`): which blocks are likely next, and
 //! whether a guest waits for the repository.
 
-use ogee_common::limits::{
-    LAZY_AHEAD_PARALLEL, LAZY_AHEAD_YIELDING, LAZY_NEAR_MAX, LAZY_NEAR_SEQUENTIAL,
-};
 use parking_lot::Mutex;
 use std::collections::VecDeque;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use tokio::sync::Notify;
+
+/// Backup blocks prefetched concurrently per volume: enough to hide 25 ms of latency at 80 MB/s.
+const LAZY_AHEAD_PARALLEL: usize = 8;
+/// The prefetch limit while a guest read waits for the repository.
+const LAZY_AHEAD_YIELDING: usize = 2;
+/// Length of the prefetch queue for neighbours of recently read blocks.
+const LAZY_NEAR_MAX: usize = 32;
+/// Blocks prefetched after a sequential read. Any other read prefetches one.
+const LAZY_NEAR_SEQUENTIAL: u64 = 4;
 
 /// Hints from a volume's reads to its prefetch task.
 #[derive(Debug, Default)]

@@ -22,10 +22,15 @@ use crate::path::io::{ChunkDevice, Unplaced};
 use crate::session::ClientSession;
 use futures_util::stream::FuturesUnordered;
 use futures_util::{StreamExt, stream};
-use ogee_common::limits::{LAZY_COPY_UP_TIMEOUT, LAZY_COPY_UPS_PARALLEL};
 use std::collections::VecDeque;
 use std::sync::{Arc, Weak};
+use std::time::Duration;
 use tokio::sync::mpsc;
+
+/// Blocks that an open volume copies up concurrently in the background.
+const LAZY_COPY_UPS_PARALLEL: usize = 4;
+/// A block that was offered must be copied up within this time.
+const LAZY_COPY_UP_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Fetches and copies up until the layer is complete. Closing the volume aborts the task.
 pub(crate) async fn run(at: Weak<Attachment>, lazy: Arc<LazyBackup>, session: Arc<ClientSession>) {

@@ -9,10 +9,17 @@
 //! - The cache is emptied when the last volume closes or no longer needs its backup.
 
 use bytes::Bytes;
-use ogee_common::limits::{LAZY_CACHE_BYTES, LAZY_CACHE_VOLUMES_MAX};
+use ogee_common::limits::BACKUP_BLOCK_BYTES_MAX;
 use parking_lot::Mutex;
 use std::collections::{BTreeMap, HashMap};
 use std::sync::{Arc, Weak};
+
+/// Backup cache size per open, lazily restored volume: enough for data that a boot rereads within
+/// seconds.
+const LAZY_CACHE_BYTES: usize = 64 << 20;
+/// Volumes that count towards the cache size. Further ones share blocks or fetch them again.
+const LAZY_CACHE_VOLUMES_MAX: usize = 8;
+const _: () = assert!(LAZY_CACHE_BYTES >= 16 * BACKUP_BLOCK_BYTES_MAX as usize);
 
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
 pub(crate) struct BlockKey {

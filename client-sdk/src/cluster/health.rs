@@ -7,11 +7,15 @@
 use crate::cluster::reported::ReportedVolume;
 use crate::cluster::state::ClusterState;
 use crate::mds_client::Attempts;
-use ogee_common::limits::{CLIENT_REPORT_INTERVAL, IO_STALLED_AFTER};
+use ogee_common::limits::CLIENT_REPORT_INTERVAL;
 use ogee_proto::grpc::methods;
 use ogee_proto::mds::{ClientReport, WaitingIo};
 use std::collections::BTreeSet;
 use std::sync::Weak;
+use std::time::Duration;
+
+/// An IO that has waited this long counts as stalled. A failover takes less.
+const IO_STALLED_AFTER: Duration = Duration::from_secs(5);
 
 fn waiting_io(volume: &ReportedVolume) -> Option<WaitingIo> {
     let waited = volume.stats.longest_wait().filter(|waited| *waited >= IO_STALLED_AFTER)?;

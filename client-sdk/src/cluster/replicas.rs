@@ -3,7 +3,7 @@
 //! A failure is harmless: `path/resolve.rs` asks again when it finds no leader.
 
 use crate::cluster::state::ClusterState;
-use ogee_common::limits::REPLICAS_INTERVAL;
+use crate::limits::REPLICAS_INTERVAL;
 use ogee_common::rng;
 use ogee_proto::mds::GetCopysetsRequest;
 use std::sync::Weak;

@@ -23,6 +23,7 @@ use crate::attachment::layout::LayoutQuery;
 use crate::block_device::IoErrorKind;
 use crate::cluster::routing::{HintSource, LeaderTarget};
 use crate::failure::{IoFailure, Result};
+use crate::limits::{ATTEMPT_TIMEOUT, RETRY_BACKOFF_MAX, RETRY_BACKOFF_MIN};
 use crate::path::request::{CopysetAction, Request, RequestOutcome, verified};
 use crate::path::resolve::{resolve, route_changed};
 use crate::path::ticket;
@@ -35,15 +36,18 @@ use ogee_common::checksum::fragment_crcs;
 use ogee_common::clock::{self, Instant};
 use ogee_common::geometry::ChunkSpan;
 use ogee_common::id::{ChunkserverId, CopysetId, VolumeSeq};
-use ogee_common::limits::{
-    ATTEMPT_TIMEOUT, ATTEMPT_TIMEOUT_MAX, CORRUPT_RETRIES_MAX, RETRY_BACKOFF_MAX, RETRY_BACKOFF_MIN,
-};
 use ogee_common::rng;
 use ogee_proto::data::{Frame, Opcode, Status};
 use ogee_proto::mds::RequestTimes;
 use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
+
+/// Each attempt that times out doubles the timeout of the next, up to this: more than the 30 s
+/// after which Linux resets a disk that does not answer.
+const ATTEMPT_TIMEOUT_MAX: Duration = Duration::from_secs(48);
+/// Retries after a checksum mismatch before a request fails.
+const CORRUPT_RETRIES_MAX: u32 = 4;
 
 /// Consecutive retries without backoff: enough for a redirect, a new seq and a fence.
 const QUICK_RETRIES_MAX: u32 = 4;

@@ -9,15 +9,19 @@ use crate::attachment::Attachment;
 use crate::attachment::layout::chunk_at;
 use crate::block_device::{Extent, ExtentKind, SnapshotPosition};
 use crate::failure::{IoFailure, Result};
+use crate::limits::EXTENT_CHUNKS_PARALLEL;
 use crate::path::io::{ChunkDevice, Unplaced};
 use futures_util::{StreamExt, TryStreamExt, stream};
 use ogee_common::geometry::{ChunkSpan, chunk_spans, segment_of};
-use ogee_common::limits::{
-    CHUNK_BYTES, EXTENT_CHUNKS_MAX, EXTENT_CHUNKS_PARALLEL, EXTENT_SEGMENTS_MAX, PAGE_BYTES,
-    SEGMENT_BYTES,
-};
+use ogee_common::limits::{CHUNK_BYTES, PAGE_BYTES, SEGMENT_BYTES};
 use ogee_proto::data::{ChunkPages, PageMapReply};
 use ogee_proto::mds::AttachVolumeRequest;
+
+/// Unplaced segments that one `extents` call reports as holes: 4 TiB, at most 64 MDS queries.
+const EXTENT_SEGMENTS_MAX: usize = 4096;
+/// Chunks that one `extents` call covers: 1 GiB, 64 chunkserver queries. The last eight chunks may
+/// have one extent per page, so a result has at most 32,769 extents.
+const EXTENT_CHUNKS_MAX: usize = 64;
 
 /// A list of extents that merges neighbours of the same kind.
 #[derive(Debug, Default)]

@@ -12,9 +12,9 @@ use crate::attachment::space_queues::{SpaceNeed, SpaceQueue};
 use crate::block_device::IoErrorKind;
 use crate::cluster::config::Workload;
 use crate::failure::Result;
+use crate::limits::SPACE_PROBE_INTERVAL;
 use crate::path::attempt::DataPath;
 use crate::path::request::Request;
-use ogee_common::limits::SPACE_PROBE_INTERVAL;
 use std::sync::Arc;
 
 /// One request's wait for space.

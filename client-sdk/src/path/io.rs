@@ -12,6 +12,7 @@ use crate::attachment::layout::{LayoutLookup, chunk_at};
 use crate::attachment::space_queues::SpaceNeed;
 use crate::block_device::{IoErrorKind, ReadData, ReadPiece, SnapshotPosition};
 use crate::failure::Result;
+use crate::limits::{RETRY_BACKOFF_MAX, RETRY_BACKOFF_MIN};
 use crate::mds_client::MdsCallError;
 use crate::path::attempt::DataPath;
 use crate::path::full_pool::SpaceWait;
@@ -23,11 +24,15 @@ use ogee_common::backoff::Backoff;
 use ogee_common::geometry::{ChunkSpan, chunk_spans, segment_of};
 use ogee_common::id::{ChunkIndex, CopysetId, SegmentIndex};
 use ogee_common::limits::{
-    IO_BYTES_MAX, LAYOUT_PREFETCH_SEGMENTS, REQUEST_BYTES_MAX, RETRY_BACKOFF_MAX,
-    RETRY_BACKOFF_MIN, SEGMENT_BYTES, ZERO_BYTES_MAX, ZERO_SPANS_PARALLEL,
+    CHUNK_BYTES, IO_BYTES_MAX, LAYOUT_PREFETCH_SEGMENTS, REQUEST_BYTES_MAX, SEGMENT_BYTES,
 };
 use ogee_proto::data::PageMapReply;
 use smallvec::SmallVec;
+
+/// Bytes that one WriteZeroes or Discard request may cover: a chunk.
+const ZERO_BYTES_MAX: u32 = CHUNK_BYTES;
+/// Chunks that one discard or write-zeroes of the SDK works on at once.
+const ZERO_SPANS_PARALLEL: usize = 32;
 
 /// Writes to a validated range.
 pub(crate) async fn write(

@@ -9,16 +9,19 @@ use crate::attachment::Attachment;
 use crate::cluster::replicas::refresh;
 use crate::cluster::routing::{HintSource, LeaderTarget, ReplicaAddr};
 use crate::cluster::state::ClusterState;
+use crate::limits::ATTEMPT_TIMEOUT;
 use crate::session::{ClientSession, Connection};
 use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
 use ogee_common::clock;
 use ogee_common::id::{ChunkserverId, CopysetId};
-use ogee_common::limits::{ATTEMPT_TIMEOUT, STATUS_TIMEOUT};
 use ogee_proto::data::{Opcode, Status, StatusHeader, StatusReply};
 use smallvec::SmallVec;
 use std::sync::Arc;
 use std::time::Duration;
+
+/// Timeout for asking a chunkserver who leads a copyset.
+const STATUS_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// Rounds of one copyset and session are at least this far apart.
 const ROUND_INTERVAL: Duration = Duration::from_millis(10);

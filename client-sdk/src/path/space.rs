@@ -6,14 +6,13 @@
 
 use crate::block_device::SnapshotPosition;
 use crate::failure::Result;
+use crate::limits::EXTENT_CHUNKS_PARALLEL;
 use crate::path::attempt::DataPath;
 use crate::path::io::{ChunkDevice, Unplaced};
 use futures_util::future::BoxFuture;
 use futures_util::{StreamExt, TryStreamExt, stream};
 use ogee_common::id::ChunkIndex;
-use ogee_common::limits::{
-    CHUNK_BYTES, CHUNKS_PER_SEGMENT, EXTENT_CHUNKS_PARALLEL, PAGE_BYTES, SEGMENT_BYTES,
-};
+use ogee_common::limits::{CHUNK_BYTES, CHUNKS_PER_SEGMENT, PAGE_BYTES, SEGMENT_BYTES};
 use ogee_proto::data::{ChunkPages, PageMapReply};
 
 /// The space that one replica of a volume or snapshot uses, counted in whole 4 KiB pages.

@@ -4,8 +4,8 @@
 
 use crate::attachment::Attachment;
 use crate::failure::Result;
+use crate::limits::ATTEMPT_TIMEOUT;
 use crate::session::Connection;
-use ogee_common::limits::ATTEMPT_TIMEOUT;
 use ogee_proto::data::{Opcode, Status};
 use ogee_proto::mds::GetTicketRequest;
 

@@ -15,13 +15,12 @@ use crate::attachment::admission::DrainOutcome;
 use crate::attachment::layout::LayoutQuery;
 use crate::backed::fetch::LazyBackup;
 use crate::control::AbortOnDrop;
+use crate::limits::{RETRY_BACKOFF_MAX, RETRY_BACKOFF_MIN};
 use crate::mds_client::{MdsClient, refusal};
 use crate::stats::bump;
 use ogee_common::backoff::Backoff;
 use ogee_common::clock;
-use ogee_common::limits::{
-    IO_SAMPLE_MAX, QUIESCE_RELEASE_AFTER, QUIESCE_TIMEOUT, RETRY_BACKOFF_MAX, RETRY_BACKOFF_MIN,
-};
+use ogee_common::limits::{IO_SAMPLE_MAX, QUIESCE_RELEASE_AFTER, QUIESCE_TIMEOUT};
 use ogee_proto::data::{PROTOCOL_MAX, PROTOCOL_MIN};
 use ogee_proto::mds::{
     AckQuiesceRequest, AttachEvent, Build, ClientSample, WatchAttachRequest, attach_event::Event,

@@ -2,8 +2,9 @@
 
 use crate::chunkserver::{Chunkservers, Reaction};
 use crate::{Fixture, pattern, read, within, write};
+use ogee_client::limits::ATTEMPT_TIMEOUT;
 use ogee_client::{BlockDevice, IoError, IoErrorKind, OpenMode, Volume};
-use ogee_common::limits::{ATTEMPT_TIMEOUT, CHUNK_BYTES};
+use ogee_common::limits::CHUNK_BYTES;
 use ogee_proto::data::Opcode;
 use ogee_proto::mds::attach_event::Event;
 use ogee_test_support::wait::until_async;

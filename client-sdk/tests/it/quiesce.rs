@@ -3,8 +3,9 @@
 use crate::chunkserver::{Observed, Reaction};
 use crate::mds::LAYER;
 use crate::{Fixture, pattern, read, run_until_idle, time_of, within, write};
+use ogee_client::limits::ATTEMPT_TIMEOUT;
 use ogee_client::{BlockDevice, IoErrorKind, Volume};
-use ogee_common::limits::{ATTEMPT_TIMEOUT, QUIESCE_RELEASE_AFTER};
+use ogee_common::limits::QUIESCE_RELEASE_AFTER;
 use ogee_proto::MdsErrorKind;
 use ogee_proto::data::{Opcode, Status};
 use ogee_proto::mds::attach_event::Event;

@@ -96,7 +96,7 @@ async fn replicas_that_moved_while_nobody_wrote_are_found_without_the_mds() {
     for id in 1..=3 {
         f.data.listen(id).await;
     }
-    tokio::time::sleep(ogee_common::limits::REPLICAS_INTERVAL).await;
+    tokio::time::sleep(ogee_client::limits::REPLICAS_INTERVAL).await;
     crate::run_until_idle().await;
     f.mds.go_away();
     write(&v, 0, pattern(2, 512)).await;

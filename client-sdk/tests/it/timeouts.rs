@@ -3,11 +3,10 @@
 use crate::abandoned::cancel_write;
 use crate::chunkserver::Reaction;
 use crate::{Fixture, pattern, read, time_of, within, write};
+use ogee_client::limits::{ATTEMPT_TIMEOUT, RETRY_BACKOFF_MAX};
 use ogee_client::{BlockDevice, IoErrorKind};
 use ogee_common::clock;
-use ogee_common::limits::{
-    ATTEMPT_TIMEOUT, MDS_CALL_TIMEOUT, QUIESCE_RELEASE_AFTER, RETRY_BACKOFF_MAX,
-};
+use ogee_common::limits::{MDS_CALL_TIMEOUT, QUIESCE_RELEASE_AFTER};
 use ogee_proto::MdsErrorKind;
 use ogee_proto::data::Opcode;
 use ogee_proto::mds::attach_event::Event;

@@ -4,11 +4,12 @@
 //! are errors; at most [`API_BODY_BYTES_MAX`] bytes of a body are read.
 
 use super::problem::{Problem, ProblemKind};
+use crate::limits::API_BODY_BYTES_MAX;
 use axum::extract::{FromRequest, FromRequestParts, Path, Query, Request};
 use axum::http::request::Parts;
 use axum::http::{HeaderMap, header};
 use http_body_util::{BodyExt, LengthLimitError, Limited};
-use ogee_common::limits::{API_BODY_BYTES_MAX, API_PAGE_DEFAULT, API_PAGE_MAX};
+use ogee_common::limits::{API_PAGE_DEFAULT, API_PAGE_MAX};
 use ogee_common::name::{VolumePath, check_name};
 use ring::digest::{SHA256, digest};
 use serde::de::DeserializeOwned;

@@ -9,6 +9,7 @@ use super::views::{Answer, HealthView, Json};
 use super::{
     Api, Principal, backups, cluster, openapi, schedules, snapshots, tasks, tenants, volumes,
 };
+use crate::limits::API_REQUEST_TIMEOUT;
 use axum::Router;
 use axum::extract::{MatchedPath, Request, State};
 use axum::http::{HeaderMap, Method, header};
@@ -16,7 +17,6 @@ use axum::middleware::{Next, from_fn_with_state};
 use axum::response::{IntoResponse, Response};
 use axum::routing::{delete, get, patch, post, put};
 use ogee_common::clock;
-use ogee_common::limits::API_REQUEST_TIMEOUT;
 use ogee_proto::access::{Role, Scope};
 use std::net::SocketAddr;
 use std::sync::Arc;

@@ -5,12 +5,14 @@
 //! time. The file is refused if anyone but its owner and group has access.
 
 use axum::http::HeaderMap;
-use ogee_common::limits::API_TOKENS_MAX;
 use ogee_proto::access::{Principal, Role, Scope};
 use ring::digest::{SHA256, digest};
 use std::fmt;
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
+
+/// Tokens that a tokens file of the API may have.
+const API_TOKENS_MAX: usize = 256;
 
 /// Minimum token length: 16 random bytes in hexadecimal.
 const TOKEN_BYTES_MIN: usize = 32;

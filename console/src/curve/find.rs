@@ -8,10 +8,12 @@ use super::Curve;
 use super::params::{Code, Result, path_of};
 use futures_util::{StreamExt, TryStreamExt, stream};
 use ogee_client::MdsCallError;
-use ogee_common::limits::CURVE_PATHS_MAX;
 use ogee_proto::{MdsErrorKind, mds as m};
 use parking_lot::Mutex;
 use std::collections::HashMap;
+
+/// Volume paths that a snapclone caches by id for the Curve API.
+const CURVE_PATHS_MAX: usize = 4096;
 
 /// Concurrent MDS calls per request.
 const CALLS_PARALLEL: usize = 8;

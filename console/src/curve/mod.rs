@@ -19,6 +19,7 @@ mod ids;
 mod params;
 mod snapshots;
 
+use crate::limits::API_REQUEST_TIMEOUT;
 use axum::Router;
 use axum::extract::{Query, Request, State};
 use axum::http::{StatusCode, header};
@@ -27,7 +28,6 @@ use axum::routing::get;
 use find::Paths;
 use futures_util::future::BoxFuture;
 use ogee_client::MdsClient;
-use ogee_common::limits::API_REQUEST_TIMEOUT;
 use ogee_common::rng;
 use ogee_proto::access::{Principal, Role, Scope};
 use ogee_snapclone::service::ServiceMetrics;

@@ -16,9 +16,9 @@ use crate::volume_metrics::{self, serve_metrics};
 use futures_util::future::LocalBoxFuture;
 use ogee_client::{BlockDevice, Cluster, DeferredVolume, OpenMode, SnapshotPosition, Volume};
 use ogee_common::id::{LayerId, VolumeId, VolumeSeq};
-use ogee_common::limits::NBD_CHANGED_CONTEXTS_MAX;
 use ogee_common::name::{VolumePath, VolumeRef};
 use ogee_metrics::{MetricSource, MetricsServer, Page};
+use ogee_nbd::limits::NBD_CHANGED_CONTEXTS_MAX;
 use ogee_nbd::{
     CommandKind, CommandTotals, Export, ListenOn, NbdConfig, NbdListening, NbdStats, NbdTls, Stage,
     TlsMode,

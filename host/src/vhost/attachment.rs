@@ -33,9 +33,7 @@ use ogee_client::{
 };
 use ogee_common::clock::{self, Instant};
 use ogee_common::id::{AttachEpoch, VolumeId};
-use ogee_common::limits::{
-    BOOT_PROFILE_RECORD_BYTES, CLIENT_REPORT_INTERVAL, VHOST_REATTACH_PAUSE,
-};
+use ogee_common::limits::{BOOT_PROFILE_RECORD_BYTES, CLIENT_REPORT_INTERVAL};
 use ogee_common::name::{VolumePath, VolumeRef};
 use ogee_os::error::ErrorKind;
 use ogee_proto::mds;
@@ -43,7 +41,11 @@ use ogee_vhost_blk::{Identity, ServeEnd, VhostBlkStats};
 use parking_lot::Mutex;
 use std::convert::Infallible;
 use std::sync::Arc;
+use std::time::Duration;
 use tokio::sync::{oneshot, watch};
+
+/// Pause before retrying a volume whose attach failed at startup or whose server exited.
+const VHOST_REATTACH_PAUSE: Duration = Duration::from_secs(1);
 
 const FENCED: &str = "the volume was taken from this daemon; stop the virtual machine that has \
                       this socket, then detach the volume";

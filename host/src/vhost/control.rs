@@ -2,19 +2,16 @@
 //!
 //! The socket's mode and group are the only access control: 0600, or 0660 with `--control-group`.
 //! The daemon creates it under a umask, so the mode is never wider. Any peer has the daemon's full
-//! access to volumes. Invariants: there are at most [`VHOST_CONTROL_CONNECTIONS_MAX`] connections;
-//! an idle one is closed after [`VHOST_CONTROL_IDLE`]; a line uses at most
-//! [`VHOST_CONTROL_LINE_BYTES_MAX`] bytes of memory; every line gets a one-line reply. An overlong
+//! access to volumes. Invariants: there are at most `VHOST_CONTROL_CONNECTIONS_MAX` connections;
+//! an idle one is closed after `VHOST_CONTROL_IDLE`; a line uses at most
+//! `VHOST_CONTROL_LINE_BYTES_MAX` bytes of memory; every line gets a one-line reply. An overlong
 //! line closes the connection, because the start of the next line is unknown. Other invalid
 //! requests do not.
 
 use super::daemon::Daemon;
 use super::protocol::{ControlRefusal, Reply, parse_request, reply_line};
 use crate::error::{HostError, OnFile, Result};
-use ogee_common::limits::{
-    VHOST_CONTROL_ACCEPT_PAUSE, VHOST_CONTROL_CONNECTIONS_MAX, VHOST_CONTROL_IDLE,
-    VHOST_CONTROL_LINE_BYTES_MAX,
-};
+use crate::limits::VHOST_CONTROL_LINE_BYTES_MAX;
 use ogee_os::error::ErrorKind;
 use ogee_proto::unix_socket::BoundSocket;
 use std::fs::Permissions;
@@ -22,10 +19,18 @@ use std::io::{self, Write};
 use std::os::unix::fs::{PermissionsExt, lchown};
 use std::path::Path;
 use std::sync::Arc;
+use std::time::Duration;
 use tokio::io::{AsyncBufRead, AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader};
 use tokio::net::{UnixListener, UnixStream};
 use tokio::task::JoinSet;
 use tokio::time::timeout;
+
+/// Concurrent connections to a control socket. Further ones get an error and are closed.
+const VHOST_CONTROL_CONNECTIONS_MAX: usize = 32;
+/// A control connection is closed if it sends no complete line, or reads no reply, for this long.
+const VHOST_CONTROL_IDLE: Duration = Duration::from_secs(30);
+/// Pause after a failed accept (no descriptors left) on a control socket.
+const VHOST_CONTROL_ACCEPT_PAUSE: Duration = Duration::from_millis(100);
 
 /// A bound control socket, removed when dropped.
 pub(super) struct ControlSocket {

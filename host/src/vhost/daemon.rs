@@ -22,7 +22,6 @@ use crate::volume_metrics::fill_by_volume;
 use ogee_client::{Cluster, OpenMode};
 use ogee_common::clock::{self, Instant};
 use ogee_common::id::VolumeId;
-use ogee_common::limits::VHOST_ATTACHES_PARALLEL;
 use ogee_common::name::VolumeRef;
 use ogee_metrics::Page;
 use ogee_os::error::ErrorKind;
@@ -33,6 +32,9 @@ use std::fmt;
 use std::path::PathBuf;
 use std::sync::Arc;
 use tokio::sync::{Semaphore, oneshot};
+
+/// Concurrent attaches per `ogee vhost-blk serve`, so that startup does not flood the MDS.
+const VHOST_ATTACHES_PARALLEL: usize = 16;
 
 /// How the daemon is told what to serve.
 pub(super) enum DaemonMode {

@@ -15,7 +15,7 @@
 
 use super::spec::{Protocol, Spec};
 use crate::error::{HostError, OrFailure, Result};
-use ogee_common::limits::VHOST_CONTROL_LINE_BYTES_MAX;
+use crate::limits::VHOST_CONTROL_LINE_BYTES_MAX;
 use ogee_os::error::ErrorKind;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use std::path::PathBuf;

@@ -9,9 +9,9 @@
 use super::protocol::{ControlRefusal, Listed};
 use crate::served::ServedRecord;
 use ogee_client::Volume;
-use ogee_common::limits::VHOST_QUEUES_MAX;
 use ogee_common::name::VolumeRef;
 use ogee_os::error::ErrorKind;
+use ogee_vhost_blk::limits::VHOST_QUEUES_MAX;
 use ogee_vhost_blk::{SOCKET_PATH_BYTES_MAX, VhostBlkConfig};
 use serde::{Deserialize, Serialize};
 use std::path::{Path, PathBuf};

@@ -18,7 +18,7 @@ use super::single::SingleVolumeState;
 use super::spec::Spec;
 use super::table::AttachmentTable;
 use crate::error::{HostError, OnFile, OrFailure, Result};
-use ogee_common::limits::{VHOST_STATE_BYTES_MAX, VHOST_VOLUMES_MAX};
+use crate::limits::{VHOST_STATE_BYTES_MAX, VHOST_VOLUMES_MAX};
 use ogee_os::error::ErrorKind;
 use ogee_os::files::{beside, replace_file, try_lock};
 use parking_lot::{Mutex, MutexGuard};

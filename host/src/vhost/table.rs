@@ -8,8 +8,8 @@
 use super::attachment::Attachment;
 use super::protocol::{ControlRefusal, Which};
 use super::state::SavedAttachment;
+use crate::limits::VHOST_VOLUMES_MAX;
 use ogee_common::id::VolumeId;
-use ogee_common::limits::VHOST_VOLUMES_MAX;
 use ogee_os::error::ErrorKind;
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};

@@ -6,11 +6,11 @@ use bytes::{BufMut, Bytes, BytesMut};
 use certificates::Authority;
 use futures_util::future::BoxFuture;
 use ogee_client::{
-    BlockDevice, DeviceInfo, IoError, IoFuture, MemoryDevice, ReadData, SnapshotPosition,
+    BlockDevice, DeviceInfo, IoFuture, MemoryDevice, ReadData, SnapshotPosition,
 };
 use ogee_common::id::{LayerId, VolumeSeq};
-use ogee_common::limits::NBD_CONNECTION_REQUESTS_MAX;
 use ogee_nbd::client::ClientError;
+use ogee_nbd::limits::NBD_CONNECTION_REQUESTS_MAX;
 use ogee_nbd::wire::transmission_flag;
 use ogee_nbd::{
     CommandKind, CommandTotals, Export, ListenError, ListenOn, NbdConfig, NbdServer, NbdStats,

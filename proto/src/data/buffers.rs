@@ -1,5 +1,5 @@
 //! Buffers for large frames. The largest come from the process's [`FrameArena`], if it has one with
-//! room. The others come from a pool, which by default keeps up to [`FRAME_MEMORY_KEPT_BYTES`].
+//! room. The others come from a pool, which by default keeps up to `FRAME_MEMORY_KEPT_BYTES`.
 //!
 //! The allocator would return buffers this large to the kernel and fault them in again, zeroed,
 //! page by page. The pool is LIFO, because a recently used buffer is still in the CPU cache. It is
@@ -11,9 +11,16 @@
 use super::arena::FrameArena;
 use bytes::BytesMut;
 use ogee_common::checksum::PAGE;
-use ogee_common::limits::{FRAME_MEMORY_KEPT_BYTES, FRAME_MEMORY_TENDED_BYTES};
+use ogee_common::limits::WAL_CACHE_BYTES;
 use parking_lot::Mutex;
 use std::ops::{Deref, DerefMut, Range};
+
+/// Size of a process's buffer pool for large frames: enough for a few deep queues of 128 KiB
+/// requests.
+const FRAME_MEMORY_KEPT_BYTES: usize = 16 << 20;
+/// Size of that pool in a chunkserver, which frees what it has not used for two seconds. Its log
+/// holds up to `WAL_CACHE_BYTES` of frames for a slow follower, and releases them in bursts.
+const FRAME_MEMORY_TENDED_BYTES: usize = WAL_CACHE_BYTES;
 
 /// Lengths are rounded up to this, so that frames of similar length can reuse a buffer.
 const UNIT_BYTES: usize = 64 << 10;
@@ -78,7 +85,7 @@ const fn pooled_size(len: usize) -> usize {
 }
 
 /// Gives this process an arena for large frames, unless it has one. `memory` must return whole,
-/// aligned huge pages. The pool then grows up to [`FRAME_MEMORY_TENDED_BYTES`], so call
+/// aligned huge pages. The pool then grows up to `FRAME_MEMORY_TENDED_BYTES`, so call
 /// [`release_idle_frames`] periodically.
 pub fn use_frame_arena(memory: impl FnOnce() -> BytesMut) {
     KEPT.lock().arena.get_or_insert_with(|| FrameArena::new(memory()));

@@ -6,9 +6,9 @@
 
 use super::codec::{DecodeError, Reader};
 use super::reply::Status;
+use crate::limits::FRAME_BODY_BYTES_MAX;
 use bytes::{BufMut, Bytes, BytesMut};
 use ogee_common::checksum::crc32c;
-use ogee_common::limits::FRAME_BODY_BYTES_MAX;
 use smallvec::{SmallVec, smallvec};
 
 /// First two bytes of a frame: "OG".

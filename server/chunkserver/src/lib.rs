@@ -8,6 +8,7 @@ pub mod copyset;
 pub mod daemon;
 #[doc(hidden)]
 pub mod fuzzing;
+pub mod limits;
 pub mod store;
 
 pub use daemon::{ChunkserverConfig, LARGE_WRITE_KIB, StartOptions, run, run_with};

@@ -40,6 +40,7 @@ mod core;
 mod error;
 mod health;
 mod identity;
+pub mod limits;
 mod memory;
 mod metrics;
 mod nodes;

@@ -244,7 +244,7 @@ pub enum RaftError {
     /// Too many proposals are in flight. Nothing was proposed.
     #[error("too many proposals")]
     Overloaded,
-    /// The command is longer than [`ogee_common::limits::RAFT_COMMAND_BYTES_MAX`]. Nothing was
+    /// The command is longer than `RAFT_COMMAND_BYTES_MAX`. Nothing was
     /// proposed.
     #[error("command too long")]
     TooLong,

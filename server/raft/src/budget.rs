@@ -2,9 +2,12 @@
 //!
 //! Invariant: a permit is released exactly once, when its proposal is answered or given up.
 
-use ogee_common::limits::{RAFT_PROPOSAL_BYTES_MAX, RAFT_PROPOSALS_MAX};
+use crate::limits::RAFT_PROPOSAL_BYTES_MAX;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
+
+/// Proposals of one group that are not yet applied; more are refused as overloaded.
+const RAFT_PROPOSALS_MAX: usize = 4096;
 
 /// Number and total size of the proposals in flight.
 #[derive(Debug, Default)]

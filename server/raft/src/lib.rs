@@ -30,6 +30,7 @@ mod heartbeat;
 mod hung_disk;
 mod inbound;
 mod invariant;
+pub mod limits;
 mod poll_once;
 mod process;
 mod propose;

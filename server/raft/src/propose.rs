@@ -4,6 +4,7 @@
 
 use crate::api::{Proposed, RaftError};
 use crate::budget::ProposalPermit;
+use crate::limits::RAFT_COMMAND_BYTES_MAX;
 use crate::poll_once;
 use crate::replica::Replica;
 use crate::state::{FailureCause, GroupStatus};
@@ -13,7 +14,6 @@ use crate::types::{Command, TypeConfig, pos_of};
 use bytes::Bytes;
 use futures_util::StreamExt as _;
 use ogee_common::id::Term;
-use ogee_common::limits::RAFT_COMMAND_BYTES_MAX;
 use ogee_wal::WalErrorKind;
 use openraft::errors::ClientWriteError;
 use openraft::impls::ProgressResponder;

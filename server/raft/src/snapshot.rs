@@ -10,6 +10,7 @@
 
 use crate::api::{RaftSnapshot, SnapshotSource, StateMachineError};
 use crate::codec::{self, SnapshotHeader, SnapshotPart};
+use crate::limits::RAFT_FETCH_TIMEOUT;
 use crate::replica::Replica;
 use crate::state::{GroupState, GroupStatus};
 use crate::storage::machine::{InstallOutcome, MachineFault, SnapshotMarker};
@@ -17,13 +18,15 @@ use crate::transport::links::Links;
 use crate::types::{SnapshotMeta, log_id_at};
 use bytes::Bytes;
 use ogee_common::id::{ReplicaId, Term};
-use ogee_common::limits::{RAFT_FETCH_REQUEST_BYTES_MAX, RAFT_FETCH_TIMEOUT};
 use ogee_proto::data::{Opcode, RaftHeader, Status};
 use ogee_proto::link::Responder;
 use openraft::Snapshot;
 use smallvec::SmallVec;
 use std::sync::{Arc, Weak};
 use tokio::sync::watch;
+
+/// Bytes of one request that a replica sends while it installs a Raft snapshot.
+const RAFT_FETCH_REQUEST_BYTES_MAX: usize = 64 << 10;
 
 /// Fetches parts of another replica's state, to install its snapshot or to repair local damage.
 pub struct ReplicaSource {

@@ -17,13 +17,16 @@ use super::format::{
 use super::group::{GroupLog, Location, Releases, RemovedEntries, Slot};
 use super::replay::note_logged;
 use super::{Completion, LogEntry};
+use crate::limits::WAL_GROUPS_MAX;
 use bytes::Bytes;
 use ogee_common::clock::{self, Instant};
-use ogee_common::limits::{WAL_BATCH_BYTES_MAX, WAL_GROUPS_MAX};
 use ogee_common::sim;
 use ogee_disk::{ALIGN, AlignedBuf, LogFile};
 use std::collections::{BTreeMap, HashMap, VecDeque};
 use std::sync::Arc;
+
+/// Record bytes at which a log batch is closed. Flushing a batch of this size takes about 10 ms.
+const WAL_BATCH_BYTES_MAX: usize = 4 << 20;
 
 /// A record that waits for the writer.
 struct QueuedRecord {

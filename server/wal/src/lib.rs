@@ -20,6 +20,7 @@ mod format;
 #[doc(hidden)]
 pub mod fuzzing;
 mod group;
+pub mod limits;
 mod read;
 mod recovery;
 mod replay;
@@ -38,9 +39,10 @@ pub use view::{GroupView, WalOptions, WalPressure};
 use self::core::{WalCore, WalPhase};
 use self::error::Result;
 use self::group::GroupLog;
+use crate::limits::WAL_ENTRY_BYTES_MAX;
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
-use ogee_common::limits::{WAL_ENTRY_BYTES_MAX, WAL_QUEUE_BYTES_MAX};
+use ogee_common::limits::WAL_QUEUE_BYTES_MAX;
 use ogee_disk::{ALIGN, DataDir};
 use parking_lot::{Mutex, MutexGuard};
 use std::ops::Range;
@@ -223,7 +225,7 @@ impl Wal {
     }
 
     /// Creates a group if it is new. Fails with `TooBig` above
-    /// [`ogee_common::limits::WAL_GROUPS_MAX`] groups.
+    /// `WAL_GROUPS_MAX` groups.
     pub fn open_group(&self, group: u64) -> Result<()> {
         self.shared().lock().open_group(group)
     }

@@ -2,8 +2,11 @@
 //! [`WalPressure`]).
 
 use super::format::{LogPoint, SavedVote};
-use ogee_common::limits::{WAL_CACHE_BYTES, WAL_SEGMENT_BYTES, WAL_SPARE_SEGMENTS};
+use ogee_common::limits::{WAL_CACHE_BYTES, WAL_SEGMENT_BYTES};
 use ogee_disk::LogEngine;
+
+/// Freed segments that are kept for reuse; twice as many with plenty of space.
+const WAL_SPARE_SEGMENTS: usize = 16;
 
 /// Sizes of a log. The default is right for a chunkserver.
 #[derive(Debug, Clone)]

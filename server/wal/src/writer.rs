@@ -11,7 +11,7 @@
 //! Recovery must tell damage in the last records from a torn tail. So the writer raises the log's
 //! [`Watermark`] before it acknowledges a batch. It flushes the watermark only once per segment, so
 //! after a power cut its sequence may be stale. For that case, the writer adds an *end marker*, an
-//! empty batch, when the log closes or is idle for [`WAL_MARK_AFTER`]: everything before an intact
+//! empty batch, when the log closes or is idle for `WAL_MARK_AFTER`: everything before an intact
 //! batch was durable. An end marker need not be durable, and the next batch overwrites it.
 //!
 //! Invariants: at most one write is in flight. A segment is written sequentially from its start,
@@ -24,13 +24,17 @@ use super::recovery::{self, RecoveredWal};
 use super::segments::SegmentDir;
 use super::stats::WalCounters;
 use super::{Completion, WalOptions, WalShared, entry_bytes_max};
+use crate::limits::WAL_MARK_AFTER;
 use futures_util::FutureExt as _;
 use ogee_common::clock::{self, Instant};
-use ogee_common::limits::{WAL_MARK_AFTER, WAL_NO_SPACE_RETRY};
 use ogee_common::sim;
 use ogee_disk::{ALIGN, AlignedBuf, DiskError, DiskErrorKind, LogFile, LogWriter, Watermark};
 use std::sync::Arc;
+use std::time::Duration;
 use tokio::task::JoinHandle;
+
+/// Pause before the log retries on a full disk.
+const WAL_NO_SPACE_RETRY: Duration = Duration::from_millis(500);
 
 /// Why the log ends, and the batch that was in flight.
 type Failure = Box<(WalError, Option<InFlightBatch>)>;

@@ -7,12 +7,15 @@ use super::failure::chain;
 use super::listen_addr::ListenAddr;
 use crate::backend::RepoLocation;
 use crate::error::RepoError;
-use ogee_common::limits::{SERVICE_TASK_CHOICES_MAX, SNAPCLONE_TASKS_MAX};
+use ogee_common::limits::SERVICE_TASK_CHOICES_MAX;
 use ogee_common::name::{NameError, check_name};
 use ogee_proto::net::{Address, TlsConfig};
 use serde::Deserialize;
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
+
+/// Concurrent tasks per snapclone. Each keeps 16 blocks in memory.
+const SNAPCLONE_TASKS_MAX: usize = 64;
 
 /// The configuration of one instance.
 #[derive(Debug, Clone, PartialEq, Eq, Deserialize)]

@@ -9,8 +9,8 @@
 //! smooths out a single slow one. The minimum expires after one to two [`FLOOR_LASTS`], so
 //! hydration finishes even on a permanently busy cluster.
 
+use crate::limits::HYDRATE_BLOCKS_PARALLEL;
 use ogee_common::clock::{self, Instant};
-use ogee_common::limits::HYDRATE_BLOCKS_PARALLEL;
 use parking_lot::Mutex;
 use std::time::Duration;
 use tokio::sync::Notify;

@@ -20,15 +20,13 @@ use super::task::{TaskError, TaskNote};
 use super::{backup, group, hydrate, maintenance, restore};
 use crate::backend::RepoLocation;
 use crate::lazy::Repositories;
+use crate::limits::{SERVICE_TASK_ATTEMPTS, SERVICE_TASK_RENEW, SERVICE_TASK_TAKES_MAX};
 use crate::repository::Repository;
 use futures_util::future::LocalBoxFuture;
 use ogee_client::discovery::{Discovery, DiscoveryError};
 use ogee_client::{Cluster, ClusterConfig, MdsCallError, Workload};
 use ogee_common::clock::{self, Instant};
-use ogee_common::limits::{
-    SERVICE_TASK_ATTEMPTS, SERVICE_TASK_RENEW, SERVICE_TASK_RETRY_PAUSE, SERVICE_TASK_TAKES_MAX,
-    SERVICE_TASK_TEXT_BYTES_MAX,
-};
+use ogee_common::limits::SERVICE_TASK_TEXT_BYTES_MAX;
 use ogee_common::name::id_text;
 use ogee_common::rng;
 use ogee_proto::Work;
@@ -43,6 +41,9 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, watch};
 use tokio::task::{JoinSet, LocalSet};
+
+/// Pause between those attempts.
+const SERVICE_TASK_RETRY_PAUSE: Duration = Duration::from_secs(3);
 
 /// An IO timeout is a transient failure, which the task retries.
 const IO_TIMEOUT: Duration = Duration::from_secs(60);

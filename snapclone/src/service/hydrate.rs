@@ -24,6 +24,7 @@ use super::maintenance::release_pins;
 use crate::export::first_block;
 use crate::layout::BlockRef;
 use crate::lazy::RepositoryBackup;
+use crate::limits::HYDRATE_BLOCKS_PARALLEL;
 use crate::throttle::Throttle;
 use futures_util::{StreamExt, TryStreamExt, stream};
 use ogee_client::{
@@ -31,7 +32,7 @@ use ogee_client::{
 };
 use ogee_common::backoff::Backoff;
 use ogee_common::failpoint;
-use ogee_common::limits::{HYDRATE_BLOCKS_PARALLEL, LAZY_RETRY_MAX, LAZY_RETRY_MIN};
+use ogee_common::limits::{LAZY_RETRY_MAX, LAZY_RETRY_MIN};
 use ogee_common::rng;
 use ogee_proto::mds::{self as m, HydrateTask};
 use serde_json::{Value, json};

@@ -13,9 +13,10 @@
 
 use super::failure::{Result, TaskFailure};
 use super::task::TaskNote;
+use crate::limits::SERVICE_TASK_RENEW;
 use ogee_client::MdsClient;
 use ogee_common::clock::{self, Instant};
-use ogee_common::limits::{SERVICE_TASK_GIVE_UP, SERVICE_TASK_RENEW};
+use ogee_common::limits::SERVICE_TASK_GIVE_UP;
 use ogee_proto::{MdsErrorKind, mds as m};
 use parking_lot::Mutex;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};

@@ -62,10 +62,8 @@ impl TaskNote {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use ogee_common::limits::{
-        SERVICE_TASK_ATTEMPTS, SERVICE_TASK_TAKES_MAX, SERVICE_TASK_TEXT_BYTES_MAX,
-        SNAPSHOT_GROUP_VOLUMES_MAX,
-    };
+    use crate::limits::{SERVICE_TASK_ATTEMPTS, SERVICE_TASK_TAKES_MAX};
+    use ogee_common::limits::{SERVICE_TASK_TEXT_BYTES_MAX, SNAPSHOT_GROUP_VOLUMES_MAX};
 
     #[test]
     fn a_note_with_an_unknown_field_is_not_understood() {

@@ -5,7 +5,7 @@
 use crate::support;
 use bytes::Bytes;
 use ogee_client::{
-    BlockDevice, DeviceInfo, Extent, ExtentKind, IoError, IoFuture, MemoryDevice, ReadData,
+    BlockDevice, DeviceInfo, Extent, ExtentKind, IoFuture, MemoryDevice, ReadData,
     SnapshotPosition,
 };
 use ogee_common::id::{LayerId, VolumeSeq};

@@ -5,7 +5,8 @@
 //! a driver's. The target checks the parser's guarantees and then writes a reply, which also finds
 //! bad reply addresses.
 
-use ogee_common::limits::{IO_BYTES_MAX, VHOST_ZERO_SECTORS_MAX};
+use ogee_common::limits::IO_BYTES_MAX;
+use ogee_vhost_blk::limits::VHOST_ZERO_SECTORS_MAX;
 use ogee_vhost_blk::{Operation, Parsed, Status, parse};
 use virtio_queue::desc::RawDescriptor;
 use virtio_queue::desc::split::Descriptor;

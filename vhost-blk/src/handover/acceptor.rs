@@ -13,15 +13,15 @@
 //!
 //! Invariants: this thread never touches the front end or a ring; users other than ours and root
 //! get no reply; a silent peer blocks the thread for at most [`HandOverTimeouts::message`]; a successor
-//! that never gets ready blocks others for at most [`VHOST_UPGRADE_PREPARE`].
+//! that never gets ready blocks others for at most `VHOST_UPGRADE_PREPARE`.
 
 use crate::HandOverTimeouts;
 use crate::handover::wire::{Frame, FrameKind, VERSION, receive, send};
 use crate::handover::{HandOverRefusal, HandOverTerms, socket_beside, stranger};
+use crate::limits::VHOST_UPGRADE_PREPARE;
 use crate::server::{ServeError, VhostBlkConfig};
 use crate::stop::{EventPair, new_event, wait_for_one};
 use ogee_common::clock::{self, Instant};
-use ogee_common::limits::VHOST_UPGRADE_PREPARE;
 use ogee_proto::unix_socket::BoundSocket;
 use parking_lot::Mutex;
 use std::io;

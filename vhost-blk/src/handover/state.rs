@@ -26,7 +26,7 @@
 //! requires a new protocol version (`wire.rs`).
 
 use crate::backend::KnownArrival;
-use ogee_common::limits::{VHOST_MEMORY_REGIONS_MAX, VHOST_QUEUES_MAX};
+use crate::limits::{VHOST_MEMORY_REGIONS_MAX, VHOST_QUEUES_MAX};
 use std::collections::VecDeque;
 use std::fs::File;
 use std::io;

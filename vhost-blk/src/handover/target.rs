@@ -18,13 +18,13 @@ use crate::handover::wire::{Frame, FrameKind, VERSION, receive, send};
 use crate::handover::{
     HandOverError, HandOverRefusal, HandOverTerms, io_error, socket_beside, stranger,
 };
+use crate::limits::VHOST_STOP_DRAIN;
 use crate::parking::Parking;
 use crate::queue_phase::PhaseEvent;
 use crate::server::{TakenConnection, VhostBlkConfig, VhostBlkServer};
 use crate::stats::VhostBlkStats;
 use crate::stop::StopHandle;
 use ogee_client::{AnyDevice, BlockDevice};
-use ogee_common::limits::VHOST_STOP_DRAIN;
 use ogee_proto::unix_socket::{SOCKET_PATH_BYTES_MAX, SocketError};
 use std::fs::File;
 use std::io::{ErrorKind, Write};

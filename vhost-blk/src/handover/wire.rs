@@ -13,7 +13,7 @@
 //! the limits below bound what is allocated and received; every read has a timeout; unwanted
 //! descriptors are closed.
 
-use ogee_common::limits::VHOST_UPGRADE_ACCEPT;
+use crate::limits::VHOST_UPGRADE_ACCEPT;
 use rustix::io::retry_on_intr;
 use rustix::net::{
     RecvAncillaryBuffer, RecvAncillaryMessage, RecvFlags, SendAncillaryBuffer,
@@ -115,7 +115,7 @@ pub enum WireError {
     },
 }
 
-/// Sends a frame. Each write times out after [`VHOST_UPGRADE_ACCEPT`].
+/// Sends a frame. Each write times out after `VHOST_UPGRADE_ACCEPT`.
 pub(crate) fn send(
     stream: &UnixStream,
     kind: FrameKind,

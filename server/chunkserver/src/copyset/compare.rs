@@ -21,17 +21,20 @@
 //! our records are damaged and this replica must be rebuilt. Other differences are only reported.
 
 use super::fetch::{DigestsAnswer, FetchRequest, RowDigest};
+use crate::limits::{READ_REPAIR_PAUSE, READ_REPAIR_ROUNDS};
 use crate::store::CopysetStore;
 use crate::store::error::{ChunkStoreError, Result};
 use crate::store::key::RowKey;
 use crate::store::state::DigestHistory;
 use futures_util::future::join_all;
-use ogee_common::limits::{COMPARE_ROWS_MAX, READ_REPAIR_PAUSE, READ_REPAIR_ROUNDS};
 use ogee_raft::api::SnapshotSource;
 use parking_lot::Mutex;
 use std::collections::BTreeMap;
 use std::error::Error;
 use std::sync::Arc;
+
+/// Row digests per reply when replicas are compared.
+const COMPARE_ROWS_MAX: usize = 512;
 
 /// The result of comparing a range of rows.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -80,7 +83,7 @@ impl CopysetStore {
     }
 
     /// Compares the local rows above `after` and up to `to` with the other replicas. Rows beyond
-    /// the first [`COMPARE_ROWS_MAX`] stay uncompared. Fails only if a local row cannot be read.
+    /// the first `COMPARE_ROWS_MAX` stay uncompared. Fails only if a local row cannot be read.
     pub async fn compare(
         self: &Arc<Self>,
         after: Option<RowKey>,

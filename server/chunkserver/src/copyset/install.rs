@@ -60,11 +60,14 @@ use crate::store::row::{PageState, Row};
 use bytes::Bytes;
 use ogee_common::checksum::PAGE;
 use ogee_common::id::{ChunkIndex, VolumeSeq};
-use ogee_common::limits::{COLUMN_FETCH_ATTEMPTS, PAGES_PER_CHUNK, ROWS_PER_CHUNK};
+use ogee_common::limits::{PAGES_PER_CHUNK, ROWS_PER_CHUNK};
 use ogee_raft::api::{Applied, RaftSnapshot, SnapshotSource, StateMachineError};
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
+
+/// Attempts to fetch a column whose versions are deleted during the fetch. Then the install fails.
+const COLUMN_FETCH_ATTEMPTS: usize = 8;
 
 /// Why an install ended early.
 #[derive(Debug, thiserror::Error)]

@@ -25,6 +25,7 @@
 
 use super::fetch::{FetchRequest, FetchedRow, RowsAnswer};
 use super::serving::{ReadAnswer, ReadError};
+use crate::limits::{READ_REPAIR_PAUSE, READ_REPAIR_ROUNDS};
 use crate::store::CopysetStore;
 use crate::store::error::{ChunkStoreErrorKind, Result};
 use crate::store::key::{RowKey, VersionKey, first_page, pages_of_row, row_of};
@@ -36,9 +37,6 @@ use futures_util::stream::FuturesUnordered;
 use ogee_common::checksum::crc32c;
 use ogee_common::clock;
 use ogee_common::id::LayerId;
-use ogee_common::limits::{
-    BUSY_READ_WAIT, READ_REPAIR_PAUSE, READ_REPAIR_ROUNDS, READ_REPAIRS_MAX,
-};
 use ogee_proto::data::{LayerHeader, ReadHeader};
 use ogee_raft::api::SnapshotSource;
 use std::error::Error;
@@ -46,6 +44,11 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 use tokio::sync::MutexGuard;
+
+/// How long a read waits for the repair of other pages before it fails with "not ready".
+const BUSY_READ_WAIT: Duration = Duration::from_secs(1);
+/// Rows that one client read may repair from other replicas before the client must retry.
+const READ_REPAIRS_MAX: usize = 16;
 
 /// Poll count and interval while our row catches up with a peer's.
 const CATCH_UP_POLLS: usize = 50;

@@ -77,7 +77,7 @@ fn default_pool() -> String {
 }
 
 fn default_rebuild_mib_per_second() -> u32 {
-    u32::try_from(ogee_common::limits::INSTALL_BYTES_PER_SECOND >> 20).unwrap_or(u32::MAX)
+    u32::try_from(crate::limits::INSTALL_BYTES_PER_SECOND >> 20).unwrap_or(u32::MAX)
 }
 
 /// A fixed default, as the function that serde needs.

@@ -29,6 +29,7 @@ use crate::store::error::{blocking, with_causes};
 use crate::store::{ChunkStore, ChunkStoreError, ChunkStoreErrorKind, StoreTuning, index};
 use futures_util::future::BoxFuture;
 use ogee_common::id::CopysetId;
+use ogee_common::limits::{WAL_CACHE_BYTES, WAL_QUEUE_BYTES_MAX};
 use ogee_common::{limits, sim};
 use ogee_disk::{Ballast, DataDir, MetaStore, StoreError};
 use ogee_metrics::MetricsServer;
@@ -46,6 +47,13 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::watch;
 use tokio::task::JoinSet;
+
+/// Size of a chunkserver's arena for large frames, which its log caches and queues. A huge page of
+/// it takes no memory once all of it has been free for two seconds.
+const FRAME_ARENA_BYTES: usize = WAL_CACHE_BYTES + WAL_QUEUE_BYTES_MAX;
+/// Least free data blocks that a chunkserver keeps for overwrites, in bytes. It aims at half of
+/// its space reserve.
+const HEADROOM_BYTES_MIN: u64 = 8 << 20;
 
 /// How often to check that the data directory still exists.
 const DIRECTORY_POLL_INTERVAL: Duration = Duration::from_secs(1);
@@ -102,7 +110,7 @@ struct Process {
 impl Process {
     async fn start(config: &ChunkserverConfig, options: StartOptions) -> Result<Self, DaemonError> {
         // Before recovery frees large blocks: the allocator would reuse them, and zero the whole.
-        use_frame_arena(|| ogee_disk::huge_pages(limits::FRAME_ARENA_BYTES));
+        use_frame_arena(|| ogee_disk::huge_pages(FRAME_ARENA_BYTES));
         let path = config.data_dir.clone();
         let addr = config.listen.wait_until_local().await;
         let metrics_addr = Address::local_if_any(config.metrics.as_ref()).await;
@@ -302,7 +310,7 @@ fn store_tuning(config: &ChunkserverConfig, dir: &DataDir) -> StoreTuning {
     StoreTuning {
         row_cache_bytes: mib << 20,
         headroom_bytes: (space_reserve_bytes / 2)
-            .max(limits::HEADROOM_BYTES_MIN)
+            .max(HEADROOM_BYTES_MIN)
             .min(StoreTuning::default().headroom_bytes),
         space_reserve_bytes,
         install_bytes_per_second: u64::from(config.rebuild_mib_per_second) << 20,

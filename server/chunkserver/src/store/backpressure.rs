@@ -8,10 +8,12 @@
 use super::block_pool::BlockRequest;
 use super::copyset_store::CopysetStore;
 use super::error::{ChunkStoreError, ChunkStoreErrorKind, Result};
-use ogee_common::limits::WRITEBACK_LAG_MAX;
 use std::cmp::Reverse;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
+
+/// Times `WRITEBACK_BYTES` that may wait in the write buffer; then the next entry waits too.
+const WRITEBACK_LAG_MAX: usize = 16;
 
 /// Counts a task as stalled while it lives.
 struct StallGuard<'a>(&'a AtomicUsize);

@@ -20,7 +20,6 @@ use super::unread::UnreadBytes;
 use super::wal_bypass::ShadowQueue;
 use bytes::Bytes;
 use ogee_common::id::CopysetId;
-use ogee_common::limits;
 use ogee_disk::{Batch, ColdReads, DataDir, DiskUsage, Durability, MetaStore};
 use parking_lot::Mutex;
 use std::collections::BTreeMap;
@@ -95,7 +94,10 @@ impl SpaceState {
         };
         if is_below(Self::Full, reserve_bytes) {
             Self::Full
-        } else if is_below(Self::Low, reserve_bytes.saturating_mul(limits::BULK_RESERVE_FACTOR)) {
+        } else if is_below(
+            Self::Low,
+            reserve_bytes.saturating_mul(crate::limits::BULK_RESERVE_FACTOR),
+        ) {
             Self::Low
         } else {
             Self::Available

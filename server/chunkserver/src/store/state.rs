@@ -17,13 +17,17 @@ use super::record::{RecoveryRecord, VersionRecord};
 use super::row::Row;
 use ogee_common::clock::{self, Instant};
 use ogee_common::id::{ChunkIndex, LayerId, VolumeSeq};
-use ogee_common::limits::{REPAIR_BATCH_ROWS, REPAIR_QUEUE_ROWS_MAX};
 use ogee_raft::api::Applied;
 use parking_lot::Mutex;
 use smallvec::SmallVec;
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::ops::{Bound, RangeInclusive};
 use std::sync::{Arc, Weak};
+
+/// Rows queued for repair per copyset. Further ones are left to reads and the daily comparison.
+const REPAIR_QUEUE_ROWS_MAX: usize = 65_536;
+/// Queued rows to try before moving on to the next copyset. A hung replica costs seconds per row.
+const REPAIR_BATCH_ROWS: usize = 4;
 
 /// A chunk version in memory.
 #[derive(Debug, Clone, Copy)]
@@ -311,7 +315,7 @@ impl CopysetState {
         });
     }
 
-    /// Up to [`REPAIR_BATCH_ROWS`] rows that await repair, round-robin. They stay queued.
+    /// Up to `REPAIR_BATCH_ROWS` rows that await repair, round-robin. They stay queued.
     pub(crate) fn next_to_repair(&mut self) -> Vec<RowKey> {
         let behind = self.repair_cursor.map_or(Bound::Unbounded, Bound::Excluded);
         let mut rows: Vec<RowKey> = self

@@ -1,16 +1,22 @@
 //! [`Throttle`] slows down background work, to leave CPU, disk and network to the guests.
 //!
 //! All tasks that do one kind of work share one `Throttle`. It limits their bytes per second. If
-//! guests were served during a [`WorkBatch`], it also rests [`BACKGROUND_REST`] times as long as
+//! guests were served during a [`WorkBatch`], it also rests `BACKGROUND_REST` times as long as
 //! the batch took. So the work's share is bounded on any machine and shrinks under load, while an
 //! idle machine runs it at the full rate. Invariant: no work is dropped or starved. Batches run in
-//! FIFO order, and even many simultaneous rests end within [`BACKGROUND_REST_MAX`].
+//! FIFO order, and even many simultaneous rests end within `BACKGROUND_REST_MAX`.
 
 use ogee_common::clock::{self, Instant};
-use ogee_common::limits::{BACKGROUND_REST, BACKGROUND_REST_MAX};
 use parking_lot::Mutex;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
+
+/// Background work that competes with guests pauses for this multiple of its run time, so it gets
+/// an eighth of the time.
+const BACKGROUND_REST: u32 = 7;
+/// Longest such pause, so that the work finishes even on the busiest machine. Far below
+/// `RAFT_FETCH_TIMEOUT`, because a Raft snapshot fetch also waits out the sender's pause.
+const BACKGROUND_REST_MAX: Duration = Duration::from_millis(500);
 
 /// Counts the guest requests that this process served: reads, and writes on all its replicas.
 #[derive(Debug, Default)]
@@ -79,7 +85,7 @@ impl Throttle {
         WorkBatch { throttle: self, guests, served: guests.count(), since: clock::now() }
     }
 
-    /// Delays callers by another `time`, but not beyond [`BACKGROUND_REST_MAX`] from now. The rests
+    /// Delays callers by another `time`, but not beyond `BACKGROUND_REST_MAX` from now. The rests
     /// of many batches must not add up to a timeout.
     fn rest(&self, time: Duration) {
         let now = clock::now();

@@ -3,6 +3,20 @@
 use ogee_common::{limits, sim};
 use std::time::Duration;
 
+/// Memory for the clean metadata rows of a chunkserver, unless configured.
+const ROW_CACHE_BYTES: usize = 256 << 20;
+/// Memory for the changed metadata rows of a chunkserver. Beyond it, its copysets checkpoint by
+/// themselves.
+const DIRTY_ROW_BYTES_MAX: u64 = 160 << 20;
+/// Bytes in a chunkserver's write buffer at which their write-back starts.
+const WRITEBACK_BYTES: usize = 512 << 10;
+/// Avoidable seeks in 1 MiB of a volume from which it is defragmented.
+const DEFRAG_SEEKS_MIN: usize = 16;
+/// Pause before retrying the write of a committed entry on a full disk.
+const NO_SPACE_PAUSE: Duration = Duration::from_millis(500);
+/// Pages that may be moved to free a chunk version that is no longer read on its own: 1 MiB.
+const FOLD_PAGES: usize = 256;
+
 /// Tunable limits. The defaults come from [`ogee_common::limits`]; tests use small values.
 #[derive(Debug, Clone)]
 pub struct StoreTuning {
@@ -33,18 +47,18 @@ pub struct StoreTuning {
 impl Default for StoreTuning {
     fn default() -> Self {
         let real = Self {
-            row_cache_bytes: limits::ROW_CACHE_BYTES,
-            dirty_row_bytes: limits::DIRTY_ROW_BYTES_MAX,
-            writeback_bytes: limits::WRITEBACK_BYTES,
+            row_cache_bytes: ROW_CACHE_BYTES,
+            dirty_row_bytes: DIRTY_ROW_BYTES_MAX,
+            writeback_bytes: WRITEBACK_BYTES,
             space_reserve_bytes: limits::SPACE_RESERVE_BYTES,
-            headroom_bytes: limits::HEADROOM_BYTES_MAX,
-            no_space_pause: limits::NO_SPACE_PAUSE,
+            headroom_bytes: crate::limits::HEADROOM_BYTES_MAX,
+            no_space_pause: NO_SPACE_PAUSE,
             bypass_bytes_min: None,
-            defrag_seeks_min: limits::DEFRAG_SEEKS_MIN,
-            fold_pages: limits::FOLD_PAGES,
+            defrag_seeks_min: DEFRAG_SEEKS_MIN,
+            fold_pages: FOLD_PAGES,
             // Each takes at most 32 bytes.
             listed_versions: limits::FETCH_BYTES_MAX / 32,
-            install_bytes_per_second: limits::INSTALL_BYTES_PER_SECOND,
+            install_bytes_per_second: crate::limits::INSTALL_BYTES_PER_SECOND,
         };
         if !sim::running() {
             return real;

@@ -12,12 +12,12 @@ use ogee_chunkserver::store::pages::PageSet;
 use ogee_chunkserver::store::{ChunkStore, CopysetStore, ReadOutcome, StoreTuning, VersionKey};
 use ogee_common::checksum::fragment_crcs;
 use ogee_common::id::{AttachEpoch, ChunkIndex, LayerId, Term, VolumeSeq};
-use ogee_common::limits::FRAME_BODY_BYTES_MAX;
 use ogee_disk::{DataDir, RocksStore};
 use ogee_proto::data::{
     Ancestor, Command, DropVersionHeader, FlattenHeader, LayerHeader, OpenLayerHeader, ReadHeader,
     ReclaimHeader, ReclaimPages, Status, WriteHeader,
 };
+use ogee_proto::limits::FRAME_BODY_BYTES_MAX;
 use ogee_raft::api::{
     ApplyEntry, EntryKind, LogPos, SnapshotSource, StateMachine, StateMachineError,
 };

@@ -8,8 +8,8 @@ use super::tenants::{self, Amounts};
 use super::{
     CommandOutcome, CommandRefusal, Step, Tx, backups, info, namespace, recovery, snapshots,
 };
+use crate::limits::HOSTS_PER_VOLUME_MAX;
 use ogee_common::id::VolumeId;
-use ogee_common::limits::HOSTS_PER_VOLUME_MAX;
 use ogee_proto::access::{Principal, Scope};
 use ogee_proto::mds;
 use serde::{Deserialize, Serialize};

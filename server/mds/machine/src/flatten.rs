@@ -22,8 +22,9 @@ use super::row::{
     TaskRow, TaskTodoRow, VolumeRow,
 };
 use super::{CommandOutcome, CommandRefusal, Step, Tx, backups, info, layers, namespace, tasks};
+use crate::limits::FLATTEN_DEPTH;
 use ogee_common::id::{LayerId, SegmentIndex, VolumeId};
-use ogee_common::limits::{ANCESTRY_DEPTH_MAX, FLATTEN_DEPTH};
+use ogee_common::limits::ANCESTRY_DEPTH_MAX;
 use std::collections::BTreeSet;
 
 /// Maximum concurrent flattens. A heartbeat scans a bounded number of tasks per copyset, and other

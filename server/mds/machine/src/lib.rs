@@ -53,6 +53,7 @@ pub mod info;
 pub mod key;
 pub mod layers;
 pub mod level;
+pub mod limits;
 pub mod moves;
 pub mod namespace;
 pub mod nodes;

@@ -7,8 +7,8 @@
 
 use super::row::VolumeOptionsRow;
 use super::{CommandOutcome, CommandRefusal, Step, Tx, info, namespace, snapshots};
+use crate::limits::LABELS_MAX;
 use ogee_common::id::VolumeId;
-use ogee_common::limits::LABELS_MAX;
 use ogee_common::name::Labels;
 use ogee_common::qos::LimitChanges;
 

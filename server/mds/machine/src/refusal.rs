@@ -6,14 +6,12 @@
 //! service's `CallError`.
 
 use crate::flatten::FLATTENS_MAX;
+use crate::limits::{HOSTS_PER_VOLUME_MAX, LABELS_MAX, SCHEDULES_MAX, SERVICE_TASKS_OPEN_MAX};
 use ogee_common::id::{
     AttachEpoch, ChunkserverId, CopysetId, LayerId, ReplicaId, SegmentIndex, ServiceTaskId,
     VolumeSeq,
 };
-use ogee_common::limits::{
-    ANCESTRY_DEPTH_MAX, HOSTS_PER_VOLUME_MAX, LABELS_MAX, MDS_NODES_MAX, SCHEDULES_MAX,
-    SERVICE_TASKS_OPEN_MAX,
-};
+use ogee_common::limits::{ANCESTRY_DEPTH_MAX, MDS_NODES_MAX};
 use ogee_common::size::ByteLen;
 use ogee_proto::MdsErrorKind;
 use serde::{Deserialize, Serialize};

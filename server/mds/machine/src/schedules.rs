@@ -14,8 +14,8 @@
 use super::row::{ScheduleRow, ServiceTaskRow, ServiceTaskState};
 use super::service_tasks;
 use super::{CommandOutcome, CommandRefusal, Step, Tx};
+use crate::limits::SCHEDULES_MAX;
 use ogee_common::id::ServiceTaskId;
-use ogee_common::limits::SCHEDULES_MAX;
 use ogee_proto::Work;
 use serde::{Deserialize, Serialize};
 

@@ -18,8 +18,8 @@ use super::row::{
     ServiceTaskState as State,
 };
 use super::{CommandOutcome, CommandRefusal, Step, Tx, namespace, unless_refused};
+use crate::limits::{SERVICE_TASKS_KEPT_MAX, SERVICE_TASKS_OPEN_MAX};
 use ogee_common::id::{ServiceTaskId, VolumeId};
-use ogee_common::limits::{SERVICE_TASKS_KEPT_MAX, SERVICE_TASKS_OPEN_MAX};
 use ogee_proto::Work;
 use serde::{Deserialize, Serialize};
 

@@ -1,4 +1,4 @@
-//! Converts state machine types to `mds.proto` messages. Pure.
+//! Converts state machine types to gRPC messages. Pure.
 
 use super::error::{CallError, Result};
 use ogee_common::id::{ChunkserverId, CopysetId, LayerId, SegmentIndex, VolumeSeq};

@@ -2,11 +2,10 @@
 //! `InvalidArgument`. The rest of the MDS relies on these checks.
 
 use super::error::{CallError, Result};
-use ogee_common::limits::{
-    LABELS_MAX, NAME_BYTES_MAX, PAGE_BYTES, SECTOR_BYTES, SNAPSHOT_GROUP_VOLUMES_MAX,
-};
+use ogee_common::limits::{NAME_BYTES_MAX, PAGE_BYTES, SECTOR_BYTES, SNAPSHOT_GROUP_VOLUMES_MAX};
 use ogee_common::name::{Labels, VolumePath, check_name, parse_id};
 use ogee_common::qos::{LimitChanges, VolumeLimits};
+use ogee_mds_machine::limits::LABELS_MAX;
 use ogee_mds_machine::row::VolumeOptionsRow;
 use ogee_proto::{REQUEST_METADATA, mds};
 use std::collections::BTreeSet;

@@ -5,9 +5,9 @@
 //! it has had time to renew. So a leader change revokes no task and delays a takeover by at most
 //! one lease. Memory is bounded by the number of open tasks.
 
+use crate::limits::SERVICE_TASK_LEASE;
 use ogee_common::clock::{self, Instant};
 use ogee_common::id::{ServiceTaskId, Term};
-use ogee_common::limits::SERVICE_TASK_LEASE;
 use parking_lot::Mutex;
 use std::collections::{BTreeMap, HashMap, HashSet};
 

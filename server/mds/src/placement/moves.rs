@@ -13,7 +13,6 @@ use crate::call::names;
 use crate::core::Core;
 use crate::memory::liveness::Liveness;
 use ogee_common::id::{ChunkserverId, CopysetId, ReplicaId};
-use ogee_common::limits::MOVE_BYTES_PER_SECOND_MIN;
 use ogee_common::{clock, sim};
 use ogee_mds_machine::Step;
 use ogee_mds_machine::command::Command;
@@ -32,6 +31,9 @@ use std::collections::{BTreeSet, HashMap};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
+
+/// The lowest limit for moves of replicas. Below it, a move may never catch up with guests' writes.
+const MOVE_BYTES_PER_SECOND_MIN: u64 = 1 << 20;
 
 #[derive(Default)]
 pub(crate) struct MoveMemory {

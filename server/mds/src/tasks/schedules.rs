@@ -8,15 +8,13 @@ use crate::call::caller::Caller;
 use crate::call::error::{CallError, Result};
 use crate::call::names;
 use crate::core::Core;
+use crate::limits::SERVICE_TASKS_LISTED_MAX;
 use crate::memory::leases::Leases;
 use ogee_common::clock;
 use ogee_common::id::ServiceTaskId;
-use ogee_common::limits::{
-    SCHEDULE_EVERY_MAX, SCHEDULE_EVERY_MIN, SCHEDULES_MAX, SERVICE_TASKS_KEPT_MAX,
-    SERVICE_TASKS_LISTED_MAX,
-};
 use ogee_mds_machine::command::Command;
 use ogee_mds_machine::info::page;
+use ogee_mds_machine::limits::{SCHEDULES_MAX, SERVICE_TASKS_KEPT_MAX};
 use ogee_mds_machine::refusal::CommandRefusal;
 use ogee_mds_machine::row::{ScheduleRow, ServiceTaskRow, ServiceTaskState};
 use ogee_mds_machine::schedules::{self, ScheduleCommand};
@@ -24,6 +22,12 @@ use ogee_proto::Work;
 use ogee_proto::mds::{self, Empty};
 use std::collections::HashMap;
 use std::sync::Arc;
+use std::time::Duration;
+
+/// Shortest time between two tasks of a schedule.
+const SCHEDULE_EVERY_MIN: Duration = Duration::from_secs(10);
+/// Longest time between two tasks of a schedule: a year.
+const SCHEDULE_EVERY_MAX: Duration = Duration::from_secs(366 * 86_400);
 
 /// How long ago a schedule last succeeded.
 pub(crate) struct BackupAge {

@@ -2,21 +2,20 @@
 //!
 //! Invariants: a renewal changes no row, so hundreds of owners add no log traffic. It is a lease
 //! read, so it fails as soon as another daemon has taken the task. A daemon gets a task only if the
-//! task has no owner, or its owner has been silent for [`ogee_common::limits::SERVICE_TASK_LEASE`].
+//! task has no owner, or its owner has been silent for `SERVICE_TASK_LEASE`.
 //! The state machine resolves concurrent takes.
 
 use crate::call::caller::Caller;
 use crate::call::error::{CallError, Result};
 use crate::call::names;
 use crate::core::Core;
+use crate::limits::SERVICE_TASKS_LISTED_MAX;
 use crate::memory::leases::{Leases, TaskProgress};
 use ogee_common::id::ServiceTaskId;
-use ogee_common::limits::{
-    SERVICE_TASK_CHOICES_MAX, SERVICE_TASK_TEXT_BYTES_MAX, SERVICE_TASKS_LISTED_MAX,
-    SERVICE_TASKS_OPEN_MAX,
-};
+use ogee_common::limits::{SERVICE_TASK_CHOICES_MAX, SERVICE_TASK_TEXT_BYTES_MAX};
 use ogee_mds_machine::command::{Command, CommandOutcome};
 use ogee_mds_machine::info::page;
+use ogee_mds_machine::limits::SERVICE_TASKS_OPEN_MAX;
 use ogee_mds_machine::refusal::CommandRefusal;
 use ogee_mds_machine::row::{OpenServiceTaskRow, ServiceTaskRow, ServiceTaskState};
 use ogee_mds_machine::service_tasks::{self, ServiceTaskCommand, ServiceTaskHolder, TaskEnd};

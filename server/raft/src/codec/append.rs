@@ -13,13 +13,17 @@ use super::reader::{
     put_vote, whole,
 };
 use crate::api::WalBypass;
+use crate::limits::RAFT_APPEND_BYTES_MAX;
 use crate::types::{AppendRequest, AppendResponse, Command, Entry, LogId, PeerNode};
 use bytes::{BufMut, Bytes, BytesMut};
 use ogee_common::checksum::{crc32c, crc32c_append};
-use ogee_common::limits::{RAFT_APPEND_BYTES_MAX, RAFT_APPEND_ENTRIES_MAX};
 use ogee_wal::is_large_entry;
 use openraft::EntryPayload;
 use smallvec::SmallVec;
+
+/// Entries of one AppendEntries frame: their headers (16 B each) stay below 128 KiB.
+const RAFT_APPEND_ENTRIES_MAX: usize = 8192;
+const _: () = assert!(RAFT_APPEND_ENTRIES_MAX * 16 <= 128 << 10);
 
 const VERSION: u8 = 1;
 /// Bytes of one entry's header.

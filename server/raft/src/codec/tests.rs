@@ -3,6 +3,7 @@
 use super::*;
 use crate::api::{Applied, LogPos, RaftSnapshot, WalBypass};
 use crate::codec::reader::decode_membership;
+use crate::limits::{RAFT_APPEND_BYTES_MAX, RAFT_COMMAND_BYTES_MAX};
 use crate::types::{
     AppendRequest, AppendResponse, Command, Entry, LogId, Membership, PeerNode, StoredMembership,
     TransferRequest, TransferResponse, Vote, VoteRequest, VoteResponse, log_id_at,
@@ -11,7 +12,6 @@ use bytes::{Bytes, BytesMut};
 use futures_util::future::BoxFuture;
 use ogee_common::checksum::crc32c_append;
 use ogee_common::id::Term;
-use ogee_common::limits::{RAFT_APPEND_BYTES_MAX, RAFT_COMMAND_BYTES_MAX};
 use openraft::EntryPayload;
 use openraft::raft::TransferLeaderError;
 use proptest::prelude::*;

@@ -8,10 +8,10 @@
 
 use crate::api::{LeaderHint, LogPos, Proposed, RaftError};
 use crate::invariant::{BrokenInvariant, check};
+use crate::limits::RAFT_APPLY_ENTRIES_MAX;
 use crate::types::{Command, Entry, log_id_at};
 use bytes::Bytes;
 use ogee_common::id::Term;
-use ogee_common::limits::RAFT_APPLY_ENTRIES_MAX;
 use ogee_wal::{EntryKind, LogEntry};
 use openraft::EntryPayload;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};

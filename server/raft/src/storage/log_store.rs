@@ -13,6 +13,7 @@
 //! ([`crate::steady::deferred`]), a leader's shorter ([`crate::steady::proposals`]).
 
 use crate::api::{LogPos, WalBypass};
+use crate::limits::WAL_READ_BYTES_MAX;
 use crate::storage::applied_prefix::AppliedPrefix;
 use crate::storage::bypass::{BypassWriter, HeldEntry};
 use crate::storage::catch_up::CatchUp;
@@ -22,7 +23,6 @@ use crate::types::{
 use bytes::Bytes;
 use futures_util::{Stream, stream};
 use ogee_common::id::Term;
-use ogee_common::limits::WAL_READ_BYTES_MAX;
 use ogee_common::sim::{self, InjectedBug};
 use ogee_wal::{
     Completion, EntryKind, GroupView, LogEntry, LogPoint, SavedVote, Wal, WalError, completion,

@@ -15,6 +15,7 @@ use crate::api::{
     StateMachineError,
 };
 use crate::codec::{self, CodecError};
+use crate::limits::RAFT_APPLY_ENTRIES_MAX;
 use crate::storage::applied_prefix::AppliedPrefix;
 use crate::types::{
     CommandForm, Entry, LogId, SnapshotMeta, StoredMembership, TypeConfig, log_id_at, pos_of,
@@ -24,7 +25,6 @@ use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use futures_util::{Stream, StreamExt};
 use ogee_common::checksum::crc32c;
-use ogee_common::limits::RAFT_APPLY_ENTRIES_MAX;
 use ogee_common::sim;
 use openraft::storage::{EntryResponder, RaftStateMachine};
 use openraft::type_config::alias::SnapshotOf;

@@ -1,7 +1,7 @@
 //! Sends a leader's entries to one follower, and counts its replies.
 //!
 //! openraft's replication task reads new entries from the log's cache and feeds them to this
-//! stream. [`RAFT_PIPELINE_FRAMES_MAX`] and [`RAFT_PIPELINE_BYTES_MAX`] bound what is in flight.
+//! stream. `RAFT_PIPELINE_FRAMES_MAX` and `RAFT_PIPELINE_BYTES_MAX` bound what is in flight.
 //!
 //! Invariants: frames are sent in request order, and the follower passes them to its Raft in that
 //! order ([`crate::inbound`]). Replies are yielded in frame order. The first error ends the stream.
@@ -22,7 +22,6 @@ use futures_util::future::BoxFuture;
 use futures_util::{FutureExt, Stream, StreamExt};
 use ogee_common::clock::{self, Instant};
 use ogee_common::id::Term;
-use ogee_common::limits::{RAFT_PIPELINE_BYTES_MAX, RAFT_PIPELINE_FRAMES_MAX};
 use ogee_proto::data::{Frame, Opcode, Status};
 use ogee_proto::link::LinkError;
 use openraft::errors::Timeout;
@@ -33,6 +32,11 @@ use std::pin::Pin;
 use std::sync::atomic::Ordering;
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
+
+/// AppendEntries frames in flight to one follower of one group; more wait in the log.
+const RAFT_PIPELINE_FRAMES_MAX: usize = 16;
+/// Entry payload bytes in flight to one follower of one group. One frame may exceed the limit.
+const RAFT_PIPELINE_BYTES_MAX: usize = 16 << 20;
 
 /// How long a commit update waits for entries to piggyback on. Under light load this saves one
 /// round trip per write and follower. The only cost is that followers apply slightly later.

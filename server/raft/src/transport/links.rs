@@ -12,10 +12,10 @@
 //! to [`LinkEvents`]. This module does not retry requests.
 
 use crate::api::AddressBook;
+use crate::limits::RAFT_RECONNECT_MAX;
 use bytes::Bytes;
 use ogee_common::clock::{self, Instant};
 use ogee_common::id::{ConnectionGeneration, SessionId};
-use ogee_common::limits::{RAFT_LINK_STALL, RAFT_RECONNECT_MAX, RAFT_RECONNECT_MIN};
 use ogee_common::rng;
 use ogee_proto::data::{Frame, HelloHeader, Opcode, Role};
 use ogee_proto::link::{Link, LinkError};
@@ -27,6 +27,11 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 use tokio::sync::{Notify, watch};
+
+/// Initial pause before reopening a lost Raft connection.
+const RAFT_RECONNECT_MIN: Duration = Duration::from_millis(20);
+/// A Raft connection is replaced if it has pending requests but gets no reply for this long.
+const RAFT_LINK_STALL: Duration = Duration::from_secs(3);
 
 /// Why there is no connection to a peer now.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
@@ -294,7 +299,7 @@ impl Links {
     }
 
     /// Reports a timeout on `live`. Abandons the connection if no reply at all has arrived for
-    /// [`RAFT_LINK_STALL`], because after a partition TCP may wait minutes before it retransmits.
+    /// `RAFT_LINK_STALL`, because after a partition TCP may wait minutes before it retransmits.
     pub(crate) fn suspect(&self, live: &LiveLink) {
         let silent = since_ms(self.epoch).saturating_sub(live.answered.load(Ordering::Relaxed));
         if Duration::from_millis(silent) >= RAFT_LINK_STALL {

@@ -2,7 +2,7 @@
 
 use crate::harness::{ELECTION_MESSAGES, RaftHarness, STEP, Setup, advance, now, numbered, wait};
 use bytes::Bytes;
-use ogee_common::limits::RAFT_RECONNECT_MAX;
+use ogee_raft::limits::RAFT_RECONNECT_MAX;
 use ogee_raft::{MembershipError, RaftError, RaftTuning};
 use ogee_test_support::wait::WATCHDOG;
 use std::sync::atomic::Ordering;

@@ -255,7 +255,7 @@ fn a_deposed_leader_is_not_asked_for_the_rest_of_its_snapshot() {
     });
     let took = start.elapsed();
     assert!(
-        took < ogee_common::limits::RAFT_FETCH_TIMEOUT * 3 / 4,
+        took < ogee_raft::limits::RAFT_FETCH_TIMEOUT * 3 / 4,
         "the fetch was waited for: {took:?}"
     );
     let log = std::fs::read_to_string(log).expect("text");

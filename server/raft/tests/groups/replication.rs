@@ -4,7 +4,7 @@ use crate::harness::{RaftHarness, Setup, numbered, wait};
 use bytes::Bytes;
 use futures_util::future::join_all;
 use ogee_common::id::Term;
-use ogee_common::limits::RAFT_COMMAND_BYTES_MAX;
+use ogee_raft::limits::RAFT_COMMAND_BYTES_MAX;
 use ogee_raft::{RaftError, WalOptions};
 
 #[test]

@@ -176,7 +176,7 @@ async fn an_idle_log_marks_its_end_once_and_goes_on_over_the_mark() {
     for index in 1..=3 {
         put_durably(&wal, 1, vec![entry(index, 1, 100)]).await;
         super::until_async("the end marker", || wal.stats().end_markers == index).await;
-        tokio::time::sleep(ogee_common::limits::WAL_MARK_AFTER * 2).await;
+        tokio::time::sleep(crate::limits::WAL_MARK_AFTER * 2).await;
         assert_eq!(
             (wal.stats().end_markers, wal.stats().flushes),
             (index, index),

@@ -4,7 +4,7 @@
 //! One test, because a cluster takes seconds to start; its steps are functions.
 
 use crate::support::{self, Cli, http, noise};
-use ogee_common::limits::API_BODY_BYTES_MAX;
+use ogee_console::limits::API_BODY_BYTES_MAX;
 use ogee_test_support::wait;
 use ogee_testkit::cluster::Cluster;
 use ogee_testkit::http::Response;

@@ -4,6 +4,7 @@ use crate::bench::{Bench, CLUSTER, GIB, register, registration};
 use crate::command::RollbackPart;
 use crate::command::{Command, CommandOutcome, Registration};
 use crate::info::{self, Listing, ListingEntry};
+use crate::limits::FLATTEN_DEPTH;
 use crate::namespace::VolumeSelector;
 use crate::refusal::CommandRefusal;
 use crate::row::{
@@ -14,7 +15,7 @@ use crate::{Step, flatten, layers, snapshots, tasks, topology};
 use ogee_common::id::{
     AttachEpoch, ChunkserverId, CopysetId, LayerId, ReplicaId, SegmentIndex, VolumeSeq,
 };
-use ogee_common::limits::{ANCESTRY_DEPTH_MAX, FLATTEN_DEPTH};
+use ogee_common::limits::ANCESTRY_DEPTH_MAX;
 use ogee_proto::data::{NOBODY_READS, SEALED_FOR_GOOD};
 
 fn all_tasks(bench: &Bench) -> Vec<TaskRow> {

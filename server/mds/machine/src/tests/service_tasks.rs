@@ -5,6 +5,7 @@
 use crate::bench::Bench;
 use crate::bench::backup_of;
 use crate::command::{Command, CommandOutcome};
+use crate::limits::{SERVICE_TASKS_KEPT_MAX, SERVICE_TASKS_OPEN_MAX};
 use crate::refusal::CommandRefusal;
 use crate::row::{
     EndedServiceTaskRow, OpenServiceTaskRow, ServiceTaskKeyRow, ServiceTaskRow,
@@ -12,7 +13,6 @@ use crate::row::{
 };
 use crate::service_tasks::{ServiceTaskCommand as Ask, ServiceTaskHolder, TaskEnd};
 use ogee_common::id::ServiceTaskId;
-use ogee_common::limits::{SERVICE_TASKS_KEPT_MAX, SERVICE_TASKS_OPEN_MAX};
 use ogee_proto::MdsErrorKind as Kind;
 use proptest::prelude::*;
 use std::collections::BTreeMap;

@@ -12,7 +12,7 @@
 //! here does not count towards the IO timeout. The limits come from the MDS (`volume/watch.rs`),
 //! and each client of a volume enforces them separately.
 
-use crate::limits::token_bucket::{Lane, ThrottleQueues};
+use crate::qos::token_bucket::{Lane, ThrottleQueues};
 use ogee_common::clock::{self, Instant};
 use ogee_common::qos::VolumeLimits;
 use parking_lot::{Mutex, MutexGuard};

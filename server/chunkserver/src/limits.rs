@@ -1,0 +1,17 @@
+//! The limits that several modules of this crate must agree on. A limit with one user is in that
+//! user's file.
+
+use std::time::Duration;
+
+/// The most that it keeps.
+pub const HEADROOM_BYTES_MAX: u64 = 32 << 20;
+/// Bulk work stops when a disk has less than this many times its reserve free. The space in between
+/// is for guests.
+pub(crate) const BULK_RESERVE_FACTOR: u64 = 4;
+/// Bytes per second that all rebuilds of a chunkserver fetch from others, unless configured
+/// otherwise.
+pub(crate) const INSTALL_BYTES_PER_SECOND: u64 = 128 << 20;
+/// Times that a repair asks every other replica.
+pub(crate) const READ_REPAIR_ROUNDS: usize = 5;
+/// Pause between repair rounds: a follower learns of a commit with the next entries or heartbeat.
+pub(crate) const READ_REPAIR_PAUSE: Duration = Duration::from_millis(50);

@@ -1,0 +1,15 @@
+//! The limits that several modules of this crate must agree on. A limit with one user is in that
+//! user's file.
+
+/// Labels of one volume or snapshot. They are part of its row, which every listing reads.
+pub const LABELS_MAX: usize = 32;
+/// The cluster automatically flattens a layer with this many ancestors.
+pub(crate) const FLATTEN_DEPTH: u32 = 32;
+/// Hosts to which one volume can be assigned.
+pub const HOSTS_PER_VOLUME_MAX: usize = 64;
+/// Maximum number of unfinished service tasks. Claiming a task scans all of them.
+pub const SERVICE_TASKS_OPEN_MAX: usize = 1024;
+/// Finished service tasks that are kept, with their keys. The oldest are dropped first.
+pub const SERVICE_TASKS_KEPT_MAX: usize = 1024;
+/// Schedules of service tasks: the leader looks at all of them every second.
+pub const SCHEDULES_MAX: usize = 1024;

@@ -1,0 +1,16 @@
+//! The limits that several modules of this crate must agree on. A limit with one user is in that
+//! user's file.
+
+use ogee_common::limits::{COPYSETS_PER_CHUNKSERVER_LIMIT, WAL_SEGMENT_BYTES};
+use std::time::Duration;
+
+/// Payload bytes of one log entry. Above the largest command of a copyset (1 MiB and its header)
+/// and of the MDS.
+pub const WAL_ENTRY_BYTES_MAX: usize = 4 << 20;
+/// Raft groups per log. Every segment starts with their states, 104 bytes each.
+pub(crate) const WAL_GROUPS_MAX: usize = 4096;
+/// A log that was idle this long marks its end.
+pub(crate) const WAL_MARK_AFTER: Duration = Duration::from_millis(200);
+const _: () = assert!(COPYSETS_PER_CHUNKSERVER_LIMIT as usize <= WAL_GROUPS_MAX);
+const _: () =
+    assert!(WAL_SEGMENT_BYTES >= 2 * (WAL_ENTRY_BYTES_MAX + WAL_GROUPS_MAX * 104 + 8192) as u64);

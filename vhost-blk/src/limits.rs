@@ -1,0 +1,37 @@
+//! The limits that several modules of this crate must agree on. A limit with one user is in that
+//! user's file.
+
+use ogee_common::limits::{IO_BYTES_MAX, SECTOR_BYTES};
+use std::time::Duration;
+
+/// Virtqueues of one vhost-user-blk device.
+pub const VHOST_QUEUES_MAX: u16 = 64;
+/// Entries of one virtqueue: the largest split ring (virtio 1.2, 2.7). The driver picks the size
+/// without asking the back end. QEMU's rings have at most 1,024.
+pub(crate) const VHOST_QUEUE_SIZE_MAX: u16 = 1 << 15;
+/// Regions of guest memory that a front end may share with a vhost-user-blk daemon; QEMU asks for
+/// at most 509 (vhost in the kernel had that limit).
+pub(crate) const VHOST_MEMORY_REGIONS_MAX: usize = 509;
+/// Descriptors per request. Like QEMU's own devices, we refuse longer chains and tell drivers to
+/// stay below the limit.
+pub(crate) const VHOST_CHAIN_DESCRIPTORS_MAX: usize = 1024;
+/// Bytes in flight of one virtqueue's reads, and again of its writes, before further ones wait; one
+/// request may exceed it.
+pub(crate) const VHOST_QUEUE_BYTES_MAX: usize = 64 << 20;
+/// Ranges of one discard or write-zeroes request.
+pub(crate) const VHOST_ZERO_RANGES_MAX: u32 = 16;
+/// Sectors of one range of a discard or write-zeroes request: 1 GiB.
+pub const VHOST_ZERO_SECTORS_MAX: u32 = (1 << 30) / SECTOR_BYTES;
+/// A vhost-user-blk daemon that stops, or whose front end is gone, waits this long for requests in
+/// flight. Then it cancels them.
+pub(crate) const VHOST_STOP_DRAIN: Duration = Duration::from_secs(5);
+/// How long a vhost-user-blk daemon waits for its successor to get ready. The guest keeps running.
+pub(crate) const VHOST_UPGRADE_PREPARE: Duration = Duration::from_secs(60);
+/// Timeout for a hand-over step (one reply, one loop iteration) that normally takes under 1 ms.
+pub(crate) const VHOST_UPGRADE_STEP: Duration = Duration::from_millis(100);
+/// How long the old daemon waits for the new one to accept the stopped rings before it resumes.
+pub(crate) const VHOST_UPGRADE_ACCEPT: Duration = Duration::from_secs(1);
+/// How long a new daemon spends opening connections before it takes over anyway.
+pub(crate) const VHOST_UPGRADE_WARM_UP: Duration = Duration::from_secs(5);
+const _: () = assert!(VHOST_QUEUE_BYTES_MAX >= IO_BYTES_MAX as usize);
+const _: () = assert!(VHOST_UPGRADE_WARM_UP.as_millis() < VHOST_UPGRADE_PREPARE.as_millis());
