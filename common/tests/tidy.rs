@@ -174,20 +174,25 @@ fn no_top_level_folders_depend_on_each_other_in_a_circle() {
     report("folders in a circle", &bad);
 }
 
-/// A program of system tests that the Makefile does not name never runs.
+/// A program of tests that the Makefile does not name in the right list never runs.
 #[test]
-fn the_makefile_names_every_program_of_system_tests() {
+fn the_makefile_names_every_program_of_tests() {
     let makefile = fs::read_to_string(root().join("Makefile")).expect("a Makefile");
-    let in_ci = makefile.lines().find_map(|line| line.strip_prefix("SYSTEM_TESTS := "));
-    let in_ci: Vec<_> = in_ci.expect("a list of system tests").split(' ').collect();
+    let of_system_tests = ["cli", "testing/process", "testing/sim", "testing/torture", "vm-tests"];
     let mut bad = vec![];
-    for package in ["cli", "testing/process", "testing/sim", "testing/torture", "vm-tests"] {
-        for entry in fs::read_dir(root().join(package).join("tests")).expect("a folder of tests") {
-            let path = entry.expect("a readable entry").path();
-            let name = path.file_stem().and_then(|name| name.to_str()).expect("UTF-8");
-            if !in_ci.contains(&name) && !makefile.contains(&format!("\ntest-{name}:")) {
-                bad.push(path.display().to_string());
-            }
+    for (path, _) in sources() {
+        let Some((package, file)) = path.split_once("/tests/") else { continue };
+        let name = file.trim_end_matches("/main.rs").trim_end_matches(".rs");
+        if name.contains('/') || package.contains("/src") {
+            continue;
+        }
+        let list =
+            if of_system_tests.contains(&package) { "SYSTEM_TESTS :=" } else { "UNIT_TESTS :=" };
+        let list = makefile.lines().find(|line| line.starts_with(list)).expect("a list of tests");
+        if !list.split(' ').any(|listed| listed == name)
+            && !makefile.contains(&format!("\ntest-{name}:"))
+        {
+            bad.push(path);
         }
     }
     report("tests that the Makefile does not name", &bad);

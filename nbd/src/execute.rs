@@ -271,7 +271,7 @@ mod tests {
     async fn zeros_without_a_hole_are_written() {
         let device = MemoryDevice::with_data(vec![7; 20 << 20], false);
         let export = OpenExport {
-            device: device.clone(),
+            device: AnyDevice::new(device.clone()),
             sector_bytes: 512,
             order: Arc::default(),
             succession: Arc::default(),

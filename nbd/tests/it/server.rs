@@ -5,9 +5,7 @@ use crate::certificates;
 use bytes::{BufMut, Bytes, BytesMut};
 use certificates::Authority;
 use futures_util::future::BoxFuture;
-use ogee_client::{
-    BlockDevice, DeviceInfo, IoFuture, MemoryDevice, ReadData, SnapshotPosition,
-};
+use ogee_client::{BlockDevice, DeviceInfo, IoFuture, MemoryDevice, ReadData, SnapshotPosition};
 use ogee_common::id::{LayerId, VolumeSeq};
 use ogee_nbd::client::ClientError;
 use ogee_nbd::limits::NBD_CONNECTION_REQUESTS_MAX;
@@ -829,7 +827,8 @@ async fn bad_configurations_are_named() {
         device: MemoryDevice::new(SIZE),
         changed_since: vec![],
     };
-    let bind = |exports, config| NbdServer::<MemoryDevice>::bind(exports, config).map(drop);
+    let bind =
+        |exports: Vec<Export<MemoryDevice>>, config| NbdServer::bind(exports, config).map(drop);
     let tcp = || NbdConfig::new(vec![ListenOn::Tcp("127.0.0.1:0".parse().unwrap())]);
     assert!(matches!(bind(vec![], tcp()), Err(ServeError::ExportCount { count: 0 })));
     assert!(matches!(bind(vec![device(), device()], tcp()), Err(ServeError::ExportTwice { .. })));

@@ -5,8 +5,7 @@
 use crate::support;
 use bytes::Bytes;
 use ogee_client::{
-    BlockDevice, DeviceInfo, Extent, ExtentKind, IoFuture, MemoryDevice, ReadData,
-    SnapshotPosition,
+    BlockDevice, DeviceInfo, Extent, ExtentKind, IoFuture, MemoryDevice, ReadData, SnapshotPosition,
 };
 use ogee_common::id::{LayerId, VolumeSeq};
 use ogee_snapclone::{Backend, ExportReport, Repository, Source, Throttle, collect, export};
