@@ -24,7 +24,7 @@ use crate::succession::{RunGuard, RunName, bury, forget, published};
 use crate::throttle::Throttle;
 use ogee_client::{BlockDevice, OpenMode, Volume};
 use ogee_common::failpoint;
-use ogee_common::name::{VolumePath, VolumeRef, id_text};
+use ogee_common::name::{VolumePath, VolumeRef, id_text, parse_id};
 use ogee_proto::MdsErrorKind::{AlreadyExists, NotFound};
 use ogee_proto::mds::{self as m, BackupTask, Keep};
 use parking_lot::Mutex;
@@ -110,6 +110,7 @@ async fn export(
     failpoint::hit("backup-snapshot");
     let mds = job.cluster.mds();
     let cluster = identity(job).await?;
+    let path = present_path(job, task, source).await?;
     let list = mds.list_snapshots(m::ListSnapshotsRequest { path: source.to_owned() }).await;
     let list =
         list.map_err(|e| TaskFailure::call(&format!("list snapshots of {}", task.volume), &e))?;
@@ -121,7 +122,7 @@ async fn export(
     let source = Source {
         cluster,
         volume_id: volume.attach_info().volume.0,
-        volume: task.volume.clone(),
+        volume: path,
         snapshot,
         snapshot_unix_ms: taken,
         positions: volume.positions(),
@@ -142,6 +143,17 @@ async fn export(
         (Err(TransferError::Withdrawn), Some(verdict)) => verdict,
         (Err(error), _) => Err(error.into()),
     }
+}
+
+/// The name under which a restore will find the backup of `source`. The task's own path may belong
+/// to another volume by now. So a deleted volume fails the task, unless that named it by id.
+async fn present_path(job: &Job<'_>, task: &BackupTask, source: &str) -> Result<String> {
+    if parse_id(&task.volume).is_some() {
+        return Ok(task.volume.clone());
+    }
+    let found =
+        job.cluster.mds().stat_volume(m::StatVolumeRequest { path: source.to_owned() }).await;
+    Ok(found.map_err(|e| TaskFailure::call(&format!("look up {}", task.volume), &e))?.path)
 }
 
 /// The cluster id in hexadecimal, as indexes store it.

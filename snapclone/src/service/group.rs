@@ -10,7 +10,7 @@
 //!
 //! Invariants: a task that ends as done has made one backup of each volume, all from the same
 //! consistency point. It takes no second consistency point once it has begun a backup of the first.
-//! If the task fails, the finished backups remain as bases for the next one.
+//! Deleting a volume fails the task; the finished backups remain as bases for the next one.
 
 use super::backup::{self, bury_and_forget, delete_taken, remove_old, unscheduled};
 use super::daemon::Job;

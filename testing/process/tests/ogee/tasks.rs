@@ -33,6 +33,32 @@ fn tasks_survive_the_death_of_their_snapclone() {
     cluster.shut_down().expect("a clean shutdown");
 }
 
+#[test]
+#[ignore = "system test"]
+fn a_queued_backup_never_takes_the_name_of_another_volume() {
+    let cluster = support::start("reused-name", 1);
+    cluster.logs().begin_faults().expect("a quiet start");
+    cluster.answer(&["backup", "init", "--repo", &cluster.repo_url()]);
+    let create = |name| cluster.answer(&["volume", "create", name, "--size", "1M"]);
+    create("db");
+    create("web");
+    cluster.answer(&["snapshot", "create", "web@old"]);
+    let of_renamed = cluster.queue(&["backup", "create", "db"]);
+    let of_deleted = cluster.queue(&["backup", "create", "web@old"]);
+    cluster.answer(&["volume", "rename", "db", "db-old"]);
+    cluster.answer(&["volume", "rm", "web"]);
+    create("db");
+    create("web");
+
+    let snapclone = cluster.snapclone();
+    let states = [of_renamed, of_deleted].map(|task| cluster.ended(&task)["state"].clone());
+    let names: Vec<_> = cluster.backups().iter().map(|backup| backup["volume"].clone()).collect();
+    assert_eq!(names, ["db-old"]);
+    assert_eq!(states, ["done", "failed"]);
+    drop(snapclone);
+    cluster.shut_down().expect("a clean shutdown");
+}
+
 fn every_restore_keeps_the_sector_size(cluster: &Cluster) {
     let url = cluster.repo_url();
     let in_repo = |args: &[&str]| cluster.answer(&[args, &["--repo", &url]].concat());
