@@ -6,7 +6,10 @@
 set -euo pipefail
 program=$1
 folder=$2
-copy() { ln -fL "$1" "$2" 2>/dev/null || install -m 755 "$1" "$2"; }
+copy() {
+    rm -f "$2"
+    ln -L "$1" "$2" 2>/dev/null || install -m 755 "$1" "$2"
+}
 
 install -d -m 755 "$folder/ogee-libs"
 copy "$program" "$folder/ogee"

@@ -36,10 +36,7 @@ CONTROL = "/run/ogee/vhost-blk.control"
 def set_up(chroot):
     """Puts Ogee, its hook and libvirt's settings into the chroot."""
     chroot.ready(PACKAGES)
-    program = chroot.root / OGEE[1:]
-    program.parent.mkdir(parents=True, exist_ok=True)
-    program.touch()
-    run(["mount", "--bind", cli.binary(), program])
+    run([ROOT / "scripts/copy-program.sh", cli.binary(), (chroot.root / OGEE[1:]).parent])
     if "libvirt-qemu" not in (chroot.root / "etc/passwd").read_text():
         chroot.run(["useradd", "--system", "--user-group", "--no-create-home", "libvirt-qemu"])
     hook = chroot.root / "etc/libvirt/hooks/qemu.d/ogee"

@@ -154,7 +154,7 @@ def main(test):
     os.environ.update(HOME=folder, PATH=f"{folder}/bin:{os.environ['PATH']}:/usr/sbin")
     try:
         run(f"""mkdir bin logs
-            ln '{binary()}' bin/ogee || cp '{binary()}' bin/ogee
+            '{ROOT}/scripts/copy-program.sh' '{binary()}' bin
             cp '{HERE}/node-init' bin
             ip link set lo up
             mount -t tmpfs -o size=4G guests /dev/shm
