@@ -55,7 +55,7 @@ build: compilers ## build the optimised `ogee`: $(CARGO_TARGET_DIR)/release/ogee
 
 # `ogee` with test hooks, and the programs that test it. Naming an example selects the features of
 # the dev-dependencies, so this and the demo share their work with the tests.
-programs: compilers
+programs: compilers ## build `ogee` as the demo and the tests use it: $(CARGO_TARGET_DIR)/debug/ogee
 	$(CARGO) build $(DEV) --bins --example demo
 
 PREFIX ?= /usr/local

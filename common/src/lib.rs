@@ -1,6 +1,6 @@
 //! Basics shared by every Ogee crate: ids, units, limits, geometry, checksums, time and randomness.
 //!
-//! Invariants: each kind of id has its own type. Every limit has one name ([`limits`]), and their
+//! Invariants: each kind of id has its own type. Limits that crates share are in [`limits`]. Their
 //! relations are asserted at compile time. Time and randomness come only from [`clock`] and
 //! [`rng`], so that a simulation can replace them. IO, async tasks, configuration and anything that
 //! only one crate needs belong elsewhere.

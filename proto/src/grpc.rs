@@ -219,13 +219,16 @@ macro_rules! services {
             })*
         )+}
 
-        async fn route(all: &dyn AllServices, request: http::Request<Body>) -> http::Response<Body> {
+        async fn route(
+            all: &dyn AllServices,
+            request: http::Request<Body>,
+        ) -> http::Response<Body> {
             let handler: Handler = match request.uri().path() {
                 $($($path => |all, request| Box::pin(async move {
                     let (metadata, extensions, bytes) = request.into_parts();
                     let message = RpcMessage::from_bytes(bytes)?;
-                    let reply = all.$name(Request::from_parts(metadata, extensions, message)).await?;
-                    Ok(reply.map(|message| message.to_bytes()))
+                    let request = Request::from_parts(metadata, extensions, message);
+                    Ok(all.$name(request).await?.map(|message| message.to_bytes()))
                 }),)*)+
                 $($($stream_path => {
                     let mut grpc = tonic::server::Grpc::new(ProstCodec::default());

@@ -1,7 +1,8 @@
 //! What the MDS, snapclone and their clients all need to know about the work of a service task.
 //!
 //! In rows and commands of the MDS, a [`Work`] is the protobuf encoding of its [`TaskWork`]. So a
-//! new field leaves the stored ones readable.
+//! new field leaves the stored ones readable. But an older build drops that field silently: an
+//! argument that must not be ignored, such as a new rule of [`Keep`], needs a new kind of work.
 
 use crate::Work;
 use crate::mds::{CreateServiceTaskRequest, Keep, TaskKind, TaskState, TaskWork};

@@ -219,7 +219,9 @@ impl RaftGroup {
             let mut state = replica.state.subscribe();
             tokio::select! {
                 _ = ended.wait_for(|n| *n > before) => {}
-                _ = state.wait_for(|s| s.status != GroupStatus::Running) => return Err(RaftError::Stopped),
+                _ = state.wait_for(|s| s.status != GroupStatus::Running) => {
+                    return Err(RaftError::Stopped);
+                }
                 _ = installing.wait_for(|on| *on) => return Ok(()),
             }
             let checkpoint = replica.machine.checkpointed().await;

@@ -219,8 +219,8 @@ impl RaftProcess {
                 machine: machine.clone(),
                 timer: Arc::new(ElectionTimer::new(&self.tuning, started)),
                 lease: Arc::default(),
-                // Tolerate one lost or late coalesced heartbeat before all groups fall back to their
-                // own heartbeats.
+                // Tolerate one lost or late coalesced heartbeat before all groups fall back to
+                // their own heartbeats.
                 fresh: self.tuning.heartbeat * 3,
                 catch_up,
                 published,

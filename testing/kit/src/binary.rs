@@ -63,7 +63,7 @@ fn build_folder() -> Result<PathBuf> {
 fn build_command(folder: &Path) -> String {
     let name = folder.file_name().unwrap_or_default().to_string_lossy();
     let profile = if name == "debug" { "dev" } else { &name };
-    format!("cargo build --profile {profile} --bin ogee --features test-hooks")
+    format!("make programs, or: cargo build --profile {profile} --bin ogee --features test-hooks")
 }
 
 fn modified(path: &Path) -> Option<SystemTime> {

@@ -1,8 +1,8 @@
 //! The old daemon's side of a hand-over once the new one is ready: pause, transfer the state, then
 //! stop or resume.
 //!
-//! Runs on the server thread, which owns the connection, and takes a few milliseconds. The timeouts
-//! are in `limits.rs`. Invariant: after a failure the daemon serves as before; after a success it
+//! Runs on the server thread, which owns the connection, and takes a few milliseconds.
+//! Invariant: after a failure the daemon serves as before; after a success it
 //! never touches guest memory or the device again.
 
 use crate::HandOverTimeouts;

@@ -17,7 +17,7 @@ const NO_SPACE_PAUSE: Duration = Duration::from_millis(500);
 /// Pages that may be moved to free a chunk version that is no longer read on its own: 1 MiB.
 const FOLD_PAGES: usize = 256;
 
-/// Tunable limits. The defaults come from [`ogee_common::limits`]; tests use small values.
+/// Tunable limits. Daemons use the defaults; tests use small values.
 #[derive(Debug, Clone)]
 pub struct StoreTuning {
     /// Bytes of memory for clean metadata rows.

@@ -373,8 +373,8 @@ calls! {
     }
 
     ChunkserverService {
-        plain registrar.register_chunkserver(RegisterChunkserverRequest) -> RegisterChunkserverReply:
-            STORAGE, None;
+        plain registrar.register_chunkserver(RegisterChunkserverRequest)
+            -> RegisterChunkserverReply: STORAGE, None;
         plain heartbeats.heartbeat(HeartbeatRequest) -> HeartbeatReply: STORAGE, None;
         plain salvages.list_salvage_tasks(SalvageTasksRequest) -> SalvageTasks: STORAGE, None;
     }

@@ -448,7 +448,7 @@ fn replicas_that_could_not_apply_their_logs_count_as_silent() {
     let mut facts = reports(&MEMBERS, &[]);
     facts.iter_mut().for_each(|facts| facts.replicas[0].is_behind = true);
     let silent = "copyset-1: it has no majority, so its last writes are unknown".to_owned();
-    assert_eq!(corrected(&bench, &facts).unknown, [silent, format!("a{}", MAY_READ_ZEROS)]);
+    assert_eq!(corrected(&bench, &facts).unknown, [silent, format!("a{MAY_READ_ZEROS}")]);
 }
 
 #[test]
