@@ -228,7 +228,7 @@ sim: compilers ## simulate seed after seed, without end unless SEEDS= is given
 	$(CARGO) test $(DEV) --test sim -- $(if $(SEED),one $(SEED) $(BUG) $(PROFILE),$(SEED_RANGE))
 
 fuzz: compilers ## libFuzzer on each decoder for a minute (CI replays what it found)
-	scripts/with-rocksdb.sh $(ROCKSDB) scripts/fuzz.sh
+	scripts/with-rocksdb.sh source scripts/fuzz.sh
 
 # OGEE_BINARY=path BENCH_BUILD='commit, profile' measures that binary, and nothing is compiled.
 # BENCH_ARGS='--only write-4k --seconds 5' makes a trial, which changes no page.

@@ -7,6 +7,7 @@ set -euo pipefail
 program=$1
 folder=$2
 copy() {
+    [ ! "$1" -ef "$2" ] || return 0
     rm -f "$2"
     ln -L "$1" "$2" 2>/dev/null || install -m 755 "$1" "$2"
 }

@@ -8,6 +8,7 @@
 # caller has a library already, and COMMAND runs as it is.
 set -euo pipefail
 scripts=$(dirname "${BASH_SOURCE[0]}")
+[ $# -ge 2 ] || { echo "usage: with-rocksdb.sh conda|source COMMAND..." >&2; exit 2; }
 origin=$1
 shift
 [[ $origin =~ ^(conda|source)$ ]] ||
@@ -47,7 +48,12 @@ if [ "$origin" = conda ] && { [ -e "$prefix/complete" ] || download; }; then
     export ROCKSDB_LIB_DIR=$prefix/lib
     unset ROCKSDB_STATIC
     # copy-program.sh fills the first folder, for a guest or a user who cannot reach the second.
-    export RUSTFLAGS="${RUSTFLAGS:-} -Clink-arg=-Wl,-rpath,\$ORIGIN/ogee-libs:$prefix/lib"
+    rpath=\$ORIGIN/ogee-libs:$prefix/lib
+    read -ra flags <<<"${RUSTFLAGS:-}"
+    flags+=("-Clink-arg=-Wl,-rpath,$rpath")
+    # Unlike RUSTFLAGS, this form allows a space in the path.
+    CARGO_ENCODED_RUSTFLAGS=$(IFS=$'\x1f' && echo "${flags[*]}")
+    export CARGO_ENCODED_RUSTFLAGS
 else
     "$scripts/compile-rocksdb.sh" "$cache"
     export ROCKSDB_LIB_DIR=$cache ROCKSDB_STATIC=1
