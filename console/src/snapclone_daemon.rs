@@ -73,11 +73,7 @@ async fn run(
         stop.send_replace(true);
     };
     service.run(Box::pin(shutdown)).await;
-    while let Some(ended) = serving.join_next().await {
-        if let Err(error) = ended {
-            tracing::error!(target: "controlpath", %error, "an API server panicked");
-        }
-    }
+    serving.join_all().await;
     Ok(())
 }
 

@@ -75,8 +75,8 @@ pub use libvirt::{LIBVIRT_MEMORY_BACKING, LibvirtDisk, LibvirtDomain, LibvirtErr
 pub use ogee_proto::unix_socket::{SOCKET_PATH_BYTES_MAX, SocketError};
 pub use request::{ByteRange, ID_BYTES, Operation, Parsed, Request, RequestRefusal, Status, parse};
 pub use server::{
-    NUM_QUEUES_DEFAULT, QUEUE_SIZE_DEFAULT, ServeEnd, ServeError, VhostBlkConfig, VhostBlkServer,
-    VhostBlkSocket, serve,
+    DISK_THREAD_NAME, NUM_QUEUES_DEFAULT, QUEUE_SIZE_DEFAULT, ServeEnd, ServeError, VhostBlkConfig,
+    VhostBlkServer, VhostBlkSocket, serve,
 };
 pub use stats::{KindCounts, RequestKind, VhostBlkStats};
 pub use stop::StopHandle;

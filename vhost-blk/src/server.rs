@@ -30,6 +30,7 @@ use std::io::ErrorKind::{ConnectionAborted, WouldBlock};
 use std::net::Shutdown;
 use std::os::fd::AsRawFd;
 use std::os::unix::net::{UnixListener, UnixStream};
+use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
 use std::path::PathBuf;
 use std::sync::{Arc, PoisonError};
 use std::time::Duration;
@@ -190,6 +191,9 @@ pub struct VhostBlkServer {
     /// The back end of the connected front end.
     current: Mutex<Option<Arc<Backend>>>,
 }
+
+/// The name of the threads that serve only one disk. A panic there ends its connection or server.
+pub const DISK_THREAD_NAME: &str = "vhost-blk";
 
 /// Stops the hand-over listener's thread, even if the server thread panics.
 struct EndOnDrop<'a>(Option<&'a Acceptor>);
@@ -418,11 +422,14 @@ impl VhostBlkServer {
         let resizes = ResizeWatch::start(&connection.backend.threads, &self.device, channel);
         let span = tracing::Span::current();
         let (ended, waited) = std::thread::scope(|scope| {
-            let protocol = scope.spawn(|| {
+            let thread = std::thread::Builder::new().name(DISK_THREAD_NAME.to_owned());
+            let protocol = thread.spawn_scoped(scope, || {
                 let _span = span.enter();
-                let ended = connection.converse(requests);
-                notifier.notify().map(|()| ended)
+                // A panic must end the connection too, so that the front end reconnects.
+                let ended = catch_unwind(AssertUnwindSafe(|| connection.converse(requests)));
+                notifier.notify().map(|()| ended.unwrap_or_else(|panic| resume_unwind(panic)))
             });
+            let protocol = protocol.expect("start the protocol thread");
             let waited = self.wait_for_end(connection, &gone);
             let ended = protocol.join();
             resizes.end();

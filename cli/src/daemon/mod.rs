@@ -1,5 +1,5 @@
 //! `ogee mds`, `ogee chunkserver` and `ogee snapclone`: run a daemon in the foreground until SIGINT
-//! or SIGTERM.
+//! or SIGTERM. A panic aborts them.
 
 mod check;
 pub(crate) mod chunkserver;
@@ -9,6 +9,7 @@ use clap::Args;
 use ogee_cli_support::fail::OrError;
 use ogee_mds::{MdsConfig, MdsError};
 use ogee_os::logging;
+use ogee_os::panics::abort_on_panic;
 use ogee_os::process::detach_if_asked;
 use ogee_os::signals::StopSignals;
 use ogee_proto::net::TlsConfig;
@@ -45,6 +46,7 @@ pub(crate) fn run_snapclone(args: &DaemonArgs, tls_dir: Option<PathBuf>) -> Resu
     let mut config = SnapcloneConfig::load(&args.config).or_usage(action())?;
     config.tls = tls_dir.map(|dir| TlsConfig { dir }).or(config.tls);
     logging::start_for_daemon();
+    abort_on_panic();
     // Tasks run on the calling thread; lease renewals run on the workers.
     let runtime = crate::two_threads()?;
     let done = runtime.block_on(async {
@@ -74,6 +76,7 @@ fn on_one_thread<E: Error + Send + 'static>(
     run: impl AsyncFnOnce(StopSignals) -> Result<(), E>,
 ) -> Result<()> {
     logging::start_for_daemon();
+    abort_on_panic();
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
     let runtime = runtime.or_failure("start the runtime")?;
     runtime.block_on(async {

@@ -157,6 +157,7 @@ pub(crate) async fn run(context: &Context, command: NbdCommand) -> Result<()> {
         NbdCommand::Serve(args) => {
             let io_timeout = args.io_timeout.map(Duration::from_secs);
             let names: Vec<_> = args.volumes.iter().map(ToString::to_string).collect();
+            ogee_os::panics::abort_on_panic();
             let served = serve::run(&NbdServeLauncher { context, io_timeout }, &args.into()).await;
             served.context(format!("serve {} over NBD", names.join(", ")))
         }

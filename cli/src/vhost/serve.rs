@@ -9,6 +9,7 @@ use ogee_host::HostError;
 use ogee_host::vhost::Launcher;
 use ogee_host::vhost::protocol::Listed;
 use ogee_host::vhost::serve::{self, ServeConfig};
+use ogee_vhost_blk::DISK_THREAD_NAME;
 use serde::Serialize;
 use std::net::SocketAddr;
 use std::num::NonZeroU64;
@@ -47,6 +48,8 @@ pub(super) async fn run(context: &Context, args: &ServeArgs) -> Result<()> {
     let ServeArgs { control, control_group, state, socket_mode, socket_group, metrics, .. } =
         args.clone();
     let config = ServeConfig { control, control_group, state, socket_mode, socket_group, metrics };
+    // One guest's QEMU must not pause all others. The IO threads are shared, so they do abort.
+    ogee_os::panics::abort_on_panic_unless(|thread| thread.name() == Some(DISK_THREAD_NAME));
     Ok(serve::run(&ServeLauncher { context, args }, &config).await?)
 }
 

@@ -129,6 +129,7 @@ pub(super) async fn run(context: &Context, args: &VhostBlkArgs) -> Result<()> {
     let VhostBlkArgs { steal, upgrade, metrics, .. } = *args;
     let records_reads = args.record_profile.is_some();
     let config = SingleConfig { spec, steal, upgrade, metrics, records_reads };
+    ogee_os::panics::abort_on_panic();
     let served = single::run(&launch, &config).await.context(action)?;
     let Some((path, volume)) = args.record_profile.as_ref().zip(served) else { return Ok(()) };
     std::fs::write(path, BootProfile::new(&volume.recorded()).json()).on_file("write", path)

@@ -4,5 +4,6 @@
 pub mod error;
 pub mod files;
 pub mod logging;
+pub mod panics;
 pub mod process;
 pub mod signals;

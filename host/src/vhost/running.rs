@@ -16,8 +16,8 @@ use ogee_common::name::VolumeRef;
 use ogee_nbd::NbdStats;
 use ogee_os::logging;
 use ogee_vhost_blk::{
-    Identity, ServeEnd, ServeError, StopHandle, VhostBlkConfig, VhostBlkServer, VhostBlkSocket,
-    VhostBlkStats,
+    DISK_THREAD_NAME, Identity, ServeEnd, ServeError, StopHandle, VhostBlkConfig, VhostBlkServer,
+    VhostBlkSocket, VhostBlkStats,
 };
 use std::path::Path;
 use std::sync::Arc;
@@ -259,10 +259,11 @@ impl ServerThread {
         let stats = server.stats();
         let (running, runs) = watch::channel(());
         let span = tracing::info_span!(target: "controlpath", "vhost", %volume);
-        let thread = std::thread::Builder::new().name("vhost-blk".to_owned()).spawn(move || {
-            let _until_the_end = (span.entered(), running);
-            server.run()
-        });
+        let thread =
+            std::thread::Builder::new().name(DISK_THREAD_NAME.to_owned()).spawn(move || {
+                let _until_the_end = (span.entered(), running);
+                server.run()
+            });
         let thread = thread.or_failure("start the server's thread")?;
         Ok(Self { stats, stop, runs, thread })
     }
