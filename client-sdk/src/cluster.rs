@@ -7,7 +7,7 @@
 pub(crate) mod block_cache;
 pub(crate) mod certificate;
 pub(crate) mod config;
-mod health;
+pub(crate) mod health;
 pub(crate) mod replicas;
 pub(crate) mod reported;
 pub(crate) mod routing;

@@ -35,6 +35,7 @@ mod control;
 mod deferred;
 pub mod discovery;
 mod extent_walk;
+mod failed_reads;
 mod failure;
 mod incoming;
 pub mod limits;

@@ -29,6 +29,8 @@ macro_rules! rpcs {
 
 rpcs! {
     Idempotent:
+    /// Tells the MDS which background jobs of a service keep failing.
+    pub report_jobs(m::JobsReport) -> m::Empty;
     /// A volume by its path.
     pub stat_volume(m::StatVolumeRequest) -> m::Volume;
     /// A volume by its id, even after a rename.

@@ -3,6 +3,7 @@
 //! The IO path updates them with relaxed atomics; the command line reads them. Only the gauge
 //! `inflight` ever decreases. To get rates or percentiles, subtract two samples.
 
+use crate::failed_reads::FailedRanges;
 use ogee_common::clock;
 use ogee_common::id::{ChunkserverId, CopysetId};
 use ogee_proto::load::probe_lag;
@@ -123,6 +124,7 @@ pub(crate) struct Stats {
     pub(crate) checksum_mismatches: AtomicU64,
     pub(crate) quiesces: AtomicU64,
     pub(crate) throttled: AtomicU64,
+    pub(crate) failed_reads: FailedRanges,
     limit_micros: AtomicU64,
     retry_micros: AtomicU64,
     transit_micros: AtomicU64,

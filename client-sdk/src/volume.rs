@@ -17,10 +17,10 @@ use crate::backed::fetch::LazyBackup;
 use crate::block_device::{
     BlockDevice, DeviceInfo, Extent, IoErrorKind, IoFuture, IoResult, ReadData, SnapshotPosition,
 };
-use crate::cluster::Cluster;
+use crate::cluster::{Cluster, health};
 use crate::failure::IoFailure;
 use crate::mds_client::MdsCallError;
-use crate::path::attempt::DataPath;
+use crate::path::attempt::{DataPath, is_unknown_damage};
 use crate::path::extents::extents;
 use crate::path::io::{self, LEN_MAX, check_range};
 use crate::path::space::VolumeSpace;
@@ -403,6 +403,15 @@ impl Volume {
         }
     }
 
+    async fn report_failed_read(&self, offset: u64, len: u64) {
+        let failed = &self.at.stats.failed_reads;
+        let is_first = failed.all().is_empty();
+        failed.add(offset, len);
+        if is_first {
+            health::report_once(&self.at.cluster).await;
+        }
+    }
+
     /// Runs an IO under the rate limits and the timeout, counts it, and adds context to its error.
     async fn timed<T>(
         &self,
@@ -415,7 +424,11 @@ impl Volume {
         self.throttle(&timer, kind, offset, len).await;
         let _waiting = self.at.stats.start_waiting();
         let done = self.at.with_io_timeout(io).await;
+        if kind == IoKind::Read && done.as_ref().is_err_and(is_unknown_damage) {
+            Box::pin(self.report_failed_read(offset, len)).await;
+        }
         let value = done.map_err(|failure| failure.during(kind.as_str(), offset, len))?;
+        self.at.stats.failed_reads.clear(offset, len);
         timer.done(len);
         Ok(value)
     }

@@ -154,3 +154,22 @@ tests:
       - expr: 'count(ALERTS{alertname="OgeeCertificateExpiring",alertstate="firing"})'
         eval_time: 140m
         exp_samples: [{value: 1}]
+
+  - name: pages are lost, a repair waits, and a job fails
+    interval: 1m
+    input_series:
+      - {series: 'ogee_mds_leader', values: '1x20'}
+      - {series: 'ogee_mds_problems{kind="pages-lost"}', values: '0x4 2x5 0x9'}
+      - {series: 'ogee_mds_problems{kind="pages-damaged"}', values: '0x4 1x5 0x9'}
+      - {series: 'ogee_job_failing{instance="a",name="trash"}', values: '0x4 1x5 0x9'}
+    promql_expr_test:
+      - expr: 'count by (alertname) (ALERTS{alertstate="firing"})'
+        eval_time: 5m
+        exp_samples: [{labels: '{alertname="OgeeReadsFail"}', value: 1}]
+      - expr: 'count by (alertname) (ALERTS{alertstate="firing"})'
+        eval_time: 6m
+        exp_samples:
+          - {labels: '{alertname="OgeeReadsFail"}', value: 1}
+          - {labels: '{alertname="OgeeRepairWaits"}', value: 1}
+          - {labels: '{alertname="OgeeJobFailing"}', value: 1}
+      - {expr: 'ALERTS', eval_time: 12m}

@@ -1,5 +1,5 @@
 # Alerts for Prometheus; docs/guide/monitoring.md says how to use them.
-# testing/operations/alerts.py makes the fault of every alert. Every action is safe to follow.
+# testing/operations/alerts.py makes the faults of most alerts. Every action is safe to follow.
 # "page": somebody gets up. "ticket": somebody looks at it today.
 groups:
   - name: ogee
@@ -38,6 +38,27 @@ groups:
         annotations:
           summary: "Clients report IO that waits"
           action: "ogee status names them and their broken links"
+      - alert: OgeeReadsFail
+        expr: max by (kind) (ogee_mds_problems{kind=~"pages-lost|data-lost|reads-fail"}) > 0
+        labels: {severity: page}
+        annotations:
+          summary: "Parts of some volumes or snapshots cannot be read: {{ $labels.kind }}"
+          action: "ogee status names them, and says what to do"
+      - alert: OgeeRepairWaits
+        expr: max(ogee_mds_problems{kind="pages-damaged"}) > 0
+        for: 1m
+        labels: {severity: ticket}
+        annotations:
+          summary: "Damaged pages cannot be repaired yet, and their reads may wait"
+          action: "ogee status names the volumes. Start the chunkservers that are down"
+      # Not the MDS's list of problems: the job that fails may be the one that reports.
+      - alert: OgeeJobFailing
+        expr: max by (instance, name) (ogee_job_failing) > 0
+        for: 1m
+        labels: {severity: ticket}
+        annotations:
+          summary: "Background job {{ $labels.name }} at {{ $labels.instance }} fails or is stuck"
+          action: "ogee status and the daemon's log say why"
       # The problems that have no alert of their own.
       - alert: OgeeNeedsAttention
         expr: >-

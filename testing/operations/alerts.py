@@ -81,6 +81,8 @@ class Alerts:
                  and query("ogee:days_until_full") and "NoMdsLeader" not in names(query("ALERTS")))
         # This cluster has no certificates. The unit tests of the rules cover their alert.
         self.unseen = set(re.findall(r"alert: Ogee(\w+)", rules)) - {"CertificateExpiring"}
+        # They cover these too. The tests rot.rs and jobs.rs make real daemons raise the metrics.
+        self.unseen -= {"ReadsFail", "RepairWaits", "JobFailing"}
         self.before, self.since = set(), time.time()
 
     def expect(self, wanted, may="", **labels):

@@ -30,12 +30,15 @@ impl Trouble {
 }
 
 /// What each trouble means for a guest; worst first.
-const STATES: [(Trouble, &str); 9] = [
+const STATES: [(Trouble, &str); 12] = [
     (Trouble::Copyset(CopysetState::Stopped), "IO waits"),
     (Trouble::Copyset(CopysetState::Full), "no new data"),
     (Trouble::Problem(ProblemKind::IoWaits), "IO waits"),
     (Trouble::Problem(ProblemKind::GuestRefused), "its guest is refused"),
     (Trouble::Problem(ProblemKind::DataLost), "IO on some ranges fails"),
+    (Trouble::Problem(ProblemKind::PagesLost), "reads of some pages fail"),
+    (Trouble::Problem(ProblemKind::ReadsFail), "reads have failed"),
+    (Trouble::Problem(ProblemKind::PagesDamaged), "reads of some pages may wait"),
     (Trouble::Copyset(CopysetState::Unknown), "its replicas do not report or are still starting"),
     (Trouble::Problem(ProblemKind::ClientSilent), "its client does not report"),
     (Trouble::Copyset(CopysetState::AtRisk), "next failure stops IO"),

@@ -37,6 +37,37 @@ pub struct ProblemView {
     #[schema(value_type = String)]
     pub severity: m::Severity,
     pub text: String,
+    /// The volumes and snapshots whose reads fail or wait because of it.
+    pub unreadable: Vec<UnreadableView>,
+}
+
+#[derive(Debug, Clone, Serialize, ToSchema)]
+pub struct UnreadableView {
+    /// `VOLUME` or `VOLUME@SNAPSHOT`.
+    pub name: String,
+    pub volume_id: u64,
+    /// At least this much is unreadable.
+    pub bytes: u64,
+    /// The first ranges, in bytes.
+    pub ranges: Vec<RangeView>,
+}
+
+#[derive(Debug, Clone, Serialize, ToSchema)]
+pub struct RangeView {
+    pub offset: u64,
+    pub length: u64,
+}
+
+impl From<&m::Unreadable> for UnreadableView {
+    fn from(hit: &m::Unreadable) -> Self {
+        let ranges = hit.ranges.iter().map(|r| RangeView { offset: r.offset, length: r.length });
+        Self {
+            name: hit.name.clone(),
+            volume_id: hit.volume,
+            bytes: hit.bytes,
+            ranges: ranges.collect(),
+        }
+    }
 }
 
 /// The fields of the reply that JSON shows unchanged.
@@ -98,6 +129,7 @@ impl StatusView {
                 kind: p.kind(),
                 severity: p.severity(),
                 text: p.text.clone(),
+                unreadable: p.unreadable.iter().map(Into::into).collect(),
             };
             let problems = status.problems.iter().map(view).collect();
             let mds = status.mds.iter().cloned().map(MdsNodeView::from).collect();

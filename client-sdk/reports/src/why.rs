@@ -165,8 +165,9 @@ impl WhyView {
             m::ProblemKind::LinkBroken => problem.volumes.is_empty() || is_own(problem),
             _ => false,
         };
-        let losses =
-            sample.problems.iter().filter(|p| p.kind() == m::ProblemKind::DataLost && is_own(p));
+        let is_loss =
+            |p: &m::Problem| p.kind() == m::ProblemKind::DataLost || !p.unreadable.is_empty();
+        let losses = sample.problems.iter().filter(|p| is_loss(p) && is_own(p));
         self.notes.extend(losses.map(|problem| problem.text.clone()));
         // A link cannot be the reason for these.
         let is_explained = matches!(self.culprit, Some(DelayCause::Limits | DelayCause::Disk(_)));

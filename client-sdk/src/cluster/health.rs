@@ -1,15 +1,16 @@
-//! Tells the MDS every second what this client experiences: IO that waits, refused guests and
-//! broken links.
+//! Tells the MDS every second what this client experiences: IO that waits, failed reads, refused
+//! guests and broken links.
 //!
 //! Invariants: a client reports for as long as it has an open volume, so the MDS can tell "all is
-//! well" from silence. Every attempt carries the present state. IO never waits for a report.
+//! well" from silence. Every attempt carries the present state. Only the first failed read of a
+//! volume waits for a report, and briefly.
 
 use crate::cluster::reported::ReportedVolume;
 use crate::cluster::state::ClusterState;
 use crate::mds_client::Attempts;
 use ogee_common::limits::CLIENT_REPORT_INTERVAL;
 use ogee_proto::grpc::methods;
-use ogee_proto::mds::{ClientReport, WaitingIo};
+use ogee_proto::mds::{ClientReport, FailedReads, WaitingIo};
 use std::collections::BTreeSet;
 use std::sync::Weak;
 use std::time::Duration;
@@ -22,15 +23,30 @@ fn waiting_io(volume: &ReportedVolume) -> Option<WaitingIo> {
     Some(WaitingIo { volume: volume.id.0, seconds: waited.as_secs() })
 }
 
+fn failed_reads(volume: &ReportedVolume) -> Option<FailedReads> {
+    let ranges = Some(volume.stats.failed_reads.all()).filter(|all| !all.is_empty())?;
+    let snapshot = volume.name.snapshot.clone().unwrap_or_default();
+    Some(FailedReads { volume: volume.id.0, snapshot, ranges })
+}
+
 fn report_of(cluster: &ClusterState) -> ClientReport {
     ClientReport {
         client: cluster.client,
         description: cluster.config.description.clone(),
         waiting: cluster.volumes.all().iter().filter_map(|volume| waiting_io(volume)).collect(),
+        failed_reads: cluster.volumes.all().iter().filter_map(|v| failed_reads(v)).collect(),
         refused: cluster.refused.all(),
         certificate: cluster.config.network.certificate().map(|own| own.life),
         broken_links: cluster.config.network.broken_links(),
     }
+}
+
+/// Tries to report now. A command may exit before its first regular report.
+pub(crate) async fn report_once(cluster: &ClusterState) {
+    let report = report_of(cluster);
+    let call =
+        cluster.mds.call(methods::report_client, Attempts::Idempotent, move || report.clone());
+    let _ = tokio::time::timeout(CLIENT_REPORT_INTERVAL, call).await;
 }
 
 /// Reports until the client is dropped.

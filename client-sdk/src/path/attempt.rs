@@ -427,3 +427,9 @@ fn failure(request: &Request, sent: &SentAttempt, kind: IoErrorKind) -> IoFailur
     };
     IoFailure::caused(kind, ReplyError { copyset: request.copyset, status, note })
 }
+
+/// Whether an IO met damage that no chunkserver reports to the MDS.
+pub(crate) fn is_unknown_damage(failure: &IoFailure) -> bool {
+    let reply = failure.source.as_ref().and_then(|source| source.downcast_ref::<ReplyError>());
+    failure.kind == IoErrorKind::Corrupt && reply.is_none_or(|r| r.status != Status::Corrupt)
+}

@@ -337,6 +337,7 @@ async fn a_damaged_block_is_an_error_of_its_read_and_never_data() {
     write(&v, 8192, pattern(7, 4096)).await;
     repo.store().damaged = true;
     assert_eq!(within(v.read(0, 4096)).await.expect_err("damaged").kind, IoErrorKind::Corrupt);
+    assert_eq!(f.mds.inner().failed_reads[0].ranges[0].length, 4096, "the MDS knows at once");
     assert_eq!(
         within(v.write(512, pattern(1, 512))).await.expect_err("the rest of the page").kind,
         IoErrorKind::Corrupt
@@ -345,6 +346,8 @@ async fn a_damaged_block_is_an_error_of_its_read_and_never_data() {
     repo.store().damaged = false;
     is_read(&v, 0, 4096).await;
     assert_eq!(f.data.arrived(Opcode::Write), 1, "the partial write was not sent");
+    tokio::time::sleep(Duration::from_secs(2)).await;
+    assert_eq!(f.mds.inner().failed_reads, []);
 }
 
 #[tokio::test(start_paused = true)]

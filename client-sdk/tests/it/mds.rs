@@ -48,6 +48,8 @@ pub(crate) struct Inner {
     pub(crate) lose: HashMap<&'static str, usize>,
     pub(crate) fail: HashMap<&'static str, MdsErrorKind>,
     pub(crate) acks: Vec<u64>,
+    /// Those in the last report of a client.
+    pub(crate) failed_reads: Vec<FailedReads>,
     pub(crate) snapshots: Vec<Snapshot>,
     /// Of each detach, whether it gave writes up.
     pub(crate) detaches: Vec<bool>,
@@ -500,7 +502,8 @@ impl HealthService for Node {
         })
     }
 
-    fn report_client(&self, _: Request<ClientReport>) -> Call<'_, ClientReportReply> {
+    fn report_client(&self, r: Request<ClientReport>) -> Call<'_, ClientReportReply> {
+        self.shared.inner().failed_reads = r.into_inner().failed_reads;
         Box::pin(async move { Ok(tonic::Response::new(ClientReportReply::default())) })
     }
 }

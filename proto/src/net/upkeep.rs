@@ -103,19 +103,6 @@ impl Network {
         })
     }
 
-    /// Calls [`Network::tend`] until it is dropped. For storage daemons.
-    pub async fn keep_tending(self) {
-        let mut was_failing = false;
-        while self.tls.is_some() {
-            let tended = self.tend().await;
-            if let (Err(error), false) = (&tended, was_failing) {
-                tracing::warn!(error = error as &dyn std::error::Error, "renew the certificate");
-            }
-            was_failing = tended.is_err();
-            tokio::time::sleep(UPKEEP_INTERVAL).await;
-        }
-    }
-
     /// Ends the connections of these names and refuses new ones. An error means that this holds
     /// only until the process ends.
     pub fn revoke(&self, names: Vec<String>) -> BoxFuture<'_, io::Result<()>> {

@@ -3,6 +3,8 @@
 
 use std::time::Duration;
 
+/// A job's step that moves much data, or waits for other replicas, is stuck after this.
+pub(crate) const LONG_STEP: Duration = Duration::from_mins(15);
 /// The most that it keeps.
 pub const HEADROOM_BYTES_MAX: u64 = 32 << 20;
 /// Bulk work stops when a disk has less than this many times its reserve free. The space in between

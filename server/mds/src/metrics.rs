@@ -47,6 +47,7 @@ impl MetricSource for Metrics {
         page.counter("wal_flushes", "Durable writes of the log, one batch each", log.flushes)?;
         page.counter("wal_written_bytes", "Bytes written to the log, padding included", log.bytes)?;
         page.counter("wal_entries", "Raft entries in durable batches", log.entries)?;
+        self.subjects.core.nodes.jobs.fill(page)?;
         let shared = &self.subjects.core.shared;
         let volumes = Ok(shared.volume_totals(|totals| totals.count as u64));
         let rows = [

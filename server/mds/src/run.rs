@@ -27,6 +27,7 @@ use crate::service::subjects::{Policy, Subjects};
 use futures_util::future::{BoxFuture, FutureExt as _};
 use ogee_common::{clock, sim};
 use ogee_disk::{DataDir, MetaStore};
+use ogee_jobs::Jobs;
 use ogee_mds_machine::{MdsMachine, SharedRows};
 use ogee_proto::data::Role;
 use ogee_proto::grpc::MdsServer;
@@ -96,7 +97,8 @@ async fn bootstrap_and_serve(
     network.serve_as(&config.own_addr(), addrs.public).map_err(MdsError::at(Stage::Certificate))?;
     let network = network.with_probes(tokio::runtime::Handle::current());
     let mut upkeep = JoinSet::new();
-    upkeep.spawn(network.clone().keep_tending());
+    let jobs = Jobs::default();
+    upkeep.spawn(ogee_jobs::renew_certificate(jobs.clone(), network.clone()));
     let claimed = (config.clone(), network.clone());
     let opened = sim::spawn_blocking(move || -> Result<_, MdsError> {
         let (config, network) = claimed;
@@ -117,6 +119,7 @@ async fn bootstrap_and_serve(
             settled = settled => settled?,
         };
     }
+    roster_store.jobs = jobs;
     let node = Node::start(&config, dir, store, wal, Arc::new(roster_store), network).await?;
     let result = node.serve(listener, addrs, &config, shutdown).await;
     node.stop().await;
@@ -270,7 +273,7 @@ impl Node {
         tasks.spawn(acceptor);
         tasks.spawn(subjects.members.clone().follow_revocations());
         tasks.spawn(leader_tasks::run(subjects.clone()));
-        tasks.spawn(checkpoints(self.group.clone(), self.raft.clone()));
+        tasks.spawn(checkpoints(self.group.clone(), self.raft.clone(), self.nodes.jobs.clone()));
         let (stop, stopped) = oneshot::channel::<()>();
         let service = MdsService { subjects: Some(subjects.clone()), nodes: self.nodes.clone() };
         let mut server = tokio::spawn(serve_calls(service, incoming, stopped));
@@ -350,11 +353,12 @@ impl Node {
 }
 
 /// Makes checkpoints as the log grows, and keeps it short.
-async fn checkpoints(group: RaftGroup, raft: Arc<RaftProcess>) {
+async fn checkpoints(group: RaftGroup, raft: Arc<RaftProcess>, jobs: Jobs) {
     let mut done = group.applied_index();
     let mut at = clock::now();
     loop {
         tokio::time::sleep(CHECKPOINT_POLL_INTERVAL).await;
+        let step = jobs.begin("checkpoints");
         let applied = group.applied_index();
         // Each start begins a new segment. So a node that restarts often would fill its disk before
         // time or entries call for a checkpoint.
@@ -363,11 +367,12 @@ async fn checkpoints(group: RaftGroup, raft: Arc<RaftProcess>) {
             || applied - done.min(applied) >= CHECKPOINT_ENTRIES
             || (applied > done && at.elapsed() >= CHECKPOINT_INTERVAL);
         if !due {
+            step.succeed();
             continue;
         }
-        if let Err(error) = group.checkpoint().await {
+        if let Err(error) = step.end(group.checkpoint().await) {
             tracing::error!(target: "controlpath", %error, "checkpoint metadata");
-            return;
+            continue;
         }
         done = applied;
         at = clock::now();

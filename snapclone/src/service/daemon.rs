@@ -9,13 +9,14 @@
 //!                   └─ lost ──> nothing: it is another's now
 //! ```
 //! Invariants: all work on a task is dropped as soon as its lease is lost. No more tasks work
-//! concurrently than configured. An instance holds no state that a successor needs. Work runs on
-//! one thread and lease renewals on others, so work never delays a renewal.
+//! concurrently than configured, but one that only waits or is stuck gives up its place. An
+//! instance holds no state that a successor needs. Work runs on one thread and lease renewals on
+//! others, so work never delays a renewal.
 
 use super::config::SnapcloneConfig;
 use super::failure::{Result, TaskFailure, chain};
 use super::lease::{Lease, LeaseState};
-use super::metrics::{ServiceMetrics, watch_repositories};
+use super::metrics::{ServiceMetrics, watch_repository};
 use super::task::{TaskError, TaskNote};
 use super::{backup, group, hydrate, maintenance, restore};
 use crate::backend::RepoLocation;
@@ -26,9 +27,10 @@ use futures_util::future::LocalBoxFuture;
 use ogee_client::discovery::{Discovery, DiscoveryError};
 use ogee_client::{Cluster, ClusterConfig, MdsCallError, Workload};
 use ogee_common::clock::{self, Instant};
-use ogee_common::limits::SERVICE_TASK_TEXT_BYTES_MAX;
+use ogee_common::limits::{CLIENT_REPORT_INTERVAL, SERVICE_TASK_TEXT_BYTES_MAX};
 use ogee_common::name::id_text;
 use ogee_common::rng;
+use ogee_jobs::Jobs;
 use ogee_proto::Work;
 use ogee_proto::mds::{self as m, InitTask, TaskEnd, TaskKind};
 use ogee_proto::net::Address;
@@ -36,6 +38,7 @@ use ogee_proto::service_manager::notify_ready;
 use parking_lot::Mutex;
 use serde_json::Value;
 use std::collections::BTreeMap;
+use std::convert::Infallible;
 use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
@@ -44,6 +47,11 @@ use tokio::task::{JoinSet, LocalSet};
 
 /// Pause between those attempts.
 const SERVICE_TASK_RETRY_PAUSE: Duration = Duration::from_secs(3);
+
+/// A task that has made no progress for this long is stuck.
+const TASK_STUCK_AFTER: Duration = Duration::from_mins(15);
+/// The same for the tasks that walk a whole repository, and count no progress.
+const UNCOUNTED_TASK_TIME_MAX: Duration = Duration::from_hours(12);
 
 /// An IO timeout is a transient failure, which the task retries.
 const IO_TIMEOUT: Duration = Duration::from_secs(60);
@@ -99,8 +107,11 @@ impl Service {
             let daemon = Rc::new(self.daemon);
             let metrics_addr = Address::local_if_any(self.metrics_addr.as_ref()).await;
             let _metrics = metrics_addr.and_then(|addr| daemon.metrics.serve(addr));
-            let watch = watch_repositories(daemon.locations.clone(), daemon.metrics.clone());
-            let _watch = AbortOnDrop(tokio::spawn(watch));
+            let mut background = JoinSet::new();
+            for (name, location) in daemon.locations.clone() {
+                background.spawn(watch_repository(name, location, daemon.metrics.clone()));
+            }
+            background.spawn(report_jobs(daemon.cluster.clone(), daemon.metrics.jobs.clone()));
             tracing::info!(target: "controlpath", owner = daemon.owner, repositories = daemon.locations.len(), "snapclone serves");
             notify_ready();
             LocalSet::new().run_until(daemon.serve(self.tasks_max, shutdown)).await;
@@ -121,13 +132,12 @@ impl Daemon {
     fn new(config: SnapcloneConfig) -> Result<Self, ServiceError> {
         let locations: BTreeMap<String, RepoLocation> =
             config.repositories.into_iter().map(|r| (r.name, r.location)).collect();
-        let host = std::fs::read_to_string("/proc/sys/kernel/hostname").unwrap_or_default();
         let tls_dir = config.tls.map(|tls| tls.dir);
         let network = Discovery { mds: config.mds.clone(), dev_dir: None, tls_dir }.network()?;
         let cluster = Cluster::connect_lazy(ClusterConfig {
             mds: config.mds,
             network,
-            description: format!("{} snapclone {}", host.trim(), std::process::id()),
+            description: format!("{} snapclone {}", host_name(), std::process::id()),
             io_timeout: Some(IO_TIMEOUT),
             workload: Workload::Bulk,
             // Needed to back up a volume whose parent is a backup.
@@ -143,9 +153,7 @@ impl Daemon {
         let slots = Arc::new(Semaphore::new(limit));
         let mut shutdown = std::pin::pin!(shutdown);
         loop {
-            while let Some(ended) = tasks.try_join_next() {
-                report(ended);
-            }
+            while tasks.try_join_next().is_some() {}
             let find = async {
                 let slot = slots.clone().try_acquire_owned().ok()?;
                 Some((self.take().await?, slot))
@@ -166,9 +174,7 @@ impl Daemon {
             }
         }
         stop.send_replace(true);
-        while let Some(ended) = tasks.join_next().await {
-            report(ended);
-        }
+        tasks.join_all().await;
         tracing::info!(target: "controlpath", "snapclone ends");
     }
 
@@ -178,7 +184,14 @@ impl Daemon {
         let kinds = TaskKind::ALL.iter().map(|&kind| kind.into()).collect();
         let repositories = self.locations.keys().cloned().collect();
         let request = m::TakeServiceTaskRequest { owner: self.owner, kinds, repositories };
-        match self.cluster.mds().take_service_task(request).await {
+        let taken = self.cluster.mds().take_service_task(request).await;
+        let step = self.metrics.jobs.begin("take-tasks");
+        match &taken {
+            // An MDS that is away is a problem of its own.
+            Err(error) if !error.kind.passes() => step.fail(error),
+            _ => step.succeed(),
+        }
+        match taken {
             Ok(reply) => reply.task.map(|task| (task, asked)),
             Err(error) => {
                 tracing::warn!(target: "controlpath", error = &error as &dyn std::error::Error, "take a task");
@@ -233,6 +246,7 @@ impl Daemon {
         tokio::select! {
             () = lease.until(LeaseState::Lost) => tracing::warn!(target: "controlpath", task = task.id, "task lost"),
             () = job.part(outcome) => {}
+            never = job.watch_progress() => match never {},
         }
         drop(renewer);
     }
@@ -246,9 +260,21 @@ impl Drop for AbortOnDrop {
     }
 }
 
-fn report(ended: Result<(), tokio::task::JoinError>) {
-    if let Err(error) = ended {
-        tracing::error!(target: "controlpath", %error, "a task panicked; it will be retried");
+fn host_name() -> String {
+    std::fs::read_to_string("/proc/sys/kernel/hostname").unwrap_or_default().trim().to_owned()
+}
+
+/// Tells the MDS of failing jobs, for as long as they fail. Runs until dropped.
+async fn report_jobs(cluster: Cluster, jobs: Jobs) {
+    let daemon = format!("snapclone {} on {}", std::process::id(), host_name());
+    loop {
+        tokio::time::sleep(CLIENT_REPORT_INTERVAL).await;
+        let report = m::JobsReport { daemon: daemon.clone(), failing_jobs: jobs.failing() };
+        if !report.failing_jobs.is_empty()
+            && let Err(error) = cluster.mds().report_jobs(report).await
+        {
+            tracing::debug!(target: "controlpath", %error, "report failing jobs");
+        }
     }
 }
 
@@ -335,6 +361,28 @@ impl Job<'_> {
             () = self.lease.until(LeaseState::Cancelling) => TaskOutcome::Cancelled,
             _ = stop.wait_for(|stop| *stop) => TaskOutcome::Released,
             outcome = self.tries() => outcome,
+            never = self.watch_progress() => match never {},
+        }
+    }
+
+    /// Shows the task as stuck while it makes no progress, and then lets another one run.
+    async fn watch_progress(&self) -> Infallible {
+        let limit = match self.work {
+            Work::Gc(_) | Work::Remove(_) => UNCOUNTED_TASK_TIME_MAX,
+            _ => TASK_STUCK_AFTER,
+        };
+        loop {
+            let item = format!("task {}", self.lease.task());
+            let step = self.daemon.metrics.jobs.begin_on(self.work.kind().as_str(), item);
+            let _step = step.may_take(limit);
+            let began = clock::now();
+            let done = self.lease.done();
+            while self.lease.done() == done {
+                tokio::time::sleep(SERVICE_TASK_RENEW).await;
+                if began.elapsed() >= limit {
+                    self.release_slot();
+                }
+            }
         }
     }
 

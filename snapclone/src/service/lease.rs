@@ -94,6 +94,11 @@ impl Lease {
         self.done.fetch_add(more, Relaxed);
     }
 
+    /// The progress of this attempt.
+    pub(super) fn done(&self) -> u64 {
+        self.done.load(Relaxed)
+    }
+
     /// Waits until the lease reaches this state or a later one.
     pub(super) async fn until(&self, standing: LeaseState) {
         let mut watch = self.standing.subscribe();

@@ -9,6 +9,7 @@ use crate::backend::{Backend, RepoLocation};
 use crate::error::RepoError;
 use crate::repository::Repository;
 use ogee_common::rng;
+use ogee_jobs::Jobs;
 use ogee_metrics::{MetricSource, MetricsServer, Page};
 use ogee_proto::mds::{TaskEnd, TaskKind};
 use parking_lot::Mutex;
@@ -26,6 +27,7 @@ pub struct ServiceMetrics {
     /// By route and status.
     requests: Mutex<BTreeMap<[String; 2], u64>>,
     usable: Mutex<BTreeMap<String, bool>>,
+    pub(super) jobs: Jobs,
 }
 
 /// Counts a task as running until dropped.
@@ -76,6 +78,7 @@ impl ServiceMetrics {
 
 impl MetricSource for ServiceMetrics {
     fn fill(&self, page: &mut Page<'_>) -> fmt::Result {
+        self.jobs.fill(page)?;
         let running = self.running.lock().clone();
         page.gauges(
             "snapclone_tasks_running",
@@ -107,21 +110,19 @@ impl MetricSource for ServiceMetrics {
 
 const WATCH_EVERY: Duration = Duration::from_secs(60);
 
-/// Checks every minute that each configured repository can accept backups. Runs forever.
+/// Checks every minute that a repository can accept backups. Runs forever.
 ///
 /// This reveals an unmounted disk, a deleted bucket or wrong credentials before a backup fails.
 /// Invariant: the check writes nothing except the S3 probe, once per process.
-pub(super) async fn watch_repositories(
-    locations: BTreeMap<String, RepoLocation>,
+pub(super) async fn watch_repository(
+    name: String,
+    location: RepoLocation,
     metrics: Arc<ServiceMetrics>,
 ) {
-    let mut watched: Vec<WatchedRepository> =
-        locations.into_iter().map(WatchedRepository::from).collect();
+    let mut repository = WatchedRepository::from((name, location));
     loop {
-        for repository in &mut watched {
-            let is_usable = repository.look().await;
-            metrics.repository(&repository.name, is_usable);
-        }
+        let is_usable = repository.look(&metrics.jobs).await;
+        metrics.repository(&repository.name, is_usable);
         tokio::time::sleep(rng::jitter(WATCH_EVERY)).await;
     }
 }
@@ -142,8 +143,9 @@ impl From<(String, RepoLocation)> for WatchedRepository {
 
 impl WatchedRepository {
     /// Returns whether the repository is usable, and logs each change.
-    async fn look(&mut self) -> bool {
-        let found = Box::pin(self.open()).await;
+    async fn look(&mut self, jobs: &Jobs) -> bool {
+        let step = jobs.begin(&format!("repository-{}", self.name));
+        let found = step.end(Box::pin(self.open()).await);
         let name = &self.name;
         match &found {
             Err(error) if self.was_usable => {
@@ -206,12 +208,12 @@ mod tests {
         let location =
             RepoLocation { url: format!("file://{}", repo.display()), ..RepoLocation::default() };
         let mut watched = WatchedRepository::from(("main".to_owned(), location.clone()));
-        assert!(!watched.look().await && !repo.exists());
+        assert!(!watched.look(&Jobs::default()).await && !repo.exists());
         location.create(None).await.expect("made");
-        assert!(watched.look().await);
+        assert!(watched.look(&Jobs::default()).await);
         std::fs::rename(&repo, &away).expect("taken away");
-        assert!(!watched.look().await);
+        assert!(!watched.look(&Jobs::default()).await);
         std::fs::rename(&away, &repo).expect("brought back");
-        assert!(watched.look().await);
+        assert!(watched.look(&Jobs::default()).await);
     }
 }

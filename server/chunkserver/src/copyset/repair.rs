@@ -31,6 +31,7 @@ use crate::store::error::{ChunkStoreErrorKind, Result};
 use crate::store::key::{RowKey, VersionKey, first_page, pages_of_row, row_of};
 use crate::store::lookup::{ChunkView, PageSource};
 use crate::store::page_io::{PagesRead, block_runs, blocks_of};
+use crate::store::pages::PageSet;
 use crate::store::write::{NewPage, rows_touched};
 use futures_util::StreamExt as _;
 use futures_util::stream::FuturesUnordered;
@@ -295,8 +296,14 @@ impl CopysetStore {
         };
         let mut outcome = RepairOutcome::Good;
         let mut pages = vec![];
+        let mut all_bad = PageSet::EMPTY;
+        let mut lost = PageSet::EMPTY;
         for (bad, _) in own.read.bad_pages(first) {
+            all_bad.insert(bad - first);
             let Some(bytes) = own.proven(bad - first, peers) else {
+                if own.outcome_without_proof(peers) == RepairOutcome::Lost {
+                    lost.insert(bad - first);
+                }
                 if bad == page {
                     outcome = own.outcome_without_proof(peers);
                 }
@@ -304,6 +311,7 @@ impl CopysetStore {
             };
             pages.push((bad, NewPage::of(bytes)));
         }
+        self.state().note_bad_pages(version.row(row), all_bad, lost);
         // Index 0: the row keeps the index of its last change.
         match self.store_pages(&guard, 0, version, &mut pages).await {
             Ok(()) => {}

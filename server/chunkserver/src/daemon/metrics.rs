@@ -52,6 +52,7 @@ impl MetricSource for Metrics {
         self.chunks(page)?;
         self.groups(page)?;
         self.scrubs(page)?;
+        self.control.copysets.jobs.fill(page)?;
         let (sessions, connections) = self.sessions.count();
         page.gauge("sessions", "Client sessions with connections", count(sessions))?;
         page.gauge("session_connections", "Connections of client sessions", count(connections))

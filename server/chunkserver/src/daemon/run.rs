@@ -175,11 +175,13 @@ impl Process {
             wake: Arc::default(),
             reporting: false.into(),
             space: Arc::default(),
+            bad_rows: Arc::default(),
             tombstones: Arc::default(),
             withdrawals: server.withdrawals.clone(),
             moves: Arc::default(),
             tasks: Default::default(),
         });
+        control.bad_rows.refresh(&control.copysets).await;
         let metrics = Metrics {
             control: control.clone(),
             wal: wal.clone(),
@@ -211,7 +213,9 @@ impl Process {
         let control = &self.control;
         let path = &self.path;
         let Control { dir, store, copysets, copying, .. } = &**control;
+        let jobs = &copysets.jobs;
         let mut tasks = JoinSet::new();
+        tasks.spawn(control.bad_rows.clone().run(copysets.clone(), control.wake.clone()));
         tasks.spawn(reclaiming::run(copysets.clone(), copying.clone()));
         tasks.spawn(control.space.clone().run(
             dir.clone(),
@@ -222,16 +226,21 @@ impl Process {
         tasks.spawn(control.tombstones.clone().run(copysets.clone()));
         tasks.spawn(control.load.clone().run());
         tasks.spawn(control.clone().run());
-        tasks.spawn(block_keeping::run(store.clone()));
+        tasks.spawn(block_keeping::run(store.clone(), jobs.clone()));
         if let Some(ballast) = self.ballast {
-            tasks.spawn(ballast_keeping::run(ballast, store.clone(), self.wal.clone()));
+            tasks.spawn(ballast_keeping::run(
+                ballast,
+                store.clone(),
+                self.wal.clone(),
+                jobs.clone(),
+            ));
         }
         tasks.spawn(self.maintenance.run());
         tasks.spawn(control.scrub.clone().run());
         tasks.spawn(control.compare.clone().run());
         tasks.spawn(control.verify.clone().run());
         tasks.spawn(repair_worker::run(copysets.clone()));
-        tasks.spawn(self.network.clone().keep_tending());
+        tasks.spawn(ogee_jobs::renew_certificate(jobs.clone(), self.network.clone()));
         tasks.spawn(accept_all(self.listener, self.network, self.server));
         let outcome = tokio::select! {
             () = shutdown => Ok(()),
@@ -413,7 +422,8 @@ async fn accept_all(listener: net::Listener, network: Network, server: Arc<DataS
     let mut connections = JoinSet::new();
     loop {
         while connections.try_join_next().is_some() {}
-        match net::accept(&listener).await {
+        let accepted = net::accept(&listener).await;
+        match server.copysets.jobs.begin_on("connections", "its port".into()).end(accepted) {
             Ok(accepted) => {
                 connections.spawn(serve_one(accepted, network.clone(), server.clone()));
             }

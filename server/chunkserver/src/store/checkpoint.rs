@@ -7,13 +7,14 @@
 //! Invariants: a copyset makes one checkpoint at a time. After a failed or abandoned one no other
 //! may succeed, because the gathered state is lost.
 
+use super::bad_pages::BadPages;
 use super::copyset_store::{CopysetStore, WriteGuard};
 use super::error::{ChunkStoreError, Result, blocking};
 use super::extent::{BlockSet, Extent};
 use super::index;
 use super::key::{
-    KIND_APPLIED, KIND_RECOVERY, RowKey, TABLE_COPYSET, TABLE_LAYER, TABLE_ROW, TABLE_VERSION,
-    VersionKey, copyset_key, layer_key,
+    KIND_APPLIED, KIND_BAD_PAGES, KIND_RECOVERY, RowKey, TABLE_COPYSET, TABLE_LAYER, TABLE_ROW,
+    TABLE_VERSION, VersionKey, copyset_key, layer_key,
 };
 use super::layers::LayerInfo;
 use super::process::count;
@@ -31,6 +32,8 @@ use tokio::sync::OwnedMutexGuard;
 struct CheckpointWork {
     applied: Applied,
     recovery: RecoveryRecord,
+    /// `None` if the list is unchanged.
+    bad_pages: Option<BadPages>,
     rows: Vec<(RowKey, Arc<Row>, RowForm)>,
     versions: Vec<(VersionKey, VersionRecord)>,
     /// `None` for a record that a tombstone has replaced.
@@ -181,6 +184,10 @@ impl CopysetStore {
                 None => batch.delete(TABLE_LAYER, &key),
             }
         }
+        if let Some(list) = &work.bad_pages {
+            let key = copyset_key(self.id, KIND_BAD_PAGES);
+            batch.put(TABLE_COPYSET, &key, &list.encode(&key));
+        }
         let key = copyset_key(self.id, KIND_APPLIED);
         batch.put(TABLE_COPYSET, &key, &encode_applied(&key, &work.applied));
         let key = copyset_key(self.id, KIND_RECOVERY);
@@ -224,6 +231,8 @@ impl CheckpointWork {
             rows: rows.collect(),
             applied: state.applied.clone(),
             recovery: state.recovery,
+            bad_pages: std::mem::take(&mut state.bad_pages.is_dirty)
+                .then(|| state.bad_pages.clone()),
             versions: versions.filter_map(|key| Some((key, state.record_to_store(key)?))).collect(),
             layers: layers.map(|id| (id, state.layers.get(id).cloned())).collect(),
             removed: std::mem::take(&mut state.removed).into_iter().collect(),

@@ -183,6 +183,11 @@ impl CopysetStore {
                 let moved = old.held().minus(hidden).iter();
                 let pages: Vec<_> = moved.map(|p| (first_page(row) + p, old.page(p))).collect();
                 self.set_pages(guard, &mut state, index, target, &pages, &loaded);
+                state.bad_pages.follow_merge(
+                    source.row(row),
+                    target.row(row),
+                    old.held().minus(hidden),
+                );
                 if state.note_repaired(source.row(row)) {
                     state.find(target.row(row));
                 }

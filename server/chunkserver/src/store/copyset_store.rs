@@ -5,10 +5,12 @@
 //! is an async lock around each entry and every other change to the rows. No block is freed that its
 //! holder can see. A reader takes it only for a second attempt, so a normal read never waits.
 
+use super::bad_pages::BadPages;
 use super::error::{ChunkStoreError, ChunkStoreErrorKind, Result, blocking};
 use super::index;
 use super::key::{
-    KIND_RECOVERY, RowKey, TABLE_COPYSET, TABLE_LAYER, TABLE_VERSION, VersionKey, copyset_key,
+    KIND_BAD_PAGES, KIND_RECOVERY, RowKey, TABLE_COPYSET, TABLE_LAYER, TABLE_VERSION, VersionKey,
+    copyset_key,
 };
 use super::layers::{LayerInfo, LayerRefusal};
 use super::process::{ChunkStore, SpaceState, count};
@@ -287,6 +289,12 @@ impl CopysetStore {
             }
             Ok(())
         })?;
+        // Only status needs this record, so its damage must not stop the replica.
+        let key = copyset_key(self.id, KIND_BAD_PAGES);
+        if let Ok(Some(record)) = meta.get(TABLE_COPYSET, &key) {
+            state.bad_pages = BadPages::decode(&key, &record).unwrap_or_default();
+            state.bad_pages.rows().into_iter().for_each(|row| state.find(row));
+        }
         state.loaded = true;
         Ok(state)
     }

@@ -11,7 +11,7 @@ use ogee_common::limits::{PAGES_PER_ROW, ROWS_PER_CHUNK};
 use ogee_disk::Table;
 use std::ops::Range;
 
-/// Per copyset: [`KIND_APPLIED`] and [`KIND_RECOVERY`].
+/// Per copyset: [`KIND_APPLIED`], [`KIND_RECOVERY`] and [`KIND_BAD_PAGES`].
 pub const TABLE_COPYSET: Table = Table::new(16, "copyset");
 /// Per copyset and layer: fence, minimum seq, chain, tombstone.
 pub const TABLE_LAYER: Table = Table::new(17, "layer");
@@ -28,6 +28,8 @@ pub const TABLE_SLAB: Table = Table::new(21, "slab");
 pub const KIND_APPLIED: u8 = 0;
 /// Second part of a [`TABLE_COPYSET`] key: the state of an install.
 pub const KIND_RECOVERY: u8 = 1;
+/// Second part of a [`TABLE_COPYSET`] key: the pages that could not be repaired.
+pub const KIND_BAD_PAGES: u8 = 4;
 
 /// A chunk of a layer.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]

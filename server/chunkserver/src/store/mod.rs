@@ -18,10 +18,12 @@
 //! | `wal_bypass`, `reservations` | data of large writes, written before their entry is committed |
 //! | `checkpoint` | making changes durable, and freeing blocks |
 //! | `backpressure` | waiting for a slow or full disk |
+//! | `bad_pages` | what could not be repaired, for status |
 //! | `space` | what the layers hold, and take on the disk |
 
 mod allocator;
 mod backpressure;
+pub mod bad_pages;
 mod block_files;
 pub(crate) mod block_pool;
 pub(crate) mod cache;

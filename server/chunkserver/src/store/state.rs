@@ -9,6 +9,7 @@
 //! - A checkpoint drains `dirty_versions`, `removed` and the changed layers when it starts.
 //! - A row that is clean at two moments with the same [`RowStamp`] did not change in between.
 
+use super::bad_pages::BadPages;
 use super::extent::{Extent, block_count, push_extent};
 use super::key::{ChunkKey, RowKey, VersionKey};
 use super::layers::LayerTable;
@@ -78,6 +79,7 @@ pub(crate) struct CopysetState {
     /// One for each running comparison of replicas.
     pub(crate) histories: Vec<Weak<Mutex<DigestHistory>>>,
     pub(crate) layers: LayerTable,
+    pub(super) bad_pages: BadPages,
     chunks: BTreeMap<ChunkKey, SmallVec<[Version; 1]>>,
     pub(crate) dirty_rows: HashMap<RowKey, Arc<Row>>,
     pub(crate) dirty_versions: BTreeSet<VersionKey>,
@@ -180,7 +182,11 @@ impl CopysetState {
         let mut row = self.take_dirty_row(key).unwrap_or_else(clean);
         let mapped = row.mapped();
         let held = row.held();
+        let with_bad_pages = self.bad_pages.has(key).then(|| Arc::clone(&row));
         change(Arc::make_mut(&mut row));
+        if let Some(before) = with_bad_pages {
+            self.bad_pages.follow_change(key, &before, &row);
+        }
         let now = self.clock;
         let version = self.version_mut(key.version).expect("created above");
         let record = &mut version.record;
@@ -284,6 +290,7 @@ impl CopysetState {
         if was_queued && self.version(key.version).is_some() {
             self.dirty_versions.insert(key.version);
         }
+        self.bad_pages.forget(key);
         was_queued
     }
 
@@ -352,6 +359,7 @@ impl CopysetState {
             || !self.removed.is_empty()
             || !self.dirty_versions.is_empty()
             || self.layers.is_dirty()
+            || self.bad_pages.is_dirty
     }
 }
 

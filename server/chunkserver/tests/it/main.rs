@@ -1,5 +1,6 @@
 //! The chunk store and its replicas, without a network.
 
+mod bad_pages;
 mod blocks;
 mod bounds;
 mod compare;

@@ -78,13 +78,19 @@ impl Members {
     pub(crate) async fn follow_revocations(self: Arc<Self>) {
         let mut known = 0;
         while self.core.network().tls_dir().is_some() {
-            if let Ok(Some(news)) = self.core.read(|tx| access::withdrawals(tx, known)) {
-                let names = news.list.into_iter().filter(|w| w.revoked).map(|w| w.name);
-                // The rows have them for the next start.
-                if let Err(error) = self.core.network().revoke(names.collect()).await {
-                    tracing::warn!(target: "controlpath", %error, "store revoked names");
+            let step = self.core.nodes.jobs.begin("revocations");
+            match self.core.read(|tx| access::withdrawals(tx, known)) {
+                Ok(Some(news)) => {
+                    let names = news.list.into_iter().filter(|w| w.revoked).map(|w| w.name);
+                    // They hold even if they cannot be stored, and later ones must not wait.
+                    known = news.through;
+                    // The rows have them for the next start.
+                    if let Err(error) = step.end(self.core.network().revoke(names.collect()).await)
+                    {
+                        tracing::warn!(target: "controlpath", %error, "store revoked names");
+                    }
                 }
-                known = news.through;
+                other => drop(step.end(other)),
             }
             tokio::time::sleep(HEARTBEAT_INTERVAL).await;
         }
@@ -92,14 +98,16 @@ impl Members {
 
     /// Records the names that this host knows as revoked. A recovery may have lost their rows.
     pub(crate) async fn restore_revocations(&self) -> Result<()> {
+        let mut result = Ok(());
         for name in
             self.core.network().revoked().into_iter().filter(|name| check_name(name).is_ok())
         {
             if !self.core.read(|tx| access::is_revoked(tx, &name))? {
-                self.change_access(None, AccessCommand::Revoke { name }).await?;
+                let revoked = self.change_access(None, AccessCommand::Revoke { name }).await;
+                result = result.and(revoked.map(drop));
             }
         }
-        Ok(())
+        result
     }
 
     pub(crate) async fn invite(&self, r: mds::InviteRequest) -> Result<mds::InviteReply> {

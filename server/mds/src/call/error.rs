@@ -241,6 +241,15 @@ impl CallError {
         }
     }
 
+    /// Whether this node may not act for the cluster now. That is no failure of a leader's job.
+    pub(crate) fn is_lack_of_lead(&self) -> bool {
+        matches!(self.kind(), MdsErrorKind::NotLeader | MdsErrorKind::Outdated)
+            || matches!(
+                self,
+                Self::NoMajority { .. } | Self::FreshnessUnknown | Self::Raft(RaftError::NoQuorum)
+            )
+    }
+
     pub(crate) fn is_refusal(&self, test: impl FnOnce(&CommandRefusal) -> bool) -> bool {
         matches!(self, Self::Refused(refusal) if test(refusal))
     }

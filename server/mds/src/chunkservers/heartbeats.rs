@@ -126,8 +126,10 @@ impl Heartbeats {
             version: r.version.clone(),
             level: r.level,
             broken_links: r.broken_links.clone(),
+            failing_jobs: r.failing_jobs.clone(),
             clock_skew_ms: clock_skew_ms(r.unix_ms),
         };
+        self.live.note_bad_rows(id, std::mem::take(&mut r.bad_rows));
         self.live.heard(id, vitals);
         self.members.note_certificate(r.certificate);
         self.members.note_withdrawals(id, r.withdrawals_through);

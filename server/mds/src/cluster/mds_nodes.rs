@@ -152,8 +152,13 @@ impl MdsNodes {
             if id == scene.own {
                 let broken_links = self.core.nodes.callers.network.broken_links();
                 let presence = Presence::Reporting;
-                node =
-                    DaemonFacts { presence, is_steady: true, broken_links, ..Default::default() };
+                node = DaemonFacts {
+                    presence,
+                    is_steady: true,
+                    broken_links,
+                    failing_jobs: self.core.nodes.jobs.failing(),
+                    ..Default::default()
+                };
             } else if !health.up {
                 node.presence = Presence::Silent;
             }
@@ -252,19 +257,14 @@ impl MdsNodes {
                 let is_it = |own: &MdsNode| own.id == node && row.is_some_and(|row| row.is(own));
                 if reply.member && reply.own.as_ref().is_some_and(is_it) {
                     let build = DaemonVersion {
-                        version: reply.version,
+                        version: reply.version.clone(),
                         level: reply.level,
                         protocol_min: reply.protocol_min,
                         protocol_max: reply.protocol_max,
                         ..Default::default()
                     };
                     self.watch.answered(node, roster_store::roster_of(&reply.nodes), build);
-                    self.watch.note_health(
-                        node,
-                        reply.broken_links,
-                        reply.unix_ms,
-                        reply.encrypted,
-                    );
+                    self.watch.note_health(node, &reply);
                 }
             }
             ProbeResult::Refused(_) | ProbeResult::Silent => {}

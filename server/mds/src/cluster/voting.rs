@@ -13,6 +13,7 @@ use crate::nodes::callers::ProbeResult;
 use crate::nodes::replica;
 use futures_util::future::join_all;
 use ogee_common::sim::{self, InjectedBug};
+use ogee_jobs::JobStep;
 use ogee_mds_machine::command::Command;
 use ogee_mds_machine::nodes::{NodeCommand, Roster, roster};
 use ogee_mds_machine::row::ChunkserverRow;
@@ -23,6 +24,7 @@ use std::path::Path;
 use std::time::Duration;
 use tokio::task::JoinHandle;
 
+const JOB: &str = "mds-nodes";
 /// How often each node checks the rows and the leader probes the nodes.
 const ROUND: Duration = Duration::from_millis(500);
 /// A node that no leader probes for this long asks its peers whether it is still a member.
@@ -57,13 +59,15 @@ pub(crate) async fn run(nodes: &MdsNodes, group: RaftGroup, dir: &Path) -> Resul
         {
             return Err(MdsError::SecondCluster { addr, dir: dir.to_owned() });
         }
-        if core.log.lead().borrow().here && change.as_ref().is_none_or(JoinHandle::is_finished) {
+        let jobs = &core.nodes.jobs;
+        if !core.log.lead().borrow().here {
+            jobs.rest(JOB);
+        } else if change.as_ref().is_none_or(JoinHandle::is_finished) {
+            let job = jobs.begin(JOB);
             match lead(nodes, &group).await {
-                Ok(step) => change = begin(&group, step),
-                Err(error) => {
-                    let error = &error as &dyn std::error::Error;
-                    tracing::debug!(target: "controlpath", error, "the nodes of the MDS are looked after later");
-                }
+                Ok(step) => change = begin(&group, step, job),
+                Err(error) if error.is_lack_of_lead() => {}
+                Err(error) => job.fail(&error),
             }
         }
         tokio::time::sleep(ROUND).await;
@@ -146,14 +150,15 @@ async fn lead(nodes: &MdsNodes, group: &RaftGroup) -> Result<MembershipStep, Cal
     Ok(MembershipStep::Wait)
 }
 
-fn begin(group: &RaftGroup, step: MembershipStep) -> Option<JoinHandle<()>> {
+fn begin(group: &RaftGroup, step: MembershipStep, job: JobStep) -> Option<JoinHandle<()>> {
     if step == MembershipStep::Wait {
+        job.succeed();
         return None;
     }
     let group = group.clone();
     Some(tokio::spawn(async move {
         tracing::info!(target: "controlpath", ?step, "change of the MDS nodes");
-        if let Err(error) = take(&group, step).await {
+        if let Err(error) = job.end(take(&group, step).await) {
             tracing::info!(target: "controlpath", %error, "change of the MDS nodes is tried again");
         }
     }))

@@ -12,6 +12,7 @@ use crate::core::Core;
 use crate::memory::liveness::Liveness;
 use crate::placement::scene::Scenes;
 use crate::tasks::schedules::Schedules;
+use ogee_common::clock::{self, Instant};
 use ogee_common::id::{ChunkserverId, CopysetId, LayerId, VolumeId};
 use ogee_common::rng;
 use ogee_mds_machine::command::Command;
@@ -25,7 +26,8 @@ use ogee_mds_machine::tx::Tx;
 use ogee_mds_machine::{Step, info, namespace, salvage};
 use ogee_mds_planners::health::{
     ClientFacts, CopysetFacts, CopysetHealth, CopysetState, DiskFacts, HealthFacts, OBSERVATION,
-    Presence, ProblemKind, ReplicaState, worst_severity,
+    Presence, ProblemKind, ReplicaState, UnreadableData, describe_unreadable, unreadable,
+    worst_severity,
 };
 use ogee_mds_planners::rebuild::ClusterScene;
 use ogee_proto::{feature_level, mds};
@@ -37,6 +39,12 @@ use std::sync::atomic::{AtomicU64, Ordering};
 const EVENTS_PER_PAGE: usize = 500;
 /// The MDS keeps at most this many stalled volumes, and broken links, of one client.
 const REPORTED_MAX: usize = 1024;
+/// A status lists the ranges of at most this many volumes and snapshots for each problem.
+const UNREADABLE_LISTED_MAX: usize = 512;
+/// The search for the readers of bad pages takes at most one part in this many of the time.
+const SEARCH_SHARE: u32 = 20;
+/// The MDS keeps at most this many failed reads of a volume, and failing jobs of a service.
+const FAILURES_MAX: usize = 32;
 /// The longest host name, with a port.
 const ADDR_BYTES_MAX: usize = 260;
 
@@ -77,6 +85,8 @@ impl VolumeCensus {
 #[derive(Debug, Default)]
 pub(crate) struct HealthMemory {
     census: Mutex<Arc<VolumeCensus>>,
+    /// The last search for the readers of bad pages, and when the next may begin.
+    unreadable: Mutex<Option<(UnreadableData, Instant)>>,
     /// Clients probe all their links when this changes.
     probe_round: AtomicU64,
     /// The problems of a second ago.
@@ -86,7 +96,7 @@ pub(crate) struct HealthMemory {
 fn message(problem: RecordedProblem, volumes: Vec<u64>) -> mds::Problem {
     let severity = problem.severity.to_wire().into();
     let kind = mds::ProblemKind::parse(&problem.kind).unwrap_or_default().into();
-    mds::Problem { kind, severity, text: problem.text, volumes }
+    mds::Problem { kind, severity, text: problem.text, volumes, unreadable: vec![] }
 }
 
 /// Feeds the health model and reports its verdicts.
@@ -109,6 +119,34 @@ impl ClusterHealth {
             *census = Arc::new(self.core.read(|tx| census.renewed(tx, applied))?);
         }
         Ok(census.clone())
+    }
+
+    fn readers_of_bad_pages(&self) -> Result<UnreadableData> {
+        let mut last = self.memory.unreadable.lock();
+        let began = clock::now();
+        if let Some((known, _)) = last.as_ref().filter(|(_, next)| began < *next) {
+            return Ok(known.clone());
+        }
+        let rows = self.live.bad_rows();
+        let found = self.core.read(|tx| UnreadableData::of(tx, &rows))?;
+        *last = (!rows.is_empty()).then(|| (found.clone(), began + began.elapsed() * SEARCH_SHARE));
+        Ok(found)
+    }
+
+    fn unreadable_data(&self) -> Result<UnreadableData> {
+        let mut found = self.readers_of_bad_pages()?;
+        let mut failed: BTreeMap<_, Vec<_>> = BTreeMap::new();
+        for reads in self.live.failed_reads() {
+            failed.entry((reads.volume, reads.snapshot)).or_default().extend(reads.ranges);
+        }
+        for ((volume, snapshot), ranges) in failed {
+            let id = VolumeId(volume);
+            let Some(row) = self.core.row::<VolumeRow>(&id)? else { continue };
+            let path = self.core.read(|tx| namespace::selector_of(tx, id, &row))?;
+            let name = if snapshot.is_empty() { path } else { format!("{path}@{snapshot}") };
+            found.at_clients.push(mds::Unreadable { volume, name, ..unreadable(ranges) });
+        }
+        Ok(found)
     }
 
     /// What this node knows now, without a check that it still leads.
@@ -166,6 +204,8 @@ impl ClusterHealth {
             clients,
             outdated_by: self.core.row::<OutdatedRow>(&())?.map(|row| row.chunkserver),
             orphans: self.live.orphans().len(),
+            unreadable: self.unreadable_data()?,
+            service_jobs: self.live.service_jobs(),
             certificates_overdue: overdue
                 .map(|(who, life)| (who.to_string(), life.left()))
                 .collect(),
@@ -207,6 +247,8 @@ impl ClusterHealth {
         r.description = names::description(&r.description)?;
         r.refused.truncate(REPORTED_MAX);
         r.waiting.truncate(REPORTED_MAX);
+        r.failed_reads.truncate(REPORTED_MAX);
+        r.failed_reads.iter_mut().for_each(|reads| reads.ranges.truncate(FAILURES_MAX));
         r.broken_links.truncate(REPORTED_MAX);
         // These reach the operator's terminal and the history.
         let is_plain =
@@ -217,22 +259,38 @@ impl ClusterHealth {
         let is_own = |id| self.core.read(|tx| caller.sees(tx, VolumeId(id))).unwrap_or(false);
         r.refused.retain(|id| is_own(*id));
         r.waiting.retain(|io| is_own(io.volume));
+        r.failed_reads.retain(|reads| is_plain(&reads.snapshot) && is_own(reads.volume));
         self.members.count_client(r.client)?;
         self.members.note_certificate(r.certificate);
         self.live.note_client(r);
         Ok(mds::ClientReportReply { probe_round: self.memory.probe_round.load(Ordering::Relaxed) })
     }
 
+    pub(crate) async fn report_jobs(&self, mut r: mds::JobsReport) -> Result<mds::Empty> {
+        r.failing_jobs.truncate(FAILURES_MAX);
+        names::description(&r.daemon)?;
+        for text in r.failing_jobs.iter().flat_map(|job| [&job.name[..], &job.item, job.error()]) {
+            names::description(text)?;
+        }
+        self.core.lead_even_if_outdated().await?;
+        self.live.note_service_jobs(r);
+        Ok(mds::Empty {})
+    }
+
     pub(crate) async fn cluster_status(&self) -> Result<mds::ClusterStatusReply> {
         self.core.lead_even_if_outdated().await?;
         let mut status = self.known_status(&self.scenes.scene()?)?;
         let caller = Caller::current();
-        for problem in status.problems.iter_mut().filter(|_| caller.limited().is_some()) {
-            // The text may name the volumes and hosts of others.
-            problem.text = problem.kind().to_string();
-            problem
-                .volumes
-                .retain(|id| self.core.read(|tx| caller.sees(tx, VolumeId(*id))).unwrap_or(false));
+        let is_own = |id| self.core.read(|tx| caller.sees(tx, VolumeId(id))).unwrap_or(false);
+        for problem in &mut status.problems {
+            if caller.limited().is_some() {
+                problem.volumes.retain(|id| is_own(*id));
+                problem.unreadable.retain(|hit| is_own(hit.volume));
+                // The text may name the volumes and hosts of others.
+                problem.text = describe_unreadable(problem.kind(), &problem.unreadable)
+                    .unwrap_or_else(|| problem.kind().to_string());
+            }
+            problem.unreadable.truncate(UNREADABLE_LISTED_MAX);
         }
         Ok(status)
     }
@@ -258,7 +316,13 @@ impl ClusterHealth {
             scene.chunkservers.keys().filter(|id| self.live.encrypted(**id) == Some(true));
         Ok(mds::ClusterStatusReply {
             health: worst_severity(&problems).to_wire().into(),
-            problems: problems.into_iter().map(|p| message(p.clone().into(), p.volumes)).collect(),
+            problems: problems
+                .into_iter()
+                .map(|mut p| mds::Problem {
+                    unreadable: std::mem::take(&mut p.unreadable),
+                    ..message(p.clone().into(), p.volumes)
+                })
+                .collect(),
             cluster: cluster.cluster.to_vec().into(),
             certificate_seconds_left: self
                 .members

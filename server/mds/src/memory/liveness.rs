@@ -15,7 +15,8 @@ use ogee_mds_planners::health::{
 use ogee_mds_planners::slow::{LoadHistories, LoadHistory};
 use ogee_proto::mds::ChunkserverState;
 use ogee_proto::mds::{
-    BrokenLink, ClientReport, CopysetReport, DiskLoad, Scrub, ScrubOrder, ScrubReport,
+    BadRow, BrokenLink, ClientReport, CopysetReport, DiskLoad, FailedReads, FailingJob, JobsReport,
+    Scrub, ScrubOrder, ScrubReport,
 };
 use parking_lot::Mutex;
 use std::collections::{BTreeMap, HashMap, HashSet};
@@ -59,6 +60,7 @@ pub(crate) struct Vitals {
     pub(crate) level: u32,
     pub(crate) broken_links: Vec<BrokenLink>,
     pub(crate) clock_skew_ms: i64,
+    pub(crate) failing_jobs: Vec<FailingJob>,
 }
 
 impl Vitals {
@@ -136,6 +138,10 @@ struct LivenessState {
     /// The replicas in each chunkserver's last heartbeat.
     replicas: HashMap<ChunkserverId, BTreeMap<ReplicaId, ReplicaFacts>>,
     clients: BTreeMap<u64, HeardClient>,
+    /// Only of chunkservers that have any.
+    bad_rows: BTreeMap<ChunkserverId, Vec<BadRow>>,
+    /// The last report of each snapclone that has failing jobs.
+    service_jobs: BTreeMap<String, (Instant, Vec<FailingJob>)>,
     /// Start of each chunkserver's unbroken run of healthy heartbeats.
     steady: HashMap<ChunkserverId, Instant>,
     /// Chunkservers whose address another one has taken. They count as down without a timeout.
@@ -323,28 +329,63 @@ impl Liveness {
         let is_steady = state.steady.get(&id).is_some_and(|at| at.elapsed() >= STEADY_FOR);
         // The first heartbeat after an outage may have been on its way for long.
         let clock_skew_ms = if is_steady { vitals.clock_skew_ms } else { 0 };
-        let scrub = vitals.scrub;
         DiskFacts {
             daemon: DaemonFacts {
                 is_steady,
                 clock_skew_ms,
                 broken_links: vitals.broken_links,
+                failing_jobs: vitals.failing_jobs,
                 ..daemon
             },
             is_full: vitals.full,
             is_low: vitals.low_space,
             is_slow,
-            unrepaired_pages: if scrub.running {
-                0
-            } else {
-                scrub.bad.saturating_sub(scrub.repaired)
-            },
             different_records: vitals.different_records,
             error: vitals.disk_error,
             damaged: vitals.failed.into_iter().collect(),
             replicas: state.replicas.get(&id).cloned().unwrap_or_default(),
             ..DiskFacts::default()
         }
+    }
+
+    pub(crate) fn note_bad_rows(&self, id: ChunkserverId, rows: Vec<BadRow>) {
+        let all = &mut self.0.lock().bad_rows;
+        if rows.is_empty() {
+            all.remove(&id);
+        } else {
+            all.insert(id, rows);
+        }
+    }
+
+    /// The bad pages of all chunkservers that report. A silent one would never take them back.
+    pub(crate) fn bad_rows(&self) -> Vec<BadRow> {
+        let state = self.0.lock();
+        let reports =
+            |id| state.seen.get(id).is_some_and(|(at, _)| at.elapsed() < HEARTBEAT_DOWN_AFTER);
+        state
+            .bad_rows
+            .iter()
+            .filter(|(id, _)| reports(*id))
+            .flat_map(|(_, rows)| rows)
+            .cloned()
+            .collect()
+    }
+
+    pub(crate) fn failed_reads(&self) -> Vec<FailedReads> {
+        let state = self.0.lock();
+        let recent =
+            state.clients.values().filter(|heard| heard.at.elapsed() < CLIENT_SILENT_AFTER);
+        recent.flat_map(|heard| &heard.report.failed_reads).cloned().collect()
+    }
+
+    pub(crate) fn note_service_jobs(&self, report: JobsReport) {
+        self.0.lock().service_jobs.insert(report.daemon, (clock::now(), report.failing_jobs));
+    }
+
+    pub(crate) fn service_jobs(&self) -> BTreeMap<String, Vec<FailingJob>> {
+        let all = &mut self.0.lock().service_jobs;
+        all.retain(|_, (at, _)| at.elapsed() < CLIENT_SILENT_AFTER);
+        all.iter().map(|(daemon, (_, jobs))| (daemon.clone(), jobs.clone())).collect()
     }
 
     pub(crate) fn note_client(&self, report: ClientReport) {
@@ -518,6 +559,7 @@ mod tests {
 
     fn vitals(disk_error: &str) -> Vitals {
         Vitals {
+            failing_jobs: vec![],
             copied: vec![],
             protocol_min: 0,
             capacity_bytes: 10,

@@ -13,6 +13,7 @@ use ogee_common::checksum::crc32c;
 use ogee_common::clock::{self, Instant};
 use ogee_common::sim::{self, InjectedBug};
 use ogee_disk::{DataDir, DiskError};
+use ogee_jobs::Jobs;
 use ogee_mds_machine::nodes::Roster;
 use ogee_mds_machine::row::MdsNodeRow;
 use ogee_proto::data::{PROTOCOL_MAX, PROTOCOL_MIN};
@@ -132,6 +133,8 @@ pub(crate) struct RosterStore {
     /// Addresses from the configuration, in case no known node answers.
     configured: Vec<Address>,
     pub(crate) callers: Callers,
+    /// This node's background jobs. Its answers to the leader's probes name those that fail.
+    pub(crate) jobs: Jobs,
     dir: Option<DataDir>,
     state: RwLock<RosterState>,
 }
@@ -146,7 +149,7 @@ impl RosterStore {
         known: StoredRoster,
     ) -> Self {
         let state = RosterState { known, ..RosterState::default() };
-        Self { own, configured, callers, dir, state: RwLock::new(state) }
+        Self { own, configured, callers, jobs: Jobs::default(), dir, state: RwLock::new(state) }
     }
 
     /// Whether this node's data folder lies on dm-crypt.
@@ -261,6 +264,7 @@ impl RosterStore {
             broken_links: self.callers.network.broken_links(),
             unix_ms: ogee_common::clock::unix_ms(),
             encrypted: self.is_encrypted(),
+            failing_jobs: self.jobs.failing(),
         }
     }
 

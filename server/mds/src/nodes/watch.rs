@@ -8,7 +8,7 @@ use ogee_common::clock::{self, Instant};
 use ogee_common::id::Term;
 use ogee_mds_machine::nodes::Roster;
 use ogee_mds_planners::health::{DaemonFacts, Presence};
-use ogee_proto::mds::{BrokenLink, DaemonVersion};
+use ogee_proto::mds::{BrokenLink, DaemonVersion, FailingJob, MeetMdsReply};
 use parking_lot::Mutex;
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -47,6 +47,7 @@ struct ProbeAnswer {
     up_since: Instant,
     broken_links: Vec<BrokenLink>,
     clock_skew_ms: i64,
+    failing_jobs: Vec<FailingJob>,
     encrypted: Option<bool>,
 }
 
@@ -83,23 +84,19 @@ impl NodeWatch {
             up_since,
             broken_links: vec![],
             clock_skew_ms: 0,
+            failing_jobs: vec![],
             encrypted,
         };
         answers.insert(node, answer);
     }
 
-    /// Adds to the last answer what the node said about its links, wall clock and data folder.
-    pub(crate) fn note_health(
-        &self,
-        node: u32,
-        broken_links: Vec<BrokenLink>,
-        unix_ms: u64,
-        encrypted: bool,
-    ) {
+    /// Adds to the last answer what the node said about its links, jobs, clock and data folder.
+    pub(crate) fn note_health(&self, node: u32, reply: &MeetMdsReply) {
         if let Some(answer) = self.0.lock().answers.get_mut(&node) {
-            answer.broken_links = broken_links;
-            answer.clock_skew_ms = clock_skew_ms(unix_ms);
-            answer.encrypted = Some(encrypted);
+            answer.broken_links.clone_from(&reply.broken_links);
+            answer.failing_jobs.clone_from(&reply.failing_jobs);
+            answer.clock_skew_ms = clock_skew_ms(reply.unix_ms);
+            answer.encrypted = Some(reply.encrypted);
         }
     }
 
@@ -115,6 +112,7 @@ impl NodeWatch {
                 silent: seen.silent,
                 is_steady: answer.up_since.elapsed() >= DOWN_AFTER,
                 clock_skew_ms: answer.clock_skew_ms,
+                failing_jobs: answer.failing_jobs.clone(),
                 broken_links: answer.broken_links.clone(),
             },
         }

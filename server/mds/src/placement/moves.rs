@@ -59,6 +59,7 @@ impl Moves {
         let mut scene = self.scenes.scene()?;
         let out: HashMap<_, _> = self.core.rows::<OutRow>()?.into_iter().collect();
         let ids: Vec<ChunkserverId> = scene.chunkservers.keys().copied().collect();
+        let mut result = Ok(());
         for id in ids {
             let (_, silent) = self.live.vitals(id);
             let up = self.live.is_up(id);
@@ -70,7 +71,14 @@ impl Moves {
                 _ => continue,
             };
             tracing::warn!(target: "controlpath", chunkserver = %id, out = reason.is_some(), "a chunkserver is given up or taken back");
-            self.core.propose(Command::SetOut { chunkserver: id, reason }).await?;
+            match self.core.propose(Command::SetOut { chunkserver: id, reason }).await {
+                // The scene is still true, so the rebuilds of other disks can go on.
+                Err(error @ CallError::Refused(_)) => {
+                    result = Err(error);
+                    continue;
+                }
+                other => drop(other?),
+            }
             if let Some(known) = scene.chunkservers.get_mut(&id) {
                 known.out = reason.is_some();
             }
@@ -107,7 +115,7 @@ impl Moves {
                 Err(error) => return Err(error),
             }
         }
-        Ok(())
+        result
     }
 
     /// Requests leadership transfers to even out the number of leaders per chunkserver.

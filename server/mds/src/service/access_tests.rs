@@ -143,7 +143,7 @@ samples! { s;
     CopyMetadataRequest {} CopyPiece {} CreatePoolRequest {} DeclareLostRequest {}
     DeleteScheduleRequest {} Empty {} EndServiceTaskRequest {} FinishRecoveryRequest {}
     GatherRecoveryRequest {} GetCopysetsRequest {} HeartbeatRequest {} InviteRequest {}
-    JoinMdsRequest {} LimitRebalanceRequest {} ListAllSnapshotsRequest {}
+    JobsReport {} JoinMdsRequest {} LimitRebalanceRequest {} ListAllSnapshotsRequest {}
     ListBackupParentsRequest {} ListEventsRequest {} ListSchedulesRequest {}
     ListServiceTasksRequest {} MeetMdsRequest {} NoteServiceTaskRequest {} OrderScrubRequest {}
     Orphan {} PauseRebalanceRequest {} RecoveryFacts {} RegisterChunkserverRequest {}
@@ -469,6 +469,51 @@ async fn a_host_lists_its_volumes_and_reports_a_bounded_number_of_clients() {
         assert_eq!(report("host:x", client).await, client <= 512);
     }
     assert!(report("host:x", 1).await && report("host:y", 999).await);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_tenant_learns_its_own_unreadable_ranges_among_a_million_lost_pages() {
+    let mut bench = three_tenants();
+    let image = bench.snapshot("foreign/v", Some("image"), Consistency::Detached).unwrap();
+    for path in (0..20).map(|n| format!("foreign/c{n}")).chain(["own/clone".into()]) {
+        bench.clone_of(&image, &path).unwrap();
+    }
+    let (foreign, golden) = bench.row("foreign/v");
+    let (own, clone) = bench.row("own/clone");
+    let (subjects, _) = service_on(bench, storage_network());
+    subjects.core.lead().await.unwrap();
+    let row = |n: u64| m::BadRow {
+        layer: golden.layer.0,
+        offset: n << 20,
+        lost: vec![0xff; 32].into(),
+        covers: vec![m::PageCover {
+            layer: clone.layer.0,
+            seq: 1,
+            pages: [&[1][..], &[0; 31]].concat().into(),
+        }],
+        ..Default::default()
+    };
+    let disk = ogee_common::id::ChunkserverId(1);
+    subjects.live.heard(disk, Default::default());
+    subjects.live.note_bad_rows(disk, (0..4096).map(row).collect());
+    let s = rpc(&subjects);
+    let ranges = vec![m::VolumeRange { offset: 512, length: 512 }];
+    let failed = [own, foreign].map(|id| m::FailedReads {
+        volume: id.0,
+        ranges: ranges.clone(),
+        snapshot: String::new(),
+    });
+    let report = m::ClientReport { client: 1, failed_reads: failed.into(), ..Default::default() };
+    s.report_client(from("operator:x@own", report)).await.unwrap();
+    let status = async |who| s.cluster_status(from(who, m::Empty {})).await.unwrap().into_inner();
+
+    let all = status("admin:x").await.problems;
+    assert!(all.len() < 20);
+    // 22 volumes and two snapshots, and the one failed read that the tenant may report.
+    assert_eq!(all.iter().flat_map(|p| &p.unreadable).count(), 25);
+    let shown = format!("{:?}", status("viewer:x@own").await.problems);
+    assert!(shown.contains("own/clone, bytes 4096-1048575, 1052672-2097151"), "{shown}");
+    assert!(shown.contains("own/clone, bytes 512-1023") && !shown.contains("foreign"), "{shown}");
 }
 
 #[tokio::test(start_paused = true)]

@@ -1,72 +1,100 @@
-//! The leader's background work: it assigns the cluster id, settles snapshots that a previous
-//! leader left unfinished, flattens long layer chains, empties the trash, and runs due schedules.
-//! On losing leadership it closes all client streams. One task per node, owned by [`crate::run()`].
+//! The leader's background jobs. Each has a task of its own, so one that fails or hangs delays no
+//! other. On losing leadership the node also closes all client streams.
 //!
-//! Invariant: each task's command is a no-op when it is not needed. So it is safe to repeat a task,
+//! Invariant: each job's command is a no-op when it is not needed. So it is safe to repeat a job,
 //! and safe if two nodes both believe that they lead.
 
 use super::subjects::Subjects;
-use crate::call::error::CallError;
-use crate::core::log::Lead;
+use crate::call::error::Result;
+use crate::core::Core;
 use crate::identity::random_id;
+use futures_util::future::{BoxFuture, FutureExt as _};
 use ogee_mds_machine::command::Command;
 use ogee_mds_machine::row::ClusterRow;
 use ogee_proto::feature_level;
 use std::sync::Arc;
 use std::time::Duration;
-use tokio::task::yield_now;
+use tokio::task::JoinSet;
 
+/// Pause between two steps of a job.
 const INTERVAL: Duration = Duration::from_secs(1);
 
-/// Runs the leader tasks whenever this node leads, until its replica stops.
+type Work = fn(&Subjects) -> BoxFuture<'_, Result<()>>;
+
+/// The job that prepares a term. All others wait for it.
+const LEAD: &str = "lead";
+const JOBS: &[(&str, Work)] = &[
+    (LEAD, |s| begin_term(&s.core).boxed()),
+    ("restore-revocations", |s| s.members.restore_revocations().boxed()),
+    ("leaders", |s| async { s.health.health_facts().map(|h| s.moves.balance_leads(&h)) }.boxed()),
+    ("events", |s| async { s.health.record_events(&s.health.health_facts()?).await }.boxed()),
+    ("high-water-marks", |s| s.registrar.save_high_water_marks().boxed()),
+    ("moves", |s| s.moves.manage_replicas().boxed()),
+    ("snapshots", |s| s.snapshots.settle_snapshots().boxed()),
+    ("chains", |s| s.chains.shorten_long_chains().boxed()),
+    ("trash", |s| s.trash.empty_trash().boxed()),
+    ("schedules", |s| s.schedules.run_schedules().boxed()),
+    ("space", |s| async { s.usage.survey_space() }.boxed()),
+];
+
+/// Runs the jobs whenever this node leads, until its replica stops.
 pub(crate) async fn run(subjects: Arc<Subjects>) {
+    let mut tasks = JoinSet::new();
+    for &(name, work) in JOBS {
+        tasks.spawn(repeat(subjects.clone(), name, work));
+    }
     let mut lead = subjects.core.log.lead();
     loop {
-        let Lead { here, stopped, .. } = *lead.borrow_and_update();
-        if !here {
+        let now = *lead.borrow_and_update();
+        if !now.here {
             subjects.clients.leave();
         }
-        if stopped {
-            return;
-        }
-        let changed = if here {
-            if let Err(error) = run_once(&subjects).await {
-                tracing::debug!(target: "controlpath", error = &error as &dyn std::error::Error, "a leader task is left for later");
-            }
-            tokio::time::timeout(INTERVAL, lead.changed()).await
-        } else {
-            Ok(lead.changed().await)
-        };
-        if matches!(changed, Ok(Err(_))) {
+        if now.stopped || lead.changed().await.is_err() {
             return;
         }
     }
 }
 
-async fn run_once(subjects: &Subjects) -> Result<(), CallError> {
-    subjects.core.lead_even_if_outdated().await?;
-    if subjects.core.row::<ClusterRow>(&())?.is_none() {
+async fn repeat(subjects: Arc<Subjects>, name: &'static str, work: Work) {
+    let core = &subjects.core;
+    let jobs = &core.nodes.jobs;
+    let mut lead = core.log.lead();
+    loop {
+        let leads = lead.borrow_and_update().here;
+        let changed = if leads {
+            if name == LEAD || is_prepared(core).await {
+                let step = jobs.begin(name);
+                match work(&subjects).await {
+                    Err(error) if error.is_lack_of_lead() => {}
+                    result => drop(step.end(result)),
+                }
+            }
+            tokio::time::timeout(INTERVAL, lead.changed()).await.unwrap_or(Ok(()))
+        } else {
+            jobs.rest(name);
+            lead.changed().await
+        };
+        if changed.is_err() {
+            return;
+        }
+    }
+}
+
+async fn begin_term(core: &Core) -> Result<()> {
+    core.lead_even_if_outdated().await?;
+    if core.row::<ClusterRow>(&())?.is_none() {
         let cluster = random_id();
-        subjects.core.propose(Command::RaiseLevel { level: feature_level() }).await?;
-        subjects.core.propose(Command::FormCluster { cluster }).await?;
+        core.propose(Command::RaiseLevel { level: feature_level() }).await?;
+        core.propose(Command::FormCluster { cluster }).await?;
         tracing::info!(target: "controlpath", "the cluster was given its identity");
     }
-    subjects.core.begin_lead().await?;
-    // The remaining tasks must not act on outdated metadata.
-    subjects.core.lead().await?;
-    subjects.members.restore_revocations().await?;
-    let health = subjects.health.health_facts()?;
-    // In a large cluster each of these takes milliseconds, and Raft shares the loop.
-    yield_now().await;
-    subjects.moves.balance_leads(&health);
-    yield_now().await;
-    subjects.health.record_events(&health).await?;
-    subjects.registrar.save_high_water_marks().await?;
-    yield_now().await;
-    subjects.moves.manage_replicas().await?;
-    subjects.snapshots.settle_snapshots().await?;
-    subjects.chains.shorten_long_chains().await?;
-    subjects.trash.empty_trash().await?;
-    subjects.schedules.run_schedules().await?;
-    subjects.usage.survey_space()
+    core.begin_lead().await?;
+    // No job may act on outdated metadata.
+    core.lead().await
+}
+
+/// Only the job [`LEAD`] forms the cluster, and reports why a term does not begin.
+async fn is_prepared(core: &Core) -> bool {
+    let is_formed = core.row::<ClusterRow>(&()).is_ok_and(|row| row.is_some());
+    is_formed && begin_term(core).await.is_ok()
 }

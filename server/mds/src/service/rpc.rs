@@ -368,6 +368,7 @@ calls! {
         plain health.check_stop(CheckStopRequest) -> CheckStopReply: LOOK,
             Some(|c, _| c.all_volumes());
         plain health.report_client(ClientReport) -> ClientReportReply: REPORT, None;
+        plain health.report_jobs(JobsReport) -> Empty: WORKER, None;
         plain samples.sample_io(SampleIoRequest) -> IoSample: LOOK, Some(|c, r| c.path(&r.path));
         plain samples.report_io(ClientSample) -> Empty: USE, None;
     }

@@ -13,12 +13,13 @@ use futures_util::future::BoxFuture;
 use ogee_common::id::{ChunkserverId, CopysetId, Term};
 use ogee_common::limits::RECOVERY_IDS_SKIPPED;
 use ogee_disk::meta::MemStore;
-use ogee_mds_machine::bench::{Bench, GIB};
+use ogee_mds_machine::bench::{Bench, GIB, backup_of};
 use ogee_mds_machine::command::{Command, CommandOutcome, Envelope, RollbackPart};
 use ogee_mds_machine::namespace::{self, VolumeSelector};
 use ogee_mds_machine::row::{
     ClusterRow, Consistency, Counter, MetadataVersion, SnapshotRow, SnapshotState,
 };
+use ogee_mds_machine::schedules::ScheduleCommand;
 use ogee_mds_machine::{MdsMachine, SharedRows, attach, version};
 use ogee_proto::MdsErrorKind;
 use ogee_proto::grpc::services::*;
@@ -37,6 +38,8 @@ pub(super) struct LocalLog {
     machine: Arc<Mutex<MdsMachine>>,
     next: AtomicU64,
     lead: watch::Sender<Lead>,
+    /// Commands that contain these bytes are never answered.
+    swallowed: std::sync::OnceLock<&'static [u8]>,
 }
 
 impl LocalLog {
@@ -49,6 +52,9 @@ impl LocalLog {
 
 impl ReplicatedLog for LocalLog {
     fn propose(&self, command: Bytes) -> BoxFuture<'static, Result<Bytes, RaftError>> {
+        if self.swallowed.get().is_some_and(|bad| command.windows(bad.len()).any(|w| w == *bad)) {
+            return std::future::pending().boxed();
+        }
         let refusal = self.refusal();
         let index = self.next.fetch_add(1, Ordering::SeqCst);
         let machine = self.machine.clone();
@@ -92,7 +98,12 @@ fn service(bench: Bench) -> (Arc<Subjects>, Arc<LocalLog>) {
 pub(super) fn service_on(bench: Bench, network: Network) -> (Arc<Subjects>, Arc<LocalLog>) {
     let next = AtomicU64::new(bench.log.len() as u64);
     let machine = Arc::new(Mutex::new(bench.machine));
-    let log = Arc::new(LocalLog { machine, next, lead: watch::Sender::new(leads()) });
+    let log = Arc::new(LocalLog {
+        machine,
+        next,
+        lead: watch::Sender::new(leads()),
+        swallowed: Default::default(),
+    });
     (node_on(bench.shared, log.clone(), network), log)
 }
 
@@ -204,6 +215,38 @@ async fn a_leader_finishes_what_another_left_unfinished() {
             .expect("tasks")
             == 1
     );
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_failing_job_shows_in_status_and_starves_no_other_job_or_item() {
+    let mut bench = Bench::with_pool(1);
+    bench.create("a", GIB).expect("create");
+    for name in ["chunkserver-silent", "good"] {
+        let set = ScheduleCommand::Set {
+            name: name.into(),
+            work: backup_of("a"),
+            repository: "main".into(),
+            every_ms: 60_000,
+        };
+        bench.run(Command::Schedule(set)).expect("a schedule");
+    }
+    let (subjects, log) = service(bench);
+    // This hits the first schedule, and the events about the bench's silent chunkservers.
+    log.swallowed.set(b"chunkserver-silent").expect("once");
+    let _tasks = tokio::spawn(leader_tasks::run(subjects.clone()));
+    tokio::time::sleep(std::time::Duration::from_secs(60)).await;
+    let open = subjects.core.read(ogee_mds_machine::service_tasks::open).expect("tasks");
+    assert_eq!(open.len(), 1, "the good schedule has run");
+    let failing_jobs = subjects.core.nodes.jobs.failing();
+    assert_eq!(Vec::from_iter(failing_jobs.iter().map(|job| &job.name)), ["events", "schedules"]);
+    // This log has no members, so the node reports as snapclone would.
+    let report = ogee_proto::mds::JobsReport { daemon: "x".into(), failing_jobs };
+    subjects.health.report_jobs(report).await.expect("report");
+    let problems = subjects.health.cluster_status().await.expect("status").problems;
+    assert!(problems.iter().any(|p| p.text.contains("job events of x has been failing for")));
+    log.lead.send_replace(Lead { here: false, ..leads() });
+    tokio::time::sleep(std::time::Duration::from_secs(6)).await;
+    assert_eq!(subjects.core.nodes.jobs.failing(), [], "a follower has no such jobs");
 }
 
 #[tokio::test(start_paused = true)]

@@ -262,18 +262,25 @@ impl Snapshots {
     pub(crate) async fn settle_snapshots(&self) -> Result<()> {
         let unsettled =
             self.core.read(|tx| Ok(tx.scan::<UnsettledRow>(&(), None, UNSETTLED_MAX)?))?;
+        let mut result = Ok(());
         for (id, UnsettledRow) in unsettled {
-            let Some(row) = self.core.row::<SnapshotRow>(&id)? else { continue };
-            // An operation that is still taking the snapshot holds this lock.
-            let Some(_op_guard) = self.ops.try_now(row.volume) else { continue };
-            let Some(row) = self.core.row::<SnapshotRow>(&id)? else { continue };
-            if row.hidden && row.clones + row.rollbacks == 0 {
-                self.core.propose(Command::ReapSnapshot { snapshot: id }).await?;
-            } else if let Some(group) = self.core.read(|tx| groups::in_progress(tx, id))? {
-                self.core.propose(Command::DropGroup { group }).await?;
-            } else if row.state == SnapshotState::Confirming {
-                changed_snapshot(self.core.propose(Command::SealSnapshot { snapshot: id }).await?)?;
-            }
+            // One that fails does not hold up the others.
+            result = result.and(self.settle_snapshot(id).await);
+        }
+        result
+    }
+
+    async fn settle_snapshot(&self, id: VolumeSnapshotId) -> Result<()> {
+        let Some(row) = self.core.row::<SnapshotRow>(&id)? else { return Ok(()) };
+        // An operation that is still taking the snapshot holds this lock.
+        let Some(_op_guard) = self.ops.try_now(row.volume) else { return Ok(()) };
+        let Some(row) = self.core.row::<SnapshotRow>(&id)? else { return Ok(()) };
+        if row.hidden && row.clones + row.rollbacks == 0 {
+            self.core.propose(Command::ReapSnapshot { snapshot: id }).await?;
+        } else if let Some(group) = self.core.read(|tx| groups::in_progress(tx, id))? {
+            self.core.propose(Command::DropGroup { group }).await?;
+        } else if row.state == SnapshotState::Confirming {
+            changed_snapshot(self.core.propose(Command::SealSnapshot { snapshot: id }).await?)?;
         }
         Ok(())
     }

@@ -106,6 +106,7 @@ impl Schedules {
                 .map(|(name, row)| Ok((name, schedules::due(tx, &row, now)?)))
                 .collect::<Result<Vec<_>, _>>()
         })?;
+        let mut result = Ok(());
         for (name, due) in due {
             let Some(due_unix_ms) = due else { continue };
             let command =
@@ -118,10 +119,11 @@ impl Schedules {
                 Err(error @ CallError::Refused(_)) => {
                     tracing::warn!(target: "controlpath", schedule = name, error = &error as &dyn std::error::Error, "a scheduled task waits");
                 }
-                Err(error) => return Err(error),
+                // One that fails does not hold up the others.
+                Err(error) => result = Err(error),
             }
         }
-        Ok(())
+        result
     }
 
     pub(crate) async fn set_schedule(&self, r: mds::SetScheduleRequest) -> Result<mds::Schedule> {

@@ -31,19 +31,20 @@ impl LayerChains {
     /// retries.
     pub(crate) async fn shorten_long_chains(&self) -> Result<()> {
         let after = *self.memory.0.lock();
-        let (last, due) = self.core.read(|tx| {
-            let page = tx.scan::<LayerRow>(&(), after.as_ref(), LAYERS_PER_ROUND)?;
-            let mut due = vec![];
-            for (id, _) in &page {
-                if flatten::is_due(tx, *id)? {
-                    due.push(*id);
-                }
-            }
-            let is_full = page.len() == LAYERS_PER_ROUND;
-            Ok((page.last().map(|(id, _)| *id).filter(|_| is_full), due))
-        })?;
-        *self.memory.0.lock() = last;
-        for layer in due {
+        let page = self
+            .core
+            .read(|tx| Ok(tx.scan::<LayerRow>(&(), after.as_ref(), LAYERS_PER_ROUND)?))?;
+        *self.memory.0.lock() = page.get(LAYERS_PER_ROUND - 1).map(|(id, _)| *id);
+        let mut result = Ok(());
+        for (layer, _) in page {
+            // One that fails does not hold up the others.
+            result = result.and(self.flatten_if_due(layer).await);
+        }
+        result
+    }
+
+    async fn flatten_if_due(&self, layer: LayerId) -> Result<()> {
+        if self.core.read(|tx| Ok(tx.has::<LayerRow>(&layer)? && flatten::is_due(tx, layer)?))? {
             self.core.propose(Command::FlattenLayer { layer }).await?;
             tracing::info!(target: "controlpath", %layer, "a long chain of layers is shortened: this one is flattened");
         }

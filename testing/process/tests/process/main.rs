@@ -14,6 +14,7 @@ mod flatten;
 mod full_cluster;
 mod group_snapshots;
 mod identities;
+mod jobs;
 mod life_cycle;
 mod lost_disk;
 mod lost_majority;

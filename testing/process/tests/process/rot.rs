@@ -185,3 +185,56 @@ async fn after_a_crash_of_all_replicas_rot_is_repaired_while_its_page_is_written
     cluster.ok(&["verify", "volume", "disk"])?;
     cluster.shut_down()
 }
+
+/// The volumes and snapshots of which status says that their second page is lost.
+fn with_lost_page(cluster: &Cluster) -> Result<Vec<String>> {
+    let status = cluster.json(&["status"])?;
+    let problems = status["problems"].as_array().context("problems")?;
+    let lost = problems.iter().filter(|problem| problem["kind"] == "pages-lost");
+    lost.map(|problem| {
+        let hit = &problem["unreadable"][0];
+        ensure!(hit["bytes"] == PAGE && hit["ranges"][0]["offset"] == PAGE, "{problem}");
+        Ok(hit["name"].as_str().context("a name")?.to_owned())
+    })
+    .collect()
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "system test"]
+async fn a_page_that_is_lost_everywhere_shows_for_all_who_read_it() -> Result<()> {
+    let (mut cluster, volume) = with_four_pages("rot-lost").await?;
+    let wait_for = |cluster: &Cluster, names: &[&str]| {
+        let what = format!("status names {names:?}");
+        wait::for_value(&what, || Ok((with_lost_page(cluster)? == names).then_some(())))
+    };
+    cluster.ok(&["snapshot", "create", "disk@s"])?;
+    cluster.ok(&["clone", "disk@s", "clone"])?;
+    cluster.ok(&["clone", "disk@s", "flat"])?;
+    for number in 1..=3 {
+        cluster.stop(&format!("cs-{number}"))?;
+        rot_page(&stored_pages(&cluster, number)?[1])?;
+    }
+    cluster.revive()?;
+    ensure!(volume.read(PAGE as u64, 512).await.is_err());
+    let all = ["disk", "clone", "flat", "disk@s"];
+    wait_for(&cluster, &all)?;
+    ensure!(cluster.metrics("mds-1")?.contains(r#"{kind="pages-lost"} 4"#));
+    wait::for_value("the event", || {
+        Ok(cluster.ok(&["events"])?.contains("4 KiB of disk, bytes 4096-8191").then_some(()))
+    })?;
+    ["mds-1", "cs-1", "cs-2", "cs-3"].iter().try_for_each(|daemon| cluster.stop(daemon))?;
+    cluster.revive()?;
+    ensure!(with_lost_page(&cluster)? == all, "a restart has hidden the loss");
+
+    cluster.ok(&["volume", "flatten", "flat"])?;
+    for volume in [volume, cluster.attach("clone").await?] {
+        volume.write(PAGE as u64, vec![3; PAGE].into()).await?;
+        volume.detach().await?;
+    }
+    wait_for(&cluster, &["flat", "disk@s"])?;
+    cluster.ok(&["volume", "rm", "flat", "--now"])?;
+    cluster.ok(&["volume", "rm", "clone", "--now"])?;
+    cluster.ok(&["snapshot", "rm", "disk@s"])?;
+    wait_for(&cluster, &[])?;
+    cluster.shut_down()
+}

@@ -57,10 +57,13 @@ impl Maintenance {
             if quiet > QUIET_TICKS && !quiet.is_multiple_of(QUIET_TICKS) {
                 continue;
             }
+            let step = self.control.copysets.jobs.begin("checkpoints");
             self.end_failed_replicas().await;
             self.wal.set_plenty_of_space(budget.is_large() && space == SpaceState::Available);
             let log_bytes = budget.keep_bytes(&self.log_pressure(), space);
-            for due in self.due(&mut schedule, log_bytes).await {
+            let all_due = self.due(&mut schedule, log_bytes).await;
+            step.succeed();
+            for due in all_due {
                 let Some(hosted) = self.control.copysets.get(due.copyset) else { continue };
                 let applied = hosted.group.applied_index();
                 if schedule.begin(&due, clock::now(), self.logged_bytes(), applied) {
@@ -105,6 +108,7 @@ impl Maintenance {
     /// Makes a checkpoint. That may take seconds, so meanwhile this goes on watching the free space,
     /// the log and the replicas. It does not wait for a replica that waits for a full disk.
     async fn watched_checkpoint(&self, hosted: &HostedReplica, budget: &mut LogBudget) {
+        let _step = self.control.copysets.step("checkpoints", hosted.copyset);
         let watch = async {
             while !hosted.store.is_stalled() {
                 tokio::time::sleep(TICK).await;

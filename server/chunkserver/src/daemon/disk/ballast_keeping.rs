@@ -3,7 +3,8 @@
 use crate::store::ChunkStore;
 use ogee_common::limits::WAL_SEGMENT_BYTES;
 use ogee_common::sim;
-use ogee_disk::{Ballast, DiskError};
+use ogee_disk::{Ballast, DiskError, DiskErrorKind};
+use ogee_jobs::Jobs;
 use ogee_raft::Wal;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -14,7 +15,7 @@ const TICK: Duration = Duration::from_millis(500);
 const REFUSAL_PAUSE: Duration = Duration::from_secs(10);
 
 /// Runs until dropped.
-pub(crate) async fn run(mut ballast: Ballast, store: Arc<ChunkStore>, wal: Wal) {
+pub(crate) async fn run(mut ballast: Ballast, store: Arc<ChunkStore>, wal: Wal, jobs: Jobs) {
     let mut seen_errors = 0;
     let mut stuck_ticks = 0u64;
     loop {
@@ -23,11 +24,17 @@ pub(crate) async fn run(mut ballast: Ballast, store: Arc<ChunkStore>, wal: Wal) 
         let errors = store.meta.counters().map_or(0, |c| c.no_space_errors.load(Ordering::Relaxed));
         let is_refused = std::mem::replace(&mut seen_errors, errors) < errors || stuck_ticks > 1;
         ballast.fit_metadata(store.pool.index_bytes.load(Ordering::Relaxed));
+        let step = jobs.begin("ballast");
         let work = sim::spawn_blocking(move || (adjust(&mut ballast, is_refused), ballast));
         let Ok((pause, returned)) = work.await else { return };
         ballast = returned;
         if let Err(error) = &pause {
             tracing::info!(error = error as &dyn std::error::Error, "adjust the ballast");
+        }
+        match &pause {
+            // A full disk is a problem of its own.
+            Err(error) if error.kind() != DiskErrorKind::NoSpace => step.fail(error),
+            _ => step.succeed(),
         }
         tokio::time::sleep(pause.unwrap_or(REFUSAL_PAUSE)).await;
     }

@@ -8,6 +8,7 @@ use crate::store::{ChunkStore, CopysetStore, Throttle};
 use ogee_common::checksum::PAGE;
 use ogee_common::limits::ROWS_PER_CHUNK;
 use ogee_common::sim;
+use ogee_jobs::Jobs;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
@@ -28,8 +29,8 @@ const DEFRAG_SLOWDOWN: usize = 32;
 const ROW_COST_BYTES: usize = 1 << 10;
 
 /// Runs until dropped. The store notes its own errors, and stops the replica or the process.
-pub(crate) async fn run(store: Arc<ChunkStore>) {
-    tokio::join!(free_blocks(&store), resize(&store), defragment(&store));
+pub(crate) async fn run(store: Arc<ChunkStore>, jobs: Jobs) {
+    tokio::join!(free_blocks(&store, &jobs), resize(&store, &jobs), defragment(&store, &jobs));
 }
 
 /// Weak references, so that a long round does not keep a replica from closing.
@@ -41,18 +42,19 @@ fn if_healthy(copyset: &Weak<CopysetStore>) -> Option<Arc<CopysetStore>> {
     copyset.upgrade().filter(|copyset| copyset.fault().is_none())
 }
 
-async fn free_blocks(store: &ChunkStore) {
+async fn free_blocks(store: &ChunkStore, jobs: &Jobs) {
     loop {
         tokio::time::sleep(TICK).await;
         for copyset in copysets(store) {
             if let Some(copyset) = if_healthy(&copyset).filter(|c| c.wants_checkpoint()) {
-                let _ = copyset.checkpoint().await;
+                let step = jobs.begin_on("free-blocks", format!("copyset {}", copyset.id().0));
+                let _ = step.end(copyset.checkpoint().await);
             }
         }
     }
 }
 
-async fn resize(store: &ChunkStore) {
+async fn resize(store: &ChunkStore, jobs: &Jobs) {
     let mut surplus = [0; SURPLUS_TICKS];
     for tick in (0..SURPLUS_TICKS).cycle() {
         tokio::time::sleep(TICK).await;
@@ -65,17 +67,17 @@ async fn resize(store: &ChunkStore) {
             pool.shrink(pool.reserve_deficit_slabs()?.clamp(idle, SHRINK_SLABS_MAX))?;
             pool.top_up()
         });
-        let _ = work.await;
+        let _ = jobs.begin("block-pool").end(unless_full(work.await));
     }
 }
 
-async fn defragment(store: &ChunkStore) {
+async fn defragment(store: &ChunkStore, jobs: &Jobs) {
     let throttle = Throttle::new(DEFRAG_BYTES_PER_SECOND);
     let delay = if sim::running() { DEFRAG_DELAY_SIMULATED } else { DEFRAG_DELAY };
     loop {
         tokio::time::sleep(delay).await;
         for copyset in copysets(store) {
-            let _ = defragment_copyset(store, &copyset, &throttle).await;
+            let _ = defragment_copyset(store, &copyset, &throttle, jobs).await;
         }
     }
 }
@@ -84,6 +86,7 @@ async fn defragment_copyset(
     store: &ChunkStore,
     copyset: &Weak<CopysetStore>,
     throttle: &Throttle,
+    jobs: &Jobs,
 ) -> Result<()> {
     let chunks = if_healthy(copyset).map(|copyset| copyset.take_scattered()).unwrap_or_default();
     let mut served = store.guests.count();
@@ -94,7 +97,8 @@ async fn defragment_copyset(
         slowdown = if is_idle { 1 } else { DEFRAG_SLOWDOWN };
         for row in (0..).take(ROWS_PER_CHUNK as usize) {
             let Some(copyset) = if_healthy(copyset) else { return Ok(()) };
-            let pages = copyset.defragment(at, row).await?;
+            let step = jobs.begin_on("defragment", format!("copyset {}", copyset.id().0));
+            let pages = step.end(copyset.defragment(at, row).await)?;
             drop(copyset);
             if pages > 0 {
                 throttle.pass(pages * PAGE * slowdown).await;

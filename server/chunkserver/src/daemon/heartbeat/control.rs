@@ -4,6 +4,7 @@
 //! finishes. A task is reported as done only after a leader in this process applied its command. A
 //! lost report is repeated, because the MDS reissues the task.
 
+use super::bad_rows::BadRows;
 use super::load::LoadMeter;
 use super::metadata_witness::MetadataWitness;
 use crate::daemon::clients::tickets::Withdrawals;
@@ -74,6 +75,7 @@ pub(crate) struct Control {
     pub(crate) copying: Arc<Copying>,
     pub(crate) load: Arc<LoadMeter>,
     pub(crate) space: Arc<Space>,
+    pub(crate) bad_rows: Arc<BadRows>,
     pub(crate) tombstones: Arc<TombstoneMerger>,
     pub(crate) moves: Arc<Moves>,
     pub(crate) withdrawals: Arc<Withdrawals>,
@@ -85,7 +87,10 @@ impl Control {
     pub(crate) async fn run(self: Arc<Self>) {
         let mut silent = false;
         loop {
+            // The MDS notices by itself when heartbeats fail.
+            let step = self.copysets.jobs.begin("heartbeat");
             let heartbeat = self.heartbeat().await;
+            drop(step);
             match &heartbeat {
                 Ok(()) if silent => tracing::info!("the MDS answers again"),
                 Err(status) if !silent => {
@@ -135,11 +140,15 @@ impl Control {
         }
         self.mds.learn(&reply.mds).await;
         self.copysets.note_space(&reply.full, &reply.low_space);
-        if let Err(error) = self.copysets.follow_salvages(&reply.salvages) {
+        let jobs = &self.copysets.jobs;
+        if let Err(error) =
+            jobs.begin("salvage").end(self.copysets.follow_salvages(&reply.salvages))
+        {
             tracing::error!(error = &error as &dyn std::error::Error, "salvage replicas");
             return Ok(());
         }
-        if let Err(error) = self.copysets.follow(self.own, &reply).await {
+        let step = jobs.begin("create-replicas");
+        if let Err(error) = step.end(self.copysets.follow(self.own, &reply).await) {
             tracing::error!(error = &error as &dyn std::error::Error, "make copyset replicas");
         }
         for nobodys in &reply.drop {
@@ -147,7 +156,8 @@ impl Control {
             let replica = ReplicaId(nobodys.replica);
             tokio::spawn(self.copysets.clone().drop_replica(copyset, replica));
         }
-        if let Err(error) = self.copysets.join(&reply.join).await {
+        if let Err(error) = jobs.begin("create-replicas").end(self.copysets.join(&reply.join).await)
+        {
             tracing::error!(error = &error as &dyn std::error::Error, "make replicas that join");
         }
         self.copysets.limit_moves(&reply.join);
@@ -161,7 +171,7 @@ impl Control {
         }
         for order in &reply.moves {
             if let Some(hosted) = self.copysets.get(CopysetId(order.copyset)) {
-                self.moves.follow(hosted, order);
+                self.moves.follow(&self.copysets, hosted, order);
             }
         }
         if let Some(order) = &reply.scrub {
@@ -194,16 +204,19 @@ impl Control {
                 "its metadata is older than the cluster; its orders are ignored; run: ogee mds recover",
             ));
         }
+        let jobs = &self.copysets.jobs;
         if let Some(version) = &reply.version {
-            self.witness.remember(version).await?;
+            jobs.begin("metadata-version").end(self.witness.remember(version).await)?;
         }
         if let Some(news) = &reply.withdrawals
-            && let Err(error) = self.withdrawals.learn(news).await
+            && let Err(error) = jobs
+                .begin_on("revocations", "the data folder".into())
+                .end(self.withdrawals.learn(news).await)
         {
             tracing::warn!(%error, "store withdrawn rights; will retry with the next heartbeat");
         }
         if reply.keep_copy {
-            tokio::spawn(self.witness.clone().fetch(self.mds.clone()));
+            tokio::spawn(self.witness.clone().fetch(self.mds.clone(), jobs.clone()));
         }
         Ok(reply)
     }
@@ -253,6 +266,8 @@ impl Control {
             certificate: self.mds.network.certificate().map(|own| own.life),
             withdrawals_through: self.withdrawals.through(),
             broken_links: self.mds.network.broken_links(),
+            failing_jobs: self.copysets.jobs.failing(),
+            bad_rows: self.bad_rows.report(),
             peers_digest: self.addresses.digest(),
             unix_ms: ogee_common::clock::unix_ms(),
             flush_wait_micros: ogee_common::clock::micros(self.load.wal.disk_wait()),
@@ -295,19 +310,28 @@ impl Control {
         match work {
             LayerWork::Flatten(order) => self.copying.flatten(hosted, task, &order).await,
             LayerWork::Merge(order) => self.copying.merge(hosted, task, &order).await,
-            LayerWork::Propose(command) => match hosted.group.propose(command, None).await {
-                Ok(_) => CopyOutcome::Done,
-                Err(error) => {
-                    tracing::debug!(copyset = %hosted.copyset, %error,
+            LayerWork::Propose(command) => {
+                let _step = self.copysets.step("layer-tasks", hosted.copyset);
+                match hosted.group.propose(command, None).await {
+                    Ok(_) => CopyOutcome::Done,
+                    Err(error) => {
+                        tracing::debug!(copyset = %hosted.copyset, %error,
                         "layer task failed; will retry with the next heartbeat");
-                    CopyOutcome::Broken
+                        CopyOutcome::Broken
+                    }
                 }
-            },
+            }
         }
     }
 
     pub(crate) fn end_task(&self, hosted: &HostedReplica, task: u64, outcome: CopyOutcome) {
         let copyset = hosted.copyset.0;
+        let step =
+            self.copysets.jobs.begin_on("layer-tasks", format!("task {task} in copyset {copyset}"));
+        // A copyset without a leader is a problem of its own.
+        if outcome == CopyOutcome::Broken && hosted.group.is_leader() && hosted.group.has_quorum() {
+            step.fail(&"the copyset does not finish it");
+        }
         match outcome {
             CopyOutcome::Done => {
                 self.tasks.lock().done.push(mds::TaskDone { task, copyset });

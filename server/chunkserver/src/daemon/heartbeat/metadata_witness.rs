@@ -12,10 +12,12 @@
 
 use super::catalog::Catalog;
 use crate::daemon::mds_channel::MdsChannel;
+use crate::limits::LONG_STEP;
 use bytes::Bytes;
 use ogee_common::checksum::crc32c;
 use ogee_disk::meta::MetaStore;
 use ogee_disk::{DataDir, DiskError, DiskErrorKind};
+use ogee_jobs::Jobs;
 use ogee_proto::mds;
 use ogee_proto::metadata_copy::MetadataCopy;
 use parking_lot::Mutex;
@@ -139,11 +141,11 @@ impl MetadataWitness {
 
     /// Fetches a new copy of the metadata, unless a fetch is already running. After a failure, the
     /// MDS's next request triggers a retry.
-    pub(crate) async fn fetch(self: Arc<Self>, mds: Arc<MdsChannel>) {
+    pub(crate) async fn fetch(self: Arc<Self>, mds: Arc<MdsChannel>, jobs: Jobs) {
         if self.fetching.swap(true, Ordering::AcqRel) {
             return;
         }
-        match self.try_fetch(&mds).await {
+        match jobs.begin("metadata-copy").may_take(LONG_STEP).end(self.try_fetch(&mds).await) {
             Ok(version) => self.known.lock().copy = version,
             Err(error) => {
                 tracing::info!(%error, "cannot fetch a copy of the metadata; will retry")

@@ -3,6 +3,7 @@
 //! [`control`] is the loop. The chunkserver also keeps a copy of the cluster's metadata
 //! ([`metadata_witness`], [`catalog`]), and hands it to a recovery ([`recovery_report`]).
 
+pub(super) mod bad_rows;
 mod catalog;
 pub(super) mod control;
 pub(super) mod load;

@@ -23,6 +23,9 @@ use std::time::Duration;
 
 /// Delay before retrying on a replica that is out of space.
 const PAUSE: Duration = Duration::from_secs(1);
+/// Timeout of a proposal. Copysets take turns, so one that hangs would block all others. The entry
+/// is harmless if it is applied later.
+const PROPOSE_TIMEOUT: Duration = Duration::from_secs(10);
 /// Merging a chunk rewrites its rows. It counts as copying this many pages.
 const MERGE_COST_PAGES: usize = 16;
 
@@ -182,7 +185,7 @@ impl Copying {
         let _exclusive = self.merges.lock().await;
         let goes_on = || self.goes_on(hosted, task);
         // The barrier ensures that all entries from before the order are applied.
-        if !goes_on() || hosted.group.read_barrier().await.is_err() {
+        if !goes_on() || !has_applied_all(hosted).await {
             return CopyOutcome::Broken;
         }
         // First make the deleted snapshot unreadable, even if there is nothing to merge.
@@ -253,8 +256,15 @@ const fn announcement(order: &DropVersionHeader) -> MergeHeader {
     MergeHeader { order: *order, chunk: ChunkIndex(u32::MAX) }
 }
 
+/// Takes a read barrier, with the timeout of a proposal.
+pub(crate) async fn has_applied_all(hosted: &HostedReplica) -> bool {
+    matches!(tokio::time::timeout(PROPOSE_TIMEOUT, hosted.group.read_barrier()).await, Ok(Ok(_)))
+}
+
 pub(crate) async fn proposed(hosted: &HostedReplica, command: Command) -> bool {
-    match hosted.group.propose(command.encode(), None).await {
+    let proposal = hosted.group.propose(command.encode(), None);
+    let Ok(answer) = tokio::time::timeout(PROPOSE_TIMEOUT, proposal).await else { return false };
+    match answer {
         Ok(done) => done
             .reply
             .first_chunk()

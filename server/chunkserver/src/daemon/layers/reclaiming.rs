@@ -4,16 +4,16 @@
 //! first. It never overlaps with a merge in this process, which could move pages into the versions
 //! being examined. An interrupted chunk is queued again.
 
-use super::copying::{Copying, proposed};
+use super::copying::{Copying, has_applied_all, proposed};
 use crate::daemon::replicas::copysets::{Copysets, HostedReplica};
+use crate::limits::LONG_STEP;
 use crate::store::ChunkKey;
 use std::sync::Arc;
 use std::time::Duration;
+use tokio::sync::MutexGuard;
 
 /// Interval between sweeps. Bounds the cost for a guest that keeps hiding pages by writing.
 const POLL_INTERVAL: Duration = Duration::from_secs(20);
-/// Timeout of a proposal. The entry is harmless if it is applied later.
-const PROPOSE_TIMEOUT: Duration = Duration::from_secs(10);
 /// Bytes charged to the throttle per chunk, for reading and writing its rows.
 const CHUNK_COST_BYTES: usize = 64 << 10;
 
@@ -23,17 +23,25 @@ pub(crate) async fn run(copysets: Arc<Copysets>, copying: Arc<Copying>) {
         tokio::time::sleep(POLL_INTERVAL).await;
         for hosted in copysets.all() {
             if hosted.group.is_leader() {
-                sweep(&hosted, &copying).await;
+                sweep(&copysets, &hosted, &copying).await;
             }
         }
     }
 }
 
 /// Sweeps a copyset's chunks. After the first failure, requeues the rest.
-async fn sweep(hosted: &HostedReplica, copying: &Copying) {
+async fn sweep(copysets: &Copysets, hosted: &HostedReplica, copying: &Copying) {
     let mut goes_on = true;
     for at in hosted.store.take_unswept() {
-        goes_on = goes_on && free(hosted, copying, at).await;
+        if goes_on {
+            // This may wait for a long merge, which is no fault of the step.
+            let turn = copying.merges.lock().await;
+            let step = copysets.step("reclaim", hosted.copyset).may_take(LONG_STEP);
+            goes_on = free(&turn, hosted, copying, at).await;
+            if !goes_on && hosted.group.has_quorum() {
+                step.fail(&"the copyset does not free its hidden pages");
+            }
+        }
         if !goes_on {
             hosted.store.sweep_again(at);
         }
@@ -41,10 +49,14 @@ async fn sweep(hosted: &HostedReplica, copying: &Copying) {
 }
 
 /// Frees a chunk's hidden pages. Returns `false` if the caller should retry later.
-async fn free(hosted: &HostedReplica, copying: &Copying, at: ChunkKey) -> bool {
-    let _exclusive = copying.merges.lock().await;
+async fn free(
+    _turn: &MutexGuard<'_, ()>,
+    hosted: &HostedReplica,
+    copying: &Copying,
+    at: ChunkKey,
+) -> bool {
     // The barrier ensures that the merges of earlier leaders are applied.
-    if hosted.group.read_barrier().await.is_err() {
+    if !has_applied_all(hosted).await {
         return false;
     }
     let batch = copying.throttle.work(&hosted.store.process().guests);
@@ -58,8 +70,7 @@ async fn free(hosted: &HostedReplica, copying: &Copying, at: ChunkKey) -> bool {
     };
     let is_busy = !entries.is_empty();
     for entry in entries {
-        // Time out, or a copyset without a majority would block the merges of all others.
-        if tokio::time::timeout(PROPOSE_TIMEOUT, proposed(hosted, entry)).await != Ok(true) {
+        if !proposed(hosted, entry).await {
             return false;
         }
     }

@@ -20,6 +20,8 @@ use std::time::Duration;
 const PAUSE: Duration = Duration::from_secs(10);
 /// The pause is at least this many times as long as the count took.
 const SHARE: u32 = 50;
+/// The first count reads the whole index, at the pace that guests leave it.
+const COUNT_TIME_MAX: Duration = Duration::from_hours(6);
 /// Clear the cache after this many counts: it may stem from an earlier replica of the copyset.
 const CACHED_COUNTS_MAX: u32 = 100;
 /// One in this many heartbeats carries the report, so that a new MDS leader gets it soon.
@@ -68,13 +70,16 @@ impl Space {
         let mut caches = HashMap::new();
         for counts in 1_u32.. {
             let began = clock::now();
+            let step = copysets.jobs.begin("space").may_take(COUNT_TIME_MAX);
             match count(&dir, &copysets, &copying, &mut caches).await {
                 Ok(report) => {
                     store.pool.index_bytes.store(report.metadata_bytes, Ordering::Relaxed);
                     *self.last.lock() = Some(report);
+                    step.succeed();
                 }
                 Err(error) => {
-                    tracing::warn!(error = &*error, "measure disk usage")
+                    tracing::warn!(error = &*error, "measure disk usage");
+                    step.fail(&error);
                 }
             }
             if counts.is_multiple_of(CACHED_COUNTS_MAX) {

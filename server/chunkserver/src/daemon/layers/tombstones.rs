@@ -45,6 +45,7 @@ impl TombstoneMerger {
             let (sender, page) = oneshot::channel();
             *self.wanted.lock() = Some((from, sender));
             let Ok(page) = page.await else { continue };
+            let _step = copysets.jobs.begin("tombstones");
             let mut led = copysets.all();
             led.retain(|hosted| hosted.group.is_leader());
             let merges = join_all(led.iter().map(|hosted| merge(hosted, &page.spans)));

@@ -18,6 +18,7 @@ use crate::daemon::disk::replica_tables::{
     ALONE, TABLE_DROPPING, TABLE_QUARANTINED, TABLE_REPLICA, TABLE_SALVAGING,
 };
 use crate::daemon::error::{Cause, DaemonError, DaemonErrorKind, Result};
+use crate::limits::LONG_STEP;
 use crate::store::error::with_causes;
 use crate::store::{
     ChunkStore, ChunkStoreError, ChunkStoreErrorKind, CopysetStore, ReplicaFault, SpaceState,
@@ -25,6 +26,7 @@ use crate::store::{
 use ogee_common::id::{CopysetId, ReplicaId};
 use ogee_common::{clock, failpoint, sim};
 use ogee_disk::{Batch, Durability, MetaStore};
+use ogee_jobs::{JobStep, Jobs};
 use ogee_proto::mds;
 use ogee_raft::{
     GroupStatus, Members, OpenError, RaftGroup, RaftProcess, Restart, WalError, WalErrorKind,
@@ -107,6 +109,8 @@ pub(crate) struct Copysets {
     meta: Arc<dyn MetaStore>,
     path: PathBuf,
     table: Mutex<Replicas>,
+    /// All background jobs of the process.
+    pub(crate) jobs: Jobs,
 }
 
 impl Copysets {
@@ -116,7 +120,12 @@ impl Copysets {
         meta: Arc<dyn MetaStore>,
         path: PathBuf,
     ) -> Self {
-        Self { process, store, meta, path, table: Mutex::default() }
+        Self { process, store, meta, path, table: Mutex::default(), jobs: Jobs::default() }
+    }
+
+    /// Begins a step of a background job on one copyset.
+    pub(crate) fn step(&self, job: &str, copyset: CopysetId) -> JobStep {
+        self.jobs.begin_on(job, format!("copyset {}", copyset.0))
     }
 
     fn fail(&self, verb: &'static str, source: impl Into<Cause>) -> DaemonError {
@@ -280,6 +289,7 @@ impl Copysets {
     async fn go_on_alone(self: Arc<Self>, hosted: HostedReplica, replica: ReplicaId) {
         let copyset = hosted.copyset;
         tracing::warn!(%copyset, %replica, "the majority is lost; this replica goes on alone");
+        let step = self.step("salvage", copyset).may_take(LONG_STEP);
         // This only shortens the replay.
         let _ = hosted.group.checkpoint().await;
         self.close(copyset, Some(hosted)).await;
@@ -297,6 +307,7 @@ impl Copysets {
         {
             let error = &error as &dyn std::error::Error;
             tracing::error!(%copyset, %replica, error, "open a survivor; will retry at the next start");
+            step.give_up(error);
             return;
         }
         self.table.lock().dropping.remove(&copyset);
@@ -463,9 +474,11 @@ impl Copysets {
             replica: replica.0,
             damaged,
         });
+        let step = self.step("delete-replicas", copyset).may_take(LONG_STEP);
         if let Err(error) = self.take_down(copyset, replica, hosted).await {
             let error = &error as &dyn std::error::Error;
             tracing::error!(%copyset, %replica, error, "delete replica; will retry at the next start");
+            step.give_up(error);
             return;
         }
         self.table.lock().dropping.remove(&copyset);

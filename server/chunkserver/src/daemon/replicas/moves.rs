@@ -6,7 +6,7 @@
 //! group in joint consensus needs a majority of both configurations.
 //! A change begins only if a majority of the new voters answers: the group would stop otherwise.
 
-use super::copysets::HostedReplica;
+use super::copysets::{Copysets, HostedReplica};
 use ogee_common::id::{CopysetId, ReplicaId};
 use ogee_proto::mds;
 use ogee_raft::MembershipError;
@@ -75,19 +75,25 @@ fn next(group: &GroupMembership, order: &mds::MoveOrder) -> MoveStep {
 
 impl Moves {
     /// Takes the next step of an order, in a task of its own.
-    pub(crate) fn follow(self: &Arc<Self>, hosted: HostedReplica, order: &mds::MoveOrder) {
+    pub(crate) fn follow(
+        self: &Arc<Self>,
+        copysets: &Copysets,
+        hosted: HostedReplica,
+        order: &mds::MoveOrder,
+    ) {
         hosted.ordered_at.store(order.conf_epoch, Ordering::Relaxed);
         if !hosted.group.is_leader() || !self.0.lock().insert(hosted.copyset) {
             return;
         }
         let this = self.clone();
         let order = order.clone();
+        let job = copysets.step("moves", hosted.copyset);
         tokio::spawn(async move {
             let step = next(&state(&hosted), &order);
             if step != MoveStep::Wait {
                 tracing::info!(copyset = %hosted.copyset, ?step, "change of members");
             }
-            if let Err(error) = take(&hosted, step).await {
+            if let Err(error) = job.end(take(&hosted, step).await) {
                 tracing::info!(copyset = %hosted.copyset, %error, "membership change failed; will retry");
             }
             this.0.lock().remove(&hosted.copyset);

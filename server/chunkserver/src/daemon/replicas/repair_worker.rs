@@ -5,6 +5,7 @@
 //! caught up. If the peers lag or do not reply, the row stays in the copyset's bounded queue.
 
 use super::copysets::Copysets;
+use crate::limits::LONG_STEP;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -24,7 +25,8 @@ pub(crate) async fn run(copysets: Arc<Copysets>) {
             {
                 continue;
             }
-            match hosted.store.repair_queued(&hosted.group.others()).await {
+            let step = copysets.step("repair", hosted.copyset).may_take(LONG_STEP);
+            match step.end(hosted.store.repair_queued(&hosted.group.others()).await) {
                 Ok(rows) => {
                     is_idle &= rows == 0;
                     tokio::time::sleep(ROW_PAUSE * rows).await;

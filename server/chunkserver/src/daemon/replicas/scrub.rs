@@ -16,12 +16,14 @@
 
 use super::copysets::{Copysets, HostedReplica};
 use crate::daemon::config::ChunkserverConfig;
+use crate::limits::LONG_STEP;
 use crate::store::throttle::Throttle;
 use crate::store::{ChunkStoreError, RowKey, VersionKey};
 use ogee_common::clock::{self, Instant};
 use ogee_common::id::{ChunkIndex, CopysetId, LayerId, VolumeSeq};
 use ogee_common::limits::{PAGE_BYTES, ROWS_PER_CHUNK};
 use ogee_disk::{Batch, Durability, MetaStore, Table};
+use ogee_jobs::JobStep;
 use ogee_proto::mds;
 use parking_lot::{Mutex, MutexGuard};
 use serde::{Deserialize, Serialize};
@@ -313,6 +315,15 @@ impl Scrub {
         }
     }
 
+    fn job_step(&self, hosted: &HostedReplica) -> JobStep {
+        let job = match self.depth {
+            Depth::Light => "compare",
+            Depth::Deep => "scrub",
+            Depth::Volume => "verify",
+        };
+        self.copysets.step(job, hosted.copyset).may_take(LONG_STEP)
+    }
+
     /// Scrubs a few rows of one replica.
     async fn step(&self, order: u64) -> ScrubStep {
         let Some((hosted, after)) = self.current() else { return ScrubStep::End };
@@ -333,7 +344,8 @@ impl Scrub {
             p.after = None;
             return if p.copyset == u32::MAX { ScrubStep::End } else { ScrubStep::Done };
         }
-        match self.compare(order, &hosted, after, rows.last().copied()).await {
+        let step = self.job_step(&hosted);
+        match step.end(self.compare(order, &hosted, after, rows.last().copied()).await) {
             Ok(true) => {}
             Ok(false) => return ScrubStep::Done,
             Err(error) => {
@@ -355,7 +367,8 @@ impl Scrub {
                 return ScrubStep::Done;
             }
             let batch = self.throttle.work(&hosted.store.process().guests);
-            let done = match hosted.store.scrub_row(row, &hosted.group.others()).await {
+            let step = self.job_step(&hosted);
+            let done = match step.end(hosted.store.scrub_row(row, &hosted.group.others()).await) {
                 Ok(Some(done)) => done,
                 Ok(None) => return ScrubStep::Wait,
                 Err(error) => {

@@ -17,15 +17,17 @@ mod problems;
 mod stop;
 #[cfg(test)]
 mod tests;
+mod unreadable;
 
 pub use self::copysets::CopysetHealth;
 pub use self::problems::{Problem, ProblemKind, worst_severity};
 pub use self::stop::{OBSERVATION, SILENCE_MAX};
+pub use self::unreadable::{UnreadableData, describe_unreadable, unreadable};
 pub use ogee_proto::mds::{CopysetState, ReplicaState};
 
 use ogee_common::id::{ChunkserverId, CopysetId, ReplicaId};
 use ogee_mds_machine::row::ReplicaRow;
-use ogee_proto::mds::{BrokenLink, WaitingIo};
+use ogee_proto::mds::{BrokenLink, FailingJob, WaitingIo};
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
@@ -55,6 +57,7 @@ pub struct DaemonFacts {
     pub is_steady: bool,
     /// How far its wall clock is ahead of the MDS leader's.
     pub clock_skew_ms: i64,
+    pub failing_jobs: Vec<FailingJob>,
     pub broken_links: Vec<BrokenLink>,
 }
 
@@ -98,8 +101,6 @@ pub struct DiskFacts {
     pub is_low: bool,
     pub is_nearly_full: bool,
     pub is_slow: bool,
-    /// Pages that its last scrub found damaged and could not repair.
-    pub unrepaired_pages: u64,
     /// Records that its scrubs found to differ from those of other replicas.
     pub different_records: u64,
     pub damaged: BTreeSet<ReplicaId>,
@@ -199,6 +200,9 @@ pub struct HealthFacts {
     /// A chunkserver that has seen newer metadata.
     pub outdated_by: Option<ChunkserverId>,
     pub orphans: usize,
+    pub unreadable: UnreadableData,
+    /// The failing jobs of snapclone instances, by their descriptions.
+    pub service_jobs: BTreeMap<String, Vec<FailingJob>>,
     pub schedules_failing: usize,
     /// Running principals that have long failed to renew, and the time that they have left.
     pub certificates_overdue: Vec<(String, Duration)>,

@@ -5,12 +5,12 @@
 
 use super::{
     ClientFacts, CopysetFacts, CopysetHealth, CopysetState, DaemonFacts, DiskFacts, HealthFacts,
-    Presence, ReplicaState, is_majority,
+    Presence, ReplicaState, describe_unreadable, is_majority,
 };
 use ogee_common::id::ChunkserverId;
 use ogee_common::sim::{self, InjectedBug};
 use ogee_mds_machine::events::{RecordedProblem, Severity};
-use ogee_proto::mds::{self, BrokenLink};
+use ogee_proto::mds::{self, BrokenLink, FailingJob, Unreadable};
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Display;
@@ -61,6 +61,8 @@ kinds! {
     DiskFull Stalled,
     IoWaits Stalled,
     DataLost AtRisk,
+    PagesLost AtRisk,
+    ReadsFail AtRisk,
     GuestRefused AtRisk,
     MetadataOutdated AtRisk,
     ReportsAwaited AtRisk,
@@ -79,6 +81,7 @@ kinds! {
     MdsAtRisk AtRisk,
     ClientSilent AtRisk,
     CertificateExpiring AtRisk,
+    JobFailing AtRisk,
     BackupsFailing AtRisk,
     CopysetsDegraded Served,
     MdsNodeSilent Served,
@@ -90,7 +93,7 @@ kinds! {
     Upgrading Served,
 }
 
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq)]
 pub struct Problem {
     pub kind: ProblemKind,
     /// Tells problems of one kind apart: a host, a client, a pool. May be empty.
@@ -98,11 +101,18 @@ pub struct Problem {
     pub text: String,
     /// The volumes that it hits, unless the states of their copysets show that.
     pub volumes: Vec<u64>,
+    pub unreadable: Vec<Unreadable>,
 }
 
 impl ProblemKind {
     fn about(self, subject: impl Display, text: String) -> Problem {
-        Problem { kind: self, subject: subject.to_string(), text, volumes: vec![] }
+        Problem {
+            kind: self,
+            subject: subject.to_string(),
+            text,
+            volumes: vec![],
+            unreadable: vec![],
+        }
     }
 }
 
@@ -150,6 +160,7 @@ impl HealthFacts {
                 check_daemons(&daemons, &mut found);
                 self.check_disks(&mut found);
                 self.check_copysets(health, &mut found);
+                self.check_unreadable(&mut found);
                 self.check_placement(&mut found);
                 self.check_mds(&mut found);
                 self.check_chores(&mut found);
@@ -221,7 +232,6 @@ impl HealthFacts {
                 by_host.entry(&disk.host).or_default().push(id.0);
             }
             let next = match kind {
-                ProblemKind::PagesDamaged => "ogee scrub status",
                 ProblemKind::ReplicasDiffer => "compare again: ogee scrub start --watch",
                 ProblemKind::DiskFull => "add a disk, or delete volumes or snapshots with --now",
                 ProblemKind::DiskLow => "add a disk, or see what the trash holds: ogee trash ls",
@@ -237,9 +247,6 @@ impl HealthFacts {
         check(ProblemKind::DiskFailed, "failed disk", |disk| !disk.error.is_empty());
         check(ProblemKind::ChunkserverSilent, "down or cut off from the MDS", |disk| {
             disk.daemon.presence == Presence::Silent && !disk.is_lost
-        });
-        check(ProblemKind::PagesDamaged, "damaged pages that a scrub could not repair", |disk| {
-            disk.unrepaired_pages > 0
         });
         check(ProblemKind::ReplicasDiffer, "a scrub found that replicas differ", |disk| {
             disk.different_records > 0
@@ -290,6 +297,26 @@ impl HealthFacts {
                 listed(stuck)
             );
             found.push(ProblemKind::ReplicasStuck.about("", text));
+        }
+    }
+
+    /// One problem for each kind and each volume or snapshot.
+    fn check_unreadable(&self, found: &mut Vec<Problem>) {
+        for (kind, hits) in [
+            (ProblemKind::PagesLost, &self.unreadable.lost),
+            (ProblemKind::PagesDamaged, &self.unreadable.waiting),
+            (ProblemKind::ReadsFail, &self.unreadable.at_clients),
+        ] {
+            found.extend(hits.iter().map(|hit| {
+                let unreadable = vec![hit.clone()];
+                Problem {
+                    kind,
+                    subject: format!("{}@{}", hit.volume, hit.snapshot),
+                    text: describe_unreadable(kind.to_wire(), &unreadable).unwrap_or_default(),
+                    volumes: Vec::from_iter((hit.snapshot == 0).then_some(hit.volume)),
+                    unreadable,
+                }
+            }));
         }
     }
 
@@ -372,6 +399,9 @@ impl HealthFacts {
         check(ProblemKind::BackupsFailing, failing, "schedule makes", "schedules make", what);
         let what = "unknown to the metadata and kept (ogee cluster orphans)";
         check(ProblemKind::Orphans, self.orphans, "replica is", "replicas are", what);
+        for (daemon, jobs) in &self.service_jobs {
+            found.extend(jobs.iter().map(|job| job_problem(daemon, job)));
+        }
         for (who, left) in &self.certificates_overdue {
             let days = left.as_secs() / 86_400;
             let text = format!(
@@ -394,6 +424,7 @@ impl HealthFacts {
 fn check_daemons(daemons: &DaemonsByAddr<'_>, found: &mut Vec<Problem>) {
     for NamedDaemon { name, facts } in daemons.values().filter(|daemon| daemon.facts.reports()) {
         found.extend(link_problem(name, &facts.broken_links, daemons));
+        found.extend(facts.failing_jobs.iter().map(|job| job_problem(name, job)));
         let skew_ms = facts.clock_skew_ms.unsigned_abs();
         if skew_ms > CLOCK_SKEW_MAX_MS {
             let way = if facts.clock_skew_ms > 0 { "ahead of" } else { "behind" };
@@ -404,6 +435,18 @@ fn check_daemons(daemons: &DaemonsByAddr<'_>, found: &mut Vec<Problem>) {
             found.push(ProblemKind::ClockSkew.about(name, text));
         }
     }
+}
+
+fn job_problem(daemon: &str, job: &FailingJob) -> Problem {
+    let subject = format!("background job {} of {daemon}", job.name);
+    let item = if job.item.is_empty() { String::new() } else { format!(" on {}", job.item) };
+    let what = match &job.error {
+        Some(error) => format!("has been failing{item} for {} s: {error}", job.seconds),
+        None => format!("has been stuck{item} for {} s", job.seconds),
+    };
+    let advice =
+        "read its log; before you restart a storage daemon: ogee cluster ok-to-stop --help";
+    ProblemKind::JobFailing.about(&subject, format!("{subject} {what} ({advice})"))
 }
 
 /// The links of one process that lead to daemons which are alive. Nobody reaches a dead one.
@@ -440,9 +483,11 @@ fn shortened(mut found: Vec<Problem>) -> Vec<Problem> {
         let (first, rest) = of_kind.split_at(of_kind.len().min(SHOWN_MAX));
         shown.extend_from_slice(first);
         if let Some(Problem { kind, .. }) = rest.first() {
-            let text = format!("{} more of the kind {}", rest.len(), kind.as_str());
+            let unreadable: Vec<_> = rest.iter().flat_map(|p| &p.unreadable).cloned().collect();
+            let text = describe_unreadable(kind.to_wire(), &unreadable)
+                .unwrap_or_else(|| format!("{} more of the kind {}", rest.len(), kind.as_str()));
             let volumes = rest.iter().flat_map(|problem| &problem.volumes).copied().collect();
-            shown.push(Problem { volumes, ..kind.about("others", text) });
+            shown.push(Problem { volumes, unreadable, ..kind.about("others", text) });
         }
     }
     shown
