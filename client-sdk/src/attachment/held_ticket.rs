@@ -1,17 +1,44 @@
 //! The ticket that proves an attach's rights to chunkservers. `path/ticket.rs` shows it.
 
 use bytes::Bytes;
+use ogee_proto::access::{SealedExtension, TicketExtension};
 use parking_lot::Mutex;
 
-/// A sealed ticket. It is empty without TLS, and for a hydrator that has not asked yet.
+/// A sealed ticket. It is empty for a hydrator that has not asked yet.
 #[derive(Debug, Default)]
 pub(crate) struct HeldTicket {
     sealed: Mutex<Bytes>,
+    extensions: Mutex<Option<Extensions>>,
     /// Held while the MDS is asked.
     pub(crate) asking: tokio::sync::Mutex<()>,
 }
 
+/// The extensions with the highest seq and size. One from a chunkserver has only a seq.
+#[derive(Debug, Clone, Copy)]
+struct Extensions {
+    seq: SealedExtension,
+    size: SealedExtension,
+}
+
 impl HeldTicket {
+    /// Call this before any request can carry the new seq or size.
+    pub(crate) fn extend(&self, sealed: &SealedExtension) {
+        let new = TicketExtension::peek(sealed);
+        let mut held = self.extensions.lock();
+        let held = held.get_or_insert(Extensions { seq: *sealed, size: *sealed });
+        if new.seq >= TicketExtension::peek(&held.seq).seq {
+            held.seq = *sealed;
+        }
+        if new.size_bytes >= TicketExtension::peek(&held.size).size_bytes {
+            held.size = *sealed;
+        }
+    }
+
+    /// The payload of a Ticket request.
+    pub(crate) fn extensions(&self) -> Option<Bytes> {
+        self.extensions.lock().map(|held| [held.seq, held.size].concat().into())
+    }
+
     pub(crate) fn set(&self, sealed: Bytes) {
         *self.sealed.lock() = sealed;
     }

@@ -118,7 +118,9 @@ impl<'a> DataPath<'a> {
                 self.count(request.copyset, sent.target.chunkserver, frame, began..sent_at);
                 return Ok(outcome);
             }
-            bump(&self.at.stats.retries);
+            if next != AttemptVerdict::ShowTicket {
+                bump(&self.at.stats.retries);
+            }
             Box::pin(self.prepare_retry(request, &sent, next, &mut pauses)).await?;
         }
     }
@@ -317,6 +319,10 @@ impl<'a> DataPath<'a> {
             AttemptVerdict::Again => pauses.pause().await,
             AttemptVerdict::Stale(minimum) => match minimum.filter(|m| *m > sent.seq) {
                 Some(minimum) => {
+                    let header = sent.answer.as_ref().map(Frame::op_header).unwrap_or_default();
+                    if let Some(extension) = header.last_chunk() {
+                        at.ticket.extend(extension);
+                    }
                     at.admission.raise_seq(minimum);
                     pauses.quick().await;
                 }

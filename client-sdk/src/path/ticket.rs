@@ -13,7 +13,8 @@ use ogee_proto::mds::GetTicketRequest;
 pub(super) async fn show(at: &Attachment, connection: &Connection) -> Result<()> {
     let old = at.ticket.get();
     if !old.is_empty() {
-        let reply = connection.link.call(Opcode::Ticket, &old, Default::default());
+        let extensions = at.ticket.extensions().into_iter().collect();
+        let reply = connection.link.call(Opcode::Ticket, &old, extensions);
         let Ok(Ok(reply)) = tokio::time::timeout(ATTEMPT_TIMEOUT, reply).await else {
             return Ok(());
         };

@@ -44,7 +44,7 @@ pub(crate) fn classify(status: Status, header: &[u8]) -> AttemptVerdict {
         Status::UnknownCopyset | Status::WrongTarget | Status::Version => AttemptVerdict::Misplaced,
         Status::Overloaded | Status::OldGeneration => AttemptVerdict::Again,
         Status::StaleSeq => {
-            AttemptVerdict::Stale(header.try_into().ok().map(|b| VolumeSeq(u64::from_le_bytes(b))))
+            AttemptVerdict::Stale(header.first_chunk().map(|b| VolumeSeq(u64::from_le_bytes(*b))))
         }
         Status::LayerNotOpen => AttemptVerdict::Reopen,
         Status::NoTicket => AttemptVerdict::ShowTicket,

@@ -147,6 +147,9 @@ impl AttachWatcher {
             Event::State(state) => {
                 // Abort the task first, so that it cannot acknowledge a quiesce that has ended.
                 self.quiescing = None;
+                if let Some(extension) = state.ticket_extension.first_chunk() {
+                    at.ticket.extend(extension);
+                }
                 at.admission.release(ogee_common::id::VolumeSeq(state.seq));
                 if let Some(backup) = self.backup.upgrade().filter(|_| state.complete) {
                     backup.complete();

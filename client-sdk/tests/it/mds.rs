@@ -167,7 +167,7 @@ impl Inner {
             size_bytes: volume.size_bytes,
             limits: volume.limits,
             complete,
-            mds: vec![],
+            ..Default::default()
         }
     }
 

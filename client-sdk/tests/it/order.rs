@@ -171,7 +171,7 @@ async fn a_resize_is_noticed() {
         size_bytes: SIZE + 4096,
         limits: None,
         complete: false,
-        mds: vec![],
+        ..Default::default()
     }));
     within(size.changed()).await.expect("the volume is open");
     assert_eq!((*size.borrow_and_update(), v.info().size_bytes), (SIZE + 4096, SIZE + 4096));
@@ -181,7 +181,7 @@ async fn a_resize_is_noticed() {
         size_bytes: SIZE,
         limits: None,
         complete: false,
-        mds: vec![],
+        ..Default::default()
     }));
     crate::run_until_idle().await;
     assert_eq!(v.info().size_bytes, SIZE + 4096, "a volume never shrinks");

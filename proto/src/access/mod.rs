@@ -20,7 +20,9 @@ pub use authority::{
 pub use certificate::{Certificate, Holder};
 pub use invitation::{INVITATION_LIFE, Invitation};
 pub use principal::{Principal, PrincipalError, Role, Scope, top_folder};
-pub use ticket::{COPY_UP_HOLDERS, CopyUpRight, Ticket, TicketKey};
+pub use ticket::{
+    COPY_UP_HOLDERS, CopyUpRight, SealedExtension, Ticket, TicketExtension, TicketKey,
+};
 
 /// 128 bits from the operating system's generator, for secrets.
 pub fn random_secret() -> [u8; 16] {

@@ -3,11 +3,16 @@
 //! On the wire it is postcard, followed by an HMAC-SHA256. Invariants: a ticket is good only under
 //! its holder's certificate, so it is no secret. It never expires, so guests need no MDS. The MDS
 //! ends tickets by a *withdrawal*: all that a name got before some revision of the metadata.
+//!
+//! A ticket allows only numbers that the MDS has given out, because copysets remember them. A
+//! [`TicketExtension`] adds the later seqs and sizes.
 
 use super::Principal;
 use crate::data::{Ancestor, LayerHeader, OpenLayerHeader};
-use bytes::Bytes;
-use ogee_common::id::{AttachEpoch, LayerId, VolumeId, VolumeSeq};
+use crate::net::Network;
+use bytes::{Buf, Bytes};
+use ogee_common::id::{AttachEpoch, ChunkIndex, LayerId, VolumeId, VolumeSeq};
+use ogee_common::limits::CHUNK_BYTES;
 use ring::{digest, hkdf, hmac};
 use serde::{Deserialize, Serialize};
 use std::ops::RangeInclusive;
@@ -31,8 +36,8 @@ pub enum CopyUpRight {
 pub struct Ticket {
     /// The cluster's identity.
     pub cluster: [u8; 16],
-    /// Who may show it.
-    pub holder: Principal,
+    /// Who may show it; `None` without TLS.
+    pub holder: Option<Principal>,
     /// The revision of the metadata in which the holder had this right.
     pub revision: u64,
     /// The volume from which the right follows.
@@ -43,13 +48,55 @@ pub struct Ticket {
     pub epoch: AttachEpoch,
     /// The seqs that requests may carry.
     pub seqs: RangeInclusive<VolumeSeq>,
+    /// Nothing may be stored behind this.
+    pub size_bytes: u64,
     /// The only ancestry, nearest first.
     pub ancestry: Vec<(LayerId, VolumeSeq)>,
     /// See [`CopyUpRight`].
     pub copy_up: CopyUpRight,
 }
 
+/// Proves that a layer has reached a seq and a size. It is good for every writer of that layer.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct TicketExtension {
+    /// The layer.
+    pub layer: LayerId,
+    /// The MDS has given out this seq.
+    pub seq: VolumeSeq,
+    /// The volume has at least this size.
+    pub size_bytes: u64,
+}
+
+/// The fields of a [`TicketExtension`], little-endian, and an HMAC-SHA256.
+pub type SealedExtension = [u8; EXTENSION_FIELD_BYTES + digest::SHA256_OUTPUT_LEN];
+const EXTENSION_FIELD_BYTES: usize = 24;
+
+impl TicketExtension {
+    /// Reads the fields, and does not check them.
+    pub fn peek(sealed: &SealedExtension) -> Self {
+        let mut fields = &sealed[..];
+        Self {
+            layer: LayerId(fields.get_u64_le()),
+            seq: VolumeSeq(fields.get_u64_le()),
+            size_bytes: fields.get_u64_le(),
+        }
+    }
+}
+
 impl Ticket {
+    /// Lets a writer use the seq and the size of an extension for its layer.
+    pub fn extend(&mut self, by: TicketExtension) {
+        if self.epoch.0 != 0 && by.layer == self.layer {
+            self.seqs = *self.seqs.start()..=by.seq.max(*self.seqs.end());
+            self.size_bytes = self.size_bytes.max(by.size_bytes);
+        }
+    }
+
+    /// Whether the volume has this byte of a chunk.
+    pub fn reaches(&self, chunk: ChunkIndex, byte: u32) -> bool {
+        u64::from(chunk.0) * u64::from(CHUNK_BYTES) + u64::from(byte) < self.size_bytes
+    }
+
     fn names(&self, layer: LayerId, epoch: AttachEpoch, seq: VolumeSeq) -> bool {
         layer == self.layer && epoch == self.epoch && self.seqs.contains(&seq)
     }
@@ -65,7 +112,9 @@ impl Ticket {
 
     /// For Write and Zero.
     pub fn allows_write(&self, at: &LayerHeader) -> bool {
-        self.epoch.0 != 0 && self.names(at.layer, at.epoch, at.seq)
+        self.epoch.0 != 0
+            && self.names(at.layer, at.epoch, at.seq)
+            && self.reaches(at.chunk, at.offset + at.len - 1)
     }
 
     /// For OpenLayer.
@@ -78,7 +127,7 @@ impl Ticket {
     /// Whether it has ended. `withdrawn` gives the revision of a name's last withdrawal, or 0.
     pub fn is_withdrawn(&self, withdrawn: impl Fn(&str) -> u64) -> bool {
         let may_copy_up = matches!(self.copy_up, CopyUpRight::Allowed(_));
-        self.revision < withdrawn(&self.holder.name)
+        self.holder.as_ref().is_some_and(|holder| self.revision < withdrawn(&holder.name))
             || (may_copy_up && self.revision < withdrawn(COPY_UP_HOLDERS))
     }
 }
@@ -88,6 +137,15 @@ impl Ticket {
 pub struct TicketKey(hmac::Key);
 
 impl TicketKey {
+    /// The key of a daemon; `None` if it has TLS but lacks the authority's key. Without TLS the key
+    /// is no secret. Tickets then stop a client's mistakes, but no attacker.
+    pub fn of(network: &Network) -> Option<Self> {
+        match network.authority() {
+            Some(authority) => Some(authority.tickets().clone()),
+            None => network.tls_dir().is_none().then(|| Self::derive(&[])),
+        }
+    }
+
     pub(super) fn derive(secret: &[u8]) -> Self {
         let extracted = hkdf::Salt::new(hkdf::HKDF_SHA256, &[]).extract(secret);
         let key = extracted.expand(&[b"ogee tickets 1"], hmac::HMAC_SHA256);
@@ -103,10 +161,40 @@ impl TicketKey {
     }
 
     /// Decodes a ticket, if this key sealed it for this holder in this cluster.
-    pub fn open(&self, sealed: &[u8], holder: &Principal, cluster: [u8; 16]) -> Option<Ticket> {
+    pub fn open(
+        &self,
+        sealed: &[u8],
+        holder: Option<&Principal>,
+        cluster: [u8; 16],
+    ) -> Option<Ticket> {
         let (body, tag) = sealed.split_last_chunk::<{ digest::SHA256_OUTPUT_LEN }>()?;
         hmac::verify(&self.0, body, tag).ok()?;
         let ticket: Ticket = postcard::from_bytes(body).ok()?;
-        (ticket.holder == *holder && ticket.cluster == cluster).then_some(ticket)
+        (ticket.holder.as_ref() == holder && ticket.cluster == cluster).then_some(ticket)
     }
+
+    /// Encodes and authenticates an extension.
+    pub fn seal_extension(&self, extension: TicketExtension, cluster: [u8; 16]) -> SealedExtension {
+        let TicketExtension { layer, seq, size_bytes } = extension;
+        let mut sealed = [layer.0, seq.0, size_bytes].map(u64::to_le_bytes).concat();
+        let tag = hmac::sign(&self.0, &extension_text(&sealed, cluster));
+        sealed.extend(tag.as_ref());
+        sealed.try_into().expect("three fields and a tag")
+    }
+
+    /// Decodes an extension, if this key sealed it in this cluster.
+    pub fn open_extension(
+        &self,
+        sealed: &SealedExtension,
+        cluster: [u8; 16],
+    ) -> Option<TicketExtension> {
+        let (fields, tag) = sealed.split_at(EXTENSION_FIELD_BYTES);
+        hmac::verify(&self.0, &extension_text(fields, cluster), tag).ok()?;
+        Some(TicketExtension::peek(sealed))
+    }
+}
+
+/// What the tag of an extension covers. It cannot pass for a ticket, which begins with the cluster.
+fn extension_text(fields: &[u8], cluster: [u8; 16]) -> Vec<u8> {
+    [&b"ticket extension"[..], &cluster, fields].concat()
 }

@@ -40,7 +40,7 @@ statuses! {
     /// The attach epoch is lower than the fence. Final.
     Fenced = 3,
     /// The seq is lower than the copyset's minimum: a snapshot was made. Refresh and send again.
-    /// Header: 8 bytes, the minimum seq.
+    /// Header: the minimum seq (8 bytes), and a [`crate::access::SealedExtension`] for it.
     StaleSeq = 4,
     /// The layer is not open here with this epoch; send OpenLayer first.
     LayerNotOpen = 5,

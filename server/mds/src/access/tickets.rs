@@ -5,7 +5,7 @@
 
 use super::scope::is_shared;
 use crate::call::caller::Caller;
-use crate::call::error::{CallError, Result};
+use crate::call::error::Result;
 use crate::core::Core;
 use bytes::Bytes;
 use ogee_common::id::{AttachEpoch, LayerId, VolumeSeq};
@@ -24,11 +24,9 @@ pub(crate) struct Tickets {
 }
 
 impl Tickets {
-    /// The current caller's ticket for a grant; empty without TLS.
+    /// The current caller's ticket for a grant.
     pub(crate) fn ticket_for(&self, grant: &Grant, is_snapshot: bool) -> Result<Bytes> {
-        let Some(holder) = Caller::current().peer.member().cloned() else {
-            return Ok(Bytes::new());
-        };
+        let holder = Caller::current().peer.member().cloned();
         self.seal(Ticket {
             cluster: grant.cluster,
             holder,
@@ -37,11 +35,10 @@ impl Tickets {
             layer: grant.layer,
             epoch: grant.epoch,
             seqs: match (is_snapshot, grant.epoch.0) {
-                (true, _) => grant.seq..=grant.seq,
                 (false, 0) => LIVE_READ_SEQ..=LIVE_READ_SEQ,
-                // It must be able to follow later snapshots without the MDS.
-                (false, _) => grant.seq..=VolumeSeq(LIVE_READ_SEQ.0 - 1),
+                _ => grant.seq..=grant.seq,
             },
+            size_bytes: grant.size_bytes,
             ancestry: grant.ancestry.clone(),
             copy_up: grant
                 .backup
@@ -55,8 +52,11 @@ impl Tickets {
         self.core.read(|tx| {
             let is_reader = ticket.epoch.0 == 0;
             let reads_shared = is_reader && is_shared(tx, ticket.layer, *ticket.seqs.start())?;
-            if !reads_shared && !access::reaches(tx, &ticket.holder, ticket.volume)? {
-                return Err(access::out_of_scope(&ticket.holder).into());
+            if let Some(holder) = &ticket.holder
+                && !reads_shared
+                && !access::reaches(tx, holder, ticket.volume)?
+            {
+                return Err(access::out_of_scope(holder).into());
             }
             if let CopyUpRight::Allowed(layer) = ticket.copy_up
                 && !tx.has::<BackupRow>(&layer)?
@@ -66,14 +66,15 @@ impl Tickets {
             ticket.revision = access::revision(tx)?;
             Ok(())
         })?;
-        Ok(self.core.authority()?.tickets().seal(&ticket))
+        Ok(self.core.ticket_key()?.seal(&ticket))
     }
 
     pub(crate) async fn get_ticket(&self, r: mds::GetTicketRequest) -> Result<mds::SealedTicket> {
         self.core.lead_for_guest().await?;
-        let holder = Caller::current().peer.member().cloned().ok_or(CallError::NoTls)?;
+        let holder = Caller::current().peer.member().cloned();
         let cluster = self.core.row::<ClusterRow>(&())?.ok_or(CommandRefusal::NotFormed)?.cluster;
-        let ticket = if r.old.is_empty() && holder.role.is_trusted() {
+        let ticket = if r.old.is_empty() && holder.as_ref().is_none_or(|who| who.role.is_trusted())
+        {
             let layer = LayerId(r.layer);
             let row: LayerRow = self.core.row(&layer)?.ok_or(CommandRefusal::NoSuchLayer(layer))?;
             Ticket {
@@ -85,12 +86,18 @@ impl Tickets {
                 epoch: AttachEpoch(0),
                 // The base version and the first writes: see `ogee_client::BackupLayer`.
                 seqs: VolumeSeq(0)..=VolumeSeq(1),
+                size_bytes: self
+                    .core
+                    .row::<BackupRow>(&layer)?
+                    .map_or(0, |backup| backup.size_bytes),
                 ancestry: vec![],
                 copy_up: CopyUpRight::Allowed(layer),
             }
         } else {
-            let old = self.core.authority()?.tickets().open(&r.old, &holder, cluster);
-            old.ok_or_else(|| CommandRefusal::denied(&holder, "did not get this ticket here"))?
+            let old = self.core.ticket_key()?.open(&r.old, holder.as_ref(), cluster);
+            old.ok_or_else(|| {
+                CommandRefusal::denied(&Caller::current().peer, "did not get this ticket here")
+            })?
         };
         Ok(mds::SealedTicket { ticket: self.seal(ticket)? })
     }

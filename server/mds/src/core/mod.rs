@@ -22,11 +22,11 @@ use ogee_common::{clock, failpoint};
 use ogee_mds_machine::backups::below;
 use ogee_mds_machine::command::{Command, CommandOutcome, Envelope, VolumeInfo, decode_answer};
 use ogee_mds_machine::row::{
-    AttachRow, ChunkserverRow, LostChunkserverRow, OutRow, RequestRow, Row, VolumeRow,
+    AttachRow, ChunkserverRow, ClusterRow, LostChunkserverRow, OutRow, RequestRow, Row, VolumeRow,
 };
 use ogee_mds_machine::tx::Tx;
 use ogee_mds_machine::{SharedRows, Step, level, namespace, options, version};
-use ogee_proto::access::Authority;
+use ogee_proto::access::{Authority, TicketExtension, TicketKey};
 use ogee_proto::net::Network;
 use ogee_raft::{AddressBook as _, RaftError};
 use std::sync::Arc;
@@ -256,11 +256,15 @@ impl Core {
     pub(crate) fn current(&self, volume: VolumeId) -> Option<CurrentAttach> {
         let read = self.shared.read(|tx| -> Step<Option<CurrentAttach>> {
             let Some(row) = tx.get::<VolumeRow>(&volume)? else { return Ok(None) };
-            let seq = namespace::head_seq(tx, &row)?.0;
+            let seq = namespace::head_seq(tx, &row)?;
             let limits = options::of(tx, volume)?.limits;
             let complete = below(tx, row.layer)?.is_none();
             let Some(AttachRow { epoch, .. }) = row.attached else { return Ok(None) };
-            Ok(Some(CurrentAttach { epoch, seq, size_bytes: row.size_bytes, limits, complete }))
+            let size_bytes = row.size_bytes;
+            let reached = TicketExtension { layer: row.layer, seq, size_bytes };
+            let cluster = tx.expect::<ClusterRow>(&())?.cluster;
+            let extension = self.ticket_key().ok().map(|key| key.seal_extension(reached, cluster));
+            Ok(Some(CurrentAttach { epoch, seq: seq.0, size_bytes, limits, complete, extension }))
         });
         read.ok().flatten()
     }
@@ -295,5 +299,9 @@ impl Core {
 
     pub(crate) fn authority(&self) -> Result<Arc<Authority>> {
         self.network().authority().ok_or(CallError::NoTls)
+    }
+
+    pub(crate) fn ticket_key(&self) -> Result<TicketKey> {
+        TicketKey::of(self.network()).ok_or(CallError::NoTls)
     }
 }

@@ -13,6 +13,7 @@ use ogee_common::clock::{self, Instant};
 use ogee_common::id::{AttachEpoch, Term, VolumeId};
 use ogee_common::qos::VolumeLimits;
 use ogee_common::rng;
+use ogee_proto::access::SealedExtension;
 use ogee_proto::mds::attach_event::Event;
 use ogee_proto::mds::{AttachEvent, AttachState, Build, ClientSample, Empty, SampleOrder};
 use parking_lot::Mutex;
@@ -116,6 +117,8 @@ pub(crate) struct CurrentAttach {
     pub(crate) limits: VolumeLimits,
     /// The head layer does not depend on a backup.
     pub(crate) complete: bool,
+    /// For `seq` and `size_bytes`.
+    pub(crate) extension: Option<SealedExtension>,
 }
 
 impl ClientRegistry {
@@ -130,7 +133,15 @@ impl ClientRegistry {
     fn state_event(&self, current: CurrentAttach) -> Event {
         let mds = self.nodes.lock().clone();
         let CurrentAttach { seq, size_bytes, limits, complete, .. } = current;
-        Event::State(AttachState { seq, size_bytes, limits: Some(limits.into()), complete, mds })
+        let ticket_extension = current.extension.map(Vec::from).unwrap_or_default().into();
+        Event::State(AttachState {
+            seq,
+            size_bytes,
+            limits: Some(limits.into()),
+            complete,
+            mds,
+            ticket_extension,
+        })
     }
 
     /// Notes that this node leads in `term`. Discards state from earlier terms. A term that the
@@ -411,6 +422,7 @@ mod tests {
             size_bytes: 1 << 20,
             limits: VolumeLimits::NONE,
             complete: true,
+            extension: None,
         }
     }
 

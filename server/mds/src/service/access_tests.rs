@@ -239,12 +239,13 @@ fn samples_of(bench: &Bench, network: &Network, caller: &'static str) -> Vec<Sam
         let (volume, row) = bench.row(&path);
         let ticket = caller.parse().map(|holder| Ticket {
             cluster: bench.read(|tx| Ok(tx.expect::<ClusterRow>(&())?.cluster)),
-            holder,
+            holder: Some(holder),
             revision: 0,
             volume,
             layer: row.layer,
             epoch: AttachEpoch(0),
             seqs: VolumeSeq(1)..=VolumeSeq(1),
+            size_bytes: row.size_bytes,
             ancestry: vec![],
             copy_up: CopyUpRight::None,
         });

@@ -196,10 +196,7 @@ async fn every_request_of_every_role_needs_its_ticket() -> Result<()> {
             for other in [
                 m::AttachGrant { layer: grant.layer % 3 + 1, ..grant.clone() },
                 m::AttachGrant { epoch: grant.epoch + 1, ..grant.clone() },
-                m::AttachGrant {
-                    seq: if grant.epoch == 0 { grant.seq + 1 } else { u64::MAX },
-                    ..grant.clone()
-                },
+                m::AttachGrant { seq: grant.seq + 1, ..grant.clone() },
             ] {
                 assert_eq!(passing(&link, &other).await?, NOTHING, "{who}: {other:?}");
             }
@@ -242,6 +239,53 @@ async fn volumes_share_a_connection_with_a_ticket_each() -> Result<()> {
     }
     a.detach().await?;
     cluster.shut_down()
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "system test"]
+async fn numbers_that_the_mds_never_gave_out_harm_no_later_snapshot() -> Result<()> {
+    for options in [&["--tls"][..], &[]] {
+        let cluster = Cluster::start_with("invented-numbers", 3, 1, options)?;
+        let host = match options {
+            [] => Member { network: Network::default(), client: cluster.connect().await? },
+            _ => Member::join(&cluster, "host hv1 --all-volumes")?,
+        };
+        run(&cluster, "volume create v --size 8M")?;
+        let first = host.open("v").await?;
+        first.write(0, vec![1; 4096].into()).await?;
+        first.detach().await?;
+        let grant = host.grant("v").await?;
+        let ahead = m::AttachGrant { seq: grant.seq + 100, ..grant.clone() };
+        to_leader(&host, &ahead, &[Opcode::OpenLayer, Opcode::Write, Opcode::Zero], 0).await?;
+
+        let guest = cluster.attach("v").await?;
+        guest.write(0, vec![2; 4096].into()).await?;
+        run(&cluster, "snapshot create v@s")?;
+        assert_eq!(cluster.checksum("v@s")?, cluster.checksum("v")?, "{options:?}");
+        // What the MDS does give out is good.
+        run(&cluster, "volume resize v --size 32M")?;
+        guest.resized().wait_for(|size| *size == 32 << 20).await?;
+        wait::watched("a write", guest.write(31 << 20, vec![3; 4096].into())).await?;
+        guest.detach().await?;
+
+        let link = host.link(&first_chunkserver(&cluster)?, &grant).await?;
+        let forged = [grant.layer, ahead.seq, u64::MAX, 0, 0, 0, 0].map(u64::to_le_bytes).concat();
+        link.call(Opcode::Ticket, &grant.ticket, [forged.into()].into_iter().collect()).await?;
+        let ancestry = vec![m::Ancestor { layer: 2, seq: 100 }];
+        for (opcode, grant, chunk) in [
+            (Opcode::Zero, ahead, 0),
+            (Opcode::OpenLayer, m::AttachGrant { epoch: u64::MAX, ..grant.clone() }, 0),
+            (Opcode::OpenLayer, m::AttachGrant { layer: 2, ..grant.clone() }, 0),
+            (Opcode::OpenLayer, m::AttachGrant { ancestry, ..grant.clone() }, 0),
+            (Opcode::CopyUp, grant.clone(), 0),
+            (Opcode::Write, grant, 2),
+        ] {
+            let status = send(&link, opcode, &grant, (NO_COPYSET, Term(1)), chunk).await?;
+            assert_eq!(status, Status::NoTicket, "{options:?} {opcode:?} {grant:?}");
+        }
+        cluster.shut_down()?;
+    }
+    Ok(())
 }
 
 /// Sends requests to the leader of a segment's first chunk, and returns the last status.

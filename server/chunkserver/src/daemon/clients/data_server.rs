@@ -13,9 +13,9 @@ use crate::store::SpaceState;
 use bytes::Bytes;
 use ogee_common::checksum::fragment_crcs;
 use ogee_common::clock;
-use ogee_common::id::{CopysetId, Term};
+use ogee_common::id::{CopysetId, LayerId, Term, VolumeSeq};
 use ogee_common::limits::PAGE_BYTES;
-use ogee_proto::access::CopyUpRight;
+use ogee_proto::access::{CopyUpRight, TicketExtension};
 use ogee_proto::data::{
     Command, CopyUpHeader, DecodeError, Frame, HelloHeader, Opcode, OpenLayerHeader, PageMapHeader,
     ReadHeader, ReadReply, Redirect, Role, Status, StatusHeader, StatusReply, ThinReply,
@@ -71,9 +71,7 @@ impl Handler for Connection {
             Opcode::Read => self.read(&frame, responder),
             Opcode::PageMap => self.page_map(&frame, responder),
             Opcode::CopyUp => self.copy_up(&frame, responder),
-            Opcode::Ticket => {
-                responder.status(self.rights.show(frame.op_header(), self.server.cluster))
-            }
+            Opcode::Ticket => responder.status(self.rights.show(&frame, self.server.cluster)),
             Opcode::Status => self.status(&frame, responder),
             opcode => responder.bad_request(&format_args!("{opcode:?} is not for this connection")),
         }
@@ -114,7 +112,7 @@ impl Connection {
         counters.writes.fetch_add(1, Relaxed);
         counters.write_bytes.fetch_add(data.len() as u64, Relaxed);
         // The frame's body becomes the log entry as it is. The fence is checked when it is applied.
-        Self::propose(&hosted, frame.body.clone(), Some(header.at.term), responder);
+        self.propose(&hosted, header.at.layer, frame.body.clone(), Some(header.at.term), responder);
     }
 
     /// Whether the copyset has space for new data of this caller.
@@ -128,12 +126,25 @@ impl Connection {
     }
 
     /// Queues the proposal now and answers when it is applied.
-    fn propose(hosted: &HostedReplica, command: Bytes, term: Option<Term>, responder: Responder) {
+    fn propose(
+        &self,
+        hosted: &HostedReplica,
+        layer: LayerId,
+        command: Bytes,
+        term: Option<Term>,
+        responder: Responder,
+    ) {
         let proposal = hosted.group.propose(command, term);
         let group = hosted.group.clone();
+        let server = self.server.clone();
         tokio::spawn(async move {
             match proposal.await {
-                Ok(Proposed { reply, .. }) => answer_applied(&reply, responder),
+                Ok(Proposed { reply, .. }) => {
+                    answer_applied(
+                        &server.with_extension(&reply, layer).unwrap_or(reply),
+                        responder,
+                    );
+                }
                 Err(error) => answer_error(error, group.leader(), responder),
             }
         });
@@ -177,8 +188,9 @@ impl Connection {
         if hosted.store.is_quiesced(&header.at) || hosted.store.has_too_many_versions(&header.at) {
             return responder.status(Status::Overloaded);
         }
-        Self::propose(
+        self.propose(
             &hosted,
+            header.at.layer,
             frame.body.slice(..frame.op_header().len()),
             Some(header.at.term),
             responder,
@@ -195,8 +207,9 @@ impl Connection {
         let Some((hosted, responder)) = self.hosted(header.copyset, allows, responder) else {
             return;
         };
-        Self::propose(
+        self.propose(
             &hosted,
+            header.layer,
             frame.body.slice(..frame.op_header().len()),
             Some(header.term),
             responder,
@@ -209,9 +222,7 @@ impl Connection {
         else {
             return;
         };
-        let allows = self
-            .rights
-            .any(header.at.layer, |ticket| ticket.allows_read(&header.at, &header.chain));
+        let allows = self.rights.may_read(&header.at, &header.chain);
         let Some((hosted, responder)) = self.hosted(header.at.copyset, allows, responder) else {
             return;
         };
@@ -224,9 +235,7 @@ impl Connection {
         else {
             return;
         };
-        let allows = self
-            .rights
-            .any(header.at.layer, |ticket| ticket.allows_read(&header.at, &header.chain));
+        let allows = self.rights.may_read(&header.at, &header.chain);
         let Some((hosted, responder)) = self.hosted(header.at.copyset, allows, responder) else {
             return;
         };
@@ -239,10 +248,10 @@ impl Connection {
         else {
             return;
         };
-        let Command::CopyUp(CopyUpHeader { copyset, layer, pages, .. }, data) = command else {
+        let Command::CopyUp(CopyUpHeader { copyset, layer, chunk, pages }, data) = command else {
             return responder.bad_request(&"the body is not a copy-up");
         };
-        let right = self.rights.copy_up(layer);
+        let right = self.rights.copy_up(layer, chunk);
         let allows = right != CopyUpRight::None;
         let Some((hosted, responder)) = self.hosted(copyset, allows, responder) else { return };
         if right == CopyUpRight::Needless(layer) {
@@ -254,7 +263,7 @@ impl Connection {
         if !self.may_allocate(&hosted) {
             return responder.status(Status::NoSpace);
         }
-        Self::propose(&hosted, frame.body.clone(), None, responder);
+        self.propose(&hosted, layer, frame.body.clone(), None, responder);
     }
 
     fn status(&self, frame: &Frame, responder: Responder) {
@@ -285,6 +294,17 @@ fn answer_applied(reply: &Bytes, responder: Responder) {
 }
 
 impl DataServer {
+    /// Adds a ticket extension to a `StaleSeq` reply. The client needs it to use the new seq in
+    /// other copysets, and it may be cut off from the MDS. A minimum seq comes from the MDS or from
+    /// a ticket, so the MDS has given it out.
+    fn with_extension(&self, reply: &[u8], layer: LayerId) -> Option<Bytes> {
+        let minimum = reply.strip_prefix(&Status::StaleSeq.code().to_le_bytes())?;
+        let seq = VolumeSeq(u64::from_le_bytes(minimum.try_into().ok()?));
+        let extension = TicketExtension { layer, seq, size_bytes: 0 };
+        let sealed = self.withdrawals.ticket_key()?.seal_extension(extension, self.cluster);
+        Some([reply, &sealed].concat().into())
+    }
+
     /// Validates a hello and returns the connection's handler.
     pub(crate) fn accept(
         self: &Arc<Self>,

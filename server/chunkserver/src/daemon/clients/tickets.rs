@@ -1,14 +1,15 @@
 //! Checks a client's requests against the tickets that it has shown (`ogee_proto::access::Ticket`).
 //!
-//! Invariants: under TLS no request is read or proposed without a ticket, whatever the client's
-//! role. A withdrawal also ends tickets that were shown before it, and it outlasts a restart.
+//! Invariants: no request is proposed without a ticket, whatever the client's role. Under TLS none
+//! is read without one either. A withdrawal also ends tickets that were shown before it, and it
+//! outlasts a restart.
 
 use ogee_common::checksum::crc32c;
-use ogee_common::id::LayerId;
+use ogee_common::id::{ChunkIndex, LayerId};
 use ogee_common::sim;
 use ogee_disk::DataDir;
-use ogee_proto::access::{CopyUpRight, Ticket};
-use ogee_proto::data::Status;
+use ogee_proto::access::{CopyUpRight, Ticket, TicketKey};
+use ogee_proto::data::{Ancestor, Frame, LayerHeader, Status};
 use ogee_proto::mds;
 use ogee_proto::net::{Network, Peer};
 use parking_lot::Mutex;
@@ -22,6 +23,8 @@ const FILE: &str = "withdrawals";
 const FILE_BYTES_MAX: u64 = 64 << 20;
 /// A connection with more forgets them all. Its client shows those again that it still needs.
 const TICKETS_MAX: usize = 4096;
+/// A client needs one for its seq and one for its size.
+const EXTENSIONS_MAX: usize = 2;
 
 /// What the MDS has withdrawn.
 #[derive(Debug)]
@@ -77,6 +80,10 @@ impl Withdrawals {
         Ok(())
     }
 
+    pub(crate) fn ticket_key(&self) -> Option<TicketKey> {
+        TicketKey::of(&self.network)
+    }
+
     fn spares(&self, ticket: &Ticket) -> bool {
         let revisions = self.revisions.lock();
         !ticket.is_withdrawn(|name| revisions.get(name).copied().unwrap_or(0))
@@ -98,14 +105,20 @@ impl Rights {
         Self { peer, withdrawals, tickets: Mutex::default(), was_refused: false.into() }
     }
 
-    /// Adds a ticket. Answers `NoTicket` if it is withdrawn, and `Forbidden` if it is not genuine.
-    pub(crate) fn show(&self, sealed: &[u8], cluster: [u8; 16]) -> Status {
+    /// Adds the ticket in a frame's header, with the extensions in its payload. Answers `NoTicket`
+    /// if it is withdrawn, and `Forbidden` if it is not genuine.
+    pub(crate) fn show(&self, frame: &Frame, cluster: [u8; 16]) -> Status {
         let open = || {
-            self.withdrawals.network.authority()?.tickets().open(
-                sealed,
-                self.peer.member()?,
-                cluster,
-            )
+            let key = self.withdrawals.ticket_key()?;
+            let holder = if self.has_tls() { Some(self.peer.member()?) } else { None };
+            let mut ticket = key.open(frame.op_header(), holder, cluster)?;
+            let extensions = frame.payload();
+            for sealed in extensions.as_chunks().0.iter().take(EXTENSIONS_MAX) {
+                if let Some(extension) = key.open_extension(sealed, cluster) {
+                    ticket.extend(extension);
+                }
+            }
+            Some(ticket)
         };
         let Some(ticket) = open() else {
             if !self.was_refused.swap(true, Relaxed) {
@@ -127,31 +140,40 @@ impl Rights {
             tickets.clear();
         }
         let of_layer = tickets.entry(ticket.layer).or_default();
-        of_layer.retain(|known| *known != ticket && self.withdrawals.spares(known));
+        // A writer shows its ticket again after each snapshot.
+        let is_replaced = |known: &Ticket| {
+            *known == ticket || (ticket.epoch.0 != 0 && known.epoch == ticket.epoch)
+        };
+        of_layer.retain(|known| !is_replaced(known) && self.withdrawals.spares(known));
         of_layer.push(ticket);
         Status::Ok
     }
 
-    /// Whether a current ticket for this layer `allows` a request, or the cluster has no TLS.
-    pub(crate) fn any(&self, layer: LayerId, allows: impl Fn(&Ticket) -> bool) -> bool {
-        let is_good = |ticket: &Ticket| allows(ticket) && self.withdrawals.spares(ticket);
-        self.peer.certificate.is_none()
-            || self.tickets.lock().get(&layer).is_some_and(|all| all.iter().rev().any(is_good))
+    const fn has_tls(&self) -> bool {
+        self.peer.certificate.is_some()
     }
 
-    /// The right to fill this layer, which lies below the layer of some ticket.
-    pub(crate) fn copy_up(&self, layer: LayerId) -> CopyUpRight {
-        let fitting = [CopyUpRight::Allowed(layer), CopyUpRight::Needless(layer)];
-        if self.peer.certificate.is_none() {
-            return fitting[0];
-        }
-        let is_good =
-            |ticket: &&Ticket| fitting.contains(&ticket.copy_up) && self.withdrawals.spares(ticket);
+    /// Whether a current ticket for this layer `allows` a request.
+    pub(crate) fn any(&self, layer: LayerId, allows: impl Fn(&Ticket) -> bool) -> bool {
+        let is_good = |ticket: &Ticket| allows(ticket) && self.withdrawals.spares(ticket);
+        self.tickets.lock().get(&layer).is_some_and(|all| all.iter().rev().any(is_good))
+    }
+
+    pub(crate) fn may_read(&self, at: &LayerHeader, chain: &[Ancestor]) -> bool {
+        !self.has_tls() || self.any(at.layer, |ticket| ticket.allows_read(at, chain))
+    }
+
+    /// The right to fill a chunk of this layer, which lies below the layer of some ticket.
+    pub(crate) fn copy_up(&self, layer: LayerId, chunk: ChunkIndex) -> CopyUpRight {
+        let fits = |ticket: &Ticket| {
+            ticket.copy_up == CopyUpRight::Needless(layer)
+                || (ticket.copy_up == CopyUpRight::Allowed(layer) && ticket.reaches(chunk, 0))
+        };
         self.tickets
             .lock()
             .values()
             .flatten()
-            .find(is_good)
+            .find(|ticket| fits(ticket) && self.withdrawals.spares(ticket))
             .map_or(CopyUpRight::None, |ticket| ticket.copy_up)
     }
 }
