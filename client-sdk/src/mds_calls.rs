@@ -52,6 +52,8 @@ rpcs! {
     pub attach_volume(m::AttachVolumeRequest) -> m::AttachGrant;
     /// Releases an attach. [`crate::Volume::detach`] calls this when all IO is done.
     pub detach_volume(m::DetachVolumeRequest) -> m::Empty;
+    /// See [`crate::Volume::mark_filled`].
+    pub(crate) mark_filled(m::MarkFilledRequest) -> m::Empty;
     /// Reports that all writes are paused and drained.
     pub(crate) ack_quiesce(m::AckQuiesceRequest) -> m::Empty;
     /// The placement of a range of segments.

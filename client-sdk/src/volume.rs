@@ -35,7 +35,7 @@ use ogee_common::id::VolumeId;
 use ogee_common::name::VolumeRef;
 use ogee_common::qos::VolumeLimits;
 use ogee_proto::MdsErrorKind;
-use ogee_proto::mds::DetachVolumeRequest;
+use ogee_proto::mds::{DetachVolumeRequest, MarkFilledRequest};
 use std::sync::Arc;
 
 /// Maximum number of copysets to connect to before the first IO. This many leaders cover nearly
@@ -316,6 +316,14 @@ impl Volume {
             self.at.stop_tasks();
             Ok(())
         })
+    }
+
+    /// Says that a restore or an import has written all of this new volume. If the cluster later
+    /// goes back to before this call, missing pages give errors instead of zeros.
+    pub fn mark_filled(&self) -> BoxFuture<'_, Result<(), crate::MdsError>> {
+        let info = &self.at.info;
+        let request = MarkFilledRequest { volume: info.volume.0, epoch: info.epoch.0 };
+        Box::pin(async move { self.at.cluster.mds.mark_filled(request).await.map(drop) })
     }
 
     /// Loads the layout, skipping any part for which the MDS does not reply.

@@ -46,6 +46,10 @@ pub(crate) struct RecoverArgs {
     /// Continue even if new data that only lost replicas had will read as zeros
     #[arg(long)]
     accept_zeros: bool,
+    /// Continue, and let every GiB that lost replicas may have had give IO errors for good. That
+    /// includes the unwritten GiBs of the volumes in their pool
+    #[arg(long, conflicts_with = "accept_zeros")]
+    accept_errors: bool,
 }
 
 impl RecoverArgs {
@@ -56,8 +60,9 @@ impl RecoverArgs {
         let from = from.unwrap_or_default();
         let without_copy = if self.without_copy { " --without-copy" } else { "" };
         let zeros = if self.accept_zeros { " --accept-zeros" } else { "" };
+        let errors = if self.accept_errors { " --accept-errors" } else { "" };
         let silent = joined(silent, ",");
-        format!("ogee mds recover{dry_run}{from}{without_copy}{zeros} --without {silent}")
+        format!("ogee mds recover{dry_run}{from}{without_copy}{zeros}{errors} --without {silent}")
     }
 
     /// Refuses a plan that loses more than the operator has accepted.
@@ -74,7 +79,8 @@ impl RecoverArgs {
         Err(fail::conflict(format!(
             "nothing was changed: most replicas of a copyset have not reported or cannot reach \
              each other, so new data may read as zeros in {} (--dry-run lists all); start and \
-             connect their chunkservers, or if they are lost, add --accept-zeros",
+             connect their chunkservers, or if they are lost, add --accept-zeros, or \
+             --accept-errors to make every GiB of these volumes fail that seems unwritten",
             named.join(", ")
         )))
     }
@@ -187,7 +193,11 @@ pub(super) async fn recover(context: &Context, args: RecoverArgs) -> Result<()> 
     }
     let state = gather(context, &mds, state.recovery, &args).await?;
     let finish = |dry_run| {
-        mds.finish_recovery(m::FinishRecoveryRequest { recovery: state.recovery, dry_run })
+        mds.finish_recovery(m::FinishRecoveryRequest {
+            recovery: state.recovery,
+            dry_run,
+            accept_errors: args.accept_errors,
+        })
     };
     if !args.dry_run {
         // Do a dry run first: after a real recovery, a copy found later cannot be used.

@@ -194,7 +194,10 @@ pub async fn fill_with<T>(
     copy: impl AsyncFnOnce(&Volume) -> Result<T, CliError>,
 ) -> Result<T, CliError> {
     let volume = open_to_write(cluster, path).await?;
-    let copied = Box::pin(copy(&volume)).await;
+    let copied = match Box::pin(copy(&volume)).await {
+        Ok(copied) => volume.mark_filled().await.context("complete the volume").map(|()| copied),
+        failed => failed,
+    };
     let closed = close_volume(&volume).await;
     copied.and_then(|copied| closed.map(|()| copied))
 }

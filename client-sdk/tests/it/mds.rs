@@ -343,6 +343,7 @@ impl VolumeService for Node {
                 "list_backup_parents",
                 BackupParentList {
                     parents,
+                    salvages: 0,
                     more: false,
                     cluster: Bytes::copy_from_slice(&CLUSTER),
                 },

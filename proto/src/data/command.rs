@@ -8,6 +8,7 @@ use super::codec::{DecodeError, PAGE_SET_BYTES, Reader, Result, put_count, rejec
 use super::copy_up::CopyUpHeader;
 use super::frame::Opcode;
 use super::headers::{Ancestor, OpenLayerHeader, WriteHeader, ZeroHeader, put_chain, take_chain};
+use super::page_map::ChunkPages;
 use bytes::{BufMut, Bytes, BytesMut};
 use ogee_common::id::{AttachEpoch, ChunkIndex, LayerId, VolumeSeq};
 use ogee_common::limits::ROWS_PER_CHUNK;
@@ -77,6 +78,10 @@ pub enum Command {
     Reclaim(ReclaimHeader),
     /// Pages from a layer's backup, with their data.
     CopyUp(CopyUpHeader, Bytes),
+    /// The MDS's word that all pages of a layer's restore or import precede this entry.
+    MarkFilled(LayerId),
+    /// A salvage has found that pages of a restore or import are lost.
+    MarkLost(MarkLostHeader),
 }
 
 impl Command {
@@ -90,6 +95,8 @@ impl Command {
             Self::Fence(layer, epoch) => encode_u64s(Opcode::Fence, &[layer.0, epoch.0]),
             Self::Seal(s) => encode_u64s(Opcode::Seal, &[s.layer.0, s.seq.0]),
             Self::DropLayers(ids) => encode_u64s(Opcode::DropLayers, &[ids.start().0, ids.end().0]),
+            Self::MarkFilled(layer) => encode_u64s(Opcode::MarkFilled, &[layer.0]),
+            Self::MarkLost(header) => header.encode(),
             Self::Flatten(header) => header.encode(),
             Self::Merge(header) => header.encode(),
             Self::Reclaim(header) => header.encode(),
@@ -123,6 +130,8 @@ impl Command {
             Opcode::Fence => whole(fields, |r| {
                 Ok(Self::Fence(LayerId(r.u64("layer")?), AttachEpoch(r.u64("epoch")?)))
             }),
+            Opcode::MarkFilled => whole(fields, |r| Ok(Self::MarkFilled(LayerId(r.u64("layer")?)))),
+            Opcode::MarkLost => whole(fields, MarkLostHeader::take).map(Self::MarkLost),
             Opcode::Seal => whole(fields, |r| {
                 let layer = LayerId(r.u64("layer")?);
                 let seq = VolumeSeq(r.u64("seq")?);
@@ -279,5 +288,36 @@ impl ReclaimHeader {
         r.finish()?;
         let pages = if rows.is_empty() { ReclaimPages::Version } else { ReclaimPages::Rows(rows) };
         Ok(Self { layer, chunk, seq, pages })
+    }
+}
+
+/// Record pages that a layer's base version lacks as damaged, so that they do not read as zeros.
+/// In the Raft log only.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct MarkLostHeader {
+    /// The chunk.
+    pub chunk: ChunkIndex,
+    /// The layer.
+    pub layer: LayerId,
+    /// The pages.
+    pub pages: ChunkPages,
+}
+
+impl MarkLostHeader {
+    fn encode(&self) -> Bytes {
+        let mut b = BytesMut::with_capacity(13 + ChunkPages::BYTES);
+        b.put_u8(Opcode::MarkLost as u8);
+        b.put_u32_le(self.chunk.0);
+        b.put_u64_le(self.layer.0);
+        b.put_slice(self.pages.bytes());
+        b.freeze()
+    }
+
+    fn take(r: &mut Reader<'_>) -> Result<Self> {
+        Ok(Self {
+            chunk: ChunkIndex(r.u32("chunk")?),
+            layer: LayerId(r.u64("layer")?),
+            pages: ChunkPages::take(r, "pages")?,
+        })
     }
 }

@@ -66,6 +66,10 @@ opcodes! {
     DropLayers = 0x11,
     /// Only in the Raft log: refuse clients below an attach epoch.
     Fence = 0x1A,
+    /// Only in the Raft log: a layer has all of its restore or import.
+    MarkFilled = 0x1B,
+    /// Only in the Raft log: pages of a restore or import are lost.
+    MarkLost = 0x1C,
     /// Only in the Raft log: copy pages of a chunk from the ancestors into the layer.
     Flatten = 0x13,
     /// Only in the Raft log: merge versions of one chunk, a row at a time.

@@ -19,8 +19,8 @@ mod reply;
 pub use buffers::{release_idle_frames, use_frame_arena};
 pub use codec::DecodeError;
 pub use command::{
-    Command, DropVersionHeader, FlattenHeader, MergeHeader, NOBODY_READS, ReclaimHeader,
-    ReclaimPages, SEALED_FOR_GOOD, SealHeader,
+    Command, DropVersionHeader, FlattenHeader, MarkLostHeader, MergeHeader, NOBODY_READS,
+    ReclaimHeader, ReclaimPages, SEALED_FOR_GOOD, SealHeader,
 };
 pub use copy_up::{CopyUpHeader, CopyUpPages};
 pub use frame::{

@@ -61,7 +61,11 @@ impl ChunkPages {
         self.0[usize::from(row) * PAGE_SET_BYTES..][..PAGE_SET_BYTES].copy_from_slice(pages);
     }
 
-    fn take(r: &mut Reader<'_>, field: &'static str) -> Result<Self> {
+    pub(super) fn bytes(&self) -> &[u8] {
+        &self.0[..]
+    }
+
+    pub(super) fn take(r: &mut Reader<'_>, field: &'static str) -> Result<Self> {
         Ok(Self(Box::new(r.array(field)?)))
     }
 }

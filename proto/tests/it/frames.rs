@@ -11,9 +11,9 @@ use ogee_common::id::{
 use ogee_proto::data::{
     Ancestor, ChunkPages, Command, CopyUpHeader, CopyUpPages, DropVersionHeader, FlattenHeader,
     Frame, FrameHeader, FrameReader, HEADER_BYTES, HelloHeader, HelloReply, LayerHeader,
-    MergeHeader, Opcode, OpenLayerHeader, OutFrame, PageMapHeader, PageMapReply, RaftHeader,
-    ReadHeader, ReadReply, ReclaimHeader, ReclaimPages, Redirect, Role, SealHeader, Status,
-    StatusHeader, StatusReply, ThinReply, WriteHeader, ZeroHeader,
+    MarkLostHeader, MergeHeader, Opcode, OpenLayerHeader, OutFrame, PageMapHeader, PageMapReply,
+    RaftHeader, ReadHeader, ReadReply, ReclaimHeader, ReclaimPages, Redirect, Role, SealHeader,
+    Status, StatusHeader, StatusReply, ThinReply, WriteHeader, ZeroHeader,
 };
 use proptest::prelude::*;
 use std::path::PathBuf;
@@ -251,6 +251,15 @@ fn all_commands() -> Vec<(&'static str, Command)> {
         ),
         ("command_write", Command::Write(write, data)),
         ("command_fence", Command::Fence(layer, AttachEpoch(5))),
+        ("command_mark_filled", Command::MarkFilled(layer)),
+        (
+            "command_mark_lost",
+            Command::MarkLost(MarkLostHeader {
+                chunk: ChunkIndex(3),
+                layer,
+                pages: ChunkPages::all(),
+            }),
+        ),
         ("command_seal", Command::Seal(SealHeader { layer, seq: VolumeSeq(5) })),
         ("command_drop_layer", Command::DropLayers(layer..=LayerId(14))),
         (

@@ -40,8 +40,6 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
 /// The task fails after this many passes. In a healthy cluster the second finds nothing missing.
 const PASSES_MAX: usize = 16;
-/// A salvage raises the term of its copyset by at least this much.
-const SALVAGE_TERM_LEAP: u64 = 1 << 20;
 
 /// A bitmap of the blocks that hold data.
 struct DataBlocks(Vec<u64>);
@@ -119,7 +117,7 @@ async fn fill_layer(job: &Job<'_>, task: &HydrateTask) -> Result<Value> {
             Ok(copied_up) => copied_up,
         };
         failpoint::hit("hydrate-pass");
-        if copied_up == 0 && complete(job, task, &before).await? {
+        if copied_up == 0 && complete(job, task, before).await? {
             failpoint::hit("hydrate-completed");
             return done();
         }
@@ -131,20 +129,19 @@ async fn fill_layer(job: &Job<'_>, task: &HydrateTask) -> Result<Value> {
 }
 
 /// A value that each salvage changes.
-async fn salvages(job: &Job<'_>) -> Result<Vec<(u32, u64)>> {
-    let list = job.cluster.mds().list_copysets().await;
-    let list = list.map_err(|e| TaskFailure::call("list the copysets", &e))?;
-    let leaps = list.copysets.iter().map(|copyset| (copyset.id, copyset.term / SALVAGE_TERM_LEAP));
-    Ok(leaps.filter(|(_, leaps)| *leaps > 0).collect())
+async fn salvages(job: &Job<'_>) -> Result<u64> {
+    let request = m::ListBackupParentsRequest { after: u64::MAX };
+    let list = job.cluster.mds().list_backup_parents(request).await;
+    Ok(list.map_err(|e| TaskFailure::call("ask for salvages", &e))?.salvages)
 }
 
 /// Marks the layer as complete once all replicas have its pages. Returns `false` after a new
 /// salvage, which may have taken pages away behind the pass.
-async fn complete(job: &Job<'_>, task: &HydrateTask, before: &[(u32, u64)]) -> Result<bool> {
+async fn complete(job: &Job<'_>, task: &HydrateTask, before: u64) -> Result<bool> {
     let volume = &task.volume;
     while salvages(job).await? == before {
         job.lease.check().await?;
-        let request = m::CompleteBackupParentRequest { layer: task.layer };
+        let request = m::CompleteBackupParentRequest { layer: task.layer, salvages: before };
         match job.cluster.mds().complete_backup_parent(request).await {
             Ok(_) => return Ok(true),
             // A replica may stay down for days, and backups must run meanwhile.

@@ -159,7 +159,10 @@ async fn fill(
     job.lease.begin(index.size_bytes);
     let copied =
         Box::pin(restore(repo, index, &volume, throttle, |bytes| job.lease.advance(bytes))).await;
+    let marked = if copied.is_ok() { volume.mark_filled().await } else { Ok(()) };
     let closed = volume.detach().await;
     copied?;
+    // After a salvage, the next attempt writes everything again.
+    marked.map_err(|e| TaskFailure::Passing(format!("complete {path}: {}", e.message)))?;
     closed.map_err(|e| TaskFailure::call(&format!("detach {path}"), &e.0))
 }

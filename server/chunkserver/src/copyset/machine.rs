@@ -87,7 +87,11 @@ impl CopysetMachine {
             Command::Flatten(header) => store.flatten(guard, pos.index, header).await?,
             Command::Merge(header) => store.merge(guard, pos.index, header).await?,
             Command::Reclaim(header) => store.reclaim(guard, pos.index, header).await?,
-            Command::OpenLayer(_) | Command::Seal(_) | Command::Fence(..) => {}
+            Command::MarkLost(header) => store.mark_lost(guard, pos.index, header).await?,
+            Command::OpenLayer(_)
+            | Command::Seal(_)
+            | Command::Fence(..)
+            | Command::MarkFilled(_) => {}
         }
         Ok(Bytes::from_static(&const { Status::Ok.code().to_le_bytes() }))
     }
@@ -107,6 +111,8 @@ impl CopysetMachine {
             Command::OpenLayer(header) => {
                 own(header.copyset).and_then(|()| state.layers.open(header, pos.term))
             }
+            Command::MarkFilled(layer) => state.layers.mark_filled(*layer),
+            Command::MarkLost(header) => state.layers.check_not_gone(header.layer),
             Command::Seal(header) => state.layers.seal(header),
             Command::Fence(layer, epoch) => state.layers.fence(*layer, *epoch),
             Command::Flatten(header) => state.layers.flatten(header.layer, &header.chain),

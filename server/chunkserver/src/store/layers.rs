@@ -57,7 +57,13 @@ pub struct LayerInfo {
     pub deleted_through: Option<LayerId>,
     /// Seqs that are no longer readable.
     pub merged: MergedSeqs,
+    /// It has all pages of its restore or import, or they are marked as lost.
+    pub is_filled: bool,
 }
+
+/// Flags of a stored record.
+const TOMBSTONE: u8 = 1;
+const FILLED: u8 = 2;
 
 /// The fence of a permanently sealed layer.
 const FENCED_FOR_GOOD: AttachEpoch = AttachEpoch(u64::MAX);
@@ -293,6 +299,18 @@ impl LayerTable {
         }
     }
 
+    /// Sets [`LayerInfo::is_filled`].
+    pub fn mark_filled(&mut self, layer: LayerId) -> Result<(), LayerRefusal> {
+        self.check_not_gone(layer)?;
+        self.change(layer).is_filled = true;
+        Ok(())
+    }
+
+    /// Whether this copyset has seen the end of a layer's restore or import. A deletion came later.
+    pub(crate) fn was_filled(&self, layer: LayerId) -> bool {
+        self.is_gone(layer) || self.get(layer).is_some_and(|info| info.is_filled)
+    }
+
     /// Refuses lower attach epochs from now on.
     pub fn fence(&mut self, layer: LayerId, epoch: AttachEpoch) -> Result<(), LayerRefusal> {
         self.check_not_gone(layer)?;
@@ -340,7 +358,8 @@ impl LayerInfo {
     pub(crate) fn put(&self, out: &mut Vec<u8>) {
         let depth =
             u16::try_from(self.chain.len()).expect("a chain is bounded by ANCESTRY_DEPTH_MAX");
-        out.push(u8::from(self.deleted_through.is_some()));
+        let filled = if self.is_filled { FILLED } else { 0 };
+        out.push(self.deleted_through.map_or(0, |_| TOMBSTONE) | filled);
         if let Some(last) = self.deleted_through {
             out.extend_from_slice(&last.0.to_le_bytes());
         }
@@ -354,7 +373,9 @@ impl LayerInfo {
     }
 
     pub(crate) fn take(fields: &mut FieldReader<'_>) -> Result<Self> {
-        let deleted_through = if fields.u8()? == 1 { Some(LayerId(fields.u64()?)) } else { None };
+        let flags = fields.u8()?;
+        let deleted_through =
+            if flags & TOMBSTONE == TOMBSTONE { Some(LayerId(fields.u64()?)) } else { None };
         let depth = usize::from(fields.u16()?);
         let fence = AttachEpoch(fields.u64()?);
         let min_seq = VolumeSeq(fields.u64()?);
@@ -370,6 +391,7 @@ impl LayerInfo {
             chain: chain.into(),
             deleted_through,
             merged: MergedSeqs::default(),
+            is_filled: flags & FILLED == FILLED,
         })
     }
 

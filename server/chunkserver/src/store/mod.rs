@@ -15,6 +15,7 @@
 //! | `lookup`, `page_io` | which version a page is read from; verified reads |
 //! | `write` | the effects of writes, zeros and copy-ups |
 //! | `compaction`, `defrag` | merges, reclaims, flattens, defragmentation: they change no read |
+//! | `unfilled` | pages of a restore or import that a salvage finds missing |
 //! | `wal_bypass`, `reservations` | data of large writes, written before their entry is committed |
 //! | `checkpoint` | making changes durable, and freeing blocks |
 //! | `backpressure` | waiting for a slow or full disk |
@@ -49,6 +50,7 @@ mod space;
 pub(crate) mod state;
 pub(crate) mod throttle;
 mod tuning;
+mod unfilled;
 mod unread;
 pub(crate) mod wal_bypass;
 pub(crate) mod write;

@@ -349,6 +349,14 @@ impl CopysetState {
             && (!self.recovery.installing || self.applied_index() >= self.recovery.install_high)
     }
 
+    /// Whether an install has left data that a log up to `log_end` cannot explain. Such a replica
+    /// is a mix of several moments, and must not go on alone.
+    pub(crate) fn is_ahead_of_log(&self, log_end: u64) -> bool {
+        // During an install, the rest of the log may be from a deposed leader.
+        let reached = if self.recovery.installing { self.applied_index() } else { log_end };
+        self.recovery.install_high > reached
+    }
+
     /// Whether a repair or a defragmentation may give pages new blocks.
     pub(crate) fn may_rewrite(&self) -> bool {
         self.servable() && !self.installing
@@ -366,4 +374,20 @@ impl CopysetState {
 /// Numbers of the rows in a mask.
 pub(crate) fn rows_of(mask: u16) -> impl Iterator<Item = u8> {
     (0..16u8).filter(move |r| mask >> r & 1 == 1)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn data_is_ahead_of_the_log_also_after_its_install_has_ended() {
+        let is_ahead = |installing, log_end| {
+            let mut state = CopysetState::default();
+            state.recovery.install_high = 9;
+            state.recovery.installing = installing;
+            state.is_ahead_of_log(log_end)
+        };
+        assert!(is_ahead(false, 8) && !is_ahead(false, 9) && is_ahead(true, 9));
+    }
 }

@@ -94,6 +94,7 @@ fn layer() -> LayerInfo {
         chain: chain.into(),
         deleted_through: Some(LayerId(6)),
         merged: MergedSeqs::default(),
+        is_filled: false,
     }
 }
 

@@ -106,7 +106,7 @@ fn run(tx: &mut Tx<'_>, command: &Command, now_unix_ms: u64) -> Step {
             let new = empty_volume(path, size_bytes, create_parents, *options, labels);
             backups::create(tx, new, pool, backup, placements)
         }
-        Command::CompleteBackup { layer } => backups::complete(tx, *layer),
+        Command::CompleteBackup { layer, salvages } => backups::complete(tx, *layer, *salvages),
         Command::SetLimits { path, changes } => options::set_limits(tx, path, changes),
         Command::SetLabels { path, snapshot, set, remove } => {
             options::set_labels(tx, path, snapshot.as_deref(), set, remove)

@@ -16,8 +16,8 @@
 //! - The hydrator removes the row, idempotently, once the layer has every page with data.
 
 use super::namespace::{self, NewVolume};
-use super::row::{BackupRow, LayerRow, SegmentRow};
-use super::{CommandOutcome, CommandRefusal, Step, Tx, attach, info, layers};
+use super::row::{BackupRow, Counter, LayerRow, SegmentRow};
+use super::{CommandOutcome, CommandRefusal, Step, Tx, attach, filled, info, layers};
 use ogee_common::id::{CopysetId, LayerId, SegmentIndex};
 use ogee_common::limits::{CHUNKS_PER_SEGMENT, SEGMENT_BYTES};
 
@@ -80,8 +80,13 @@ pub(crate) fn refuse_hydrating(tx: &Tx<'_>, layer: LayerId) -> Step<()> {
 }
 
 /// Records that a layer no longer needs its backup. A no-op if it has none or is gone.
-pub fn complete(tx: &mut Tx<'_>, layer: LayerId) -> Step {
-    if tx.has::<BackupRow>(&layer)? {
+/// Fails with `PlanOutdated` if a salvage may have taken pages away behind the hydrator's pass.
+pub fn complete(tx: &mut Tx<'_>, layer: LayerId, salvages: u64) -> Step {
+    if let Some(backup) = tx.get::<BackupRow>(&layer)? {
+        if salvages != tx.last_id(Counter::Salvage)? {
+            return Err(CommandRefusal::PlanOutdated.into());
+        }
+        filled::mark(tx, layer, backup.size_bytes)?;
         // A copy-up into a page without data would now change the layer's snapshots.
         super::access::withdraw(tx, ogee_proto::access::COPY_UP_HOLDERS, false)?;
     }

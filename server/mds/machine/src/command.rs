@@ -195,8 +195,8 @@ pub enum Command {
         /// The volume's segments cycle through these placements.
         placements: Vec<Vec<CopysetId>>,
     },
-    /// A layer no longer needs its backup.
-    CompleteBackup { layer: LayerId },
+    /// A layer no longer needs its backup, if the counter of `salvages` still has this value.
+    CompleteBackup { layer: LayerId, salvages: u64 },
     /// A node became leader. Its metadata versions carry this random tag; see [`super::version`].
     BeginLead { tag: [u8; 16] },
     /// A chunkserver has seen newer metadata than this.

@@ -18,8 +18,8 @@
 //! - Requesting a flatten that is running or done succeeds.
 
 use super::row::{
-    FlattenRow, FormerAncestryRow, LayerRow, LayerSnapshotRow, SegmentRow, TaskEffect, TaskKind,
-    TaskRow, TaskTodoRow, VolumeRow,
+    FilledRow, FlattenRow, FormerAncestryRow, LayerRow, LayerSnapshotRow, SegmentRow, TaskEffect,
+    TaskKind, TaskRow, TaskTodoRow, VolumeRow,
 };
 use super::{CommandOutcome, CommandRefusal, Step, Tx, backups, info, layers, namespace, tasks};
 use crate::limits::FLATTEN_DEPTH;
@@ -116,7 +116,11 @@ pub fn finish(tx: &mut Tx<'_>, id: LayerId) -> Step<()> {
     }
     // A salvage repeats the flatten. It may have missed that of a deleted ancestor too.
     let mut chain = layers::ancestry(tx, &layer)?;
-    if let Some(FormerAncestryRow(below)) = tx.get(&chain.last().unwrap_or(&parent).layer)? {
+    let bottom = chain.last().unwrap_or(&parent).layer;
+    if let Some(filled) = tx.get::<FilledRow>(&bottom)? {
+        tx.put(&id, &filled);
+    }
+    if let Some(FormerAncestryRow(below)) = tx.get(&bottom)? {
         chain.extend(below);
     }
     chain.truncate(ANCESTRY_DEPTH_MAX);

@@ -15,8 +15,9 @@
 //! tombstones (`docs/internals/tombstones.md`).
 
 use super::row::{
-    BackupRow, ChildRow, DeletedLayersRow, FormerAncestryRow, LayerRow, LayerSnapshotRow,
-    LostCopysetRow, ParentRef, PoolRow, SegmentRow, SnapshotRow, TaskEffect, TaskKind, TaskRow,
+    BackupRow, ChildRow, DeletedLayersRow, FilledRow, FormerAncestryRow, LayerRow,
+    LayerSnapshotRow, LostCopysetRow, ParentRef, PoolRow, SegmentRow, SnapshotRow, TaskEffect,
+    TaskKind, TaskRow,
 };
 use super::{Step, Tx, flatten, snapshots, tasks};
 use ogee_common::id::{CopysetId, LayerId, PoolId, SegmentIndex, VolumeId, VolumeSeq};
@@ -263,6 +264,7 @@ pub fn forget(tx: &mut Tx<'_>, id: LayerId) -> Step<()> {
     for (key, _) in tx.under::<SegmentRow>(&id)? {
         tx.delete::<SegmentRow>(&key);
     }
+    tx.clear::<FilledRow>(&id)?;
     tx.clear::<FormerAncestryRow>(&id)?;
     tx.delete::<LayerRow>(&id);
     note_deleted(tx, id)

@@ -44,6 +44,7 @@ pub mod command;
 pub mod deletion;
 pub mod dump;
 pub mod events;
+pub mod filled;
 pub mod flatten;
 #[doc(hidden)]
 pub mod fuzzing;

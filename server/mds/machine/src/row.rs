@@ -29,6 +29,7 @@ use ogee_disk::meta::Table;
 use ogee_proto::mds;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
+use std::collections::BTreeSet;
 
 /// A row of a table.
 pub trait Row: Serialize + DeserializeOwned {
@@ -106,6 +107,7 @@ tables! {
     SalvageRow = 72 "salvages" key CopysetId,
     FormerAncestryRow = 73 "former ancestries" key LayerId,
     FallbackRow = 74 "fallback replicas" key (CopysetId, ReplicaId),
+    FilledRow = 77 "filled layers" key LayerId,
     EventRow = 58 "events" key u64,
     OpenProblemsRow = 59 "open problems" key (),
     DeletedLayersRow = 65 "deleted layers" key LayerId,
@@ -162,6 +164,8 @@ pub enum Counter {
     MdsNode = 44,
     /// The revision of the last withdrawal.
     Withdrawal = 90,
+    /// Raised whenever a salvage begins or ends.
+    Salvage = 77,
 }
 
 /// The last id given out.
@@ -389,6 +393,8 @@ pub enum TaskKind {
     },
     /// Refuse clients with a lower attach epoch.
     Fence(AttachEpoch),
+    /// Record that the layer has all of its restore or import.
+    MarkFilled,
 }
 
 /// What happens when a task is done.
@@ -612,6 +618,18 @@ pub struct Survivor {
 /// What a layer read through before it was flattened, nearest first.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct FormerAncestryRow(pub Vec<ParentRef>);
+
+/// A layer whose first content came from a restore or an import.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct FilledRow {
+    /// The layer that has the mark: this one, or an ancestor from before a flatten.
+    pub origin: LayerId,
+    pub size_bytes: u64,
+    /// Those that were told to record the mark.
+    pub copysets: BTreeSet<CopysetId>,
+    /// One of them may have lost entries since.
+    pub went_back: bool,
+}
 
 // Group snapshots. See `machine::groups`.
 

@@ -8,11 +8,13 @@
 //! - Placements keep naming a lost copyset, so its ranges never read as zeros. No task waits for it.
 
 use super::row::{
-    CopysetRow, Counter, FallbackRow, HostedRow, LayerRow, LostChunkserverRow, LostCopysetRow,
-    MoveRow, OutReason, PoolRow, ReplicaRow, RetiredRow, SalvageRow, Survivor, TaskTodoRow,
-    VolumeRow,
+    CopysetRow, Counter, FallbackRow, FilledRow, HostedRow, LayerRow, LostChunkserverRow,
+    LostCopysetRow, MoveRow, OutReason, PoolRow, ReplicaRow, RetiredRow, SalvageRow, Survivor,
+    TaskTodoRow, VolumeRow,
 };
-use super::{CommandOutcome, CommandRefusal, Step, Tx, attach, layers, moves, taking, tasks};
+use super::{
+    CommandOutcome, CommandRefusal, Step, Tx, attach, filled, layers, moves, taking, tasks,
+};
 use ogee_common::id::{
     AttachEpoch, ChunkserverId, CopysetId, LayerId, ReplicaId, SegmentIndex, VolumeId,
 };
@@ -41,6 +43,8 @@ pub enum SalvageCommand {
     AcceptOlder { copysets: BTreeSet<CopysetId> },
     /// The copyset has repeated what it may have missed.
     Finish { copyset: CopysetId, task: u64 },
+    /// This attach has written all of a restore or import. Later salvages must know that.
+    MarkFilled { volume: VolumeId, epoch: AttachEpoch },
 }
 
 pub fn run(tx: &mut Tx<'_>, command: &SalvageCommand, now_unix_ms: u64) -> Step {
@@ -74,9 +78,11 @@ pub fn run(tx: &mut Tx<'_>, command: &SalvageCommand, now_unix_ms: u64) -> Step 
             }
             go_back(tx, copysets)?;
         }
+        SalvageCommand::MarkFilled { volume, epoch } => filled::mark_head(tx, *volume, *epoch)?,
         SalvageCommand::Finish { copyset, task } => {
             if let Some(row) = tx.get::<SalvageRow>(copyset)?.filter(|row| row.task == *task) {
                 tx.delete::<SalvageRow>(copyset);
+                tx.next_id(Counter::Salvage)?;
                 release_former(tx, *copyset, &row.former)?;
             }
         }
@@ -174,6 +180,12 @@ fn go_back(tx: &mut Tx<'_>, copysets: &BTreeSet<CopysetId>) -> Step<()> {
             tx.put(&id, &LayerRow { salvaged_at: layer.salvaged_at.max(layer.seq), ..layer });
         }
     }
+    for (id, row) in tx.all::<FilledRow>()? {
+        if !row.copysets.is_disjoint(copysets) {
+            tx.put(&id, &FilledRow { went_back: true, ..row });
+        }
+    }
+    tx.next_id(Counter::Salvage)?;
     end_attaches(tx, copysets)
 }
 

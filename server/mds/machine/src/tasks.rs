@@ -105,7 +105,7 @@ pub fn of_copyset(tx: &Tx<'_>, copyset: CopysetId) -> Step<Vec<(u64, TaskRow)>> 
     for ((_, id), TaskTodoRow) in tx.scan::<TaskTodoRow>(&copyset, None, TASKS_PER_COPYSET_MAX)? {
         let row: TaskRow = tx.expect(&id)?;
         let is_due = match row.kind {
-            TaskKind::Flatten { .. } => true,
+            TaskKind::Flatten { .. } | TaskKind::MarkFilled => true,
             TaskKind::Seal(_) | TaskKind::Fence(_) => {
                 sealed.insert(row.layer);
                 true

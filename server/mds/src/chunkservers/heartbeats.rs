@@ -51,6 +51,7 @@ fn layer_task(tx: &Tx<'_>, id: u64, row: &TaskRow) -> Step<mds::LayerTask> {
     let kind = match row.kind {
         TaskKind::Fence(epoch) => Kind::Fence(epoch.0),
         TaskKind::Seal(seq) => Kind::Seal(seq.0),
+        TaskKind::MarkFilled => Kind::MarkFilled(mds::Empty {}),
         TaskKind::DropLayer => Kind::DropLayer(mds::Empty {}),
         TaskKind::DropVersion { after, seq, next } => {
             Kind::DropVersion(mds::DropVersion { after: after.0, seq: seq.0, next: next.0 })

@@ -267,7 +267,9 @@ impl MetadataRecovery {
             versions.fold((0, 0), |(l, v), m| (m.lead.max(l), m.revision.max(v)));
         let now = clock::unix_ms();
         let (lead, recoveries) = next_lead(copy.map_or(own, |copy| copy.version).lead, lead);
-        let built = sim::spawn_blocking(move || build(base, &reports, recoveries, now)).await;
+        let built =
+            sim::spawn_blocking(move || build(base, &reports, recoveries, r.accept_errors, now))
+                .await;
         let (pages, result) = built.map_err(|_| CallError::Ending)??;
         if !r.dry_run {
             self.mds_nodes.retire_absent_nodes().await?;
@@ -394,13 +396,14 @@ fn build(
     base: Vec<Row>,
     reports: &[Vec<mds::RecoveryFacts>],
     recoveries: u64,
+    accept_errors: bool,
     now_unix_ms: u64,
 ) -> Result<(Vec<Bytes>, mds::RecoveryResult)> {
     let store = store_of(base)?;
     let facts: Vec<ChunkserverFacts> = reports.iter().filter_map(|parts| facts(parts)).collect();
     let mut tx = Tx::new(&store);
     let RecoveryFindings { changes, unknown } =
-        metadata::reconcile(&mut tx, &facts, recoveries, now_unix_ms)?;
+        metadata::reconcile(&mut tx, &facts, recoveries, accept_errors, now_unix_ms)?;
     store.write(tx.into_batch(), Durability::Deferred).map_err(RowError::from)?;
     let tx = Tx::new(&store);
     let result = mds::RecoveryResult {
@@ -434,6 +437,7 @@ fn facts(parts: &[mds::RecoveryFacts]) -> Option<ChunkserverFacts> {
         replica: ReplicaId(r.replica),
         rank: (r.leads, r.term, r.applied),
         is_behind: r.is_behind,
+        is_salvaging: r.is_salvaging,
         voters: r.voters.iter().map(voter).collect(),
     };
     let layer = |l: &mds::LayerFacts| Layer {

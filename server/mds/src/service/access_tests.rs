@@ -122,6 +122,7 @@ samples! { s;
     JoinRequest { public_key: vec![4; 65].into() }
     ListSnapshotsRequest { path: s.path.clone() }
     ListVolumesRequest { directory: s.folder.into() }
+    MarkFilledRequest { volume: s.volume, epoch: 1 }
     PurgeTrashRequest { volume: s.volume }
     RecoverTrashRequest { volume: s.volume }
     RenameVolumeRequest { path: s.path.clone(), new_path: s.new_path() }

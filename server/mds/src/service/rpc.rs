@@ -348,6 +348,8 @@ calls! {
             Some(|c, r| c.path(&r.path));
         stream attaches.watch_attach(WatchAttachRequest) -> ReplyStream<AttachEvent>: USE,
             Some(|c, r| c.id(r.volume));
+        plain lazy_volumes.mark_filled(MarkFilledRequest) -> Empty: ATTACH,
+            Some(|c, r| c.id(r.volume));
         plain attaches.ack_quiesce(AckQuiesceRequest) -> Empty: USE, Some(|c, r| c.id(r.volume));
         plain segments.get_layout(GetLayoutRequest) -> Layout: LOOK, Some(|c, r| c.layout(r));
         plain segments.allocate_segment(AllocateSegmentRequest) -> Layout: USE,

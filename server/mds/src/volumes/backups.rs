@@ -9,7 +9,7 @@ use crate::memory::client_registry::ClientRegistry;
 use crate::memory::liveness::Liveness;
 use crate::memory::reported_logs::ReportedLogs;
 use crate::placement::segments::Segments;
-use ogee_common::id::LayerId;
+use ogee_common::id::{AttachEpoch, LayerId, VolumeId};
 use ogee_common::limits::{
     BACKUP_BLOCK_BYTES_MAX, BACKUP_BLOCK_BYTES_MIN, HEARTBEAT_INTERVAL, SEGMENT_BYTES,
     VOLUME_BYTES_MAX,
@@ -20,10 +20,12 @@ use ogee_mds_machine::command::{Command, CommandOutcome};
 use ogee_mds_machine::info::page;
 use ogee_mds_machine::refusal::CommandRefusal;
 use ogee_mds_machine::row::{
-    BackupRow, ClusterRow, CopysetRow, LostChunkserverRow, ReplicaRow, SalvageRow, VolumeRow,
+    BackupRow, ClusterRow, CopysetRow, Counter, LayerRow, LostChunkserverRow, ReplicaRow,
+    SalvageRow, VolumeRow,
 };
+use ogee_mds_machine::salvage::SalvageCommand;
 use ogee_mds_machine::tx::Tx;
-use ogee_mds_machine::{Step, layers, namespace};
+use ogee_mds_machine::{Step, filled, layers, namespace};
 use ogee_mds_planners::segments;
 use ogee_proto::mds;
 use std::sync::Arc;
@@ -33,11 +35,17 @@ use std::time::Duration;
 const LISTED_MAX: usize = 256;
 /// How long the completion of a layer waits for its replicas.
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(6);
+/// How long it waits for the copysets to record its end. Shorter than a call's timeout per attempt.
+const MARK_TIMEOUT: Duration = Duration::from_millis(1500);
 
-/// The members of each copyset of a hydrating layer, except lost ones. `None` during a salvage.
-fn replicas_of(tx: &Tx<'_>, layer: LayerId) -> Step<Option<Vec<Vec<ReplicaRow>>>> {
+/// The members of each copyset of a hydrating layer, except lost ones. `None` during a salvage,
+/// and after one that the hydrator does not know.
+fn replicas_of(tx: &Tx<'_>, layer: LayerId, salvages: u64) -> Step<Option<Vec<Vec<ReplicaRow>>>> {
     let mut groups = vec![];
     if tx.has::<BackupRow>(&layer)? {
+        if salvages != tx.last_id(Counter::Salvage)? {
+            return Ok(None);
+        }
         let lost = tx.all::<LostChunkserverRow>()?;
         for copyset in layers::copysets(tx, layer, &tx.expect(&layer)?)? {
             if tx.has::<SalvageRow>(&copyset)? {
@@ -117,22 +125,44 @@ impl LazyVolumes {
     }
 
     /// Records that a layer no longer needs its backup. Idempotent. Any replica may become the
-    /// survivor of a salvage, so all must have the pages first: missing ones would read as zeros.
+    /// survivor of a salvage, so all must have the pages first: missing ones would be lost.
     pub(crate) async fn complete_backup_parent(
         &self,
         r: mds::CompleteBackupParentRequest,
     ) -> Result<mds::Empty> {
         let layer = LayerId(names::id("layer", r.layer)?);
         self.core.lead().await?;
-        let groups =
-            self.core.read(|tx| replicas_of(tx, layer))?.ok_or(CallError::ReplicaBehind)?;
+        let groups = self
+            .core
+            .read(|tx| replicas_of(tx, layer, r.salvages))?
+            .ok_or(CallError::ReplicaBehind)?;
         let caught_up = tokio::time::timeout(CATCH_UP_TIMEOUT, self.catch_up(&groups)).await;
         caught_up.map_err(|_| CallError::ReplicaBehind)?;
-        if self.core.propose(Command::CompleteBackup { layer }).await? != CommandOutcome::Done {
+        let command = Command::CompleteBackup { layer, salvages: r.salvages };
+        if self.core.propose(command).await? != CommandOutcome::Done {
             return Err(CallError::OTHER_OUTCOME);
         }
         self.tell_complete(layer);
+        if let Some(row) = self.core.row::<LayerRow>(&layer)? {
+            self.wait_for_marks(row.volume).await;
+        }
         Ok(mds::Empty {})
+    }
+
+    /// Records the end of a full restore or an import.
+    pub(crate) async fn mark_filled(&self, r: mds::MarkFilledRequest) -> Result<mds::Empty> {
+        let volume = VolumeId(names::id("volume", r.volume)?);
+        let epoch = AttachEpoch(names::id("epoch", r.epoch)?);
+        self.core.propose(Command::Salvage(SalvageCommand::MarkFilled { volume, epoch })).await?;
+        self.wait_for_marks(volume).await;
+        Ok(mds::Empty {})
+    }
+
+    /// Until a copyset has its mark, a salvage takes the volume's holes there for lost data. That
+    /// is safe, so a copyset that is down does not hold the caller up.
+    async fn wait_for_marks(&self, volume: VolumeId) {
+        let recorded = |tx: &Tx<'_>| Ok(filled::is_recorded(tx, volume)?.then_some(()));
+        let _ = self.core.wait_for_tasks("marking a volume", MARK_TIMEOUT, recorded).await;
     }
 
     /// Waits until each replica has all that its group has committed by now.
@@ -185,7 +215,8 @@ impl LazyVolumes {
                 *parent = mds::BackupParent { layer: parent.layer, ..Default::default() };
             }
         }
-        Ok(mds::BackupParentList { parents, more, cluster: cluster.to_vec().into() })
+        let salvages = self.core.read(|tx| Ok(tx.last_id(Counter::Salvage)?))?;
+        Ok(mds::BackupParentList { parents, more, salvages, cluster: cluster.to_vec().into() })
     }
 }
 

@@ -101,9 +101,12 @@ fn who_cannot_read_backups_is_refused_until_the_layer_is_complete() {
         );
 
         for _ in 0..2 {
-            c.complete_backup_parent(m::CompleteBackupParentRequest { layer: made.layer })
-                .await
-                .expect("complete, also twice");
+            c.complete_backup_parent(m::CompleteBackupParentRequest {
+                layer: made.layer,
+                salvages: 0,
+            })
+            .await
+            .expect("complete, also twice");
         }
         assert_eq!((backup_of(&mut c, "a").await, backup_of(&mut c, "c").await), (None, None));
         let grant = c.attach_volume(attach("a", 1, false)).await.expect("anybody").into_inner();
@@ -146,7 +149,9 @@ fn clients_that_depend_on_the_layer_hear_that_it_is_complete() {
             streams.push(stream);
         }
         let layer = backup_of(&mut c, "a").await.expect("a backup").layer;
-        c.complete_backup_parent(m::CompleteBackupParentRequest { layer }).await.expect("complete");
+        c.complete_backup_parent(m::CompleteBackupParentRequest { layer, salvages: 0 })
+            .await
+            .expect("complete");
         assert!(
             next_is_complete(&mut streams[0]).await && next_is_complete(&mut streams[2]).await,
             "the volume and its clone"
@@ -165,7 +170,7 @@ fn a_layer_keeps_its_backup_until_every_possible_survivor_has_its_pages() {
         let volume = Some(create("a", 4 * GIB));
         let request = m::CreateLazyVolumeRequest { volume, backup: Some(parent()) };
         let layer = c.create_lazy_volume(request).await.expect("create").into_inner().layer;
-        let request = m::CompleteBackupParentRequest { layer };
+        let request = m::CompleteBackupParentRequest { layer, salvages: 0 };
         fleet.servers[2].log_end.store(0, Ordering::SeqCst);
         assert_eq!(refused(c.complete_backup_parent(request).await).0, MdsErrorKind::InUse);
         assert!(backup_of(&mut c, "a").await.is_some());

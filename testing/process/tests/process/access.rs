@@ -436,7 +436,11 @@ async fn the_right_to_copy_up_ends_with_the_lazy_restore() -> Result<()> {
     ensure!(passing(&link, &grant).await?.contains(&Opcode::CopyUp));
     // The MDS waits until all replicas are current.
     let complete = async || {
-        admin.mds().complete_backup_parent(m::CompleteBackupParentRequest { layer }).await.ok()
+        admin
+            .mds()
+            .complete_backup_parent(m::CompleteBackupParentRequest { layer, salvages: 0 })
+            .await
+            .ok()
     };
     wait::for_value_async("the restore's end", complete).await;
     let before = cluster.checksum("golden@v1")?;

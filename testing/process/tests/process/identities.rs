@@ -291,3 +291,54 @@ async fn a_disk_that_is_newer_than_the_accepted_copies_is_rebuilt_from_them() ->
     }
     cluster.shut_down()
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "system test"]
+async fn older_copies_give_errors_for_what_they_lack_of_a_restore() -> Result<()> {
+    let mut cluster = Cluster::start("old-restore", 3, 1)?;
+    let run = |cluster: &Cluster, line: &str| cluster.ok(&line.split(' ').collect::<Vec<_>>());
+    let repo = "--repo main --repo-config s.toml";
+    let url = format!("file://{}", cluster.path("repo").display());
+    let config = format!("mds = {:?}\n[[repository]]\nname = 'main'\nurl = {url:?}", cluster.mds());
+    std::fs::write(cluster.path("s.toml"), config)?;
+    std::fs::create_dir(cluster.path("repo"))?;
+    run(&cluster, "volume create disk --size 2M")?;
+    let disk = cluster.attach("disk").await?;
+    disk.write(0, vec![1; 8192].into()).await?;
+    disk.detach().await?;
+    for line in
+        ["backup init", "backup create disk", "restore disk early", "restore disk lazy --lazy"]
+    {
+        run(&cluster, &format!("{line} {repo}"))?;
+    }
+    let copy_of = |cluster: &Cluster, n: u64| cluster.folder().join(format!("old-{n}"));
+    kill_chunkservers(&cluster)?;
+    (1..=3).try_for_each(|n| copy(&data(&cluster, n), &copy_of(&cluster, n)))?;
+    cluster.revive()?;
+    let hydrator = cluster.spawn(&["snapclone", "--config", "s.toml"])?;
+    run(&cluster, "task watch 1")?;
+    drop(hydrator);
+    run(&cluster, &format!("restore disk full {repo}"))?;
+    run(&cluster, "clone lazy clone")?;
+    kill_chunkservers(&cluster)?;
+    let mut accepted = vec![];
+    for n in 1..=3 {
+        copy(&copy_of(&cluster, n), &data(&cluster, n))?;
+        let server = start(&cluster, &config_of(&cluster, n), &["--accept-older-copy"])?;
+        server.wait_output("chunkserver serves")?;
+        accepted.push(server);
+    }
+    wait_rebuilt(&cluster)?;
+    assert_eq!(cluster.checksum("early")?, cluster.checksum("disk")?, "its holes are no loss");
+    for name in ["lazy", "full", "clone"] {
+        let volume = cluster.attach(name).await?;
+        let read = wait::watched("a read", volume.read(0, 4096)).await;
+        assert_eq!(read.err().map(|error| error.kind), Some(IoErrorKind::Corrupt), "{name}");
+        volume.write(0, vec![2; 4096].into()).await?;
+        assert_eq!(volume.read(0, 4096).await?.to_vec(), [2; 4096]);
+        volume.detach().await?;
+    }
+    assert_eq!(cluster.ogee(&["verify", "volume", "lazy"])?.code, 1);
+    drop(accepted);
+    cluster.shut_down()
+}

@@ -355,6 +355,7 @@ fn command_of(task: &mds::LayerTask) -> Option<Command> {
     Some(match task.kind.as_ref()? {
         Kind::Fence(epoch) => Command::Fence(layer, AttachEpoch(*epoch)),
         Kind::Seal(seq) => Command::Seal(SealHeader { layer, seq: VolumeSeq(*seq) }),
+        Kind::MarkFilled(_) => Command::MarkFilled(layer),
         Kind::DropLayer(_) => Command::DropLayers(layer..=layer),
         // These take many commands and are handled earlier. Only an invalid flatten gets here.
         Kind::Flatten(_) | Kind::DropVersion(_) => return None,

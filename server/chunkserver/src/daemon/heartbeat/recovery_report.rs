@@ -63,7 +63,9 @@ impl Control {
                     bytes = 0;
                 }
             }
-            parts.last_mut().expect("there is one").replicas.push(replica(&hosted, &behind));
+            let is_salvaging = self.copysets.is_salvaging(hosted.copyset);
+            let facts = replica(&hosted, &behind, is_salvaging);
+            parts.last_mut().expect("there is one").replicas.push(facts);
         }
         parts.last_mut().expect("there is one").last = true;
         for part in &parts {
@@ -120,7 +122,7 @@ impl Control {
     }
 }
 
-fn replica(hosted: &HostedReplica, behind: &[CopysetId]) -> mds::ReplicaFacts {
+fn replica(hosted: &HostedReplica, behind: &[CopysetId], is_salvaging: bool) -> mds::ReplicaFacts {
     let voters = hosted.group.settled_members().map(|(voters, _)| voters).unwrap_or_default();
     let voters =
         voters.iter().map(|(id, host)| mds::GroupMember { replica: id.0, chunkserver: *host });
@@ -132,6 +134,7 @@ fn replica(hosted: &HostedReplica, behind: &[CopysetId]) -> mds::ReplicaFacts {
         leads: hosted.group.is_leader(),
         voters: voters.collect(),
         is_behind: behind.contains(&hosted.copyset),
+        is_salvaging,
     }
 }
 

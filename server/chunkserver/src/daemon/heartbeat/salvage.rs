@@ -7,7 +7,8 @@
 use super::control::{Control, LayerWork};
 use crate::daemon::layers::copying::CopyOutcome;
 use crate::daemon::replicas::copysets::HostedReplica;
-use ogee_common::id::{CopysetId, LayerId};
+use crate::store::ChunkKey;
+use ogee_common::id::{ChunkIndex, CopysetId, LayerId, Term, VolumeSeq};
 use ogee_proto::data::{Command, DropVersionHeader, NOBODY_READS};
 use ogee_proto::mds;
 use std::sync::Arc;
@@ -46,6 +47,7 @@ impl Control {
                 }
             }
         }
+        mark_unfilled(hosted, term, all.filled).await?;
         ogee_common::failpoint::hit_with("salvage", &format_args!("fenced"));
         for span in &all.deleted {
             let entry = Command::DropLayers(LayerId(span.first)..=LayerId(span.last));
@@ -74,6 +76,7 @@ impl Control {
             let failed = |status: tonic::Status| tracing::warn!(%copyset, %status, "list salvage tasks; will retry");
             let page = page.await.map_err(failed).ok()?;
             all.tasks.extend(page.tasks);
+            all.filled.extend(page.filled);
             all.deleted.extend(page.deleted);
             if page.next_after_layer == 0 {
                 return Some(all);
@@ -81,6 +84,31 @@ impl Control {
             request.after_layer = page.next_after_layer;
         }
     }
+}
+
+/// Marks as lost what the copyset lacks of restores and imports whose end it has forgotten. This
+/// follows the flattens, and precedes the deletion of the origins.
+async fn mark_unfilled(
+    hosted: &HostedReplica,
+    term: Term,
+    mut layers: Vec<mds::FilledLayer>,
+) -> Option<()> {
+    layers.retain(|filled| !hosted.store.state().layers.was_filled(LayerId(filled.origin)));
+    for filled in &layers {
+        for chunk in &filled.chunks {
+            let at = ChunkKey { layer: LayerId(filled.layer), chunk: ChunkIndex(*chunk) };
+            let lost = hosted.store.unfilled(at, VolumeSeq(filled.needed), filled.size_bytes);
+            if let Some(lost) = lost.await.ok()? {
+                hosted.group.propose(Command::MarkLost(lost).encode(), Some(term)).await.ok()?;
+            }
+        }
+    }
+    // Several layers may have one origin, and an interrupted salvage must see all of them again.
+    for filled in &layers {
+        let entry = Command::MarkFilled(LayerId(filled.origin));
+        hosted.group.propose(entry.encode(), Some(term)).await.ok()?;
+    }
+    Some(())
 }
 
 fn is_done(hosted: &HostedReplica, merge: &DropVersionHeader) -> bool {

@@ -147,6 +147,10 @@ impl Copysets {
         table.open.get(&copyset).filter(|_| !table.salvaging.contains(&copyset)).cloned()
     }
 
+    pub(crate) fn is_salvaging(&self, copyset: CopysetId) -> bool {
+        self.table.lock().salvaging.contains(&copyset)
+    }
+
     /// Every open replica, in order.
     pub(crate) fn all(&self) -> Vec<HostedReplica> {
         self.table.lock().open.values().cloned().collect()
@@ -322,9 +326,7 @@ impl Copysets {
                 || h.group.learners().contains_key(&h.replica);
             let voters =
                 h.group.voter_sets().into_iter().map(|replicas| mds::VoterSet { replicas });
-            let recovery = h.store.state().recovery;
-            let is_half_installed = recovery.installing && recovery.install_high > index;
-            let whole = is_member && term > 0 && !is_half_installed;
+            let whole = is_member && term > 0 && !h.store.state().is_ahead_of_log(index);
             mds::ReplicaLog { replica: h.replica.0, term, index, voters: voters.collect(), whole }
         };
         self.all().iter().filter(|h| !h.has_failed()).map(log).collect()

@@ -5,7 +5,8 @@ use crate::bench::{Bench, GIB, volume};
 use crate::command::{Command, CommandOutcome, Grant};
 use crate::namespace::VolumeSelector;
 use crate::refusal::CommandRefusal;
-use crate::row::{BackupRow, Consistency, VolumeOptionsRow};
+use crate::row::{BackupRow, Consistency, SalvageRow, VolumeOptionsRow};
+use crate::salvage::SalvageCommand;
 use crate::{attach, backups, layers};
 use ogee_common::id::{CopysetId, LayerId, SegmentIndex};
 
@@ -108,7 +109,7 @@ fn what_depends_on_the_layer_depends_on_the_backup_until_it_is_complete() {
     assert!(b.read(|tx| backups::list(tx, layer, 9)).is_empty());
     for _ in 0..2 {
         assert_eq!(
-            b.run(Command::CompleteBackup { layer }),
+            b.run(Command::CompleteBackup { layer, salvages: 0 }),
             Ok(CommandOutcome::Done),
             "also twice"
         );
@@ -116,7 +117,7 @@ fn what_depends_on_the_layer_depends_on_the_backup_until_it_is_complete() {
     assert_eq!((below(&b, "a"), below(&b, "c"), b.count(BACKUPS_TABLE)), (None, None, 0));
     flatten(&mut b, "c").expect("nothing is missing any more");
     assert_eq!(
-        b.run(Command::CompleteBackup { layer: LayerId(999) }),
+        b.run(Command::CompleteBackup { layer: LayerId(999), salvages: 0 }),
         Ok(CommandOutcome::Done),
         "a layer that is gone"
     );
@@ -211,7 +212,25 @@ fn a_grant_has_ancestry_and_backup_of_one_state() {
     b.run(Command::DetachVolume { volume: before.volume.id, epoch: before.epoch, unclean: false })
         .expect("detach");
     b.rollback("a", "s").expect("rollback");
-    b.run(Command::CompleteBackup { layer }).expect("complete");
+    b.run(Command::CompleteBackup { layer, salvages: 0 }).expect("complete");
     assert_eq!((before.layer, before.backup), (layer, on));
     assert_eq!(granted(&mut b, "a").backup, None);
+}
+
+#[test]
+fn a_whole_salvage_after_the_last_pass_keeps_a_restore_open() {
+    let mut b = Bench::with_pool(2);
+    let layer = lazy(&mut b, "a");
+    let copyset = CopysetId(1);
+    b.run(Command::Salvage(SalvageCommand::AcceptOlder { copysets: [copyset].into() }))
+        .expect("begun");
+    let task = b.read(|tx| Ok(tx.expect::<SalvageRow>(&copyset)?.task));
+    b.run(Command::Salvage(SalvageCommand::Finish { copyset, task })).expect("ended");
+    for salvages in [0, 1] {
+        assert_eq!(
+            b.run(Command::CompleteBackup { layer, salvages }),
+            Err(CommandRefusal::PlanOutdated)
+        );
+    }
+    b.run(Command::CompleteBackup { layer, salvages: 2 }).expect("after another pass");
 }

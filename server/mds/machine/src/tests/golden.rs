@@ -177,6 +177,7 @@ fn other_rows(l: &mut Lines) {
     l.row(&9, &task(TaskKind::DropVersion { after, seq, next }, TaskEffect::None));
     l.row(&10, &task(TaskKind::Flatten { needed: VolumeSeq(4) }, TaskEffect::Flattened));
     l.row(&11, &task(TaskKind::Seal(VolumeSeq(u64::MAX)), TaskEffect::ReadersRefused));
+    l.row(&77, &task(TaskKind::MarkFilled, TaskEffect::None));
     l.row(&80, &task(TaskKind::Fence(AttachEpoch(5)), TaskEffect::None));
     l.row(&(CopysetId(1), 6), &TaskTodoRow);
     let chunkserver = ChunkserverRow {
@@ -490,6 +491,11 @@ fn salvage_rows(l: &mut Lines) {
     let chunkserver = ChunkserverId(4);
     l.row(&chunkserver, &LostChunkserverRow { copysets: vec![copyset], last_volume: VolumeId(2) });
     l.row(&copyset, &LostCopysetRow);
+    let copysets = [copyset].into();
+    l.row(
+        &LayerId(9),
+        &FilledRow { origin: LayerId(3), size_bytes: 512, copysets, went_back: true },
+    );
     let replica = |id| ReplicaRow { replica: ReplicaId(id), chunkserver, created: true };
     let survivor = Some(Survivor { old: ReplicaId(7), new: replica(9) });
     l.row(&copyset, &SalvageRow { task: 5, survivor, former: vec![replica(7)] });
@@ -500,7 +506,7 @@ fn salvage_rows(l: &mut Lines) {
     );
 }
 
-fn salvage_commands() -> [SalvageCommand; 3] {
+fn salvage_commands() -> [SalvageCommand; 4] {
     let copyset = CopysetId(1);
     let dead = vec![DeadCopyset {
         copyset,
@@ -512,6 +518,7 @@ fn salvage_commands() -> [SalvageCommand; 3] {
         SalvageCommand::DeclareLost { chunkservers: vec![ChunkserverId(4)], dead },
         SalvageCommand::AcceptOlder { copysets: [copyset].into() },
         SalvageCommand::Finish { copyset, task: 5 },
+        SalvageCommand::MarkFilled { volume: VolumeId(2), epoch: AttachEpoch(3) },
     ]
 }
 
@@ -542,7 +549,7 @@ fn backup_commands() -> [Command; 2] {
         placements: vec![vec![CopysetId(1), CopysetId(300)], vec![CopysetId(2)]],
         labels: Default::default(),
     };
-    [create, Command::CompleteBackup { layer: LayerId(9) }]
+    [create, Command::CompleteBackup { layer: LayerId(9), salvages: 0 }]
 }
 
 fn version_commands() -> [Command; 5] {

@@ -192,7 +192,7 @@ impl Replica {
                 self.data.clear();
             }
             // Not a matter of one layer alone: see `World::flatten_copyset`.
-            TaskKind::Flatten { .. } => {}
+            TaskKind::Flatten { .. } | TaskKind::MarkFilled => {}
             TaskKind::DropVersion { after, next: NOBODY_READS, .. } => {
                 self.data.retain(|(_, seq), _| *seq <= after.0);
             }

@@ -24,9 +24,10 @@ use ogee_mds_machine::recovery::skip;
 use ogee_mds_machine::row::{
     AttachRow, ChunkserverRow, Consistency, CopysetRow, Counter, DeletedSnapshotRow,
     DeletedVolumeRow, HostedRow, LayerRow, LayerSnapshotRow, LostCopysetRow, MoveRow, PoolNameRow,
-    PoolRow, ReplicaRow, RetiredRow, SegmentRow, SnapshotNameRow, SnapshotRow, SnapshotState,
-    VolumeRow,
+    PoolRow, ReplicaRow, RetiredRow, SalvageRow, SegmentRow, SnapshotNameRow, SnapshotRow,
+    SnapshotState, VolumeRow,
 };
+use ogee_mds_machine::salvage::SalvageCommand;
 use ogee_mds_machine::tx::Tx;
 use ogee_mds_machine::{
     Step, attach, clones, layers, namespace, salvage, snapshots, topology, trash, unless_refused,
@@ -51,6 +52,8 @@ pub struct Replica {
     pub rank: (bool, u64, u64),
     /// It could not apply its log. It may have chunks that it does not report, like a silent one.
     pub is_behind: bool,
+    /// It refuses clients until a salvage ends.
+    pub is_salvaging: bool,
     /// The committed voters and their hosts.
     pub voters: BTreeMap<ReplicaId, ChunkserverId>,
 }
@@ -99,8 +102,18 @@ struct LayerSummary {
     /// A rollback replaced this layer as head.
     left: bool,
     parent: Option<LayerId>,
-    chunks: BTreeMap<ChunkIndex, CopysetId>,
+    /// A faulty client may have sent a chunk to more than its own copyset.
+    chunks: BTreeMap<ChunkIndex, BTreeSet<CopysetId>>,
     merged: Vec<(VolumeSeq, VolumeSeq)>,
+}
+
+/// Where the data may be that nobody has reported.
+struct Unreported {
+    /// The copysets that may hold some.
+    silent: BTreeSet<CopysetId>,
+    /// For each head in their pools, its seq in the copy and its volume's size. Empty unless the
+    /// operator prefers errors to zeros.
+    heads: BTreeMap<LayerId, (VolumeSeq, u64)>,
 }
 
 type Layers = BTreeMap<LayerId, LayerSummary>;
@@ -115,10 +128,13 @@ impl LayerSummary {
 
 /// Updates the rows of a copy from the chunkservers' reports. `recoveries` counts those since the
 /// copy was made, including this one. Fails only if the copy is damaged.
+///
+/// With `accept_errors`, a segment that silent replicas may hold does not count as unwritten.
 pub fn reconcile(
     tx: &mut Tx<'_>,
     facts: &[ChunkserverFacts],
     recoveries: u64,
+    accept_errors: bool,
     now_unix_ms: u64,
 ) -> Step<RecoveryFindings> {
     let mut found = RecoveryFindings::default();
@@ -128,6 +144,19 @@ pub fn reconcile(
     let silent = copysets(tx, facts, &mut found)?;
     let mut known = known_layers(facts);
     mark_deleted(tx, facts, &mut known)?;
+    let doubtful = without_majority(tx, facts)?;
+    let pools: BTreeSet<PoolId> = doubtful.values().copied().collect();
+    let mut unreported = Unreported { silent, heads: BTreeMap::new() };
+    if accept_errors {
+        unreported.silent.extend(doubtful.keys());
+        for (id, row) in tx.all::<LayerRow>()? {
+            if row.head && pools.contains(&row.pool) {
+                let volume: VolumeRow = tx.expect(&row.volume)?;
+                unreported.heads.insert(id, (row.seq, volume.size_bytes));
+                known.entry(id).or_default();
+            }
+        }
+    }
     // Skip first: the steps below create layers, snapshots and tasks.
     let reports = facts.iter().flat_map(|f| &f.layers);
     let highest = reports.map(|l| l.deleted_through.unwrap_or(l.layer).0).max().unwrap_or(0);
@@ -138,7 +167,7 @@ pub fn reconcile(
         match tx.get::<LayerRow>(id)? {
             Some(row) if !row.dropping => {
                 let volume = row.volume;
-                if layer(tx, (*id, row), known, &silent, now_unix_ms, &mut found)? {
+                if layer(tx, (*id, row), known, &unreported, now_unix_ms, &mut found)? {
                     ended.insert(volume);
                 }
             }
@@ -152,7 +181,10 @@ pub fn reconcile(
     trash(tx, &known, &mut found)?;
     let skipped = recoveries * RECOVERY_IDS_SKIPPED;
     attaches(tx, &known, &ended, skipped, &mut found)?;
-    volumes_in_doubt(tx, facts, &mut found)?;
+    if !accept_errors {
+        volumes_in_doubt(tx, &pools, &mut found)?;
+    }
+    unfinished_salvages(tx, facts, now_unix_ms, &mut found)?;
     // The copy may not know of a salvage, so no backup may build on an earlier snapshot. That
     // includes snapshots that left no trace, because nothing was written after them.
     for (id, row) in tx.all::<LayerRow>()? {
@@ -162,22 +194,51 @@ pub fn reconcile(
     Ok(found)
 }
 
-/// Names the volumes that may have a segment which nobody has reported. It looks like an unwritten
-/// one, and errors for all of those would ruin every thin volume.
-fn volumes_in_doubt(
-    tx: &Tx<'_>,
+/// Begins the salvages again that the copy does not know. Otherwise their copysets would serve
+/// clients without the flattens that they have missed.
+fn unfinished_salvages(
+    tx: &mut Tx<'_>,
     facts: &[ChunkserverFacts],
+    now_unix_ms: u64,
     found: &mut RecoveryFindings,
 ) -> Step<()> {
-    let current = facts.iter().flat_map(|f| &f.replicas).filter(|r| !r.is_behind);
-    let reported: BTreeSet<_> = current.map(|r| r.replica).collect();
-    let mut pools = BTreeSet::new();
-    for (_, row) in tx.all::<CopysetRow>()? {
-        let silent = row.replicas.iter().filter(|r| !reported.contains(&r.replica));
-        if 2 * silent.count() > row.replicas.len() {
-            pools.insert(row.pool);
+    let mut reports: Vec<_> = facts.iter().flat_map(|f| &f.replicas).collect();
+    reports.sort_by_key(|report| report.rank);
+    let best: BTreeMap<_, _> = reports.iter().map(|r| (r.copyset, r.is_salvaging)).collect();
+    let mut copysets = BTreeSet::new();
+    for (id, is_salvaging) in best {
+        if is_salvaging && tx.has::<CopysetRow>(&id)? && !tx.has::<SalvageRow>(&id)? {
+            found.changes.push(format!("{id}: its salvage begins again"));
+            copysets.insert(id);
         }
     }
+    if !copysets.is_empty() {
+        salvage::run(tx, &SalvageCommand::AcceptOlder { copysets }, now_unix_ms)?;
+    }
+    Ok(())
+}
+
+/// The copysets of which most replicas are silent, with their pools.
+fn without_majority(tx: &Tx<'_>, facts: &[ChunkserverFacts]) -> Step<BTreeMap<CopysetId, PoolId>> {
+    let current = facts.iter().flat_map(|f| &f.replicas).filter(|r| !r.is_behind);
+    let reported: BTreeSet<_> = current.map(|r| r.replica).collect();
+    let mut found = BTreeMap::new();
+    for (id, row) in tx.all::<CopysetRow>()? {
+        let silent = row.replicas.iter().filter(|r| !reported.contains(&r.replica));
+        if 2 * silent.count() > row.replicas.len() {
+            found.insert(id, row.pool);
+        }
+    }
+    Ok(found)
+}
+
+/// Names the volumes that may have a segment which nobody has reported. It looks like an unwritten
+/// one, and errors for all of those hit every thin volume. So the operator must choose.
+fn volumes_in_doubt(
+    tx: &Tx<'_>,
+    pools: &BTreeSet<PoolId>,
+    found: &mut RecoveryFindings,
+) -> Step<()> {
     for (id, volume) in tx.all::<VolumeRow>()?.iter().filter(|(_, v)| pools.contains(&v.pool)) {
         let head: LayerRow = tx.expect(&volume.layer)?;
         let placed = layers::placement(tx, volume.layer, &head, SegmentIndex(0), u32::MAX)?;
@@ -340,7 +401,9 @@ fn known_layers(facts: &[ChunkserverFacts]) -> Layers {
         known.left |= report.fence.0 == u64::MAX;
         known.parent = known.parent.or(report.parent);
         known.merged.extend(&report.merged);
-        known.chunks.extend(report.chunks.iter().map(|chunk| (*chunk, report.copyset)));
+        for chunk in &report.chunks {
+            known.chunks.entry(*chunk).or_default().insert(report.copyset);
+        }
     }
     layers
 }
@@ -386,7 +449,7 @@ fn layer(
     tx: &mut Tx<'_>,
     (id, mut row): (LayerId, LayerRow),
     known: &LayerSummary,
-    silent: &BTreeSet<CopysetId>,
+    unreported: &Unreported,
     now_unix_ms: u64,
     found: &mut RecoveryFindings,
 ) -> Step<bool> {
@@ -423,7 +486,7 @@ fn layer(
             lost.join(", ")
         ));
     }
-    let placed = segments(tx, (id, &mut row), known, silent, &name, found)?;
+    let placed = segments(tx, (id, &mut row), known, unreported, &name, found)?;
     tx.put(&id, &row);
     Ok(placed)
 }
@@ -597,74 +660,111 @@ fn segments(
     tx: &mut Tx<'_>,
     (id, row): (LayerId, &mut LayerRow),
     known: &LayerSummary,
-    silent: &BTreeSet<CopysetId>,
+    unreported: &Unreported,
     name: &str,
     found: &mut RecoveryFindings,
 ) -> Step<bool> {
-    let mut by_segment: BTreeMap<SegmentIndex, BTreeMap<usize, CopysetId>> = BTreeMap::new();
-    for (chunk, copyset) in &known.chunks {
+    let mut by_segment: BTreeMap<SegmentIndex, BTreeMap<usize, _>> = BTreeMap::new();
+    for (chunk, holders) in &known.chunks {
         let at = (chunk.0 % CHUNKS_PER_SEGMENT) as usize;
-        by_segment.entry(segment_of(*chunk)).or_default().insert(at, *copyset);
+        by_segment.entry(segment_of(*chunk)).or_default().insert(at, holders);
+    }
+    let (seq_of_copy, bytes_in_doubt) = unreported.heads.get(&id).copied().unwrap_or_default();
+    for index in (0..u32::MAX).take_while(|i| u64::from(*i) * SEGMENT_BYTES < bytes_in_doubt) {
+        by_segment.entry(SegmentIndex(index)).or_default();
     }
     let mut placed = 0;
-    let mut homes = vec![];
+    let mut homes = None;
     for (index, chunks) in by_segment {
         if let Some(known) = layers::placement(tx, id, row, index, 1)?.remove(&index) {
-            if chunks.iter().any(|(at, copyset)| known.copysets.get(*at) != Some(copyset)) {
+            if chunks.iter().any(|(at, holders)| !holders.iter().eq(known.copysets.get(*at))) {
                 found.unknown.push(format!(
                     "{name}: data of {index} lies in other copysets than the copy says"
                 ));
             }
             continue;
         }
-        let of_pool = tx.all::<CopysetRow>()?.into_iter().filter(|(_, c)| c.pool == row.pool);
-        let all: Vec<CopysetId> = of_pool.map(|(id, _)| id).collect();
-        if all.is_empty() {
+        let homes = match &mut homes {
+            Some(homes) => homes,
+            none => none.insert(ChunkHomes::new(tx, row.pool, &unreported.silent)?),
+        };
+        if homes.pool.is_empty() {
             found.unknown.push(format!("{name}: {index} lies in a pool without copysets"));
             continue;
         }
-        if homes.is_empty() && chunks.len() < CHUNKS_PER_SEGMENT as usize {
-            homes = homes_of_unreported_chunks(tx, &all, silent, name, found)?;
+        let mut copysets = vec![];
+        for at in 0..CHUNKS_PER_SEGMENT as usize {
+            copysets.push(homes.of(tx, at, chunks.get(&at).copied())?);
         }
-        let copyset =
-            |at: usize| chunks.get(&at).copied().unwrap_or_else(|| homes[at % homes.len()]);
-        let copysets: Vec<CopysetId> = (0..CHUNKS_PER_SEGMENT as usize).map(copyset).collect();
-        let living = copysets.iter().copied().filter(|id| all.contains(id)).collect();
+        let living = copysets.iter().copied().filter(|id| homes.pool.contains(id)).collect();
         // The segment is open at once, or its data would read as zeros while a copyset is down. No
         // writer with an older seq can learn of it, because the attach ends.
         attach::seal_segment(tx, id, row, index, &living)?;
-        tx.put(&(id, index), &SegmentRow::for_all_children(copysets));
+        // The snapshots and clones of the copy do not need a segment that is merely in doubt.
+        let seq = if chunks.is_empty() { seq_of_copy } else { VolumeSeq(0) };
+        tx.put(&(id, index), &SegmentRow { copysets, seq, sealing: None });
         row.segments += 1;
         placed += 1;
     }
+    if homes.is_some_and(|homes| homes.lost.is_some()) {
+        found.unknown.push(format!(
+            "{name}: ranges whose copyset is in doubt give IO errors for good; a recovery while \
+             all chunkservers run may find them"
+        ));
+    }
     if placed > 0 {
+        let were = if bytes_in_doubt > 0 { "may have been" } else { "were" };
         found.changes.push(format!(
-            "{name}: {placed} GiB were first written after the copy was made; a client that is attached now has to attach again"
+            "{name}: {placed} GiB {were} first written after the copy was made; a client that is attached now has to attach again"
         ));
     }
     Ok(placed > 0)
 }
 
-/// Where to place the chunks that no copyset of the `pool` has reported. They are unwritten, or lie
-/// in a silent copyset. A wrong guess would read as zeros, so in doubt they count as lost.
-fn homes_of_unreported_chunks(
-    tx: &mut Tx<'_>,
-    pool: &[CopysetId],
-    silent: &BTreeSet<CopysetId>,
-    name: &str,
-    found: &mut RecoveryFindings,
-) -> Step<Vec<CopysetId>> {
-    let suspects: Vec<_> = pool.iter().copied().filter(|id| silent.contains(id)).collect();
-    if suspects.len() <= 1 {
-        return Ok(if suspects.is_empty() { pool.to_vec() } else { suspects });
+/// Chooses copysets for the chunks of segments that the copy lacks. A wrong guess would read as
+/// zeros, so in doubt a chunk counts as lost.
+struct ChunkHomes {
+    pool: Vec<CopysetId>,
+    /// Those of `pool` that may hold more than they have reported.
+    silent: Vec<CopysetId>,
+    /// Made for the first chunk in doubt.
+    lost: Option<CopysetId>,
+}
+
+impl ChunkHomes {
+    fn new(tx: &Tx<'_>, pool: PoolId, silent: &BTreeSet<CopysetId>) -> Step<Self> {
+        let of_pool = tx.all::<CopysetRow>()?.into_iter().filter(|(_, row)| row.pool == pool);
+        let pool: Vec<CopysetId> = of_pool.map(|(id, _)| id).collect();
+        let silent = pool.iter().copied().filter(|id| silent.contains(id)).collect();
+        Ok(Self { pool, silent, lost: None })
     }
-    found.unknown.push(format!(
-        "{name}: ranges that may lie in copysets without a report give IO errors for good, unless \
-         their chunkservers run during the recovery"
-    ));
-    let lost = CopysetId(tx.next_id32(Counter::Copyset)?);
-    tx.put(&lost, &LostCopysetRow);
-    Ok(vec![lost])
+
+    /// The copyset for chunk `at` of a segment, which `holders` have reported.
+    fn of(
+        &mut self,
+        tx: &mut Tx<'_>,
+        at: usize,
+        holders: Option<&BTreeSet<CopysetId>>,
+    ) -> Step<CopysetId> {
+        let mut candidates = vec![];
+        for id in holders.into_iter().flatten() {
+            // Only a faulty client sends a chunk to another pool.
+            if self.pool.contains(id) || !tx.has::<CopysetRow>(id)? {
+                candidates.push(*id);
+            }
+        }
+        let candidates = if candidates.is_empty() { &self.silent } else { &candidates };
+        match (&candidates[..], self.lost) {
+            ([], _) => Ok(self.pool[at % self.pool.len()]),
+            ([only], _) => Ok(*only),
+            (_, Some(lost)) => Ok(lost),
+            (_, None) => {
+                let lost = CopysetId(tx.next_id32(Counter::Copyset)?);
+                tx.put(&lost, &LostCopysetRow);
+                Ok(*self.lost.insert(lost))
+            }
+        }
+    }
 }
 
 /// Lets running guests keep their attach, and ensures that the next attach gets an unused epoch.
@@ -706,6 +806,7 @@ fn skip_numbers(tx: &mut Tx<'_>, highest_layer: u64, recoveries: u64) -> Step<()
         Counter::Replica,
         Counter::SnapshotGroup,
         Counter::ServiceTask,
+        Counter::Salvage,
     ];
     let short = [Counter::Chunkserver, Counter::Pool, Counter::Copyset];
     for (counters, skipped) in [(&long[..], RECOVERY_IDS_SKIPPED), (&short[..], SHORT_IDS_SKIPPED)]

@@ -2,11 +2,12 @@
 //! volumes that hits, and what work each survivor must repeat (`docs/internals/salvage.md`).
 
 use super::survivor::{self, CopysetFate, ReplicaState};
-use ogee_common::id::{ChunkserverId, CopysetId, LayerId, ReplicaId, VolumeId};
+use ogee_common::id::{ChunkserverId, CopysetId, LayerId, ReplicaId, SegmentIndex, VolumeId};
+use ogee_common::limits::CHUNKS_PER_SEGMENT;
 use ogee_mds_machine::row::{
-    ChunkserverRow, CopysetRow, DeletedVolumeRow, FlattenRow, FormerAncestryRow, LayerRow,
-    LayerSnapshotRow, LostChunkserverRow, LostCopysetRow, ReplicaRow, SalvageRow, SnapshotNameRow,
-    SnapshotRow, Survivor, TaskTodoRow, VolumeRow,
+    ChunkserverRow, CopysetRow, DeletedVolumeRow, FilledRow, FlattenRow, FormerAncestryRow,
+    LayerRow, LayerSnapshotRow, LostChunkserverRow, LostCopysetRow, ReplicaRow, SalvageRow,
+    SnapshotNameRow, SnapshotRow, Survivor, TaskTodoRow, VolumeRow,
 };
 use ogee_mds_machine::salvage::{self, DeadCopyset};
 use ogee_mds_machine::tx::Tx;
@@ -181,9 +182,34 @@ pub fn tasks(tx: &Tx<'_>, copyset: CopysetId, after: LayerId) -> Step<mds::Salva
             let task =
                 |kind| mds::LayerTask { layer: id.0, kind: Some(kind), ..Default::default() };
             reply.tasks.extend(work_on(tx, copyset, *id, layer)?.into_iter().map(task));
+            reply.filled.extend(filled(tx, copyset, *id, layer)?);
         }
     }
     Ok(reply)
+}
+
+/// What the copyset must have of a layer's restore or import, if it may have lost some of that.
+fn filled(
+    tx: &Tx<'_>,
+    copyset: CopysetId,
+    id: LayerId,
+    layer: &LayerRow,
+) -> Step<Option<mds::FilledLayer>> {
+    let is_in_doubt = |row: &FilledRow| row.went_back && row.copysets.contains(&copyset);
+    let Some(row) = tx.get(&id)?.filter(is_in_doubt) else { return Ok(None) };
+    let mut chunks = vec![];
+    for (index, segment) in layers::placement(tx, id, layer, SegmentIndex(0), u32::MAX)? {
+        let all = (index.0 * CHUNKS_PER_SEGMENT..).zip(segment.copysets);
+        chunks.extend(all.filter(|(_, home)| *home == copyset).map(|(chunk, _)| chunk));
+    }
+    let oldest = tx.scan::<LayerSnapshotRow>(&id, None, 1)?;
+    Ok(Some(mds::FilledLayer {
+        layer: id.0,
+        origin: row.origin.0,
+        size_bytes: row.size_bytes,
+        needed: oldest.first().map_or(layer.seq, |((_, seq), _)| *seq).0,
+        chunks,
+    }))
 }
 
 fn work_on(tx: &Tx<'_>, copyset: CopysetId, id: LayerId, layer: &LayerRow) -> Step<Vec<Kind>> {

@@ -16,7 +16,8 @@ use ogee_mds_machine::recovery::{RecoveryCommand, is_taken};
 use ogee_mds_machine::refusal::CommandRefusal;
 use ogee_mds_machine::row::{
     Consistency, CopysetRow, CounterRow, DeletedVolumeRow, LayerRow, LostCopysetRow,
-    MetadataVersion, PoolRow, Row as _, SegmentRow, TABLES, TaskKind, TaskRow, VolumeRow,
+    MetadataVersion, PoolRow, Row as _, SalvageRow, SegmentRow, TABLES, TaskKind, TaskRow,
+    VolumeRow,
 };
 use ogee_mds_machine::trash::TrashCommand;
 use ogee_mds_machine::tx::Tx;
@@ -51,6 +52,7 @@ fn reports(members: &[(u64, u32)], layers: &[Layer]) -> Vec<ChunkserverFacts> {
             replica: ReplicaId(*replica),
             rank: (*id == members[0].1, 5, 100),
             is_behind: false,
+            is_salvaging: false,
             voters: voters.clone(),
         }],
         layers: layers.to_vec(),
@@ -60,7 +62,7 @@ fn reports(members: &[(u64, u32)], layers: &[Layer]) -> Vec<ChunkserverFacts> {
 
 fn corrected(bench: &Bench, facts: &[ChunkserverFacts]) -> RecoveryFindings {
     let mut tx = Tx::new(&*bench.store);
-    let found = reconcile(&mut tx, facts, 1, 5000).expect("the copy is whole");
+    let found = reconcile(&mut tx, facts, 1, false, 5000).expect("the copy is whole");
     bench.store.write(tx.into_batch(), Durability::Deferred).expect("write");
     bench.shared.load_resident().expect("load");
     found
@@ -514,4 +516,41 @@ fn a_snapshot_that_outlived_its_volume_but_is_gone_by_now_cannot_be_cloned() {
         Layer { copyset: CopysetId(1), layer, deleted_through: Some(layer), ..Layer::default() };
     corrected(&bench, &reports(&MEMBERS, &[gone]));
     assert_eq!(bench.read(|tx| info::snapshots(tx, "id:1")), []);
+}
+
+#[test]
+fn a_chunk_that_a_client_sent_to_a_second_copyset_is_not_read_from_there() {
+    let mut bench = Bench::with_pool(2);
+    let layer = bench.create("a", GIB).expect("a volume").layer;
+    let chunks = vec![ChunkIndex(0)];
+    let held =
+        |id| Layer { copyset: CopysetId(id), layer, chunks: chunks.clone(), ..Layer::default() };
+    corrected(&bench, &reports(&MEMBERS, &[held(1), held(2)]));
+    let row: SegmentRow = bench.read(|tx| Ok(tx.expect(&(layer, SegmentIndex(0)))?));
+    assert!(bench.read(|tx| Ok(tx.has::<LostCopysetRow>(&row.copysets[0])?)));
+}
+
+#[test]
+fn a_salvage_that_the_copy_does_not_know_begins_again() {
+    // A follower may just not have heard of its end.
+    for (reporter, begins) in [(0, true), (1, false)] {
+        let bench = Bench::with_pool(1);
+        let mut facts = reports(&MEMBERS, &[]);
+        facts[reporter].replicas[0].is_salvaging = true;
+        corrected(&bench, &facts);
+        assert_eq!(bench.read(|tx| Ok(tx.has::<SalvageRow>(&CopysetId(1))?)), begins);
+    }
+}
+
+#[test]
+fn segments_in_doubt_can_give_errors_and_older_snapshots_stay_whole() {
+    let mut bench = Bench::with_pool(3);
+    let layer = bench.create("a", GIB).expect("a volume").layer;
+    let older = bench.snapshot("a", Some("s"), Consistency::Detached).expect("snapshot");
+    let mut tx = Tx::new(&*bench.store);
+    let found = reconcile(&mut tx, &reports(&MEMBERS, &[]), 1, true, 5000).expect("recovered");
+    assert!(!found.unknown.concat().contains(MAY_READ_ZEROS), "{found:?}");
+    let row: SegmentRow = tx.expect(&(layer, SegmentIndex(0))).expect("placed");
+    assert!(row.copysets.iter().all(|id| tx.has::<LostCopysetRow>(id).expect("read")));
+    assert!(row.seq > older.seq);
 }

@@ -238,3 +238,28 @@ fn no_relay_leads_to_a_lost_chunkserver() {
     b.run(declare(Some(ReplicaId(1)))).expect("declared");
     assert_eq!(peers(&b), left);
 }
+
+#[test]
+fn a_salvage_checks_a_restore_also_in_a_flattened_clone_that_outlived_it() {
+    let mut b = bench();
+    let (volume, row) = b.row("hit");
+    let mark = Command::Salvage(SalvageCommand::MarkFilled { volume, epoch: row.epoch });
+    b.run(mark).expect("marked");
+    let snapshot = b.snapshot("hit", Some("s"), Consistency::Bypassed).expect("snapshot");
+    finish_tasks(&mut b);
+    b.clone_of(&snapshot, "clone").expect("clone");
+    b.run(Command::FlattenVolume { path: "clone".into(), cancels: false }).expect("flatten");
+    finish_tasks(&mut b);
+    b.run(Command::DeleteSnapshot { path: "hit".into(), name: "s".into() }).expect("unused");
+    b.run(Command::DetachVolume { volume, epoch: row.epoch, unclean: false }).expect("detach");
+    b.delete("hit").expect("delete");
+    finish_tasks(&mut b);
+    let filled = |b: &Bench| b.read(|tx| calls::tasks(tx, COPYSET, LayerId(0))).filled;
+    assert_eq!(filled(&b), [], "a salvage that loses nothing checks nothing");
+    b.run(declare(Some(ReplicaId(1)))).expect("declared");
+    let chunks = (0..64).collect();
+    assert_eq!(
+        filled(&b),
+        [mds::FilledLayer { layer: 3, origin: 1, size_bytes: GIB, needed: 1, chunks }]
+    );
+}

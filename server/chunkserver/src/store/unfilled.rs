@@ -1,0 +1,66 @@
+//! Plans and applies MarkLost entries. A copyset that went back to before the end of a restore or
+//! import cannot tell its missing pages from holes (`docs/internals/salvage.md`).
+//!
+//! They become damaged pages of the base version. So they fail in every snapshot and clone, until a
+//! write or a discard covers them. Invariant: no page that a version holds is changed or hidden.
+
+use super::compaction::BASE_SEQ;
+use super::copyset_store::{CopysetStore, WriteGuard};
+use super::error::Result;
+use super::key::{ChunkKey, VersionKey, row_of};
+use super::lookup::ChunkView;
+use super::row::Row;
+use super::write::NewPage;
+use ogee_common::id::VolumeSeq;
+use ogee_common::limits::{CHUNK_BYTES, PAGE_BYTES, PAGES_PER_CHUNK};
+use ogee_proto::data::{ChunkPages, MarkLostHeader};
+use std::sync::Arc;
+
+impl CopysetStore {
+    /// The entry for the pages of a chunk that its layer lacks at seq `needed`, within the volume's
+    /// first `size_bytes`. `None` if there are none.
+    pub async fn unfilled(
+        self: &Arc<Self>,
+        at: ChunkKey,
+        needed: VolumeSeq,
+        size_bytes: u64,
+    ) -> Result<Option<MarkLostHeader>> {
+        let view = ChunkView::Layer { at, seq: needed, chain: Arc::new([]) };
+        let versions = self.state().sources(&view);
+        let start = u64::from(at.chunk.0) * u64::from(CHUNK_BYTES);
+        let mut pages = ChunkPages::none();
+        for page in self.pages_not_in(&versions).await? {
+            if start + u64::from(page * PAGE_BYTES) < size_bytes {
+                pages.insert(page);
+            }
+        }
+        Ok((pages.count() > 0).then_some(MarkLostHeader {
+            chunk: at.chunk,
+            layer: at.layer,
+            pages,
+        }))
+    }
+
+    /// Applies an admitted MarkLost entry.
+    pub(crate) async fn mark_lost(
+        self: &Arc<Self>,
+        guard: &WriteGuard<'_>,
+        index: u64,
+        header: &MarkLostHeader,
+    ) -> Result<()> {
+        let target = VersionKey::new(header.layer, header.chunk, BASE_SEQ);
+        let mut lost = self.pages_not_in(&[target]).await?;
+        lost.retain(|page| header.pages.contains(*page));
+        let mut pages: Vec<_> = lost.into_iter().map(|page| (page, NewPage::Damaged)).collect();
+        self.store_pages(guard, index, target, &mut pages).await
+    }
+
+    async fn pages_not_in(self: &Arc<Self>, versions: &[VersionKey]) -> Result<Vec<u32>> {
+        let held = self.pages_now(versions, Row::held).await?;
+        let is_missing = |page: &u32| {
+            let (row, in_row) = row_of(*page);
+            !held[usize::from(row)].contains(in_row)
+        };
+        Ok((0..PAGES_PER_CHUNK).filter(is_missing).collect())
+    }
+}
