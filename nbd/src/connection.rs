@@ -142,10 +142,11 @@ async fn run(
     tracing::info!(target: "controlpath", peer, export = name, framing = ?agreed.framing, tls, "NBD client attached");
     let pid = stream.peer_pid();
     thread.observer.iter().for_each(|observer| observer.connected(pid));
-    let transmission =
-        Transmission::new(stream, agreed, input, &thread.counters, &thread.spare_shares);
     let renewed = renewed.swap_remove(agreed.export);
     let export = renewed.as_ref().unwrap_or(&thread.exports[agreed.export]);
+    let backlogs = &export.succession.backlogs;
+    let transmission =
+        Transmission::new(stream, agreed, input, &thread.counters, &thread.spare_shares, backlogs);
     let mut sizes = export.device.resized();
     let mut is_closed_by_us = false;
     let close = async {

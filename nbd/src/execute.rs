@@ -6,6 +6,7 @@
 //! A read waits for earlier overlapping writes that came over TCP. Their client may have died
 //! unnoticed, and its successor must not see data change that it has read.
 
+use crate::backlog::{Backlog, HeldWrite};
 use crate::context::{self, ContextExtents, StatusExtent};
 use crate::odd_range;
 use crate::reply::RequestOutcome;
@@ -51,25 +52,44 @@ pub(crate) struct RequestWork {
     command: Command,
     payload: Bytes,
     queued: Option<QueuedWrite>,
+    held: Option<HeldWrite>,
 }
 
 impl RequestWork {
     /// Enters a write into the export's write order.
-    pub(crate) fn new(command: Command, payload: Bytes, export: &OpenExport, is_tcp: bool) -> Self {
+    pub(crate) fn new(
+        command: Command,
+        payload: Bytes,
+        export: &OpenExport,
+        backlog: &Backlog<'_>,
+        is_tcp: bool,
+    ) -> Self {
         let range = match &command {
             Command::Write { offset } => Some(*offset..offset + payload.len() as u64),
             Command::Trim { offset, len } | Command::WriteZeroes { offset, len, .. } => {
                 Some(*offset..offset + len)
             }
+            Command::Read { offset, len, .. } => {
+                backlog.touch(&(*offset..offset + u64::from(*len)));
+                None
+            }
+            Command::BlockStatus { offset, len, .. } => {
+                backlog.touch(&(*offset..offset + len));
+                None
+            }
             _ => None,
         };
         // A partial-sector write rewrites the whole sector.
-        let queued =
-            range.map(|range| export.order.enter(odd_range::whole(range, export.sector_bytes)));
+        let range = range.map(|range| odd_range::whole(range, export.sector_bytes));
+        let queued = range.clone().map(|range| {
+            backlog.touch(&range);
+            export.order.enter(range)
+        });
+        let held = range.and_then(|range| backlog.hold(&range));
         if is_tcp && let Some(write) = &queued {
             write.block_reads();
         }
-        Self { command, payload, queued }
+        Self { command, payload, queued, held }
     }
 
     /// Whether the request modifies the device.
@@ -90,6 +110,11 @@ impl RequestWork {
 
 /// Executes a request.
 pub(crate) async fn execute(export: &OpenExport, work: RequestWork) -> RequestOutcome {
+    if let Some(held) = work.held
+        && !held.may_run().await
+    {
+        return failed(Errno::Shutdown, "the connection ended");
+    }
     if let Some(queued) = &work.queued {
         queued.ready().await;
     }
@@ -278,7 +303,9 @@ mod tests {
             changed_since: vec![],
         };
         let zeroes = |offset, len| Command::WriteZeroes { offset, len, allocate: true };
-        let work = RequestWork::new(zeroes(512, (18 << 20) - 512), Bytes::new(), &export, false);
+        let backlog = Backlog::new(&export.succession.backlogs, false);
+        let work =
+            RequestWork::new(zeroes(512, (18 << 20) - 512), Bytes::new(), &export, &backlog, false);
         assert_eq!(execute(&export, work).await, RequestOutcome::Done);
         let data = device.read(0, 20 << 20).await.unwrap().to_vec();
         assert!(data[..512].iter().all(|b| *b == 7) && data[18 << 20..].iter().all(|b| *b == 7));

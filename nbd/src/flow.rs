@@ -127,10 +127,13 @@ impl<'a> FlowControl<'a> {
         self.stalled_ticks >= UNRESPONSIVE_TICKS
     }
 
+    pub(crate) const fn has_backlog(&self, has_input: bool) -> bool {
+        has_input || self.backlog_ticks > 0
+    }
+
     /// If the client died unnoticed at or before this much traffic, we have read all it sent.
     pub(crate) const fn settled_traffic(&self, has_input: bool) -> Option<u64> {
-        let has_backlog = has_input || self.backlog_ticks > 0;
-        self.traffic.checked_sub(if has_backlog { LIVE_TRAFFIC_BYTES } else { 0 })
+        self.traffic.checked_sub(if self.has_backlog(has_input) { LIVE_TRAFFIC_BYTES } else { 0 })
     }
 }
 

@@ -5,6 +5,7 @@
 //! after the new one arrived, or all its writes are in the write order or cancelled.
 //! `transmission.rs` decides that. A connection waits only for older ones, so this cannot deadlock.
 
+use crate::backlog::Backlogs;
 use parking_lot::Mutex;
 use std::task::{Context, Poll};
 use tokio::sync::{mpsc, oneshot};
@@ -14,13 +15,17 @@ type Waiter = oneshot::Sender<()>;
 
 /// The connections that may write to one export.
 #[derive(Debug, Default)]
-pub(crate) struct Succession(Mutex<Vec<mpsc::Sender<Waiter>>>);
+pub(crate) struct Succession {
+    writers: Mutex<Vec<mpsc::Sender<Waiter>>>,
+    /// For successors that were connected already.
+    pub(crate) backlogs: Backlogs,
+}
 
 impl Succession {
     /// Adds a connection. The future ends when all older ones have settled.
     pub(crate) fn join(&self, may_write: bool) -> (Successors, impl Future<Output = ()> + use<>) {
         let (sender, arrivals) = mpsc::channel(1);
-        let mut all = self.0.lock();
+        let mut all = self.writers.lock();
         all.retain(|connection| !connection.is_closed());
         let older = all.clone();
         all.extend(may_write.then_some(sender));

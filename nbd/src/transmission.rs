@@ -17,8 +17,10 @@
 //!   starting them. A UNIX socket shows a hang-up immediately.
 //! - Reading starts when older connections have settled (`succession.rs`), and pauses at the limits
 //!   of `flow.rs`. A payload is a slice of the receive buffer.
+//! - A write that lay unread while others used its range waits for a sign of life (`backlog.rs`).
 //! - Shutdown accepts no more requests and closes the connection. An unanswered request never ran.
 
+use crate::backlog::{Backlog, Backlogs};
 use crate::connection::{ConnectionError, io_error};
 use crate::execute::{OpenExport, RequestWork, execute, failed};
 use crate::flow::{FlowControl, Load, TICK};
@@ -86,6 +88,7 @@ pub(crate) struct Transmission<'a> {
     /// Payload bytes of requests in flight.
     held: usize,
     flow: FlowControl<'a>,
+    backlog: Backlog<'a>,
     /// Older connections have not settled yet.
     awaits_older: bool,
     /// Once set, no more requests are read.
@@ -103,9 +106,11 @@ impl<'a> Transmission<'a> {
         input: BytesMut,
         counters: &'a Counters,
         spare_shares: &'a Semaphore,
+        backlogs: &'a Backlogs,
     ) -> Self {
         Self {
             flow: FlowControl::new(spare_shares, stream.is_tcp()),
+            backlog: Backlog::new(backlogs, stream.is_tcp()),
             awaits_older: true,
             stream,
             agreed,
@@ -180,9 +185,7 @@ impl<'a> Transmission<'a> {
                     });
                 }
                 let requests = in_flight.len();
-                if !self.flow.has_room(self.load(requests)) {
-                    self.flow.paused();
-                }
+                self.note_pause(requests);
                 let is_tick = ticks.poll_tick(cx).is_ready();
                 if (is_tick || is_awaited) && self.is_abandoned(requests) {
                     self.close(Err(ConnectionError::Cut { requests }));
@@ -210,10 +213,22 @@ impl<'a> Transmission<'a> {
     fn poll_older(&mut self, cx: &mut Context<'_>, settled: Pin<&mut impl Future<Output = ()>>) {
         if self.awaits_older && settled.poll(cx).is_ready() {
             self.awaits_older = false;
+            self.backlog.resumed();
             // The client may have filled its window during the wait.
             if self.stream.has_tcp_input() {
                 self.flow.paused();
             }
+        }
+    }
+
+    fn note_pause(&mut self, in_flight: usize) {
+        if !self.flow.has_room(self.load(in_flight)) {
+            self.flow.paused();
+        }
+        if self.closing.is_some() {
+            self.backlog.close();
+        } else if !self.takes_requests(in_flight) {
+            self.backlog.paused();
         }
     }
 
@@ -237,6 +252,13 @@ impl<'a> Transmission<'a> {
         let has_unsent = self.replies.bytes() > 0;
         let may_borrow = self.closing.is_none() && !has_unsent;
         self.flow.tick(self.load(in_flight), !self.takes_requests(in_flight), may_borrow);
+        if !self.stream.is_cut() {
+            self.backlog.tick(!self.flow.has_backlog(self.stream.has_tcp_input()));
+        }
+        // With nothing to send and no room to read, no sign of life can come.
+        if self.backlog.holds_writes() && self.flow.is_long_stalled() {
+            self.cannot_send(io::ErrorKind::TimedOut.into());
+        }
         // A client that takes no replies must not keep all new ones out.
         if is_awaited && has_unsent && self.flow.is_long_stalled() {
             self.cannot_send(io::ErrorKind::TimedOut.into());
@@ -313,10 +335,12 @@ impl<'a> Transmission<'a> {
         match check(&head, &self.agreed) {
             Ok(Command::Disconnect) => {
                 self.disconnected = true;
+                self.backlog.drained();
                 self.close(Ok(()));
             }
             Ok(command) => {
-                let work = RequestWork::new(command, payload, export, self.stream.is_tcp());
+                let work =
+                    RequestWork::new(command, payload, export, &self.backlog, self.stream.is_tcp());
                 return NextRequest::Work(to, take(), work);
             }
             Err(refusal) => {
@@ -364,6 +388,7 @@ impl<'a> Transmission<'a> {
                 Poll::Ready(Ok(bytes)) if bytes > 0 => {
                     self.replies.sent(bytes);
                     self.flow.sent(bytes);
+                    self.backlog.replied();
                     self.unflushed = true;
                 }
                 Poll::Ready(other) => {

@@ -538,6 +538,37 @@ async fn a_dead_tcp_clients_unread_write_runs_before_its_successors() {
     }
 }
 
+/// The hang-up arrives only after the server has read the write, as if it was stuck behind it.
+#[tokio::test]
+async fn an_unread_write_undoes_nothing_of_an_open_connection_unless_its_client_lives() {
+    for lives in [false, true] {
+        let device = HeldDevice::new(MemoryDevice::new(SIZE));
+        let (running, mut first) = start_with_tcp_client(&device).await;
+        let mut other = Client::connect(&running, "disk", Form::Simple).await;
+        other.ask(READ, 0, 0, 512, &[]).await;
+        let count = NBD_CONNECTION_REQUESTS_MAX as u64;
+        first.send(1, WRITE, 0, (4096, 512), &[1; 512]).await;
+        for _ in 1..count {
+            first.send(1, READ, 0, (4096, 512), &[]).await;
+        }
+        first.send(2, WRITE, 0, (8192, 512), &[2; 512]).await;
+        let in_flight = || running.stats.now().in_flight;
+        wait::until_async("a full connection", || in_flight() >= count).await;
+        assert_eq!(other.ask(WRITE, 0, 8192, 512, &[3; 512]).await.0, 0);
+        let content = async || device.inner.read(8192, 512).await.unwrap().to_vec()[0];
+        while in_flight() == count && content().await == 3 {
+            device.advance_server_clock(Duration::from_millis(100)).await;
+        }
+        if lives {
+            assert_eq!(device.fast_forward(first.reply(0)).await, (2, 0, vec![]));
+        }
+        drop(first);
+        device.permits.add_permits(1);
+        wait::until_async("its end", || in_flight() == 0).await;
+        assert_eq!(content().await, if lives { 2 } else { 3 });
+    }
+}
+
 #[tokio::test]
 async fn a_hang_up_cancels_waiting_writes_before_a_successor_reads() {
     let device = HeldDevice::new(MemoryDevice::new(SIZE));

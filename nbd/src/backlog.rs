@@ -1,0 +1,146 @@
+//! Keeps a dead client's unread writes from undoing the IO of connections that were open already.
+//!
+//! While a TCP connection does not read, its client's hang-up may be stuck behind unread requests.
+//! Another connection may have taken over. So the paused one notes the ranges that all others
+//! touch. Invariant: its write to such a range runs only once its client is known to have been
+//! alive after that touch. Other requests never wait for this.
+
+use crate::flow::TICK;
+use ogee_common::clock::{self, Instant};
+use parking_lot::Mutex;
+use std::ops::Range;
+use std::sync::{Arc, Weak};
+use std::time::Duration;
+use tokio::sync::watch;
+
+/// A busy connection pauses all the time. A shorter pause than this counts as network delay, which
+/// no server can see. Otherwise busy connections with overlapping IO would hold each other up.
+const PAUSE_MIN: Duration = Duration::from_millis(100);
+/// Further ranges widen the last one.
+const TOUCHES_MAX: usize = 1024;
+
+#[derive(Debug, Default)]
+struct Touches {
+    /// Since when the connection may have had unread requests, and has sent nothing.
+    silent_since: Option<Instant>,
+    /// Oldest first.
+    ranges: Vec<(Instant, Range<u64>)>,
+}
+
+/// The TCP connections of one export.
+#[derive(Debug, Default)]
+pub(crate) struct Backlogs(Mutex<Vec<Weak<Mutex<Touches>>>>);
+
+/// One connection's part.
+pub(crate) struct Backlog<'a> {
+    all: &'a Backlogs,
+    own: Arc<Mutex<Touches>>,
+    /// The first reply that has not yet had a round trip to provoke a reset.
+    replied_at: Option<Instant>,
+    /// When the client is known to have been alive; `None` once the connection closes.
+    alive_at: Option<watch::Sender<Instant>>,
+}
+
+/// Holds a write back.
+#[derive(Debug)]
+pub(crate) struct HeldWrite {
+    touched_at: Instant,
+    alive_at: watch::Receiver<Instant>,
+}
+
+impl HeldWrite {
+    /// Waits for a sign of life. `false` if the connection closed without one.
+    pub(crate) async fn may_run(mut self) -> bool {
+        self.alive_at.wait_for(|alive_at| *alive_at >= self.touched_at).await.is_ok()
+    }
+}
+
+impl<'a> Backlog<'a> {
+    pub(crate) fn new(all: &'a Backlogs, is_tcp: bool) -> Self {
+        let own = Arc::default();
+        let mut list = all.0.lock();
+        list.retain(|touches| touches.strong_count() > 0);
+        list.extend(is_tcp.then(|| Arc::downgrade(&own)));
+        Self { all, own, replied_at: None, alive_at: Some(watch::Sender::new(clock::now())) }
+    }
+
+    /// Tells the other connections of a request. Call it before that enters the write order.
+    pub(crate) fn touch(&self, range: &Range<u64>) {
+        let list = self.all.0.lock();
+        for other in list.iter().filter_map(Weak::upgrade).filter(|o| !Arc::ptr_eq(o, &self.own)) {
+            let mut other = other.lock();
+            if other.silent_since.is_none() {
+                continue;
+            }
+            let mut range = range.clone();
+            // The last range of an earlier pause must not be forgotten with this one.
+            let since = other.silent_since;
+            if other.ranges.len() >= TOUCHES_MAX
+                && let Some((_, last)) = other.ranges.pop_if(|(at, _)| Some(*at) >= since)
+            {
+                range = range.start.min(last.start)..range.end.max(last.end);
+            }
+            other.ranges.push((clock::now(), range));
+        }
+    }
+
+    /// Whether a write must wait. Call it after the write has entered the write order.
+    pub(crate) fn hold(&self, write: &Range<u64>) -> Option<HeldWrite> {
+        let own = self.own.lock();
+        let overlaps = |range: &Range<u64>| range.start < write.end && write.start < range.end;
+        let (touched_at, _) = own.ranges.iter().rfind(|(_, range)| overlaps(range))?;
+        Some(HeldWrite { touched_at: *touched_at, alive_at: self.alive_at.as_ref()?.subscribe() })
+    }
+
+    pub(crate) fn holds_writes(&self) -> bool {
+        self.alive_at.as_ref().is_some_and(|alive_at| alive_at.receiver_count() > 0)
+    }
+
+    /// The connection leaves requests unread.
+    pub(crate) fn paused(&self) {
+        self.own.lock().silent_since.get_or_insert_with(clock::now);
+    }
+
+    /// Forgets a short pause. After a long one, requests may stay unread for a while.
+    pub(crate) fn resumed(&self) {
+        let mut own = self.own.lock();
+        if let Some(since) = own.silent_since.take_if(|since| since.elapsed() < PAUSE_MIN) {
+            own.ranges.retain(|(at, _)| *at < since);
+        }
+    }
+
+    /// The host of a dead client answers a reply with a reset.
+    pub(crate) fn replied(&mut self) {
+        self.resumed();
+        self.own.lock().silent_since = None;
+        self.replied_at.get_or_insert_with(clock::now);
+    }
+
+    /// Call this only if no hang-up has arrived. `is_drained`: none can be stuck either.
+    pub(crate) fn tick(&mut self, is_drained: bool) {
+        let replied_at = self.replied_at.take_if(|at| at.elapsed() >= TICK);
+        if is_drained {
+            self.drained();
+        } else if let Some(at) = replied_at {
+            self.was_alive(at);
+        }
+    }
+
+    /// All that the client has sent is read, and it has not died.
+    pub(crate) fn drained(&self) {
+        self.own.lock().silent_since = None;
+        self.was_alive(clock::now());
+    }
+
+    fn was_alive(&self, at: Instant) {
+        self.own.lock().ranges.retain(|(touched_at, _)| *touched_at > at);
+        if let Some(alive_at) = &self.alive_at {
+            alive_at.send_modify(|known| *known = at.max(*known));
+        }
+    }
+
+    /// Fails the writes that still wait.
+    pub(crate) fn close(&mut self) {
+        self.alive_at = None;
+    }
+}
