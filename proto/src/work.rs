@@ -1,8 +1,8 @@
 //! What the MDS, snapclone and their clients all need to know about the work of a service task.
 //!
 //! In rows and commands of the MDS, a [`Work`] is the protobuf encoding of its [`TaskWork`]. So a
-//! new field leaves the stored ones readable. But an older build drops that field silently: an
-//! argument that must not be ignored, such as a new rule of [`Keep`], needs a new kind of work.
+//! new field leaves the stored ones readable. An older build refuses work with an argument that it
+//! does not know: to ignore a new rule of [`Keep`], for example, would remove backups.
 
 use crate::Work;
 use crate::mds::{CreateServiceTaskRequest, Keep, TaskKind, TaskState, TaskWork};
@@ -12,9 +12,11 @@ use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use std::slice;
 
 impl Work {
-    /// The work in a message's field. `None` if it is missing, or of a kind from a newer build.
+    /// The work in a message's field. `None` if it is missing, or if its kind or one of its
+    /// arguments is from a newer build.
     pub fn from_wire(field: Option<TaskWork>) -> Option<Self> {
-        field?.work
+        let TaskWork { work, work_bytes } = field?;
+        work.filter(|work| work.encoded_len() as u64 >= work_bytes)
     }
 
     /// The kind, without the arguments.
@@ -67,13 +69,13 @@ impl Work {
 
 impl From<Work> for TaskWork {
     fn from(work: Work) -> Self {
-        Self { work: Some(work) }
+        Self { work_bytes: work.encoded_len() as u64, work: Some(work) }
     }
 }
 
 impl Serialize for Work {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
-        TaskWork::from(self.clone()).encode_to_vec().serialize(serializer)
+        TaskWork { work: Some(self.clone()), work_bytes: 0 }.encode_to_vec().serialize(serializer)
     }
 }
 
@@ -81,7 +83,8 @@ impl<'de> Deserialize<'de> for Work {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
         let bytes = Vec::<u8>::deserialize(deserializer)?;
         let message = TaskWork::decode(&bytes[..]).map_err(D::Error::custom)?;
-        message.work.ok_or_else(|| D::Error::custom("unknown task kind"))
+        Self::from_wire(Some(TaskWork { work_bytes: bytes.len() as u64, ..message }))
+            .ok_or_else(|| D::Error::custom("unknown task kind or argument"))
     }
 }
 
@@ -105,6 +108,16 @@ mod tests {
     use crate::mds::{
         BackupTask, GcTask, GroupTask, HydrateTask, InitTask, RemoveTask, RestoreTask, VerifyTask,
     };
+
+    #[test]
+    fn work_with_an_unknown_argument_is_refused() {
+        // A GcTask with field 15.
+        let newer: &[u8] = &[0x3a, 2, 0x78, 1];
+        let sent = TaskWork { work_bytes: 4, ..TaskWork::decode(newer).expect("a message") };
+        assert_eq!(Work::from_wire(Some(sent)), None);
+        let stored = postcard::to_allocvec(newer).expect("bytes");
+        assert!(postcard::from_bytes::<Work>(&stored).is_err());
+    }
 
     #[test]
     fn work_comes_back_and_what_is_not_understood_does_not() {

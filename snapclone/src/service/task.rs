@@ -25,7 +25,7 @@ pub fn is_reserved_snapshot(name: &str) -> bool {
 /// A task that this build does not understand.
 #[derive(Debug, thiserror::Error)]
 pub(super) enum TaskError {
-    #[error("unknown task kind")]
+    #[error("unknown task kind or argument; upgrade every snapclone")]
     Kind,
     #[error("invalid notes; a newer snapclone may understand them")]
     Note(#[from] serde_json::Error),

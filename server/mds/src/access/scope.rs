@@ -170,17 +170,18 @@ impl ScopeCheck<'_> {
 
     /// Snapclone runs a task with its own rights, and only it knows whose a backup is.
     pub(crate) fn new_task(&self, r: &mut mds::CreateServiceTaskRequest) -> Result<()> {
-        let Some(mds::TaskWork { work: Some(work) }) = &mut r.work else {
+        let Some(mut work) = Work::from_wire(r.work.clone()) else {
             return self.admin_if(true);
         };
-        self.harmless_task(work)?;
+        self.harmless_task(&work)?;
         if let Some(own) = self.who.tenant()
             && let Work::Restore(mds::RestoreTask { tenant, .. })
-            | Work::Verify(mds::VerifyTask { tenant, .. }) = work
+            | Work::Verify(mds::VerifyTask { tenant, .. }) = &mut work
         {
             *tenant = Some(own.to_owned());
         }
-        self.require(|_| Ok(is_task_of(self.who, work)))
+        r.work = Some(work.clone().into());
+        self.require(|_| Ok(is_task_of(self.who, &work)))
     }
 
     pub(crate) fn task(&self, id: u64) -> Result<()> {

@@ -375,7 +375,7 @@ async fn a_tenant_has_no_task_that_reaches_further_than_itself() {
     let s = service();
     let create = async |work: Option<Work>| {
         let task = m::CreateServiceTaskRequest {
-            work: Some(m::TaskWork { work }),
+            work: Some(m::TaskWork { work, work_bytes: 0 }),
             repository: "main".into(),
             key: Bytes::new(),
         };

@@ -38,7 +38,7 @@ fn holder(holder: Option<mds::TaskHolder>) -> Result<ServiceTaskHolder> {
 }
 
 pub(crate) fn work(field: Option<mds::TaskWork>) -> Result<Work> {
-    let wanted = "one that this MDS knows";
+    let wanted = "one that this MDS knows, with all its arguments; upgrade the MDS";
     let work = Work::from_wire(field).ok_or(CallError::Argument { what: "kind", wanted })?;
     names::require(
         work.encoded_len() <= SERVICE_TASK_TEXT_BYTES_MAX,
