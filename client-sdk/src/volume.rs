@@ -320,7 +320,7 @@ impl Volume {
 
     /// Says that a restore or an import has written all of this new volume. If the cluster later
     /// goes back to before this call, missing pages give errors instead of zeros.
-    pub fn mark_filled(&self) -> BoxFuture<'_, Result<(), crate::MdsError>> {
+    pub fn mark_filled(&self) -> BoxFuture<'_, Result<(), crate::MdsCallError>> {
         let info = &self.at.info;
         let request = MarkFilledRequest { volume: info.volume.0, epoch: info.epoch.0 };
         Box::pin(async move { self.at.cluster.mds.mark_filled(request).await.map(drop) })

@@ -207,7 +207,7 @@ impl CopysetStore {
             (0..others.len()).map(|nth| ask(nth, false)).collect();
         let mut peers: Vec<Peer> = others.iter().map(|_| Peer::default()).collect();
         let mut outcome = self.repair_from_peers(version, page, began_at, &peers).await?;
-        while outcome != RepairOutcome::Good
+        while !matches!(outcome, RepairOutcome::Good | RepairOutcome::Lost)
             && let Some((nth, answer)) = requests.next().await
         {
             if let Some(theirs) = &answer {
@@ -421,9 +421,18 @@ impl CopysetStore {
         let pages = read.sources.iter().filter(|source| !source.is_zero()).count();
         let count = |n: usize| u32::try_from(n).expect("a row has 256 pages");
         let mut done = RowScrubbed { pages: count(pages), bad: count(read.bad.len()), repaired: 0 };
+        // A repair tries all bad pages of the row. After a failure, another would find the same.
+        let mut given_up: Option<Vec<usize>> = None;
         for (page, source) in read.bad_pages(first_page(key.row)) {
             self.report_damage(&source, key.version.at.chunk.0, page);
-            let repaired = self.repair(key.version, page, others).await? == RepairOutcome::Good;
+            if given_up.is_none()
+                && self.repair(key.version, page, others).await? != RepairOutcome::Good
+            {
+                let view = ChunkView::Version(key.version);
+                given_up = Some(self.read_pages(&view, pages_of_row(key.row)).await?.bad);
+            }
+            let in_row = row_of(page).1 as usize;
+            let repaired = given_up.as_ref().is_none_or(|bad| !bad.contains(&in_row));
             done.repaired += u32::from(repaired);
             tracing::warn!(
                 target: "scrub",
