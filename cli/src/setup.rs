@@ -19,7 +19,11 @@ Examples:
 It writes mds.toml, client.conf and a file for each disk in /etc/ogee. They are yours to edit; a
 second run keeps them. Certificates go to /etc/ogee/tls. Each new host prints a token for the next;
 so does ogee access invite storage.
-Then make the pool, once: ogee pool create default";
+Then make the pool, once: ogee pool create default
+
+A reinstalled host joins again with a token, its old host name and its old disks. If it has made a
+cluster of its own by mistake, first stop its units, and move /etc/ogee and /var/lib/ogee/mds away.
+The guide has all steps: lost-hosts.md";
 
 #[derive(Debug, Clone, Args)]
 pub(crate) struct SetupArgs {
@@ -34,6 +38,9 @@ pub(crate) struct SetupArgs {
     /// cluster is created
     #[arg(long, conflicts_with_all = ["one_host", "insecure"])]
     token: Option<String>,
+    /// Most MDS nodes are lost for good: give this host a new, empty MDS for ogee mds recover
+    #[arg(long, conflicts_with_all = ["token", "join"])]
+    new_mds: bool,
     /// No TLS: whoever can connect may read and delete everything
     #[arg(long)]
     insecure: bool,
@@ -74,6 +81,9 @@ fn text(report: &SetupReport) -> String {
         (false, true) => format!("next: {}", start_command(&units)),
         (false, false) => format!("the units stay as they are: {units}"),
     });
+    if report.new_mds {
+        lines.push("let all hosts with old disks join; then type: ogee mds recover".to_owned());
+    }
     lines.join("\n")
 }
 
@@ -85,6 +95,7 @@ pub(crate) async fn run(context: &Context, args: SetupArgs) -> Result<()> {
         disks: &args.disks,
         join: &args.join,
         invitation: invitation.as_ref(),
+        new_mds: args.new_mds,
         insecure: args.insecure,
         one_host: args.one_host,
         zone: args.zone,

@@ -2,10 +2,11 @@
 //!
 //! `plan.rs` computes the files; this module inspects the host, writes them and starts the units.
 //! Invariants: all checks precede the first write; user edits are preserved, and only the lists of
-//! MDS nodes grow; the command is idempotent. A chunkserver's data folder is below its disk's mount
+//! MDS nodes change; the command is idempotent. A chunkserver's data folder is below its disk's mount
 //! point and only this command creates it, so the daemon cannot start without its disk.
 
 mod plan;
+mod reuse;
 pub mod tls;
 
 use self::plan::{Disk, HostFiles, SetupPlan, SetupRequest};
@@ -43,6 +44,8 @@ pub struct HostOptions<'a> {
     pub join: &'a [Address],
     /// Lets this host into a cluster with TLS, and names its MDS nodes.
     pub invitation: Option<&'a Invitation>,
+    /// Make this host's MDS node the only one of a new MDS, to recover the metadata.
+    pub new_mds: bool,
     /// Set a new host up without TLS.
     pub insecure: bool,
     /// Give each new chunkserver its own zone.
@@ -64,6 +67,8 @@ pub struct SetupReport {
     pub units: Vec<String>,
     /// Whether one of them is new.
     pub new_units: bool,
+    /// Whether the MDS is empty, and needs `ogee mds recover`.
+    pub new_mds: bool,
     /// Whether they were started.
     pub started: bool,
     /// Whether this host uses TLS.
@@ -97,12 +102,14 @@ pub async fn set_up(args: HostOptions<'_>) -> Result<SetupReport> {
         host: args.host,
         zone: args.zone,
         one_host: args.one_host,
+        new_mds: args.new_mds,
         join,
         disks,
     };
-    let SetupPlan { write, folders, mut units, new_units, nodes } =
-        plan::plan(&request, &files).context(format!("set up {}", config_dir.display()))?;
+    let plan = plan::plan(&request, &files).context(format!("set up {}", config_dir.display()))?;
     let owner = user_ids(args.root, USER)?;
+    reuse::check(args.root, &request, &plan, owner.0).await?;
+    let SetupPlan { write, folders, mut units, new_units, nodes, is_new_host, .. } = plan;
     let mut written = vec![];
     let mut token = None;
     if request.tls == Some(tls::folder_of(Role::Storage)) {
@@ -127,7 +134,6 @@ pub async fn set_up(args: HostOptions<'_>) -> Result<SetupReport> {
         // Start sequentially, so that chunkserver ids follow the order of the disks.
         units.iter().try_for_each(|unit| start(unit))?;
     }
-    let is_new_host = files.mds_config()?.is_none();
     let others = nodes.iter().filter(|node| is_new_host && **node != request.address);
     let for_other_hosts = others
         .map(|other| format!("ogee setup {} --join {}", other.host(), request.address.host()))
@@ -137,6 +143,7 @@ pub async fn set_up(args: HostOptions<'_>) -> Result<SetupReport> {
         written,
         units,
         new_units,
+        new_mds: args.new_mds,
         started: args.start,
         secure: request.tls.is_some(),
         token,
@@ -167,7 +174,10 @@ fn tls_folder(
         (None, Some(_)) => "mds.toml has no tls.dir, so this host takes no token; omit --token",
         (Some(_), _) if args.insecure => "this host uses TLS; omit --insecure",
         (Some(folder), None)
-            if *folder == standard && has_peers && !tls::has_authority(args.root) =>
+            if *folder == standard
+                && has_peers
+                && !args.new_mds
+                && !tls::has_authority(args.root) =>
         {
             "joining needs --token TOKEN; get one on a host of the cluster: ogee access invite \
              storage"

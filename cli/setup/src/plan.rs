@@ -1,7 +1,7 @@
 //! Computes a host's configuration files for `ogee setup`. Planning is pure: text in, text out.
 //!
-//! In an existing file only the list of MDS nodes changes, and it only grows. The daemon's own
-//! parser validates each new text before anything is written.
+//! In an existing file only the list of MDS nodes changes, and it only grows, except for a new MDS.
+//! The daemon's own parser validates each new text before anything is written.
 
 use crate::Result;
 use crate::error::CliError;
@@ -20,6 +20,7 @@ const CHUNKSERVER_PORT: u16 = 7100;
 /// Default replica count of a pool.
 const REPLICAS: usize = 3;
 const MDS_FILE: &str = "mds.toml";
+const MDS_DIR: &str = "/var/lib/ogee/mds";
 /// The client configuration: see `client-sdk/src/discovery/host_conf.rs`.
 pub(super) const CLIENT_FILE: &str = "client.conf";
 const CHUNKSERVER_DIR: &str = "chunkserver";
@@ -56,6 +57,8 @@ pub(super) struct SetupRequest {
     pub(super) zone: Option<String>,
     /// Give each new chunkserver its own zone.
     pub(super) one_host: bool,
+    /// Make this host's MDS node the only one of a new MDS.
+    pub(super) new_mds: bool,
     /// Other hosts that run an MDS node.
     pub(super) join: Vec<Address>,
     /// Disks that are mounted.
@@ -85,6 +88,14 @@ pub(super) struct SetupPlan {
     pub(super) new_units: bool,
     /// All MDS nodes that this host knows of.
     pub(super) nodes: Vec<Address>,
+    /// The peers that its MDS node had before.
+    pub(super) former_nodes: Vec<Address>,
+    /// Whether the host had no configuration of an MDS node.
+    pub(super) is_new_host: bool,
+    /// The data folder of its MDS node.
+    pub(super) mds_dir: PathBuf,
+    /// The data folders of all its chunkservers.
+    pub(super) data_dirs: Vec<PathBuf>,
 }
 
 impl HostFiles {
@@ -145,8 +156,18 @@ pub(super) fn plan(request: &SetupRequest, files: &HostFiles) -> Result<SetupPla
     }
     let chunkservers = known.keys().map(|name| format!("ogee-chunkserver@{name}"));
     let units = std::iter::once("ogee-mds".to_owned()).chain(chunkservers).collect();
-    let new_units = files.mds.is_none() || known.len() > files.chunkservers.len();
-    Ok(SetupPlan { write, folders, units, new_units, nodes })
+    let former = files.mds_config()?;
+    Ok(SetupPlan {
+        write,
+        folders,
+        units,
+        new_units: former.is_none() || request.new_mds || known.len() > files.chunkservers.len(),
+        nodes,
+        former_nodes: former.iter().flat_map(|mds| &mds.peers).map(|p| p.addr.clone()).collect(),
+        is_new_host: former.is_none(),
+        mds_dir: former.map_or_else(|| MDS_DIR.into(), |mds| mds.data_dir),
+        data_dirs: known.into_values().map(|disk| disk.data_dir).collect(),
+    })
 }
 
 fn chunkserver_path(name: &str) -> String {
@@ -167,7 +188,7 @@ fn mds_file(
         let first = if peers.is_empty() { "node = 1\n" } else { "" };
         let text = format!(
             "# A node of the metadata service, written by `ogee setup`; yours to edit.\n\
-             cluster = \"ogee\"\n{first}data_dir = \"/var/lib/ogee/mds\"\nlisten = \"{own}\"\n\
+             cluster = \"ogee\"\n{first}data_dir = \"{MDS_DIR}\"\nlisten = \"{own}\"\n\
              bootstrap = true\n\
              # Nodes on other hosts.\npeers = {}\n{}",
             peers_text(&peers),
@@ -185,6 +206,9 @@ fn mds_file(
         )));
     }
     let own = request.address.with_port(config.listen.port());
+    if request.new_mds {
+        return Ok((alone(present, config)?, vec![own]));
+    }
     let named: Vec<Address> = config.peers.iter().map(|peer| peer.addr.clone()).collect();
     let nodes = adding(&[own], named.iter().cloned().chain(joined));
     let missing = nodes.iter().skip(1).filter(|addr| !named.contains(addr));
@@ -199,6 +223,19 @@ fn mds_file(
     let text = text.filter(|text| read_mds(text).is_ok_and(|read| read == wanted));
     text.map(|text| (Some(text), nodes))
         .ok_or_else(|| by_hand(MDS_FILE, "peers", &peers_text(&wanted.peers)))
+}
+
+/// The file with which a node forms an MDS by itself, unless it is that already.
+fn alone(present: &str, config: MdsConfig) -> Result<Option<String>> {
+    let wanted = MdsConfig { node: 1, bootstrap: true, peers: vec![], ..config };
+    let mut text = present.to_owned();
+    for (key, value) in [("node", "1"), ("bootstrap", "true"), ("peers", "[]")] {
+        text = with_line(&text, key, value).unwrap_or_else(|| format!("{key} = {value}\n{text}"));
+    }
+    match read_mds(&text) {
+        Ok(read) if read == wanted => Ok((text != present).then_some(text)),
+        _ => Err(by_hand(MDS_FILE, "peers", "[]")),
+    }
 }
 
 /// Not a table, so that people can append settings to the file.

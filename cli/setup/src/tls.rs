@@ -115,7 +115,7 @@ pub(crate) async fn equip(
     }
     let authority = Authority::load(&storage).or_failure(action)?;
     if invitation.is_some_and(|invitation| !invitation.is_of(authority.certificate_pem())) {
-        let text = format!("this host belongs to another cluster than the token; see {TLS_ROOT}");
+        let text = "this host belongs to another cluster than the token; see: ogee setup --help";
         return Err(fail::conflict(text));
     }
     for (who, dir) in &lacking {

@@ -10,6 +10,7 @@ use ogee_cli_support::fail::{self, ErrorContext, OnFile, OrError};
 use ogee_common::clock;
 use ogee_common::size::ByteLen;
 use ogee_image::export::{PartialFile, Replace};
+use ogee_proto::MdsErrorKind;
 use ogee_proto::mds as m;
 use ogee_proto::metadata_copy::MetadataCopy;
 use serde::Serialize;
@@ -279,6 +280,13 @@ async fn gather(
         }
         if clock::now().saturating_duration_since(began) > REPORT_TIMEOUT {
             bar.finish();
+            // Do not suggest `--without` if the MDS knows that they are not lost.
+            let trial = m::FinishRecoveryRequest { recovery, dry_run: true, ..Default::default() };
+            if let Err(refusal) = mds.finish_recovery(trial).await
+                && refusal.kind == MdsErrorKind::InUse
+            {
+                return Err(refusal).context("recover the metadata");
+            }
             return Err(no_report(&silent, &state, args));
         }
         tokio::time::sleep(POLL_INTERVAL).await;
@@ -299,7 +307,7 @@ fn no_report(
     let ids: Vec<u32> =
         state.members.iter().filter(|c| !c.reported).map(|c| c.chunkserver).collect();
     fail::unavailable(format!(
-        "nothing was changed: chunkservers {names} do not report; start them and run the same command again. If they are permanently lost: {}",
+        "nothing was changed: chunkservers {names} do not report; start them and run the same command again. Only if they are lost for good, and not just cut off from this host: {}",
         args.command_without(&ids)
     ))
 }

@@ -53,6 +53,18 @@ fn a_cluster_follows_its_host_names() -> Result<()> {
 }
 
 #[test]
+#[ignore = "needs root and nftables"]
+fn a_reinstalled_host_does_its_cluster_no_harm() -> Result<()> {
+    scenario("reinstall")
+}
+
+#[test]
+#[ignore = "needs root"]
+fn a_cluster_comes_back_after_most_hosts_are_lost() -> Result<()> {
+    scenario("lost_hosts")
+}
+
+#[test]
 #[ignore = "needs root and fio"]
 fn a_first_year_of_maintenance_loses_no_write() -> Result<()> {
     scenario("first_year")

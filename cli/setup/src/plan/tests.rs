@@ -14,6 +14,7 @@ fn request(address: &str, disks: &[&str]) -> SetupRequest {
         host,
         zone: None,
         one_host: false,
+        new_mds: false,
         join: vec![],
         disks,
         tls: Some("/tls".into()),

@@ -5,10 +5,11 @@
 
 use ogee_common::{rng, sim};
 use ogee_disk::DataDir;
-use ogee_proto::LEADER_METADATA;
 use ogee_proto::grpc::MdsStub;
 use ogee_proto::net::{Address, Network, channel};
+use ogee_proto::{ERROR_METADATA, LEADER_METADATA, MdsErrorKind};
 use parking_lot::Mutex;
+use std::path::Path;
 use std::sync::OnceLock;
 use std::time::Duration;
 use tonic::{Code, Response, Status};
@@ -19,6 +20,15 @@ const FILE_BYTES_MAX: u64 = 4096;
 const CALL_TIMEOUT: Duration = Duration::from_secs(2);
 /// Pause before the next address.
 const RETRY_PAUSE: Duration = Duration::from_millis(200);
+
+/// The addresses that were saved in a data directory. Does not lock it.
+pub(crate) fn peek_addresses(data_dir: &Path) -> Vec<Address> {
+    parse(&std::fs::read(data_dir.join(FILE)).unwrap_or_default())
+}
+
+fn parse(file: &[u8]) -> Vec<Address> {
+    String::from_utf8_lossy(file).lines().filter_map(|line| line.parse().ok()).collect()
+}
 
 /// The MDS group as seen from a chunkserver.
 #[derive(Debug)]
@@ -43,9 +53,7 @@ impl MdsChannel {
     pub(crate) fn keep_in(&self, dir: DataDir) {
         // Fall back to the configuration if the file is missing or damaged.
         let kept = dir.read_small(FILE, FILE_BYTES_MAX).ok().flatten().unwrap_or_default();
-        let learned =
-            String::from_utf8_lossy(&kept).lines().filter_map(|line| line.parse().ok()).collect();
-        *self.learned.lock() = learned;
+        *self.learned.lock() = parse(&kept);
         // Called once.
         let _ = self.dir.set(dir);
     }
@@ -85,7 +93,8 @@ impl MdsChannel {
     }
 
     /// Calls the leader, trying each address once and following redirects. Returns the leader's
-    /// error immediately, or the last error if no leader was reached.
+    /// error immediately, or the last error if no leader was reached. An MDS that calls this disk
+    /// foreign may have taken over one address, so the others are still tried.
     pub(crate) async fn call<R: Clone, T, F>(
         &self,
         request: &R,
@@ -95,6 +104,7 @@ impl MdsChannel {
         F: Future<Output = Result<Response<T>, Status>>,
     {
         let mut last = Status::unavailable("no MDS address");
+        let mut foreign = None;
         let mut next = self.current.lock().clone();
         let mut others = self.addresses();
         self.network.add_relays(&others.iter().map(ToString::to_string).collect::<Vec<_>>());
@@ -132,11 +142,21 @@ impl MdsChannel {
                     last = status;
                     tokio::time::sleep(rng::jitter(RETRY_PAUSE)).await;
                 }
+                Err(status) if is_foreign(&status) => {
+                    *self.current.lock() = None;
+                    foreign = Some(status);
+                }
                 Err(status) => return Err(status),
             }
         }
-        Err(last)
+        Err(foreign.unwrap_or(last))
     }
+}
+
+/// Whether the MDS says that this disk is not one of its own.
+pub(crate) fn is_foreign(status: &Status) -> bool {
+    let kind = status.metadata().get(ERROR_METADATA);
+    kind.is_some_and(|kind| kind == MdsErrorKind::WrongCluster.as_str())
 }
 
 fn is_unreachable(code: Code) -> bool {

@@ -7,12 +7,13 @@
 //! start over. Counters only grow, so ids are never reused. The new revision and lead are higher
 //! than any that a chunkserver has seen.
 
+use super::access::UsedInvitationRow;
 use super::row::{
-    AppliedRow, Counter, CounterRow, LeadRow, LevelRow, MdsNodeRow, OutdatedRow, RequestOrderRow,
-    RequestRow, Row as _, StagedRow, TABLES, VersionRow,
+    AppliedRow, Counter, CounterRow, LeadRow, LevelRow, MdsNodeRow, MetadataVersion, OutdatedRow,
+    RecoveryRow, RequestOrderRow, RequestRow, Row as _, StagedRow, TABLES, VersionRow,
 };
 use super::tx::{Tx, decode_row};
-use super::{CommandOutcome, CommandRefusal, Step, dump};
+use super::{CommandOutcome, CommandRefusal, Step, dump, version};
 use ogee_disk::meta::Table;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
@@ -25,6 +26,9 @@ pub enum RecoveryCommand {
     /// Replaces the metadata with the `parts` staged pages. It gets a new lead, with this number
     /// and tag, and a new revision.
     Install { recovery: u64, parts: u32, lead: u64, tag: [u8; 16], revision: u64 },
+    /// Records that the recovery with this id is a rival's. If only that made the metadata look
+    /// outdated, a new lead with this tag begins.
+    NoteRival { id: u64, tag: [u8; 16] },
 }
 
 /// Tables that a recovery does not clear: log position, roster, level, staged pages and counters.
@@ -64,16 +68,37 @@ pub fn run(tx: &mut Tx<'_>, command: &RecoveryCommand) -> Step {
             install(tx, rows)?;
             tx.put(lead, &LeadRow { tag: *tag, revision: *revision });
             tx.put(&(), &VersionRow { lead: *lead, revision: *revision });
+            let first = MetadataVersion { lead: *lead, tag: *tag, revision: *revision };
+            adopt(tx, &first);
             tx.clear_table(StagedRow::TABLE)?;
+        }
+        // A recovery may have adopted it since the leader looked.
+        RecoveryCommand::NoteRival { id, .. } if tx.has::<RecoveryRow>(id)? => {}
+        RecoveryCommand::NoteRival { id, tag } => {
+            tx.put(id, &RecoveryRow::Rival);
+            if tx.get::<OutdatedRow>(&())?.is_some_and(|row| row.seen.recovery() == Some(*id)) {
+                tx.delete::<OutdatedRow>(&());
+                tx.clear_table(StagedRow::TABLE)?;
+                version::begin_lead(tx, *tag)?;
+            }
         }
     }
     Ok(CommandOutcome::Done)
 }
 
+/// Makes the recovery that a version comes from a part of this metadata's history.
+pub fn adopt(tx: &mut Tx<'_>, version: &MetadataVersion) {
+    if let Some(id) = version.recovery() {
+        tx.put(&id, &RecoveryRow::Own);
+    }
+}
+
 fn install(tx: &mut Tx<'_>, rows: Vec<ogee_disk::meta::Row>) -> Step<()> {
     let mut counters: BTreeMap<u8, u64> =
         tx.all::<CounterRow>()?.into_iter().map(|(kind, row)| (kind, row.last)).collect();
-    for table in TABLES.iter().filter(|table| !KEPT.contains(table)) {
+    // The token of a host that joined just before the recovery must not work again.
+    let is_cleared = |table: &&Table| !KEPT.contains(table) && **table != UsedInvitationRow::TABLE;
+    for table in TABLES.iter().filter(is_cleared) {
         tx.clear_table(*table)?;
     }
     for row in rows {

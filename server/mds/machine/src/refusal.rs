@@ -114,7 +114,10 @@ pub enum CommandRefusal {
     PlanOutdated,
     #[error("{0} is not in the volume's pool")]
     ForeignCopyset(CopysetId),
-    #[error("the disk belongs to another cluster")]
+    #[error(
+        "the disk belongs to another cluster than this MDS; keep its files, and let this host \
+         join the disk's cluster: ogee setup --help"
+    )]
     WrongCluster,
     #[error("the disk's identity and {0} do not belong together")]
     WrongIdentity(ChunkserverId),

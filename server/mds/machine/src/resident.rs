@@ -31,6 +31,7 @@ const TABLES: &[Table] = &[
     row::OutdatedRow::TABLE,
     row::PoolNameRow::TABLE,
     row::PoolRow::TABLE,
+    row::RecoveryRow::TABLE,
     row::SalvageRow::TABLE,
     row::TaskRow::TABLE,
     row::TaskTodoRow::TABLE,

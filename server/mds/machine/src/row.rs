@@ -92,6 +92,7 @@ tables! {
     OutdatedRow = 40 "outdated" key (),
     RetiredRow = 41 "retired replicas" key (CopysetId, ReplicaId),
     StagedRow = 42 "staged metadata" key (u64, u32),
+    RecoveryRow = 43 "recoveries" key u64,
     IdentityRow = 48 "identities of chunkservers" key ChunkserverId,
     MdsNodeRow = 44 "mds nodes" key u32,
     LevelRow = 47 "level" key (),
@@ -727,6 +728,15 @@ pub struct MetadataVersion {
     pub lead: u64,
     pub tag: [u8; 16],
     pub revision: u64,
+}
+
+/// A recovery that this metadata knows of, by [`MetadataVersion::recovery`].
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub enum RecoveryRow {
+    /// It is part of this metadata's history.
+    Own,
+    /// Another MDS made it while this one went on. The disks that it has used are refused.
+    Rival,
 }
 
 /// A chunkserver has seen newer metadata. The MDS refuses unsafe commands until an operator runs a

@@ -13,25 +13,59 @@
 //! ```
 //!
 //! Invariants: the MDS issues a version only after its lead's row is committed; it never mistakes a
-//! version from its own history for a newer one; only a recovery removes an [`OutdatedRow`].
+//! version from its own history for a newer one; only a recovery removes an [`OutdatedRow`], unless
+//! it came from a rival's disk (`docs/internals/rivals.md`).
 
+use super::access::AccessCommand;
 use super::command::{Command, CommandOutcome};
-use super::row::{LeadRow, MetadataVersion, OutdatedRow, VersionRow};
+use super::row::{LeadRow, MetadataVersion, OutdatedRow, RecoveryRow, VersionRow};
 use super::tx::{RowError, Tx};
 use super::{CommandRefusal, Step};
 use ogee_common::id::ChunkserverId;
 
 /// Number of leads kept. A version from an older lead cannot be checked and is accepted.
 const LEADS_KEPT: u64 = 10_000;
+/// A recovery raises the lead to the next multiple of this. That skips the leads which only a
+/// silent chunkserver has seen, and lets a lead tell how many recoveries came before it.
+pub const LEADS_PER_RECOVERY: u64 = 1 << 32;
+
+impl MetadataVersion {
+    /// How many recoveries came before this version.
+    pub const fn recoveries(&self) -> u64 {
+        self.lead / LEADS_PER_RECOVERY
+    }
+
+    /// The id of the last recovery before this version, if there was one. It is the first half of
+    /// the tag that the recovery drew, which all later leads inherit.
+    pub fn recovery(&self) -> Option<u64> {
+        let id = self.tag.first_chunk().filter(|_| self.recoveries() > 0)?;
+        Some(u64::from_be_bytes(*id))
+    }
+}
+
+/// The recovery that a version comes from, unless it is part of this metadata's history.
+pub fn foreign_recovery(tx: &Tx<'_>, seen: &MetadataVersion) -> Step<Option<u64>> {
+    let Some(id) = seen.recovery() else { return Ok(None) };
+    Ok((tx.get::<RecoveryRow>(&id)? != Some(RecoveryRow::Own)).then_some(id))
+}
+
+/// Whether a version comes from a recovery that was found to be a rival's.
+pub fn is_of_rival(tx: &Tx<'_>, seen: &MetadataVersion) -> Step<bool> {
+    let Some(id) = seen.recovery() else { return Ok(false) };
+    Ok(tx.get::<RecoveryRow>(&id)? == Some(RecoveryRow::Rival))
+}
 
 /// Records a new lead. Leaves outdated metadata unchanged, because a recovery compares its version
 /// with that of other copies.
-pub fn begin_lead(tx: &mut Tx<'_>, tag: [u8; 16]) -> Step {
+pub fn begin_lead(tx: &mut Tx<'_>, mut tag: [u8; 16]) -> Step {
     if tx.has::<OutdatedRow>(&())? {
         return Ok(CommandOutcome::Done);
     }
     let now: VersionRow = tx.get(&())?.unwrap_or_default();
     let lead = now.lead + 1;
+    if let Some(recovery) = current(tx)?.recovery() {
+        tag[..8].copy_from_slice(&recovery.to_be_bytes());
+    }
     // This command also raises the revision; see `advance`.
     tx.put(&lead, &LeadRow { tag, revision: now.revision + 1 });
     tx.put(&(), &VersionRow { lead, ..now });
@@ -62,7 +96,8 @@ pub fn knows(tx: &Tx<'_>, seen: &MetadataVersion) -> Step<bool> {
     if seen.lead == 0 {
         return Ok(true);
     }
-    if seen.lead > now.lead || seen.revision > now.revision {
+    if seen.lead > now.lead || seen.revision > now.revision || foreign_recovery(tx, seen)?.is_some()
+    {
         return Ok(false);
     }
     // Leads are numbered without a gap, so a missing one is too old to be checked, or from before a
@@ -72,14 +107,24 @@ pub fn knows(tx: &Tx<'_>, seen: &MetadataVersion) -> Step<bool> {
     Ok(lead.tag == seen.tag && ended.is_none_or(|next| seen.revision < next.revision))
 }
 
-/// Records that a chunkserver has seen newer metadata. Only the first report is kept.
+/// Whether a version is worth an [`OutdatedRow`]. The first one stays, unless it may be a rival's
+/// and this one cannot be.
+pub fn is_news(tx: &Tx<'_>, seen: &MetadataVersion) -> Step<bool> {
+    if knows(tx, seen)? || is_of_rival(tx, seen)? {
+        return Ok(false);
+    }
+    let Some(noted) = tx.get::<OutdatedRow>(&())? else { return Ok(true) };
+    Ok(foreign_recovery(tx, &noted.seen)?.is_some() && foreign_recovery(tx, seen)?.is_none())
+}
+
+/// Records that a chunkserver has seen newer metadata.
 pub(crate) fn note_outdated(
     tx: &mut Tx<'_>,
     chunkserver: ChunkserverId,
     seen: MetadataVersion,
     now_unix_ms: u64,
 ) -> Step {
-    if !knows(tx, &seen)? && !tx.has::<OutdatedRow>(&())? {
+    if is_news(tx, &seen)? {
         tx.put(&(), &OutdatedRow { chunkserver, seen, since_unix_ms: now_unix_ms });
     }
     Ok(CommandOutcome::Done)
@@ -91,7 +136,8 @@ pub fn admit(tx: &Tx<'_>, command: &Command) -> Step<()> {
     if ends_attach || is_about_mds(command) { Ok(()) } else { refuse_outdated(tx) }
 }
 
-/// Whether a command concerns only the MDS itself. These are allowed on outdated metadata.
+/// Whether a command concerns only the MDS itself. These are allowed on outdated metadata. A
+/// storage host may have to join before the recovery, so that its disks can report.
 fn is_about_mds(command: &Command) -> bool {
     use Command as C;
     matches!(
@@ -101,6 +147,7 @@ fn is_about_mds(command: &Command) -> bool {
             | C::NoteOutdated { .. }
             | C::Recovery(_)
             | C::MdsNode(_)
+            | C::Access(AccessCommand::UseInvitation { .. })
             | C::RaiseLevel { .. }
     )
 }

@@ -110,10 +110,18 @@ impl Members {
         result
     }
 
+    /// A storage host may join while the metadata is outdated: the recovery may need its disks.
+    async fn lead_to_admit(&self, who: &Principal) -> Result<()> {
+        match who.role {
+            Role::Storage => self.core.lead_even_if_outdated().await,
+            _ => self.core.lead().await,
+        }
+    }
+
     pub(crate) async fn invite(&self, r: mds::InviteRequest) -> Result<mds::InviteReply> {
         let bad = |_| CallError::Argument { what: "principal", wanted: "ROLE:NAME[@TENANT]" };
         let who: Principal = r.principal.parse().map_err(bad)?;
-        self.core.lead().await?;
+        self.lead_to_admit(&who).await?;
         if self.core.read(|tx| access::is_revoked(tx, &who.name))? {
             return Err(CommandRefusal::denied(
                 &who.name,
@@ -140,6 +148,7 @@ impl Members {
             let why = "has expired; make a new one: ogee access invite";
             return Err(CommandRefusal::denied(&"this token", why).into());
         };
+        self.lead_to_admit(who).await?;
         let command = AccessCommand::UseInvitation {
             invitation: hex::encode(&invitation.public_key),
             public_key: r.public_key.to_vec(),

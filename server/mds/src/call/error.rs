@@ -72,7 +72,11 @@ pub(crate) enum CallError {
     ReplicaBehind,
     #[error("this MDS node does not lead")]
     NotLeader { leader: String },
-    #[error("the MDS has no majority: node {node} cannot reach {}", list(missing.iter()))]
+    #[error(
+        "the MDS has no majority: node {node} cannot reach {}; start them, or if they are lost \
+         for good, see: ogee mds recover --help",
+        list(missing.iter())
+    )]
     NoMajority { node: u32, missing: Vec<String> },
     /// Raft did not accept or finish the command.
     #[error("replicate the command")]
@@ -124,6 +128,37 @@ pub(crate) enum CallError {
         "{0} is down and may have the best replica of {1}; start it, or name it too if it is lost"
     )]
     SurvivorDown(ChunkserverId, CopysetId),
+    /// The address of a daemon that an operator takes for lost.
+    #[error(
+        "nothing was changed: the daemon at {0} is not lost, but runs without this MDS; if `ogee \
+         status` on its host shows a working cluster, let this host join that one (ogee setup \
+         --help); otherwise its log says why it does not report"
+    )]
+    StillRuns(String),
+    /// The chunkservers that would give the newest copy, and the others.
+    #[error(
+        "nothing was changed: chunkservers {} have served another MDS than chunkservers {}, so \
+         their metadata cannot be merged; stop the group that has not served your guests, and \
+         check the result first: ogee mds recover --dry-run --without IDS",
+        list(.0.iter()), list(.1.iter())
+    )]
+    TwoHistories(Vec<u32>, Vec<u32>),
+    #[error(
+        "nothing was changed: {0} has the metadata of an MDS that the reporting chunkservers have \
+         not served; try again without it"
+    )]
+    ForeignCopy(String),
+    #[error(
+        "a rival MDS has used this disk after an `ogee mds recover`, while this cluster went on; \
+         the disk is set aside, and nothing on it is deleted; if `ogee status` on the other hosts \
+         shows your volumes and a leader for every copyset, type `ogee cluster out {}`, move all \
+         files out of the data directory and start once with --new-disk; keep them until the \
+         status is OK",
+        .0.get()
+    )]
+    RivalDisk(ChunkserverId),
+    #[error("this disk is left to the MDS at {0}, which has run since before this one's recovery")]
+    FormerMdsRuns(String),
     #[error("MDS node {node} not found; see: ogee mds ls")]
     NoSuchNode { node: u32 },
     #[error("this quiesce is not in progress")]
@@ -214,10 +249,14 @@ impl CallError {
                 MdsErrorKind::NotFound
             }
             Self::Attached { .. } => MdsErrorKind::Attached,
+            Self::RivalDisk(_) => MdsErrorKind::WrongCluster,
             Self::NotAttached => MdsErrorKind::Fenced,
             Self::Unreachable { .. }
             | Self::NeedsMdsNode { .. }
             | Self::NotLost(_)
+            | Self::StillRuns(_)
+            | Self::TwoHistories(..)
+            | Self::ForeignCopy(_)
             | Self::RevokesStorage(_)
             | Self::OnlyCutOff(_)
             | Self::SurvivorDown(..)
@@ -227,6 +266,7 @@ impl CallError {
             | Self::SilentDaemons { .. } => MdsErrorKind::InUse,
             Self::NoCopyset
             | Self::RoomUnknown
+            | Self::FormerMdsRuns(_)
             | Self::NoMajority { .. }
             | Self::UnreachableNode { .. }
             | Self::FreshnessUnknown

@@ -3,7 +3,7 @@
 use super::pacing::pace;
 use super::registration::Registrar;
 use crate::access::members::Members;
-use crate::call::error::Result;
+use crate::call::error::{CallError, Result};
 use crate::call::names;
 use crate::cluster::upgrades::Upgrades;
 use crate::core::{Core, freshness};
@@ -93,7 +93,12 @@ impl Heartbeats {
         self.core.begin_lead().await?;
         let seen = freshness::from_message(r.seen.as_ref());
         let witness = Witness { id, addr: &r.addr, cluster: &r.cluster, seen };
-        if !self.recovery.may_order(&witness).await? {
+        let may_order = self.recovery.may_order(&witness).await;
+        if matches!(may_order, Err(CallError::RivalDisk(_))) {
+            // A chunkserver outlasts failed heartbeats, but not a refused registration.
+            return Ok(mds::HeartbeatReply { register: true, ..Default::default() });
+        }
+        if !may_order? {
             self.observed_replicas.note(&r);
             let recovery = self.recovery.wanted_from(id);
             return Ok(mds::HeartbeatReply { outdated: true, recovery, ..Default::default() });

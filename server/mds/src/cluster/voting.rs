@@ -20,6 +20,7 @@ use ogee_mds_machine::row::ChunkserverRow;
 use ogee_mds_planners::voters::{self, MembershipStep};
 use ogee_proto::mds::{JoinMdsRequest, MdsNode};
 use ogee_raft::{MembershipError, RaftGroup};
+use std::collections::BTreeSet;
 use std::path::Path;
 use std::time::Duration;
 use tokio::task::JoinHandle;
@@ -104,6 +105,9 @@ async fn follow(nodes: &MdsNodes, group: &RaftGroup, rows: &Roster) -> Result<()
 }
 
 /// Probes the peers and learns their addresses. Returns whether they have removed this node.
+///
+/// A node that shares no member with this one is of another MDS, whose numbers mean nothing here.
+/// Such nodes count only if they have replaced so many that this MDS can have no majority.
 async fn is_forgotten(core: &Core) -> bool {
     if sim::injected(InjectedBug::EmptyVoter) {
         return false;
@@ -114,7 +118,9 @@ async fn is_forgotten(core: &Core) -> bool {
         roster_store.everywhere().into_iter().map(|addr| roster_store.callers.meet(addr, own)),
     )
     .await;
+    let known = roster_store.known().nodes;
     let mut forgotten = false;
+    let mut successors = BTreeSet::new();
     for meeting in answers {
         let ProbeResult::Met(reply) = meeting else { continue };
         if let Some(node) = reply.own.as_ref().filter(|_| reply.member) {
@@ -122,10 +128,12 @@ async fn is_forgotten(core: &Core) -> bool {
         }
         roster_store.hear(&reply);
         let other = |n: &MdsNode| n.id == own.number && n.instance[..] != own.instance[..];
-        forgotten |=
-            reply.gone.contains(&own.number) || (!reply.initial && reply.nodes.iter().any(other));
+        if reply.gone.contains(&own.number) || (!reply.initial && reply.nodes.iter().any(other)) {
+            forgotten |= reply.nodes.iter().any(|n| known.get(&n.id).is_some_and(|row| row.is(n)));
+            successors.extend(reply.own.map(|node| node.addr));
+        }
     }
-    forgotten
+    forgotten || 2 * successors.len() > known.values().filter(|row| !row.removed).count()
 }
 
 /// One round on the leader: probes the nodes, seeds a missing roster, and plans the next change.

@@ -119,6 +119,8 @@ struct RosterState {
     met: Option<Instant>,
     /// An unknown caller that is a member of a cluster with the same name.
     stranger: Option<mds::MdsNode>,
+    /// The last such caller that leads, and when it called.
+    other_leader: Option<(mds::MdsNode, Instant)>,
 }
 
 impl RosterState {
@@ -243,7 +245,11 @@ impl RosterStore {
         if let Some(from) = &r.from {
             self.learn(from);
             if r.member && !self.knows(from) {
-                self.state.write().stranger = Some(from.clone());
+                let mut state = self.state.write();
+                state.stranger = Some(from.clone());
+                if r.leads {
+                    state.other_leader = Some((from.clone(), clock::now()));
+                }
             }
         }
         // Other callers also probe removed nodes, which would then never ask about themselves.
@@ -280,6 +286,14 @@ impl RosterStore {
             state.stranger.clone().filter(|_| state.known.nodes.len() == 1)?
         };
         (!self.knows(&stranger)).then_some(stranger.addr)
+    }
+
+    /// The address of another MDS's leader that has lately looked for one of its nodes here.
+    pub(crate) fn other_leader(&self) -> Option<String> {
+        /// Longer than its elections.
+        const LATELY: Duration = Duration::from_secs(30);
+        let (leader, at) = self.state.read().other_leader.clone()?;
+        (at.elapsed() < LATELY && !self.knows(&leader)).then_some(leader.addr)
     }
 
     /// Notes that the peers still treat this node as a member.

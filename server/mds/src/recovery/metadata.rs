@@ -5,7 +5,9 @@
 //! ```
 //! The reports exist only in this leader's memory. Invariant: nothing changes before the last
 //! command of [`ogee_mds_machine::recovery`], so after any crash the operator can simply retry.
+//! A recovery neither splits a cluster that runs, nor mixes two (`docs/internals/rivals.md`).
 
+use super::probe;
 use crate::call::convert::count_of;
 use crate::call::error::{CallError, Result};
 use crate::call::names;
@@ -18,17 +20,19 @@ use bytes::{Bytes, BytesMut};
 use ogee_common::id::{
     AttachEpoch, ChunkIndex, ChunkserverId, CopysetId, LayerId, ReplicaId, VolumeSeq,
 };
+use ogee_common::limits::HEARTBEAT_DOWN_AFTER;
 use ogee_common::sim::{self, InjectedBug};
 use ogee_common::{clock, rng};
 use ogee_disk::meta::{Durability, MemStore, MetaStore as _, Row, Table};
 use ogee_mds_machine::command::{Command, Registration};
-use ogee_mds_machine::recovery::{RecoveryCommand, is_taken};
+use ogee_mds_machine::recovery::{RecoveryCommand, adopt, is_taken};
 use ogee_mds_machine::refusal::CommandRefusal;
 use ogee_mds_machine::row::{
     ChunkserverRow, ClusterRow, CopysetRow, CounterRow, MetadataVersion, OutRow, OutdatedRow,
-    Row as _, SnapshotRow, TABLES, VolumeRow,
+    RecoveryRow, Row as _, SnapshotRow, TABLES, VolumeRow,
 };
 use ogee_mds_machine::tx::{RowError, Tx};
+use ogee_mds_machine::version::LEADS_PER_RECOVERY;
 use ogee_mds_machine::{Step, dump, version};
 use ogee_mds_planners::recovery::metadata::{
     self, ChunkserverFacts, Layer, RecoveryFindings, Replica,
@@ -44,9 +48,6 @@ use std::time::Duration;
 const COPY_BYTES_MAX: u64 = 16 << 30;
 /// An unfinished copy gives way to another after its sender was silent this long.
 const UPLOAD_IDLE_MAX: Duration = Duration::from_secs(5);
-/// A recovery raises the lead to the next multiple of this. That skips the leads which only a
-/// silent chunkserver has seen, and lets a lead tell how many recoveries came before it.
-const LEADS_PER_RECOVERY: u64 = 1 << 32;
 /// How many revisions to skip, because a chunkserver that did not report may have seen later ones.
 const REVISIONS_SKIPPED: u64 = 1 << 32;
 
@@ -54,6 +55,7 @@ const REVISIONS_SKIPPED: u64 = 1 << 32;
 struct OfferedCopy {
     /// The chunkserver that offered it; 0 for a file.
     from: u32,
+    cluster: [u8; 16],
     version: MetadataVersion,
     taken_unix_ms: u64,
     rows: Vec<Row>,
@@ -127,6 +129,8 @@ pub(crate) struct Recovery {
     gathering: Mutex<RecoveryReports>,
     /// Chunkservers that reported while the metadata was outdated.
     met: Mutex<BTreeMap<ChunkserverId, String>>,
+    /// When each chunkserver last showed a version of this metadata's history.
+    agreed: Mutex<BTreeMap<ChunkserverId, clock::Instant>>,
 }
 
 /// A chunkserver's identity and the newest version that it has seen.
@@ -250,7 +254,13 @@ impl MetadataRecovery {
             self.core.read(|tx| Ok((tx.get::<OutdatedRow>(&())?, version::current(tx)?)))?;
         // Current metadata is newer than any copy.
         let outdated = outdated.ok_or(CommandRefusal::NotOutdated)?;
-        // Without a copy, start from this node's rows.
+        refuse_two_histories(&reports, copy.as_deref())?;
+        self.refuse_alive(copy.as_deref()).await?;
+        let copy = match copy {
+            Some(copy) if self.includes(&copy)? => None,
+            other => other,
+        };
+        // Without a better copy, start from this node's rows.
         let base = match &copy {
             Some(copy) => copy.rows.clone(),
             None => {
@@ -281,6 +291,31 @@ impl MetadataRecovery {
         Ok(result)
     }
 
+    /// Whether this node's rows have every change that is in a copy.
+    fn includes(&self, copy: &OfferedCopy) -> Result<bool> {
+        self.core.read(|tx| {
+            Ok(tx.get::<ClusterRow>(&())?.is_some_and(|row| row.cluster == copy.cluster)
+                && version::current(tx)?.recovery() == copy.version.recovery()
+                && version::knows(tx, &copy.version)?)
+        })
+    }
+
+    /// Refuses to go on without a chunkserver that runs, or beside another MDS.
+    async fn refuse_alive(&self, copy: Option<&OfferedCopy>) -> Result<()> {
+        let mut members = self.core.read(members_of)?;
+        members.extend(copy.map(|copy| copy.members.clone()).unwrap_or_default());
+        members.extend(self.memory.met.lock().clone());
+        let (reported, mut silent): (Vec<_>, Vec<_>) = {
+            let gathering = self.memory.gathering.lock();
+            members.into_iter().partition(|(id, _)| gathering.has_reported(*id))
+        };
+        // A disk's successor may have its address.
+        silent.retain(|(_, addr)| reported.iter().all(|(_, taken)| taken != addr));
+        let mut addrs: Vec<_> = silent.into_iter().map(|(_, addr)| addr).collect();
+        addrs.extend(self.core.nodes.other_leader());
+        probe::first_alive(addrs).await.map_or(Ok(()), |addr| Err(CallError::StillRuns(addr)))
+    }
+
     async fn install(
         &self,
         recovery: u64,
@@ -293,16 +328,23 @@ impl MetadataRecovery {
             let stage = RecoveryCommand::Stage { recovery, part, page: page.to_vec() };
             self.core.propose(Command::Recovery(stage)).await?;
         }
+        // The witness may have turned out to be a rival's. From here on, that discards the pages.
+        self.core.row::<OutdatedRow>(&())?.ok_or(CommandRefusal::NotOutdated)?;
         let install =
             RecoveryCommand::Install { recovery, parts, lead, tag: random_id(), revision };
         self.core.propose(Command::Recovery(install)).await?;
         tracing::warn!(target: "controlpath", lead, revision, "the metadata was recovered");
+        self.resume();
+        Ok(())
+    }
+
+    /// Goes back to work after the metadata was outdated.
+    fn resume(&self) {
         self.memory.met.lock().clear();
         self.core.freshness.confirm();
         self.live.begin_again();
         // Make clients reconnect and fetch the new state.
         self.clients.begin_again();
-        Ok(())
     }
 
     /// Checks a chunkserver's version against the metadata. Returns whether it may get orders.
@@ -323,10 +365,13 @@ impl MetadataRecovery {
             }
             Ok((!foreign && version::knows(tx, &witness.seen)?, foreign, cluster))
         })?;
+        if !foreign {
+            self.refuse_rival(witness, known).await?;
+        }
         if !known {
             let id = witness.id;
             let seen = if foreign { freshness::beyond(witness.seen) } else { witness.seen };
-            if self.core.row::<OutdatedRow>(&())?.is_none() {
+            if self.core.read(|tx| version::is_news(tx, &seen))? {
                 tracing::error!(
                     target: "controlpath", chunkserver = %id, ?seen, cluster = ?own,
                     "this metadata is older than the cluster: no orders, no changes; mend it with: ogee mds recover"
@@ -342,10 +387,95 @@ impl MetadataRecovery {
         Ok(known && !outdated)
     }
 
+    /// Refuses a disk of this cluster that belongs to another MDS. `is_known`: its version is of
+    /// this metadata's history.
+    async fn refuse_rival(&self, witness: &Witness<'_>, is_known: bool) -> Result<()> {
+        let Witness { id, seen, .. } = *witness;
+        if let Some(addr) = self.core.nodes.other_leader()
+            && seen.lead != 0
+            && seen.recoveries() < self.core.read(version::current)?.recoveries()
+        {
+            return Err(CallError::FormerMdsRuns(addr));
+        }
+        if is_known && seen.lead != 0 {
+            self.memory.agreed.lock().insert(id, clock::now());
+        } else {
+            self.memory.agreed.lock().remove(&id);
+        }
+        // A rival's disk may have reported before the others did.
+        let noted = self.core.row::<OutdatedRow>(&())?;
+        for suspect in [noted.and_then(|row| row.seen.recovery()), seen.recovery()] {
+            if let Some(recovery) = suspect
+                && self.core.row::<RecoveryRow>(&recovery)?.is_none()
+                && self.most_agree()?
+            {
+                self.note_rival(recovery).await?;
+            }
+        }
+        match self.core.read(|tx| version::is_of_rival(tx, &seen))? {
+            true => Err(CallError::RivalDisk(id)),
+            false => Ok(()),
+        }
+    }
+
+    /// Whether most chunkservers report here, and know nothing that this metadata lacks.
+    fn most_agree(&self) -> Result<bool> {
+        let members = self.core.read(members_of)?;
+        let agreed = self.memory.agreed.lock();
+        let times = members.keys().filter_map(|id| agreed.get(id));
+        Ok(2 * times.filter(|at| at.elapsed() < HEARTBEAT_DOWN_AFTER).count() > members.len())
+    }
+
+    async fn note_rival(&self, id: u64) -> Result<()> {
+        let was_outdated = self.core.row::<OutdatedRow>(&())?.is_some();
+        let command = RecoveryCommand::NoteRival { id, tag: random_id() };
+        self.core.propose(Command::Recovery(command)).await?;
+        tracing::warn!(target: "controlpath", id, "a rival MDS has used disks; they are set aside");
+        if was_outdated && self.core.row::<OutdatedRow>(&())?.is_none() {
+            *self.memory.gathering.lock() = RecoveryReports::default();
+            self.resume();
+        }
+        Ok(())
+    }
+
     /// The number of the recovery that needs this chunkserver's report; 0 if none.
     pub(crate) fn wanted_from(&self, id: ChunkserverId) -> u64 {
         let gathering = self.memory.gathering.lock();
         if gathering.has_reported(id) { 0 } else { gathering.number }
+    }
+}
+
+/// Refuses reports and copies from different clusters, or from both sides of a recovery. The
+/// higher version does not say which side the guests have used.
+fn refuse_two_histories(
+    reports: &[Vec<mds::RecoveryFacts>],
+    copy: Option<&OfferedCopy>,
+) -> Result<()> {
+    let firsts = reports.iter().filter_map(|parts| parts.first());
+    let disks: Vec<_> = firsts
+        .filter_map(|r| Some((r.identity.as_ref()?, freshness::from_message(r.seen.as_ref()))))
+        .collect();
+    let Some((first, newest)) = disks.iter().max_by_key(|(_, seen)| seen.lead) else {
+        return Ok(());
+    };
+    let mut same = vec![];
+    let mut others = vec![];
+    for (disk, seen) in &disks {
+        // A disk that has lost its version fits any history of its cluster.
+        let fits = seen.lead == 0 || seen.recovery() == newest.recovery();
+        let group = if fits && disk.cluster == first.cluster { &mut same } else { &mut others };
+        group.push(disk.id);
+    }
+    if !others.is_empty() {
+        return Err(CallError::TwoHistories(same, others));
+    }
+    let Some(copy) = copy else { return Ok(()) };
+    let is_earlier = copy.version.recoveries() < newest.recoveries();
+    let fits = newest.lead == 0 || is_earlier || copy.version.recovery() == newest.recovery();
+    match copy.from {
+        _ if fits && first.cluster[..] == copy.cluster => Ok(()),
+        0 => Err(CallError::ForeignCopy("the file".to_owned())),
+        id => Err(CallError::ForeignCopy(format!("chunkserver {id}"))),
     }
 }
 
@@ -369,7 +499,14 @@ fn read_copy(from: u32, bytes: &Bytes) -> Result<OfferedCopy> {
     let rows = read_pages(&copy.pages)?;
     let members = members_of(&Tx::new(&store_of(rows.clone())?))?;
     let version = freshness::from_message(Some(&copy.version));
-    Ok(OfferedCopy { from, version, taken_unix_ms: copy.taken_unix_ms, rows, members })
+    Ok(OfferedCopy {
+        from,
+        cluster: copy.cluster,
+        version,
+        taken_unix_ms: copy.taken_unix_ms,
+        rows,
+        members,
+    })
 }
 
 /// The addresses of the chunkservers that are not out.
@@ -404,6 +541,10 @@ fn build(
     let mut tx = Tx::new(&store);
     let RecoveryFindings { changes, unknown } =
         metadata::reconcile(&mut tx, &facts, recoveries, accept_errors, now_unix_ms)?;
+    // The copy may be older than the last recovery.
+    for part in reports.iter().flatten() {
+        adopt(&mut tx, &freshness::from_message(part.seen.as_ref()));
+    }
     store.write(tx.into_batch(), Durability::Deferred).map_err(RowError::from)?;
     let tx = Tx::new(&store);
     let result = mds::RecoveryResult {

@@ -3,8 +3,10 @@
 //!
 //! - [`copies`]: chunkservers and operators keep copies of the metadata.
 //! - [`metadata`]: such a copy replaces metadata that is lost or outdated.
+//! - [`probe`]: what an operator calls lost must not run.
 //! - [`salvage`]: a copyset that has lost its majority goes on from one replica.
 
 pub(crate) mod copies;
 pub(crate) mod metadata;
+pub(crate) mod probe;
 pub(crate) mod salvage;

@@ -2,6 +2,7 @@
 //!
 //! Invariant: survivors are chosen only from heartbeats that arrived after the call began.
 
+use super::probe;
 use crate::call::error::{CallError, Result};
 use crate::call::names;
 use crate::core::Core;
@@ -60,6 +61,9 @@ impl Salvages {
                 is_news = true;
             }
         }
+        if is_news {
+            self.refuse_alive(&named, &running).await?;
+        }
         let mut logs = self.logs.all();
         logs.retain(|id, _| running.contains(id) && self.live.is_up(*id));
         let reports = ReplicaReports { logs, failed: self.scenes.failed_replicas()? };
@@ -75,6 +79,21 @@ impl Salvages {
             self.go_back(SalvageCommand::DeclareLost { chunkservers, dead }).await?;
         }
         Ok(mds::DeclareLostReply { remains_on: remains_on.into_iter().collect(), ..reply })
+    }
+
+    /// Refuses chunkservers that run without reporting here. Their successors may have their
+    /// addresses.
+    async fn refuse_alive(
+        &self,
+        named: &BTreeSet<ChunkserverId>,
+        running: &BTreeSet<ChunkserverId>,
+    ) -> Result<()> {
+        let rows = self.core.rows::<ChunkserverRow>()?;
+        let addrs_of = |ids: &BTreeSet<ChunkserverId>| -> BTreeSet<String> {
+            rows.iter().filter(|(id, _)| ids.contains(id)).map(|(_, r)| r.addr.clone()).collect()
+        };
+        let silent = addrs_of(named).difference(&addrs_of(running)).cloned().collect();
+        probe::first_alive(silent).await.map_or(Ok(()), |addr| Err(CallError::StillRuns(addr)))
     }
 
     /// Waits until each chunkserver has either sent a new heartbeat or counts as down.

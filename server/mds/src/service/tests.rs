@@ -164,6 +164,7 @@ async fn of_two_attaches_at_once_only_one_is_granted() {
 /// hold it.
 #[tokio::test(start_paused = true)]
 async fn two_recoveries_from_one_copy_issue_no_number_twice() {
+    ogee_test_network::use_memory_network();
     let recover = async |seen| {
         let mut bench = Bench::with_pool(1);
         bench.create("a", GIB).expect("create");

@@ -10,6 +10,7 @@ mod nodes;
 mod outdated;
 mod quiesce;
 mod rebuild;
+mod rivals;
 mod service;
 mod service_tasks;
 mod taking;

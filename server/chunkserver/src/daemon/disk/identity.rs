@@ -12,7 +12,7 @@ use super::older_copy::HighWaterMark;
 use super::superblock::Superblock;
 use crate::daemon::config::ChunkserverConfig;
 use crate::daemon::error::{Cause, DaemonError, DaemonErrorKind, DaemonErrorReason, Result};
-use crate::daemon::mds_channel::MdsChannel;
+use crate::daemon::mds_channel::{MdsChannel, is_foreign};
 use bytes::Bytes;
 use ogee_common::id::ChunkserverId;
 use ogee_common::rng;
@@ -333,9 +333,9 @@ impl Identity {
     }
 
     /// Called when the MDS knows this process. Registers again if its verdict never arrived.
-    pub(crate) async fn is_known(&self) {
+    pub(crate) async fn is_known(&self, seen: Option<mds::MetadataVersion>) {
         if !self.is_seen.load(Ordering::Relaxed) {
-            self.register_again().await;
+            self.register_again(seen).await;
         }
     }
 
@@ -363,8 +363,9 @@ impl Identity {
     }
 
     /// Repeats the registration, for a process that started or moved while the MDS was unreachable.
-    pub(crate) async fn register_again(&self) {
-        match self.registration.ask(self.request()).await {
+    /// `seen` is the newest metadata version on the disk.
+    pub(crate) async fn register_again(&self, seen: Option<mds::MetadataVersion>) {
+        match self.registration.ask(Request { seen, ..self.request() }).await {
             Ok(RegistrationReply::Granted(grant)) if grant.older_than > 0 => {
                 // The stale replicas are already serving. Quarantine them and exit.
                 let why = match self.high_water_mark.quarantine(grant.older_than, &[]) {
@@ -382,6 +383,7 @@ impl Identity {
             Ok(RegistrationReply::Held(holder)) => self.lose(holder),
             Ok(RegistrationReply::Lost) => self.declared_lost(),
             Ok(RegistrationReply::Wait) => {}
+            Err(status) if is_foreign(&status) => self.end(self.registration.refused(&status)),
             Err(status) => tracing::warn!(%status, "register again with the MDS"),
         }
     }

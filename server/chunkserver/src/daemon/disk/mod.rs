@@ -10,3 +10,4 @@ pub(super) mod identity;
 pub(super) mod older_copy;
 pub(super) mod replica_tables;
 pub(super) mod superblock;
+pub(super) mod used;

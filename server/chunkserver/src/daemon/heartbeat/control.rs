@@ -131,10 +131,10 @@ impl Control {
             return Ok(());
         }
         if reply.register {
-            self.identity.register_again().await;
+            self.identity.register_again(self.witness.seen()).await;
             return Ok(());
         }
-        self.identity.is_known().await;
+        self.identity.is_known(self.witness.seen()).await;
         if !reply.peers.is_empty() {
             self.addresses.replace(&reply.peers, reply.peers_digest);
         }

@@ -259,6 +259,7 @@ fn version_rows(l: &mut Lines) {
     l.row(&(), &OutdatedRow { chunkserver: ChunkserverId(4), seen: seen(), since_unix_ms: 1000 });
     l.row(&(CopysetId(1), ReplicaId(300)), &RetiredRow { chunkserver: ChunkserverId(4) });
     l.row(&(77, 1), &StagedRow { page: vec![1, 2, 3] });
+    l.row(&77, &RecoveryRow::Rival);
 }
 
 fn service_task_rows(l: &mut Lines) {
@@ -552,7 +553,7 @@ fn backup_commands() -> [Command; 2] {
     [create, Command::CompleteBackup { layer: LayerId(9), salvages: 0 }]
 }
 
-fn version_commands() -> [Command; 5] {
+fn version_commands() -> [Command; 6] {
     let chunkserver = ChunkserverId(4);
     let copyset = CopysetId(1);
     let replica = ReplicaId(300);
@@ -568,6 +569,7 @@ fn version_commands() -> [Command; 5] {
             tag: [8; 16],
             revision: 300,
         }),
+        Command::Recovery(RecoveryCommand::NoteRival { id: 77, tag: [8; 16] }),
     ]
 }
 

@@ -1,0 +1,60 @@
+"""Follows docs/guide/lost-hosts.md: two hosts of three burn, and later all lose their systems."""
+
+import shutil
+
+from harness.commands import run
+from harness.waiting import say, wait_for
+from installed import InstalledHost, add, three_hosts
+from scenario import scenario
+
+
+def two_hosts_burn(lost, survivor):
+    survivor.ogee("verify volume data")
+    survivor.wait_for_copy()
+    for host in lost:
+        host.reinstall()
+        shutil.rmtree(host.data)
+        run(f"ip link set {host.name} down")
+    new_mds = f"setup {survivor.ip} --new-mds"
+    survivor.refuses(new_mds, "systemctl stop ogee-mds")
+    survivor.mds.stop()
+    survivor.refuses(new_mds, "mv -T /var/lib/ogee/mds /var/lib/ogee/mds.old")
+    run(f"cd {survivor.name}/var/lib/ogee; mv -T mds mds.old")
+    survivor.ogee(new_mds)
+    survivor.start_mds()
+    assert survivor.ogee("mds recover --without 1,2")["volumes"] == 1
+    survivor.ogee("cluster declare-lost 1 2")
+    for disk in (1, 2):
+        survivor.ogee(f"cluster rm {disk}")
+    for host in lost:
+        run(f"ip link set {host.name} up")
+    add(lost, to=survivor)
+    survivor.wait_for_health()
+
+
+def all_are_reinstalled(hosts):
+    first = hosts[0]
+    first.wait_for_copy()
+    for host in hosts:
+        host.reinstall()
+    first.ogee(f"{first.setup} --new-mds")
+    first.boot()
+    wait_for("the advice", lambda: "ogee mds recover" in first.attempt("status").stdout)
+    token = add(hosts[1:], to=first)
+    assert first.ogee("mds recover")["unknown"] == []
+    thief = InstalledHost(4)
+    assert "used already" in thief.attempt(f"{thief.setup} --token {token}").stderr
+    first.wait_for_health()
+
+
+def story():
+    one, two, three = hosts = three_hosts()
+    content = one.fill("data")
+    two_hosts_burn([one, two], survivor=three)
+    assert one.checksum("data") == content
+    say("went on from one host")
+    all_are_reinstalled(hosts)
+    assert two.checksum("data") == content
+
+
+scenario(story)
