@@ -95,6 +95,11 @@ impl Cluster {
         &self.0.mds
     }
 
+    /// The folder of this client's certificate; `None` without TLS.
+    pub fn tls_dir(&self) -> Option<&std::path::Path> {
+        self.0.config.network.tls_dir()
+    }
+
     /// Who this client is; `None` without TLS.
     pub fn principal(&self) -> Option<Principal> {
         match &self.0.config.network.certificate()?.holder {

@@ -12,7 +12,7 @@ from concurrent.futures import ThreadPoolExecutor
 
 from harness import Failure
 from harness.cli import binary, text
-from harness.cluster import Host, listed, use_tls
+from harness.cluster import Host, listed
 from harness.commands import run
 from harness.daemons import Daemon
 from harness.namespaces import SUBNET, on_host
@@ -50,7 +50,6 @@ class Ogee:
         home.mkdir()
         cleanup.callback(shutil.rmtree, home)
         self.hosts = [Host(number, 1, folder=home, logs=LOGS) for number in STORAGE_HOSTS]
-        use_tls(self.hosts)
         # The load generator outlives these certificates.
         cleanup.callback(os.environ.pop, "OGEE_TLS_DIR")
         for host in self.hosts:

@@ -57,6 +57,7 @@ def start(row, chroot, images):
     row.versions = chroot.version(package)
     clone(row.name, "amd64", images)
     serve = ["env", f"OGEE_MDS={mds()}", OGEE, "vhost-blk", "serve"]
+    serve += ["--tls-dir", f"{INSIDE}/cluster/tls/admin"]
     serve += ["--control", CONTROL, "--socket-mode", "660", "--socket-group", "libvirt-qemu"]
     libvirtd = ["libvirtd", "-f", f"{INSIDE}/libvirtd.conf", "-p", f"{INSIDE}/libvirtd.pid"]
     with volumes.served(row, chroot.run_dir, chroot.command(serve)), \

@@ -18,17 +18,26 @@ MDS_PORT, DISK_PORT, MDS_METRICS, DISK_METRICS = 7000, 7100, 9000, 9100
 
 
 def dev_up(folder, *options):
-    """Starts a cluster on loopback. The user's own OGEE_* variables do not reach it."""
+    """Starts a cluster with TLS on loopback. The user's own OGEE_* variables do not reach it."""
     for name in list(os.environ):
         if name.startswith("OGEE_") and name != "OGEE_BIN":
             del os.environ[name]
-    text(["dev", "up", "--dir", folder, "--timeout", TIMEOUT_SECONDS, *options])
+    text(["dev", "up", "--tls", "--dir", folder, "--timeout", TIMEOUT_SECONDS, *options])
     os.environ["OGEE_DIR"] = os.path.abspath(folder)
 
 
 def mds():
     """The addresses of the MDS nodes, with commas between them."""
     return os.environ.get("OGEE_MDS") or ",".join(ogee("dev status")["mds"])
+
+
+def certify(folder, member, name):
+    """Returns the folder `name` with a member's certificate. Makes what is missing."""
+    if not (folder / "ca").exists():
+        text(["tls", "authority", folder / "ca"])
+    if not (folder / name).exists():
+        text(["tls", "member", member, "--authority", folder / "ca", "--out", folder / name])
+    return str(folder / name)
 
 
 class Server:
@@ -41,6 +50,7 @@ class Server:
         self.data.mkdir()
         self.config = host.folder / f"{self.name}.toml"
         self.config.write_text(f'data_dir = "{self.data}"\n{settings}\n')
+        self.configure(f'tls.dir = "{host.tls}"')
 
     def configure(self, line):
         with self.config.open("a") as config:
@@ -61,6 +71,7 @@ class Host:
     """The servers in the namespace of `add_host(number)`.
 
     Each host has a chunkserver, `disk`. The first `mds_nodes` hosts also have an MDS node, `mds`.
+    They use TLS, with the authority in `folder`. This process becomes their admin.
     """
 
     def __init__(self, number, mds_nodes, folder=Path(), logs=Path()):
@@ -68,6 +79,8 @@ class Host:
         self.folder, self.logs = folder.absolute(), logs
         nodes = [f"{SUBNET}.{n + 1}:{MDS_PORT}" for n in range(mds_nodes)]
         os.environ["OGEE_MDS"] = ",".join(nodes)
+        os.environ["OGEE_TLS_DIR"] = certify(self.folder, "admin:ann", "client")
+        self.tls = certify(self.folder, f"storage:{self.name}", f"{self.name}-tls")
         self.disk = Server(self, "chunkserver", f"""listen = "{self.ip}:{DISK_PORT}"
             metrics = "{self.ip}:{DISK_METRICS}"
             zone = "{self.name}"
@@ -108,19 +121,3 @@ def listed(hosts):
         return up.keys() >= set(names) and [up[name] for name in names]
 
     return wait_for(f"the disks of {names}", poll)
-
-
-def use_tls(hosts):
-    """Gives hosts certificates of a new authority before their start, and makes us the admin."""
-    folder = hosts[0].folder
-
-    def certify(member, name):
-        text(["tls", "member", member, "--authority", folder / "ca", "--out", folder / name])
-        return str(folder / name)
-
-    text(["tls", "authority", folder / "ca"])
-    for host in hosts:
-        certificate = certify(f"storage:{host.name}", f"{host.name}-tls")
-        for server in host.servers:
-            server.configure(f'tls.dir = "{certificate}"')
-    os.environ["OGEE_TLS_DIR"] = certify("admin:ann", "client")

@@ -79,7 +79,7 @@ class Alerts:
         # Before its first scrape, Prometheus rightly misses the MDS leader.
         wait_for("scrapes", lambda: len(query("up == 1")) == len(targets)
                  and query("ogee:days_until_full") and "NoMdsLeader" not in names(query("ALERTS")))
-        # This cluster has no certificates. The unit tests of the rules cover their alert.
+        # No certificate expires here. The unit tests of the rules cover that alert.
         self.unseen = set(re.findall(r"alert: Ogee(\w+)", rules)) - {"CertificateExpiring"}
         # They cover these too. The tests rot.rs and jobs.rs make real daemons raise the metrics.
         self.unseen -= {"ReadsFail", "RepairWaits", "JobFailing"}

@@ -17,7 +17,7 @@ from pathlib import Path
 
 from harness import KIB, MIB, ROOT
 from harness.cli import ogee, text
-from harness.cluster import listed, use_tls
+from harness.cluster import listed
 from harness.commands import run
 from harness.daemons import begin_faults
 from harness.waiting import say, wait_for
@@ -43,7 +43,6 @@ class Cluster:
         run(f"umask 077; echo {'0123456789abcdef' * 4} >backup.key")
         self.hosts = [LanHost(number, 3, reserve=30 * MIB) for number in (1, 2, 3)]
         self.servers = [server for host in self.hosts for server in host.servers]
-        use_tls(self.hosts)
 
     def start(self):
         def all_serve():

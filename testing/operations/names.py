@@ -5,7 +5,7 @@ import os
 from pathlib import Path
 
 from harness.cli import ogee, text
-from harness.cluster import listed, use_tls
+from harness.cluster import listed
 from harness.commands import run
 from harness.daemons import begin_faults
 from harness.waiting import say, wait_for
@@ -25,7 +25,6 @@ def story():
     for server in servers:
         server.config.write_text(server.config.read_text().replace("10.0.0.", "node"))
     os.environ["OGEE_MDS"] = os.environ["OGEE_MDS"].replace("10.0.0.", "node")
-    use_tls(hosts)
 
     begin_faults()
     Path("names").write_text("127.0.1.1 node1\n")

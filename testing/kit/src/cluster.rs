@@ -1,5 +1,6 @@
 //! A real Ogee cluster for one test, driven through the `ogee` command (see [`binary()`]).
 //! `ogee dev up` starts detached daemons in a scratch folder, where all other commands run too.
+//! The cluster has TLS, as users have it. Commands and clients act as its admin.
 //!
 //! Lifecycle: `start` -> commands, `kill`, `pause`, `resume`, `revive` -> `shut_down`, which checks
 //! the logs of every process that was started through the cluster. However the test ends, the logs
@@ -79,6 +80,14 @@ impl Cluster {
         Self::start_in(&[], binary()?, name, [chunkservers, mds], options)
     }
 
+    /// Like [`Cluster::start`], but without TLS. Say in a comment why the test needs that.
+    pub fn start_plain(name: &str, chunkservers: u32, mds: u32) -> Result<Self> {
+        let mut cluster = Self::unstarted(name, chunkservers, mds)?;
+        cluster.reserve_ports(false)?;
+        cluster.revive()?;
+        Ok(cluster)
+    }
+
     /// Starts a cluster of another `program`.
     pub fn start_of(program: &Path, name: &str, chunkservers: u32, mds: u32) -> Result<Self> {
         Self::start_in(&[], program.canonicalize()?, name, [chunkservers, mds], &[])
@@ -103,7 +112,7 @@ impl Cluster {
         mut prepare: impl FnMut(&Path) -> Result<()>,
     ) -> Result<Self> {
         let mut cluster = Self::unstarted(name, chunkservers, 1)?;
-        cluster.reserve_ports(options.contains(&"--tls"))?;
+        cluster.reserve_ports(true)?;
         for number in 1..=chunkservers {
             let data = cluster.path(&format!("cluster/cs-{number}/data"));
             std::fs::create_dir_all(&data)?;
@@ -178,7 +187,7 @@ impl Cluster {
         options: &[&str],
     ) -> Result<Self> {
         let mut cluster = Self::new(paths::scratch_folder()?, binary, name, [chunkservers, mds])?;
-        cluster.reserve_ports(options.contains(&"--tls"))?;
+        cluster.reserve_ports(true)?;
         cluster.up(options, environment)?;
         let expected = usize::try_from(chunkservers + mds).context("size of the cluster")?;
         ensure!(
@@ -452,13 +461,17 @@ impl Cluster {
 
     /// Connects a new client of the SDK.
     pub async fn connect(&self) -> Result<ogee_client::Cluster> {
-        let config = ClusterConfig {
+        Ok(ogee_client::Cluster::connect(self.client_config()?).await?)
+    }
+
+    /// The addresses and the certificate for a client of the SDK.
+    pub fn client_config(&self) -> Result<ClusterConfig> {
+        Ok(ClusterConfig {
             mds: self.mds(),
             network: self.discovery().network()?,
             description: self.name.clone(),
             ..ClusterConfig::default()
-        };
-        Ok(ogee_client::Cluster::connect(config).await?)
+        })
     }
 
     /// Finds this cluster, and its admin's certificate if it has TLS.
@@ -468,9 +481,12 @@ impl Cluster {
 
     /// The variables with which a program finds this cluster, as its admin.
     pub fn environment(&self) -> impl Iterator<Item = (&str, std::ffi::OsString)> {
+        [("OGEE_MDS", self.mds.clone().into())].into_iter().chain(self.tls_variable())
+    }
+
+    fn tls_variable(&self) -> Option<(&str, std::ffi::OsString)> {
         let tls = self.path("cluster/tls/admin");
-        let tls = tls.exists().then(|| ("OGEE_TLS_DIR", tls.into()));
-        [("OGEE_MDS", self.mds.clone().into())].into_iter().chain(tls)
+        tls.exists().then(|| ("OGEE_TLS_DIR", tls.into()))
     }
 
     /// Gives the certificate in a folder a life of `life`, of which `age` has passed.
@@ -558,9 +574,11 @@ impl Cluster {
         let mut command = tied(program.as_ref());
         command.args(arguments).stdin(Stdio::null()).current_dir(&self.folder);
         command.env("OGEE_DIR", self.data());
-        for variable in ["OGEE_MDS", "OGEE_REPO", "OGEE_REPO_CONFIG"] {
+        for variable in ["OGEE_MDS", "OGEE_REPO", "OGEE_REPO_CONFIG", "OGEE_TLS_DIR"] {
             command.env_remove(variable);
         }
+        // For commands that get their addresses from `--mds` or from a file.
+        command.envs(self.tls_variable());
         command
     }
 

@@ -3,6 +3,8 @@
 //! Invariants: a process runs in its network member's namespaces and dies with the thread that
 //! started it. A killed daemon restarts with the same data and address. A killed client restarts
 //! with a new number and history.
+//!
+//! This cluster has no TLS: its clocks jump by years, and no certificate is valid then.
 
 use super::network::Network;
 use super::replicas::check_offline;

@@ -17,7 +17,7 @@ use ogee_proto::net::{Network, TlsConfig};
 use ogee_test_support::wait::WATCHDOG;
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::process::Command;
 use std::time::Duration;
 
@@ -139,20 +139,14 @@ pub fn check_offline(mut ogee: Command, config: &Path) -> Result<u64> {
     report["used_blocks"].as_u64().context("used_blocks")
 }
 
-/// Compares all replicas.
+/// Compares all replicas. With TLS, that needs the certificate of a storage host. It must be in
+/// the folder `storage` beside the client's own, as in a dev cluster.
 ///
 /// # Errors
 /// Replicas differ, do not respond, or never reach the same applied index.
 pub async fn compare(cluster: &Cluster) -> Result<Compared> {
-    compare_over(&Network::default(), cluster).await
-}
-
-/// Like [`compare`], with the certificate of a storage host, which is in the folder `dir`.
-pub async fn compare_with_tls(cluster: &Cluster, dir: PathBuf) -> Result<Compared> {
-    compare_over(&Network::new(Some(&TlsConfig { dir }))?, cluster).await
-}
-
-async fn compare_over(network: &Network, cluster: &Cluster) -> Result<Compared> {
+    let tls = cluster.tls_dir().map(|own| TlsConfig { dir: own.with_file_name("storage") });
+    let network = &Network::new(tls.as_ref())?;
     let status = cluster.mds().cluster_status().await?;
     let identity: [u8; 16] =
         status.cluster.as_ref().try_into().context("the cluster's identity")?;

@@ -12,7 +12,7 @@ use ogee_vm_tests::vm::Vm;
 #[ignore = "needs QEMU"]
 fn killed_chunkservers_cost_a_verifying_guest_no_error() -> Result<()> {
     let image = Image::golden()?;
-    let mut cluster = Cluster::start_with("chunkserver-killed", 3, 1, &["--tls"])?;
+    let mut cluster = Cluster::start("chunkserver-killed", 3, 1)?;
     cluster.ok(&["image", "import", &image.raw.to_string_lossy(), "golden"])?;
     cluster.ok(&["clone", "golden", "vm1"])?;
     let backend = cluster.serve("vm1")?;

@@ -117,7 +117,7 @@ fn define(cluster: &Cluster, libvirt: &Libvirt) -> Result<()> {
 #[test]
 #[ignore = "needs QEMU, libvirt and root"]
 fn a_disk_moves_in_and_snapshots_of_its_domain_always_thaw_the_guest() -> Result<()> {
-    let cluster = Cluster::start_with(NAME, 3, 1, &["--tls"])?;
+    let cluster = Cluster::start(NAME, 3, 1)?;
     let libvirt = Libvirt::start_with(NAME, Some(&hook))?;
     let control = libvirt.folder().join("vhost-blk.control");
     let access = libvirt.socket_access();

@@ -4,6 +4,7 @@
 use anyhow::{Context, Result, ensure};
 use ogee_test_support::wait;
 use ogee_testkit::cluster::{Cluster, binary};
+use ogee_testkit::process::{run, tied};
 use ogee_testkit::vhost::{Readiness, VhostBackend};
 use ogee_vm_tests::image::{DATA_MARKER, Image};
 use ogee_vm_tests::libvirt::{DOMAIN, Libvirt};
@@ -32,7 +33,7 @@ impl Host<'_> {
             Readiness::ReadyLine,
             |command| {
                 command
-                    .env("OGEE_MDS", self.cluster.mds().join(","))
+                    .envs(self.cluster.environment())
                     .args(["vhost-blk", "serve", "--control"])
                     .arg(&control);
                 command
@@ -57,7 +58,14 @@ impl Host<'_> {
         let folder = self.libvirt.folder();
         let control = format!("--control={}/vhost-blk.control", folder.display());
         let mds = format!("--mds={}", self.cluster.mds().join(","));
-        let words = [&["vhost-blk", "plug", "--guest", "one", &control, &mds], arguments].concat();
+        // libvirt's user needs a copy of the certificate that it can read.
+        let mut copy = tied("sh");
+        copy.args(["-ec", r#"cp -rT "$0" tls; chmod -R a+rX tls"#]);
+        copy.arg(self.cluster.path("cluster/tls/admin")).current_dir(folder);
+        run(copy, "copy the certificate")?;
+        let tls = format!("--tls-dir={}/tls", folder.display());
+        let words =
+            [&["vhost-blk", "plug", "--guest", "one", &control, &mds, &tls], arguments].concat();
         self.libvirt.run_client(&folder.join("ogee"), &words)
     }
 

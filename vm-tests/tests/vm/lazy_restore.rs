@@ -76,7 +76,7 @@ fn a_guest_boots_from_a_lazy_restore() -> Result<()> {
     let sum = first.checksum("golden")?;
     first.shut_down()?;
 
-    let mut cluster = Cluster::start_with("lazy-restore-2", 3, 1, &["--tls"])?;
+    let mut cluster = Cluster::start("lazy-restore-2", 3, 1)?;
     let mds: Vec<String> = cluster.mds().iter().map(|addr| format!("{addr:?}")).collect();
     let text_of =
         format!("mds = [{}]\n[[repository]]\nname = \"main\"\nurl = \"{url}\"\n", mds.join(", "));

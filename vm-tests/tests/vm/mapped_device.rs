@@ -65,6 +65,10 @@ fn a_mapped_volume_outlives_its_server_and_its_supervisor_and_is_mapped_again_fr
 -> Result<()> {
     let mut guest = Guest(Uml::boot("mapped-device")?);
     let cluster = Cluster::start("mapped-device", 3, 1)?;
+    // The guest's own /tmp may hide the cluster's folder.
+    guest.0.run_ok("mkdir /run/host && mount --bind / /run/host")?;
+    let tls = cluster.path("cluster/tls/admin");
+    guest.0.run_ok(&format!("export OGEE_TLS_DIR=/run/host{}", tls.display()))?;
     guest.0.run_ok(&format!("export OGEE_MDS={}", cluster.mds().join(",")))?;
     let output = guest.refused("nbd map disk --mds 127.0.0.1:1", 1)?;
     ensure!(output.contains("modprobe nbd"), "{output}");

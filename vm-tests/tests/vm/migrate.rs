@@ -21,7 +21,7 @@ const INCOMING: [&str; 1] = ["--incoming"];
 
 pub(crate) fn cluster_with_guest(name: &str) -> Result<Cluster> {
     let image = Image::golden()?;
-    let cluster = Cluster::start_with(name, 3, 1, &["--tls"])?;
+    let cluster = Cluster::start(name, 3, 1)?;
     cluster.logs().expect("the volume was taken by another attach");
     cluster.logs().expect("the attach was ended by the MDS");
     cluster.logs().expect("a guest has started here and the volume is not attached");

@@ -15,7 +15,7 @@ use std::time::Duration;
 fn renewals_and_a_revocation_cost_a_verifying_guest_no_error() -> Result<()> {
     let renewals = std::env::var("OGEE_RENEWALS").map_or(Ok(4), |text| text.parse())?;
     let image = Image::golden()?;
-    let mut cluster = Cluster::start_with("renewal", 3, 3, &["--tls"])?;
+    let mut cluster = Cluster::start("renewal", 3, 3)?;
     cluster.ok(&["image", "import", &image.raw.to_string_lossy(), "vm1"])?;
     let own = cluster.join("host hv1")?;
     cluster.join("host hv2")?;

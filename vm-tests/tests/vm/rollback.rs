@@ -12,7 +12,7 @@ use ogee_vm_tests::vm::Vm;
 #[ignore = "needs QEMU"]
 fn a_wiped_boot_disk_boots_again_after_a_rollback() -> Result<()> {
     let image = Image::golden()?;
-    let mut cluster = Cluster::start_with("rollback", 3, 1, &["--tls"])?;
+    let mut cluster = Cluster::start("rollback", 3, 1)?;
     cluster.ok(&["image", "import", &image.raw.to_string_lossy(), "golden"])?;
     cluster.ok(&["clone", "golden", "vm1"])?;
     let backend = cluster.serve("vm1")?;

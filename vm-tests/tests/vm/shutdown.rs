@@ -15,7 +15,7 @@ fn start(name: &str, volumes: &[&str], impatient: &str) -> Result<(Uml, Cluster)
     let mut host = Uml::boot(name)?;
     host.modprobe("-a nbd dm-mod")?;
     host.start_systemd()?;
-    let cluster = Cluster::start_with(name, 3, 1, &["--tls"])?;
+    let cluster = Cluster::start(name, 3, 1)?;
     let certificate = cluster.join("host bare --all-volumes")?;
     for volume in volumes {
         cluster.ok(&["volume", "create", volume, "--size", "32M"])?;

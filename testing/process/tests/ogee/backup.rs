@@ -5,7 +5,7 @@
 
 use crate::support::{self, Cli, count_files, noise};
 use bytes::Bytes;
-use ogee_client::{BlockDevice, Cluster as Sdk, ClusterConfig, OpenMode, Volume};
+use ogee_client::{BlockDevice, OpenMode, Volume};
 use ogee_common::name::VolumeRef;
 use ogee_testkit::cluster::{Cluster, binary};
 use ogee_testkit::process::{run, tied, wait_gone};
@@ -24,9 +24,8 @@ const BLOCK: u64 = 256 << 10;
 const VOLUME: u64 = 96 << 20;
 
 /// Writes noise to a volume, at these ranges (offset, length).
-async fn write(mds: &str, volume: &str, ranges: impl IntoIterator<Item = (u64, usize)>) {
-    let config = ClusterConfig { mds: vec![mds.to_owned()], ..ClusterConfig::default() };
-    let cluster = Sdk::connect(config).await.expect("connected");
+async fn write(cluster: &Cluster, volume: &str, ranges: impl IntoIterator<Item = (u64, usize)>) {
+    let cluster = cluster.connect().await.expect("connected");
     let name = VolumeRef::parse(volume).expect("a name");
     let volume = Volume::open(&cluster, &name, OpenMode::ReadWrite { steal: false })
         .await
@@ -41,11 +40,11 @@ async fn write(mds: &str, volume: &str, ranges: impl IntoIterator<Item = (u64, u
 }
 
 /// Changes one page in a hundred of a volume; the number of blocks that they lie in.
-async fn change_pages(mds: &str, volume: &str) -> u64 {
+async fn change_pages(cluster: &Cluster, volume: &str) -> u64 {
     let mut rng = StdRng::seed_from_u64(77);
     let pages = VOLUME / 4096;
     let offsets: Vec<u64> = (0..pages / 100).map(|_| rng.random_range(0..pages) * 4096).collect();
-    write(mds, volume, offsets.iter().map(|offset| (*offset, 4096))).await;
+    write(cluster, volume, offsets.iter().map(|offset| (*offset, 4096))).await;
     offsets.iter().map(|offset| offset / BLOCK).collect::<BTreeSet<_>>().len() as u64
 }
 
@@ -84,7 +83,6 @@ fn volumes_are_backed_up_and_restored() {
     let url = cluster.repo_url();
     let repo = url.as_str();
     let blocks = cluster.path("repo/blocks");
-    let mds = &cluster.mds()[0];
     let mut image = noise(usize::try_from(VOLUME).expect("small"), 1);
     image[32 << 20..64 << 20].fill(0);
     std::fs::write(cluster.path("disk.raw"), &image).expect("written");
@@ -106,8 +104,8 @@ fn volumes_are_backed_up_and_restored() {
         "holes are not read: {one}"
     );
     let runtime = tokio::runtime::Runtime::new().expect("a runtime");
-    ten_clones(&cluster, |clone, ranges| runtime.block_on(write(mds, clone, ranges)));
-    let change = |volume| runtime.block_on(change_pages(mds, volume));
+    ten_clones(&cluster, |clone, ranges| runtime.block_on(write(&cluster, clone, ranges)));
+    let change = |volume| runtime.block_on(change_pages(&cluster, volume));
     let changed = change("golden");
     let before = count_bytes(&cluster.path("repo"));
     let two = cluster.answer(&["backup", "create", "golden", "--repo", repo]);

@@ -4,7 +4,7 @@
 //! One test, because a cluster takes seconds to start; its steps are functions. The requests are
 //! those of Curve's interface; no client of Curve takes part.
 
-use crate::support::{self, Cli, http};
+use crate::support::{Cli, http};
 use ogee_test_support::wait;
 use ogee_testkit::cluster::Cluster;
 use ogee_testkit::ports::Port;
@@ -70,7 +70,8 @@ impl Curve {
 #[test]
 #[ignore = "system test"]
 fn the_curve_api_answers_as_its_clients_expect() {
-    let cluster = support::start("curve_api", 1);
+    // It also covers the local TCP ports without tokens, which a cluster with TLS refuses.
+    let cluster = Cluster::start_plain("cli-curve_api", 3, 1).expect("a cluster");
     cluster.answer(&["backup", "init", "--repo", &cluster.repo_url()]);
     std::fs::write(cluster.path("disk.raw"), vec![7u8; 4 << 20]).expect("written");
     cluster.answer(&["image", "import", "disk.raw", "base", "--format", "raw"]);

@@ -32,6 +32,7 @@ fn make_image(path: &Path) {
 #[test]
 #[ignore = "system test"]
 fn every_command_works_on_a_real_cluster() {
+    // Without TLS, because that is what a bare `ogee dev up` gives its users.
     let mut cluster = Cluster::unstarted("cli-dev", 3, 1).expect("a folder");
     start(&mut cluster);
     let sum = import(&cluster);

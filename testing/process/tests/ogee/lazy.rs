@@ -77,15 +77,9 @@ impl Repository {
 
     /// Starts a cluster whose `snapclone.toml` calls this repository `main`.
     fn start_cluster(&self, name: &str) -> Cluster {
-        // One of the two kinds also covers the tickets of copy-ups.
-        let options: &[&str] = if self.s3.is_none() { &["--tls"] } else { &[] };
-        let cluster =
-            Cluster::start_with(&format!("cli-{name}"), 3, 1, options).expect("a cluster");
-        let mut config = format!("mds = {:?}\ntasks = 4\n", cluster.mds());
-        if !options.is_empty() {
-            config +=
-                &format!("tls.dir = {:?}\n", cluster.join("service backups").expect("joined"));
-        }
+        let cluster = Cluster::start(&format!("cli-{name}"), 3, 1).expect("a cluster");
+        let service = cluster.join("service backups").expect("joined");
+        let mut config = format!("mds = {:?}\ntasks = 4\ntls.dir = {service:?}\n", cluster.mds());
         config += &format!("[[repository]]\nname = 'main'\nurl = {:?}\n", self.url());
         if let Some((_, port)) = &self.s3 {
             config += &format!("endpoint = 'http://{}'\n", port.addr);

@@ -21,6 +21,7 @@ impl Node {
         let config = format!(
             "cluster = \"dev\"\ndata_dir = {data:?}\nlisten = {addr:?}\nbootstrap = true\npeers = [{{ addr = {known:?} }}]\n"
         );
+        let config = format!("{config}tls.dir = {:?}\n", cluster.path("cluster/tls/storage"));
         let file = cluster.path(&format!("{name}.toml"));
         std::fs::write(&file, config).expect("written");
         let process = cluster.spawn(&["mds", "--config", file.to_str().expect("text")]);

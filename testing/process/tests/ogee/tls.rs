@@ -127,7 +127,7 @@ fn hosts_join(cluster: &Cluster) {
 #[ignore = "system test"]
 fn a_tenant_reaches_only_its_own_by_command_task_and_token() {
     const TOKEN: &str = "0123456789abcdef0123456789abcdef";
-    let cluster = Cluster::start_with("tenants", 3, 1, &["--tls"]).expect("a cluster");
+    let cluster = Cluster::start("tenants", 3, 1).expect("a cluster");
     let admin = |line: &str| cluster.answer(&words(line));
     std::fs::write(cluster.path("image"), vec![7; 1 << 20]).expect("written");
     admin(&format!("backup init --repo {}", cluster.repo_url()));

@@ -159,7 +159,7 @@ fn first_chunkserver(cluster: &Cluster) -> Result<String> {
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "system test"]
 async fn every_request_of_every_role_needs_its_ticket() -> Result<()> {
-    let cluster = Cluster::start_with("tickets", 3, 1, &["--tls"])?;
+    let cluster = Cluster::start("tickets", 3, 1)?;
     run(
         &cluster,
         "tenant set own; volume create golden --size 8M; volume create foreign --size 8M",
@@ -218,7 +218,7 @@ async fn every_request_of_every_role_needs_its_ticket() -> Result<()> {
 #[tokio::test]
 #[ignore = "system test"]
 async fn volumes_share_a_connection_with_a_ticket_each() -> Result<()> {
-    let cluster = Cluster::start_with("shared-connection", 3, 1, &["--tls"])?;
+    let cluster = Cluster::start("shared-connection", 3, 1)?;
     let host = Member::join(&cluster, "host hv1 --all-volumes")?;
     // The clone's chunk lies in the same copyset, so both volumes talk to one leader.
     run(&cluster, "volume create a --size 8M; bench a --prefill --runtime 1; clone a b")?;
@@ -244,11 +244,13 @@ async fn volumes_share_a_connection_with_a_ticket_each() -> Result<()> {
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "system test"]
 async fn numbers_that_the_mds_never_gave_out_harm_no_later_snapshot() -> Result<()> {
-    for options in [&["--tls"][..], &[]] {
-        let cluster = Cluster::start_with("invented-numbers", 3, 1, options)?;
-        let host = match options {
-            [] => Member { network: Network::default(), client: cluster.connect().await? },
-            _ => Member::join(&cluster, "host hv1 --all-volumes")?,
+    // The numbers must be checked without TLS too.
+    for has_tls in [true, false] {
+        let start = if has_tls { Cluster::start } else { Cluster::start_plain };
+        let cluster = start("invented-numbers", 3, 1)?;
+        let host = match has_tls {
+            false => Member { network: Network::default(), client: cluster.connect().await? },
+            true => Member::join(&cluster, "host hv1 --all-volumes")?,
         };
         run(&cluster, "volume create v --size 8M")?;
         let first = host.open("v").await?;
@@ -323,7 +325,7 @@ async fn to_leader(
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "system test"]
 async fn an_old_ticket_changes_no_snapshot_and_ends_with_the_assignment() -> Result<()> {
-    let mut cluster = Cluster::start_with("old-tickets", 3, 1, &["--tls"])?;
+    let mut cluster = Cluster::start("old-tickets", 3, 1)?;
     let host = Member::join(&cluster, "host hv1")?;
     let mds = host.client.mds();
     // The second volume has no copyset yet that its snapshot could seal.
@@ -405,7 +407,7 @@ async fn an_old_ticket_changes_no_snapshot_and_ends_with_the_assignment() -> Res
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "system test"]
 async fn the_right_to_copy_up_ends_with_the_lazy_restore() -> Result<()> {
-    let cluster = Cluster::start_with("copy-up-tickets", 3, 1, &["--tls"])?;
+    let cluster = Cluster::start("copy-up-tickets", 3, 1)?;
     let host = Member::join(&cluster, "host hv1 --all-volumes")?;
     let admin = cluster.connect().await?;
     let digest = Bytes::from_static(&[1; 32]);
@@ -462,7 +464,7 @@ async fn the_right_to_copy_up_ends_with_the_lazy_restore() -> Result<()> {
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "system test"]
 async fn a_revoked_host_loses_its_connections_and_gets_no_new_ones() -> Result<()> {
-    let cluster = Cluster::start_with("revocation", 3, 3, &["--tls"])?;
+    let cluster = Cluster::start("revocation", 3, 3)?;
     let captured = Member::join(&cluster, "host hv2")?;
     run(&cluster, "volume create b --size 8M; volume assign b hv2")?;
     let grant = captured.grant("b").await?;
@@ -480,7 +482,7 @@ async fn a_revoked_host_loses_its_connections_and_gets_no_new_ones() -> Result<(
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "system test"]
 async fn a_cluster_warns_of_old_certificates_and_comes_back_after_their_end() -> Result<()> {
-    let mut cluster = Cluster::start_with("expired", 3, 3, &["--tls"])?;
+    let mut cluster = Cluster::start("expired", 3, 3)?;
     let dir = cluster.join("host hv1")?;
     run(&cluster, "volume create a --size 8M; volume assign a hv1")?;
     let aged = |days: u64| {

@@ -1,7 +1,7 @@
 //! Real chunkservers refuse a cancelled write that reaches them after a later one.
 
 use anyhow::{Result, ensure};
-use ogee_client::{BlockDevice, Cluster as Sdk, ClusterConfig, OpenMode, Volume};
+use ogee_client::{BlockDevice, Cluster as Sdk, OpenMode, Volume};
 use ogee_common::name::VolumeRef;
 use ogee_testkit::cluster::Cluster;
 use tokio::runtime::Builder;
@@ -17,7 +17,7 @@ fn a_cancelled_write_does_not_undo_a_later_one_of_another_thread() -> Result<()>
     // A runtime sends only while it runs, so the test decides which write arrives first.
     let slow = Builder::new_current_thread().enable_all().build()?;
     let fast = Builder::new_current_thread().enable_all().build()?;
-    let sdk = Sdk::connect_lazy(ClusterConfig { mds: cluster.mds(), ..ClusterConfig::default() })?;
+    let sdk = Sdk::connect_lazy(cluster.client_config()?)?;
     let mode = OpenMode::ReadWrite { steal: false };
     let disk = slow.block_on(Volume::open(&sdk, &VolumeRef::parse("disk")?, mode))?;
     slow.block_on(disk.write(0, filled(1).into()))?;

@@ -68,7 +68,7 @@ pub(super) fn no_tasks(cluster: &Cluster) -> Result<()> {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "system test"]
 async fn a_flattened_clone_outlives_its_parent() -> Result<()> {
-    let mut cluster = Cluster::start_with("flatten", 3, 1, &["--tls"])?;
+    let mut cluster = Cluster::start("flatten", 3, 1)?;
     let steps = SingleStep::enable(&mut cluster)?;
     cluster.ok(&["volume", "create", "golden", "--size", "128M"])?;
     let sdk = cluster.connect().await?;
@@ -139,7 +139,7 @@ async fn a_flattened_clone_outlives_its_parent() -> Result<()> {
     {
         ensure!(cluster.checksum(name)? == *sum, "{name} changed");
     }
-    let compared = replicas::compare_with_tls(&sdk, cluster.path("cluster/tls/storage")).await?;
+    let compared = replicas::compare(&sdk).await?;
     eprintln!("equal: {compared:?}");
     clone.detach().await?;
     for name in ["clone@empty", "clone@early", "clone@middle"] {

@@ -23,12 +23,12 @@ const SLOT_BYTES: u64 = 4096;
 const QUIESCED_ROUNDS: u32 = 25;
 const BYPASSED_ROUNDS: u32 = 3;
 
-async fn connect(addr: String) -> Result<Sdk> {
+async fn connect(cluster: &Cluster, addr: String) -> Result<Sdk> {
     let config = ClusterConfig {
         mds: vec![addr],
         is_behind_proxy: true,
         description: "group snapshot".to_owned(),
-        ..ClusterConfig::default()
+        ..cluster.client_config()?
     };
     Sdk::connect(config).await.context("connect")
 }
@@ -153,8 +153,8 @@ async fn a_group_snapshot_has_one_consistency_point_under_load() -> Result<()> {
         cluster.ok(&["volume", "create", name, "--size", &SIZE.to_string()])?;
     }
     let proxies = [Proxy::start(mds.clone()).await?, Proxy::start(mds.clone()).await?];
-    let of_data = connect(proxies[0].addr.clone()).await?;
-    let of_log = connect(proxies[1].addr.clone()).await?;
+    let of_data = connect(&cluster, proxies[0].addr.clone()).await?;
+    let of_log = connect(&cluster, proxies[1].addr.clone()).await?;
     let data = open(&of_data, "db/data", OpenMode::ReadWrite { steal: false }).await?;
     let log = open(&of_log, "db/log", OpenMode::ReadWrite { steal: false }).await?;
     let counted = Arc::new(AtomicU64::new(0));
@@ -189,7 +189,7 @@ async fn a_group_snapshot_has_one_consistency_point_under_load() -> Result<()> {
     for writer in writers {
         writer.await??;
     }
-    let reader = connect(mds).await?;
+    let reader = connect(&cluster, mds).await?;
     let mut between = 0;
     for name in &names {
         let seen = check(&reader, name).await?;

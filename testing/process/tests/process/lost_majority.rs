@@ -64,7 +64,7 @@ async fn a_survivor_that_lags_goes_on_and_the_lost_disks_stay_out() -> Result<()
     cluster.ok(&["clone", "golden@s", "clone"])?;
     let proxy = Proxy::start(cluster.mds().remove(0)).await?;
     let mds = vec![proxy.addr.clone()];
-    let config = ClusterConfig { mds, is_behind_proxy: true, ..ClusterConfig::default() };
+    let config = ClusterConfig { mds, is_behind_proxy: true, ..cluster.client_config()? };
     let cut_off = create(&cluster, &Sdk::connect(config).await?, "disk", 2).await?;
     ogee_torture::replicas::compare(&sdk).await?;
     ensure!(cluster.refused(&declare[..4])?.contains("is running"));

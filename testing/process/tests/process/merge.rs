@@ -14,7 +14,7 @@ const SIZE: u64 = 64 << 20;
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "system test"]
 async fn the_next_leader_continues_a_merge() -> Result<()> {
-    let mut cluster = Cluster::start_with("merge", 3, 1, &["--tls"])?;
+    let mut cluster = Cluster::start("merge", 3, 1)?;
     let steps = SingleStep::enable(&mut cluster)?;
     cluster.ok(&["volume", "create", "disk", "--size", "320M"])?;
     let sdk = cluster.connect().await?;
@@ -52,10 +52,7 @@ async fn the_next_leader_continues_a_merge() -> Result<()> {
     for (name, sum) in kept.iter().zip(&sums) {
         ensure!(cluster.checksum(name)? == *sum, "{name} changed");
     }
-    eprintln!(
-        "equal: {:?}",
-        replicas::compare_with_tls(&sdk, cluster.path("cluster/tls/storage")).await?
-    );
+    eprintln!("equal: {:?}", replicas::compare(&sdk).await?);
     disk.detach().await?;
     cluster.shut_down()
 }

@@ -249,10 +249,7 @@ fn sockets_of_systemd_are_served_and_stay() -> Result<()> {
         &socket,
         Readiness::ReadyLine,
         |command| {
-            command
-                .env("OGEE_MDS", cluster.mds().join(","))
-                .arg(script("with-listen-fds.py"))
-                .arg(&socket);
+            command.envs(cluster.environment()).arg(script("with-listen-fds.py")).arg(&socket);
             command.arg(binary().expect("the cluster runs it")).args(["nbd", "serve", "disk"]);
         },
     )?;

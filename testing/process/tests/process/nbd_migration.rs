@@ -59,7 +59,7 @@ impl Client {
 }
 
 fn cluster(name: &str) -> Result<Cluster> {
-    let cluster = Cluster::start_with(name, 3, 1, &["--tls"])?;
+    let cluster = Cluster::start(name, 3, 1)?;
     cluster.logs().expect("the volume was taken by another attach");
     cluster.logs().expect("the attach was ended by the MDS");
     cluster.ok(&["volume", "create", "vm", "--size", "16M"])?;

@@ -187,7 +187,7 @@ async fn contents(sdk: &Sdk, names: &[VolumeRef]) -> Result<Vec<u32>> {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "system test"]
 async fn all_metadata_is_lost_and_comes_back_from_the_chunkservers() -> Result<()> {
-    let mut cluster = Cluster::start_with("lost-metadata", 3, 1, &["--tls"])?;
+    let mut cluster = Cluster::start("lost-metadata", 3, 1)?;
     cluster.ok(&["volume", "create", "guest", "--size", "16M"])?;
     let sdk = cluster.connect().await?;
     let volume = cluster.attach("guest").await?;

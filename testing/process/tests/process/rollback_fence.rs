@@ -12,12 +12,12 @@ use ogee_testkit::proxy::Proxy;
 
 const CHUNKS: u64 = 8;
 
-async fn open(mds: String) -> Result<Volume> {
+async fn open(cluster: &Cluster, mds: String) -> Result<Volume> {
     let config = ClusterConfig {
         mds: vec![mds],
         description: "rollback fence".to_owned(),
         is_behind_proxy: true,
-        ..ClusterConfig::default()
+        ..cluster.client_config()?
     };
     let sdk = Sdk::connect(config).await?;
     Volume::open(&sdk, &VolumeRef::parse("disk")?, OpenMode::ReadWrite { steal: false })
@@ -42,7 +42,7 @@ async fn a_rollback_fences_a_client_that_cannot_reach_the_mds() -> Result<()> {
         &(CHUNKS * u64::from(CHUNK_BYTES)).to_string(),
     ])?;
     let proxy = Proxy::start(mds.clone()).await?;
-    let lost = open(proxy.addr.clone()).await?;
+    let lost = open(&cluster, proxy.addr.clone()).await?;
     let offset = |chunk: u64| chunk * u64::from(CHUNK_BYTES);
     // The first half of the chunks, so that the client has a fence in some copysets only.
     for chunk in 0..CHUNKS / 2 {
@@ -60,7 +60,7 @@ async fn a_rollback_fences_a_client_that_cannot_reach_the_mds() -> Result<()> {
         let late = wait::watched("a fenced write", lost.write(offset(chunk), block(4))).await;
         ensure!(late.is_err(), "chunk {chunk}: a write after the rollback succeeded");
     }
-    let now = open(mds).await?;
+    let now = open(&cluster, mds).await?;
     for chunk in 0..CHUNKS {
         let expected = u8::from(chunk < CHUNKS / 2);
         let found = now.read(offset(chunk), 4096).await?.to_vec();
@@ -83,7 +83,7 @@ async fn rm_and_detach_fence_a_client_that_cannot_reach_the_mds() -> Result<()> 
     cluster.ok(&["volume", "create", "disk", "--size", "128M"])?;
     for (byte, deletes) in [(1, true), (2, false)] {
         let proxy = Proxy::start(cluster.mds().remove(0)).await?;
-        let lost = open(proxy.addr.clone()).await?;
+        let lost = open(&cluster, proxy.addr.clone()).await?;
         lost.write(0, block(9)).await?;
         if deletes {
             proxy.set_paused(true);

@@ -12,7 +12,7 @@ use std::io::{Read, Seek, SeekFrom, Write};
 use std::task::Waker;
 
 fn connect(cluster: &Cluster) -> Result<Client> {
-    Ok(Client::connect(&Config::new().mds(cluster.mds().join(",")))?)
+    Ok(Client::connect(&Config::new().dev_dir(cluster.path("cluster")))?)
 }
 
 /// Runs a script in the cluster's folder. `$SDK` has the sources, and `$BUILT` what cargo has made.
@@ -34,8 +34,8 @@ fn shell(cluster: &Cluster, script: &str) -> Result<String> {
     Ok(String::from_utf8(output.stdout)?)
 }
 
-/// A cluster in whose folder both libraries are installed, and the C programs are compiled.
-fn with_libraries(name: &str) -> Result<Cluster> {
+/// Installs both libraries in the cluster's folder, and compiles the C programs.
+fn with_libraries(cluster: Cluster) -> Result<Cluster> {
     const INSTALL: &str = r#"
         "$SDK/c/install.sh" "$BUILT/libogee.so" "$PWD/usr"
         cp -r "$SDK/python/ogee" usr/
@@ -45,7 +45,6 @@ fn with_libraries(name: &str) -> Result<Cluster> {
             cc -o "${name#*/}" "$SDK/c/$name.c" $flags
         done
         cc -shared -fPIC -o plugin.so "$SDK/c/examples/nbdkit.c" $flags"#;
-    let cluster = Cluster::start(name, 3, 1)?;
     shell(&cluster, INSTALL)?;
     Ok(cluster)
 }
@@ -61,7 +60,7 @@ fn in_each_language(example: &str) -> [String; 3] {
 #[test]
 #[ignore = "system test"]
 fn incremental_copies_in_each_language_are_equal_with_a_killed_chunkserver() -> Result<()> {
-    let cluster = with_libraries("sdk-backup")?;
+    let cluster = with_libraries(Cluster::start("sdk-backup", 3, 1)?)?;
     for program in in_each_language("first") {
         assert_eq!(shell(&cluster, &program)?, "4096 bytes changed at 8192\n");
     }
@@ -128,7 +127,8 @@ fn c_callers_are_clean_under_valgrind() -> Result<()> {
         if grep == said >&2; then exit 1; fi
         ./iops disk 1000
         "$BUILT/examples/iops" disk 1000"#;
-    let cluster = with_libraries("sdk-c")?;
+    // Under Valgrind, the first call is close to its deadline even without a TLS handshake.
+    let cluster = with_libraries(Cluster::start_plain("sdk-c", 3, 1)?)?;
     cluster.ok(&["volume", "create", "disk", "--size", "1M"])?;
     shell(&cluster, RUN)?;
     cluster.shut_down()
@@ -137,7 +137,7 @@ fn c_callers_are_clean_under_valgrind() -> Result<()> {
 #[test]
 #[ignore = "system test"]
 fn python_copes_with_forks_signals_and_any_buffer() -> Result<()> {
-    let cluster = with_libraries("sdk-python")?;
+    let cluster = with_libraries(Cluster::start("sdk-python", 3, 1)?)?;
     shell(&cluster, "python3 \"$SDK/python/tests/checks.py\"")?;
     cluster.shut_down()
 }

@@ -31,11 +31,8 @@ struct Writer {
 
 impl Writer {
     async fn start(cluster: &Cluster, name: &str) -> Result<Self> {
-        let config = ClusterConfig {
-            mds: cluster.mds(),
-            description: "the guest".to_owned(),
-            ..ClusterConfig::default()
-        };
+        let config =
+            ClusterConfig { description: "the guest".to_owned(), ..cluster.client_config()? };
         let sdk = Sdk::connect(config).await?;
         let volume =
             Volume::open(&sdk, &VolumeRef::parse(name)?, OpenMode::ReadWrite { steal: false })
@@ -283,9 +280,8 @@ fn attach_to_a_daemon(cluster: &Cluster, writer: &Writer, taken: &Taken) -> Resu
 async fn a_conditional_attach_can_be_repeated_but_never_follows_another_writer() -> Result<()> {
     let cluster = Cluster::start("taking-conditional", 3, 1)?;
     cluster.ok(&["volume", "create", "disk", "--size", "64M"])?;
-    let config = || ClusterConfig { mds: cluster.mds().to_vec(), ..ClusterConfig::default() };
-    let ours = Sdk::connect(config()).await?;
-    let theirs = Sdk::connect(config()).await?;
+    let ours = cluster.connect().await?;
+    let theirs = cluster.connect().await?;
     let name = VolumeRef::parse("disk")?;
     let after = |epoch| OpenMode::ReadWriteAfter { epoch, steal: true };
     let first = Volume::open(&theirs, &name, OpenMode::ReadWrite { steal: false }).await?;

@@ -318,7 +318,7 @@ fn under_load(
 fn every_request_is_completed_exactly_once_across_upgrades_without_a_reconnection() -> Result<()> {
     let upgrades = rounds("OGEE_VHOST_UPGRADES", 20);
     let mut rng = SmallRng::seed_from_u64(0x0_6ef);
-    let mut cluster = Cluster::start_with("vhost-upgraded-rings", 3, 1, &["--tls"])?;
+    let mut cluster = Cluster::start("vhost-upgraded-rings", 3, 1)?;
     cluster.ok(&["volume", "create", "disk", "--size", "1G"])?;
     let socket = cluster.folder().join("disk.sock");
     let guest = Guest::new();

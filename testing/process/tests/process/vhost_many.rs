@@ -379,7 +379,7 @@ fn hostile_lines(host: &HostDaemon<'_>) -> Result<()> {
 #[test]
 #[ignore = "system test"]
 fn many_volumes_in_one_daemon() -> Result<()> {
-    let cluster = Cluster::start_with("vhost-many", 3, 1, &["--tls"])?;
+    let cluster = Cluster::start("vhost-many", 3, 1)?;
     let names: Vec<String> = (0..VOLUMES).map(|number| format!("v{number}")).collect();
     let mut host = HostDaemon::new(&cluster, "vhost-many-daemon");
     ensure!(host.refused(&["ls"])?.0 == 3, "nobody is there");
@@ -844,7 +844,7 @@ fn a_waiting_guest_does_not_go_on_after_another_writer() -> Result<()> {
 #[test]
 #[ignore = "system test"]
 fn guests_go_on_when_their_daemon_is_restarted_after_a_recovery_of_the_metadata() -> Result<()> {
-    let mut cluster = Cluster::start_with("vhost-recovered", 3, 1, &["--tls"])?;
+    let mut cluster = Cluster::start("vhost-recovered", 3, 1)?;
     cluster.ok(&["volume", "create", "vm1", "--size", "64M"])?;
     let mut host = HostDaemon::new(&cluster, "vhost-recovered-before");
     let daemon = host.start()?;
@@ -935,7 +935,7 @@ fn thread_names(daemon: &VhostBackend) -> Result<Vec<String>> {
 #[test]
 #[ignore = "system test"]
 fn guests_share_threads_and_connections() -> Result<()> {
-    let cluster = Cluster::start_with("vhost-shared", 3, 1, &["--tls"])?;
+    let cluster = Cluster::start("vhost-shared", 3, 1)?;
     let mut host = HostDaemon::new(&cluster, "vhost-shared-daemon");
     let daemon = host.start()?;
     let threads_before = thread_names(&daemon)?.len();

@@ -80,9 +80,9 @@ struct Operator {
 }
 
 fn connect(cluster: &Cluster, description: &str) -> ClusterConfig {
-    let mds = cluster.mds();
+    let usual = cluster.client_config().expect("the cluster has its certificates");
     let description = description.to_owned();
-    ClusterConfig { mds, description, io_timeout: Some(WATCHDOG), ..ClusterConfig::default() }
+    ClusterConfig { description, io_timeout: Some(WATCHDOG), ..usual }
 }
 
 /// Runs a plan against a new cluster. An error includes the last steps.

@@ -108,8 +108,11 @@ impl Site {
     /// Cuts the power under load, and starts everything again. Returns the bytes that disks lost.
     async fn cut(&mut self, volume: Volume, round: u64) -> Result<u64> {
         let running = self.load.start(&volume, round);
-        let creating =
-            tokio::spawn(create_volumes(self.cluster.mds(), round, self.volumes.clone()));
+        let creating = tokio::spawn(create_volumes(
+            self.cluster.client_config()?,
+            round,
+            self.volumes.clone(),
+        ));
         self.load.goes_on(&running, 50).await?;
         // The other cuts may come before any checkpoint, so that a log is replayed twice.
         if round % 2 == 1 {
@@ -208,12 +211,11 @@ impl Drop for Site {
 
 /// Creates volumes until it is aborted, and records those that were acknowledged.
 async fn create_volumes(
-    mds: Vec<String>,
+    config: ClusterConfig,
     round: u64,
     created: Arc<Mutex<Vec<String>>>,
 ) -> Result<std::convert::Infallible> {
-    let client =
-        ogee_client::Cluster::connect(ClusterConfig { mds, ..ClusterConfig::default() }).await?;
+    let client = ogee_client::Cluster::connect(config).await?;
     loop {
         let path = format!("round-{round}-{}", created.lock().len());
         let request =
