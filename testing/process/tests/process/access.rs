@@ -263,7 +263,7 @@ async fn numbers_that_the_mds_never_gave_out_harm_no_later_snapshot() -> Result<
         let guest = cluster.attach("v").await?;
         guest.write(0, vec![2; 4096].into()).await?;
         run(&cluster, "snapshot create v@s")?;
-        assert_eq!(cluster.checksum("v@s")?, cluster.checksum("v")?, "{options:?}");
+        assert_eq!(cluster.checksum("v@s")?, cluster.checksum("v")?, "TLS: {has_tls}");
         // What the MDS does give out is good.
         run(&cluster, "volume resize v --size 32M")?;
         guest.resized().wait_for(|size| *size == 32 << 20).await?;
@@ -283,7 +283,7 @@ async fn numbers_that_the_mds_never_gave_out_harm_no_later_snapshot() -> Result<
             (Opcode::Write, grant, 2),
         ] {
             let status = send(&link, opcode, &grant, (NO_COPYSET, Term(1)), chunk).await?;
-            assert_eq!(status, Status::NoTicket, "{options:?} {opcode:?} {grant:?}");
+            assert_eq!(status, Status::NoTicket, "TLS: {has_tls} {opcode:?} {grant:?}");
         }
         cluster.shut_down()?;
     }
