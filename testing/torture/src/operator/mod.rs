@@ -6,11 +6,13 @@
 //! | `model` | the expected volumes, snapshots and backups, page by page |
 //! | `client` | a client that keeps a volume attached and writes continuously |
 //! | `steps` | the commands and their expected results |
+//! | `borders` | two pools and two tenants, and what must not cross between them |
 //!
 //! Invariants: the seed determines all random choices. A refused command changes nothing and
 //! disturbs no client. A command whose reply is lost takes full effect or none. Writes in flight
 //! during a snapshot are tested by [`crate::run`]; here they go to a page that is not compared.
 
+mod borders;
 mod client;
 mod model;
 mod steps;
@@ -79,16 +81,17 @@ struct Operator {
     report: Report,
 }
 
-fn connect(cluster: &Cluster, description: &str) -> ClusterConfig {
-    let usual = cluster.client_config().expect("the cluster has its certificates");
+fn connect(cluster: &Cluster, description: &str) -> Result<ClusterConfig> {
     let description = description.to_owned();
-    ClusterConfig { description, io_timeout: Some(WATCHDOG), ..usual }
+    Ok(ClusterConfig { description, io_timeout: Some(WATCHDOG), ..cluster.client_config()? })
 }
 
 /// Runs a plan against a new cluster. An error includes the last steps.
 pub async fn run(plan: Plan) -> Result<Report> {
-    let cluster = Cluster::start(&format!("operator-{}", plan.seed), CHUNKSERVERS, MDS)?;
-    let sdk = Sdk::connect(connect(&cluster, "comparison")).await?;
+    let name = format!("operator-{}", plan.seed);
+    let mut cluster = Cluster::start(&name, CHUNKSERVERS, MDS)?;
+    let _scratch_disk = borders::set_up(&mut cluster)?;
+    let sdk = Sdk::connect(connect(&cluster, "comparison")?).await?;
     let mut operator = Operator {
         cluster,
         sdk,
@@ -167,8 +170,8 @@ impl Operator {
         self.history.push(format!("ogee {}: {} {line}", arguments.join(" "), done.code));
         let done = match done.code {
             0 => (Some(true), serde_json::from_str(&done.stdout).context("an answer")?),
-            // Usage, not found, conflict: refused.
-            2..=4 => (Some(false), Value::Null),
+            // Usage, not found, conflict, over a quota, denied: refused.
+            2..=4 | 6 | 10 => (Some(false), Value::Null),
             // Unavailable: expected only while a daemon is dead or has just restarted.
             5 => (None, Value::Null),
             code => bail!("ogee {} ended with {code}: {}", arguments.join(" "), done.stderr),
@@ -209,6 +212,6 @@ impl Operator {
             client.goes_on().await?;
         }
         self.report.pages += self.model.compare(&self.sdk, &self.clients).await?;
-        Ok(())
+        self.check_borders().await
     }
 }

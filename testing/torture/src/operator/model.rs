@@ -25,6 +25,8 @@ pub(super) fn page_bytes(number: u32) -> Bytes {
 /// What a disk holds.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub(super) struct Content {
+    /// Snapshots, clones and rollbacks never leave it.
+    pub(super) pool: &'static str,
     pub(super) size_bytes: u64,
     pub(super) pages: BTreeMap<u32, u32>,
 }

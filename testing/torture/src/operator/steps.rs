@@ -1,5 +1,6 @@
 //! The operator's commands and their expected results.
 
+use super::borders::{POOLS, TENANTS, tenant_of};
 use super::client::Client;
 use super::model::{Content, Model, NOISE, PAGE, page_bytes};
 use super::{InjectedBug, Operator, connect};
@@ -7,6 +8,7 @@ use anyhow::{Context, Result, ensure};
 use ogee_client::{BlockDevice, OpenMode, Volume};
 use ogee_common::name::VolumeRef;
 use ogee_proto::mds::StatVolumeRequest;
+use ogee_test_support::wait;
 use rand::Rng;
 use rand::seq::IndexedRandom;
 use serde_json::Value;
@@ -14,7 +16,7 @@ use serde_json::Value;
 /// Above this many volumes, the operator only deletes.
 const VOLUMES_MAX: usize = 5;
 const SNAPSHOTS_MAX: usize = 3;
-const NAMES: [&str; 9] = ["a", "b", "c", "d", "web/a", "web/b", "web/db/a", "vm1", "vm2"];
+const NAMES: [&str; 9] = ["a", "b", "shop/a", "shop/b", "web/a", "web/b", "web/db/a", "vm1", "vm2"];
 /// Replies are rarely lost. So for every so many commands, the operator acts as if one was.
 const LOSE_REPLY_EVERY: u32 = 60;
 const MIB: u64 = 1 << 20;
@@ -28,6 +30,11 @@ enum ExpectedResult {
 
 fn expected(done: bool) -> ExpectedResult {
     if done { ExpectedResult::Done } else { ExpectedResult::Refused }
+}
+
+/// The option that runs a command as the operator of the path's tenant, if it has one.
+fn as_owner(path: &str) -> String {
+    tenant_of(path).map(|tenant| format!(" --tls-dir {tenant}")).unwrap_or_default()
 }
 
 fn words(text: &str) -> Vec<String> {
@@ -44,7 +51,7 @@ impl Operator {
                 self.remove_snapshot().await
             };
         }
-        match self.rng.random_range(0..100) {
+        match self.rng.random_range(0..108) {
             _ if self.model.volumes.is_empty() => self.create().await,
             0..=5 => self.create().await,
             _ if self.model.outliving().len() > 2 * SNAPSHOTS_MAX => self.use_outliving().await,
@@ -66,12 +73,59 @@ impl Operator {
             90..=91 => self.set_limits().await,
             92..=93 => self.back_up().await,
             94..=97 => self.undo().await,
+            98..=103 => self.intrude().await,
+            104..=105 => self.exceed_quota().await,
             _ => self.restore().await,
         }
     }
 
     fn name(&mut self) -> String {
         NAMES.choose(&mut self.rng).copied().unwrap_or("a").to_owned()
+    }
+
+    fn pool(&mut self) -> &'static str {
+        POOLS[usize::from(self.rng.random_bool(0.3))]
+    }
+
+    /// A tenant's operator tries a command on a volume that is not the tenant's.
+    async fn intrude(&mut self) -> Result<()> {
+        let path = self.volume();
+        let name = self.snapshot_of(&path);
+        let tenant = TENANTS[usize::from(tenant_of(&path) == Some(TENANTS[0]))];
+        let volume = self.by_id_or_name(&path).await?;
+        let attempts = [
+            format!("volume rm {volume} --force"),
+            format!("volume rename {volume} {tenant}/stolen"),
+            format!("clone {volume} {tenant}/stolen"),
+            format!("snapshot create {volume}@stolen"),
+            format!("snapshot rm {volume}@{name}"),
+            format!("rollback {volume}@{name} --detach"),
+            format!("checksum {volume}"),
+        ];
+        let attempt = attempts.choose(&mut self.rng).context("a command")?;
+        let text = format!("{attempt} --tls-dir {tenant}");
+        self.command("intrusion", &text, ExpectedResult::Refused, |_| ()).await?;
+        self.check_view_of(tenant)
+    }
+
+    /// A tenant at its quota gets no volume in any pool, and the others do not notice.
+    async fn exceed_quota(&mut self) -> Result<()> {
+        let tenant = TENANTS[self.rng.random_range(0..TENANTS.len())];
+        self.set_quota(tenant, "0")?;
+        let text = format!("volume create {tenant}/more --size 2M --pool {}", self.pool());
+        self.command("over quota", &text, ExpectedResult::Refused, |_| ()).await?;
+        let path = self.name();
+        if tenant_of(&path) != Some(tenant) {
+            self.create_at(&path).await?;
+        }
+        self.set_quota(tenant, "none")
+    }
+
+    fn set_quota(&mut self, tenant: &str, volumes: &str) -> Result<()> {
+        let arguments = words(&format!("tenant set {tenant} --volumes {volumes} --json"));
+        let done = wait::for_value("an answer", || Ok(self.ogee(&arguments)?.0))?;
+        ensure!(done, "the quota of {tenant} was refused");
+        Ok(())
     }
 
     /// Picks a volume name, usually one that exists.
@@ -157,13 +211,17 @@ impl Operator {
 
     async fn create(&mut self) -> Result<()> {
         let path = self.name();
+        self.create_at(&path).await
+    }
+
+    async fn create_at(&mut self, path: &str) -> Result<()> {
         let mib = self.rng.random_range(2..=18);
-        let now = Content { size_bytes: mib * MIB, ..Content::default() };
-        let is_free = self.model.named(&path).is_none();
-        let effect = |model: &mut Model| model.add(&path, now.clone());
+        let now = Content { pool: self.pool(), size_bytes: mib * MIB, ..Content::default() };
+        let is_free = self.model.named(path).is_none();
+        let effect = |model: &mut Model| model.add(path, now.clone());
         self.command(
             "volume create",
-            &format!("volume create {path} --size {mib}M"),
+            &format!("volume create {path} --size {mib}M --pool {}{}", now.pool, as_owner(path)),
             expected(is_free),
             effect,
         )
@@ -178,7 +236,7 @@ impl Operator {
         let temporary = match self.clients.get(&number) {
             Some(_) => None,
             None => Some(
-                Client::attach(connect(&self.cluster, "a guest"), &path, false)
+                Client::attach(connect(&self.cluster, "a guest")?, &path, false)
                     .await
                     .with_context(|| format!("attach {path}"))?,
             ),
@@ -321,7 +379,12 @@ impl Operator {
         }
         let option = if takes { " --detach" } else { "" };
         let done = self
-            .command("rollback", &format!("rollback {path}@{name}{option}"), expected(can), effect)
+            .command(
+                "rollback",
+                &format!("rollback {path}@{name}{option}{}", as_owner(&path)),
+                expected(can),
+                effect,
+            )
             .await?;
         let mut is_done = done.is_some();
         if done == Some(Value::Null)
@@ -383,7 +446,9 @@ impl Operator {
     async fn rename(&mut self) -> Result<()> {
         let path = self.volume();
         let new_path = self.name();
-        let can = self.model.named(&path).is_some() && self.model.named(&new_path).is_none();
+        let stays = tenant_of(&path).is_none_or(|tenant| tenant_of(&new_path) == Some(tenant));
+        let can =
+            stays && self.model.named(&path).is_some() && self.model.named(&new_path).is_none();
         let effect = |model: &mut Model| {
             if let Some(disk) = model.named(&path).and_then(|number| model.volumes.get_mut(&number))
             {
@@ -505,7 +570,7 @@ impl Operator {
         let steal = self.rng.random_bool(0.3);
         let Some(number) = self.model.named(&path) else { return Ok(()) };
         let is_attached = self.clients.contains_key(&number);
-        let attached = Client::attach(connect(&self.cluster, "a guest"), &path, steal).await;
+        let attached = Client::attach(connect(&self.cluster, "a guest")?, &path, steal).await;
         self.history.push(format!("attach {path}, steal {steal}: {:?}", attached.as_ref().err()));
         if is_attached && !steal {
             ensure!(attached.is_err(), "{path} has two clients");
@@ -540,7 +605,7 @@ impl Operator {
                 disk.now.size_bytes = size_bytes;
             }
         };
-        let text = format!("volume resize {path} --size {size_bytes}");
+        let text = format!("volume resize {path} --size {size_bytes}{}", as_owner(&path));
         let done = self.command("volume resize", &text, expected(number.is_some()), effect).await?;
         if let Some(client) =
             number.filter(|_| done.is_some()).and_then(|number| self.clients.get(&number))
@@ -634,7 +699,7 @@ impl Operator {
     async fn restore(&mut self) -> Result<()> {
         let backups: Vec<_> =
             self.model.backups.iter().map(|(id, content)| (id.clone(), content.clone())).collect();
-        let Some((backup, content)) = backups.choose(&mut self.rng).cloned() else {
+        let Some((backup, mut content)) = backups.choose(&mut self.rng).cloned() else {
             return self.back_up().await;
         };
         let replaces = self.rng.random_bool(0.4);
@@ -645,11 +710,13 @@ impl Operator {
         } else {
             old.is_none()
         };
-        let text = format!(
-            "restore {backup} {path} --repo {}{}",
-            self.repository(),
-            if replaces { " --replace" } else { "" }
-        );
+        // A backup may come back in any pool. A replacement inherits the pool.
+        content.pool = match old {
+            Some(number) => self.model.volumes[&number].now.pool,
+            None => self.pool(),
+        };
+        let option = if replaces { "--replace".into() } else { format!("--pool {}", content.pool) };
+        let text = format!("restore {backup} {path} --repo {} {option}", self.repository());
         let done = self.command("restore", &text, expected(can), |_| ()).await?;
         if !can {
             return Ok(());
