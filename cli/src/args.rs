@@ -72,7 +72,7 @@ pub(crate) enum Command {
         after_help = "Examples:\n  ogee status --mds 10.0.0.1:7000,10.0.0.2:7000\n  ogee status --exit-code || mail -s ogee admin@example.org"
     )]
     Status(cluster::StatusArgs),
-    /// The history of the cluster's health: when each problem began and ended
+    /// When each problem began and ended, and what the cluster deleted by itself
     #[command(after_help = "Examples:\n  ogee events\n  ogee events --after 120 --json")]
     Events(crate::events::EventsArgs),
     /// Why is this disk slow? Watch a volume's IO for a moment, and say where the time goes

@@ -163,7 +163,7 @@ fn headline(view: &StatusView) -> String {
 
 fn up(view: &StatusView) -> String {
     let up = format!("{} of {} up", view.counts.chunkservers_up, view.counts.chunkservers);
-    let problem = "FULL: no new data on their copysets (ogee cluster chunkservers)";
+    let problem = "FULL (ogee cluster chunkservers)";
     match view.counts.chunkservers_full {
         0 => up,
         n => format!("{up}, {n} {problem}"),

@@ -1,4 +1,4 @@
-//! `ogee events`: when each problem of `ogee status` began and ended.
+//! `ogee events`: when each problem of `ogee status` began and ended, and automatic deletions.
 
 use crate::output::{date, table};
 use crate::{Context, Result};
@@ -25,7 +25,7 @@ pub(crate) async fn run(context: &Context, args: EventsArgs) -> Result<()> {
             .column("TIME", |e| date(e.unix_ms))
             .column("HEALTH", |e| &e.health)
             .column("CHANGE", |e| e.change)
-            .column("PROBLEM", |e| &e.text)
+            .column("WHAT", |e| &e.text)
             .counted("event")
     })
 }

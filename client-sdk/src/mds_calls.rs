@@ -72,6 +72,8 @@ rpcs! {
     pub set_out(m::SetOutRequest) -> m::Empty;
     /// One page of the history of the cluster's health.
     pub list_events(m::ListEventsRequest) -> m::EventList;
+    /// Adds something that a task deletes by itself to that history.
+    pub record_deletion(m::Deletion) -> m::Empty;
     /// Reports each daemon's build, or finalises an upgrade. Idempotent.
     pub upgrade_cluster(m::UpgradeClusterRequest) -> m::ClusterVersions;
     /// Pauses or resumes rebalancing; rebuilds continue. Idempotent.

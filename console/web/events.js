@@ -1,4 +1,4 @@
-// When each problem began and ended, newest first.
+// When each problem began and ended, and what Ogee deleted by itself, newest first.
 
 import { usePoll } from "./api.js";
 import { Card, date, html, Live, Table, Tag } from "./ui.js";
@@ -15,6 +15,6 @@ export function Events() {
   return html`
     <${Live} polls=${[events]}><${Card} title="Events">
       ${rows.length === 0 ? html`<p class="empty">The cluster has had no problem.</p>`
-        : html`<${Table} head=${["Problem", "Change", "Time"]} rows=${rows} />`}
+        : html`<${Table} head=${["What", "Change", "Time"]} rows=${rows} />`}
     <//><//>`;
 }

@@ -98,7 +98,7 @@ groups:
         expr: max(ogee_mds_chunkservers_full) > 0
         labels: {severity: page}
         annotations:
-          summary: "{{ $value }} chunkservers are full: writes of new data wait"
+          summary: "{{ $value }} chunkservers are full: replicas fall behind, or writes wait"
           action: >-
             ogee cluster outage names the volumes. Add disks, or delete what nobody needs any more:
             ogee trash ls

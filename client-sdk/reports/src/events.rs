@@ -1,7 +1,7 @@
-//! When each problem of the cluster began and ended.
+//! When each problem of the cluster began and ended, and what Ogee deleted by itself.
 
 use ogee_client::{MdsCallError, MdsClient};
-use ogee_proto::mds as m;
+use ogee_proto::mds::{self as m, event::Change};
 use serde::Serialize;
 use utoipa::ToSchema;
 
@@ -9,10 +9,9 @@ use utoipa::ToSchema;
 pub struct EventView {
     pub id: u64,
     pub unix_ms: u64,
-    /// `began` or `ended`.
+    /// `began`, `ended` or `deleted`.
     pub change: &'static str,
-    #[schema(value_type = String)]
-    pub kind: m::ProblemKind,
+    pub kind: &'static str,
     #[schema(value_type = String)]
     pub severity: m::Severity,
     pub text: String,
@@ -24,16 +23,13 @@ pub struct EventView {
 impl From<m::Event> for EventView {
     fn from(event: m::Event) -> Self {
         let health = event.health();
-        let problem = event.problem.unwrap_or_default();
-        Self {
-            id: event.id,
-            unix_ms: event.unix_ms,
-            change: if event.ended { "ended" } else { "began" },
-            kind: problem.kind(),
-            severity: problem.severity(),
-            text: problem.text,
-            health,
-        }
+        let (change, kind, severity, text) = match event.change {
+            Some(Change::Began(p)) => ("began", p.kind().as_str(), p.severity(), p.text),
+            Some(Change::Ended(p)) => ("ended", p.kind().as_str(), p.severity(), p.text),
+            Some(Change::Deleted(d)) => ("deleted", d.kind().as_str(), m::Severity::Served, d.text),
+            None => ("unknown", "unknown", m::Severity::Unspecified, String::new()),
+        };
+        Self { id: event.id, unix_ms: event.unix_ms, change, kind, severity, text, health }
     }
 }
 

@@ -116,7 +116,7 @@ pub(super) struct EventQuery {
     after: Option<u64>,
 }
 
-/// Lists when problems began and ended, oldest first.
+/// Lists when problems began and ended, and automatic deletions, oldest first.
 #[utoipa::path(get, path = "/v1/cluster/events", tag = "cluster",
     params(EventQuery),
     responses((status = 200, description = "done", body = PageView<EventView>)))]

@@ -280,6 +280,11 @@ impl DataDir {
         })
     }
 
+    /// The bytes of released [`crate::Ballast`].
+    pub fn withheld_bytes(&self) -> u64 {
+        self.inner.withheld_bytes.load(Ordering::Relaxed)
+    }
+
     pub(crate) fn stat(&self) -> Result<StatVfs> {
         let root = &self.inner.root;
         rustix::fs::statvfs(root).map_err(|e| DiskError::new("stat file system", root, e.into()))

@@ -141,6 +141,22 @@ pub trait WalBypass: Send + Sync + 'static {
     fn read_back(&self, reference: Bytes) -> BoxFuture<'_, Option<Bytes>>;
 }
 
+/// Lets a follower refuse what its disk has no room for. An entry in the log must be applied, and
+/// one that waits for space would hold the log of all groups. The leader treats a refusal like a
+/// lost request, so any answer is safe.
+pub trait RoomCheck: Send + Sync + 'static {
+    /// Whether to append these commands, each with its index. The group has committed the log up to
+    /// `committed`.
+    fn takes_entries(
+        &self,
+        commands: &mut dyn Iterator<Item = (u64, &Bytes)>,
+        committed: u64,
+    ) -> bool;
+
+    /// Whether to begin the install of a Raft snapshot, or to go on with it.
+    fn takes_snapshot(&self) -> bool;
+}
+
 /// A replicated state machine. Calls are never cancelled unless the process exits.
 pub trait StateMachine: Send + Sync + 'static {
     /// The position of the last durable checkpoint. Called once, before anything else.
@@ -163,6 +179,11 @@ pub trait StateMachine: Send + Sync + 'static {
     /// covers at least the entries that are applied now. Returns `None` (the default) if that is
     /// not possible; apply then waits for the checkpoint.
     fn background_checkpoint(&self) -> Option<BoxFuture<'static, Result<Applied>>> {
+        None
+    }
+
+    /// With `None` (the default), a follower takes all that fits into its log. Called once.
+    fn room_check(&self) -> Option<Arc<dyn RoomCheck>> {
         None
     }
 

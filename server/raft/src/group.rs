@@ -254,6 +254,18 @@ impl RaftGroup {
         })
     }
 
+    /// Purges the log up to an index, so that a follower that lacks it gets a snapshot. Best
+    /// effort: repeat it until [`RaftGroup::purged_index`] shows the effect.
+    pub fn purge_log(&self, upto: u64) -> BoxFuture<'_, ()> {
+        Box::pin(async move {
+            let is_idle = self.0.checkpointing.try_lock().is_ok();
+            if is_idle && self.checkpoint().await.is_ok() {
+                // An error means that the replica has stopped.
+                let _ = self.0.raft.trigger().purge_log(upto).await;
+            }
+        })
+    }
+
     /// Transfers leadership to `to`. Does nothing unless this replica leads. It then refuses reads
     /// and proposals for the rest of the term, even if the transfer fails.
     pub fn transfer_leader(&self, to: ReplicaId) -> BoxFuture<'_, ()> {

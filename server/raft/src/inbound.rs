@@ -36,7 +36,7 @@ pub(crate) fn dispatch(
     let bypass = replica.bypass.as_deref();
     match opcode {
         Opcode::RaftAppend => match codec::decode_append(&head.message, &payload, bypass) {
-            Ok(request) if !request.entries.is_empty() && has_no_room(replica, payload.len()) => {
+            Ok(request) if has_no_room(replica, &request, payload.len()) => {
                 replica.heard(&request.vote);
                 responder.status(Status::NoSpace);
             }
@@ -51,6 +51,9 @@ pub(crate) fn dispatch(
         Opcode::RaftVote => vote(replica, &head.message, VoteKind::Binding, responder),
         Opcode::RaftPreVote => vote(replica, &head.message, VoteKind::Probe, responder),
         Opcode::RaftTransfer => transfer(replica, &head.message, responder),
+        Opcode::RaftSnapshot if replica.machine.room.refuses_snapshot() => {
+            responder.status(Status::NoSpace);
+        }
         Opcode::RaftSnapshot => match codec::SnapshotPart::decode(&head.message, payload) {
             Ok(part) => {
                 tokio::spawn(snapshot::receive(replica.clone(), part, responder));
@@ -75,9 +78,12 @@ fn answer<T, E>(responder: Responder, result: Result<T, E>, encode: fn(&T) -> By
     }
 }
 
-/// Whether the disk is full and the log must reserve its remaining space.
-fn has_no_room(replica: &Replica, bytes: usize) -> bool {
-    replica.wal.admit(bytes).is_err_and(|e| e.kind() == WalErrorKind::NoSpace)
+/// Whether the log or the state machine lacks the space for these entries.
+fn has_no_room(replica: &Replica, request: &AppendRequest, bytes: usize) -> bool {
+    let log_end = || replica.wal.group(replica.group).last.map_or(0, |last| last.index);
+    !request.entries.is_empty()
+        && (replica.wal.admit(bytes).is_err_and(|e| e.kind() == WalErrorKind::NoSpace)
+            || replica.machine.room.refuses(request, log_end))
 }
 
 fn append(replica: &Arc<Replica>, request: AppendRequest, responder: Responder) {

@@ -35,6 +35,7 @@ mod poll_once;
 mod process;
 mod propose;
 mod replica;
+mod room;
 mod snapshot;
 mod state;
 mod steady;

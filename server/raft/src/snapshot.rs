@@ -89,6 +89,8 @@ enum FetchError {
     Timeout,
     #[error("the sender no longer leads")]
     Deposed,
+    #[error("the disk is full")]
+    NoRoom,
 }
 
 fn failed(source: impl Into<Box<dyn std::error::Error + Send + Sync>>) -> StateMachineError {
@@ -101,6 +103,9 @@ impl SnapshotSource for ReplicaSource {
             return Err(failed(FetchError::TooLong(request.len())));
         }
         if let Some(own) = self.own.upgrade() {
+            if self.sender_term.is_some() && own.machine.room.refuses_snapshot() {
+                return Err(failed(FetchError::NoRoom));
+            }
             own.keep_in_step();
         }
         let live = self.links.acquire(self.process).await.map_err(failed)?;

@@ -203,15 +203,22 @@ async fn retain(job: &Job<'_>, task: &BackupTask, repo: &Repository, made: &Inde
         scheduled.iter().map(|i| (i.generation, i.snapshot_unix_ms)).collect();
     for index in keep.goes(&backups).into_iter().map(|i| &scheduled[i]).filter(|i| i.id != made.id)
     {
-        remove_old(job, repo, index).await?;
+        remove_old(job, repo, index, "its schedule keeps it no longer").await?;
     }
     gc_daily(job).await;
     Ok(())
 }
 
 /// Removes an expired backup. If a volume depends on it, a later retention pass retries.
-pub(super) async fn remove_old(job: &Job<'_>, repo: &Repository, index: &Index) -> Result<()> {
-    match remove_unless_needed(job, repo, index.backup_id()).await {
+pub(super) async fn remove_old(
+    job: &Job<'_>,
+    repo: &Repository,
+    index: &Index,
+    cause: &str,
+) -> Result<()> {
+    let Index { id, volume, snapshot, .. } = index;
+    let event = format!("backup {id} of {volume}@{snapshot} in {}: {cause}", job.repository);
+    match remove_unless_needed(job, repo, index.backup_id(), Some(event)).await {
         Ok(None) => {}
         Ok(Some(why)) => {
             tracing::warn!(target: "controlpath", task = job.lease.task(), backup = index.id, why, "a backup stays: something depends on it");

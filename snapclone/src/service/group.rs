@@ -106,7 +106,7 @@ pub(super) async fn undo(
         done = result(task, &all, &point).ok();
         if done.is_none() {
             for index in all.iter().filter(|index| index.snapshot == point) {
-                remove_old(job, &repo, index).await?;
+                remove_old(job, &repo, index, "the backup of its group was cancelled").await?;
             }
         }
     }
@@ -156,7 +156,7 @@ async fn retain(job: &Job<'_>, task: &GroupTask, repo: &Repository, all: &[Index
     let (of_group, parts): (Vec<&Index>, Vec<PointPart>) =
         all.iter().filter_map(|index| Some((index, part(index)?))).unzip();
     for index in keep.expired_parts(&parts).into_iter().map(|i| of_group[i]) {
-        remove_old(job, repo, index).await?;
+        remove_old(job, repo, index, "its schedule keeps it no longer").await?;
     }
     gc_daily(job).await;
     Ok(())

@@ -17,7 +17,7 @@ use crate::verify::verify;
 use ogee_common::clock;
 use ogee_common::failpoint;
 use ogee_proto::Work;
-use ogee_proto::mds::{GcTask, RemoveTask, VerifyTask};
+use ogee_proto::mds::{Deletion, DeletionKind, GcTask, RemoveTask, VerifyTask};
 use ring::digest::{SHA256, digest};
 use serde_json::{Value, json};
 use std::time::Duration;
@@ -71,18 +71,30 @@ pub(super) async fn release_pins(job: &Job<'_>) {
     }
 }
 
+/// Tells `ogee events` of a deletion. Where the task knows it in advance it calls this first, so
+/// that no crash hides the deletion.
+pub(super) async fn record_deletion(job: &Job<'_>, kind: DeletionKind, text: String) -> Result<()> {
+    let recorded = job.cluster.mds().record_deletion(Deletion { kind: kind.into(), text }).await;
+    recorded.map(drop).map_err(|e| TaskFailure::call("record a deletion", &e))
+}
+
 /// Removes a backup, or returns why it is still needed. On failure the backup remains, unless the
-/// repository failed in the last step.
+/// repository failed in the last step. A removal that nobody asked for has the text of an `event`.
 pub(super) async fn remove_unless_needed(
     job: &Job<'_>,
     repo: &Repository,
     id: BackupId,
+    event: Option<String>,
 ) -> Result<Option<String>> {
     let removal = repo.begin_removal(id).await?;
     failpoint::hit("remove-begun");
     let ask = async {
         let why = repo.why_needed(id, &dependents(job).await?).await?;
-        job.lease.check().await.map(|()| why)
+        job.lease.check().await?;
+        if let (None, Some(text)) = (&why, event) {
+            record_deletion(job, DeletionKind::BackupRemoved, text).await?;
+        }
+        Ok(why)
     };
     let asked = ask.await;
     if let Ok(None) = asked {
@@ -108,7 +120,7 @@ pub(super) async fn remove(job: &Job<'_>, task: &RemoveTask) -> Result<Value> {
         job.lease.write_down(|note| note.backup = Some(id.to_string())).await?;
     }
     failpoint::hit("remove-noted");
-    match remove_unless_needed(job, &repo, id).await {
+    match remove_unless_needed(job, &repo, id, None).await {
         Ok(None) => {}
         Ok(Some(why)) => return Err(TaskFailure::Final(why)),
         // An earlier owner removed it.
@@ -173,6 +185,15 @@ pub(super) async fn gc(job: &Job<'_>, task: &GcTask) -> Result<Value> {
     job.lease.check().await?;
     let report = collect(&repo, Duration::from_secs(task.abandon_after_seconds)).await?;
     failpoint::hit("gc-collected");
+    if report.blocks > 0 {
+        let text = format!(
+            "{} blocks in repository {}: no backup needs them (task {})",
+            report.blocks,
+            job.repository,
+            job.lease.task()
+        );
+        record_deletion(job, DeletionKind::GarbageCollected, text).await?;
+    }
     release_pins(job).await;
     Ok(json!({
         "blocks_deleted": report.blocks, "blocks_kept": report.kept_blocks, "backups_deleted": report.backups,

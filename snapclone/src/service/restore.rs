@@ -72,6 +72,8 @@ pub(super) async fn undo(job: &Job<'_>, task: &RestoreTask) -> Result<Option<Val
         return Ok(None);
     }
     job.lease.check().await?;
+    let text = format!("incomplete volume {temporary}: its restore failed or was cancelled");
+    super::maintenance::record_deletion(job, m::DeletionKind::RestoreUndone, text).await?;
     // Our cancelled copy, or an earlier owner, may still hold the attach.
     let request = m::DeleteVolumeRequest { path: temporary.to_string() };
     let deleted = job.cluster.mds().take_and_delete_volume(request).await.map(drop);

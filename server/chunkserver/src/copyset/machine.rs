@@ -20,7 +20,7 @@ use futures_util::future::BoxFuture;
 use ogee_common::id::CopysetId;
 use ogee_proto::data::{Command, MergeHeader, Status, WriteHeader, ZeroHeader};
 use ogee_raft::api::{
-    Applied, ApplyEntry, EntryKind, LogPos, RaftSnapshot, SnapshotSource, StateMachine,
+    Applied, ApplyEntry, EntryKind, LogPos, RaftSnapshot, RoomCheck, SnapshotSource, StateMachine,
     StateMachineError, WalBypass,
 };
 use std::sync::Arc;
@@ -190,6 +190,10 @@ impl CopysetMachine {
 }
 
 impl StateMachine for CopysetMachine {
+    fn room_check(&self) -> Option<Arc<dyn RoomCheck>> {
+        Some(self.store.clone())
+    }
+
     fn wal_bypass(&self) -> Option<Arc<dyn WalBypass>> {
         Some(Arc::new(CopysetBypass::new(Arc::clone(&self.store))))
     }

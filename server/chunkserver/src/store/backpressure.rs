@@ -1,9 +1,9 @@
 //! Where a copyset waits: for free blocks, for room in the write buffer, and for a full disk.
 //!
 //! A committed entry cannot be refused. So the leader does not propose new data while
-//! [`CopysetStore::space_state`] is `Full`. If an entry still finds no room, its copyset stalls,
-//! keeps serving reads, and resumes by itself. Invariant: nobody waits here with the write lock,
-//! so that checkpoints can free blocks meanwhile.
+//! [`CopysetStore::space_state`] is `Full`, and a follower does not append it ([`super::room`]).
+//! If an entry still finds no room, its copyset stalls, keeps serving reads, and resumes by itself.
+//! Invariant: nobody waits here with the write lock, so that checkpoints can free blocks meanwhile.
 
 use super::block_pool::BlockRequest;
 use super::copyset_store::CopysetStore;

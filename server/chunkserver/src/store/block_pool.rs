@@ -252,6 +252,17 @@ impl BlockPool {
         self.grow_while(FileSystemFloor::Metadata, |now| now.free_blocks() < needed)
     }
 
+    /// How many blocks new data can get without waiting for space.
+    pub(crate) fn growth_blocks(&self) -> Result<u64> {
+        let disk = self.dir.usage()?;
+        let outside = disk.free_bytes.saturating_sub(self.floor(FileSystemFloor::Metadata, disk));
+        let slabs = if self.is_refused.load(Ordering::Relaxed) { 0 } else { outside / SLAB_BYTES };
+        let usage = self.usage();
+        let inside = (usage.free_bytes + usage.released_bytes) / BLOCK_BYTES;
+        let kept = self.needed_for(BlockRequest { blocks: 0, priority: Priority::Growth });
+        Ok((inside + slabs * SLAB_BLOCKS).saturating_sub(kept))
+    }
+
     fn grow_while(
         &self,
         floor: FileSystemFloor,

@@ -16,6 +16,7 @@ use super::layers::{LayerInfo, LayerRefusal};
 use super::process::{ChunkStore, SpaceState, count};
 use super::record::{RecoveryRecord, VersionRecord};
 use super::reservations::Reservations;
+use super::room::FollowerRoom;
 use super::row::Row;
 use super::state::{CopysetState, RowStamp, rows_of};
 use super::throttle::Throttle;
@@ -54,8 +55,9 @@ pub struct CopysetStore {
     pub(crate) checkpoint_failed: AtomicBool,
     /// The first [`ReplicaFault`] that was noted.
     fault: OnceLock<ReplicaFault>,
-    /// What the MDS last said of the fullest disk with a replica.
-    fullest_replica: Mutex<SpaceState>,
+    /// What the MDS last said of the copyset's room.
+    copyset_space: Mutex<SpaceState>,
+    pub(super) room: Mutex<FollowerRoom>,
     /// The operator's limit, while this replica is the target of a move that is not urgent.
     pub(crate) move_throttle: Throttle,
     /// Bytes fetched from other replicas since this one was opened.
@@ -156,7 +158,8 @@ impl CopysetStore {
             is_closing: false.into(),
             checkpoint_failed: AtomicBool::new(false),
             fault: OnceLock::new(),
-            fullest_replica: Mutex::new(SpaceState::Available),
+            copyset_space: Mutex::new(SpaceState::Available),
+            room: Mutex::default(),
             move_throttle: Throttle::new(0),
             copied_bytes: AtomicU64::new(0),
         })
@@ -172,14 +175,14 @@ impl CopysetStore {
         &self.process
     }
 
-    /// Whether new data may be proposed. A committed entry needs room on every replica's disk.
+    /// Whether new data may be proposed. That needs room here and on a majority.
     pub fn space_state(&self) -> SpaceState {
-        self.process.space_state().max(*self.fullest_replica.lock())
+        self.process.space_state().max(*self.copyset_space.lock())
     }
 
-    /// Records the state of the fullest disk with a replica. Returns whether it changed.
-    pub fn note_fullest_replica(&self, space: SpaceState) -> bool {
-        std::mem::replace(&mut *self.fullest_replica.lock(), space) != space
+    /// Records what the MDS says of the copyset's room. Returns whether it changed.
+    pub fn note_copyset_space(&self, space: SpaceState) -> bool {
+        std::mem::replace(&mut *self.copyset_space.lock(), space) != space
     }
 
     pub(crate) fn state(&self) -> MutexGuard<'_, CopysetState> {

@@ -334,6 +334,12 @@ impl ChunkStore {
         Ok(*space)
     }
 
+    /// What a full disk with `free_bytes` must gain to leave that state.
+    pub(crate) fn lacking_bytes(&self, free_bytes: u64) -> u64 {
+        let reserve = self.tuning.space_reserve_bytes;
+        reserve.saturating_add(reserve / 4).saturating_sub(free_bytes)
+    }
+
     /// What [`ChunkStore::refresh_space`] last found.
     pub fn space_state(&self) -> SpaceState {
         *self.space.lock()

@@ -185,11 +185,11 @@ fn a_flatten_pauses_while_any_replica_is_low_on_space() {
     run(async {
         let replica = Replica::new(tiny()).await;
         for (space, may) in [(SpaceState::Low, false), (SpaceState::Available, true)] {
-            assert!(replica.store().note_fullest_replica(space));
+            assert!(replica.store().note_copyset_space(space));
             assert_eq!(replica.store().may_flatten(false), may);
             assert!(replica.store().may_flatten(true), "a salvage goes on");
         }
-        assert!(replica.store().note_fullest_replica(SpaceState::Full));
+        assert!(replica.store().note_copyset_space(SpaceState::Full));
         assert!(!replica.store().may_flatten(true));
     });
 }
@@ -218,6 +218,28 @@ fn a_full_disk_takes_only_overwrites() {
         assert!(!replica.store().needs_space(&at(1, 4096, 4096)), "also when the row must be read");
         let mut roomy = Replica::new(tiny()).await;
         assert_eq!(roomy.parts().process.refresh_space().expect("usage"), SpaceState::Available);
+    });
+}
+
+#[test]
+fn a_full_follower_refuses_new_data_unless_its_copyset_needs_it() {
+    use ogee_chunkserver::store::FullDiskRole::{Fitting, Needed, Spared};
+    use ogee_raft::api::RoomCheck as _;
+    run(async {
+        let tuning = StoreTuning { space_reserve_bytes: u64::MAX, ..tiny() };
+        let mut replica = Replica::new(tuning).await;
+        replica.apply(&open()).await;
+        replica.apply(&write(1, 0, vec![7; 4096])).await;
+        replica.parts().process.refresh_space().expect("usage");
+        let store = replica.store();
+        let takes =
+            |command: Command| store.takes_entries(&mut [(9, &command.encode())].into_iter(), 8);
+        for role in [Spared, Fitting, Needed] {
+            store.set_full_disk_role(role);
+            assert!(takes(write(1, 0, vec![8; 4096])) && takes(zero(1, 0, 4096)));
+            assert_eq!(takes(write(1, 4096, vec![8; 4096])), role == Needed);
+            assert_eq!(store.takes_snapshot(), role != Spared);
+        }
     });
 }
 

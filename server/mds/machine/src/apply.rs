@@ -163,23 +163,31 @@ fn run(tx: &mut Tx<'_>, command: &Command, now_unix_ms: u64) -> Step {
             moves::set_out(tx, *chunkserver, *reason, now_unix_ms)
         }
         &Command::StartMove { copyset, conf_epoch, removed, to } => {
-            moves::start(tx, copyset, conf_epoch, removed, to, now_unix_ms)
+            moves::start(tx, copyset, conf_epoch, removed, to, now_unix_ms)?;
+            events::record_retired(tx, now_unix_ms)
         }
         &Command::StartRemoval { copyset, conf_epoch, removed } => {
             moves::start_removal(tx, copyset, conf_epoch, removed, now_unix_ms)
         }
         &Command::FinishRemoval { copyset, conf_epoch, removed } => {
-            moves::finish_removal(tx, copyset, conf_epoch, removed)
+            moves::finish_removal(tx, copyset, conf_epoch, removed)?;
+            events::record_retired(tx, now_unix_ms)
         }
         Command::CancelMove { copyset, added } => moves::cancel(tx, *copyset, *added),
-        Command::FinishMove { copyset, added } => moves::finish(tx, *copyset, *added),
+        Command::FinishMove { copyset, added } => {
+            moves::finish(tx, *copyset, *added)?;
+            events::record_retired(tx, now_unix_ms)
+        }
         Command::RemoveChunkserver { chunkserver } => moves::remove_chunkserver(tx, *chunkserver),
         Command::FlattenVolume { path, cancels } => {
             flatten::volume(tx, path, *cancels, now_unix_ms)
         }
         Command::Schedule(command) => schedules::run(tx, command, now_unix_ms),
         Command::ServiceTask(command) => service_tasks::run(tx, command, now_unix_ms),
-        Command::EndMove { copyset, added } => moves::end_cancelled(tx, *copyset, *added),
+        Command::EndMove { copyset, added } => {
+            moves::end_cancelled(tx, *copyset, *added)?;
+            events::record_retired(tx, now_unix_ms)
+        }
         Command::BeginLead { tag } => version::begin_lead(tx, *tag),
         Command::NoteOutdated { chunkserver, seen } => {
             version::note_outdated(tx, *chunkserver, *seen, now_unix_ms)
@@ -199,6 +207,7 @@ fn run(tx: &mut Tx<'_>, command: &Command, now_unix_ms: u64) -> Step {
             Ok(CommandOutcome::Done)
         }
         Command::RecordProblems { problems } => events::record(tx, problems, now_unix_ms),
+        Command::RecordDeletion(deletion) => events::record_reported(tx, deletion, now_unix_ms),
         Command::FlattenLayer { layer } => flatten::layer(tx, *layer, now_unix_ms),
     }
 }

@@ -233,6 +233,8 @@ pub enum Command {
     SetLabels { path: String, snapshot: Option<String>, set: Labels, remove: Vec<String> },
     /// See [`super::access`].
     Access(super::access::AccessCommand),
+    /// A task deletes something by itself; see [`super::events`].
+    RecordDeletion(super::events::RecordedDeletion),
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]

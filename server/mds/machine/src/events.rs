@@ -1,4 +1,4 @@
-//! The history of the cluster's health, for `ogee events`.
+//! The history of the cluster's health and of automatic deletions, for `ogee events`.
 //!
 //! The leader proposes the whole list of problems, and the state machine records what differs from
 //! the last list. Invariants: a repeated proposal or a new leader duplicates no event. Events are
@@ -6,11 +6,14 @@
 
 use super::Step;
 use super::command::CommandOutcome;
+use super::row::RetiredRow;
 use super::tx::Tx;
 use ogee_proto::mds;
 use serde::{Deserialize, Serialize};
 
 pub(crate) const EVENTS_KEPT: u64 = 10_000;
+/// A reported deletion is a retry if it is among this many of the newest events.
+const RETRY_WINDOW: u64 = 64;
 
 /// What a problem means for guests. The cluster's health is the worst of them.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -48,12 +51,30 @@ impl RecordedProblem {
     }
 }
 
+/// Something that Ogee has deleted by itself. The text names it by id, and says why.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct RecordedDeletion {
+    pub kind: String,
+    pub text: String,
+}
+
+impl RecordedDeletion {
+    pub fn new(kind: mds::DeletionKind, text: String) -> Self {
+        Self { kind: kind.as_str().into(), text }
+    }
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub enum EventChange {
+    Began(RecordedProblem),
+    Ended(RecordedProblem),
+    Deleted(RecordedDeletion),
+}
+
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct EventRow {
     pub unix_ms: u64,
-    /// Otherwise the problem began.
-    pub ended: bool,
-    pub problem: RecordedProblem,
+    pub change: EventChange,
     /// The cluster's health after all events of this moment.
     pub health: Severity,
 }
@@ -68,25 +89,68 @@ pub struct OpenProblemsRow {
 impl OpenProblemsRow {
     /// The events that lead from this row to `now`.
     pub fn changes(&self, now: &[RecordedProblem], unix_ms: u64) -> Vec<EventRow> {
-        let health = now.iter().map(|problem| problem.severity).max().unwrap_or(Severity::Served);
-        let event = |ended| move |problem| EventRow { unix_ms, ended, problem, health };
+        let health = health_with(now);
         let ended = self.problems.iter().filter(|old| !old.is_among(now)).cloned();
         let begun = now.iter().filter(|new| !new.is_among(&self.problems)).cloned();
-        ended.map(event(true)).chain(begun.map(event(false))).collect()
+        let changes = ended.map(EventChange::Ended).chain(begun.map(EventChange::Began));
+        changes.map(|change| EventRow { unix_ms, change, health }).collect()
+    }
+
+    fn append(&mut self, tx: &mut Tx<'_>, event: &EventRow) -> Step<()> {
+        self.last_event += 1;
+        tx.put(&self.last_event, event);
+        if let Some(old) = self.last_event.checked_sub(EVENTS_KEPT) {
+            tx.clear::<EventRow>(&old)?;
+        }
+        Ok(())
     }
 }
 
+fn health_with(problems: &[RecordedProblem]) -> Severity {
+    problems.iter().map(|problem| problem.severity).max().unwrap_or(Severity::Served)
+}
+
 pub(crate) fn record(tx: &mut Tx<'_>, problems: &[RecordedProblem], now_unix_ms: u64) -> Step {
-    let open: OpenProblemsRow = tx.get(&())?.unwrap_or_default();
-    let mut last_event = open.last_event;
+    let mut open: OpenProblemsRow = tx.get(&())?.unwrap_or_default();
     for event in open.changes(problems, now_unix_ms) {
-        last_event += 1;
-        tx.put(&last_event, &event);
-        if let Some(old) = last_event.checked_sub(EVENTS_KEPT) {
-            tx.clear::<EventRow>(&old)?;
-        }
+        open.append(tx, &event)?;
     }
-    tx.put(&(), &OpenProblemsRow { last_event, problems: problems.to_vec() });
+    tx.put(&(), &OpenProblemsRow { problems: problems.to_vec(), ..open });
+    Ok(CommandOutcome::Done)
+}
+
+/// Call it in the command that deletes, so that neither happens without the other.
+pub(crate) fn record_deletion(tx: &mut Tx<'_>, deletion: RecordedDeletion, unix_ms: u64) -> Step {
+    let mut open: OpenProblemsRow = tx.get(&())?.unwrap_or_default();
+    let health = health_with(&open.problems);
+    open.append(tx, &EventRow { unix_ms, change: EventChange::Deleted(deletion), health })?;
+    tx.put(&(), &open);
+    Ok(CommandOutcome::Done)
+}
+
+/// Records a deletion that a task reports, unless that is a retry.
+pub(crate) fn record_reported(tx: &mut Tx<'_>, deletion: &RecordedDeletion, unix_ms: u64) -> Step {
+    let last = tx.get::<OpenProblemsRow>(&())?.map_or(0, |open| open.last_event);
+    let recent = tx.scan::<EventRow>(&(), Some(&last.saturating_sub(RETRY_WINDOW)), usize::MAX)?;
+    let change = EventChange::Deleted(deletion.clone());
+    if recent.iter().any(|(_, event)| event.change == change) {
+        return Ok(CommandOutcome::Done);
+    }
+    record_deletion(tx, deletion.clone(), unix_ms)
+}
+
+/// Records the replicas that this command has given up.
+pub(crate) fn record_retired(tx: &mut Tx<'_>, unix_ms: u64) -> Step {
+    let changed: Vec<_> = tx.changed_keys::<RetiredRow>().collect();
+    for (copyset, replica) in changed {
+        let Some(RetiredRow { chunkserver }) = tx.get(&(copyset, replica))? else { continue };
+        let text = format!(
+            "replica {} of copyset {} on chunkserver {}: other replicas hold its data",
+            replica.0, copyset.0, chunkserver.0
+        );
+        let deletion = RecordedDeletion::new(mds::DeletionKind::ReplicaRetired, text);
+        record_deletion(tx, deletion, unix_ms)?;
+    }
     Ok(CommandOutcome::Done)
 }
 
@@ -109,8 +173,20 @@ mod tests {
             record(&mut tx, &now, 7).unwrap();
         }
         let events = tx.all::<EventRow>().unwrap();
-        let seen: Vec<_> = events.iter().map(|(id, e)| (*id, e.ended, e.health)).collect();
+        let ended = |event: &EventRow| matches!(event.change, EventChange::Ended(_));
+        let seen: Vec<_> = events.iter().map(|(id, e)| (*id, ended(e), e.health)).collect();
         assert_eq!(seen, [(1, false, Severity::Stalled), (2, true, Severity::Served)]);
+    }
+
+    #[test]
+    fn a_deletion_that_is_reported_twice_is_recorded_once() {
+        let store = MemStore::new();
+        let mut tx = Tx::new(&store);
+        for text in ["backup 1", "backup 2", "backup 1"] {
+            let deletion = RecordedDeletion::new(mds::DeletionKind::BackupRemoved, text.into());
+            record_reported(&mut tx, &deletion, 7).unwrap();
+        }
+        assert_eq!(tx.all::<EventRow>().unwrap().len(), 2);
     }
 
     #[test]

@@ -88,6 +88,7 @@ pub const fn needed(command: &Command) -> u32 {
         | C::Identity(_)
         | C::Salvage(_)
         | C::MdsNode(_)
+        | C::RecordDeletion(_)
         | C::RecordProblems { .. }
         | C::FlattenLayer { .. }
         | C::Trash(_)

@@ -2,7 +2,7 @@
 //! contents from before a rollback.
 //!
 //! ```text
-//!              Trash*                       Purge*, when their time is over
+//!              Trash*                       Purge* by hand, Evict by itself
 //!   (seen) ──────────────> in the trash ──────────────────────────────────────> deleted as ever
 //!      ^                        │
 //!      └────── Recover* ────────┘
@@ -18,6 +18,7 @@
 //! it starts from, so no time counts twice. Only the first tick after a deletion can include time
 //! from before it, and [`Retention::has_expired`] allows for that.
 
+use super::events::{self, RecordedDeletion};
 use super::row::{
     ChildRow, Consistency, Counter, DeletedSnapshotRow, DeletedVolumeRow, DeletedWhy, LayerRow,
     Retention, SnapshotNameRow, SnapshotRow, TrashClockRow, TrashTimeRow, VolumeRow,
@@ -27,11 +28,48 @@ use super::{
     CommandOutcome, Step, Tx, attach, deletion, info, namespace, snapshots, unless_refused,
 };
 use crate::refusal::{CommandRefusal, SNAPSHOTS_PER_VOLUME_MAX};
-use ogee_common::id::{VolumeId, VolumeSnapshotId};
+use ogee_common::id::{ChunkserverId, VolumeId, VolumeSnapshotId};
+use ogee_proto::mds::DeletionKind;
 use serde::{Deserialize, Serialize};
+use std::collections::BTreeMap;
 
 /// The most that one tick adds to the trash clock.
 pub const TICK_MS_MAX: u64 = 120_000;
+
+/// An item in the trash.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub enum TrashEntry {
+    Volume(VolumeId),
+    Snapshot(VolumeSnapshotId),
+}
+
+/// Items by their [`Retention::order`]. An item that is restored and deleted again has a new one.
+pub type TrashItems = BTreeMap<u64, TrashEntry>;
+
+impl TrashEntry {
+    /// Its retention and its volume, if it is in the trash.
+    pub fn find(self, tx: &Tx<'_>) -> Step<Option<(Retention, VolumeId)>> {
+        Ok(match self {
+            Self::Volume(id) => tx.get::<DeletedVolumeRow>(&id)?.map(|row| (row.retention, id)),
+            Self::Snapshot(id) => match tx.get::<DeletedSnapshotRow>(&id)? {
+                Some(row) => Some((row.retention, tx.expect::<SnapshotRow>(&id)?.volume)),
+                None => None,
+            },
+        })
+    }
+
+    fn describe(self, tx: &Tx<'_>, volume: VolumeId) -> Step<String> {
+        let row: VolumeRow = tx.expect(&volume)?;
+        let path = if row.is_deleted() { row.name } else { namespace::path_of(tx, &row)? };
+        Ok(match self {
+            Self::Volume(id) => format!("volume {path} (id {})", id.0),
+            Self::Snapshot(id) => {
+                let name = tx.expect::<DeletedSnapshotRow>(&id)?.name;
+                format!("snapshot {path}@{name} (id {})", id.0)
+            }
+        })
+    }
+}
 
 /// Commands on the trash. Add new variants at the end.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -52,6 +90,9 @@ pub enum TrashCommand {
     SetTime { path: String, hours: Option<u32> },
     /// Advances the trash clock, if it still shows `from_ms`.
     Tick { from_ms: u64, by_ms: u64 },
+    /// Deletes items for good without being asked, and records that as events. Their time is over,
+    /// or they make room on `full_disk`. Does nothing if one of them may no longer go.
+    Evict { items: TrashItems, full_disk: Option<ChunkserverId> },
 }
 
 /// Carries out a command.
@@ -73,6 +114,7 @@ pub fn run(tx: &mut Tx<'_>, command: &TrashCommand, now_unix_ms: u64) -> Step {
         TrashCommand::RecoverSnapshot { snapshot, name } => recover_snapshot(tx, *snapshot, name),
         TrashCommand::PurgeVolume { volume } => purge_volume(tx, *volume),
         TrashCommand::PurgeSnapshot { snapshot } => purge_snapshot(tx, *snapshot),
+        TrashCommand::Evict { items, full_disk } => evict(tx, items, *full_disk, now_unix_ms),
         &TrashCommand::Tick { from_ms, by_ms } => {
             if clock_ms(tx)? == from_ms {
                 tx.put(&(), &TrashClockRow(from_ms + by_ms.min(TICK_MS_MAX)));
@@ -220,6 +262,45 @@ fn recover_snapshot(tx: &mut Tx<'_>, id: VolumeSnapshotId, name: &str) -> Step {
     row.hidden = false;
     tx.delete::<DeletedSnapshotRow>(&id);
     snapshots::finish(tx, id, &row)
+}
+
+fn evict(
+    tx: &mut Tx<'_>,
+    items: &TrashItems,
+    full_disk: Option<ChunkserverId>,
+    now_unix_ms: u64,
+) -> Step {
+    let mut names = vec![];
+    for (order, entry) in items {
+        let Some((retention, volume)) = entry.find(tx)? else { return Ok(CommandOutcome::Done) };
+        let may_go = match full_disk {
+            Some(_) => hours_of(tx, volume)?.is_none(),
+            None => retention.has_expired(clock_ms(tx)?),
+        };
+        if retention.order != *order || !may_go {
+            return Ok(CommandOutcome::Done);
+        }
+        names.push(entry.describe(tx, volume)?);
+    }
+    let (kind, why) = match full_disk {
+        Some(ChunkserverId(id)) => {
+            (DeletionKind::TrashPurged, format!("purged from the trash: chunkserver {id} is full"))
+        }
+        None => (DeletionKind::TrashExpired, "its time in the trash is over".to_owned()),
+    };
+    for (entry, name) in items.values().zip(names) {
+        match *entry {
+            // No snapshot goes with it: each has its own time.
+            TrashEntry::Volume(id) => {
+                deletion::purge(tx, id, 0)?;
+                tx.delete::<DeletedVolumeRow>(&id);
+            }
+            TrashEntry::Snapshot(id) => drop(purge_snapshot(tx, id)?),
+        }
+        let deletion = RecordedDeletion::new(kind, format!("{name}: {why}"));
+        events::record_deletion(tx, deletion, now_unix_ms)?;
+    }
+    Ok(CommandOutcome::Done)
 }
 
 /// Idempotent.

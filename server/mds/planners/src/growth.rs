@@ -49,7 +49,8 @@ impl ClusterScene {
     /// that its copyset lacks. An uncounted copyset gets its share of what its disks have in use.
     pub fn room_for_replicas(&self, pool: PoolId, replicas: usize) -> RoomForReplicas {
         let own = || self.chunkservers.values().filter(|c| c.pool == Some(pool) && !c.out);
-        let mut disks: Vec<_> = own().filter_map(|c| Some((&c.zone, c.room?))).collect();
+        let mut disks: Vec<_> =
+            own().filter(|c| c.up).filter_map(|c| Some((&c.zone, c.room?))).collect();
         let mut is_known = disks.len() == own().count();
         let counts = self.replicas_per_disk();
         let share = |id: ChunkserverId| {

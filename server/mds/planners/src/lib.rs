@@ -5,6 +5,7 @@
 //! | [`placement`], [`growth`] | which disks hold a pool's first copysets, and later ones |
 //! | [`segments`] | which copysets hold a new segment |
 //! | [`rebuild`], [`rebalance`] | which replicas move: for safety, and for even use of disks |
+//! | [`room`], [`purge`] | whether a copyset goes on without a full disk, and what trash goes |
 //! | [`balance`] | which replicas lead |
 //! | [`health`], [`slow`] | what is wrong, and whether a daemon may stop |
 //! | [`voters`] | which MDS nodes vote |
@@ -20,6 +21,7 @@ pub mod balance;
 pub mod growth;
 pub mod health;
 pub mod placement;
+pub mod purge;
 pub mod rebalance;
 pub mod rebuild;
 pub mod recovery;

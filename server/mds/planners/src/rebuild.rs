@@ -7,7 +7,7 @@
 //! A move is cancelled if its target goes away or fills up. Invariants:
 //! - Any other replica moves only off a chunkserver that is out. The target is up, not out, in the
 //!   same pool, below its copyset limit, and in a zone that no other replica of the copyset uses.
-//!   It has room for the replica, because a full disk stops the writes of all its copysets.
+//!   It has room for the replica, because all replicas on a full disk fall behind.
 //! - A move starts only while a majority of the copyset's replicas is up and healthy.
 //! - A replica that works is removed only if all others work too.
 //! - At most [`MOVES_MAX`] moves run at once, [`MOVES_PER_TARGET_MAX`] per target, so that rebuilds

@@ -1,4 +1,5 @@
-//! [`DiskRoom`]: how full a disk is, and would be after a move.
+//! [`DiskRoom`]: how full a disk is, and would be after a move. [`CopysetRoom`]: whether a copyset
+//! goes on without a replica on a full disk (`docs/internals/full-disks.md`).
 
 /// Above this, a disk gives replicas to emptier ones even if it holds no more than its share.
 pub(crate) const NEARLY_FULL_PERCENT: u64 = 85;
@@ -36,5 +37,68 @@ impl DiskRoom {
     pub(crate) fn without(self, bytes: u64) -> Self {
         let data_bytes = self.data_bytes.saturating_sub(bytes);
         Self { free_bytes: self.free_bytes + bytes, data_bytes, ..self }
+    }
+}
+
+/// A replica and its disk. All is false for a disk that is down, whatever it reported last.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub struct ReplicaRoom {
+    /// It keeps up with its leader, or a new MDS leader has yet to hear of it.
+    pub is_current: bool,
+    /// A full disk is low too.
+    pub is_low: bool,
+    pub is_full: bool,
+}
+
+/// The members of a copyset.
+#[derive(Debug, Clone)]
+pub struct CopysetRoom(pub Vec<ReplicaRoom>);
+
+impl CopysetRoom {
+    /// Whether the others go on without this member when its disk is full. A current replica is not
+    /// given up for the little that low disks have left.
+    pub fn can_spare(&self, member: usize) -> bool {
+        let stands_in = |(at, other): &(usize, &ReplicaRoom)| {
+            *at != member && other.is_current && !(other.is_low && self.0[member].is_current)
+        };
+        2 * self.0.iter().enumerate().filter(stands_in).count() > self.0.len()
+    }
+
+    /// Whether new data must wait.
+    pub fn is_full(&self) -> bool {
+        self.0.iter().enumerate().any(|(at, member)| member.is_full && !self.can_spare(at))
+    }
+
+    /// Whether bulk data must wait. It is never worth the loss of a replica.
+    pub fn is_low(&self) -> bool {
+        self.0.iter().any(|member| member.is_low)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn new_data_waits_only_for_a_full_replica_that_cannot_be_spared() {
+        let dead = ReplicaRoom::default();
+        let good = ReplicaRoom { is_current: true, ..dead };
+        let low = ReplicaRoom { is_low: true, ..good };
+        let full = ReplicaRoom { is_full: true, ..low };
+        let behind = ReplicaRoom { is_current: false, ..full };
+        for (members, spares_first, waits) in [
+            (vec![full, good, good], true, false),
+            (vec![full, full, good, good, good], true, false),
+            (vec![behind, low, low], true, false),
+            (vec![behind, full, good], true, true),
+            (vec![full, low, good], false, true),
+            (vec![full, full, good], false, true),
+            (vec![behind, dead, good], false, true),
+            (vec![full, good], false, true),
+            (vec![full], false, true),
+        ] {
+            let room = CopysetRoom(members);
+            assert_eq!((room.can_spare(0), room.is_full()), (spares_first, waits), "{room:?}");
+        }
     }
 }

@@ -4,8 +4,8 @@
 //! Invariants: a copyset is chosen `64 * weight / total` times, rounded down or up, so no copyset
 //! gets two chunks while the weights allow one; copysets of weight 0 are never chosen; consecutive
 //! chunks go to different copysets as far as possible. The weight is the free space of the
-//! copyset's fullest disk. Method: systematic sampling of a shuffled list (equally spaced points
-//! from a random start), then dealt out in rounds.
+//! fullest disk that takes the data. Method: systematic sampling of a shuffled list (equally spaced
+//! points from a random start), then dealt out in rounds.
 
 use ogee_common::id::CopysetId;
 use ogee_common::limits::CHUNKS_PER_SEGMENT;
@@ -23,6 +23,8 @@ pub struct CandidateCopyset {
     /// One of its disks is low on space, so it refuses imports and restores. It is chosen only if
     /// no other copyset has room.
     pub is_low: bool,
+    /// One of its disks is full, so new data lacks a replica. That is worse still.
+    pub has_full_disk: bool,
 }
 
 /// The copysets of a segment's chunks, in chunk order; `None` when no candidate has weight.
@@ -30,12 +32,8 @@ pub fn choose(candidates: &[CandidateCopyset], seed: u64) -> Option<Vec<CopysetI
     let mut random = SmallRng::seed_from_u64(seed);
     let mut list: Vec<CandidateCopyset> =
         candidates.iter().copied().filter(|c| c.weight > 0).collect();
-    if list.is_empty() {
-        return None;
-    }
-    if list.iter().any(|c| !c.is_low) {
-        list.retain(|c| !c.is_low);
-    }
+    let best = list.iter().map(|c| (c.has_full_disk, c.is_low)).min()?;
+    list.retain(|c| (c.has_full_disk, c.is_low) == best);
     list.shuffle(&mut random);
     let total: u128 = list.iter().map(|c| u128::from(c.weight)).sum();
     let chunks = u128::from(CHUNKS_PER_SEGMENT);
@@ -65,7 +63,7 @@ mod tests {
         #[test]
         fn every_copyset_gets_its_share(weights in prop::collection::vec(0u64..1 << 45, 1..200), seed: u64) {
             let candidates: Vec<CandidateCopyset> =
-                weights.iter().zip(1..).map(|(w, id)| CandidateCopyset { id: CopysetId(id), weight: *w, is_low: false }).collect();
+                weights.iter().zip(1..).map(|(w, id)| CandidateCopyset { id: CopysetId(id), weight: *w, is_low: false, has_full_disk: false }).collect();
             let total: u128 = weights.iter().map(|w| u128::from(*w)).sum();
             let Some(chosen) = choose(&candidates, seed) else {
                 prop_assert_eq!(total, 0);
@@ -81,7 +79,7 @@ mod tests {
 
         #[test]
         fn few_copysets_take_turns(n in 2u32..64, seed: u64) {
-            let candidates: Vec<CandidateCopyset> = (1..=n).map(|id| CandidateCopyset { id: CopysetId(id), weight: 1, is_low: false }).collect();
+            let candidates: Vec<CandidateCopyset> = (1..=n).map(|id| CandidateCopyset { id: CopysetId(id), weight: 1, is_low: false, has_full_disk: false }).collect();
             let chosen = choose(&candidates, seed).expect("weights");
             // Two rounds may meet at the same copyset when the last round is short.
             prop_assert!(chosen.windows(2).filter(|w| w[0] == w[1]).count() <= 1);
@@ -91,7 +89,12 @@ mod tests {
     #[test]
     fn the_start_is_random() {
         let candidates: Vec<CandidateCopyset> = (1..=100)
-            .map(|id| CandidateCopyset { id: CopysetId(id), weight: 5, is_low: false })
+            .map(|id| CandidateCopyset {
+                id: CopysetId(id),
+                weight: 5,
+                is_low: false,
+                has_full_disk: false,
+            })
             .collect();
         assert_ne!(choose(&candidates, 1), choose(&candidates, 2));
         assert_eq!(choose(&candidates, 1), choose(&candidates, 1));
@@ -99,9 +102,17 @@ mod tests {
 
     #[test]
     fn a_copyset_that_is_low_on_space_is_the_last_resort() {
-        let low = CandidateCopyset { id: CopysetId(1), weight: 3, is_low: true };
-        let other = |weight| CandidateCopyset { id: CopysetId(2), weight, is_low: false };
+        let low =
+            CandidateCopyset { id: CopysetId(1), weight: 3, is_low: true, has_full_disk: false };
+        let other = |weight| CandidateCopyset {
+            id: CopysetId(2),
+            weight,
+            is_low: false,
+            has_full_disk: false,
+        };
         assert_eq!(choose(&[low, other(5)], 1), Some(vec![CopysetId(2); 64]));
         assert_eq!(choose(&[low, other(0)], 1), Some(vec![CopysetId(1); 64]));
+        let full = CandidateCopyset { is_low: true, has_full_disk: true, ..other(5) };
+        assert_eq!(choose(&[low, full], 1), Some(vec![CopysetId(1); 64]));
     }
 }

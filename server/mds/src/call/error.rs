@@ -62,7 +62,7 @@ pub(crate) enum CallError {
     NoRoomForReplicas { bytes: u64 },
     #[error("not all of its disks have reported their space; start any that are down, and retry")]
     RoomUnknown,
-    /// Every copyset has at least one full disk.
+    /// Every copyset needs a disk that is full.
     #[error("no copyset has room for another segment")]
     NoRoom,
     /// No copyset has a majority of its chunkservers up.

@@ -10,6 +10,7 @@ use crate::core::{Core, freshness};
 use crate::health::topology::Topology;
 use crate::memory::liveness::{Liveness, Vitals, clock_skew_ms};
 use crate::memory::observed_replicas::ObservedReplicas;
+use crate::placement::full_disks;
 use crate::placement::moves::Moves;
 use crate::placement::space::Spaces;
 use crate::recovery::copies::MetadataCopies;
@@ -119,6 +120,7 @@ impl Heartbeats {
             capacity_bytes: r.capacity_bytes,
             free_bytes: r.free_bytes,
             full: r.full,
+            lacking_bytes: r.lacking_bytes,
             low_space: r.low_space,
             encrypted: r.encrypted,
             disk_error: r.disk_error.clone(),
@@ -231,14 +233,8 @@ impl Heartbeats {
             let version = ogee_mds_machine::version::current(tx)?;
             let rank = peers.list.partition_point(|(other, _)| *other < id);
             let is_own = |row: &CopysetRow| row.replicas.iter().any(|r| r.chunkserver == id);
-            let hosted_on = |holds: fn(&Vitals) -> bool| -> Vec<u32> {
-                let is_on = |row: &CopysetRow| {
-                    row.replicas.iter().any(|r| self.live.is_up_with(r.chunkserver, holds))
-                };
-                hosted.iter().filter(|(_, row)| is_on(row)).map(|(id, _)| id.0).collect()
-            };
             let own = hosted.iter().filter(|(_, row)| is_own(row));
-            Ok(mds::HeartbeatReply {
+            let mut reply = mds::HeartbeatReply {
                 mds: self.core.nodes.addrs(),
                 hand_over: hand_overs
                     .map(|o| mds::HandOver { copyset: o.copyset.0, replica: o.to.0 })
@@ -264,10 +260,12 @@ impl Heartbeats {
                     .map(|(id, addr)| mds::Peer { chunkserver: id.0, addr: addr.clone() })
                     .collect(),
                 peers_digest: peers.digest,
-                full: hosted_on(|vitals| vitals.full),
-                low_space: hosted_on(|vitals| vitals.low_space),
                 ..orders
-            })
+            };
+            for (copyset, row) in &hosted {
+                full_disks::add_orders(&self.live, &self.spaces, id, *copyset, row, &mut reply);
+            }
+            Ok(reply)
         })
     }
 }

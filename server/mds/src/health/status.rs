@@ -16,7 +16,9 @@ use ogee_common::clock::{self, Instant};
 use ogee_common::id::{ChunkserverId, CopysetId, LayerId, VolumeId};
 use ogee_common::rng;
 use ogee_mds_machine::command::Command;
-use ogee_mds_machine::events::{EventRow, OpenProblemsRow, RecordedProblem};
+use ogee_mds_machine::events::{
+    EventChange, EventRow, OpenProblemsRow, RecordedDeletion, RecordedProblem,
+};
 use ogee_mds_machine::refusal::CommandRefusal;
 use ogee_mds_machine::row::{
     ChunkserverRow, ClusterRow, LostChunkserverRow, LostCopysetRow, OutdatedRow, PoolRow,
@@ -30,6 +32,7 @@ use ogee_mds_planners::health::{
     worst_severity,
 };
 use ogee_mds_planners::rebuild::ClusterScene;
+use ogee_proto::mds::event::Change;
 use ogee_proto::{feature_level, mds};
 use parking_lot::Mutex;
 use std::collections::{BTreeMap, BTreeSet, HashMap};
@@ -37,6 +40,8 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 const EVENTS_PER_PAGE: usize = 500;
+/// Room for the longest path and some words.
+const DELETION_TEXT_BYTES_MAX: usize = 6000;
 /// The MDS keeps at most this many stalled volumes, and broken links, of one client.
 const REPORTED_MAX: usize = 1024;
 /// A status lists the ranges of at most this many volumes and snapshots for each problem.
@@ -163,7 +168,7 @@ impl ClusterHealth {
                 zone: row.zone,
                 is_out: known.out,
                 is_lost: self.core.row::<LostChunkserverRow>(&id)?.is_some(),
-                is_nearly_full: known.room.is_some_and(|room| room.is_nearly_full()),
+                is_nearly_full: known.up && known.room.is_some_and(|room| room.is_nearly_full()),
                 ..self.live.disk_facts(id, row.addr)
             };
             disks.insert(id, disk);
@@ -416,6 +421,14 @@ impl ClusterHealth {
         Ok(())
     }
 
+    pub(crate) async fn record_deletion(&self, r: mds::Deletion) -> Result<mds::Empty> {
+        // It reaches the operator's terminal. A refusal would stop the retention for good.
+        let text = &r.text[..r.text.floor_char_boundary(DELETION_TEXT_BYTES_MAX)];
+        let deletion = RecordedDeletion::new(r.kind(), text.replace(char::is_control, " "));
+        self.core.propose(Command::RecordDeletion(deletion)).await?;
+        Ok(mds::Empty {})
+    }
+
     pub(crate) async fn list_events(&self, r: mds::ListEventsRequest) -> Result<mds::EventList> {
         self.core.lead_even_if_outdated().await?;
         if Caller::current().limited().is_some() {
@@ -430,8 +443,14 @@ impl ClusterHealth {
         let event = |(id, row): (u64, EventRow)| mds::Event {
             id,
             unix_ms: row.unix_ms,
-            ended: row.ended,
-            problem: Some(message(row.problem, vec![])),
+            change: Some(match row.change {
+                EventChange::Began(problem) => Change::Began(message(problem, vec![])),
+                EventChange::Ended(problem) => Change::Ended(message(problem, vec![])),
+                EventChange::Deleted(RecordedDeletion { kind, text }) => {
+                    let kind = mds::DeletionKind::parse(&kind).unwrap_or_default().into();
+                    Change::Deleted(mds::Deletion { kind, text })
+                }
+            }),
             health: row.health.to_wire().into(),
         };
         Ok(mds::EventList { events: rows.into_iter().map(event).collect(), more })

@@ -8,10 +8,12 @@
 use ogee_common::clock::{self, Instant};
 use ogee_common::id::{ChunkserverId, CopysetId, ReplicaId, Term};
 use ogee_common::limits::HEARTBEAT_DOWN_AFTER;
+use ogee_mds_machine::row::ReplicaRow;
 use ogee_mds_planners::balance::HandOver;
 use ogee_mds_planners::health::{
     CLIENT_SILENT_AFTER, DaemonFacts, DiskFacts, OBSERVATION, Presence, ReplicaFacts, SILENCE_MAX,
 };
+use ogee_mds_planners::room::{CopysetRoom, ReplicaRoom};
 use ogee_mds_planners::slow::{LoadHistories, LoadHistory};
 use ogee_proto::mds::ChunkserverState;
 use ogee_proto::mds::{
@@ -36,6 +38,8 @@ pub(crate) struct Vitals {
     pub(crate) free_bytes: u64,
     /// The disk accepts no new data.
     pub(crate) full: bool,
+    /// What a full disk must gain to accept it again.
+    pub(crate) lacking_bytes: u64,
     /// The disk accepts no new data from bulk work.
     pub(crate) low_space: bool,
     /// The data folder lies on dm-crypt.
@@ -498,10 +502,28 @@ impl Liveness {
         move |id| counts.get(&id).copied().unwrap_or(0)
     }
 
-    /// Whether a chunkserver is up, and its last heartbeat passes a test.
-    pub(crate) fn is_up_with(&self, id: ChunkserverId, holds: fn(&Vitals) -> bool) -> bool {
-        let holds = self.0.lock().seen.get(&id).is_some_and(|(_, vitals)| holds(vitals));
-        holds && self.is_up(id)
+    /// What a replica last said about itself.
+    pub(crate) fn replica_facts(&self, member: &ReplicaRow) -> Option<ReplicaFacts> {
+        self.0.lock().replicas.get(&member.chunkserver)?.get(&member.replica).cloned()
+    }
+
+    pub(crate) fn replica_room(&self, member: &ReplicaRow) -> ReplicaRoom {
+        if !self.is_up(member.chunkserver) {
+            return ReplicaRoom::default();
+        }
+        let keeps_up = self.replica_facts(member).is_some_and(|facts| facts.is_current());
+        match self.0.lock().seen.get(&member.chunkserver) {
+            Some((_, vitals)) => ReplicaRoom {
+                is_current: keeps_up && !vitals.failed.contains(&member.replica),
+                is_low: vitals.low_space || vitals.full,
+                is_full: vitals.full,
+            },
+            None => ReplicaRoom { is_current: true, ..ReplicaRoom::default() },
+        }
+    }
+
+    pub(crate) fn copyset_room(&self, members: &[ReplicaRow]) -> CopysetRoom {
+        CopysetRoom(members.iter().map(|member| self.replica_room(member)).collect())
     }
 
     pub(crate) fn is_up(&self, id: ChunkserverId) -> bool {
@@ -525,11 +547,6 @@ impl Liveness {
     /// returns.
     pub(crate) fn full(&self) -> HashSet<ChunkserverId> {
         self.up_with(|vitals| vitals.full)
-    }
-
-    /// Chunkservers that are up and keep their free space for guests.
-    pub(crate) fn low_on_space(&self) -> HashSet<ChunkserverId> {
-        self.up_with(|vitals| vitals.low_space)
     }
 
     /// Whether its data folder lies on dm-crypt; `None` before its first heartbeat.
@@ -565,6 +582,7 @@ mod tests {
             capacity_bytes: 10,
             free_bytes: 5,
             full: false,
+            lacking_bytes: 0,
             low_space: false,
             encrypted: false,
             disk_error: disk_error.to_owned(),

@@ -1,6 +1,7 @@
 //! Where data lies: pools, segments, replica moves, and the space that they take. These modules
 //! feed [`ogee_mds_planners`] and carry out its plans.
 
+pub(crate) mod full_disks;
 pub(crate) mod moves;
 pub(crate) mod pools;
 pub(crate) mod scene;

@@ -179,7 +179,9 @@ impl Moves {
         let age = seen.1.elapsed();
         let works = |r: &&ReplicaRow| {
             let (vitals, silent) = self.live.vitals(r.chunkserver);
+            let room = self.live.replica_room(r);
             Some(r.replica) != moving.removed
+                && (room.is_current || !room.is_full)
                 && silent < age
                 && self.live.is_up(r.chunkserver)
                 && vitals.is_some_and(|vitals| !vitals.failed.contains(&r.replica))

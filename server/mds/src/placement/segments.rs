@@ -114,7 +114,7 @@ impl Segments {
     }
 
     /// The copysets of a pool that can serve clients, each weighted by the room for new data on
-    /// its fullest disk. Fails with `Unavailable` if there is none.
+    /// the fullest disk that would take it. Fails with `Unavailable` if there is none.
     pub(crate) fn candidates(&self, pool: PoolId) -> Result<Vec<CandidateCopyset>> {
         if let Some((at, known)) = self.memory.0.lock().get(&pool)
             && at.elapsed() < HEARTBEAT_INTERVAL
@@ -126,7 +126,9 @@ impl Segments {
         for (id, row) in self.core.rows::<ChunkserverRow>()? {
             let room_bytes = match self.live.vitals(id).0 {
                 Some(v) if v.full => 0,
-                Some(v) => v.free_bytes.saturating_sub(space_reserve_bytes(v.capacity_bytes)),
+                Some(v) => {
+                    v.free_bytes.saturating_sub(space_reserve_bytes(v.capacity_bytes)).max(1)
+                }
                 None => row.capacity_bytes,
             };
             disks.insert(id, (self.live.is_up(id), room_bytes));
@@ -136,16 +138,21 @@ impl Segments {
         let works = |r: &&ReplicaRow| {
             disks.get(&r.chunkserver).is_some_and(|(up, _)| *up) && !failed.contains(&r.replica)
         };
-        let low = self.live.low_on_space();
         let mut reachable = vec![];
         for (id, row) in rows.into_iter().filter(|(_, row)| row.pool == pool) {
             let hosts = || row.replicas.iter().filter_map(|r| disks.get(&r.chunkserver));
             if 2 * row.replicas.iter().filter(works).count() > row.replicas.len()
                 && !salvages.contains_key(&id)
             {
-                let weight = hosts().map(|(_, room_bytes)| *room_bytes).fold(u64::MAX, u64::min);
-                let is_low = row.replicas.iter().any(|r| low.contains(&r.chunkserver));
-                reachable.push(CandidateCopyset { id, weight, is_low });
+                let room = self.live.copyset_room(&row.replicas);
+                let taking = hosts().filter(|(up, room_bytes)| *up && *room_bytes > 0);
+                let least = taking.map(|(_, room_bytes)| *room_bytes).min();
+                reachable.push(CandidateCopyset {
+                    id,
+                    weight: least.filter(|_| !room.is_full()).unwrap_or(0),
+                    is_low: room.is_low(),
+                    has_full_disk: room.0.iter().any(|member| member.is_full),
+                });
             }
         }
         if reachable.len() >= CACHED_CANDIDATES_MIN {

@@ -11,9 +11,10 @@ use crate::call::convert::count_of;
 use crate::call::error::Result;
 use crate::call::names;
 use crate::core::Core;
+use ogee_common::clock::{self, Instant};
 use ogee_common::id::{ChunkserverId, CopysetId, LayerId, VolumeId, VolumeSnapshotId};
 use ogee_mds_machine::row::{LayerRow, LayerSnapshotRow, ParentRef, SnapshotRow, VolumeRow};
-use ogee_mds_machine::trash::{has_clones, has_snapshot, has_volume};
+use ogee_mds_machine::trash::{TrashEntry, has_clones, has_snapshot, has_volume};
 use ogee_mds_machine::tx::Tx;
 use ogee_mds_machine::{Step, layers};
 use ogee_proto::mds;
@@ -21,6 +22,7 @@ use parking_lot::Mutex;
 use std::collections::hash_map::Entry;
 use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
+use std::time::Duration;
 
 /// Layers looked up between two yields. The leader does nothing else during a batch.
 const LAYERS_AT_ONCE: usize = 100;
@@ -41,6 +43,34 @@ struct DiskSpace {
     /// For each layer, the distance from the previous id and its [`LayerBytes`], in postcard. That
     /// takes about 7 bytes instead of 32.
     layers: Box<[u8]>,
+    /// When this count first arrived.
+    arrived: Instant,
+    /// When the count before it did. This one is newer, whatever the disk's wall clock says.
+    counted_after: Option<Instant>,
+}
+
+impl DiskSpace {
+    fn layers(&self) -> impl Iterator<Item = (LayerId, LayerBytes)> {
+        let mut packed = &self.layers[..];
+        let mut layer = 0_u64;
+        std::iter::from_fn(move || {
+            let ((distance, bytes), rest) = postcard::take_from_bytes(packed).ok()?;
+            layer = layer.wrapping_add(distance);
+            packed = rest;
+            Some((LayerId(layer), bytes))
+        })
+    }
+
+    fn is_within(&self, age: Duration) -> bool {
+        self.counted_after.is_some_and(|at| at.elapsed() <= age)
+    }
+}
+
+/// What Ogee has on one disk.
+pub(crate) struct DiskContents {
+    pub(crate) layers: HashMap<LayerId, LayerBytes>,
+    /// With the log and the metadata.
+    pub(crate) total_bytes: u64,
 }
 
 #[derive(Debug, Default)]
@@ -63,19 +93,20 @@ impl WholeReports {
             packed = postcard::to_extend(&entry, packed).expect("numbers always encode");
             previous = space.layer;
         }
+        let (arrived, counted_after) = match self.disks.get(&id) {
+            Some(old) if old.report.counted_unix_ms == report.counted_unix_ms => {
+                (old.arrived, old.counted_after)
+            }
+            old => (clock::now(), old.map(|old| old.arrived)),
+        };
         self.remove(id);
-        self.disks.insert(id, DiskSpace { report, data_bytes, layers: packed[..].into() });
+        let layers = packed[..].into();
+        self.disks.insert(id, DiskSpace { report, data_bytes, layers, arrived, counted_after });
     }
 
     fn remove(&mut self, id: ChunkserverId) {
         let Some(disk) = self.disks.remove(&id) else { return };
-        let mut packed = &disk.layers[..];
-        let mut layer = 0_u64;
-        while let Ok(((distance, bytes), rest)) = postcard::take_from_bytes(packed) {
-            layer = layer.wrapping_add(distance);
-            self.book(LayerId(layer), bytes, u64::wrapping_sub);
-            packed = rest;
-        }
+        disk.layers().for_each(|(layer, bytes)| self.book(layer, bytes, u64::wrapping_sub));
     }
 
     fn book(&mut self, layer: LayerId, bytes: LayerBytes, op: fn(u64, u64) -> u64) {
@@ -148,6 +179,30 @@ impl Spaces {
         Some(self.whole.lock().disks.get(&id)?.data_bytes)
     }
 
+    /// The size of a replica, if it was counted within `age`.
+    pub(crate) fn recent_replica_bytes(
+        &self,
+        id: ChunkserverId,
+        copyset: CopysetId,
+        age: Duration,
+    ) -> Option<u64> {
+        let whole = self.whole.lock();
+        let disk = whole.disks.get(&id).filter(|disk| disk.is_within(age))?;
+        disk.report.copyset_bytes.get(&copyset.0).copied()
+    }
+
+    /// What a disk holds, if it was counted since `moment`.
+    pub(crate) fn contents_since(
+        &self,
+        id: ChunkserverId,
+        moment: Instant,
+    ) -> Option<DiskContents> {
+        let whole = self.whole.lock();
+        let disk = whole.disks.get(&id).filter(|disk| disk.counted_after >= Some(moment))?;
+        let total_bytes = disk.data_bytes + disk.report.log_bytes + disk.report.metadata_bytes;
+        Some(DiskContents { layers: disk.layers().collect(), total_bytes })
+    }
+
     fn needs_survey(&self) -> bool {
         self.whole.lock().layers.len() > LAYERS_PER_CALL_MAX
     }
@@ -170,13 +225,6 @@ impl Spaces {
     }
 }
 
-/// An item in the trash. Bytes shared by several snapshots there are charged to the newest.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) enum TrashEntry {
-    Volume(VolumeId),
-    Snapshot(VolumeSnapshotId),
-}
-
 /// What keeps a part of a layer alive, from the weakest claim to the strongest.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum SpaceOwner {
@@ -193,7 +241,7 @@ struct SpaceAccounts {
     /// Cached ancestry of each volume; `None` if the volume is in the trash.
     chains: HashMap<VolumeId, Option<Vec<ParentRef>>>,
     sums: mds::Space,
-    /// `sums.trash_bytes` by item.
+    /// `sums.trash_bytes` by item. Bytes shared by several snapshots are charged to the newest.
     trash: BTreeMap<TrashEntry, u64>,
 }
 

@@ -142,7 +142,7 @@ samples! { s;
     // These name no volume.
     CheckStopRequest {} ClientReport {} ClientSample {} CompleteBackupParentRequest {}
     CopyMetadataRequest {} CopyPiece {} CreatePoolRequest {} DeclareLostRequest {}
-    DeleteScheduleRequest {} Empty {} EndServiceTaskRequest {} FinishRecoveryRequest {}
+    DeleteScheduleRequest {} Deletion {} Empty {} EndServiceTaskRequest {} FinishRecoveryRequest {}
     GatherRecoveryRequest {} GetCopysetsRequest {} HeartbeatRequest {} InviteRequest {}
     JobsReport {} JoinMdsRequest {} LimitRebalanceRequest {} ListAllSnapshotsRequest {}
     ListBackupParentsRequest {} ListEventsRequest {} ListSchedulesRequest {}

@@ -11,6 +11,8 @@ pub(crate) mod leader_tasks;
 pub(crate) mod rpc;
 #[cfg(test)]
 mod scale_tests;
+#[cfg(test)]
+mod space_tests;
 pub(crate) mod subjects;
 #[cfg(test)]
 mod tests;

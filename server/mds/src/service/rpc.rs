@@ -367,6 +367,7 @@ calls! {
     HealthService {
         bare health.cluster_status(Empty) -> ClusterStatusReply: LOOK, filtered();
         plain health.list_events(ListEventsRequest) -> EventList: LOOK, filtered();
+        plain health.record_deletion(Deletion) -> Empty: ADMIN, None;
         plain health.check_stop(CheckStopRequest) -> CheckStopReply: LOOK,
             Some(|c, _| c.all_volumes());
         plain health.report_client(ClientReport) -> ClientReportReply: REPORT, None;

@@ -425,43 +425,6 @@ async fn a_snapshot_starts_again_when_the_volume_changes_under_it() {
     assert_eq!(info.consistency, Consistency::Bypassed, "the client never opened a stream");
 }
 
-/// The oldest cannot go, because a clone that came back depends on it.
-#[tokio::test(start_paused = true)]
-async fn a_full_disk_empties_the_trash_step_by_step() {
-    use crate::memory::liveness::Vitals;
-    use ogee_mds_machine::row::DeletedVolumeRow;
-    use ogee_mds_machine::trash::TrashCommand;
-    let mut bench = Bench::with_pool(1);
-    for path in ["a", "b", "d"] {
-        bench.create(path, GIB).expect("create");
-    }
-    let info = bench.snapshot("a", None, Consistency::Detached).expect("hidden");
-    bench.clone_of(&info, "c").expect("clone");
-    let clone = bench.row("c").0;
-    for path in ["c", "a", "b", "d"] {
-        let to_trash =
-            TrashCommand::TrashVolume { path: path.into(), takes: false, keep_ms: u64::MAX };
-        bench.run(Command::Trash(to_trash)).expect("deleted");
-    }
-    bench
-        .run(Command::Trash(TrashCommand::RecoverVolume { volume: clone, path: String::new() }))
-        .expect("back");
-    let (subjects, _) = service(bench);
-    let left = || {
-        subjects.core.read(|tx| Ok(tx.scan::<DeletedVolumeRow>(&(), None, 9)?.len())).expect("rows")
-    };
-    subjects.trash.empty_trash().await.expect("looked");
-    assert_eq!(left(), 3, "there is room");
-    for (seconds, expected) in [(11, 2), (11, 2), (61, 1), (61, 0)] {
-        tokio::time::advance(std::time::Duration::from_secs(seconds)).await;
-        subjects
-            .live
-            .heard(ogee_common::id::ChunkserverId(1), Vitals { full: true, ..Vitals::default() });
-        subjects.trash.empty_trash().await.expect("looked");
-        assert_eq!(left(), expected);
-    }
-}
-
 #[tokio::test(start_paused = true)]
 async fn new_segments_avoid_a_copyset_whose_majority_is_damaged_on_living_disks() {
     use ogee_common::id::{ChunkserverId, PoolId, ReplicaId};

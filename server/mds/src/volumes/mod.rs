@@ -2,6 +2,7 @@
 
 pub(crate) mod backups;
 pub(crate) mod chains;
+mod early_purge;
 pub(crate) mod namespace;
 pub(crate) mod taking;
 pub(crate) mod trash;

@@ -3,6 +3,7 @@
 //! A wall clock can be wrong, and a purge is final. So items expire by the trash clock of
 //! [`ogee_mds_machine::trash`], and dates are only for display.
 
+use super::early_purge::{EarlyPurge, FullDisks};
 use super::namespace::Volumes;
 use super::taking::Takeovers;
 use crate::call::caller::Caller;
@@ -12,14 +13,14 @@ use crate::call::names;
 use crate::core::{Core, RequestId};
 use crate::memory::liveness::Liveness;
 use crate::memory::ops::VolumeOps;
-use crate::placement::space::{SpaceUsage, TrashEntry};
+use crate::placement::space::SpaceUsage;
 use ogee_common::clock::{self, Instant};
 use ogee_common::id::{VolumeId, VolumeSnapshotId};
 use ogee_mds_machine::command::{Command, CommandOutcome};
 use ogee_mds_machine::row::{
     DeletedSnapshotRow, DeletedVolumeRow, DeletedWhy, Retention, SnapshotRow, VolumeRow,
 };
-use ogee_mds_machine::trash::{TICK_MS_MAX, TrashCommand, clock_ms, hours_of};
+use ogee_mds_machine::trash::{TICK_MS_MAX, TrashCommand, TrashEntry, clock_ms, hours_of};
 use ogee_mds_machine::tx::Tx;
 use ogee_mds_machine::{Step, namespace};
 use ogee_proto::mds;
@@ -31,8 +32,6 @@ use std::time::Duration;
 const POLL_INTERVAL: Duration = Duration::from_secs(10);
 /// Maximum items purged per check.
 const PURGED_MAX: usize = 64;
-/// While a disk is full, one item is purged early per this interval. Freeing its space takes time.
-const EARLY: Duration = Duration::from_secs(60);
 /// How often the trash clock advances while the trash holds something.
 const TICK_MS: u64 = TICK_MS_MAX / 2;
 
@@ -42,6 +41,7 @@ pub(crate) struct TrashTimers {
     next: Mutex<Option<Instant>>,
     /// A value of the trash clock, and when this process first saw it.
     observed: Mutex<Option<(u64, Instant)>>,
+    full_disks: FullDisks,
 }
 
 impl TrashTimers {
@@ -71,14 +71,13 @@ fn expiry_unix_ms(retention: Retention, now_ms: u64) -> u64 {
     if promised.abs_diff(expected) <= 2 * TICK_MS_MAX { promised } else { expected }
 }
 
-/// All items in the trash, oldest first, each with its purge command.
-fn everything(tx: &Tx<'_>) -> Step<Vec<(Retention, TrashCommand)>> {
+/// All items in the trash, oldest first.
+fn everything(tx: &Tx<'_>) -> Step<Vec<(Retention, TrashEntry)>> {
     let volumes = tx.all::<DeletedVolumeRow>()?.into_iter();
-    let volumes =
-        volumes.map(|(volume, row)| (row.retention, TrashCommand::PurgeVolume { volume }));
+    let volumes = volumes.map(|(volume, row)| (row.retention, TrashEntry::Volume(volume)));
     let snapshots = tx.all::<DeletedSnapshotRow>()?.into_iter();
     let snapshots =
-        snapshots.map(|(snapshot, row)| (row.retention, TrashCommand::PurgeSnapshot { snapshot }));
+        snapshots.map(|(snapshot, row)| (row.retention, TrashEntry::Snapshot(snapshot)));
     let mut all: Vec<_> = volumes.chain(snapshots).collect();
     all.sort_by_key(|(retention, _)| retention.order);
     Ok(all)
@@ -248,15 +247,17 @@ impl Trash {
         r: mds::PurgeTrashRequest,
     ) -> Result<mds::PurgeTrashReply> {
         self.core.lead().await?;
-        let commands: Vec<TrashCommand> = match (r.volume, r.snapshot) {
-            (0, 0) => self.core.read(everything)?.into_iter().map(|(.., purge)| purge).collect(),
-            (0, snapshot) => {
-                vec![TrashCommand::PurgeSnapshot { snapshot: VolumeSnapshotId(snapshot) }]
-            }
-            (volume, _) => vec![TrashCommand::PurgeVolume { volume: VolumeId(volume) }],
+        let entries: Vec<TrashEntry> = match (r.volume, r.snapshot) {
+            (0, 0) => self.core.read(everything)?.into_iter().map(|(_, entry)| entry).collect(),
+            (0, snapshot) => vec![TrashEntry::Snapshot(VolumeSnapshotId(snapshot))],
+            (volume, _) => vec![TrashEntry::Volume(VolumeId(volume))],
         };
-        let purged = count_of(commands.len());
-        for command in commands {
+        let purged = count_of(entries.len());
+        for entry in entries {
+            let command = match entry {
+                TrashEntry::Volume(volume) => TrashCommand::PurgeVolume { volume },
+                TrashEntry::Snapshot(snapshot) => TrashCommand::PurgeSnapshot { snapshot },
+            };
             self.core.propose(Command::Trash(command)).await?;
         }
         Ok(mds::PurgeTrashReply { purged })
@@ -273,13 +274,13 @@ impl Trash {
         Ok(from_ms)
     }
 
-    /// Purges expired items, or the oldest one early if a disk is full. Failed purges are retried
-    /// later.
+    /// Purges expired items, or else those that relieve a full disk.
     pub(crate) async fn empty_trash(&self) -> Result<()> {
         if !self.memory.is_due() {
             return Ok(());
         }
         self.memory.rest(POLL_INTERVAL);
+        self.memory.full_disks.observe(&self.live);
         let all = self.core.read(everything)?;
         if all.is_empty() {
             return Ok(());
@@ -287,13 +288,22 @@ impl Trash {
         let now_ms = self.tick_trash_clock().await?;
         let (due, early): (Vec<_>, Vec<_>) =
             all.into_iter().partition(|(retention, _)| retention.has_expired(now_ms));
-        let is_early = due.is_empty() && !self.live.full().is_empty();
-        let (wanted, most) = if is_early { (early, 1) } else { (due, PURGED_MAX) };
-        for (.., purge) in wanted.into_iter().take(most) {
-            self.core.propose(Command::Trash(purge)).await?;
+        if due.is_empty() {
+            let purge = EarlyPurge {
+                core: &self.core,
+                live: &self.live,
+                spaces: &self.usage.spaces,
+                disks: &self.memory.full_disks,
+                default_keep_ms: u64::try_from(self.trash_keep.as_millis()).unwrap_or(u64::MAX),
+                trash: early.into_iter().map(|(_, entry)| entry).collect(),
+            };
+            return purge.run().await;
         }
-        if is_early {
-            self.memory.rest(EARLY);
+        for (retention, entry) in due.into_iter().take(PURGED_MAX) {
+            let items = [(retention.order, entry)].into();
+            self.core
+                .propose(Command::Trash(TrashCommand::Evict { items, full_disk: None }))
+                .await?;
         }
         Ok(())
     }

@@ -151,7 +151,7 @@ fn room_and_identities() {
         check(c.heartbeat(older).await, K::InvalidArgument, Code::InvalidArgument);
         // One replica on a disk that is full.
         c.create_pool(m::CreatePoolRequest { replicas: 1, ..pool }).await.expect("pool");
-        c.heartbeat(m::HeartbeatRequest { free_bytes: 0, ..own }).await.expect("heartbeat");
+        c.heartbeat(m::HeartbeatRequest { full: true, ..own }).await.expect("heartbeat");
         c.create_volume(create("a", GIB)).await.expect("create");
         let grant = c.attach_volume(attach("a", 1, false)).await.expect("attach").into_inner();
         check(c.allocate_segment(allocate(&grant, 0)).await, K::NoSpace, Code::ResourceExhausted);

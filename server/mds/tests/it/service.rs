@@ -186,9 +186,9 @@ fn replicas_are_made_once_and_never_again_from_nothing() {
     });
 }
 
-/// A leader sees its own disk only; what is committed must find room on the others' as well.
+/// A leader sees its own disk only; what is committed must find room on a majority.
 #[test]
-fn every_leader_hears_of_a_replica_on_a_full_disk() {
+fn every_leader_hears_when_a_second_disk_is_full() {
     simulate(async {
         let cluster = MdsGroup::start(1);
         let fleet = FakeChunkservers::start(&cluster, 4).await;
@@ -204,21 +204,27 @@ fn every_leader_hears_of_a_replica_on_a_full_disk() {
             || fleet.servers.iter().all(|s| s.known_low.lock().expect("lock").len() == 4);
         wait::until_async("all to know of the low disk", is_known).await;
         assert!(all_know(0)().await.is_some(), "low is not full");
+        fleet.servers[0].full.store(true, Ordering::SeqCst);
+        fleet.servers[1].low_space.store(false, Ordering::SeqCst);
         for (full, copysets) in [(true, 4), (false, 0)] {
             fleet.servers[1].full.store(full, Ordering::SeqCst);
+            tokio::time::sleep(2 * ogee_common::limits::HEARTBEAT_INTERVAL).await;
             wait::for_value_async("the word to get round", all_know(copysets)).await;
             let servers =
                 c.list_chunkservers(m::Empty {}).await.expect("list").into_inner().chunkservers;
             assert_eq!(
                 servers.iter().map(|s| (s.state(), s.full)).collect::<Vec<_>>(),
                 [
-                    (m::ChunkserverState::Up, false),
+                    (m::ChunkserverState::Up, true),
                     (m::ChunkserverState::Up, full),
                     (m::ChunkserverState::Up, false)
                 ]
             );
             let status = c.cluster_status(m::Empty {}).await.expect("status").into_inner();
-            assert_eq!((status.chunkservers_up, status.chunkservers_full), (3, u32::from(full)));
+            assert_eq!(
+                (status.chunkservers_up, status.chunkservers_full),
+                (3, 1 + u32::from(full))
+            );
         }
     });
 }

@@ -16,6 +16,7 @@ use crate::api::{
 };
 use crate::codec::{self, CodecError};
 use crate::limits::RAFT_APPLY_ENTRIES_MAX;
+use crate::room::RoomGate;
 use crate::storage::applied_prefix::AppliedPrefix;
 use crate::types::{
     CommandForm, Entry, LogId, SnapshotMeta, StoredMembership, TypeConfig, log_id_at, pos_of,
@@ -163,6 +164,7 @@ pub(crate) struct SharedMachine {
     /// Counts finished checkpoints, so that callers can wait for one.
     checkpoints: watch::Sender<u64>,
     applied_prefix: Arc<AppliedPrefix>,
+    pub(crate) room: RoomGate,
 }
 
 impl SharedMachine {
@@ -174,6 +176,7 @@ impl SharedMachine {
         let membership = codec::decode_stored_membership(&loaded.membership)?;
         let applied = loaded.pos.map(log_id_at);
         let checkpoint = applied.map(|id| meta(id, membership.clone()));
+        let room = RoomGate::new(machine.room_check());
         let machine = Box::new(machine);
         let state = MachineState {
             machine,
@@ -187,7 +190,7 @@ impl SharedMachine {
         let inner = Mutex::new(state);
         let applied_prefix = Arc::new(AppliedPrefix::default());
         applied_prefix.confirm(applied);
-        Ok(Arc::new(Self { name, inner, checkpoints: watch::Sender::new(0), applied_prefix }))
+        Ok(Arc::new(Self { name, inner, checkpoints: watch::Sender::new(0), applied_prefix, room }))
     }
 
     pub(crate) const fn applied_prefix(&self) -> &Arc<AppliedPrefix> {

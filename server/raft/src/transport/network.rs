@@ -15,7 +15,7 @@ use crate::types::{
 };
 use futures_util::{Stream, StreamExt, stream};
 use ogee_common::clock;
-use ogee_proto::data::Opcode;
+use ogee_proto::data::{Opcode, Status};
 use openraft::async_runtime::WatchReceiver as _;
 use openraft::base::{BoxFuture, BoxStream};
 use openraft::errors::{ReplicationClosed, StreamingError};
@@ -32,6 +32,8 @@ use std::time::Duration;
 const APPLY_TIMEOUT: Duration = Duration::from_secs(5);
 /// Replicas that are silent this long are not expected to help commit entries.
 const SILENT: Duration = Duration::from_secs(1);
+/// The pause after a full disk has refused a snapshot. Each attempt costs a checkpoint.
+const NO_ROOM_PAUSE: Duration = Duration::from_secs(5);
 
 type Result<T, E = RpcError> = std::result::Result<T, E>;
 /// The replies to a stream of AppendEntries.
@@ -201,6 +203,9 @@ impl PeerClient {
         for (message, part) in frames {
             let payload = SmallVec::from_iter([part]);
             let result = live.long_call(Opcode::RaftSnapshot, &self.head(message), payload).await;
+            if result.as_ref().is_ok_and(|reply| reply.header.status == Status::NoSpace.code()) {
+                tokio::time::sleep(NO_ROOM_PAUSE).await;
+            }
             theirs = decoded(codec::decode_vote_only(self.answer(result)?.op_header()))?;
             if theirs > vote {
                 break;

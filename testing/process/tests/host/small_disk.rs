@@ -1,6 +1,6 @@
-//! One disk is much smaller than the others and fills up. New data has to wait although the leaders
-//! have room. Old data can still be read and overwritten. Deleting a snapshot or a volume is enough
-//! to accept new data again.
+//! One disk fills up before the others, and new data goes on without it. When a second one is full,
+//! new data waits, and old data can still be read and overwritten. Deletions give both room again,
+//! although the first is too far behind to apply them.
 
 use crate::loop_disk::{EXT4, LoopDisk};
 use anyhow::{Context, Result, ensure};
@@ -12,29 +12,27 @@ use ogee_testkit::cluster::Cluster;
 use ogee_torture::replicas;
 use std::time::Duration;
 
-const DISK: &str = "1536M";
-/// Of the volume that does not fit.
-const LARGE: u64 = 8 << 30;
+/// What is free on the small disk at the start.
+const ROOM: u64 = 160 << 20;
 const PIECE: usize = 1 << 20;
 /// Pieces that a snapshot holds.
-const SNAPPED: u64 = 256;
-const KEPT: u64 = 32 << 20;
+const SNAPPED: u64 = 96;
+/// With those, more than the small disk can hold, even with its reserve.
+const PIECES: u64 = 128;
+const KEPT: u64 = 8 << 20;
 /// Of one overwrite: it goes through the log, as most writes of guests do.
 const PART: usize = 32 << 10;
 const WORKERS: usize = 8;
-/// Together more than what the small disk's log has left.
-const ROUNDS: u8 = 16;
 
-/// Writes from `offset` on until a write waits on a full disk; says how far it came.
+/// Writes from `offset` on until a write waits on two full disks; says how far it came.
 async fn fill(cluster: &Cluster, volume: &Volume, mut offset: u64, piece: &Bytes) -> Result<u64> {
     loop {
-        ensure!(offset < LARGE, "8 GiB fit on a disk of {DISK}");
         let mut write = Box::pin(volume.write(offset, piece.clone()));
         let watchdog = wait::Watchdog::new("a write to end or the disk to be full");
         loop {
             match tokio::time::timeout(Duration::from_secs(1), &mut write).await {
                 Ok(written) => break written?,
-                Err(_) if full(cluster)? == 1 => return Ok(offset),
+                Err(_) if full(cluster)? == 2 => return Ok(offset),
                 Err(_) => watchdog.check()?,
             }
         }
@@ -51,6 +49,14 @@ fn full(cluster: &Cluster) -> Result<u64> {
     cluster.json(&["status", "--json"])?["chunkservers_full"]
         .as_u64()
         .context("a number of full chunkservers")
+}
+
+fn wait_for_problem(cluster: &Cluster, kind: &str, is_there: bool) -> Result<()> {
+    wait::for_value(&format!("{kind} to be {is_there}"), || {
+        let status = cluster.json(&["status"])?;
+        let mut problems = status["problems"].as_array().context("problems")?.iter();
+        Ok((problems.any(|problem| problem["kind"] == kind) == is_there).then_some(()))
+    })
 }
 
 async fn open(sdk: &Sdk, name: &str) -> Result<Volume> {
@@ -78,47 +84,43 @@ async fn overwrite(volume: &Volume, round: u8) -> Result<()> {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "needs root"]
-async fn a_disk_that_is_full_before_the_others_holds_up_new_data_only() -> Result<()> {
-    let mut disk = None;
-    let mut cluster = Cluster::start_on_disks("small-disk", 3, &[], |data| {
-        if data.ends_with("cs-2/data") {
-            disk = Some(LoopDisk::mount(EXT4, DISK, data)?);
+async fn new_data_goes_on_without_one_full_disk_and_deletions_heal_two() -> Result<()> {
+    let mut disks = vec![];
+    let mut cluster = Cluster::start_on_disks("small-disk", 3, &["--copysets", "3"], |data| {
+        if !data.ends_with("cs-1/data") {
+            disks.push(LoopDisk::mount(EXT4, "900M", data)?);
         }
         Ok(())
     })?;
     // Unmounts before the cluster removes its folder.
-    let _disk = disk;
+    let disks = disks.into_boxed_slice();
     cluster.logs().begin_faults()?;
-    cluster.ok(&["volume", "create", "kept", "--size", "32M"])?;
-    cluster.ok(&["volume", "create", "large", "--size", "8G"])?;
+    cluster.ok(&["volume", "create", "kept", "--size", &KEPT.to_string()])?;
+    cluster.ok(&["volume", "create", "large", "--size", "1G"])?;
     let sdk = cluster.connect().await?;
     let kept = open(&sdk, "kept").await?;
     let large = open(&sdk, "large").await?;
     overwrite(&kept, 1).await?;
+    disks[0].leave(ROOM)?;
 
     let piece = Bytes::from(vec![7; PIECE]);
-    // Half of what a snapshot holds is written over: deleting it frees scattered blocks.
     for at in 0..SNAPPED {
-        large.write(at * PIECE as u64, piece.clone()).await?;
+        write_when_accepted(&large, at * PIECE as u64, &piece).await?;
     }
     cluster.ok(&["snapshot", "create", "large@s"])?;
-    for at in (0..SNAPPED).step_by(2) {
-        large.write(at * PIECE as u64, piece.clone()).await?;
+    for at in 0..PIECES {
+        write_when_accepted(&large, at * PIECE as u64, &piece).await?;
     }
-    let written = fill(&cluster, &large, SNAPPED * PIECE as u64, &piece).await?;
-    for round in 2..=ROUNDS {
-        overwrite(&kept, round).await?;
-    }
-    ensure!(
-        large.read(written / 2, u32::try_from(PIECE)?).await?.to_vec() == piece,
-        "old data is not what it was"
-    );
+    wait_for_problem(&cluster, "disk-full-degraded", true)?;
+    overwrite(&kept, 2).await?;
 
+    disks[1].leave(40 << 20)?;
+    let written = fill(&cluster, &large, PIECES * PIECE as u64, &piece).await?;
+    wait_for_problem(&cluster, "disk-full", true)?;
+    overwrite(&kept, 3).await?;
     cluster.ok(&["snapshot", "rm", "large@s", "--now"])?;
-    wait::for_value("space from a deleted snapshot", || Ok((full(&cluster)? == 0).then_some(())))?;
     write_when_accepted(&large, written, &piece).await?;
-    let written = fill(&cluster, &large, written + PIECE as u64, &piece).await?;
-    for at in (0..written).step_by(PIECE) {
+    for at in (0..=written).step_by(PIECE) {
         ensure!(
             large.read(at, u32::try_from(PIECE)?).await?.to_vec() == piece,
             "what lies at {at} is not what was written"
@@ -128,14 +130,15 @@ async fn a_disk_that_is_full_before_the_others_holds_up_new_data_only() -> Resul
     large.detach().await?;
     cluster.ok(&["volume", "rm", "large", "--now"])?;
     wait::for_value("space from a deleted volume", || Ok((full(&cluster)? == 0).then_some(())))?;
+    wait_for_problem(&cluster, "replicas-stuck", false)?;
     cluster.ok(&["volume", "create", "next", "--size", "64M"])?;
     let next = open(&sdk, "next").await?;
-    for at in 0..64 {
+    for at in 0..8 {
         write_when_accepted(&next, at * PIECE as u64, &piece).await?;
     }
     next.detach().await?;
     let data = kept.read(0, u32::try_from(KEPT)?).await?.to_vec();
-    ensure!(data.iter().all(|byte| *byte == ROUNDS), "an acknowledged overwrite is lost");
+    ensure!(data.iter().all(|byte| *byte == 3), "an acknowledged overwrite is lost");
     eprintln!("equal at the end: {:?}", replicas::compare(&sdk).await?);
     kept.detach().await?;
     cluster.down().map(drop)

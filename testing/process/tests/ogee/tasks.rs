@@ -379,6 +379,10 @@ fn scheduled(cluster: &Cluster) {
         "garbage is collected once a day, and this may be midnight: {collections:?}"
     );
     only_the_last_are_kept(cluster, &before);
+    let events = cluster.answer(&["events"]).to_string();
+    for removed in ["@scheduled-", "@group-pair-"] {
+        assert!(events.contains(removed) && events.contains("backup-removed"), "{events}");
+    }
     for volume in ["golden", "other"] {
         assert_eq!(cluster.answer(&["snapshot", "ls", volume]), Value::Array(vec![]));
     }

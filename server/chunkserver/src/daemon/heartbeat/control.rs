@@ -139,7 +139,7 @@ impl Control {
             self.addresses.replace(&reply.peers, reply.peers_digest);
         }
         self.mds.learn(&reply.mds).await;
-        self.copysets.note_space(&reply.full, &reply.low_space);
+        self.copysets.note_space(&reply);
         let jobs = &self.copysets.jobs;
         if let Err(error) =
             jobs.begin("salvage").end(self.copysets.follow_salvages(&reply.salvages))
@@ -224,6 +224,8 @@ impl Control {
     fn request(&self) -> mds::HeartbeatRequest {
         let usage = self.store.disk_usage();
         let (total, free) = usage.as_ref().map_or((0, 0), |u| (u.total_bytes, u.free_bytes));
+        // Nothing counts as free until the ballast is back.
+        let owed = if free == 0 { self.dir.withheld_bytes() } else { 0 };
         let capacity = self.capacity_bytes.unwrap_or(total);
         let disk_error = match (&usage, self.copysets.stopped()) {
             (Err(e), _) => with_causes(e),
@@ -252,6 +254,7 @@ impl Control {
             ),
             protocol: u32::from(PROTOCOL_MAX),
             full: self.refresh_space() == SpaceState::Full,
+            lacking_bytes: self.store.lacking_bytes(free).saturating_add(owed),
             low_space: self.store.space_state() >= SpaceState::Low,
             encrypted: self.dir.is_encrypted(),
             seen: self.witness.seen(),

@@ -21,7 +21,8 @@ use crate::daemon::error::{Cause, DaemonError, DaemonErrorKind, Result};
 use crate::limits::LONG_STEP;
 use crate::store::error::with_causes;
 use crate::store::{
-    ChunkStore, ChunkStoreError, ChunkStoreErrorKind, CopysetStore, ReplicaFault, SpaceState,
+    ChunkStore, ChunkStoreError, ChunkStoreErrorKind, CopysetStore, FullDiskRole, ReplicaFault,
+    SpaceState,
 };
 use ogee_common::id::{CopysetId, ReplicaId};
 use ogee_common::{clock, failpoint, sim};
@@ -387,22 +388,36 @@ impl Copysets {
         }
     }
 
-    /// Records which copysets have a replica on a disk, local or remote, that is `full` or `low` on
-    /// space.
-    pub(crate) fn note_space(&self, full: &[u32], low: &[u32]) {
+    /// Follows the MDS's orders about disks that lack space, here or elsewhere.
+    pub(crate) fn note_space(&self, reply: &mds::HeartbeatReply) {
+        for (id, hosted) in &self.table.lock().open {
+            hosted.store.set_full_disk_role(match () {
+                () if reply.needed.contains(&id.0) => FullDiskRole::Needed,
+                () if reply.fitting.contains(&id.0) => FullDiskRole::Fitting,
+                () => FullDiskRole::Spared,
+            });
+        }
+        for &mds::PurgeLog { copyset, behind_at, upto } in &reply.purge_logs {
+            if let Some(HostedReplica { group, .. }) = self.get(CopysetId(copyset))
+                && (group.purged_index()..upto).contains(&behind_at)
+            {
+                tokio::spawn(async move { group.purge_log(upto).await });
+            }
+        }
+        let mds::HeartbeatReply { full, low_space: low, .. } = reply;
         let space = |copyset: u32| match (full.contains(&copyset), low.contains(&copyset)) {
             (true, _) => SpaceState::Full,
             (false, true) => SpaceState::Low,
             (false, false) => SpaceState::Available,
         };
-        let note = |h: &&HostedReplica| h.store.note_fullest_replica(space(h.copyset.0));
+        let note = |h: &&HostedReplica| h.store.note_copyset_space(space(h.copyset.0));
         if self.table.lock().open.values().filter(note).count() == 0 {
             return;
         }
         if !full.is_empty() {
             tracing::warn!(
                 copysets = full.len(),
-                "copysets with a replica on a full disk: they take no new data"
+                "copysets that need a full disk: they take no new data"
             );
         } else if !low.is_empty() {
             tracing::warn!(copysets = low.len(), "copysets low on space: only guests may add data");

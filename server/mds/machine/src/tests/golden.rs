@@ -13,7 +13,7 @@ use crate::command::{
     encode_answer,
 };
 use crate::events::Severity;
-use crate::events::{EventRow, OpenProblemsRow, RecordedProblem};
+use crate::events::{EventChange, EventRow, OpenProblemsRow, RecordedDeletion, RecordedProblem};
 use crate::identity::{Claim, IdentityCommand};
 use crate::key::KeyPart;
 use crate::namespace::VolumeSelector;
@@ -235,7 +235,11 @@ fn other_rows(l: &mut Lines) {
     l.row(&(), &RebalanceLimitRow(1000));
     l.row(
         &7,
-        &EventRow { unix_ms: 1000, ended: true, problem: problem(), health: Severity::AtRisk },
+        &EventRow {
+            unix_ms: 1000,
+            change: EventChange::Ended(problem()),
+            health: Severity::AtRisk,
+        },
     );
     l.row(&(), &OpenProblemsRow { last_event: 7, problems: vec![problem()] });
     l.row(&LayerId(9), &DeletedLayersRow { first: LayerId(4) });
@@ -464,6 +468,11 @@ fn other_commands() -> impl Iterator<Item = Command> {
         .chain([Command::LimitRebalance { bytes_per_second: 1000 }])
         .chain(salvage_commands().map(Command::Salvage))
         .chain([Command::RecordProblems { problems: vec![problem()] }])
+        .chain([Command::RecordDeletion(RecordedDeletion { kind: "k".into(), text: "t".into() })])
+        .chain([Command::Trash(TrashCommand::Evict {
+            items: [(7, crate::trash::TrashEntry::Volume(VolumeId(300)))].into(),
+            full_disk: Some(ChunkserverId(2)),
+        })])
 }
 
 fn problem() -> RecordedProblem {

@@ -5,6 +5,7 @@
 
 use super::{CopysetFacts, DiskFacts, HealthFacts, Presence, ReplicaFacts, is_majority};
 use crate::balance::LedCopyset;
+use crate::room::{CopysetRoom, ReplicaRoom};
 use ogee_mds_machine::row::ReplicaRow;
 use ogee_proto::mds::{CopysetState, ReplicaState};
 use std::time::Duration;
@@ -30,7 +31,33 @@ pub struct CopysetHealth {
     pub is_at_risk: bool,
 }
 
+impl ReplicaFacts {
+    pub fn is_current(&self) -> bool {
+        self.has_quorum && self.lag <= LAG_MAX
+    }
+
+    /// Whether it could take over as leader without a pause.
+    pub fn can_lead(&self) -> bool {
+        self.has_quorum && self.lag <= HEIR_LAG_MAX
+    }
+}
+
 impl HealthFacts {
+    /// Whether new data must wait for a full disk.
+    pub(super) fn is_full(&self, copyset: &CopysetFacts) -> bool {
+        let room = |member: &ReplicaRow| {
+            let disk = self.disk_of(member).filter(|disk| disk.error.is_empty())?;
+            let works = self.report_of(member).is_some_and(ReplicaFacts::is_current)
+                && !disk.damaged.contains(&member.replica);
+            Some(ReplicaRoom {
+                is_current: works || disk.daemon.presence == Presence::Awaited,
+                is_low: disk.is_low || disk.is_full,
+                is_full: disk.is_full,
+            })
+        };
+        CopysetRoom(copyset.members.iter().map(|m| room(m).unwrap_or_default()).collect()).is_full()
+    }
+
     pub(super) fn disk_of(&self, member: &ReplicaRow) -> Option<&DiskFacts> {
         self.disks.get(&member.chunkserver)
     }
@@ -55,7 +82,7 @@ impl HealthFacts {
             return ReplicaState::Missing;
         }
         match self.report_of(member) {
-            Some(report) if report.has_quorum && report.lag <= LAG_MAX => ReplicaState::Current,
+            Some(report) if report.is_current() => ReplicaState::Current,
             Some(_) => ReplicaState::Stuck,
             None if disk.daemon.reports() => ReplicaState::Missing,
             None if is_vouched_for => ReplicaState::Current,
@@ -88,7 +115,7 @@ impl HealthFacts {
         let worst_first = [
             (!is_serving && !is_unknown, CopysetState::Stopped),
             (!is_serving, CopysetState::Unknown),
-            (disks().any(|disk| disk.is_full), CopysetState::Full),
+            (self.is_full(copyset), CopysetState::Full),
             (is_at_risk, CopysetState::AtRisk),
             (is_degraded, CopysetState::Degraded),
         ];
@@ -108,10 +135,10 @@ impl HealthFacts {
         };
         let is_fit = |member: &&ReplicaRow| {
             self.replica_state(copyset, member) == ReplicaState::Current
-                && self.report_of(member).is_some_and(|report| report.lag <= HEIR_LAG_MAX)
+                && self.report_of(member).is_some_and(ReplicaFacts::can_lead)
                 // Also, all members are steady.
                 && self.disk_of(member).is_some_and(|disk| {
-                    !disk.is_out && !disk.is_slow && reach(disk) == members.len()
+                    !disk.is_out && !disk.is_slow && (!disk.is_full || leader.is_full) && reach(disk) == members.len()
                 })
         };
         let others = members.iter().filter(|member| member.chunkserver != copyset.leader);

@@ -69,6 +69,7 @@ kinds! {
     LinkBroken AtRisk,
     DiskLost AtRisk,
     DiskFailed AtRisk,
+    DiskFullDegraded AtRisk,
     ChunkserverSilent AtRisk,
     CopysetsUnknown AtRisk,
     CopysetsAtRisk AtRisk,
@@ -226,14 +227,24 @@ impl HealthFacts {
     fn check_disks(&self, found: &mut Vec<Problem>) {
         let members = self.copysets.iter().flat_map(|copyset| &copyset.members);
         let used: BTreeSet<ChunkserverId> = members.map(|member| member.chunkserver).collect();
+        let waiting = self.copysets.iter().filter(|copyset| self.is_full(copyset));
+        let blocking: BTreeSet<ChunkserverId> =
+            waiting.flat_map(|copyset| &copyset.members).map(|member| member.chunkserver).collect();
         let mut check = |kind: ProblemKind, what: &str, test: fn(&DiskFacts) -> bool| {
+            let counts = |id: &ChunkserverId| match kind {
+                ProblemKind::DiskFull => blocking.contains(id),
+                ProblemKind::DiskFullDegraded => used.contains(id) && !blocking.contains(id),
+                _ => used.contains(id),
+            };
             let mut by_host: BTreeMap<&str, Vec<u32>> = BTreeMap::new();
-            for (id, disk) in self.disks.iter().filter(|(id, d)| used.contains(id) && test(d)) {
+            for (id, disk) in self.disks.iter().filter(|(id, d)| counts(id) && test(d)) {
                 by_host.entry(&disk.host).or_default().push(id.0);
             }
             let next = match kind {
                 ProblemKind::ReplicasDiffer => "compare again: ogee scrub start --watch",
-                ProblemKind::DiskFull => "add a disk, or delete volumes or snapshots with --now",
+                ProblemKind::DiskFull | ProblemKind::DiskFullDegraded => {
+                    "add a disk, remove other files, or delete volumes or snapshots with --now"
+                }
                 ProblemKind::DiskLow => "add a disk, or see what the trash holds: ogee trash ls",
                 _ => "ogee cluster chunkservers",
             };
@@ -243,6 +254,8 @@ impl HealthFacts {
             }
         };
         check(ProblemKind::DiskFull, "FULL, writes of new data wait", |disk| disk.is_full);
+        let what = "FULL, guests write on without its replicas, imports and restores fail";
+        check(ProblemKind::DiskFullDegraded, what, |disk| disk.is_full);
         check(ProblemKind::DiskLost, "declared lost and not replaced yet", |disk| disk.is_lost);
         check(ProblemKind::DiskFailed, "failed disk", |disk| !disk.error.is_empty());
         check(ProblemKind::ChunkserverSilent, "down or cut off from the MDS", |disk| {

@@ -38,7 +38,8 @@ impl HealthFacts {
             let is_stopped = |member: &ReplicaRow| chunkservers.contains(&member.chunkserver);
             let is_current = |member: &ReplicaRow| {
                 let has_all = self.report_of(member).is_some_and(|report| report.lag <= LAG_MAX);
-                has_all && state(member) == ReplicaState::Current
+                let has_room = self.disk_of(member).is_some_and(|disk| !disk.is_full);
+                has_all && has_room && state(member) == ReplicaState::Current
             };
             let check = |members: &Vec<ReplicaRow>| {
                 members.iter().find(|member| is_stopped(member))?;
@@ -62,8 +63,7 @@ impl HealthFacts {
         };
         let flaw = self.mds.quorums.iter().find_map(check);
         objections.extend(flaw.map(|flaw| format!("the MDS would {flaw}")));
-        let members = self.copysets.iter().flat_map(|copyset| &copyset.members);
-        if members.filter_map(|member| self.disk_of(member)).any(|disk| disk.is_full) {
+        if self.copysets.iter().any(|copyset| self.is_full(copyset)) {
             objections.push("a disk is full, so writes of new data wait".into());
         }
         objections.extend(self.objection_of("IO waits already at", |c| !c.waiting.is_empty()));

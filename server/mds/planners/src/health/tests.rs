@@ -141,6 +141,18 @@ fn a_low_disk_says_what_pauses_and_how_to_make_room() {
 }
 
 #[test]
+fn one_full_disk_is_a_risk_and_two_are_a_stall() {
+    let mut facts = healthy();
+    facts.disk(2).is_full = true;
+    facts.assert_says(Severity::AtRisk, "FULL, guests write on");
+    assert_eq!(facts.may_stop(), [2]);
+    assert_eq!(facts.heirs(), (false, vec![3]));
+    facts.disk(3).is_full = true;
+    facts.assert_says(Severity::Stalled, "FULL, writes of new data wait");
+    assert!(facts.may_stop().is_empty());
+}
+
+#[test]
 fn a_death_is_not_blamed_on_links() {
     let mut facts = healthy();
     facts.disk(1).daemon.broken_links = vec![BrokenLink { seconds: 3, ..link_to(2) }];
