@@ -9,9 +9,15 @@ use super::pages::PageSet;
 use super::process::SpaceState;
 use bytes::Bytes;
 use ogee_common::checksum::PAGE;
+use ogee_common::clock::{self, Instant};
 use ogee_proto::data::Command;
 use ogee_raft::api::RoomCheck;
 use std::collections::BTreeMap;
+use std::time::Duration;
+
+/// A group that commits nothing for this long after a refusal needs this replica. The MDS may be
+/// away, and cannot say so.
+const NEEDED_AFTER: Duration = Duration::from_secs(2);
 
 /// What a replica does while its disk is full. The MDS decides.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
@@ -30,6 +36,8 @@ pub(super) struct FollowerRoom {
     role: FullDiskRole,
     /// The blocks that entries in the log may still take, by index.
     promised: BTreeMap<u64, u64>,
+    /// The commit index at the last refusal of an uncommitted entry, and when it was first seen.
+    blocked: Option<(u64, Instant)>,
 }
 
 /// The most blocks that a command's data takes.
@@ -87,11 +95,16 @@ impl RoomCheck for CopysetStore {
         let promised: u64 = process.open_copysets().iter().map(|c| c.promised_blocks()).sum();
         let fits = promised + blocks.clone().map(|(_, count)| count).sum::<u64>() <= room;
         let is_needed = self.room.lock().role == FullDiskRole::Needed;
+        let blocked = self.room.lock().blocked.filter(|(index, _)| *index == committed);
+        let holds_up = blocked.is_some_and(|(_, since)| since.elapsed() >= NEEDED_AFTER);
         let may_grow = |index: u64| match is_needed {
             true => fits || index > committed,
-            false => fits && space != SpaceState::Full,
+            false => fits && (holds_up || space != SpaceState::Full),
         };
         if commands.iter().any(|(index, command)| !may_grow(*index) && self.adds_data(command)) {
+            if blocked.is_none() && commands.iter().any(|(index, _)| *index > committed) {
+                self.room.lock().blocked = Some((committed, clock::now()));
+            }
             return false;
         }
         self.room.lock().promised.extend(blocks);

@@ -240,6 +240,9 @@ fn a_full_follower_refuses_new_data_unless_its_copyset_needs_it() {
             assert_eq!(takes(write(1, 4096, vec![8; 4096])), role == Needed);
             assert_eq!(store.takes_snapshot(), role != Spared);
         }
+        store.set_full_disk_role(Spared);
+        tokio::time::sleep(std::time::Duration::from_secs(2)).await;
+        assert!(takes(write(1, 4096, vec![8; 4096])), "nothing has committed without it");
     });
 }
 
