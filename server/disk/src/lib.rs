@@ -36,5 +36,5 @@ pub use meta::{
     Batch, Durability, KeyValue, MemStore, MetaCounters, MetaStore, RocksStore, Row, RowSink,
     StoreError, StoreErrorKind, Table,
 };
-pub use simulated::{SimulatedDisk, open_meta, require_meta, simulate};
+pub use simulated::{SimulatedDisk, open_meta, require_meta, rewrite_meta, simulate};
 pub use watermark::{Watermark, WatermarkValue};

@@ -6,7 +6,7 @@
 
 use crate::fault::FaultPlan;
 use crate::fault_file;
-use crate::meta::{MemStore, MetaStore, RocksStore, StoreError, StoreErrorKind};
+use crate::meta::{MemStore, MetaStore, RocksStore, Row, StoreError, StoreErrorKind, Table};
 use ogee_common::TEST_HOOKS;
 use std::cell::RefCell;
 use std::path::Path;
@@ -47,9 +47,31 @@ pub fn open_meta(path: &Path) -> Result<Arc<dyn MetaStore>, StoreError> {
     }
 }
 
+/// Replaces a closed metadata store with a new one, which `copy` fills from the old one. After an
+/// error or a crash, [`require_meta`] finds the old store or the whole new one. Blocks.
+pub fn rewrite_meta<E: From<StoreError>>(
+    path: &Path,
+    copy: impl FnOnce(&dyn MetaStore, &dyn MetaStore) -> Result<(), E>,
+) -> Result<(), E> {
+    let simulated = DISK.with_borrow(|disk| disk.as_ref().map(|d| d.meta.clone()));
+    let Some(old) = simulated.filter(|_| TEST_HOOKS) else {
+        return RocksStore::rewrite(path, copy);
+    };
+    let new = MemStore::new();
+    copy(&*old, &new)?;
+    let tables: Vec<_> = (0..=u8::MAX).map(|number| Table::new(number, "any")).collect();
+    let mut rows = vec![];
+    new.dump(&tables, &mut |table, key, value| {
+        rows.push(Row { table, key: key.to_vec(), value: value.to_vec() });
+        true
+    })?;
+    Ok(old.replace_all(&tables, rows)?)
+}
+
 /// Fails with `Corrupt` unless there is a metadata store at `path`. Call it before [`open_meta`] if
 /// there was one: a new store would hide the loss.
 pub fn require_meta(path: &Path) -> Result<(), StoreError> {
+    RocksStore::finish_rewrite(path)?;
     if DISK.with_borrow(Option::is_some) || path.join(crate::watermark::FILE_NAME).exists() {
         return Ok(());
     }

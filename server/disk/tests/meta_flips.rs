@@ -90,7 +90,11 @@ fn a_flipped_byte_is_noticed_or_means_nothing() {
         bytes[at] ^= bit;
         std::fs::write(path, &bytes).expect("write");
         match read(&flipped) {
-            Err(_) => noticed += 1,
+            Err(error) => {
+                let kind = path.extension().unwrap_or_default();
+                assert!(kind != "sst" && kind != "parity", "byte {at} of {path:?}: {error:?}");
+                noticed += 1;
+            }
             Ok(rows) if rows == expected => dead += 1,
             Ok(rows) => wrong.push((
                 path.file_name().map(ToOwned::to_owned),
@@ -103,7 +107,30 @@ fn a_flipped_byte_is_noticed_or_means_nothing() {
         std::fs::remove_dir_all(&flipped).expect("remove");
     }
     assert!(wrong.is_empty(), "{} flips changed what is read: {wrong:?}", wrong.len());
-    assert!(noticed > 80, "{noticed} noticed, {dead} meant nothing");
+    assert!(noticed > 20, "{noticed} noticed, {dead} meant nothing");
+}
+
+/// The last sectors hold the filter, the index and the footer.
+#[test]
+fn a_table_that_loses_64_kib_anywhere_is_repaired() {
+    let tmp = tempfile::tempdir().expect("a temporary directory");
+    let mut random = StdRng::seed_from_u64(3);
+    let rows: Rows = (0..200).map(|i| (key(i), random.random::<[u8; 1000]>().to_vec())).collect();
+    let mut batch = Batch::new();
+    rows.iter().for_each(|(key, value)| batch.put(T, key, value));
+    RocksStore::open(tmp.path()).expect("open").write(batch, Durability::Synced).expect("write");
+    read(tmp.path()).expect("a start turns the log into a table");
+    let table = newest(tmp.path(), ".sst");
+    let sound = std::fs::read(&table).expect("read");
+    for at in [0, 70_001, sound.len() - (64 << 10), sound.len() - 1] {
+        let mut bytes = sound.clone();
+        bytes[at..].iter_mut().take(64 << 10).for_each(|byte| *byte ^= 1);
+        std::fs::write(&table, bytes).expect("write");
+        assert!(read(tmp.path()).expect("repaired") == rows, "at {at}");
+        assert!(std::fs::read(&table).expect("read") == sound, "at {at}");
+    }
+    cut(&table, 150_000, 150_000);
+    assert!(read(tmp.path()).expect("repaired") == rows);
 }
 
 /// The newest file of the store whose name contains `part`.

@@ -6,8 +6,10 @@
 //! - A [`Batch`] is atomic, even across a crash.
 //! - Batches become durable in write order, so a crash keeps a prefix of them.
 //! - A batch survives if it was written with [`Durability::Synced`] or before [`MetaStore::sync`].
+//! - A key whose value is damaged gives `Corrupt`, never an older value.
 
 mod mem;
+mod parity;
 mod rocks;
 #[cfg(test)]
 mod tests;

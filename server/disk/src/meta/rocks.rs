@@ -24,7 +24,14 @@
 //!
 //! RocksDB resumes by itself only after some of the places where it can run out of space. So the
 //! next write opens it again. While that fails, it stays open for reading.
+//!
+//! # Damaged tables
+//!
+//! A thread gives each table file parity (`parity.rs`), and verifies the tables in turn. An
+//! operation that meets damage repairs the table, opens RocksDB again and is repeated. That also
+//! clears the error of a failed compaction. Only damage beyond repair gives `Corrupt`.
 
+use super::parity::{TableFiles, table_named_in};
 use super::{
     Batch, Change, Durability, KeyValue, MetaStore, Result, RowSink, StoreError, StoreErrorKind,
     Table,
@@ -38,12 +45,16 @@ use rocksdb::{
     BlockBasedOptions, Cache, DB, DBCompressionType, DBRecoveryMode, Direction, ErrorKind,
     IteratorMode, Options, ReadOptions, WriteBatch,
 };
+use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, File};
 use std::io;
 use std::ops::Bound;
 use std::os::unix::fs::FileExt as _;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, mpsc};
+use std::thread::JoinHandle;
+use std::time::Duration;
 
 const BLOCK_CACHE_BYTES: usize = 32 << 20;
 /// One write buffer, bytes (16 MiB); two exist while one is flushed.
@@ -53,6 +64,15 @@ const LOG_BYTES_MAX: u64 = 64 << 20;
 const OPEN_FILES_MAX: i32 = 256;
 /// The watermark until the first [`RocksStore::open`] returns. No manifest has the number 0.
 const CREATING: WatermarkValue = [0; 3];
+/// How long a new table may lack its parity.
+const PARITY_INTERVAL: Duration = Duration::from_secs(1);
+/// One table is verified in this many intervals, or 18 GiB a day.
+const VERIFY_INTERVALS: u64 = 300;
+/// A table is given up after this many errors for which its parity had no repair.
+const FUTILE_REPAIRS_MAX: u32 = 3;
+/// Extensions of the two folders while [`RocksStore::rewrite`] runs.
+const NEW_STORE: &str = "rescue-new";
+const OLD_STORE: &str = "rescue-old";
 
 /// Monotonic counters of a store since it was opened.
 #[derive(Debug, Default)]
@@ -72,7 +92,15 @@ pub struct MetaCounters {
 pub struct RocksStore {
     path: PathBuf,
     /// `None` if opening it again has failed.
-    db: RwLock<Option<DB>>,
+    db: Arc<RwLock<Option<DB>>>,
+    /// Taken before `db`.
+    tables: Arc<Mutex<TableFiles>>,
+    /// The thread that keeps the parity. It ends when the sender is dropped.
+    parity_thread: Option<(mpsc::SyncSender<()>, JoinHandle<()>)>,
+    /// How often `db` was opened again because of damage.
+    repairs: AtomicU64,
+    /// By table; `None` for errors that name none.
+    futile_repairs: Mutex<BTreeMap<Option<u64>, u32>>,
     /// [`MetaCounters::no_space_errors`] when `db` was last opened for writing.
     mended_errors: AtomicU64,
     /// `None` if the store was opened for reading only.
@@ -87,12 +115,30 @@ impl RocksStore {
     /// Opens a store, creating it if missing, and recovers it. Fails with `Locked` when another
     /// process has it open, or with `Corrupt`, `NoSpace` or `Io`.
     pub fn open(path: &Path) -> Result<Self> {
+        let tables = TableFiles(path.to_owned());
+        let mut store = with_repaired(&tables, || Self::recover(path, &tables))?;
+        tables.protect(&live_tables(&*store.db()?)?);
+        let (stop, stopped) = mpsc::sync_channel(0);
+        let db = Arc::clone(&store.db);
+        let tables = Arc::clone(&store.tables);
+        let thread = std::thread::Builder::new()
+            .name("meta-parity".to_owned())
+            .spawn(move || keep_parity(&db, &tables, &stopped))
+            .map_err(|e| StoreError::new(StoreErrorKind::Io, "open", e.into()))?;
+        store.parity_thread = Some((stop, thread));
+        Ok(store)
+    }
+
+    fn recover(path: &Path, tables: &TableFiles) -> Result<Self> {
         let options = options();
         match Watermark::read(path).map_err(|e| disk_error("open", e))? {
             None => begin_creation(path)?,
             // A crash interrupted the creation. The files may be torn, and hold nothing of ours.
             Some(CREATING) => DB::destroy(&options, path).map_err(|e| error("create", e))?,
-            Some(synced) => drop(check_recovery(&options, path, synced.into())?),
+            // If an older copy was put over the store, new tables reuse the numbers of others.
+            Some(synced) => {
+                tables.retain(&live_tables(&check_recovery(&options, path, synced.into())?)?);
+            }
         }
         let db = DB::open(&options, path).map_err(|e| error("open", e))?;
         // Opening has flushed all recovered batches to a table file.
@@ -114,12 +160,52 @@ impl RocksStore {
         Ok(Self::new(path, check_recovery(&options(), path, synced)?, synced, None))
     }
 
+    /// Reads all table files of a closed store, and counts those that differ from their parity.
+    pub fn damaged_tables(path: &Path) -> usize {
+        let tables = TableFiles(path.to_owned());
+        tables.protected().into_iter().filter(|table| tables.is_damaged(*table)).count()
+    }
+
+    /// See [`crate::rewrite_meta`].
+    pub(crate) fn rewrite<E: From<StoreError>>(
+        path: &Path,
+        copy: impl FnOnce(&dyn MetaStore, &dyn MetaStore) -> Result<(), E>,
+    ) -> Result<(), E> {
+        let new = path.with_extension(NEW_STORE);
+        TableFiles(path.to_owned()).repair_all();
+        let fill = || -> Result<(), E> {
+            remove_folder(&new)?;
+            let to = Self::open(&new)?;
+            copy(&Self::open_read_only(path)?, &to)?;
+            Ok(to.sync()?)
+        };
+        fill().inspect_err(|_| drop(remove_folder(&new)))?;
+        rename_folder(path, &path.with_extension(OLD_STORE))?;
+        Ok(Self::finish_rewrite(path)?)
+    }
+
+    /// Ends a rewrite whose new store is complete, also after a crash.
+    pub(crate) fn finish_rewrite(path: &Path) -> Result<()> {
+        let old = path.with_extension(OLD_STORE);
+        if !old.exists() {
+            return Ok(());
+        }
+        if !path.exists() {
+            rename_folder(&path.with_extension(NEW_STORE), path)?;
+        }
+        remove_folder(&old)
+    }
+
     fn new(path: &Path, db: DB, synced: SyncPoint, watermark: Option<Watermark>) -> Self {
         Self {
             watermark,
             synced: Mutex::new(synced),
             path: path.to_owned(),
-            db: RwLock::new(Some(db)),
+            db: Arc::new(RwLock::new(Some(db))),
+            tables: Arc::new(Mutex::new(TableFiles(path.to_owned()))),
+            parity_thread: None,
+            repairs: 0.into(),
+            futile_repairs: Mutex::default(),
             mended_errors: 0.into(),
             counters: MetaCounters::default(),
             faults: crate::simulated::faults(),
@@ -144,8 +230,48 @@ impl RocksStore {
         self.counters.no_space_errors.fetch_add(is_full.into(), Ordering::SeqCst);
     }
 
+    /// Runs `work`, and again after each repair of damage that it meets.
+    fn repairing<T>(&self, mut work: impl FnMut() -> Result<T>) -> Result<T> {
+        loop {
+            let repairs = self.repairs.load(Ordering::SeqCst);
+            match work() {
+                Err(e) if e.kind == StoreErrorKind::Corrupt && self.repair(&e, repairs)? => {}
+                result => return result,
+            }
+        }
+    }
+
+    /// Returns whether to repeat an operation, which began after `repairs` repairs.
+    fn repair(&self, damage: &StoreError, repairs: u64) -> Result<bool> {
+        let tables = self.tables.lock();
+        if self.repairs.load(Ordering::SeqCst) != repairs {
+            return Ok(true);
+        }
+        let table = table_named_in(&damage.source.to_string());
+        let mut futile = self.futile_repairs.lock();
+        let futile = futile.entry(table).or_default();
+        if self.watermark.is_none() || *futile >= FUTILE_REPAIRS_MAX {
+            return Ok(false);
+        }
+        // Even then a new start may help: the thread may have replaced a file that is still open.
+        *futile += u32::from(!table.map_or_else(|| tables.repair_all(), |n| tables.repair(n)));
+        let mut db = self.db.write();
+        // RocksDB would take a damaged manifest, and would create a folder that is gone.
+        check_manifest(&self.path, *self.synced.lock())?;
+        let opened = self.open_again(&tables, &mut db);
+        self.repairs.fetch_add(1, Ordering::SeqCst);
+        match opened {
+            Err(error) if error.kind != StoreErrorKind::NoSpace => Err(error),
+            _ => Ok(true),
+        }
+    }
+
     /// Runs `work`, which writes to the disk.
-    fn change(&self, work: impl FnOnce(&DB) -> Result<()>) -> Result<()> {
+    fn change(&self, work: impl Fn(&DB) -> Result<()>) -> Result<()> {
+        self.repairing(|| self.change_once(&work))
+    }
+
+    fn change_once(&self, work: impl FnOnce(&DB) -> Result<()>) -> Result<()> {
         if self.no_space_errors() > self.mended_errors.load(Ordering::SeqCst) {
             self.reopen()?;
         }
@@ -163,16 +289,23 @@ impl RocksStore {
         Err(error)
     }
 
-    /// Replaces a database that has found the disk full. No applied batch may get lost.
+    /// Replaces a database that has found the disk full.
     fn reopen(&self) -> Result<()> {
+        let tables = self.tables.lock();
         let mut slot = self.db.write();
         if self.no_space_errors() == self.mended_errors.load(Ordering::SeqCst) {
             return Ok(());
         }
+        self.open_again(&tables, &mut slot)
+    }
+
+    /// No applied batch may get lost. After `NoSpace` the database is open for reading.
+    fn open_again(&self, tables: &TableFiles, slot: &mut Option<DB>) -> Result<()> {
         let applied = slot.take().ok_or_else(lost)?.latest_sequence_number();
         let mut options = options();
         options.create_if_missing(false);
-        let (db, outcome) = match DB::open(&options, &self.path).map_err(|e| error("open", e)) {
+        let open = || DB::open(&options, &self.path).map_err(|e| error("open", e));
+        let (db, outcome) = match with_repaired(tables, open) {
             Ok(db) => (db, Ok(())),
             Err(full) if full.kind() == StoreErrorKind::NoSpace => {
                 self.count_if_full(&full);
@@ -213,6 +346,62 @@ impl RocksStore {
         *synced = now;
         Ok(())
     }
+}
+
+impl Drop for RocksStore {
+    fn drop(&mut self) {
+        let Some((stop, thread)) = self.parity_thread.take() else { return };
+        // No table may appear after the thread's last round.
+        if let Ok(db) = self.db() {
+            db.cancel_all_background_work(true);
+        }
+        drop(stop);
+        let _ = thread.join();
+    }
+}
+
+fn live_tables(db: &DB) -> Result<BTreeSet<u64>> {
+    let files = db.live_files().map_err(|e| error("list tables", e))?;
+    Ok(files.iter().filter_map(|file| table_named_in(&file.name)).collect())
+}
+
+/// Gives new tables parity and verifies old ones, until the sender of `stop` is dropped.
+fn keep_parity(db: &RwLock<Option<DB>>, tables: &Mutex<TableFiles>, stop: &mpsc::Receiver<()>) {
+    let mut verified = 0;
+    for round in 1u64.. {
+        let is_last = stop.recv_timeout(PARITY_INTERVAL) != Err(mpsc::RecvTimeoutError::Timeout);
+        let tables = tables.lock();
+        let Some(Ok(live)) = db.read_recursive().as_ref().map(live_tables) else { return };
+        if round.is_multiple_of(VERIFY_INTERVALS)
+            && let Some(next) = live.range(verified + 1..).next().or(live.first())
+        {
+            verified = *next;
+            tables.repair(verified);
+        }
+        tables.protect(&live);
+        if is_last {
+            return;
+        }
+    }
+}
+
+/// Runs `open`, and once more if a table was damaged. A bad footer gives errors of many kinds.
+fn with_repaired<T>(tables: &TableFiles, open: impl Fn() -> Result<T>) -> Result<T> {
+    open().or_else(|error| match error.kind {
+        StoreErrorKind::Corrupt | StoreErrorKind::Io if tables.repair_all() => open(),
+        _ => Err(error),
+    })
+}
+
+fn remove_folder(path: &Path) -> Result<()> {
+    let removed = if path.exists() { fs::remove_dir_all(path) } else { Ok(()) };
+    removed.map_err(|e| disk_error("rewrite", DiskError::new("remove", path, e)))
+}
+
+/// Renames a folder, durably.
+fn rename_folder(from: &Path, to: &Path) -> Result<()> {
+    let renamed = fs::rename(from, to).and_then(|()| File::open(to.join(".."))?.sync_all());
+    renamed.map_err(|e| disk_error("rewrite", DiskError::new("rename", from, e)))
 }
 
 /// How far the store is durable.
@@ -295,18 +484,25 @@ fn begin_creation(path: &Path) -> Result<()> {
     Watermark::create(path, CREATING).map(drop).map_err(|e| disk_error("create", e))
 }
 
+/// Fails unless the manifest has all that was synced. Returns it, and how many bytes that is.
+fn check_manifest(path: &Path, synced: SyncPoint) -> Result<(Manifest, usize)> {
+    let manifest = Manifest::current(path)?;
+    let is_newer = manifest.number > synced.manifest;
+    let synced_bytes = if is_newer { 0 } else { synced.manifest_bytes as usize };
+    if !is_newer && manifest.read()?.get(..synced_bytes).map(crc32c) != Some(synced.manifest_crc) {
+        let why = "the manifest has lost synced records".into();
+        return Err(StoreError::new(StoreErrorKind::Corrupt, "open", why));
+    }
+    Ok((manifest, synced_bytes))
+}
+
 /// Fails unless recovery reaches the watermark. It tries read-only, because a real recovery would
 /// delete what follows the damage. Returns that trial.
 fn check_recovery(options: &Options, path: &Path, synced: SyncPoint) -> Result<DB> {
     let sequence = synced.sequence;
     let lost = |what: String| StoreError::new(StoreErrorKind::Corrupt, "open", what.into());
-    let manifest = Manifest::current(path)?;
+    let (manifest, synced_bytes) = check_manifest(path, synced)?;
     let content = manifest.read()?;
-    let is_newer = manifest.number > synced.manifest;
-    let synced_bytes = if is_newer { 0 } else { synced.manifest_bytes as usize };
-    if !is_newer && content.get(..synced_bytes).map(crc32c) != Some(synced.manifest_crc) {
-        return Err(lost("the manifest has lost synced records".to_owned()));
-    }
     let trial = match DB::open_for_read_only(options, path, false) {
         Err(e) if e.kind() == ErrorKind::Corruption && e.as_ref().contains("MANIFEST") => {
             // RocksDB has no recovery mode for a manifest, but takes a last record that is too
@@ -329,7 +525,7 @@ fn check_recovery(options: &Options, path: &Path, synced: SyncPoint) -> Result<D
 }
 
 fn lost() -> StoreError {
-    StoreError::new(StoreErrorKind::Io, "open", "it did not recover from a full disk".into())
+    StoreError::new(StoreErrorKind::Io, "open", "it could not be opened again".into())
 }
 
 fn manifest_error(folder: &Path, e: io::Error) -> StoreError {
@@ -384,6 +580,10 @@ fn error(op: &'static str, e: rocksdb::Error) -> StoreError {
         _ if text.contains("No space left") || text.contains("quota exceeded") => {
             StoreErrorKind::NoSpace
         }
+        // A bad sector, or a failed checksum of the file system.
+        ErrorKind::IOError if text.contains("While pread") && text.contains(".sst") => {
+            StoreErrorKind::Corrupt
+        }
         ErrorKind::IOError if text.contains("lock") => StoreErrorKind::Locked,
         _ => StoreErrorKind::Io,
     };
@@ -398,13 +598,31 @@ fn read_options(to: Option<Vec<u8>>) -> ReadOptions {
     read
 }
 
+fn write_batch(batch: &Batch) -> WriteBatch {
+    let mut out = WriteBatch::default();
+    for change in &batch.changes {
+        match change {
+            Change::Put(key, value) => out.put(key, value),
+            Change::Delete(key) => out.delete(key),
+            // No key has more than 255 bytes of 0xff after its table number.
+            Change::DeleteRange(from, to) => {
+                let to = to.as_deref().unwrap_or(&[0xff; 256]);
+                if from.as_slice() < to {
+                    out.delete_range(from.as_slice(), to);
+                }
+            }
+        }
+    }
+    out
+}
+
 impl MetaStore for RocksStore {
     fn counters(&self) -> Option<&MetaCounters> {
         Some(&self.counters)
     }
 
     fn get(&self, table: Table, key: &[u8]) -> Result<Option<Vec<u8>>> {
-        self.db()?.get(table.key(key)).map_err(|e| error("get", e))
+        self.repairing(|| self.db()?.get(table.key(key)).map_err(|e| error("get", e)))
     }
 
     fn scan(
@@ -427,33 +645,22 @@ impl MetaStore for RocksStore {
             return Ok(vec![]);
         }
         let mode = IteratorMode::From(&start, Direction::Forward);
-        let mut rows = vec![];
-        for row in self.db()?.iterator_opt(mode, read_options(to)).take(limit) {
-            let (key, value) = row.map_err(|e| error("scan", e))?;
-            rows.push((key[1..].to_vec(), value.into_vec()));
-        }
-        Ok(rows)
+        self.repairing(|| {
+            let mut rows = vec![];
+            for row in self.db()?.iterator_opt(mode, read_options(to.clone())).take(limit) {
+                let (key, value) = row.map_err(|e| error("scan", e))?;
+                rows.push((key[1..].to_vec(), value.into_vec()));
+            }
+            Ok(rows)
+        })
     }
 
     fn write(&self, batch: Batch, durability: Durability) -> Result<()> {
-        let mut out = WriteBatch::default();
-        for change in batch.changes {
-            match change {
-                Change::Put(key, value) => out.put(key, value),
-                Change::Delete(key) => out.delete(key),
-                // No key has more than 255 bytes of 0xff after its table number.
-                Change::DeleteRange(from, to) => {
-                    let to = to.unwrap_or_else(|| vec![0xff; 256]);
-                    if from < to {
-                        out.delete_range(from, to);
-                    }
-                }
-            }
-        }
-        let bytes = out.size_in_bytes() as u64;
         let is_synced = durability == Durability::Synced;
         self.check(if is_synced { DiskOp::Sync } else { DiskOp::Write }, "write")?;
         self.change(|db| {
+            let out = write_batch(&batch);
+            let bytes = out.size_in_bytes() as u64;
             db.write(out).map_err(|e| error("write", e))?;
             self.counters.batches.fetch_add(1, Ordering::Relaxed);
             self.counters.batch_bytes.fetch_add(bytes, Ordering::Relaxed);
@@ -467,6 +674,18 @@ impl MetaStore for RocksStore {
     }
 
     fn dump(&self, tables: &[Table], row: &mut RowSink<'_>) -> Result<()> {
+        let repairs = self.repairs.load(Ordering::SeqCst);
+        let dumped = self.dump_once(tables, row);
+        // The caller has seen some rows, so only it can begin again.
+        if let Some(damage) = dumped.as_ref().err().filter(|e| e.kind == StoreErrorKind::Corrupt) {
+            self.repair(damage, repairs)?;
+        }
+        dumped
+    }
+}
+
+impl RocksStore {
+    fn dump_once(&self, tables: &[Table], row: &mut RowSink<'_>) -> Result<()> {
         let db = self.db()?;
         let moment = db.snapshot();
         let mut tables = tables.to_vec();
@@ -494,11 +713,59 @@ mod tests {
     fn write_row(path: &Path) {
         let mut batch = Batch::new();
         batch.put(TABLE, b"key", b"value");
+        // A compaction would move tables with a single key, and not read them.
+        batch.put(TABLE, b"last", b"value");
         RocksStore::open(path).unwrap().write(batch, Durability::Synced).unwrap();
     }
 
     fn has_row(path: &Path) -> bool {
         RocksStore::open(path).unwrap().get(TABLE, b"key").unwrap().is_some()
+    }
+
+    #[test]
+    fn a_compaction_that_meets_damage_does_not_stop_the_writes() {
+        let folder = tempfile::tempdir().unwrap();
+        (0..3).for_each(|_| write_row(folder.path()));
+        let store = RocksStore::open(folder.path()).unwrap();
+        let table = *live_tables(&store.db().unwrap()).unwrap().first().unwrap();
+        let table = folder.path().join(format!("{table:06}.sst"));
+        File::options().write(true).open(&table).unwrap().write_all_at(b"rot", 5).unwrap();
+        let compact = || {
+            let db = store.db().unwrap();
+            db.set_options(&[("level0_file_num_compaction_trigger", "2")]).unwrap();
+            db.wait_for_compact(&rocksdb::WaitForCompactOptions::default())
+        };
+        compact().unwrap_err();
+        assert_eq!(store.db().unwrap().put("a", "b").unwrap_err().kind(), ErrorKind::Corruption);
+        let mut batch = Batch::new();
+        batch.put(TABLE, b"other", b"value");
+        store.write(batch, Durability::Synced).unwrap();
+        compact().unwrap();
+        assert_eq!(store.scan_prefix(TABLE, &[], 9).unwrap().len(), 3);
+        drop(store);
+        assert!(!table.exists() && !table.with_extension("parity").exists());
+    }
+
+    #[test]
+    fn a_repair_does_not_create_a_folder_that_is_gone() {
+        let folder = tempfile::tempdir().unwrap();
+        let path = folder.path().join("meta");
+        let store = RocksStore::open(&path).unwrap();
+        fs::rename(&path, folder.path().join("gone")).unwrap();
+        store.replace_all(&[TABLE], vec![]).unwrap_err();
+        assert!(!path.exists());
+    }
+
+    #[test]
+    fn a_crash_between_the_renames_of_a_rewrite_is_recovered() {
+        let folder = tempfile::tempdir().unwrap();
+        let path = folder.path().join("meta");
+        write_row(&path.with_extension(NEW_STORE));
+        crate::require_meta(&path).expect_err("the new store may be incomplete");
+        fs::create_dir(path.with_extension(OLD_STORE)).unwrap();
+        crate::require_meta(&path).unwrap();
+        assert!(has_row(&path));
+        assert_eq!(fs::read_dir(folder.path()).unwrap().count(), 1);
     }
 
     #[test]
