@@ -97,7 +97,7 @@ const DOCUMENTED: &[&str] = &[
     "ogee mds ls --json",
     "ogee mds rm 3",
     "ogee chunkserver --config f",
-    "ogee chunkserver check --config f --data --rebuild-bitmap --json",
+    "ogee chunkserver check --config f --data --rebuild-bitmap --rescue --json",
 ];
 
 #[test]

@@ -26,6 +26,10 @@ pub(super) struct CheckArgs {
     /// and unallocated blocks, and touches no data
     #[arg(long)]
     rebuild_bitmap: bool,
+    /// Repair the index, and mark what stays unreadable, so that the chunkserver fetches it from
+    /// other replicas. This needs room for a copy of the index
+    #[arg(long)]
+    rescue: bool,
 }
 
 #[derive(Debug, Serialize)]
@@ -43,7 +47,8 @@ pub(super) fn run(context: &Context, args: &CheckArgs) -> Result<()> {
     let config = ChunkserverConfig::load(&args.daemon.config).or_usage(&action)?;
     let data = if args.data { " --data" } else { "" };
     let rebuild = if args.rebuild_bitmap { " --rebuild-bitmap" } else { "" };
-    let command = format!("ogee chunkserver check --config {file}{data}{rebuild}");
+    let rescue = if args.rescue { " --rescue" } else { "" };
+    let command = format!("ogee chunkserver check --config {file}{data}{rebuild}{rescue}");
     refuse_root_on(&config.data_dir, &command)?;
     let view = inspect(context, args, &config.data_dir).map_err(|error| {
         let kind = match error.kind {
@@ -58,7 +63,7 @@ pub(super) fn run(context: &Context, args: &CheckArgs) -> Result<()> {
 }
 
 fn inspect(context: &Context, args: &CheckArgs, folder: &Path) -> Result<CheckView, DaemonError> {
-    let mut store = OfflineStore::open(folder)?;
+    let mut store = OfflineStore::open(folder, args.rescue)?;
     let check = |store: &OfflineStore, reads_data| {
         let mut bar = None;
         store.check(reads_data, |done, total| {
@@ -79,8 +84,10 @@ fn inspect(context: &Context, args: &CheckArgs, folder: &Path) -> Result<CheckVi
 
 /// The finding to act on first, with advice.
 fn worst_finding(report: &CheckReport) -> Option<String> {
-    if report.index_is_damaged() {
+    if report.doubly_used_blocks > 0 {
         Some(format!("the index is damaged; {REPLACE_DISK_ADVICE}"))
+    } else if report.damaged_records > 0 {
+        Some("records of the index are damaged; repeat this command with --rescue".to_owned())
     } else if !report.is_consistent() {
         let next = "repeat this command with --rebuild-bitmap before you start the chunkserver";
         Some(format!("the allocation bitmap is wrong; {next}"))

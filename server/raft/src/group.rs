@@ -312,6 +312,11 @@ impl RaftGroup {
         others.map(|(replica, process)| ReplicaSource::new(&self.0, replica, process)).collect()
     }
 
+    /// A source for fetching state from a learner.
+    pub fn learner(&self, replica: ReplicaId) -> Option<ReplicaSource> {
+        self.learners().get(&replica).map(|process| ReplicaSource::new(&self.0, replica, *process))
+    }
+
     /// Replicas that receive the log but have no vote.
     pub fn learners(&self) -> Members {
         let metrics = self.0.metrics.borrow_watched();

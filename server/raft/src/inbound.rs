@@ -8,7 +8,7 @@
 //! - Entries that do not fit on a full disk are refused, and the leader resends them. An append
 //!   that waited for space would block the purges that free it.
 
-use crate::api::FETCH_REPLY_BYTES_MAX;
+use crate::api::{FETCH_REPLY_BYTES_MAX, FetchHandler};
 use crate::codec;
 use crate::election::grants::PendingVote;
 use crate::poll_once;
@@ -199,16 +199,23 @@ fn transfer(replica: &Arc<Replica>, message: &[u8], responder: Responder) {
 fn fetch(replica: &Arc<Replica>, request: Bytes, responder: Responder) {
     replica.keep_in_step();
     replica.deliver_deferred();
-    let replica = replica.clone();
+    serve_fetch(replica.group, replica.fetch.clone(), request, responder);
+}
+
+pub(crate) fn serve_fetch(
+    group: u64,
+    handler: Arc<dyn FetchHandler>,
+    request: Bytes,
+    responder: Responder,
+) {
     tokio::spawn(async move {
-        match replica.fetch.fetch(request).await {
+        match handler.fetch(request).await {
             Ok(part) if part.len() > FETCH_REPLY_BYTES_MAX => {
-                tracing::error!(target: "controlpath", group = replica.group, bytes = part.len(), "part is too long");
+                tracing::error!(target: "controlpath", group, bytes = part.len(), "part is too long");
                 responder.status(Status::BadRequest);
             }
             Ok(part) => responder.send(Status::Ok, &codec::encode_fetch_reply(&part), part),
             Err(error) => {
-                let group = replica.group;
                 let error = &error as &dyn std::error::Error;
                 tracing::warn!(target: "controlpath", group, error, "cannot serve a fetch");
                 responder.status(Status::NotReady);

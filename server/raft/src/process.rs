@@ -15,6 +15,7 @@ use crate::inbound;
 use crate::poll_once;
 use crate::propose;
 use crate::replica::{Replica, Replicas};
+use crate::snapshot::ReplicaSource;
 use crate::state::{FailureCause, GroupState, GroupStatus};
 use crate::steady::deferred::DeferredAppends;
 use crate::steady::lazy::LazyReplication;
@@ -100,6 +101,8 @@ pub struct RaftProcess {
     links: Arc<Links>,
     tuning: RaftTuning,
     groups: Replicas,
+    /// By group and replica: see [`RaftProcess::serve_closed`].
+    closed: parking_lot::Mutex<BTreeMap<(u64, u64), Weak<dyn FetchHandler>>>,
     /// An attempt to open a group has ended.
     open_ended: Notify,
     /// A peer disconnected, so the ticker must check all election timers.
@@ -133,6 +136,7 @@ impl RaftProcess {
                 links,
                 tuning: tuning.clone(),
                 groups: Replicas::default(),
+                closed: parking_lot::Mutex::default(),
                 open_ended: Notify::new(),
                 has_lost_peer: AtomicBool::new(false),
                 appends: AtomicU64::new(0),
@@ -299,8 +303,25 @@ impl RaftProcess {
                 responder.status(Status::NotReady);
             }
             Some(replica) => inbound::dispatch(&replica, opcode, head, frame.payload(), responder),
-            None => responder.status(Status::NotReady),
+            None => {
+                let key = (head.group, head.target);
+                let closed = self.closed.lock().get(&key).and_then(Weak::upgrade);
+                match closed.filter(|_| opcode == Opcode::FetchPages) {
+                    Some(fetch) => inbound::serve_fetch(head.group, fetch, head.message, responder),
+                    None => responder.status(Status::NotReady),
+                }
+            }
         }
+    }
+
+    /// Answers fetches for a replica that cannot be opened, for as long as `fetch` lives.
+    pub fn serve_closed(&self, group: u64, replica: ReplicaId, fetch: &Arc<dyn FetchHandler>) {
+        self.closed.lock().insert((group, replica.0), Arc::downgrade(fetch));
+    }
+
+    /// A source for fetching state from any replica, member or not.
+    pub fn source(&self, group: u64, replica: ReplicaId, process: u32) -> ReplicaSource {
+        ReplicaSource::of(self.links.clone(), group, replica, process)
     }
 
     /// Whether [`RaftProcess::handle`] serves this opcode.

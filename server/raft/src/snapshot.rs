@@ -51,6 +51,11 @@ impl ReplicaSource {
         }
     }
 
+    /// A source for a caller that need not have an open replica of the group.
+    pub(crate) fn of(links: Arc<Links>, group: u64, replica: ReplicaId, process: u32) -> Self {
+        Self { links, process, group, replica: replica.0, own: Weak::new(), sender_term: None }
+    }
+
     /// A source that fails once the sender's term is over. Otherwise a hung, deposed leader would
     /// block this replica until [`RAFT_FETCH_TIMEOUT`], and also a new leader that needs this
     /// replica for a majority.

@@ -252,6 +252,10 @@ impl StateMachine for CopysetMachine {
         self.check(verb)?;
         self.store.set_installing(true).await;
         let result = super::install::install(&self.store, &snapshot, source).await;
+        {
+            let mut state = self.store.state();
+            state.last_damage_index = state.applied_index().max(state.recovery.install_high);
+        }
         self.store.set_installing(false).await;
         let Err(e) = result else { return self.checkpoint().await.map(drop) };
         // If the source failed, the install mark stays set, and the leader retries.

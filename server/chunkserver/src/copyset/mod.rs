@@ -8,8 +8,10 @@
 pub mod compare;
 pub mod fetch;
 pub mod install;
+mod lost_rows;
 pub mod machine;
 pub mod repair;
+pub mod retirement;
 pub mod serving;
 
 pub use machine::CopysetMachine;

@@ -224,7 +224,8 @@ impl CopysetStore {
             }
             requests.push(ask(nth, true));
         }
-        Ok(outcome)
+        let (row, page) = row_of(page);
+        self.settle_page(version.row(row), page, outcome, others).await
     }
 
     /// Waits briefly until this replica has applied an entry. Under constant writes, a follower's
@@ -454,7 +455,7 @@ impl CopysetStore {
     }
 
     /// Drops the clean pages of a row from the page cache.
-    async fn evict(self: &Arc<Self>, key: RowKey) -> Result<()> {
+    pub(super) async fn evict(self: &Arc<Self>, key: RowKey) -> Result<()> {
         let view = ChunkView::Version(key.version);
         let sources = self.sources_of(&view, pages_of_row(key.row)).await?;
         let evict = self.process.on_pool(move |pool| {

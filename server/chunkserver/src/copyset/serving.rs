@@ -50,7 +50,7 @@ use super::fetch::{
 };
 use crate::store::copyset_store::RowReader;
 use crate::store::error::{ChunkStoreError, ChunkStoreErrorKind, Result};
-use crate::store::key::{ChunkKey, VersionKey, first_page, pages_of_row};
+use crate::store::key::{ChunkKey, RowKey, VersionKey, first_page, pages_of_row};
 use crate::store::lookup::ChunkView;
 use crate::store::page_io::PagesRead;
 use crate::store::pages::PageSet;
@@ -66,7 +66,7 @@ use ogee_proto::data::{
     Ancestor, ChunkPages, LayerHeader, PageMapHeader, PageMapReply, ReadHeader, Status,
 };
 use ogee_raft::api::{FetchHandler, RaftSnapshot, StateMachineError};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
@@ -309,6 +309,8 @@ struct RowMap {
     data: PageSet,
     zero: PageSet,
     changed: PageSet,
+    /// The rows whose damaged pages count as data.
+    damaged: Vec<RowKey>,
 }
 
 impl RowMap {
@@ -329,6 +331,9 @@ impl RowMap {
             let Some(known) = rows.get(version.row(row)) else { continue };
             map.data = map.data.union(known.data().intersection(wanted));
             map.zero = map.zero.union(known.zero().intersection(wanted));
+            if !known.damaged().intersection(wanted).is_empty() {
+                map.damaged.push(version.row(row));
+            }
             wanted = wanted.minus(known.held());
             if is_newer {
                 map.changed = map.changed.union(known.held());
@@ -339,17 +344,18 @@ impl RowMap {
 }
 
 impl CopysetStore {
-    /// Serves a client's page map request. The caller has just taken a read barrier on this
-    /// replica. Never returns [`ReadError::Corrupt`].
-    pub async fn page_map(
+    /// Like [`CopysetStore::page_map`], but damaged pages count as data. Adds their rows to
+    /// `damaged`.
+    pub(super) async fn local_page_map(
         self: &Arc<Self>,
         header: &PageMapHeader,
+        damaged: &mut BTreeSet<RowKey>,
     ) -> Result<PageMapReply, ReadError> {
         self.admit_read(&header.at).map_err(ReadError::Refused)?;
         let at = ChunkKey { layer: header.at.layer, chunk: header.at.chunk };
         let view =
             self.view(at, seq_seen(&header.at), &ReadChain::of(header.at.epoch, &header.chain))?;
-        let map = self.page_map_of(&view, header.since).await;
+        let map = self.map_view(&view, header.since, damaged).await;
         // Check again: a concurrent deletion may have left the map incomplete.
         self.admit_read(&header.at).map_err(ReadError::Refused)?;
         map
@@ -362,6 +368,15 @@ impl CopysetStore {
         view: &ChunkView,
         since: Option<Ancestor>,
     ) -> Result<PageMapReply, ReadError> {
+        self.map_view(view, since, &mut BTreeSet::new()).await
+    }
+
+    async fn map_view(
+        self: &Arc<Self>,
+        view: &ChunkView,
+        since: Option<Ancestor>,
+        damaged: &mut BTreeSet<RowKey>,
+    ) -> Result<PageMapReply, ReadError> {
         let newer = since.map(|moment| NewerVersions::than(view, moment));
         let mut data = ChunkPages::none();
         let mut zero = ChunkPages::none();
@@ -372,6 +387,7 @@ impl CopysetStore {
             data.set_row(row, &map.data.encode());
             zero.set_row(row, &map.zero.encode());
             changed.set_row(row, &map.changed.encode());
+            damaged.extend(map.damaged);
             tokio::task::yield_now().await;
         }
         if !self.servable() {

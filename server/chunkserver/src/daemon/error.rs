@@ -64,12 +64,12 @@ impl DaemonErrorKind {
 impl DaemonError {
     /// Adds the next step if the cause is a damaged or missing file, or a full disk.
     pub(crate) fn with_advice(self) -> Self {
-        use DaemonErrorReason::{Condemned, DamagedSuperblock, NoSuperblock};
+        use DaemonErrorReason::{DamagedSuperblock, NoSuperblock};
         let causes = || std::iter::successors(Error::source(&self), |&e| e.source());
         let is_damage = causes().any(|e| {
             WalError::is_corruption(e)
                 || matches!(e.downcast_ref(), Some(ChunkStoreError::BlockFileLost { .. }))
-                || matches!(e.downcast_ref(), Some(&(Condemned | DamagedSuperblock | NoSuperblock)))
+                || matches!(e.downcast_ref(), Some(&(DamagedSuperblock | NoSuperblock)))
         });
         let is_full = causes().any(|e| {
             e.downcast_ref().map(StoreError::kind) == Some(StoreErrorKind::NoSpace)
@@ -103,7 +103,7 @@ pub const REPLACE_DISK_ADVICE: &str = "\
 /// The disk has lost something that it acknowledged.
 #[derive(Debug, thiserror::Error)]
 #[error("it is damaged ({0}); {advice}", advice = REPLACE_DISK_ADVICE)]
-pub(crate) struct DamagedDisk(pub(crate) String);
+struct DamagedDisk(String);
 
 /// Error causes with a fixed message.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
@@ -119,9 +119,16 @@ pub(crate) enum DaemonErrorReason {
     /// Superblock of wrong length, magic or checksum.
     #[error("the superblock is damaged")]
     DamagedSuperblock,
-    /// The disk is marked as damaged.
-    #[error("its metadata was found damaged; the file says how")]
-    Condemned,
+    /// The next start rescues the metadata store.
+    #[error("a part of it is damaged; start the chunkserver again, and it rescues the rest")]
+    NeedsRescue,
+    #[error("a table of its index is damaged; repeat this command with --rescue")]
+    DamagedTable,
+    #[error(
+        "the whole index of copyset {copyset} is unreadable; if `ogee status` shows a leader for \
+         every copyset, give up such replicas with: ogee chunkserver check --config FILE --rescue"
+    )]
+    ReplicaUnreadable { copyset: u32 },
     /// An incompatible version of Ogee wrote the data directory. Nothing in it was changed.
     #[error(
         "the folder has data format {found}, but this version of Ogee reads only format {known}; \

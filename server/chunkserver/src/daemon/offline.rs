@@ -2,7 +2,7 @@
 //!
 //! Invariant: it creates no part of a data directory, because a new part would hide a loss.
 
-use super::disk::damage::refuse_damaged;
+use super::disk::damage::{self, Rescuer};
 use super::disk::superblock::Superblock;
 use super::error::{Cause, DaemonError, DaemonErrorKind as Kind, DaemonErrorReason, Result};
 use super::run::require_stores;
@@ -19,7 +19,8 @@ pub struct OfflineStore {
 
 impl OfflineStore {
     /// Opens a complete data directory of this format for reading, which needs no free space.
-    pub fn open(path: &Path) -> Result<Self> {
+    /// With `rescues`, it first replaces the metadata store with a copy of all that is readable.
+    pub fn open(path: &Path, rescues: bool) -> Result<Self> {
         let verb = "use data directory";
         let superblock = Superblock::peek(path).map_err(DaemonError::with_advice)?;
         if superblock.is_none_or(|superblock| superblock.id.0 == 0) {
@@ -29,10 +30,18 @@ impl OfflineStore {
             DiskErrorKind::Locked => Kind::InUse.error(verb, path, DaemonErrorReason::InUse),
             _ => Kind::DataDir.error(verb, path, error),
         })?;
-        refuse_damaged(&dir, path).map_err(DaemonError::with_advice)?;
         require_stores(&dir).map_err(|e| failed(verb, &dir, e))?;
+        if rescues {
+            let rescued = damage::rescue(&dir, Rescuer::Operator);
+            rescued.map_err(|e| failed("rescue the index of", &dir, e))?;
+        } else if RocksStore::damaged_tables(&dir.path("meta")) > 0 {
+            return Err(failed(verb, &dir, DaemonErrorReason::DamagedTable));
+        }
         let meta =
             RocksStore::open_read_only(&dir.path("meta")).map_err(|e| failed(verb, &dir, e))?;
+        if damage::needs_rescue(&dir, &meta).map_err(|e| failed(verb, &dir, e))? {
+            return Err(failed(verb, &dir, DaemonErrorReason::DamagedTable));
+        }
         check::require_files(&meta, &dir).map_err(|e| failed(verb, &dir, e))?;
         Ok(Self { meta, dir })
     }

@@ -31,7 +31,7 @@ use futures_util::future::BoxFuture;
 use ogee_common::id::CopysetId;
 use ogee_common::limits::{WAL_CACHE_BYTES, WAL_QUEUE_BYTES_MAX};
 use ogee_common::{limits, sim};
-use ogee_disk::{Ballast, DataDir, MetaStore, StoreError};
+use ogee_disk::{Ballast, DataDir, MetaStore};
 use ogee_metrics::MetricsServer;
 use ogee_proto::data::{Role, use_frame_arena};
 use ogee_proto::link::serve;
@@ -367,7 +367,6 @@ async fn open_and_listen(
     let fail = |verb, error| Kind::DataDir.error(verb, &path, error);
     let dir = DataDir::open(&path).map_err(|e| fail("open data directory", e))?;
     mds.keep_in(dir.clone());
-    damage::refuse_damaged(&dir, &path)?;
     let mut superblock = Superblock::load_or_create(&dir, &path, fresh)?;
     let ballast = (!sim::running()).then(|| Ballast::open(dir.clone())).transpose();
     let ballast = ballast.map_err(|e| fail("make room in", e))?;
@@ -454,9 +453,9 @@ async fn serve_one(accepted: net::Accepted, network: Network, server: Arc<DataSe
 
 /// Opens the metadata store and the log of the data directory at `path`.
 async fn open_stores(dir: &DataDir, path: &Path) -> Result<(Arc<dyn MetaStore>, Wal), DaemonError> {
-    let meta_error = |e: StoreError| Kind::DataDir.error("open metadata of", path, e);
+    let meta_error = |e: Cause| Kind::DataDir.error("open metadata of", path, e);
     let log_error = |e: WalError| Kind::DataDir.error("open write-ahead log of", path, e);
-    let meta = ogee_disk::open_meta(&dir.path("meta")).map_err(meta_error)?;
+    let meta = damage::open_meta(dir).map_err(meta_error)?;
     let options = WalOptions { free_bytes_min: log_free_bytes_min(), ..WalOptions::default() };
     let wal = Wal::open(dir, "wal", options).await.map_err(log_error)?;
     Ok((meta, wal))

@@ -156,7 +156,7 @@ impl CopysetStore {
                 batch.delete(TABLE_ROW, &key.row(row).encode_patch(self.id));
             }
             for row in rows_of(version.unreleased_rows) {
-                match index::unless_damaged(self.read_row(key.row(row)))?.flatten() {
+                match self.read_row(key.row(row))? {
                     Some(row) => released.extend(row.extents()),
                     None => index::request_bitmap_rebuild(batch),
                 }
@@ -166,6 +166,9 @@ impl CopysetStore {
     }
 
     fn put_changes(&self, batch: &mut Batch, work: &CheckpointWork) {
+        if self.state().has_lost_rows {
+            index::request_bitmap_rebuild(batch);
+        }
         // RocksDB inserts sorted keys faster.
         let mut rows: Vec<_> = work.rows.iter().collect();
         rows.sort_unstable_by_key(|(key, ..)| *key);

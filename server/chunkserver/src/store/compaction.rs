@@ -90,7 +90,7 @@ use super::pages::{ChunkSet, PageSet, each, page_count};
 use super::process::SpaceState;
 use super::row::{PageState, Row};
 use super::state::{CopysetState, rows_of};
-use super::write::NewPage;
+use super::write::{NewPage, still_damaged};
 use ogee_common::id::{ChunkIndex, LayerId, VolumeSeq};
 use ogee_common::limits::{PAGES_PER_CHUNK, ROWS_PER_CHUNK};
 use ogee_proto::data::{
@@ -103,7 +103,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 /// Returns a chunk's sources, newest first, and its target; `None` if either is missing.
-fn merging(
+pub(crate) fn merging(
     state: &CopysetState,
     at: ChunkKey,
     order: &DropVersionHeader,
@@ -176,12 +176,15 @@ impl CopysetStore {
         for source in sources {
             for (row, old) in self.detach_version(guard, &mut state, source, &loaded) {
                 let new = self.known_row(&state, &loaded, target.row(row)).loaded();
-                let hidden = new.map_or(PageSet::EMPTY, |row| row.held());
+                let (hidden, damaged) = new.map(|r| (r.held(), r.damaged())).unwrap_or_default();
                 for block in hidden.iter().filter_map(|page| old.page(page).block()) {
                     state.release(block..block + 1);
                 }
                 let moved = old.held().minus(hidden).iter();
-                let pages: Vec<_> = moved.map(|p| (first_page(row) + p, old.page(p))).collect();
+                let mut pages: Vec<_> = moved.map(|p| (first_page(row) + p, old.page(p))).collect();
+                // See `still_damaged`.
+                let unknown = old.held().intersection(damaged).iter();
+                pages.extend(unknown.map(|p| (first_page(row) + p, PageState::Damaged)));
                 self.set_pages(guard, &mut state, index, target, &pages, &loaded);
                 state.bad_pages.follow_merge(
                     source.row(row),
@@ -250,7 +253,8 @@ impl CopysetStore {
         for CoveredVersion { version, above } in covered {
             let own = self.pages_now(&[version], Row::held).await?;
             let data = self.pages_now(&[version], Row::data).await?;
-            let over = self.pages_now(&above, Row::held).await?;
+            // A damaged page may really be absent, and then it hides nothing.
+            let over = self.pages_now(&above, |row| row.held().minus(row.damaged())).await?;
             let (next, held) = match target.take() {
                 // This version lies between two that remain.
                 Some((next, held)) if above.contains(&next) => (next, held),
@@ -275,7 +279,7 @@ impl CopysetStore {
     }
 
     /// The union of `of(row)` over the given versions, taken at a single point in time.
-    pub(super) async fn pages_now(
+    pub(crate) async fn pages_now(
         self: &Arc<Self>,
         versions: &[VersionKey],
         of: impl Fn(&Row) -> PageSet,
@@ -322,9 +326,11 @@ impl CopysetStore {
                 let loaded = self.rows_to_change(version, 0..PAGES_PER_CHUNK).await?;
                 let mut pages = vec![];
                 for (row, listed) in rows {
-                    let Some(known) = self.loaded_row(&loaded, version.row(*row)) else { continue };
-                    let held = PageSet::decode(listed).intersection(known.held());
-                    pages.extend(held.iter().map(|p| (first_page(*row) + p, PageState::Zero)));
+                    // Absent pages too: a replica that has lost the row cannot tell them apart.
+                    if self.loaded_row(&loaded, version.row(*row)).is_some() {
+                        let listed = PageSet::decode(listed).iter();
+                        pages.extend(listed.map(|p| (first_page(*row) + p, PageState::Zero)));
+                    }
                 }
                 let mut state = self.state();
                 self.set_pages(guard, &mut state, index, version, &pages, &loaded);
@@ -399,7 +405,9 @@ impl CopysetStore {
         let shown = self.sources_of(&above, pages_of_row(row)).await?;
         let mut wanted = PageSet::EMPTY;
         for (page, (own, shown)) in (0..).zip(own.iter().zip(&shown)) {
-            if *own == PageSource::Absent && *shown != PageSource::Absent {
+            // A damaged page may really be absent.
+            let may_inherit = matches!(own, PageSource::Absent | PageSource::Damaged { .. });
+            if may_inherit && *shown != PageSource::Absent {
                 wanted.insert(page);
             }
         }
@@ -431,12 +439,13 @@ impl CopysetStore {
         let target = VersionKey::new(header.layer, header.chunk, BASE_SEQ);
         let loaded = self.rows_to_change(target, pages_of_row(header.row)).await?;
         let known = self.loaded_row(&loaded, target.row(header.row));
-        let held = known.map_or(PageSet::EMPTY, |row| row.held());
+        let (held, damaged) = known.map(|row| (row.held(), row.damaged())).unwrap_or_default();
         let mut reads = vec![];
         for run in runs_of(header.row, PageSet::decode(&header.pages).minus(held)) {
             reads.push((run.clone(), self.read_pages_locked(guard, &above, run).await?));
         }
-        let mut pages = vec![];
+        let unknown = PageSet::decode(&header.pages).intersection(damaged);
+        let mut pages = still_damaged(header.row, unknown);
         for (run, read) in &reads {
             let copy = |(i, page)| Some((page, copy_of(read, i)?));
             pages.extend(run.clone().enumerate().filter_map(copy));

@@ -9,21 +9,20 @@ use super::bad_pages::BadPages;
 use super::error::{ChunkStoreError, ChunkStoreErrorKind, Result, blocking};
 use super::index;
 use super::key::{
-    KIND_BAD_PAGES, KIND_RECOVERY, RowKey, TABLE_COPYSET, TABLE_LAYER, TABLE_VERSION, VersionKey,
-    copyset_key,
+    KIND_BAD_PAGES, RowKey, TABLE_COPYSET, TABLE_LAYER, TABLE_VERSION, VersionKey, copyset_key,
 };
 use super::layers::{LayerInfo, LayerRefusal};
 use super::process::{ChunkStore, SpaceState, count};
-use super::record::{RecoveryRecord, VersionRecord};
+use super::record::VersionRecord;
 use super::reservations::Reservations;
 use super::room::FollowerRoom;
 use super::row::Row;
 use super::state::{CopysetState, RowStamp, rows_of};
 use super::throttle::Throttle;
-use ogee_common::id::{CopysetId, LayerId};
+use ogee_common::id::{CopysetId, LayerId, Term};
 use ogee_common::limits::COPYSETS_PER_CHUNKSERVER_MAX;
 use ogee_proto::data::{DropVersionHeader, LayerHeader};
-use ogee_raft::api::Applied;
+use ogee_raft::api::{Applied, LogPos};
 use parking_lot::{Mutex, MutexGuard};
 use std::collections::HashMap;
 use std::error::Error;
@@ -266,30 +265,44 @@ impl CopysetStore {
         Ok(self.applied())
     }
 
+    /// Loads the rows of a replica that cannot run, only so that others can repair pages from it.
+    pub async fn load_remains(self: &Arc<Self>) -> Result<()> {
+        let _ = self.fault.set(ReplicaFault::Damaged);
+        let store = Arc::clone(self);
+        let state = blocking(move || {
+            let meta = &*store.process.meta;
+            let mut state = store.read_versions()?;
+            let recovery = index::unless_damaged(index::read_recovery(meta, store.id))?;
+            let stored = index::unless_damaged(index::read_applied(meta, store.id))?;
+            // Unless an install brought a change, its entry and all before it were applied.
+            let changes = state.all_versions().map(|(_, version)| version.record.last_index);
+            let index = changes.max().filter(|_| recovery == Some(Default::default()));
+            let pos = index.map(|index| LogPos { term: Term(0), index });
+            state.applied = stored.unwrap_or(Applied { pos, ..Applied::default() });
+            state.checkpointed = state.applied.clone();
+            state.recovery = recovery.unwrap_or_default();
+            if recovery.is_none() {
+                // Any row may be ahead of the log.
+                state.recovery.install_high = u64::MAX;
+            }
+            Ok(state)
+        });
+        let state = state.await?;
+        *self.state() = state;
+        Ok(())
+    }
+
     fn read_checkpoint(&self) -> Result<CopysetState> {
         let meta = &*self.process.meta;
-        let mut state = CopysetState::default();
+        let mut state = self.read_versions()?;
         state.applied = index::read_applied(meta, self.id)?;
         state.checkpointed = state.applied.clone();
-        let key = copyset_key(self.id, KIND_RECOVERY);
-        if let Some(record) = meta.get(TABLE_COPYSET, &key)? {
-            state.recovery = RecoveryRecord::decode(&key, &record)?;
-        }
+        state.recovery = index::read_recovery(meta, self.id)?;
         let prefix = self.id.0.to_be_bytes();
         index::scan(meta, TABLE_LAYER, &prefix, |(key, record)| {
             let id = key.last_chunk().ok_or(ChunkStoreError::Record { what: "layer key" })?;
             let info = LayerInfo::decode(&key, &record)?;
             state.layers.restore(LayerId(u64::from_be_bytes(*id)), info);
-            Ok(())
-        })?;
-        index::scan(meta, TABLE_VERSION, &prefix, |(key, record)| {
-            let version =
-                VersionKey::decode(&key).ok_or(ChunkStoreError::Record { what: "version key" })?;
-            let record = VersionRecord::decode(&key, &record)?;
-            state.ensure_version(version, record);
-            if record.needs_repair {
-                rows_of(record.rows).for_each(|row| state.find(version.row(row)));
-            }
             Ok(())
         })?;
         // Only status needs this record, so its damage must not stop the replica.
@@ -298,6 +311,26 @@ impl CopysetStore {
             state.bad_pages = BadPages::decode(&key, &record).unwrap_or_default();
             state.bad_pages.rows().into_iter().for_each(|row| state.find(row));
         }
+        Ok(state)
+    }
+
+    fn read_versions(&self) -> Result<CopysetState> {
+        let mut state = CopysetState::default();
+        index::scan(
+            &*self.process.meta,
+            TABLE_VERSION,
+            &self.id.0.to_be_bytes(),
+            |(key, record)| {
+                let version = VersionKey::decode(&key)
+                    .ok_or(ChunkStoreError::Record { what: "version key" })?;
+                let record = VersionRecord::decode(&key, &record)?;
+                state.ensure_version(version, record);
+                if record.needs_repair {
+                    rows_of(record.rows).for_each(|row| state.find(version.row(row)));
+                }
+                Ok(())
+            },
+        )?;
         state.loaded = true;
         Ok(state)
     }
@@ -366,22 +399,31 @@ impl CopysetStore {
         let read = move |(key, stamp)| Ok((key, stamp, store.read_row(key)?));
         let rows = blocking(move || stamps.into_iter().map(read).collect::<Result<Vec<_>>>());
         let rows = rows.await.inspect_err(|e| self.note(e))?;
-        let state = self.state();
+        let mut state = self.state();
         for (key, stamp, row) in rows {
             if state.stamp(key.version) != Some(stamp) || state.dirty_rows.contains_key(&key) {
                 continue;
             }
-            let missing = || ChunkStoreError::Record { what: "metadata row" };
-            let row = Arc::new(row.ok_or_else(missing).inspect_err(|e| self.note(e))?);
+            let row = Arc::new(row.unwrap_or_else(|| self.lose_row(&mut state, key)));
             self.process.rows.lock().insert((self.id, key), Arc::clone(&row), row.memory_bytes());
             loaded.insert(key, (stamp, row));
         }
         Ok(())
     }
 
+    /// Queues an unreadable row for repair, and returns what stands for it. Its record stays until
+    /// something changes the row.
+    fn lose_row(&self, state: &mut CopysetState, key: RowKey) -> Row {
+        tracing::error!(copyset = self.id.0, ?key, "a row of the metadata cannot be read");
+        state.has_lost_rows = true;
+        state.find(key);
+        Row::lost(state.version(key.version).expect("it has a stamp").record.last_index)
+    }
+
+    /// `None` if the row is missing, or if it or its patch cannot be read.
     pub(crate) fn read_row(&self, key: RowKey) -> Result<Option<Row>> {
         count(&self.process.counters.row_loads);
-        index::read_row(&*self.process.meta, self.id, key)
+        Ok(index::unless_unreadable(index::read_row(&*self.process.meta, self.id, key))?.flatten())
     }
 
     /// Removes a version. The next checkpoint deletes its rows and frees its blocks.

@@ -20,7 +20,7 @@ pub enum ChunkStoreErrorKind {
     NoSpace,
     /// A metadata record or a log entry is damaged. The replica stops and is rebuilt.
     Corrupt,
-    /// The metadata store itself is damaged. The whole disk is unusable.
+    /// The metadata store itself is damaged. The process ends, and its next start rescues it.
     MetaCorrupt,
     /// The replica is not ready. Retry later.
     Busy,

@@ -2,16 +2,16 @@
 //! the store blocks. Byte tables: `docs/internals/formats/chunkserver.md`.
 //!
 //! Invariant: the bitmap has exactly the blocks that the stored rows refer to, because both change
-//! in one batch. Only the removal of an unreadable row breaks that. Its batch then asks the next
-//! start to rebuild the bitmap from the rows.
+//! in one batch. Only removing or replacing an unreadable row breaks that. Its batch then asks the
+//! next start to rebuild the bitmap from the rows.
 
 use super::error::{ChunkStoreError, ChunkStoreErrorKind, Result};
 use super::extent::{BlockSet, SlabBits};
 use super::key::{
-    KIND_APPLIED, RowKey, TABLE_BITMAP, TABLE_COPYSET, TABLE_ROW, TABLE_VERSION, VersionKey,
-    copyset_key,
+    KIND_APPLIED, KIND_RECOVERY, RowKey, TABLE_BITMAP, TABLE_COPYSET, TABLE_ROW, TABLE_VERSION,
+    VersionKey, copyset_key,
 };
-use super::record::{FORMAT, VersionRecord, decode_applied, seal, unseal};
+use super::record::{FORMAT, RecoveryRecord, VersionRecord, decode_applied, seal, unseal};
 use super::row::{Row, RowForm};
 use super::state::rows_of;
 use ogee_common::id::CopysetId;
@@ -49,6 +49,20 @@ pub(crate) fn unless_damaged<T>(result: Result<T>) -> Result<Option<T>> {
         Err(error) if error.kind() == ChunkStoreErrorKind::Corrupt => Ok(None),
         other => other.map(Some),
     }
+}
+
+/// Like [`unless_damaged`], also for a read that has met a damaged part of the metadata store.
+pub(crate) fn unless_unreadable<T>(result: Result<T>) -> Result<Option<T>> {
+    match result {
+        Err(error) if error.kind() == ChunkStoreErrorKind::MetaCorrupt => Ok(None),
+        other => unless_damaged(other),
+    }
+}
+
+pub(crate) fn read_recovery(meta: &dyn MetaStore, copyset: CopysetId) -> Result<RecoveryRecord> {
+    let key = copyset_key(copyset, KIND_RECOVERY);
+    let record = meta.get(TABLE_COPYSET, &key)?;
+    record.map_or(Ok(RecoveryRecord::default()), |record| RecoveryRecord::decode(&key, &record))
 }
 
 pub(crate) fn read_applied(meta: &dyn MetaStore, copyset: CopysetId) -> Result<Applied> {
@@ -92,13 +106,19 @@ pub(crate) fn put_row(
             batch.put(TABLE_ROW, &key, &row.patch().encode(&key));
         }
         RowForm::Whole { replaces_patch } => {
-            if replaces_patch {
+            // A lost row may have left a patch behind.
+            if replaces_patch || row.takes_patches() {
                 batch.delete(TABLE_ROW, &key.encode_patch(copyset));
             }
             let key = key.encode(copyset);
             batch.put(TABLE_ROW, &key, &row.encode(&key));
         }
     }
+}
+
+fn decode_version(key: &[u8], record: &[u8]) -> Option<(CopysetId, VersionKey, VersionRecord)> {
+    let copyset = CopysetId(u32::from_be_bytes(*key.first_chunk()?));
+    Some((copyset, VersionKey::decode(key)?, VersionRecord::decode(key, record).ok()?))
 }
 
 /// Visits the stored rows of one copyset or of all, which must not change meanwhile. Returns how
@@ -111,15 +131,12 @@ pub fn visit_rows(
     let mut damaged = 0;
     let prefix = only.map_or(vec![], |copyset| copyset.0.to_be_bytes().to_vec());
     scan(meta, TABLE_VERSION, &prefix, |(key, record)| {
-        let (Some(copyset), Some(version), Ok(record)) =
-            (key.first_chunk(), VersionKey::decode(&key), VersionRecord::decode(&key, &record))
-        else {
+        let Some((copyset, version, record)) = decode_version(&key, &record) else {
             damaged += 1;
             return Ok(());
         };
-        let copyset = CopysetId(u32::from_be_bytes(*copyset));
         for key in rows_of(record.rows).map(|row| version.row(row)) {
-            match unless_damaged(read_row(meta, copyset, key))?.flatten() {
+            match unless_unreadable(read_row(meta, copyset, key))?.flatten() {
                 Some(row) => visit(copyset, key, &row),
                 None => damaged += 1,
             }
@@ -185,12 +202,33 @@ pub(crate) fn read_bitmap(meta: &dyn MetaStore) -> Result<Option<BlockSet>> {
     Ok(unless_damaged(scanned)?.map(|()| blocks))
 }
 
-/// Replaces the bitmap with the blocks of all readable rows. Nothing else may use the store.
+/// Replaces the bitmap with the blocks of all readable rows. Stores the others as lost, so that
+/// none can come back when its blocks have been reused. Nothing else may use the store.
 pub(crate) fn rebuild_bitmap(meta: &dyn MetaStore) -> Result<BlockSet> {
     tracing::warn!("rebuilding the allocation bitmap from the index");
     let mut blocks = BlockSet::default();
-    visit_rows(meta, None, |_, _, row| blocks.extend(row.extents()))?;
     let mut batch = Batch::new();
+    scan(meta, TABLE_VERSION, &[], |(key, record)| {
+        let Some((copyset, version, stored)) = decode_version(&key, &record) else {
+            // The rescue at the next start finds its rows, so their blocks must not be reused.
+            return Err(ChunkStoreError::Record { what: "version record" });
+        };
+        let mut record = VersionRecord { blocks: 0, ..stored };
+        for key in rows_of(stored.rows).map(|row| version.row(row)) {
+            if let Some(row) = unless_unreadable(read_row(meta, copyset, key))?.flatten() {
+                blocks.extend(row.extents());
+                record.blocks += u16::try_from(row.mapped().len()).expect("a row has 256 pages");
+            } else {
+                let form = RowForm::Whole { replaces_patch: true };
+                put_row(&mut batch, copyset, key, &Row::lost(stored.last_index), form);
+                record.needs_repair = true;
+            }
+        }
+        if record != stored {
+            batch.put(TABLE_VERSION, &key, &record.encode(&key));
+        }
+        Ok(())
+    })?;
     batch.delete_prefix(TABLE_BITMAP, &[]);
     blocks.slabs().for_each(|(slab, bits)| put_bitmap(&mut batch, slab, bits));
     meta.write(batch, Durability::Synced)?;

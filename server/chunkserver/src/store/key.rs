@@ -59,6 +59,9 @@ pub struct RowKey {
 }
 
 impl VersionKey {
+    /// The length of its key, with which the keys of its rows begin.
+    pub(crate) const BYTES: usize = 24;
+
     /// A version of a chunk.
     pub const fn new(layer: LayerId, chunk: ChunkIndex, seq: VolumeSeq) -> Self {
         Self { at: ChunkKey { layer, chunk }, seq }
@@ -82,7 +85,7 @@ impl VersionKey {
     /// Decodes a [`TABLE_VERSION`] key; `None` if it is malformed.
     #[must_use]
     pub fn decode(key: &[u8]) -> Option<Self> {
-        let key: &[u8; 24] = key.try_into().ok()?;
+        let key: &[u8; Self::BYTES] = key.try_into().ok()?;
         let (_, rest) = key.split_first_chunk::<4>()?;
         let (layer, rest) = rest.split_first_chunk::<8>()?;
         let (chunk, rest) = rest.split_first_chunk::<4>()?;

@@ -10,6 +10,7 @@
 //! | `key`, `record`, `row`, `layers`, `pages`, `extent` | names, formats, pure parts |
 //! | `block_pool`, `allocator`, `block_files`, `write_buffer` | the data blocks |
 //! | `index`, `check` | rows and allocation bitmap as they are stored; the offline check |
+//! | `rescue` | copying what is readable of a damaged index |
 //! | `process`, `cache`, `tuning` | what all copysets of a process share |
 //! | `copyset_store`, `state` | one copyset: memory, loading |
 //! | `lookup`, `page_io` | which version a page is read from; verified reads |
@@ -44,6 +45,7 @@ pub(crate) mod page_io;
 pub mod pages;
 pub mod process;
 pub mod record;
+pub mod rescue;
 pub(crate) mod reservations;
 mod room;
 pub mod row;

@@ -8,7 +8,7 @@
 //! with few changes is stored as its old record plus a *patch*, so that one random write does not
 //! cost 2 KiB of index.
 //!
-//! Invariants: a page never becomes absent again, and `last_index` never decreases. Addresses are
+//! Invariants: only a damaged page becomes absent, and `last_index` never decreases. Addresses are
 //! private to a replica; all else is a function of the log, except for damage.
 
 use super::error::Result;
@@ -61,7 +61,8 @@ pub enum PageState {
         /// The data block that holds it.
         block: u64,
     },
-    /// This replica has lost the data, and does not know its checksum.
+    /// This replica has lost the data, and does not know its checksum. If it lost the whole row,
+    /// the page may really be absent or zero.
     Damaged,
 }
 
@@ -80,6 +81,18 @@ pub(crate) enum RowForm {
 }
 
 impl Row {
+    /// Stands for a row that cannot be read, and that no entry above `last_index` has changed.
+    pub(crate) fn lost(last_index: u64) -> Self {
+        Self { last_index, damaged: PageSet::ALL, ..Self::default() }
+    }
+
+    /// Makes damaged pages absent: another replica has proved that the row never held them.
+    pub(crate) fn forget_damaged(&mut self, pages: PageSet) {
+        self.damaged = self.damaged.minus(pages);
+        // A patch cannot say that.
+        self.patched = None;
+    }
+
     /// The state of a page.
     #[must_use]
     pub fn page(&self, page: u32) -> PageState {

@@ -69,6 +69,10 @@ pub(crate) struct CopysetState {
     repair_queue: BTreeSet<RowKey>,
     /// Round-robin cursor into `repair_queue`, so that unrepairable rows do not starve the others.
     repair_cursor: Option<RowKey>,
+    /// A row could not be read, so the bitmap may keep blocks that nothing refers to.
+    pub(crate) has_lost_rows: bool,
+    /// Since the replica was loaded, no entry above this index has left a page damaged.
+    pub(crate) last_damage_index: u64,
     pub(crate) applied: Applied,
     /// The position in the metadata store.
     pub(crate) checkpointed: Applied,
@@ -193,7 +197,8 @@ impl CopysetState {
         record.rows |= 1 << key.row;
         record.last_index = record.last_index.max(row.last_index);
         let blocks = (usize::from(record.blocks) + row.mapped().len()).saturating_sub(mapped.len());
-        record.blocks = u16::try_from(blocks).expect("a chunk has 4096 pages");
+        // The blocks of lost rows count too, until the bitmap is rebuilt.
+        record.blocks = u16::try_from(blocks).unwrap_or(u16::MAX);
         if row.mapped() != mapped || row.held() != held {
             version.reshaped = now;
         }
@@ -298,6 +303,12 @@ impl CopysetState {
         self.repair_queue.range(key.row(0)..=key.row(u8::MAX)).next().is_some()
     }
 
+    /// The first `limit` rows after `after` that await repair.
+    pub(crate) fn queued_after(&self, after: Option<RowKey>, limit: usize) -> Vec<RowKey> {
+        let from = after.map_or(Bound::Unbounded, Bound::Excluded);
+        self.repair_queue.range((from, Bound::Unbounded)).take(limit).copied().collect()
+    }
+
     /// The number of rows that await repair.
     pub(crate) fn repair_queue_len(&self) -> usize {
         self.repair_queue.len()
@@ -324,13 +335,7 @@ impl CopysetState {
 
     /// Up to `REPAIR_BATCH_ROWS` rows that await repair, round-robin. They stay queued.
     pub(crate) fn next_to_repair(&mut self) -> Vec<RowKey> {
-        let behind = self.repair_cursor.map_or(Bound::Unbounded, Bound::Excluded);
-        let mut rows: Vec<RowKey> = self
-            .repair_queue
-            .range((behind, Bound::Unbounded))
-            .take(REPAIR_BATCH_ROWS)
-            .copied()
-            .collect();
+        let mut rows = self.queued_after(self.repair_cursor, REPAIR_BATCH_ROWS);
         if rows.is_empty() {
             rows = self.repair_queue.iter().take(REPAIR_BATCH_ROWS).copied().collect();
         }

@@ -80,6 +80,12 @@ impl<'a> NewPage<'a> {
     }
 }
 
+/// Damaged pages that an entry would fill if they were absent. They may be, so the row must record
+/// the entry as a change. Otherwise a replica without it could prove them absent.
+pub(crate) fn still_damaged<'a>(row: u8, pages: PageSet) -> Vec<(u32, NewPage<'a>)> {
+    pages.iter().map(|page| (first_page(row) + page, NewPage::Damaged)).collect()
+}
+
 /// Splits a list of a chunk's pages where the row changes.
 fn by_row<T>(pages: &[(u32, T)]) -> impl Iterator<Item = (u8, &[(u32, T)])> {
     let rows = pages.chunk_by(|(a, _), (b, _)| row_of(*a).0 == row_of(*b).0);
@@ -155,9 +161,13 @@ impl CopysetStore {
         let first_whole = at.offset.div_ceil(PAGE_BYTES);
         let whole = first_whole..((at.offset + at.len) / PAGE_BYTES).max(first_whole);
         let mut patched = vec![];
+        let mut marked: Vec<u32> = whole.clone().collect();
         for page in pages_of(at).filter(|p| !whole.contains(p)) {
             let (source, mut old) = self.old_page(guard, at, page).await?;
-            if !source.is_zero() {
+            if source.is_zero() {
+                // A replica that has lost a row cannot tell, and must get the same versions.
+                marked.push(page);
+            } else {
                 let start = at.offset.max(page * PAGE_BYTES) - page * PAGE_BYTES;
                 let end = (at.offset + at.len).min((page + 1) * PAGE_BYTES) - page * PAGE_BYTES;
                 old.bytes[start as usize..end as usize].fill(0);
@@ -166,7 +176,7 @@ impl CopysetStore {
         }
         let mut pages: Vec<_> = patched.iter().map(PatchedPage::new_page).collect();
         if header.masks || self.must_mask(at, target) {
-            pages.extend(whole.map(|p| (p, NewPage::Zero)));
+            pages.extend(marked.into_iter().map(|p| (p, NewPage::Zero)));
         }
         self.store_pages(guard, index, target, &mut pages).await
     }
@@ -297,6 +307,9 @@ impl CopysetStore {
         pages: &[(u32, PageState)],
         loaded: &LoadedRows,
     ) {
+        if pages.iter().any(|(_, new)| *new == PageState::Damaged) {
+            state.last_damage_index = state.last_damage_index.max(index);
+        }
         let mut old_blocks = SmallVec::<[u64; 4]>::new();
         for (row, in_row) in by_row(pages) {
             let key = target.row(row);
@@ -369,8 +382,8 @@ impl CopysetStore {
         let row = header.pages.row;
         let first = first_page(header.pages.row);
         let loaded = self.rows_to_change(target, pages_of_row(row)).await?;
-        let held =
-            self.loaded_row(&loaded, target.row(row)).map_or(PageSet::EMPTY, |row| row.held());
+        let known = self.loaded_row(&loaded, target.row(row));
+        let (held, damaged) = known.map(|row| (row.held(), row.damaged())).unwrap_or_default();
         let carried = PageSet::decode(&header.pages.data)
             .iter()
             .zip(data.chunks_exact(PAGE))
@@ -381,6 +394,8 @@ impl CopysetStore {
         }
         let zero = PageSet::decode(&header.pages.zero).minus(held);
         pages.extend(zero.iter().map(|page| (first + page, NewPage::Zero)));
+        let listed = PageSet::decode(&header.pages.data).union(PageSet::decode(&header.pages.zero));
+        pages.extend(still_damaged(row, listed.intersection(damaged)));
         self.store_pages(guard, index, target, &mut pages).await?;
         self.process.counters.copied_up_pages.fetch_add(pages.len() as u64, Ordering::Relaxed);
         Ok(())

@@ -2,7 +2,6 @@
 //! failed disk stops the replica.
 
 use crate::support;
-use ogee_chunkserver::store::ReadError;
 use ogee_chunkserver::store::key::{
     KIND_APPLIED, TABLE_COPYSET, TABLE_ROW, TABLE_VERSION, copyset_key,
 };
@@ -152,9 +151,7 @@ fn damaged_metadata_is_found() {
         let version = version(1);
         let flip = |table, key: &[u8]| replica.edit_record(table, key, |record| record[8] ^= 1);
         flip(TABLE_ROW, &version.row(0).encode(COPYSET));
-        let error = replica.read_at(1, 0, 4096).await.expect_err("damaged row");
-        assert!(matches!(error, ReadError::Store(_)));
-        assert_eq!(error.status(), Status::DiskFailed);
+        assert!(is_corrupt(&replica.read_at(1, 0, 4096).await, 0));
         for (table, key) in [
             (TABLE_VERSION, version.encode(COPYSET)),
             (TABLE_COPYSET, copyset_key(COPYSET, KIND_APPLIED)),

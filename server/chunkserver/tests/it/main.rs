@@ -8,6 +8,7 @@ mod copy_up;
 mod damage;
 mod formats;
 mod install;
+mod lost_rows;
 mod many_layers;
 mod merge;
 mod model;

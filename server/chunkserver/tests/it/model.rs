@@ -77,7 +77,7 @@ async fn history(seed: u64, events: u32, mut world: World) {
 }
 
 /// The entries that would reclaim the replica's unreachable pages.
-async fn hidden(replica: &Replica) -> Vec<Command> {
+pub(crate) async fn hidden(replica: &Replica) -> Vec<Command> {
     let store = replica.store();
     let mut found = vec![];
     for at in store.take_unswept() {

@@ -61,7 +61,7 @@ fn a_deleted_snapshot_is_refused_also_after_a_restart() {
         for what in ["at once", "after a restart"] {
             assert_eq!(first_page(&replica, reader(layer, 1)).await, Err(gone), "{what}");
             let map = PageMapHeader { at: reader(layer, 1), since: None, chain: vec![] };
-            let map = replica.store().page_map(&map).await;
+            let map = replica.store().page_map(&map, &[support::ops::Other(None)]).await;
             assert!(
                 matches!(map, Err(ReadError::Refused(refusal)) if refusal == gone),
                 "{what}: {map:?}"
@@ -70,7 +70,11 @@ fn a_deleted_snapshot_is_refused_also_after_a_restart() {
             let base = LayerHeader { len: CHUNK_BYTES, ..reader(layer, 0) };
             let base = PageMapHeader { at: base, since: None, chain: vec![] };
             assert_eq!(PageMapHeader::decode(&base.encode()).as_ref(), Ok(&base));
-            replica.store().page_map(&base).await.expect("the base version is never merged away");
+            replica
+                .store()
+                .page_map(&base, &[support::ops::Other(None)])
+                .await
+                .expect("the base version is never merged away");
             for seq in [2, 3, LIVE_READ_SEQ.0] {
                 assert_eq!(
                     first_page(&replica, reader(layer, seq)).await,

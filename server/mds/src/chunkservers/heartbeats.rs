@@ -233,7 +233,13 @@ impl Heartbeats {
             let version = ogee_mds_machine::version::current(tx)?;
             let rank = peers.list.partition_point(|(other, _)| *other < id);
             let is_own = |row: &CopysetRow| row.replicas.iter().any(|r| r.chunkserver == id);
-            let own = hosted.iter().filter(|(_, row)| is_own(row));
+            // A retired replica must know who stays, because it may have their last good pages.
+            let mut retired = vec![];
+            for copyset in orders.drop.iter().map(|held| CopysetId(held.copyset)) {
+                let row = tx.get::<CopysetRow>(&copyset)?.filter(|row| !is_own(row));
+                retired.extend(row.map(|row| (copyset, row)));
+            }
+            let own = hosted.iter().filter(|(_, row)| is_own(row)).chain(&retired);
             let mut reply = mds::HeartbeatReply {
                 mds: self.core.nodes.addrs(),
                 hand_over: hand_overs

@@ -14,6 +14,7 @@ mod flatten;
 mod full_cluster;
 mod group_snapshots;
 mod identities;
+mod index_damage;
 mod jobs;
 mod life_cycle;
 mod lost_disk;

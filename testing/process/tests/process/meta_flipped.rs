@@ -1,4 +1,4 @@
-//! Single bytes flip in the metadata store (RocksDB: the checkpoints of the page maps) of a
+//! Single bytes flip in the log and the manifest of the metadata store (RocksDB) of a
 //! chunkserver that was killed. It refuses to start and says why, or ends as soon as it meets the
 //! damage, or the byte meant nothing; what clients read never changes. A disk that was found
 //! damaged comes back empty and the others rebuild what it had. `server/disk/tests/meta_flips.rs`
@@ -35,7 +35,9 @@ fn store_files(meta: &Path) -> Result<Vec<PathBuf>> {
             || name.starts_with("OPTIONS")
             || name == "LOCK"
             || name == "IDENTITY";
-        !is_text && path.metadata().is_ok_and(|m| m.len() > 0)
+        // Tables are repaired: see `index_damage.rs`.
+        let is_table = name.ends_with(".sst") || name.contains("parity");
+        !is_text && !is_table && path.metadata().is_ok_and(|m| m.len() > 0)
     });
     Ok(all)
 }
@@ -95,20 +97,6 @@ fn start_flipped(cluster: &mut Cluster) -> Result<FlipOutcome> {
     Ok(FlipOutcome::DetectedLater)
 }
 
-/// A table also holds records that nobody reads. A compaction finds damage there at a time of its
-/// own, which would end the victim in a later round.
-fn take_back_flip(cluster: &mut Cluster, table: &Path, at: u64, bit: u8) -> Result<FlipOutcome> {
-    let killed = cluster.kill(&format!("cs-{VICTIM}"));
-    if data(cluster, VICTIM).join("damaged").exists() {
-        return Ok(FlipOutcome::DetectedLater);
-    }
-    killed?;
-    if table.exists() {
-        flip(table, at, bit)?;
-    }
-    cluster.revive().map(|()| FlipOutcome::Harmless)
-}
-
 /// The disk comes back empty, as a new one, and the others rebuild what it had.
 fn rebuild(cluster: &mut Cluster, id: u64) -> Result<()> {
     ensure!(cluster.revive().is_err(), "it starts although its metadata was found damaged");
@@ -155,11 +143,8 @@ async fn flipped_metadata_is_refused_and_rebuilt_and_never_changes_what_is_read(
         let at = rng.random_range(0..path.metadata()?.len());
         let bit = 1 << rng.random_range(0..8);
         flip(path, at, bit)?;
-        let mut end = start_flipped(&mut cluster)
+        let end = start_flipped(&mut cluster)
             .with_context(|| format!("byte {at} of {} flipped", path.display()))?;
-        if end == FlipOutcome::Harmless && path.extension().is_some_and(|kind| kind == "sst") {
-            end = take_back_flip(&mut cluster, path, at, bit)?;
-        }
         eprintln!("byte {at} of {}: {end:?}", path.display());
         load.verify(&volume).await?;
         ends.push(end);

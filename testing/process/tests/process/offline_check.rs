@@ -71,8 +71,13 @@ async fn the_offline_check_finds_damage_and_its_advice_mends_it() -> Result<()> 
     check(&cluster, &["--data"], 0, &["in 1 block", "0 bad pages"])?;
 
     empty_table(&cluster, TABLE_ROW)?;
-    let kept = ["1 damaged record", "1 block leaked", "--new-disk"];
+    let kept = ["1 damaged record", "1 block leaked", "--rescue"];
     check(&cluster, &["--rebuild-bitmap"], 1, &kept)?;
+    check(&cluster, &["--rescue"], 1, &["0 blocks leaked", "256 pages to repair"])?;
+    cluster.revive()?;
+    cluster.ok(&["scrub", "start", "--watch"])?;
+    cluster.stop("cs-1")?;
+    check(&cluster, &["--data"], 0, &["in 1 block", "0 bad pages"])?;
     refusals_create_nothing(&cluster)?;
     cluster.shut_down()
 }

@@ -415,7 +415,7 @@ async fn page_map(hosted: HostedReplica, header: PageMapHeader, mut responder: R
     if responder.reserve(PAGE_BYTES).await.is_err() {
         return;
     }
-    match hosted.store.page_map(&header).await {
+    match hosted.store.page_map(&header, &hosted.group.others()).await {
         Ok(map) => responder.send(Status::Ok, &map.encode(), Bytes::new()),
         Err(error) => refuse(&hosted, &error, responder),
     }

@@ -1,24 +1,86 @@
-//! The text file `damaged` marks a disk whose metadata store is corrupt.
+//! A metadata store with damage that its parity cannot repair (`docs/internals/index-damage.md`).
 //!
-//! Every replica on the disk depends on that store. The damage may resurface at any time, or later
-//! writes may hide it. So the process exits, and the file prevents a restart. The disk can only
-//! return empty, as a new one, and the MDS rebuilds its replicas from the others. Invariant: this
-//! program never removes the file.
+//! Such a store takes no more writes once a compaction has met the damage. The process then leaves
+//! the text file `damaged` and exits. The next start *rescues* the store: it copies all that is
+//! readable into a new one. Invariant: the old store stays as it is until the new one is durable.
 
-use crate::daemon::error::{DaemonError, DaemonErrorKind, DaemonErrorReason, DamagedDisk};
-use ogee_disk::DataDir;
+use super::replica_tables::TABLE_REPLICA;
+use crate::daemon::error::{Cause, DaemonError, DaemonErrorKind, DaemonErrorReason};
+use crate::store::error::Result;
+use crate::store::index::{self, unless_unreadable};
+use crate::store::key::{TABLE_COPYSET, TABLE_ROW, TABLE_SLAB, TABLE_VERSION};
+use crate::store::record::VersionRecord;
+use crate::store::rescue::{copy_index, copy_records};
+use ogee_common::id::CopysetId;
+use ogee_disk::{DataDir, MetaStore, Table};
 use std::path::Path;
 use std::sync::Arc;
 use tokio::sync::watch;
 
 /// File name in the data directory.
 const FILE: &str = "damaged";
+/// Tables that fill again by themselves: slabs, address book, progress of scrubs, catalog.
+const EXPENDABLE_TABLES: [u8; 4] = [TABLE_SLAB.number, 33, 35, 42];
 
-pub(crate) fn refuse_damaged(dir: &DataDir, path: &Path) -> Result<(), DaemonError> {
+/// Who wants a rescue. Only an operator may give up a whole replica.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Rescuer {
+    Daemon,
+    Operator,
+}
+
+/// By number, so that no table can be forgotten.
+fn tables_from(first: Table) -> impl Iterator<Item = Table> {
+    (first.number..=u8::MAX).map(|number| Table::new(number, "any"))
+}
+
+/// Whether the store is marked as damaged, or a start would meet damage. Blocks.
+pub(crate) fn needs_rescue(dir: &DataDir, meta: &dyn MetaStore) -> Result<bool> {
+    let mut tables = tables_from(TABLE_COPYSET).filter(|table| table.number != TABLE_ROW.number);
+    let read = tables.try_for_each(|table| {
+        index::scan(meta, table, &[], |(key, record)| {
+            let is_version = table.number == TABLE_VERSION.number;
+            if is_version { VersionRecord::decode(&key, &record).map(drop) } else { Ok(()) }
+        })
+    });
+    Ok(unless_unreadable(read)?.is_none() || dir.holds(FILE))
+}
+
+/// Opens the metadata store, after a rescue if it needs one. Blocks.
+pub(crate) fn open_meta(dir: &DataDir) -> Result<Arc<dyn MetaStore>, Cause> {
+    let meta = ogee_disk::open_meta(&dir.path("meta"))?;
+    if !needs_rescue(dir, &*meta)? {
+        return Ok(meta);
+    }
+    drop(meta);
+    rescue(dir, Rescuer::Daemon)?;
+    Ok(ogee_disk::open_meta(&dir.path("meta"))?)
+}
+
+/// Replaces the metadata store, which must be closed, with what is readable of it. Blocks.
+pub(crate) fn rescue(dir: &DataDir, rescuer: Rescuer) -> Result<(), Cause> {
+    tracing::warn!(target: "scrub", finding = "metadata", "rescuing the metadata of this disk");
+    ogee_disk::rewrite_meta(&dir.path("meta"), |from, to| -> Result<(), Cause> {
+        for table in std::iter::once(TABLE_SLAB).chain(tables_from(TABLE_REPLICA)) {
+            let copied = copy_records(from, to, table, &[]);
+            if EXPENDABLE_TABLES.contains(&table.number) {
+                unless_unreadable(copied)?;
+            } else {
+                copied?;
+            }
+        }
+        let replicas = to.scan_prefix(TABLE_REPLICA, &[], usize::MAX)?;
+        let ids = replicas.iter().filter_map(|(key, _)| key.first_chunk());
+        let copysets: Vec<_> = ids.map(|id| CopysetId(u32::from_be_bytes(*id))).collect();
+        match copy_index(from, to, &copysets)?.first() {
+            Some(&CopysetId(copyset)) if rescuer == Rescuer::Daemon => {
+                Err(DaemonErrorReason::ReplicaUnreadable { copyset }.into())
+            }
+            _ => Ok(()),
+        }
+    })?;
     if dir.holds(FILE) {
-        let verb = "use data directory with";
-        let why = DaemonErrorReason::Condemned;
-        return Err(DaemonErrorKind::DataDir.error(verb, &path.join(FILE), why));
+        dir.unlink(FILE)?;
     }
     Ok(())
 }
@@ -40,24 +102,5 @@ pub(crate) fn mark_damaged(dir: &DataDir, path: &Path, why: &str) -> DaemonError
         tracing::error!(error = &error as &dyn std::error::Error, "mark the damaged disk");
     }
     tracing::error!(target: "scrub", finding = "metadata", why, "the metadata of this disk is damaged");
-    DaemonErrorKind::Disk.error("trust the metadata of", path, DamagedDisk(why.to_owned()))
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn a_condemned_disk_is_refused_for_good() {
-        let tmp = tempfile::tempdir().expect("a temporary directory");
-        let dir = DataDir::open(tmp.path()).expect("open");
-        assert!(refuse_damaged(&dir, tmp.path()).is_ok());
-        let error = mark_damaged(&dir, tmp.path(), "block checksum mismatch");
-        assert_eq!(error.kind, DaemonErrorKind::Disk);
-        let refused = refuse_damaged(&dir, tmp.path()).expect_err("must be refused");
-        assert_eq!(refused.kind, DaemonErrorKind::DataDir);
-        assert!(refused.with_advice().source.to_string().contains("--new-disk"));
-        let text = std::fs::read_to_string(tmp.path().join(FILE)).expect("a mark");
-        assert!(text.contains("block checksum mismatch"), "{text}");
-    }
+    DaemonErrorKind::Disk.error("use the metadata of", path, DaemonErrorReason::NeedsRescue)
 }

@@ -151,7 +151,7 @@ impl Control {
         if let Err(error) = step.end(self.copysets.follow(self.own, &reply).await) {
             tracing::error!(error = &error as &dyn std::error::Error, "make copyset replicas");
         }
-        for nobodys in &reply.drop {
+        for nobodys in self.copysets.dispensable(self.own, &reply) {
             let copyset = CopysetId(nobodys.copyset);
             let replica = ReplicaId(nobodys.replica);
             tokio::spawn(self.copysets.clone().drop_replica(copyset, replica));

@@ -262,6 +262,11 @@ pub(crate) async fn has_applied_all(hosted: &HostedReplica) -> bool {
 }
 
 pub(crate) async fn proposed(hosted: &HostedReplica, command: Command) -> bool {
+    if let Command::Merge(header) = &command
+        && !hosted.store.prepare_merge(header, &hosted.group.others()).await.unwrap_or(false)
+    {
+        return false;
+    }
     let proposal = hosted.group.propose(command.encode(), None);
     let Ok(answer) = tokio::time::timeout(PROPOSE_TIMEOUT, proposal).await else { return false };
     match answer {

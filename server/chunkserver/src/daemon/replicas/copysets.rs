@@ -8,10 +8,12 @@
 //! - A replica is reported only once its group is initialised, because the report revokes the
 //!   permission to create it.
 //! - A damaged or missing replica is *failed*. It stops while the disk's other replicas continue,
-//!   and the MDS has it deleted and rebuilt under a new id.
+//!   and the MDS has it deleted and rebuilt under a new id. Until then others can repair from it.
 //! - A replica that went back in time refuses clients until the MDS ends its salvage, also after a
 //!   restart without the MDS.
 
+use super::retirement::{MemberFetch, Retirements};
+use crate::copyset::retirement::RetirementRequest;
 use crate::copyset::{CopysetFetch, CopysetMachine};
 use crate::daemon::disk::older_copy;
 use crate::daemon::disk::replica_tables::{
@@ -29,6 +31,7 @@ use ogee_common::{clock, failpoint, sim};
 use ogee_disk::{Batch, Durability, MetaStore};
 use ogee_jobs::{JobStep, Jobs};
 use ogee_proto::mds;
+use ogee_raft::api::FetchHandler;
 use ogee_raft::{
     GroupStatus, Members, OpenError, RaftGroup, RaftProcess, Restart, WalError, WalErrorKind,
 };
@@ -79,6 +82,15 @@ impl HostedReplica {
 struct BrokenReplica {
     replica: ReplicaId,
     why: String,
+    remains: Option<Remains>,
+}
+
+/// The pages of a broken replica, from which others can still repair theirs.
+struct Remains {
+    store: Arc<CopysetStore>,
+    _fetch: Arc<dyn FetchHandler>,
+    /// Its group, when the MDS last listed it there.
+    members: Members,
 }
 
 #[derive(Default)]
@@ -94,9 +106,25 @@ struct Replicas {
     dropping: HashSet<CopysetId>,
     /// These refuse clients.
     salvaging: HashSet<CopysetId>,
+    retirements: Retirements,
 }
 
 impl Replicas {
+    /// The store of a replica that has pages to offer, and the replicas that share its history.
+    fn donor(&self, copyset: CopysetId, id: ReplicaId) -> Option<(Arc<CopysetStore>, Members)> {
+        let (store, group) = match self.open.get(&copyset) {
+            Some(h) if h.replica != id || h.group.log_divergence().is_some() => return None,
+            Some(h) => {
+                (&h.store, h.group.members().into_iter().chain(h.group.learners()).collect())
+            }
+            None => {
+                let broken = self.broken.get(&copyset).filter(|broken| broken.replica == id)?;
+                broken.remains.as_ref().map(|remains| (&remains.store, remains.members.clone()))?
+            }
+        };
+        (store.servable() && !store.rows_after(None, 1).is_empty()).then(|| (store.clone(), group))
+    }
+
     /// Removes this broken replica, but no other one of the copyset. Returns whether it was there.
     fn remove_broken(&mut self, copyset: CopysetId, replica: ReplicaId) -> bool {
         self.broken.get(&copyset).is_some_and(|b| b.replica == replica)
@@ -213,29 +241,44 @@ impl Copysets {
             let (copyset, replica) = decode_row(&key, &value).ok_or_else(bad_row)?;
             if quarantined.get(&copyset) == Some(&value) {
                 let why = "the disk was restored from an older copy".to_owned();
-                self.table.lock().broken.insert(copyset, BrokenReplica { replica, why });
+                self.table
+                    .lock()
+                    .broken
+                    .insert(copyset, BrokenReplica { replica, why, remains: None });
             } else if let Err(error) = self.open(copyset, replica).await {
-                self.quarantine(copyset, replica, error)?;
+                self.quarantine(copyset, replica, error).await?;
             }
         }
         Ok(())
     }
 
     /// Skips a replica with damaged records. A failed disk or damaged metadata store is fatal.
-    fn quarantine(&self, copyset: CopysetId, replica: ReplicaId, error: DaemonError) -> Result<()> {
+    async fn quarantine(
+        &self,
+        copyset: CopysetId,
+        replica: ReplicaId,
+        error: DaemonError,
+    ) -> Result<()> {
         if self.store.damage().borrow().is_some() || !is_damage(&error) {
             return Err(error);
         }
         let why = with_causes(&error);
         tracing::error!(%copyset, %replica, why, "a replica cannot be opened; the MDS has it rebuilt: ogee cluster moves");
-        self.table.lock().broken.insert(copyset, BrokenReplica { replica, why });
+        let store = self.store.copyset(copyset);
+        let remains = store.load_remains().await.ok().map(|()| {
+            let fetch: Arc<dyn FetchHandler> = Arc::new(CopysetFetch::new(store.clone()));
+            self.process.serve_closed(copyset.0.into(), replica, &fetch);
+            Remains { store: store.clone(), _fetch: fetch, members: Members::new() }
+        });
+        self.table.lock().broken.insert(copyset, BrokenReplica { replica, why, remains });
         Ok(())
     }
 
     async fn open(&self, copyset: CopysetId, replica: ReplicaId) -> Result<HostedReplica> {
         let store = self.store.copyset(copyset);
         let machine = CopysetMachine::new(store.clone());
-        let fetch = Arc::new(CopysetFetch::new(store.clone()));
+        let process = Arc::downgrade(&self.process);
+        let fetch = Arc::new(MemberFetch { store: store.clone(), process });
         let salvage = self.meta.get(TABLE_SALVAGING, &copyset.0.to_be_bytes());
         let how = match salvage.map_err(|e| self.fail("look for a salvage in", e))? {
             Some(value) if value[..] == *ALONE => Restart::Alone,
@@ -308,7 +351,7 @@ impl Copysets {
             self.open(copyset, replica).await
         };
         if let Err(error) = reopen.await
-            && let Err(error) = self.quarantine(copyset, replica, error)
+            && let Err(error) = self.quarantine(copyset, replica, error).await
         {
             let error = &error as &dyn std::error::Error;
             tracing::error!(%copyset, %replica, error, "open a survivor; will retry at the next start");
@@ -471,6 +514,47 @@ impl Copysets {
         open.chain(table.broken.iter().map(|(copyset, b)| held(*copyset, b.replica))).collect()
     }
 
+    /// Those of the replicas that the MDS wants deleted which their groups can do without.
+    pub(crate) fn dispensable(
+        &self,
+        own: u32,
+        reply: &mds::HeartbeatReply,
+    ) -> Vec<mds::HeldReplica> {
+        let members_of = |copyset: CopysetId| -> Members {
+            let rows = reply.host.iter().filter(|row| row.id == copyset.0);
+            let replicas = rows.flat_map(|row| &row.replicas);
+            replicas.map(|r| (ReplicaId(r.replica), r.chunkserver)).collect()
+        };
+        let mut table = self.table.lock();
+        for (copyset, broken) in &mut table.broken {
+            let members = members_of(*copyset);
+            if let Some(remains) = &mut broken.remains
+                && members.contains_key(&broken.replica)
+            {
+                remains.members = members;
+            }
+        }
+        table.retirements.retain(|id| reply.drop.iter().any(|held| held.replica == id.0));
+        let is_dispensable = |held: &mds::HeldReplica| {
+            let copyset = CopysetId(held.copyset);
+            let replica = ReplicaId(held.replica);
+            let Some((store, known)) = table.donor(copyset, replica) else { return true };
+            // After a salvage all members are new, and our log indexes would prove nothing there.
+            let mut members = members_of(copyset);
+            members.retain(|member, _| *member != replica && known.contains_key(member));
+            let request = RetirementRequest {
+                replica,
+                process: own,
+                applied: store.state().applied_index(),
+                known_damage_only: false,
+                after: None,
+            };
+            members.is_empty()
+                || table.retirements.is_done(&self.process, copyset, request, members)
+        };
+        reply.drop.iter().copied().filter(is_dispensable).collect()
+    }
+
     /// Deletes a replica that no longer belongs to its group. No other replica of the copyset is
     /// created here until its data is gone.
     pub(crate) async fn drop_replica(self: Arc<Self>, copyset: CopysetId, replica: ReplicaId) {
@@ -523,13 +607,10 @@ impl Copysets {
             hosted.store.stop_waiting();
         }
         self.process.close_group(u64::from(copyset.0)).await;
-        if let Some(hosted) = hosted {
-            let store = Arc::downgrade(&hosted.store);
-            drop(hosted);
-            // Wait for in-flight requests to release the store.
-            while store.strong_count() > 0 {
-                tokio::time::sleep(CLOSE_POLL).await;
-            }
+        drop(hosted);
+        // Wait for in-flight requests to release the store.
+        while self.store.open_copysets().iter().any(|store| store.id() == copyset) {
+            tokio::time::sleep(CLOSE_POLL).await;
         }
     }
 
@@ -633,7 +714,7 @@ mod tests {
         let mut table = Replicas::default();
         let copyset = CopysetId(1);
         let replica = ReplicaId(7);
-        table.broken.insert(copyset, BrokenReplica { replica, why: String::new() });
+        table.broken.insert(copyset, BrokenReplica { replica, why: String::new(), remains: None });
         assert!(!table.remove_broken(copyset, ReplicaId(6)));
         assert!(table.remove_broken(copyset, replica));
         assert!(table.broken.is_empty());

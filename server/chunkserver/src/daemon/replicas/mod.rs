@@ -7,4 +7,5 @@ pub(super) mod copysets;
 pub(super) mod moves;
 pub(super) mod peers;
 pub(super) mod repair_worker;
+mod retirement;
 pub(super) mod scrub;

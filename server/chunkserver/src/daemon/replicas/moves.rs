@@ -7,6 +7,7 @@
 //! A change begins only if a majority of the new voters answers: the group would stop otherwise.
 
 use super::copysets::{Copysets, HostedReplica};
+use crate::copyset::retirement::RetirementRequest;
 use ogee_common::id::{CopysetId, ReplicaId};
 use ogee_proto::mds;
 use ogee_raft::MembershipError;
@@ -89,7 +90,11 @@ impl Moves {
         let order = order.clone();
         let job = copysets.step("moves", hosted.copyset);
         tokio::spawn(async move {
-            let step = next(&state(&hosted), &order);
+            let mut step = next(&state(&hosted), &order);
+            if matches!(step, MoveStep::Vote(_)) {
+                let is_ready = repair_from_leaving(&hosted, &order).await;
+                step = if is_ready { next(&state(&hosted), &order) } else { MoveStep::Wait };
+            }
             if step != MoveStep::Wait {
                 tracing::info!(copyset = %hosted.copyset, ?step, "change of members");
             }
@@ -99,6 +104,20 @@ impl Moves {
             this.0.lock().remove(&hosted.copyset);
         });
     }
+}
+
+/// Has the new replica repair what it received as damaged from the one that it replaces. Once the
+/// move has ended, the operator may take that disk away. Returns whether the move may go on.
+async fn repair_from_leaving(hosted: &HostedReplica, order: &mds::MoveOrder) -> bool {
+    let group = &hosted.group;
+    let replica = ReplicaId(order.removed);
+    let is_current = state(hosted).current.contains(&replica);
+    let process = group.members().get(&replica).copied().filter(|_| is_current);
+    let learner = order.added.as_ref().and_then(|added| group.learner(ReplicaId(added.replica)));
+    let (Some(process), Some(learner)) = (process, learner) else { return true };
+    let mut request =
+        RetirementRequest { replica, process, applied: 0, known_damage_only: true, after: None };
+    request.complete(&learner).await
 }
 
 fn state(hosted: &HostedReplica) -> GroupMembership {

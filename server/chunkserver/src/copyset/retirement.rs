@@ -1,0 +1,162 @@
+//! Before a replica is deleted, a member that stays reads its own pages, and repairs the bad ones
+//! from the leaving replica (`docs/internals/index-damage.md`).
+//!
+//! Invariant: once the member has answered for a row, it durably holds every page of it that the
+//! leaving replica could prove. Pages only move to later rows, so one pass in order misses none.
+
+use super::lost_rows::fetch_row;
+use super::repair::RepairOutcome;
+use crate::store::error::{ChunkStoreError, Result};
+use crate::store::key::{first_page, pages_of_row};
+use crate::store::pages::PageSet;
+use crate::store::record::{FORMAT, FieldReader, seal, unseal};
+use crate::store::{ChunkView, CopysetStore, RowKey, VersionKey};
+use bytes::Bytes;
+use ogee_common::clock;
+use ogee_common::id::{CopysetId, ReplicaId};
+use ogee_raft::api::SnapshotSource;
+use std::sync::Arc;
+use std::time::Duration;
+
+/// Under this key, no other fetch message passes the checksum.
+const KEY: &[u8] = b"retirement";
+/// A member answers after this time, or after this many rows.
+const STEP_TIME: Duration = Duration::from_millis(500);
+const STEP_ROWS: usize = 256;
+
+/// Asks a member to make sure that it does not need a leaving replica for some more rows.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct RetirementRequest {
+    /// The leaving replica.
+    pub replica: ReplicaId,
+    /// Its chunkserver.
+    pub process: u32,
+    /// Its applied index. A member that lags would not know all rows.
+    pub applied: u64,
+    /// Look only at the rows that await repair.
+    pub known_damage_only: bool,
+    /// The last row that is done.
+    pub after: Option<RowKey>,
+}
+
+/// Ends a message with a row, or with nothing.
+fn seal_with(mut body: Vec<u8>, row: Option<RowKey>) -> Bytes {
+    body.extend(row.map(|row| row.encode(CopysetId(0))).unwrap_or_default());
+    seal(KEY, body).into()
+}
+
+fn take_row(fields: &mut FieldReader<'_>) -> Result<Option<RowKey>> {
+    if fields.rest().is_empty() {
+        return Ok(None);
+    }
+    let version = VersionKey::decode(fields.take(VersionKey::BYTES)?);
+    Ok(Some(version.ok_or_else(|| fields.error())?.row(fields.u8()?)))
+}
+
+impl RetirementRequest {
+    /// Encodes the request.
+    pub fn encode(&self) -> Bytes {
+        let mut body = vec![FORMAT, u8::from(self.known_damage_only)];
+        body.extend(self.replica.0.to_le_bytes());
+        body.extend(self.process.to_le_bytes());
+        body.extend(self.applied.to_le_bytes());
+        seal_with(body, self.after)
+    }
+
+    /// `None` for any other message.
+    pub fn decode(message: &[u8]) -> Option<Self> {
+        let take = |fields: &mut FieldReader<'_>| {
+            Ok(Self {
+                known_damage_only: fields.u8()? == 1,
+                replica: ReplicaId(fields.u64()?),
+                process: fields.u32()?,
+                applied: fields.u64()?,
+                after: take_row(fields)?,
+            })
+        };
+        unseal("retirement", KEY, message, take).ok()
+    }
+
+    /// Takes a member through its rows. Returns whether it got to the end. If not, another call
+    /// goes on where this one stopped.
+    pub async fn complete(&mut self, member: &impl SnapshotSource) -> bool {
+        while let Ok(answer) = member.fetch(self.encode()).await {
+            match unseal("retirement", KEY, &answer, take_row) {
+                Ok(None) => return true,
+                Ok(after) => self.after = after,
+                Err(_) => break,
+            }
+        }
+        false
+    }
+}
+
+impl CopysetStore {
+    /// Serves a [`RetirementRequest`]. Fails with [`ChunkStoreError::Busy`] if a page that
+    /// `leaving` may have cannot be repaired now.
+    pub async fn serve_retirement(
+        self: &Arc<Self>,
+        request: &RetirementRequest,
+        leaving: &impl SnapshotSource,
+    ) -> Result<Bytes> {
+        let began = clock::now();
+        let rows = match request.known_damage_only {
+            true => self.state().queued_after(request.after, STEP_ROWS),
+            false => self.rows_after(request.after, STEP_ROWS),
+        };
+        let mut done = None;
+        for key in rows {
+            self.take_over_row(key, leaving).await?;
+            done = Some(key);
+            if began.elapsed() >= STEP_TIME {
+                break;
+            }
+        }
+        // A repair is not in the log. It has asked for a checkpoint, which may be running.
+        if self.state().checkpoint_wanted_since.is_some() {
+            self.checkpoint().await?;
+        }
+        drop(self.checkpointing.lock().await);
+        if !self.state().may_rewrite() || self.fault().is_some() {
+            return Err(ChunkStoreError::Busy);
+        }
+        Ok(seal_with(vec![FORMAT], done))
+    }
+
+    /// The pages of a row that fail their checksum or have none.
+    async fn bad_pages_of(self: &Arc<Self>, key: RowKey) -> Result<Vec<u32>> {
+        self.process.serving.pass(0).await;
+        let _batch = self.process.serving.work(&self.process.guests);
+        self.evict(key).await?;
+        let read = self.read_pages(&ChunkView::Version(key.version), pages_of_row(key.row)).await?;
+        Ok(read.bad_pages(0).map(|(page, _)| page).collect())
+    }
+
+    async fn take_over_row(
+        self: &Arc<Self>,
+        key: RowKey,
+        leaving: &impl SnapshotSource,
+    ) -> Result<()> {
+        let bad = self.bad_pages_of(key).await?;
+        if bad.is_empty() {
+            return Ok(());
+        }
+        self.state().find(key);
+        let (theirs, _) = fetch_row(leaving, key).await.ok_or(ChunkStoreError::Busy)?;
+        if theirs.held().is_empty() {
+            return Ok(());
+        }
+        // One repair fetches all that the peer can prove of the row, and another settles the rest.
+        for offered in [theirs.mapped(), PageSet::ALL.minus(theirs.data())] {
+            let Some(page) = bad.iter().copied().find(|page| offered.contains(*page)) else {
+                continue;
+            };
+            let peers = std::slice::from_ref(leaving);
+            let outcome = self.repair(key.version, first_page(key.row) + page, peers).await?;
+            if outcome == RepairOutcome::Postponed {
+                return Err(ChunkStoreError::Busy);
+            }
+        }
+        Ok(())
+    }
+}

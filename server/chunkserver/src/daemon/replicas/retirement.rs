@@ -1,0 +1,111 @@
+//! Holds back the deletion of a replica until a member of its group can do without it
+//! ([`crate::copyset::retirement`]).
+//!
+//! Invariant: nothing here deletes a replica. That takes an order of the MDS from after the check.
+
+use crate::copyset::CopysetFetch;
+use crate::copyset::retirement::RetirementRequest;
+use crate::store::error::Result;
+use crate::store::{ChunkStoreError, CopysetStore};
+use bytes::Bytes;
+use futures_util::future::BoxFuture;
+use ogee_common::id::{CopysetId, ReplicaId};
+use ogee_raft::api::{FetchHandler, StateMachineError};
+use ogee_raft::{GroupStatus, Members, RaftProcess};
+use std::collections::BTreeMap;
+use std::sync::{Arc, Weak};
+use std::time::Duration;
+use tokio::task::JoinHandle;
+
+/// Pause after no member could finish its check.
+const RETRY_PAUSE: Duration = Duration::from_secs(1);
+/// Shorter than the timeout of a fetch, after which the caller would suspect the link.
+const ANSWER_TIMEOUT: Duration = Duration::from_secs(4);
+
+/// Serves retirement requests, and passes all other fetches to the store.
+pub(super) struct MemberFetch {
+    pub(super) store: Arc<CopysetStore>,
+    pub(super) process: Weak<RaftProcess>,
+}
+
+impl MemberFetch {
+    async fn serve(&self, request: RetirementRequest) -> Result<Bytes> {
+        let id = self.store.id().0.into();
+        let process = self.process.upgrade().ok_or(ChunkStoreError::Stopped)?;
+        let group = process.group(id).ok_or(ChunkStoreError::Stopped)?;
+        let is_running = group.state().borrow().status == GroupStatus::Running;
+        let applied = self.store.state().applied_index();
+        if !is_running || applied < request.applied && !group.has_caught_up().await {
+            return Err(ChunkStoreError::Busy);
+        }
+        let leaving = process.source(id, request.replica, request.process);
+        self.store.serve_retirement(&request, &leaving).await
+    }
+}
+
+impl FetchHandler for MemberFetch {
+    fn fetch(&self, request: Bytes) -> BoxFuture<'_, Result<Bytes, StateMachineError>> {
+        Box::pin(async move {
+            let Some(request) = RetirementRequest::decode(&request) else {
+                return CopysetFetch::new(self.store.clone()).fetch(request).await;
+            };
+            // An empty answer means "not now". The store has noted any fatal error.
+            let answer = tokio::time::timeout(ANSWER_TIMEOUT, self.serve(request)).await;
+            Ok(answer.ok().and_then(Result::ok).unwrap_or_default())
+        })
+    }
+}
+
+/// The check for one leaving replica. Dropping it cancels it.
+struct Check {
+    members: Members,
+    task: JoinHandle<()>,
+}
+
+impl Drop for Check {
+    fn drop(&mut self) {
+        self.task.abort();
+    }
+}
+
+/// The checks for the replicas that leave this chunkserver.
+#[derive(Default)]
+pub(super) struct Retirements(BTreeMap<ReplicaId, Check>);
+
+impl Retirements {
+    /// Forgets the replicas that are no longer to be deleted.
+    pub(super) fn retain(&mut self, is_leaving: impl Fn(ReplicaId) -> bool) {
+        self.0.retain(|replica, _| is_leaving(*replica));
+    }
+
+    /// Whether one of `members` has finished its check. Begins the check if need be.
+    pub(super) fn is_done(
+        &mut self,
+        process: &RaftProcess,
+        copyset: CopysetId,
+        request: RetirementRequest,
+        members: Members,
+    ) -> bool {
+        let replica = request.replica;
+        if let Some(check) = self.0.get(&replica).filter(|check| check.members == members) {
+            return check.task.is_finished();
+        }
+        tracing::info!(%copyset, %replica, "a replica is kept until another has verified its own pages");
+        // The newest member first: it is the least likely to leave next.
+        let sources =
+            members.iter().rev().map(|(id, on)| process.source(copyset.0.into(), *id, *on));
+        let mut attempts: Vec<_> = sources.map(|member| (member, request)).collect();
+        let task = tokio::spawn(async move {
+            loop {
+                for (member, request) in &mut attempts {
+                    if request.complete(&*member).await {
+                        return;
+                    }
+                }
+                tokio::time::sleep(RETRY_PAUSE).await;
+            }
+        });
+        self.0.insert(replica, Check { members, task });
+        false
+    }
+}
