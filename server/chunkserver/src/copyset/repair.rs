@@ -302,7 +302,10 @@ impl CopysetStore {
         for (bad, _) in own.read.bad_pages(first) {
             all_bad.insert(bad - first);
             let Some(bytes) = own.proven(bad - first, peers) else {
-                if own.outcome_without_proof(peers) == RepairOutcome::Lost {
+                // A page of a lost row may never have had data.
+                let mut answers = peers.iter().filter_map(|peer| peer.answer.as_ref());
+                let had_data = answers.all(|peer| peer.row.meta.data().contains(bad - first));
+                if had_data && own.outcome_without_proof(peers) == RepairOutcome::Lost {
                     lost.insert(bad - first);
                 }
                 if bad == page {
