@@ -9,7 +9,6 @@ use super::copyset_store::{CopysetStore, WriteGuard};
 use super::error::Result;
 use super::key::{ChunkKey, VersionKey, row_of};
 use super::lookup::ChunkView;
-use super::row::Row;
 use super::write::NewPage;
 use ogee_common::id::VolumeSeq;
 use ogee_common::limits::{CHUNK_BYTES, PAGE_BYTES, PAGES_PER_CHUNK};
@@ -56,7 +55,8 @@ impl CopysetStore {
     }
 
     async fn pages_not_in(self: &Arc<Self>, versions: &[VersionKey]) -> Result<Vec<u32>> {
-        let held = self.pages_now(versions, Row::held).await?;
+        // A damaged page may really be absent, if this replica has lost its row.
+        let held = self.pages_now(versions, |row| row.held().minus(row.damaged())).await?;
         let is_missing = |page: &u32| {
             let (row, in_row) = row_of(*page);
             !held[usize::from(row)].contains(in_row)
