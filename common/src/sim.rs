@@ -40,6 +40,10 @@ pub enum InjectedBug {
     StatusIgnoresClients,
     /// `ok-to-stop` counts replicas, but does not ask who can reach them.
     StopIgnoresLinks,
+    /// An install gives up a good page although the sender has no good copy of it.
+    InstallDropsGoodPages,
+    /// A leader trims the entries that a replica needs after the Raft snapshot that it installs.
+    TrimDuringInstall,
 }
 
 /// The replica ids of a membership's voters. Only a joint membership uses the second set. Unused
@@ -129,6 +133,7 @@ pub enum SimEvent {
 thread_local! {
     static NOW: Cell<Option<u64>> = const { Cell::new(None) };
     static BUG: Cell<Option<InjectedBug>> = const { Cell::new(None) };
+    static BLOCKED_FOR: Cell<Duration> = const { Cell::new(Duration::ZERO) };
     static EVENTS: RefCell<Vec<SimEvent>> = const { RefCell::new(vec![]) };
 }
 
@@ -185,7 +190,23 @@ pub fn take_events() -> Vec<SimEvent> {
 pub fn spawn_blocking<T: Send + 'static>(
     work: impl FnOnce() -> T + Send + 'static,
 ) -> JoinHandle<T> {
-    if running() { tokio::spawn(async move { work() }) } else { tokio::task::spawn_blocking(work) }
+    if !running() {
+        return tokio::task::spawn_blocking(work);
+    }
+    tokio::spawn(async move {
+        BLOCKED_FOR.take();
+        let result = work();
+        let time = BLOCKED_FOR.take();
+        if !time.is_zero() {
+            tokio::time::sleep(time).await;
+        }
+        result
+    })
+}
+
+/// In a simulation, the calling work of [`spawn_blocking`] ends no sooner than `time` from now.
+pub fn block_for(time: Duration) {
+    BLOCKED_FOR.set(BLOCKED_FOR.get().max(time));
 }
 
 /// Draws a random duration for a simulated log write, and the fraction that reaches the disk if the

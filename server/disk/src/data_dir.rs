@@ -263,6 +263,12 @@ impl DataDir {
 
     /// Size and free space of the file system. Released [`crate::Ballast`] does not count as free.
     pub fn usage(&self) -> Result<DiskUsage> {
+        if let Some(device) = fault::device(&self.faults) {
+            return Ok(DiskUsage {
+                total_bytes: device.total_bytes,
+                free_bytes: device.free_bytes(),
+            });
+        }
         if ogee_common::sim::running() {
             let is_full =
                 crate::simulated::faults().is_some_and(|plan| plan.is_full.load(Ordering::Relaxed));

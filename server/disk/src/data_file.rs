@@ -4,7 +4,7 @@
 //! caller must keep the log entries that replay them. Every function except
 //! [`DataFile::append_nowait`] may block. Locking and checksums are up to the chunk store.
 
-use crate::aligned::ALIGN;
+use crate::aligned::{ALIGN, AlignedBuf};
 use crate::error::{DiskError, Result};
 use crate::fault::{self, DiskOp, Faults};
 use bytes::BytesMut;
@@ -13,7 +13,7 @@ use std::fs::File;
 use std::io;
 use std::io::ErrorKind::{InvalidInput, Unsupported, WouldBlock};
 use std::os::fd::{AsRawFd as _, RawFd};
-use std::os::unix::fs::{FileExt as _, MetadataExt as _};
+use std::os::unix::fs::{FileExt as _, MetadataExt as _, OpenOptionsExt as _};
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -71,6 +71,32 @@ impl DataFile {
     pub fn read_at(&self, buf: &mut [u8], offset: u64) -> Result<()> {
         let op = "read data file";
         fault::check(&self.faults, DiskOp::Read, op, &self.path)?;
+        if let Some(device) = fault::device(&self.faults) {
+            device.read_buffered(&self.path, offset, buf.len() as u64).map_err(self.fail(op))?;
+        }
+        self.file.read_exact_at(buf, offset).map_err(self.fail(op))
+    }
+
+    /// Like [`DataFile::read_at`], but with direct IO if the file system allows that. `offset` and
+    /// the length should be multiples of 4 KiB. The page cache fails a whole folio for one bad
+    /// sector, so only this can tell which pages are still readable.
+    pub fn read_direct(&self, buf: &mut [u8], offset: u64) -> Result<()> {
+        let op = "read data file";
+        fault::check(&self.faults, DiskOp::Read, op, &self.path)?;
+        if let Some(device) = fault::device(&self.faults) {
+            device.read_direct(&self.path, offset, buf.len() as u64).map_err(self.fail(op))?;
+        }
+        // Direct IO is a mode of the handle, and other readers share ours.
+        let own = File::options().read(true).custom_flags(libc::O_DIRECT).open(&self.path);
+        if let Some(own) = own.ok().filter(|_| self.has_its_name()) {
+            let mut aligned = AlignedBuf::with_capacity(buf.len());
+            aligned.set_len(buf.len());
+            match own.read_exact_at(&mut aligned, offset) {
+                // The device or the file system may have blocks larger than a page.
+                Err(e) if e.kind() == InvalidInput => {}
+                read => return read.map(|()| buf.copy_from_slice(&aligned)).map_err(self.fail(op)),
+            }
+        }
         self.file.read_exact_at(buf, offset).map_err(self.fail(op))
     }
 
@@ -79,6 +105,11 @@ impl DataFile {
     pub fn append_nowait(&self, buf: &mut BytesMut, len: usize, offset: u64) -> Result<bool> {
         let op = "read data file";
         let end = buf.len() + len;
+        if fault::device(&self.faults).is_some_and(|d| !d.is_cached(&self.path, offset, len as u64))
+        {
+            buf.resize(end, 0);
+            return Ok(false);
+        }
         let checked = fault::check(&self.faults, DiskOp::Read, op, &self.path);
         let read =
             checked.and_then(|()| match crate::io::append_nowait(&self.file, buf, len, offset) {
@@ -144,6 +175,9 @@ impl DataFile {
             return Err(fault::short_write(op, &self.path));
         }
         write().map_err(self.fail(op))?;
+        if let Some(device) = fault::device(&self.faults) {
+            device.write(&self.path, offset, buf.len() as u64);
+        }
         self.counters.written_bytes.fetch_add(buf.len() as u64, Ordering::Relaxed);
         Ok(())
     }
@@ -166,6 +200,9 @@ impl DataFile {
     pub fn reserve(&self, offset: u64, len: u64) -> Result<()> {
         let op = "reserve space in data file";
         fault::check(&self.faults, DiskOp::Create, op, &self.path)?;
+        if let Some(device) = fault::device(&self.faults) {
+            return device.reserve(&self.path, offset, len).map_err(self.fail(op));
+        }
         let reserve = || fallocate(&self.file, FallocateFlags::empty(), offset, len);
         match rustix::io::retry_on_intr(reserve) {
             Ok(()) | Err(rustix::io::Errno::OPNOTSUPP) => Ok(()),
@@ -187,6 +224,9 @@ impl DataFile {
         fault::check(&self.faults, DiskOp::Punch, op, &self.path)?;
         fault::before_change(&self.faults, &self.file, &self.path, offset, len)
             .map_err(self.fail(op))?;
+        if let Some(device) = fault::device(&self.faults) {
+            device.punch(&self.path, offset, len);
+        }
         crate::io::punch_hole(&self.file, offset, len).map_err(self.fail(op))
     }
 
@@ -221,6 +261,9 @@ impl DataFile {
 
     /// Frees the clean cached pages of a range, as far as the kernel agrees. Dirty ones stay.
     pub fn drop_cached(&self, offset: u64, len: u64) {
+        if let Some(device) = fault::device(&self.faults) {
+            device.drop_cached(&self.path, offset, len);
+        }
         crate::io::drop_cached(&self.file, offset, len);
     }
 
@@ -235,7 +278,7 @@ impl DataFile {
 mod tests {
     use crate::error::DiskErrorKind;
     use crate::fault::{DiskOp, Fault, FaultPlan, FaultRule};
-    use crate::{DataDir, DataFile};
+    use crate::{DataDir, DataFile, SimulatedDevice};
     use bytes::BytesMut;
     use std::sync::Arc;
 
@@ -304,6 +347,32 @@ mod tests {
         }
         let direct = f.counters.direct_bytes.load(std::sync::atomic::Ordering::Relaxed);
         assert_eq!(direct, if f.mixes_direct_io() { 16384 } else { 0 });
+    }
+
+    #[test]
+    fn a_simulated_bad_sector_fails_its_folio_until_it_is_written() {
+        let device = Arc::new(SimulatedDevice::new(0));
+        let (_temp, f) = file(Some(FaultPlan::on_device(device.clone())));
+        f.write_at(&vec![7; 2 << 20], 0).expect("write");
+        device.break_sector(&f.path, 8192);
+        let reads =
+            |at| [f.read_at(&mut [0; 4096], at).is_ok(), f.read_direct(&mut [0; 4096], at).is_ok()];
+        assert_eq!([8192, 0, 1 << 20].map(reads), [[false, false], [false, true], [true, true]]);
+        assert!(!f.append_nowait(&mut BytesMut::new(), 4096, 0).expect("not cached"));
+        f.write_at(&[8; 4096], 8192).expect("write");
+        assert_eq!([8192, 0].map(reads), [[true, true]; 2]);
+    }
+
+    #[test]
+    fn a_simulated_device_runs_out_of_space() {
+        let device = Arc::new(SimulatedDevice::new(1 << 20));
+        let (_temp, f) = file(Some(FaultPlan::on_device(device.clone())));
+        f.reserve(0, 8192).expect("room");
+        device.leave_free(4096);
+        f.reserve(0, 8192).expect("reserved already");
+        assert_eq!(f.reserve(8192, 8192).expect_err("full").kind(), DiskErrorKind::NoSpace);
+        f.punch_hole(0, 4096).expect("punch");
+        f.reserve(8192, 8192).expect("room again");
     }
 
     #[test]

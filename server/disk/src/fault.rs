@@ -5,6 +5,7 @@
 //! they were added, and the first that fires wins. After [`FaultPlan::watch_power`], a plan can
 //! also discard unflushed writes ([`FaultPlan::power_cut`]).
 
+use crate::device::SimulatedDevice;
 use crate::error::{DiskError, Result};
 use crate::power::UnflushedPages;
 use parking_lot::Mutex;
@@ -72,12 +73,18 @@ pub struct FaultPlan {
     dead: AtomicBool,
     pub(crate) is_full: AtomicBool,
     fired: AtomicU64,
+    device: Option<Arc<SimulatedDevice>>,
 }
 
 impl FaultPlan {
     /// A plan without rules.
     pub fn new() -> Arc<Self> {
         Arc::default()
+    }
+
+    /// A plan without rules, for files on a simulated device.
+    pub fn on_device(device: Arc<SimulatedDevice>) -> Arc<Self> {
+        Arc::new(Self { device: Some(device), ..Self::default() })
     }
 
     /// Makes a simulated disk report no free space. Writes still succeed, as they do in the reserve.
@@ -143,6 +150,10 @@ impl FaultPlan {
 
 /// The fault plan of a file or directory; usually `None`.
 pub(crate) type Faults = Option<Arc<FaultPlan>>;
+
+pub(crate) fn device(faults: &Faults) -> Option<&SimulatedDevice> {
+    faults.as_ref()?.device.as_deref()
+}
 
 /// Consults the plan before an operation that cannot be torn. Sleeps for any injected delay.
 pub(crate) fn check(faults: &Faults, op: DiskOp, what: &'static str, path: &Path) -> Result<()> {

@@ -238,7 +238,10 @@ impl LogWriter {
 
 /// A simulated write takes time. A kill or power cut during that time leaves only a prefix.
 async fn write_simulated(file: &Arc<LogFile>, offset: u64, buf: AlignedBuf) -> Written {
-    let (time, share) = sim::log_write();
+    let (mut time, share) = sim::log_write();
+    if let Some(device) = fault::device(&file.faults) {
+        time += device.transfer(buf.len() as u64);
+    }
     if sim::injected(InjectedBug::AckBeforeFlush) {
         let late = Arc::clone(file);
         let copy = buf.to_vec();
