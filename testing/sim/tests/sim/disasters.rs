@@ -75,6 +75,8 @@ pub(crate) enum Profile {
     Failover,
     /// Links and disks half fail, and status must tell the truth (`partial.rs`).
     Partial,
+    /// Damage meets repairs, which must do no harm and must end (`healing/`).
+    Healing,
 }
 
 impl Profile {
@@ -85,6 +87,7 @@ impl Profile {
             Self::Disasters => "disasters",
             Self::Failover => "failover",
             Self::Partial => "partial",
+            Self::Healing => "healing",
             Self::Only(disaster) => {
                 ALL.iter().find(|(_, d)| *d == disaster).map_or("", |(name, _)| name)
             }
@@ -94,7 +97,7 @@ impl Profile {
     /// The profile of a name.
     pub(crate) fn parse(name: &str) -> Option<Self> {
         let only = ALL.iter().map(|(_, disaster)| Self::Only(*disaster));
-        [Self::Faults, Self::Disasters, Self::Failover, Self::Partial]
+        [Self::Faults, Self::Disasters, Self::Failover, Self::Partial, Self::Healing]
             .into_iter()
             .chain(only)
             .find(|profile| profile.name() == name)
@@ -115,7 +118,7 @@ impl DisasterScript<'_> {
     /// A violation.
     pub(crate) fn run(&mut self, profile: Profile) -> Result<()> {
         let chosen = match profile {
-            Profile::Faults | Profile::Partial => return Ok(()),
+            Profile::Faults | Profile::Partial | Profile::Healing => return Ok(()),
             Profile::Failover => return self.failover(),
             Profile::Only(disaster) => vec![disaster],
             Profile::Disasters => {
@@ -383,7 +386,7 @@ impl DisasterScript<'_> {
         let clone = original + CLONE;
         self.world.add_clone(clone);
         self.say("away", &away);
-        self.isolate(away, true);
+        self.world.hosts.net.isolate(away, true);
         self.pass(2_500, false)?;
         let copy = self.world.hosts.copy_disk(original)?;
         self.world.hosts.replace_disk(clone, Some(&copy))?;
@@ -401,11 +404,11 @@ impl DisasterScript<'_> {
         let hears_clone = after[1].saturating_sub(before[1]) > after[0].saturating_sub(before[0]);
         let newest = if hears_clone { clone } else { original };
         self.say("are away, both know the newest writes", &[newest, knows]);
-        self.isolate(newest, true);
+        self.world.hosts.net.isolate(newest, true);
         self.kill(&[knows])?;
-        self.isolate(away, false);
+        self.world.hosts.net.isolate(away, false);
         self.pass(6_000, false)?;
-        self.isolate(newest, false);
+        self.world.hosts.net.isolate(newest, false);
         self.kill(&[clone])?;
         self.world.hosts.start(knows)?;
         self.pass(1_000, false)
@@ -416,13 +419,13 @@ impl DisasterScript<'_> {
         let copy = self.world.hosts.copy_disk(old)?;
         self.pass(500, false)?;
         self.say("away", &away);
-        self.isolate(away, true);
+        self.world.hosts.net.isolate(away, true);
         let length = self.rng.random_range(2_500..4_000);
         self.pass(length, false)?;
         self.say("gets an old disk", &old);
         self.kill(&[old, knows])?;
         self.world.hosts.replace_disk(old, Some(&copy))?;
-        self.isolate(away, false);
+        self.world.hosts.net.isolate(away, false);
         self.world.hosts.start(old)?;
         self.pass(6_000, false)?;
         self.world.hosts.start(knows)?;
@@ -453,18 +456,5 @@ impl DisasterScript<'_> {
 
     fn kill(&mut self, hosts: &[Host]) -> Result<()> {
         hosts.iter().try_for_each(|host| self.world.hosts.kill(*host))
-    }
-
-    /// Cuts a host off from everybody, or lets it back.
-    fn isolate(&mut self, host: Host, off: bool) {
-        for other in (1..Host::MAX).filter(|other| *other != host) {
-            for (from, to) in [(host, other), (other, host)] {
-                if off {
-                    self.world.hosts.net.hold(from, to)
-                } else {
-                    self.world.hosts.net.release(from, to)
-                }
-            }
-        }
     }
 }

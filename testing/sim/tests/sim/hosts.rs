@@ -10,7 +10,7 @@ use crate::net::{self, Host, Net};
 use anyhow::{Context, Result, ensure};
 use ogee_chunkserver::store::{BLOCKS_FOLDER, check};
 use ogee_common::sim;
-use ogee_disk::{DataDir, FaultPlan, MemStore, SimulatedDisk};
+use ogee_disk::{DataDir, FaultPlan, MemStore, SimulatedDevice, SimulatedDisk};
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::pin::Pin;
@@ -43,6 +43,7 @@ pub(crate) struct Machine {
     begun: u32,
     running: Option<Running>,
     disk: SimulatedDisk,
+    device: Option<Arc<SimulatedDevice>>,
     /// Steps per step of the world.
     clock_rate: f64,
     behind: f64,
@@ -53,6 +54,12 @@ pub(crate) struct Machine {
     /// Its process may refuse to start or to go on, in this run and in later ones: its disk is not
     /// what it should be.
     pub(crate) may_refuse: bool,
+    /// Why its process last ended, if it was allowed to.
+    pub(crate) last_error: Option<String>,
+    /// The offline check may find bad pages.
+    pub(crate) has_damaged_data: bool,
+    /// The offline check may find anything.
+    pub(crate) has_damaged_index: bool,
 }
 
 /// A host's disk as it was at some moment. Taking another copy or putting it back does not change
@@ -74,8 +81,8 @@ pub(crate) struct Hosts {
     copies: u32,
 }
 
-fn new_plan() -> Arc<FaultPlan> {
-    let plan = FaultPlan::new();
+fn new_plan(device: Option<Arc<SimulatedDevice>>) -> Arc<FaultPlan> {
+    let plan = device.map_or_else(FaultPlan::new, FaultPlan::on_device);
     plan.watch_power();
     plan
 }
@@ -95,7 +102,7 @@ impl Hosts {
 
     /// Adds a host with an empty disk that is not started.
     pub(crate) fn add_stopped(&mut self, host: Host, clock_rate: f64, begin: Begin) {
-        let disk = SimulatedDisk { faults: new_plan(), meta: Arc::new(MemStore::new()) };
+        let disk = SimulatedDisk { faults: new_plan(None), meta: Arc::new(MemStore::new()) };
         let frozen = false;
         let may_end = false;
         let may_refuse = false;
@@ -104,13 +111,29 @@ impl Hosts {
             begun: 0,
             running: None,
             disk,
+            device: None,
             clock_rate,
             behind: 0.0,
             frozen,
             may_end,
             may_refuse,
+            last_error: None,
+            has_damaged_data: false,
+            has_damaged_index: false,
         };
         self.machines.insert(host, machine);
+    }
+
+    /// Puts the files of a host that has not started yet on a device. Returns its metadata store.
+    pub(crate) fn use_device(
+        &mut self,
+        host: Host,
+        device: Arc<SimulatedDevice>,
+    ) -> Result<Arc<MemStore>> {
+        let machine = self.machine(host)?;
+        machine.device = Some(device);
+        machine.disk.faults = new_plan(machine.device.clone());
+        Ok(machine.disk.meta.clone())
     }
 
     /// Copies a host's disk as a process that was killed now would leave it.
@@ -133,7 +156,7 @@ impl Hosts {
         }
         let meta = Arc::new(copy.map_or_else(MemStore::new, |c| c.meta.copy()));
         let machine = self.machine(host)?;
-        machine.disk = SimulatedDisk { faults: new_plan(), meta };
+        machine.disk = SimulatedDisk { faults: new_plan(None), meta };
         // An empty disk is started as one that was never used.
         machine.begun = if copy.is_none() { 0 } else { machine.begun.max(1) };
         Ok(())
@@ -185,11 +208,13 @@ impl Hosts {
     /// Runs the offline check on the disk of a host that is down, if it is a chunkserver's.
     fn check_chunk_store(&mut self, host: Host) -> Result<()> {
         let folder = folder(&self.root, host);
-        if !folder.join(BLOCKS_FOLDER).exists() {
+        let machine = self.machine(host)?;
+        if machine.has_damaged_index || !folder.join(BLOCKS_FOLDER).exists() {
             return Ok(());
         }
         let dir = DataDir::open(&folder)?;
-        let report = check::check(&*self.machine(host)?.disk.meta, Some(&dir), |_, _| ())?;
+        let data = (!machine.has_damaged_data).then_some(&dir);
+        let report = check::check(&*machine.disk.meta, data, |_, _| ())?;
         ensure!(
             report.is_consistent() && !report.bitmap_is_stale && report.bad_pages == 0,
             "the chunk store of host {host} fails its check: {report:?}"
@@ -207,7 +232,8 @@ impl Hosts {
         self.kill(host)?;
         let machine = self.machine(host)?;
         machine.disk.faults.power_cut(survive).context("cut the power")?;
-        machine.disk.faults = new_plan();
+        machine.device.iter().for_each(|device| device.drop_caches());
+        machine.disk.faults = new_plan(machine.device.clone());
         machine.disk.meta.power_cut(survive(machine.disk.meta.deferred()));
         self.check_chunk_store(host)
     }
@@ -260,7 +286,10 @@ impl Hosts {
             Err(error) if !allowed => {
                 Err(error.context(format!("the process of host {host} ended")))
             }
-            _ => Ok(()),
+            ended => {
+                self.machine(host)?.last_error = ended.err().map(|error| format!("{error:#}"));
+                Ok(())
+            }
         }
     }
 

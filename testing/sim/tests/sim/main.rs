@@ -11,6 +11,7 @@
 //! | `races.rs`, `race_clients.rs` | what goes wrong by plan |
 //! | `disasters.rs`, `operator.rs` | disks that come back old, empty or twice; replicas that move |
 //! | `partial.rs` | half-broken links and full disks; whether status tells the truth |
+//! | `healing/` | damage that meets repairs; whether healing harms, and whether it ends |
 //! | `invariants/` | what must hold |
 //! | `runs.rs` | many seeds, each in a process of its own; injected bugs; what CI runs |
 //!
@@ -20,6 +21,7 @@
 mod disasters;
 mod entropy;
 mod faults;
+mod healing;
 mod hosts;
 mod invariants;
 mod net;

@@ -3,8 +3,8 @@
 //!
 //! Invariants, those of TCP: bytes of one direction arrive in order, once, or the connection ends;
 //! nothing is promised between connections. A held link delays what is on it until it is let go, as
-//! retransmission does; a cut loses what is in flight. Time passes only by [`Net::step`]. Bandwidth
-//! is not simulated.
+//! retransmission does; a cut loses what is in flight. Time passes only by [`Net::step`]. Links have
+//! no limit on their bandwidth until [`Net::set_bandwidth`].
 
 use bytes::{Buf, Bytes};
 use ogee_proto::net::{Connecting, Pipe, Port, Wire};
@@ -49,6 +49,8 @@ struct Direction {
     bytes: usize,
     /// Bytes that arrived so far.
     carried: u64,
+    /// Bytes at the front of `flying` that the link has already sent.
+    sent: usize,
     ended: bool,
     reset: bool,
     reader: Option<Waker>,
@@ -85,6 +87,8 @@ struct State {
     next: u64,
     trace: u64,
     spikes: f64,
+    /// Bytes that each link carries in a step, in each direction.
+    step_bytes: Option<usize>,
 }
 
 impl State {
@@ -105,6 +109,31 @@ impl State {
         let at = way.flying.back().map_or(at, |(before, _)| at.max(*before));
         way.bytes += bytes.as_ref().map_or(0, Bytes::len);
         way.flying.push_back((at, bytes));
+    }
+
+    /// The connections of each link share its bandwidth evenly.
+    fn transmit(&mut self, step_bytes: usize) {
+        let mut senders = vec![];
+        for Connection { ends, ways, .. } in self.connections.values_mut() {
+            for (side, way) in ways.iter_mut().enumerate().filter(|(_, way)| !way.flying.is_empty())
+            {
+                let link = (ends[side], ends[1 - side]);
+                if !self.held.contains(&link) && !self.dark.contains(&link.1) {
+                    let flying = way.flying.iter().flat_map(|(_, bytes)| bytes).map(Bytes::len);
+                    senders.push((link, flying.sum::<usize>() - way.sent, way));
+                }
+            }
+        }
+        // Those that need less than their share come first, and leave the rest to the others.
+        senders.sort_by_key(|(link, unsent, _)| (*link, *unsent));
+        for sharing in senders.chunk_by_mut(|a, b| a.0 == b.0) {
+            let mut left = step_bytes;
+            for (shares, (_, unsent, way)) in (1..=sharing.len()).rev().zip(sharing) {
+                let share = (left / shares).min(*unsent);
+                way.sent += share;
+                left -= share;
+            }
+        }
     }
 
     fn note(&mut self, parts: [u64; 4]) {
@@ -135,6 +164,7 @@ impl Net {
             next: 1,
             trace: 0xcbf2_9ce4_8422_2325,
             spikes,
+            step_bytes: None,
         })))
     }
 
@@ -162,6 +192,9 @@ impl Net {
         let mut state = self.lock();
         state.now = now;
         let state = &mut *state;
+        if let Some(step_bytes) = state.step_bytes {
+            state.transmit(step_bytes);
+        }
         let mut notes = vec![];
         for (id, connection) in &mut state.connections {
             for side in 0..2 {
@@ -176,9 +209,13 @@ impl Net {
                 }
                 let mut has_arrived = false;
                 let bytes_max = if state.narrow.contains(&link) { SMALL_BYTES_MAX } else { WINDOW };
-                let fits =
-                    |bytes: &Option<Bytes>| bytes.as_ref().map_or(0, Bytes::len) <= bytes_max;
-                while way.flying.front().is_some_and(|(at, bytes)| *at <= now && fits(bytes)) {
+                while let Some((at, bytes)) = way.flying.front() {
+                    let len = bytes.as_ref().map_or(0, Bytes::len);
+                    let is_sent = state.step_bytes.is_none() || len <= way.sent;
+                    if *at > now || len > bytes_max || !is_sent {
+                        break;
+                    }
+                    way.sent = way.sent.saturating_sub(len);
                     let Some((_, bytes)) = way.flying.pop_front() else { break };
                     has_arrived = true;
                     notes.push([
@@ -202,6 +239,20 @@ impl Net {
         }
         state.connections.retain(|_, c| c.open != [false; 2]);
         notes.into_iter().for_each(|n| state.note(n));
+    }
+
+    /// Limits what gets from each host to each other one.
+    pub(crate) fn set_bandwidth(&self, bytes_per_second: usize) {
+        self.lock().step_bytes = Some(bytes_per_second / 1000);
+    }
+
+    /// Cuts a host off from everybody, or lets it back.
+    pub(crate) fn isolate(&self, host: Host, off: bool) {
+        for other in (1..Host::MAX).filter(|other| *other != host) {
+            for (from, to) in [(host, other), (other, host)] {
+                if off { self.hold(from, to) } else { self.release(from, to) }
+            }
+        }
     }
 
     /// Nothing gets from one host to another until [`Net::release`].
@@ -277,6 +328,7 @@ impl Direction {
     fn break_off(&mut self) {
         self.reset = true;
         self.bytes = 0;
+        self.sent = 0;
         self.flying.clear();
         self.arrived.clear();
         for waker in [self.reader.take(), self.writer.take()].into_iter().flatten() {

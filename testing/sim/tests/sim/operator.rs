@@ -147,7 +147,11 @@ pub(crate) fn connect(mds: Vec<String>, description: &str) -> Result<Cluster> {
 }
 
 /// Opens a volume that must be there and free.
-async fn open_with_retries(cluster: &Cluster, path: &str, mode: OpenMode) -> Result<Volume> {
+pub(crate) async fn open_with_retries(
+    cluster: &Cluster,
+    path: &str,
+    mode: OpenMode,
+) -> Result<Volume> {
     let name = VolumeRef::parse(path).context("a name")?;
     let timeout = clock::now() + LIMIT;
     loop {

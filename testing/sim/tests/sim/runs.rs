@@ -8,6 +8,7 @@
 
 use crate::disasters::Profile;
 use crate::faults::Faults;
+use crate::healing;
 use crate::invariants::flushed;
 use crate::world;
 use anyhow::{Context, Result, bail, ensure};
@@ -25,7 +26,7 @@ const SEEDS: u64 = 200;
 const FAULT_SEEDS: u64 = 10;
 const DISASTER_SEEDS: u64 = 3;
 /// The injected bugs: name, and the profile in which they are looked for.
-const BUGS: [(&str, InjectedBug, Profile); 13] = [
+const BUGS: [(&str, InjectedBug, Profile); 15] = [
     ("ack-before-flush", InjectedBug::AckBeforeFlush, Profile::Faults),
     ("skip-fence", InjectedBug::SkipFence, Profile::Faults),
     ("forget-row", InjectedBug::ForgetRow, Profile::Faults),
@@ -39,6 +40,8 @@ const BUGS: [(&str, InjectedBug, Profile); 13] = [
     ("cloned-identity", InjectedBug::ClonedIdentity, Profile::Disasters),
     ("status-ignores-clients", InjectedBug::StatusIgnoresClients, Profile::Partial),
     ("stop-ignores-links", InjectedBug::StopIgnoresLinks, Profile::Partial),
+    ("install-drops-good-pages", InjectedBug::InstallDropsGoodPages, Profile::Healing),
+    ("trim-during-install", InjectedBug::TrimDuringInstall, Profile::Healing),
 ];
 
 /// Profile and bug of a world, from their names in any order; without a profile that of the
@@ -101,7 +104,7 @@ struct SeedRange {
     /// Inject this bug, and succeed once a seed finds it
     #[arg(long)]
     bug: Option<String>,
-    /// faults, disasters, failover, partial, or the name of one disaster
+    /// faults, disasters, failover, partial, healing, or the name of one disaster
     #[arg(long)]
     profile: Option<String>,
 }
@@ -116,6 +119,7 @@ fn trials() -> Vec<Trial> {
         (Profile::Faults, 6, FAULT_SEEDS),
         (Profile::Disasters, 4, DISASTER_SEEDS),
         (Profile::Partial, 3, FAULT_SEEDS),
+        (Profile::Healing, 4, FAULT_SEEDS),
     ] {
         let profile = profile.name();
         for from in (0..batches).map(|batch| 1 + batch * seeds) {
@@ -164,6 +168,9 @@ fn one(seed: u64, (profile, bug): (Profile, Option<InjectedBug>)) -> Result<()> 
         },
     )?;
     let Ok((result, log)) = thread.join() else { bail!("the simulation itself panicked") };
+    if filter || result.is_err() {
+        println!("faults:\n  {}", log.join("\n  "));
+    }
     match result {
         Ok(summary) => {
             println!(
@@ -173,7 +180,6 @@ fn one(seed: u64, (profile, bug): (Profile, Option<InjectedBug>)) -> Result<()> 
             Ok(())
         }
         Err(error) => {
-            println!("faults:\n  {}", log.join("\n  "));
             if std::env::var("OGEE_SIM_KEEP").is_ok() {
                 println!("kept {}", root.keep().display());
             }
@@ -276,12 +282,19 @@ fn run_seeds(from: u64, seeds: u64, jobs: u64, names: &[&str]) -> Result<BTreeMa
 /// Looks for a seed that fails with the injected bug, the first of `names`, and passes without it.
 fn find_bug(names: &[&str], from: u64, seeds: u64, jobs: u64) -> Result<()> {
     let found = Mutex::new(None);
+    // Each of these two oracles must find its own bug.
+    let oracle = match parse_names(names)?.1 {
+        Some(InjectedBug::InstallDropsGoodPages) => healing::NO_HARM,
+        Some(InjectedBug::TrimDuringInstall) => healing::PROGRESS,
+        _ => "",
+    };
     for_each_seed(from, seeds, jobs, names, &|seed, passed, text| {
-        if !passed {
+        let is_found = !passed && text.contains(oracle);
+        if is_found {
             println!("{}", text.lines().find(|l| l.starts_with("Error")).unwrap_or_default());
             *found.lock().unwrap_or_else(PoisonError::into_inner) = Some(seed);
         }
-        passed
+        !is_found
     })?;
     let found = found.into_inner().unwrap_or_else(PoisonError::into_inner);
     let seed = found.with_context(|| format!("bug {} was not found by {seeds} seeds", names[0]))?;

@@ -142,17 +142,14 @@ fn plan_of(profile: Profile, rng: &mut StdRng) -> Plan {
     }
 }
 
-async fn run_mds(shared: Arc<SharedState>, host: Host, begun: u32) -> Result<()> {
-    let peers = shared
-        .plan
-        .mds
-        .iter()
-        .map(|h| PeerConfig { id: u32::from(*h), addr: addr(*h).into() })
-        .collect();
-    let config = MdsConfig {
+/// The configuration of one of the MDS `nodes`, which has `begun` so often before.
+pub(crate) fn mds_config(root: &Path, nodes: &[Host], host: Host, begun: u32) -> MdsConfig {
+    let peers =
+        nodes.iter().map(|h| PeerConfig { id: u32::from(*h), addr: addr(*h).into() }).collect();
+    MdsConfig {
         node: u32::from(host),
         cluster: "sim".to_owned(),
-        data_dir: folder(&shared.root, host),
+        data_dir: folder(root, host),
         listen: addr(host).into(),
         bootstrap: begun == 0,
         metrics: None,
@@ -161,17 +158,21 @@ async fn run_mds(shared: Arc<SharedState>, host: Host, begun: u32) -> Result<()>
         copysets_per_chunkserver_max: 50,
         tls: None,
         peers,
-    };
+    }
+}
+
+async fn run_mds(shared: Arc<SharedState>, host: Host, begun: u32) -> Result<()> {
+    let config = mds_config(&shared.root, &shared.plan.mds, host, begun);
     Ok(ogee_mds::run(config, std::future::pending()).await?)
 }
 
-async fn run_chunkserver(shared: Arc<SharedState>, host: Host) -> Result<()> {
+pub(crate) fn chunkserver_config(root: &Path, mds: &[Host], host: Host) -> ChunkserverConfig {
     // A clone's configuration is a copy too, but for its address.
     let name = if host > CLONE + 10 { host - CLONE } else { host };
-    let config = ChunkserverConfig {
-        data_dir: folder(&shared.root, host),
+    ChunkserverConfig {
+        data_dir: folder(root, host),
         listen: addr(host).into(),
-        mds: shared.plan.mds.iter().map(|h| addr(*h).into()).collect(),
+        mds: mds.iter().map(|h| addr(*h).into()).collect(),
         pool: "default".to_owned(),
         zone: format!("zone-{name}"),
         host: format!("host-{name}"),
@@ -186,7 +187,11 @@ async fn run_chunkserver(shared: Arc<SharedState>, host: Host) -> Result<()> {
         scrub_mib_per_second: 0,
         flatten_mib_per_second: 0,
         tls: None,
-    };
+    }
+}
+
+async fn run_chunkserver(shared: Arc<SharedState>, host: Host) -> Result<()> {
+    let config = chunkserver_config(&shared.root, &shared.plan.mds, host);
     Ok(ogee_chunkserver::run(config, std::future::pending()).await?)
 }
 
@@ -448,6 +453,12 @@ pub(crate) fn run(
 ) -> Result<RunSummary> {
     entropy::seed(seed);
     let mut rng = StdRng::seed_from_u64(seed);
+    if let Some(bug) = bug {
+        sim::inject(bug);
+    }
+    if profile == Profile::Healing {
+        return crate::healing::run(root, faults, rng);
+    }
     let plan = plan_of(profile, &mut rng);
     let shared = Arc::new(SharedState {
         root: root.to_owned(),
@@ -463,9 +474,6 @@ pub(crate) fn run(
     });
     let hosts = Hosts::new(Net::new(rng.random()), root.to_owned());
     sim::set_ns(hosts.now);
-    if let Some(bug) = bug {
-        sim::inject(bug);
-    }
     let began = hosts.now;
     let mut world = World { hosts, shared, invariants: Invariants::default(), began };
     world.start(&mut rng)?;

@@ -17,6 +17,8 @@ struct GroupFlushes {
     match_index: BTreeMap<u64, BTreeMap<u64, u64>>,
     /// All memberships that were appended, by term and index.
     appended: BTreeMap<(u64, u64), VoterSets>,
+    /// A survivor commits the entries of earlier terms alone.
+    first_checked_term: u64,
 }
 
 impl GroupFlushes {
@@ -40,6 +42,12 @@ fn is_joint(voters: &VoterSets) -> bool {
 pub(crate) struct Flushed(BTreeMap<u64, GroupFlushes>);
 
 impl Flushed {
+    /// See [`super::Invariants::salvage`].
+    pub(crate) fn salvage(&mut self, group: u64) {
+        let known = self.0.entry(group).or_default();
+        known.first_checked_term = known.match_index.keys().last().map_or(0, |term| term + 1);
+    }
+
     /// Fails if the event commits an entry that no majority has flushed.
     pub(crate) fn record(&mut self, event: SimEvent) -> Result<()> {
         match event {
@@ -60,7 +68,8 @@ impl Flushed {
                 };
                 let follows_joint = is_joint(&voters) && !is_membership;
                 ensure!(
-                    known.has_majority(&voters, term, index)
+                    term < known.first_checked_term
+                        || known.has_majority(&voters, term, index)
                         || (follows_joint && by_next_membership()),
                     "a majority flushes first: group {group} committed entry {index} of term \
                      {term} with voters {voters:?}; flushed by term and replica: {:?}",

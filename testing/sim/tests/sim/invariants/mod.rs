@@ -40,6 +40,12 @@ impl Invariants {
         self.needed.record(event)
     }
 
+    /// The majority of a group is declared lost: the survivor's log is its past now.
+    pub(crate) fn salvage(&mut self, group: u64) {
+        self.committed.forget(group);
+        self.flushed.salvage(group);
+    }
+
     /// The disks of all replicas of a group were exchanged: it has another past now.
     pub(crate) fn forget(&mut self, group: u64) {
         self.leaders.forget(group);
