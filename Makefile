@@ -238,3 +238,8 @@ bench: $(if $(OGEE_BINARY),,build) ## Ogee beside Ceph; writes BENCHMARKS.md (ro
 	$(SUDO) python3 -B testing/bench/bench.py --build "$(BENCH_BUILD)" \
 		--ogee "$(or $(OGEE_BINARY),$(RELEASE_DIR)/ogee)" $(BENCH_ARGS)
 	python3 -B testing/bench/render.py
+
+# OGEE_BINARY=path measures that binary, and nothing is compiled. MIB=4096 is the volume's size.
+bench-healing: $(if $(OGEE_BINARY),,deps programs) ## the bytes that a catch-up and a rebuild send (root)
+	$(SUDO) env OGEE_BIN="$(or $(OGEE_BINARY),$(DEV_DIR)/ogee)" \
+		python3 -B testing/operations/healing_cost.py $(MIB)

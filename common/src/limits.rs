@@ -121,12 +121,6 @@ pub const fn space_reserve_bytes(disk_bytes: u64) -> u64 {
     if disk_bytes / 20 < SPACE_RESERVE_BYTES { disk_bytes / 20 } else { SPACE_RESERVE_BYTES }
 }
 
-/// Bytes of one answer to a replica that installs a Raft snapshot (4 MiB): three to four full
-/// metadata rows.
-pub const FETCH_BYTES_MAX: usize = 4 << 20;
-
-const _: () = assert!(FETCH_BYTES_MAX >= 2 * (PAGES_PER_ROW * PAGE_BYTES) as usize);
-
 /// Bytes of one write-ahead log segment (32 MiB). It is filled on creation, then overwritten.
 pub const WAL_SEGMENT_BYTES: u64 = 32 << 20;
 /// Payload bytes queued for the log writer before further appends wait.

@@ -1,7 +1,7 @@
 //! The limits that several modules of this crate must agree on. A limit with one user is in that
 //! user's file.
 
-use ogee_common::limits::{FETCH_BYTES_MAX, INFLIGHT_BYTES_MAX, REQUEST_BYTES_MAX};
+use ogee_common::limits::{INFLIGHT_BYTES_MAX, REQUEST_BYTES_MAX};
 
 /// Body bytes of one frame: one request payload plus 64 KiB for headers, or a batch of Raft entries
 /// of that size.
@@ -11,4 +11,3 @@ pub const FRAME_BODY_BYTES_MAX: u32 = 8 << 20;
 pub(crate) const CONNECTION_REPLY_BYTES_MAX: usize = INFLIGHT_BYTES_MAX;
 const _: () = assert!(FRAME_BODY_BYTES_MAX >= 4 * REQUEST_BYTES_MAX);
 const _: () = assert!(FRAME_BODY_BYTES_MAX as usize <= CONNECTION_REPLY_BYTES_MAX);
-const _: () = assert!(FETCH_BYTES_MAX < FRAME_BODY_BYTES_MAX as usize);

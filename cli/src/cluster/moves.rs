@@ -1,4 +1,4 @@
-//! `ogee cluster moves`: replicas that are being rebuilt.
+//! `ogee cluster moves`: replicas that are being rebuilt, or that catch up.
 
 use crate::Result;
 use crate::connect::{Context, Mds};

@@ -1,10 +1,10 @@
 //! Runs this crate's decoders on hostile input, for the fuzz targets in `testing/fuzz/src`. Each
 //! function panics if a decoder breaks its contract. Not a public API.
 
-use crate::copyset::fetch::{
-    FetchRequest, ListAnswer, RowsAnswer, decode_manifest, encode_manifest,
-};
+use crate::copyset::fetch::{DeltaPart, FetchRequest, Manifest, PagesAnswer, RowAnswer};
 use crate::daemon::superblock_fuzz;
+use crate::store::delta::{Delta, DeltaRequest};
+use crate::store::positions::ALL_COLUMNS;
 use crate::store::record::{RecoveryRecord, VersionRecord, decode_applied, encode_applied, seal};
 use crate::store::row::Row;
 use crate::store::{LayerInfo, VersionKey};
@@ -43,24 +43,20 @@ pub fn checkpoint_rows(data: &[u8]) {
 /// Decodes Raft manifests and fetch messages, both raw and with a valid checksum appended.
 pub fn manifests(data: &[u8]) {
     for message in [data.to_vec(), seal(&[], data.to_vec())] {
-        if let Ok(layers) = decode_manifest(&message) {
-            assert_eq!(
-                decode_manifest(&encode_manifest(&layers)).ok().map(|l| encode_manifest(&l)),
-                Some(encode_manifest(&layers))
-            );
+        if let Ok(manifest) = Manifest::decode(&message) {
+            let again = Manifest::encode(&manifest.layers, &manifest.terms);
+            assert_eq!(Manifest::decode(&again).ok(), Some(manifest));
         }
         if let Ok(request) = FetchRequest::decode(&message) {
-            assert_eq!(
-                FetchRequest::decode(&request.encode()).ok().map(|r| r.encode()),
-                Some(request.encode())
-            );
+            assert_eq!(FetchRequest::decode(&request.encode()).ok(), Some(request));
         }
-        if let Ok(answer) = ListAnswer::decode(&message) {
-            assert_eq!(
-                ListAnswer::decode(&answer.encode()).ok().map(|a| a.encode()),
-                Some(answer.encode())
-            );
-        }
-        let _ = RowsAnswer::decode(&Bytes::from(message));
+        let message = Bytes::from(message);
+        let _ = DeltaPart::decode(&message);
+        let _ = PagesAnswer::decode(&message);
+        let _ = RowAnswer::decode(&message);
+    }
+    let request = DeltaRequest { columns: ALL_COLUMNS, from_indexes: [].into() };
+    if let Ok(delta) = Delta::decode(&request, &seal(&request.as_key(), data.to_vec())) {
+        assert_eq!(Delta::decode(&request, &delta.encode(&request)).ok(), Some(delta));
     }
 }

@@ -159,6 +159,10 @@ pub trait RoomCheck: Send + Sync + 'static {
 
 /// A replicated state machine. Calls are never cancelled unless the process exits.
 pub trait StateMachine: Send + Sync + 'static {
+    /// Whether an install fetches only what has changed since the one before. A leader then
+    /// follows a long install with a short one, and need not keep its log during the first.
+    const INSTALLS_CHANGES_ONLY: bool = false;
+
     /// The position of the last durable checkpoint. Called once, before anything else.
     /// If the checkpoint cannot be read, this fails and the replica does not start.
     fn load(&mut self) -> impl Future<Output = Result<Applied>> + Send;
@@ -204,11 +208,23 @@ pub trait StateMachine: Send + Sync + 'static {
         None
     }
 
+    /// The last entry of each recent term up to a snapshot, oldest first and without a gap. With
+    /// them, a replica applies the committed part of its own log before it installs the snapshot.
+    fn term_ends(&self, _snapshot: &RaftSnapshot) -> Vec<LogPos> {
+        vec![]
+    }
+
+    /// The newest entry that an install has brought effects of, if that is not applied yet. A
+    /// replica that goes on alone may skip to this position with a blank entry.
+    fn ahead(&self) -> Option<LogPos> {
+        None
+    }
+
     /// Replaces the state with the snapshot's and makes it durable before returning.
     ///
     /// # Errors
-    /// If the source fails; the leader then retries. Either the old state remains, or a partial one
-    /// that is marked as not servable and will be fetched again.
+    /// If the source fails; the leader then retries. The position stays the old one, but parts of
+    /// the state may be [ahead](StateMachine::ahead).
     fn install(
         &mut self,
         snapshot: RaftSnapshot,

@@ -22,6 +22,8 @@ use tokio::sync::watch;
 
 /// Longer than an election, so that a change of leader does not show as an outage.
 const CONTACT_WINDOW: Duration = Duration::from_secs(3);
+/// While a member catches up, the log keeps this many times [`crate::RaftTuning::tail_entries`].
+const CATCH_UP_TAIL_FACTOR: u64 = 16;
 /// See [`RaftGroup::watch_disk_read`].
 const READ_SUSPECT_AFTER: Duration = Duration::from_millis(500);
 
@@ -225,9 +227,9 @@ impl RaftGroup {
                 _ = installing.wait_for(|on| *on) => return Ok(()),
             }
             let checkpoint = replica.machine.checkpointed().await;
-            if let Some(upto) =
-                checkpoint.and_then(|at| at.checked_sub(replica.tuning.tail_entries))
-            {
+            let factor = if replica.catch_up.is_active() { CATCH_UP_TAIL_FACTOR } else { 1 };
+            let tail = replica.tuning.tail_entries.saturating_mul(factor);
+            if let Some(upto) = checkpoint.and_then(|at| at.checked_sub(tail)) {
                 // openraft clamps this to the last checkpoint it knows. If it has not seen this one
                 // yet, the rest is purged after the next checkpoint.
                 replica.raft.trigger().purge_log(upto).await.map_err(|_| RaftError::Stopped)?;

@@ -31,6 +31,7 @@ mod hung_disk;
 mod inbound;
 mod invariant;
 pub mod limits;
+mod own_log;
 mod poll_once;
 mod process;
 mod propose;

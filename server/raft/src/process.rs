@@ -182,7 +182,7 @@ impl RaftProcess {
             .await
             .map_err(|e| OpenError::load(group, e))?;
         self.wal.report_flushes_as(group, replica.0);
-        restart::prepare(&mut log, machine.applied().await, replica, self.links.process(), how)
+        restart::prepare(&mut log, &machine, replica, self.links.process(), how)
             .await
             .map_err(|e| OpenError::load(group, e))?;
         let opened = Arc::new(self.start(group, replica, log, machine, fetch).await?);
@@ -272,6 +272,7 @@ impl RaftProcess {
                 tolerant_until: parking_lot::Mutex::new(now),
                 previous_commit: AtomicU64::new(0),
                 gone: net.gone,
+                catch_up: net.catch_up,
                 reversions: net.reversions,
                 votes_from: now + vote_delay,
                 installing: watch::Sender::new(false),

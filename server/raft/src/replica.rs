@@ -17,6 +17,7 @@ use crate::state::{FailureCause, GroupFailure, GroupState, GroupStatus};
 use crate::steady::deferred::DeferredAppends;
 use crate::steady::lazy::LazyReplication;
 use crate::steady::proposals::Proposals;
+use crate::storage::catch_up::CatchUp;
 use crate::storage::machine::{MachineAdapter, SharedMachine};
 use crate::transport::links::Links;
 use crate::transport::log_reversion::LogReversions;
@@ -79,6 +80,7 @@ pub(crate) struct Replica {
     pub(crate) heartbeats: HeartbeatCount,
     /// The highest index that another replica needed after its data was overwritten; 0 for none.
     pub(crate) gone: Arc<AtomicU64>,
+    pub(crate) catch_up: Arc<CatchUp>,
     /// Followers that lost acknowledged entries.
     pub(crate) reversions: Arc<LogReversions>,
     /// When this replica last knew of a leader with a majority.

@@ -11,6 +11,7 @@
 use crate::api::{RaftSnapshot, SnapshotSource, StateMachineError};
 use crate::codec::{self, SnapshotHeader, SnapshotPart};
 use crate::limits::RAFT_FETCH_TIMEOUT;
+use crate::own_log;
 use crate::replica::Replica;
 use crate::state::{GroupState, GroupStatus};
 use crate::storage::machine::{InstallOutcome, MachineFault, SnapshotMarker};
@@ -176,6 +177,10 @@ pub(crate) async fn receive(replica: Arc<Replica>, part: SnapshotPart, responder
             return responder.bad_request(&error);
         }
     };
+    let term_ends = replica.machine.term_ends(&snapshot).await;
+    if own_log::settle(&replica, head.vote, &term_ends).await.is_err() {
+        return responder.status(Status::DiskFailed);
+    }
     let Some(installing) = InstallGuard::begin(&replica) else {
         return responder.status(Status::Overloaded);
     };

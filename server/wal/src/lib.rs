@@ -341,6 +341,17 @@ impl Wal {
         slot.is_some_and(|slot| slot.term == point.term)
     }
 
+    /// The index of the group's last entry of `term`, if that is live or the last purged one.
+    pub fn last_of_term(&self, group: u64, term: u64) -> Option<u64> {
+        let core = self.shared().lock();
+        let log = core.groups.get(&group)?;
+        let last = match log.slots.partition_point(|slot| slot.term <= term).checked_sub(1) {
+            Some(nth) => LogPoint { term: log.slots[nth].term, index: log.base? + nth as u64 },
+            None => log.purged?,
+        };
+        (last.term == term).then_some(last.index)
+    }
+
     /// Runs `done` once the group's entries up to `index` are durable: now, if they are.
     pub fn when_durable(&self, group: u64, index: u64, done: Completion) -> Result<()> {
         if !self.shared().lock().is_durable(group, index) {

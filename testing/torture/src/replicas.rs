@@ -1,15 +1,13 @@
 //! Checks that the replicas of each copyset have identical versions, page maps, checksums and data.
-//! It fetches them like a replica that installs a Raft snapshot. No client may write meanwhile.
+//! It fetches them like a replica that repairs pages. No client may write meanwhile.
 
 use anyhow::{Context, Result, bail, ensure};
-use ogee_chunkserver::copyset::fetch::{
-    FetchRequest, FetchedRow, ListAnswer, RowsAnswer, column_start,
-};
+use ogee_chunkserver::copyset::fetch::{DigestsAnswer, FetchRequest, RowAnswer};
 use ogee_chunkserver::store::key::VersionKey;
+use ogee_chunkserver::store::pages::PageSet;
 use ogee_client::Cluster;
 use ogee_common::clock;
-use ogee_common::id::{ChunkIndex, ConnectionGeneration, SessionId};
-use ogee_common::limits::ROWS_PER_CHUNK;
+use ogee_common::id::{ConnectionGeneration, SessionId};
 use ogee_proto::data::{HelloHeader, Opcode, RaftHeader, Role, Status, VERSION};
 use ogee_proto::link::Link;
 use ogee_proto::mds::{Copyset, Replica};
@@ -22,7 +20,7 @@ use std::process::Command;
 use std::time::Duration;
 
 /// What a replica holds: its rows by version and number.
-type Content = BTreeMap<(VersionKey, u8), FetchedRow>;
+type Content = BTreeMap<(VersionKey, u8), RowAnswer>;
 
 /// How much was compared.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
@@ -90,40 +88,30 @@ impl Peer {
     /// or has yet to repair pages.
     async fn content(&self) -> Result<Option<(u64, Content)>> {
         let mut content = Content::new();
-        let mut from = Some(column_start(ChunkIndex(0)));
+        let mut after = None;
         let mut applied = None;
-        while let Some(begin) = from {
-            let list = ListAnswer::decode(
-                &self.fetch(FetchRequest::List { from: begin, to: ChunkIndex(u32::MAX) }).await?,
+        loop {
+            let list = DigestsAnswer::decode(
+                &self.fetch(FetchRequest::Digests { after, to: None }).await?,
             )?;
-            if *applied.get_or_insert(list.applied) != list.applied {
-                return Ok(None);
-            }
-            for (version, _) in list.columns.values().flat_map(|column| column.versions.iter()) {
-                let mut row = 0;
-                while u32::from(row) < ROWS_PER_CHUNK {
-                    let request =
-                        FetchRequest::Rows { version: *version, from_index: 0, from_row: row };
-                    let rows = RowsAnswer::decode(&self.fetch(request).await?)?;
-                    if rows.gone
-                        || Some(rows.applied) != applied
-                        || rows.rows.iter().any(|row| row.meta.needs_repair())
-                    {
-                        return Ok(None);
-                    }
-                    ensure!(
-                        rows.next_row > row,
-                        "replica {} of copyset {} does not go on",
-                        self.replica,
-                        self.group
-                    );
-                    row = rows.next_row;
-                    content.extend(rows.rows.into_iter().map(|r| ((*version, r.row), r)));
+            let applied = *applied.get_or_insert(list.before);
+            for key in list.rows.iter().map(|row| row.key) {
+                let answer = self.fetch(FetchRequest::Row { key, pages: PageSet::ALL }).await?;
+                let mut answer = RowAnswer::decode(&answer)?;
+                if answer.applied != applied || answer.row.needs_repair() {
+                    return Ok(None);
                 }
+                // In a row that was lost and fetched again, these are only upper bounds.
+                answer.row.last_index = 0;
+                answer.row.inherited_index = 0;
+                content.insert((key.version, key.row), answer);
+                after = Some(key);
             }
-            from = list.next;
+            if list.complete {
+                return Ok((list.after == applied).then_some((applied, content)));
+            }
+            ensure!(!list.rows.is_empty(), "replica {} does not go on", self.replica);
         }
-        Ok(Some((applied.unwrap_or(0), content)))
     }
 }
 
@@ -215,7 +203,7 @@ fn differ(a: &Content, b: &Content) -> Option<String> {
     let other = a.iter().find(|(key, row)| b.get(key) != Some(row));
     other.map(|((version, row), mine)| {
         let theirs = &b[&(*version, *row)];
-        let what = if mine.data == theirs.data { "page map or checksums" } else { "data" };
+        let what = if mine.data == theirs.data { "page map, births or checksums" } else { "data" };
         format!("{version:?}, row {row}: {what}")
     })
 }

@@ -101,7 +101,7 @@ impl CopysetStore {
         let request = FetchRequest::Digests { after, to };
         let last_change = first.rows.iter().map(|row| row.last_index).max().unwrap_or(0);
         let requests: Vec<_> =
-            others.iter().map(|other| ask(other, request, last_change)).collect();
+            others.iter().map(|other| ask(other, &request, last_change)).collect();
         let mut answers = vec![];
         let mut peer_error = None;
         for answer in join_all(requests).await {
@@ -135,7 +135,7 @@ impl CopysetStore {
 /// Fetches a peer's digests. Gives the peer a moment to apply the entry at `index`.
 async fn ask(
     other: &impl SnapshotSource,
-    request: FetchRequest,
+    request: &FetchRequest,
     index: u64,
 ) -> Result<DigestsAnswer, Box<dyn Error + Send + Sync>> {
     let mut round = 1;

@@ -5,51 +5,57 @@
 //! Invariants: every message starts with a format version and ends with a CRC32C over the rest.
 //! Decoders never panic and use bounded memory. Every page in a decoded reply matches its checksum.
 
-use crate::store::ChunkKey;
 use crate::store::MergedSeqs;
+use crate::store::delta::{DeltaRequest, PageId};
 use crate::store::error::{ChunkStoreError, Result};
 use crate::store::key::{RowKey, VersionKey};
 use crate::store::layers::{LayerInfo, LayerTable};
-use crate::store::record::{FORMAT, FieldReader, seal, unseal};
-use crate::store::row::{PageState, Row};
+use crate::store::pages::PageSet;
+use crate::store::positions::TermEnds;
+use crate::store::record::{FORMAT, FieldReader, put_varint, seal, unseal};
+use crate::store::row::{PageState, Row, put_pages, take_pages};
 use bytes::Bytes;
 use ogee_common::checksum::{PAGE, crc32c};
 use ogee_common::id::{ChunkIndex, LayerId, VolumeSeq};
-use ogee_common::limits::ROWS_PER_CHUNK;
-use std::collections::BTreeMap;
+use ogee_common::limits::{PAGES_PER_ROW, ROWS_PER_CHUNK};
 
 /// Bytes of an encoded [`RowDigest`].
 const DIGEST_BYTES: usize = 20 + 1 + 8 + 1 + 4;
 
-/// In a [`RowsAnswer`]: the version does not exist any more.
-const FLAG_GONE: u8 = 1;
-
 /// A request for a part of the sender's state.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq)]
 pub enum FetchRequest {
-    /// Which versions exist, in order of chunk, layer and seq.
-    List {
-        /// Where to begin, such as a [`column_start`] or a [`ListAnswer::next`].
-        from: VersionKey,
-        /// Last chunk.
-        to: ChunkIndex,
+    /// How much the deltas for this request would weigh, to estimate a copy: [`decode_weight`].
+    Weight(DeltaRequest),
+    /// Opens a transfer, and asks for the first [`DeltaPart`] of its delta.
+    Delta(DeltaRequest),
+    /// The next [`DeltaPart`].
+    DeltaPart {
+        /// From [`DeltaPart::transfer`].
+        transfer: u64,
+        /// Bytes of the delta that have arrived.
+        offset: u64,
     },
-    /// Rows of a version from `from_row` on that were changed by an entry at or above `from_index`,
-    /// with their pages.
-    Rows {
-        /// The version.
-        version: VersionKey,
-        /// Lowest index that counts as changed; 0 for every row.
-        from_index: u64,
-        /// First row.
-        from_row: u8,
+    /// Data pages of a transfer's delta: [`PagesAnswer`].
+    Pages {
+        /// From [`DeltaPart::transfer`].
+        transfer: u64,
+        /// Whether the sender should give way to guests.
+        is_paced: bool,
+        /// At most 256 pages.
+        pages: Vec<PageId>,
     },
-    /// One row of a version with its pages, to repair a page of ours (see [`super::repair`]).
+    /// Ends a transfer. The answer is empty.
+    Close {
+        /// From [`DeltaPart::transfer`].
+        transfer: u64,
+    },
+    /// One row, to repair pages of ours (see [`super::repair`]): [`RowAnswer`].
     Row {
-        /// The version.
-        version: VersionKey,
         /// The row.
-        row: u8,
+        key: RowKey,
+        /// The pages whose data is wanted.
+        pages: PageSet,
     },
     /// Row digests, to compare replicas (see [`super::compare`]).
     Digests {
@@ -65,7 +71,7 @@ pub enum FetchRequest {
 pub struct RowDigest {
     /// The row.
     pub key: RowKey,
-    /// Index of the last entry that changed it, or a higher one.
+    /// Index of the last entry that changed it.
     pub last_index: u64,
     /// CRC32C over the data and zero bitmaps and the page checksums; `None` if a page has none.
     pub crc: Option<u32>,
@@ -84,68 +90,44 @@ pub struct DigestsAnswer {
     pub rows: Vec<RowDigest>,
 }
 
-/// All versions of all layers that share a chunk index. A column is fetched as a unit.
-#[derive(Debug, Clone, PartialEq, Eq, Default)]
-pub struct Column {
-    /// Version and the index of its last change, sorted.
-    pub versions: Vec<(VersionKey, u64)>,
-}
-
-/// Answer to [`FetchRequest::List`].
-#[derive(Debug, Clone, PartialEq, Eq, Default)]
-pub struct ListAnswer {
-    /// Index applied by the sender.
-    pub applied: u64,
-    /// The sender's own install may have given it data up to this index.
-    pub install_high: u64,
-    /// First version that did not fit. It may belong to the last column.
-    pub next: Option<VersionKey>,
-    /// Columns with at least one version.
-    pub columns: BTreeMap<ChunkIndex, Column>,
-}
-
-/// A row with its pages.
+/// A part of an encoded delta. It is empty while the sender still gathers the delta.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct FetchedRow {
-    /// Number of the row.
-    pub row: u8,
-    /// States and checksums. A page's block is its place in `data`.
-    pub meta: Row,
-    /// Data pages that are not damaged, in order.
+pub struct DeltaPart {
+    /// Names the transfer in further requests.
+    pub transfer: u64,
+    /// No part follows.
+    pub is_last: bool,
+    /// The bytes from the requested offset on.
+    pub bytes: Bytes,
+}
+
+/// Answer to [`FetchRequest::Pages`].
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct PagesAnswer {
+    /// For each requested page its CRC32C and its 4 KiB; `None` if the sender's copy is bad.
+    pub pages: Vec<Option<(u32, Bytes)>>,
+}
+
+/// Answer to [`FetchRequest::Row`].
+#[derive(Debug, Clone, PartialEq, Eq, Default)]
+pub struct RowAnswer {
+    /// The row holds the effects of exactly the entries up to this index.
+    pub applied: u64,
+    /// The seqs of the chunk's versions up to the row's, without the base version.
+    pub seqs: Vec<VolumeSeq>,
+    /// Empty if the sender has no such row. A data page that was not sent counts as damaged.
+    pub row: Row,
+    /// The pages that were sent, in order.
     pub data: Bytes,
 }
 
-impl FetchedRow {
-    /// The bytes of a page of the row, if the sender has them.
-    #[must_use]
-    pub fn page(&self, page: u32) -> Option<&[u8]> {
-        let sent = self.meta.mapped();
-        sent.contains(page).then(|| &self.data[sent.rank(page) * PAGE..][..PAGE])
-    }
-}
-
-/// Answer to [`FetchRequest::Rows`] and [`FetchRequest::Row`].
+/// What a Raft snapshot carries.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
-pub struct RowsAnswer {
-    /// The sender's applied index, taken after reading for `Rows` and before reading for `Row`.
-    pub applied: u64,
-    /// The version does not exist any more.
-    pub gone: bool,
-    /// First row that did not fit; 16 when all did.
-    pub next_row: u8,
-    /// The rows.
-    pub rows: Vec<FetchedRow>,
-}
-
-/// The position in a listing before all versions of a chunk.
-#[must_use]
-pub const fn column_start(chunk: ChunkIndex) -> VersionKey {
-    VersionKey::new(LayerId(0), chunk, VolumeSeq(0))
-}
-
-/// The sort key of a listing.
-pub(crate) const fn list_order(key: &VersionKey) -> (ChunkIndex, VersionKey) {
-    (key.at.chunk, *key)
+pub struct Manifest {
+    /// The layers at the snapshot's position.
+    pub layers: LayerTable,
+    /// The history up to that position.
+    pub terms: TermEnds,
 }
 
 /// Verifies a message's checksum and reads it. A failure is a fetch error, not local damage.
@@ -195,19 +177,33 @@ impl FetchRequest {
     pub fn encode(&self) -> Bytes {
         let mut out = vec![FORMAT];
         match self {
-            Self::List { from, to } => {
+            Self::Weight(request) => {
                 out.push(1);
-                put_version(from, &mut out);
-                out.extend_from_slice(&to.0.to_le_bytes());
+                request.put(&mut out);
             }
-            Self::Rows { version, from_index, from_row } => {
-                out.extend_from_slice(&[2, *from_row]);
-                put_version(version, &mut out);
-                out.extend_from_slice(&from_index.to_le_bytes());
+            Self::Delta(request) => {
+                out.push(2);
+                request.put(&mut out);
             }
-            Self::Row { version, row } => {
-                out.extend_from_slice(&[3, *row]);
-                put_version(version, &mut out);
+            Self::Row { key, pages } => {
+                out.push(3);
+                put_row_key(key, &mut out);
+                put_pages(*pages, &mut out);
+            }
+            Self::DeltaPart { transfer, offset } => {
+                out.push(5);
+                put_varint(*transfer, &mut out);
+                put_varint(*offset, &mut out);
+            }
+            Self::Pages { transfer, is_paced, pages } => {
+                out.extend_from_slice(&[6, u8::from(*is_paced)]);
+                put_varint(*transfer, &mut out);
+                put_varint(pages.len() as u64, &mut out);
+                pages.iter().for_each(|page| page.put(&mut out));
+            }
+            Self::Close { transfer } => {
+                out.push(7);
+                put_varint(*transfer, &mut out);
             }
             Self::Digests { after, to } => {
                 out.push(4);
@@ -224,114 +220,126 @@ impl FetchRequest {
     /// Decodes a request.
     pub fn decode(message: &[u8]) -> Result<Self> {
         open("fetch request", message, |f| match f.u8()? {
-            1 => Ok(Self::List { from: take_version(f)?, to: ChunkIndex(f.u32()?) }),
-            2 => {
-                let from_row = f.u8()?;
-                let version = take_version(f)?;
-                let from_index = f.u64()?;
-                Ok(Self::Rows { version, from_index, from_row })
-            }
-            3 => Ok(Self::Row { row: f.u8()?, version: take_version(f)? }),
+            1 => DeltaRequest::take(f).map(Self::Weight),
+            2 => DeltaRequest::take(f).map(Self::Delta),
+            3 => Ok(Self::Row { key: take_row_key(f)?, pages: take_pages(f)? }),
             4 => Ok(Self::Digests { after: take_bound(f)?, to: take_bound(f)? }),
+            5 => Ok(Self::DeltaPart { transfer: f.varint()?, offset: f.varint()? }),
+            6 => {
+                let is_paced = f.u8()? == 1;
+                let transfer = f.varint()?;
+                let pages: Vec<_> = f.list(PageId::take)?;
+                if pages.len() > PAGES_PER_ROW as usize {
+                    return Err(f.error());
+                }
+                Ok(Self::Pages { transfer, is_paced, pages })
+            }
+            7 => Ok(Self::Close { transfer: f.varint()? }),
             _ => Err(f.error()),
         })
     }
 }
 
-impl ListAnswer {
+/// Encodes the answer to [`FetchRequest::Weight`].
+#[must_use]
+pub fn encode_weight(weight: u64) -> Bytes {
+    let mut out = vec![FORMAT];
+    put_varint(weight, &mut out);
+    seal(&[], out).into()
+}
+
+/// Decodes the answer to [`FetchRequest::Weight`].
+pub fn decode_weight(message: &[u8]) -> Result<u64> {
+    open("size of a copy", message, |f| f.varint())
+}
+
+impl DeltaPart {
     /// Encodes the answer.
     pub fn encode(&self) -> Bytes {
-        let mut out = vec![FORMAT, u8::from(self.next.is_some())];
-        out.extend_from_slice(&self.applied.to_le_bytes());
-        out.extend_from_slice(&self.install_high.to_le_bytes());
-        put_version(&self.next.unwrap_or(column_start(ChunkIndex(0))), &mut out);
-        put_count(self.columns.len(), &mut out);
-        for (chunk, column) in &self.columns {
-            out.extend_from_slice(&chunk.0.to_le_bytes());
-            put_count(column.versions.len(), &mut out);
-            for (version, last_index) in &column.versions {
-                out.extend_from_slice(&version.at.layer.0.to_le_bytes());
-                out.extend_from_slice(&version.seq.0.to_le_bytes());
-                out.extend_from_slice(&last_index.to_le_bytes());
-            }
-        }
+        let mut out = vec![FORMAT, u8::from(self.is_last)];
+        put_varint(self.transfer, &mut out);
+        out.extend_from_slice(&self.bytes);
         seal(&[], out).into()
     }
 
     /// Decodes an answer.
-    pub fn decode(message: &[u8]) -> Result<Self> {
-        open("list of versions", message, Self::take)
-    }
-
-    fn take(f: &mut FieldReader<'_>) -> Result<Self> {
-        let has_next = f.u8()? == 1;
-        let applied = f.u64()?;
-        let install_high = f.u64()?;
-        let next = take_version(f)?;
-        let mut columns = BTreeMap::new();
-        for _ in 0..f.count(8)? {
-            let chunk = ChunkIndex(f.u32()?);
-            let count = f.count(24)?;
-            let version = |f: &mut FieldReader<'_>| {
-                let key = VersionKey::new(LayerId(f.u64()?), chunk, VolumeSeq(f.u64()?));
-                Ok((key, f.u64()?))
-            };
-            let versions = (0..count).map(|_| version(f)).collect::<Result<Vec<_>>>()?;
-            if versions.is_empty() || !versions.windows(2).all(|w| w[0].0 < w[1].0) {
-                return Err(f.error());
-            }
-            columns.insert(chunk, Column { versions });
-        }
-        Ok(Self { applied, install_high, next: has_next.then_some(next), columns })
+    pub fn decode(message: &Bytes) -> Result<Self> {
+        open("list of changes", message, |f| {
+            let is_last = f.u8()? == 1;
+            let transfer = f.varint()?;
+            Ok(Self { transfer, is_last, bytes: message.slice_ref(f.take(f.rest().len())?) })
+        })
     }
 }
 
-impl RowsAnswer {
+impl PagesAnswer {
     /// Encodes the answer.
     pub fn encode(&self) -> Bytes {
-        let rows = u8::try_from(self.rows.len()).expect("a version has 16 rows");
-        let flags = if self.gone { FLAG_GONE } else { 0 };
-        let mut out = vec![FORMAT, flags, self.next_row, rows];
-        out.extend_from_slice(&self.applied.to_le_bytes());
-        for row in &self.rows {
-            out.push(row.row);
-            row.meta.put(&mut out);
-            out.extend_from_slice(&row.data);
+        let mut out = Vec::with_capacity(16 + self.pages.len() * (5 + PAGE));
+        out.push(FORMAT);
+        put_varint(self.pages.len() as u64, &mut out);
+        for page in &self.pages {
+            out.push(u8::from(page.is_some()));
+            if let Some((crc, bytes)) = page {
+                out.extend_from_slice(&crc.to_le_bytes());
+                out.extend_from_slice(bytes);
+            }
         }
         seal(&[], out).into()
     }
 
     /// Decodes an answer and verifies every page in it.
     pub fn decode(message: &Bytes) -> Result<Self> {
-        open("rows of a version", message, |f| Self::take(f, message))
+        let page = |f: &mut FieldReader<'_>| {
+            if f.u8()? == 0 {
+                return Ok(None);
+            }
+            let crc = f.u32()?;
+            let bytes = message.slice_ref(f.take(PAGE)?);
+            if crc32c(&bytes) == crc { Ok(Some((crc, bytes))) } else { Err(f.error()) }
+        };
+        open("pages", message, |f| Ok(Self { pages: f.list(page)? }))
+    }
+}
+
+impl RowAnswer {
+    /// No later entry has changed the row. One that is missing may have gone with any entry.
+    pub fn last_index(&self) -> u64 {
+        if self.row.held().is_empty() { self.applied } else { self.row.last_index }
     }
 
-    fn take(f: &mut FieldReader<'_>, message: &Bytes) -> Result<Self> {
-        let [flags, next_row, count] = f.array::<3>()?;
-        let applied = f.u64()?;
-        let mut rows: Vec<FetchedRow> = vec![];
-        for _ in 0..count {
-            let row = f.u8()?;
-            let meta = Row::take(f)?;
-            let pages = meta.mapped();
-            let data = message.slice_ref(f.take(pages.len() * PAGE)?);
-            let is_good = |(page, bytes): (u32, &[u8])| match meta.page(page) {
+    /// The bytes of a page of the row, if they were sent.
+    #[must_use]
+    pub fn page(&self, page: u32) -> Option<&[u8]> {
+        let sent = self.row.mapped();
+        sent.contains(page).then(|| &self.data[sent.rank(page) * PAGE..][..PAGE])
+    }
+
+    /// Encodes the answer.
+    pub fn encode(&self) -> Bytes {
+        let mut out = vec![FORMAT];
+        out.extend_from_slice(&self.applied.to_le_bytes());
+        put_varint(self.seqs.len() as u64, &mut out);
+        self.seqs.iter().for_each(|seq| put_varint(seq.0, &mut out));
+        self.row.put(&mut out);
+        out.extend_from_slice(&self.data);
+        seal(&[], out).into()
+    }
+
+    /// Decodes an answer and verifies every page in it.
+    pub fn decode(message: &Bytes) -> Result<Self> {
+        open("row", message, |f| {
+            let applied = f.u64()?;
+            let seqs = f.list(|f| f.varint().map(VolumeSeq))?;
+            let row = Row::take(f)?;
+            let data = message.slice_ref(f.take(row.mapped().len() * PAGE)?);
+            let is_good = |(page, bytes): (u32, &[u8])| match row.page(page) {
                 PageState::Data { crc, .. } => crc == crc32c(bytes),
                 _ => false,
             };
-            let good = pages.iter().zip(data.chunks_exact(PAGE)).all(is_good);
-            if !good
-                || u32::from(row) >= ROWS_PER_CHUNK
-                || rows.last().is_some_and(|last| last.row >= row)
-            {
-                return Err(f.error());
-            }
-            rows.push(FetchedRow { row, meta, data });
-        }
-        if u32::from(next_row) > ROWS_PER_CHUNK || flags & !FLAG_GONE != 0 {
-            return Err(f.error());
-        }
-        Ok(Self { applied, gone: flags & FLAG_GONE != 0, next_row, rows })
+            let is_whole = row.mapped().iter().zip(data.chunks_exact(PAGE)).all(is_good);
+            if is_whole { Ok(Self { applied, seqs, row, data }) } else { Err(f.error()) }
+        })
     }
 }
 
@@ -373,42 +381,34 @@ impl DigestsAnswer {
     }
 }
 
-/// Encodes the layers of a Raft snapshot.
-#[must_use]
-pub fn encode_manifest(layers: &LayerTable) -> Bytes {
-    let mut out = vec![FORMAT];
-    put_count(layers.iter().count(), &mut out);
-    for (layer, info) in layers.iter() {
-        out.extend_from_slice(&layer.0.to_le_bytes());
-        info.put(&mut out);
-        put_count(info.merged.spans().len(), &mut out);
-        info.merged.put(&mut out);
-    }
-    seal(&[], out).into()
-}
-
-/// Decodes the layers of a Raft snapshot.
-pub fn decode_manifest(manifest: &[u8]) -> Result<LayerTable> {
-    open("manifest", manifest, |f| {
-        let mut layers = LayerTable::default();
-        for _ in 0..f.count(31)? {
-            let layer = LayerId(f.u64()?);
-            let mut info = LayerInfo::take(f)?;
-            let spans = f.count(MergedSeqs::SPAN_BYTES)?;
-            info.merged = MergedSeqs::take(f, spans)?;
-            layers.restore(layer, info);
+impl Manifest {
+    /// Encodes a manifest.
+    #[must_use]
+    pub fn encode(layers: &LayerTable, terms: &TermEnds) -> Bytes {
+        let mut out = vec![FORMAT];
+        put_count(layers.iter().count(), &mut out);
+        for (layer, info) in layers.iter() {
+            out.extend_from_slice(&layer.0.to_le_bytes());
+            info.put(&mut out);
+            put_count(info.merged.spans().len(), &mut out);
+            info.merged.put(&mut out);
         }
-        Ok(layers)
-    })
-}
-
-/// Groups a column's versions by layer, so that the receiver can compare them with the sender's.
-pub(crate) fn by_layer(
-    versions: impl Iterator<Item = VersionKey>,
-) -> BTreeMap<ChunkKey, Vec<VolumeSeq>> {
-    let mut out: BTreeMap<ChunkKey, Vec<VolumeSeq>> = BTreeMap::new();
-    for key in versions {
-        out.entry(key.at).or_default().push(key.seq);
+        terms.put(&mut out);
+        seal(&[], out).into()
     }
-    out
+
+    /// Decodes a manifest.
+    pub fn decode(manifest: &[u8]) -> Result<Self> {
+        open("manifest", manifest, |f| {
+            let mut layers = LayerTable::default();
+            for _ in 0..f.count(31)? {
+                let layer = LayerId(f.u64()?);
+                let mut info = LayerInfo::take(f)?;
+                let spans = f.count(MergedSeqs::SPAN_BYTES)?;
+                info.merged = MergedSeqs::take(f, spans)?;
+                layers.restore(layer, info);
+            }
+            Ok(Self { layers, terms: TermEnds::take(f)? })
+        })
+    }
 }

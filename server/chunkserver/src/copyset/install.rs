@@ -1,73 +1,49 @@
-//! The receiving side of a Raft snapshot install.
+//! The receiving side of a Raft snapshot install. `docs/internals/rebuilds.md` has the argument.
 //!
-//! A Raft snapshot at position S carries only the layers at S. The receiver fetches the sender's
-//! *current* chunk data while the sender keeps applying entries. It fetches one column at a time:
-//! all versions of all layers with one chunk index. It skips rows that it already has and that no
-//! entry above its own position changed.
+//! A Raft snapshot at position S carries only the layers. The receiver walks through the columns
+//! and asks for a [`Delta`] of each: what has changed since it last saw them. A delta brings its
+//! columns to one exact position, S or later. Every second the receiver also asks for the columns
+//! behind it, and so follows the guests' writes without needing the sender's log.
 //!
-//! # Why replay from S converges
-//!
-//! A column fetched when the sender had applied S' >= S holds the effects of entries up to S'. The
-//! receiver then replays the log from S. It refuses exactly the same entries, because fences,
-//! minimum seqs and tombstones are those of S. A fetched page may be newer than the entry that
-//! changes it. But a sector that no entry after S writes is the same in every state of the page,
-//! and the last write to any other sector is replayed. The set of versions may be newer too:
-//! - Suppose a `Merge` at d, S < d <= S', merged a version away. Replayed writes below d
-//!   recreate it, without the correct data beneath it. But the target already holds every page of
-//!   that version, so the replayed `Merge` moves nothing. The recreated content is never
-//!   visible at or above d.
-//! - A layer dropped by S' is recreated, and then dropped again by its entry.
-//! - A partial write or a flatten reads an older version or a parent, which may have lost the page
-//!   by S'. Then the version that the entry writes already holds the page, or nobody reads it.
-//!
-//! The last point needs an order, because a column is not fetched at one instant. Pages only move
-//! to a higher seq or to a child, and both come later in a listing. **INV: if the receiver misses a
-//! page, it lists and fetches the rest of the column after the sender lost that page.** It never
-//! returns to an earlier layer. `docs/internals/rebuilds.md` has the argument.
-//!
-//! The receiver removes versions that the sender lacks. If they were merged away, their pages
-//! arrive with the target: unless the receiver's versions of a layer are a prefix of the sender's,
-//! it fetches all of that layer's rows in the column, however old.
-//!
-//! # Crashes
-//!
-//! Fetched pages go to fresh blocks. A complete column replaces ours at once, and ordinary
-//! checkpoints make it durable, with an install mark and the sender's position as `install_high`.
-//! The applied position and the layers change only at the end.
-//!
-//! So after a crash the position is still the old one, A, and the log from A on still exists
-//! (openraft purges it only after the install). Some columns are ahead, by entries up to
-//! `install_high`. Replay or the next install converges by the same argument. The replica votes and
-//! appends as before, but serves no reads until it reaches `install_high`. A leader applies all
-//! committed entries, hence `install_high`, before its first lease read.
-//!
-//! **INV: the receiver keeps none of its rows if the sender is behind its `install_high`.** They
-//! may lack pages whose copies that sender has not made yet. So `install_high` outlasts the install
-//! and passes from sender to receiver, and an install fails if the sender's position goes back.
+//! Invariants:
+//! - A delta and its position take effect at one instant, for readers and for checkpoints. So an
+//!   install may break anywhere. The log or any other sender goes on from there.
+//! - A page keeps its block unless a later entry has replaced or deleted it. That the sender
+//!   cannot read its own copy is no reason to give up ours.
+//! - Rate limits apply only to pages from before the copy began, so guests cannot outrun it.
 
-use super::fetch::{
-    Column, FetchRequest, FetchedRow, ListAnswer, RowsAnswer, by_layer, column_start,
-    decode_manifest, list_order,
-};
+use super::fetch::{DeltaPart, FetchRequest, Manifest, PagesAnswer, decode_weight};
 use crate::store::CopysetStore;
 use crate::store::block_pool::{Allocation, BlockRequest, Priority};
 use crate::store::copyset_store::LoadedRows;
+use crate::store::delta::{Delta, DeltaRequest, PageId};
 use crate::store::error::{ChunkStoreError, ChunkStoreErrorKind, Result};
-use crate::store::key::{ChunkKey, VersionKey, pages_of_row};
-use crate::store::layers::LayerTable;
+use crate::store::extent::BlockSet;
+use crate::store::key::{RowKey, VersionKey, first_page, pages_of_row};
 use crate::store::lookup::ChunkView;
-use crate::store::row::{PageState, Row};
+use crate::store::positions::{ALL_COLUMNS, Columns};
+use crate::store::row::{PageState, Row, UNSETTLED};
 use bytes::Bytes;
-use ogee_common::checksum::PAGE;
-use ogee_common::id::{ChunkIndex, VolumeSeq};
-use ogee_common::limits::{PAGES_PER_CHUNK, ROWS_PER_CHUNK};
-use ogee_raft::api::{Applied, RaftSnapshot, SnapshotSource, StateMachineError};
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use ogee_common::checksum::{PAGE, crc32c};
+use ogee_common::limits::PAGES_PER_CHUNK;
+use ogee_common::sim::{self, InjectedBug};
+use ogee_common::{clock, failpoint};
+use ogee_raft::api::{Applied, LogPos, RaftSnapshot, SnapshotSource, StateMachineError};
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::Ordering;
+use std::time::Duration;
 
-/// Attempts to fetch a column whose versions are deleted during the fetch. Then the install fails.
-const COLUMN_FETCH_ATTEMPTS: usize = 8;
+/// How long the copy goes on before the columns behind it follow the sender again.
+const FOLLOW_INTERVAL: Duration = Duration::from_secs(1);
+/// Following takes at most this many times as long as the copy, so that the copy always ends.
+const FOLLOW_SHARE_MAX: u32 = 4;
+/// Runs of columns in one request. Each takes at most 15 bytes.
+const REQUEST_RUNS_MAX: usize = 2048;
+/// After waiting this long for room, the install starts again: its data may have been deleted.
+const ROOM_WAIT_MAX: Duration = Duration::from_secs(10);
+/// Rows that are loaded together.
+const BATCH_ROWS: usize = 256;
 
 /// Why an install ended early.
 #[derive(Debug, thiserror::Error)]
@@ -83,12 +59,8 @@ pub enum InstallError {
 impl InstallError {
     /// Whether this replica must stop. Otherwise the install can be retried.
     pub fn is_fatal(&self) -> bool {
-        match self {
-            Self::Source(_) => false,
-            Self::Store(e) => {
-                !matches!(e.kind(), ChunkStoreErrorKind::Fetch | ChunkStoreErrorKind::Busy)
-            }
-        }
+        use ChunkStoreErrorKind::{Busy, Fetch, NoSpace};
+        matches!(self, Self::Store(e) if !matches!(e.kind(), Fetch | Busy | NoSpace))
     }
 }
 
@@ -99,351 +71,400 @@ pub(crate) async fn install(
     snapshot: &RaftSnapshot,
     source: &impl SnapshotSource,
 ) -> Result<(), InstallError> {
-    let layers = decode_manifest(&snapshot.manifest)?;
-    let applied = store.applied();
-    let earlier_high = store.state().recovery.install_high;
-    let from_index = applied.pos.map_or(0, |p| p.index + 1);
-    let sender_index = AtomicU64::new(0);
-    let install = Install { store, source, from_index, earlier_high, sender_index };
-    store.state().recovery.installing = true;
-    let list = install.list(column_start(ChunkIndex(0)), ChunkIndex(u32::MAX)).await?;
-    for chunk in store.chunk_indexes() {
-        if !list.columns.contains_key(&chunk) {
-            install.column(chunk, Column::default(), list.applied).await?;
-        }
+    let manifest = Manifest::decode(&snapshot.manifest)?;
+    let target = snapshot.applied.pos.ok_or(ChunkStoreError::Fetch { what: "position" })?;
+    if store.newest_position().is_some_and(|own| manifest.terms.excludes(own)) {
+        return Err(store.diverged().into());
     }
-    for (chunk, column) in list.columns {
-        install.column(chunk, column, list.applied).await?;
-    }
-    store.finish_install(&snapshot.applied, layers).await;
+    let began_index = store.progress.lock().begin(target.index);
+    let copied = Install { store, source, target, began_index }.copy_all().await;
+    store.progress.lock().end();
+    copied?;
+    store.finish_install(&snapshot.applied, manifest).await;
     Ok(())
 }
 
 struct Install<'a, S> {
     store: &'a Arc<CopysetStore>,
     source: &'a S,
-    /// Rows changed below this index are already here.
-    from_index: u64,
-    /// Earlier installs may have left the effects of entries up to this index.
-    earlier_high: u64,
-    /// The highest applied index that the sender has reported.
-    sender_index: AtomicU64,
+    /// Every column must reach this position.
+    target: LogPos,
+    /// Pages with a later birth are new writes.
+    began_index: u64,
+}
+
+/// Why a delta is fetched.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Pass {
+    Copy,
+    Follow,
+}
+
+/// How a transfer ended.
+struct Step {
+    /// The first column behind its delta.
+    end: u64,
+    /// The delta was skipped for lack of these blocks.
+    lacking: Option<BlockRequest>,
+}
+
+/// A delta on its way into the store.
+struct Draft {
+    /// A page that is still damaged in its rows has no block yet.
+    delta: Delta,
+    /// Our versions that the sender no longer has.
+    removed: BTreeSet<VersionKey>,
+    /// Those of them that pass blocks on, as their merge would have.
+    donors: BTreeSet<VersionKey>,
+    donated: BlockSet,
+    /// The pages that we lack.
+    wanted: Vec<PageId>,
 }
 
 impl<S: SnapshotSource> Install<'_, S> {
     async fn ask(&self, request: FetchRequest) -> Result<Bytes, InstallError> {
         let answer = self.source.fetch(request.encode()).await.map_err(InstallError::Source)?;
-        for counter in [&self.store.copied_bytes, &self.store.process().counters.copied_in_bytes] {
-            counter.fetch_add(answer.len() as u64, Ordering::Relaxed);
-        }
-        // Later passes fetch what guests wrote meanwhile. With a limit they might never catch up.
-        if self.from_index == 0 {
-            self.store.move_throttle.pass(answer.len()).await;
-        }
-        self.store.process().throttle.pass(answer.len()).await;
+        let counter = &self.store.process().counters.copied_in_bytes;
+        counter.fetch_add(answer.len() as u64, Ordering::Relaxed);
         Ok(answer)
     }
 
-    /// Fails if a restart has put the sender behind one of its earlier answers.
-    fn note_sender_index(&self, applied: u64) -> Result<()> {
-        if applied < self.sender_index.fetch_max(applied, Ordering::Relaxed) {
-            return Err(ChunkStoreError::Fetch { what: "position (the sender has restarted)" });
+    async fn copy_all(&self) -> Result<(), InstallError> {
+        while let Some(request) = self.walk().await? {
+            let room = tokio::time::timeout(ROOM_WAIT_MAX, self.store.wait_for_blocks(request));
+            room.await.map_err(|_| ChunkStoreError::NoBlocks(request))??;
         }
         Ok(())
     }
 
-    /// All parts of a listing, with the applied index of the first.
-    async fn list(&self, from: VersionKey, to: ChunkIndex) -> Result<ListAnswer, InstallError> {
-        let mut all = self.list_part(from, to).await?;
-        while let Some(from) = all.next {
-            let part = self.list_part(from, to).await?;
-            all.next = part.next;
-            for (chunk, column) in part.columns {
-                all.columns.entry(chunk).or_default().versions.extend(column.versions);
-            }
-        }
-        Ok(all)
-    }
-
-    async fn list_part(
-        &self,
-        from: VersionKey,
-        to: ChunkIndex,
-    ) -> Result<ListAnswer, InstallError> {
-        let part = ListAnswer::decode(&self.ask(FetchRequest::List { from, to }).await?)?;
-        if part.next.is_some_and(|next| list_order(&next) <= list_order(&from)) {
-            return Err(ChunkStoreError::Fetch { what: "list of versions" }.into());
-        }
-        self.note_sender_index(part.applied)?;
-        self.store.raise_install_high(part.install_high);
-        Ok(part)
-    }
-
-    /// Fetches a column, layer by layer, and replaces ours with it. The sender listed it at
-    /// index `listed_at`.
-    async fn column(
-        &self,
-        chunk: ChunkIndex,
-        column: Column,
-        listed_at: u64,
-    ) -> Result<(), InstallError> {
-        let is_ahead = self.earlier_high > listed_at;
-        let usable = if is_ahead { vec![] } else { self.store.column_versions(chunk) };
-        let ours = by_layer(usable.into_iter());
-        let mut draft = ColumnDraft { chunk, listed_at, ..ColumnDraft::default() };
-        let mut rest = VecDeque::from(column.versions);
-        let mut longest = 0;
-        let mut fetches = 0;
-        while let Some(at) = rest.front().map(|(version, _)| version.at) {
-            // Clones that appear faster than we fetch them must not fill the disk.
-            longest = rest.len().max(longest);
-            fetches += 1;
-            if fetches > COLUMN_FETCH_ATTEMPTS * longest {
-                let what = "column (its versions keep changing)";
-                return Err(ChunkStoreError::Fetch { what }.into());
-            }
-            let listed = first_layer(&rest, at);
-            let have = ours.get(&at).map_or(&[][..], Vec::as_slice);
-            let missed = self.fetch_layer(&listed, have, &mut draft).await?;
-            if missed != Missed::Nothing {
-                let mut list = self.list(VersionKey { at, seq: VolumeSeq(0) }, chunk).await?;
-                rest = list.columns.remove(&chunk).unwrap_or_default().versions.into();
-                let before = std::mem::replace(&mut draft.listed_at, list.applied);
-                let now = first_layer(&rest, at);
-                if missed == Missed::Version || now.keys().ne(listed.keys()) {
-                    for (version, index) in &listed {
-                        // A version ahead of the sender's log may change under the same index.
-                        let is_same = *index <= before && now.get(version) == Some(index);
-                        // Whether a part of a version is enough depends on the listing.
-                        if !is_same || draft.fetched.get(version) != Some(&true) {
-                            draft.forget(*version);
-                        }
-                    }
-                    continue;
+    /// Goes through all columns once. If it had to skip some, returns the room that they need.
+    async fn walk(&self) -> Result<Option<BlockRequest>, InstallError> {
+        let weight = self.ask(FetchRequest::Weight(self.store.delta_request(ALL_COLUMNS))).await?;
+        self.store.progress.lock().begin_walk(decode_weight(&weight)?);
+        let mut rest = ALL_COLUMNS;
+        let mut lacking = None;
+        let mut follow_at = clock::now() + FOLLOW_INTERVAL;
+        // Our later columns may hold deleted data, which would make room.
+        let has_any =
+            |columns: &Columns| self.store.state().columns(columns.clone()).next().is_some();
+        while !rest.is_empty() && (lacking.is_none() || has_any(&rest)) {
+            let step = self.transfer(rest.clone(), Pass::Copy).await?;
+            rest.start = step.end;
+            lacking = lacking.or(step.lacking);
+            let began = clock::now();
+            if began >= follow_at && lacking.is_none() {
+                let mut behind = 0..rest.start;
+                while !behind.is_empty() {
+                    behind.start = self.transfer(behind.clone(), Pass::Follow).await?.end;
                 }
+                follow_at = clock::now() + FOLLOW_INTERVAL.max(began.elapsed() / FOLLOW_SHARE_MAX);
             }
-            draft.versions.extend(rest.drain(..listed.len()).map(|(version, _)| version));
         }
-        // This answer is at least as new as every fetched row and every part of a listing.
-        let newest = self.list_part(column_start(chunk), chunk).await?;
-        self.store.raise_install_high(newest.applied);
-        let _batch = self.store.process().throttle.work(&self.store.process().guests);
-        self.store.replace_column(draft).await?;
-        if self.store.checkpoint_due() {
-            self.store.checkpoint().await?;
-        }
-        Ok(())
+        Ok(lacking)
     }
 
-    /// Fetches what `draft` lacks of one layer's `listed` versions, and writes the data to fresh
-    /// blocks. This replica has the seqs in `have`.
-    async fn fetch_layer(
+    /// Brings the first of `columns` up to date, if there is room.
+    async fn transfer(&self, columns: Columns, pass: Pass) -> Result<Step, InstallError> {
+        let request = self.store.delta_request(columns);
+        let first = DeltaPart::decode(&self.ask(FetchRequest::Delta(request.clone())).await?)?;
+        let transfer = first.transfer;
+        let step = self.receive(&request, first, pass).await;
+        if !matches!(step, Err(InstallError::Source(_))) {
+            self.ask(FetchRequest::Close { transfer }).await?;
+        }
+        step
+    }
+
+    async fn receive(
         &self,
-        listed: &BTreeMap<VersionKey, u64>,
-        have: &[VolumeSeq],
-        draft: &mut ColumnDraft,
-    ) -> Result<Missed, InstallError> {
-        let is_prefix = listed.keys().map(|version| &version.seq).take(have.len()).eq(have);
-        let mut missed = Missed::Nothing;
-        for (version, last_index) in listed {
-            let incremental = is_prefix && have.contains(&version.seq);
-            let is_drafted = draft.fetched.contains_key(version);
-            let is_here = is_drafted || incremental && *last_index < self.from_index;
-            // After a miss, the listing is too old to tell that a version is unchanged.
-            if is_here && missed == Missed::Nothing {
-                continue;
+        request: &DeltaRequest,
+        first: DeltaPart,
+        pass: Pass,
+    ) -> Result<Step, InstallError> {
+        let store = self.store;
+        let transfer = first.transfer;
+        let delta = self.whole_delta(request, first).await?;
+        let columns = request.columns.start..delta.end;
+        let mut draft = store.draft(delta, &columns).await?;
+        let weight = if pass == Pass::Copy { draft.delta.weight } else { 0 };
+        store.progress.lock().plan(weight, self.old_bytes(&draft.wanted));
+        failpoint::hit_async("install-delta").await;
+        // All at once: two installs that each held a part could wait for each other.
+        let fresh = match store.take_blocks(draft.wanted.len()).await {
+            Err(ChunkStoreError::NoBlocks(request)) => {
+                return Ok(Step { end: columns.end, lacking: Some(request) });
             }
-            if is_drafted {
-                draft.forget(*version);
-            }
-            let from_index = if incremental { self.from_index } else { 0 };
-            missed = missed.max(self.fetch_version(*version, from_index, draft).await?);
-            if missed == Missed::Version {
-                break;
-            }
-            draft.fetched.insert(*version, !incremental);
-        }
-        Ok(missed)
-    }
-
-    async fn fetch_version(
-        &self,
-        version: VersionKey,
-        from_index: u64,
-        draft: &mut ColumnDraft,
-    ) -> Result<Missed, InstallError> {
-        let mut missed = Missed::Nothing;
-        let mut from_row = 0;
-        while u32::from(from_row) < ROWS_PER_CHUNK {
-            let answer = self.ask(FetchRequest::Rows { version, from_index, from_row }).await?;
-            let answer = RowsAnswer::decode(&answer)?;
-            self.note_sender_index(answer.applied)?;
-            if answer.gone {
-                return Ok(Missed::Version);
-            }
-            let asked_for = |row: &FetchedRow| row.row >= from_row && row.row < answer.next_row;
-            if answer.next_row <= from_row || !answer.rows.iter().all(asked_for) {
-                return Err(ChunkStoreError::Fetch { what: "rows of a version" }.into());
-            }
-            let _batch = self.store.process().throttle.work(&self.store.process().guests);
-            for row in answer.rows {
-                if row.meta.last_index > draft.listed_at && !row.meta.zero().is_empty() {
-                    missed = Missed::Pages;
-                }
-                let written = self.store.write_fetched(version, &row).await?;
-                draft.rows.entry(version).or_default().insert(row.row, written);
-            }
-            from_row = answer.next_row;
-        }
-        Ok(missed)
-    }
-}
-
-/// What the sender may have lost between a listing and a fetch.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-enum Missed {
-    Nothing,
-    /// A row has changed and has zero pages. A reclaim may have made them.
-    Pages,
-    /// A listed version is gone.
-    Version,
-}
-
-/// The versions of `at` that begin a listing, each with the index of its last change.
-fn first_layer(listing: &VecDeque<(VersionKey, u64)>, at: ChunkKey) -> BTreeMap<VersionKey, u64> {
-    listing.iter().copied().take_while(|(version, _)| version.at == at).collect()
-}
-
-/// A fetched column, before it replaces ours.
-#[derive(Default)]
-struct ColumnDraft {
-    chunk: ChunkIndex,
-    /// The sender's applied index at the latest listing.
-    listed_at: u64,
-    /// Every version that the column has afterwards.
-    versions: BTreeSet<VersionKey>,
-    /// Versions with fetched rows. `true` means that the version has no other rows.
-    fetched: BTreeMap<VersionKey, bool>,
-    rows: BTreeMap<VersionKey, BTreeMap<u8, DraftRow>>,
-}
-
-/// A fetched row with this replica's addresses.
-struct DraftRow {
-    row: Row,
-    /// The blocks that it does not share with our old row.
-    fresh: Allocation,
-}
-
-impl ColumnDraft {
-    fn forget(&mut self, version: VersionKey) {
-        self.fetched.remove(&version);
-        self.rows.remove(&version);
-    }
-}
-
-impl CopysetStore {
-    /// Chunks of any layer.
-    fn chunk_indexes(&self) -> BTreeSet<ChunkIndex> {
-        self.state().all_versions().map(|(key, _)| key.at.chunk).collect()
-    }
-
-    /// Our versions of a chunk index, of all layers, in order.
-    fn column_versions(&self, chunk: ChunkIndex) -> Vec<VersionKey> {
-        let state = self.state();
-        state.all_versions().map(|(key, _)| key).filter(|key| key.at.chunk == chunk).collect()
-    }
-
-    /// Records that the rows may hold the sender's data up to `index`.
-    fn raise_install_high(&self, index: u64) {
-        let recovery = &mut self.state().recovery;
-        recovery.install_high = recovery.install_high.max(index);
-    }
-
-    /// Gives the pages of a fetched row blocks. A page whose bytes we have already keeps its block,
-    /// so a replica that has missed a few writes needs room only for those.
-    async fn write_fetched(
-        self: &Arc<Self>,
-        version: VersionKey,
-        fetched: &FetchedRow,
-    ) -> Result<DraftRow> {
-        let ours = self.read_pages(&ChunkView::Version(version), pages_of_row(fetched.row)).await?;
-        let mut pages = vec![];
-        for page in fetched.meta.mapped().iter() {
-            let i = page as usize;
-            let is_same = !ours.bad.contains(&i) && fetched.page(page) == Some(ours.page(i));
-            pages.push((page, ours.sources[i].block().filter(|_| is_same)));
-        }
-        let blocks = pages.iter().filter(|(_, kept)| kept.is_none()).count() as u64;
-        // The draft may hold the blocks for long, so it must leave some for overwrites.
-        let priority = if blocks > 0 { Priority::Growth } else { Priority::Overwrite };
-        let pool = &self.process.pool;
-        let fresh = loop {
-            match pool.allocate(BlockRequest { blocks, priority }) {
-                Err(ChunkStoreError::NoBlocks(request)) => self.wait_for_blocks(request).await?,
-                fresh => break fresh?,
-            }
+            fresh => fresh?,
         };
-        let mut row = fetched.meta.clone();
-        let mut unused = fresh.blocks().collect::<Vec<_>>().into_iter();
-        for ((page, kept), bytes) in pages.into_iter().zip(fetched.data.chunks_exact(PAGE)) {
-            let PageState::Data { crc, .. } = row.page(page) else { unreachable!("it is mapped") };
-            let block = kept.unwrap_or_else(|| {
-                let block = unused.next().expect("one for each new page");
-                pool.buffer().put(block, bytes);
-                block
-            });
-            row.set(page, PageState::Data { crc, block });
+        let mut unused = fresh.extents().to_vec().into_iter().flatten();
+        for pages in draft.wanted.chunks(store.process().tuning.fetch_pages) {
+            let answer = self.fetch_pages(transfer, pages).await?;
+            let process = store.process();
+            let _batch =
+                (self.old_bytes(pages) > 0).then(|| process.throttle.work(&process.guests));
+            for (id, sent) in pages.iter().zip(answer.pages) {
+                let found = if sent.is_some() { sent } else { store.other_copy(id).await? };
+                // Without any copy the page stays damaged, and a repair asks the other replicas.
+                let Some((crc, bytes)) = found else { continue };
+                let block = unused.next().expect("one for each wanted page");
+                process.pool.buffer().put(block, &bytes);
+                let (key, page) = id.in_row();
+                let row = draft.delta.rows.get_mut(&key).expect("the delta names it");
+                row.set(page, PageState::Data { crc, block });
+            }
+            store.limit_buffer().await?;
         }
-        self.limit_buffer().await?;
-        Ok(DraftRow { row, fresh })
+        store.apply_draft(draft, &columns, fresh, unused.collect()).await?;
+        if store.checkpoint_due() {
+            store.checkpoint().await?;
+        }
+        Ok(Step { end: columns.end, lacking: None })
     }
 
-    /// Replaces a column with a fetched one, at one instant for readers and checkpoints.
-    async fn replace_column(self: &Arc<Self>, mut draft: ColumnDraft) -> Result<()> {
+    async fn whole_delta(
+        &self,
+        request: &DeltaRequest,
+        mut part: DeltaPart,
+    ) -> Result<Delta, InstallError> {
+        let transfer = part.transfer;
+        let mut encoded = part.bytes.to_vec();
+        while !part.is_last {
+            let next = FetchRequest::DeltaPart { transfer, offset: encoded.len() as u64 };
+            part = DeltaPart::decode(&self.ask(next).await?)?;
+            encoded.extend_from_slice(&part.bytes);
+        }
+        let delta = Delta::decode(request, &encoded)?;
+        if delta.pos < self.target {
+            return Err(ChunkStoreError::Fetch { what: "position (the sender went back)" }.into());
+        }
+        Ok(delta)
+    }
+
+    /// The bytes of those pages that are no new writes.
+    fn old_bytes(&self, pages: &[PageId]) -> usize {
+        PAGE * pages.iter().filter(|page| page.birth <= self.began_index).count()
+    }
+
+    async fn fetch_pages(
+        &self,
+        transfer: u64,
+        pages: &[PageId],
+    ) -> Result<PagesAnswer, InstallError> {
+        let old_bytes = self.old_bytes(pages);
+        let is_paced = old_bytes > 0;
+        if is_paced {
+            self.store.move_throttle.pass(old_bytes).await;
+            self.store.process().throttle.pass(old_bytes).await;
+        }
+        let request = FetchRequest::Pages { transfer, is_paced, pages: pages.to_vec() };
+        let answer = PagesAnswer::decode(&self.ask(request).await?)?;
+        if answer.pages.len() != pages.len() {
+            return Err(ChunkStoreError::Fetch { what: "pages" }.into());
+        }
+        self.store.progress.lock().advance(old_bytes);
+        Ok(answer)
+    }
+}
+
+/// Neither injected bug would hurt an install that fetches only what has changed.
+fn has_bug_of_fetching_everything() -> bool {
+    sim::injected(InjectedBug::InstallDropsGoodPages)
+        || sim::injected(InjectedBug::TrimDuringInstall)
+}
+
+/// Nothing else changes rows during an install, so what these methods read stays true.
+impl CopysetStore {
+    /// The newest entry whose effects any column holds.
+    pub fn newest_position(&self) -> Option<LogPos> {
+        let state = self.state();
+        state.applied.pos.max(state.recovery.ahead.highest())
+    }
+
+    fn delta_request(&self, mut columns: Columns) -> DeltaRequest {
+        let state = self.state();
+        let next = |pos: Option<LogPos>| pos.max(state.applied.pos).map_or(0, |pos| pos.index + 1);
+        let runs = state.recovery.ahead.runs(&columns).take(REQUEST_RUNS_MAX);
+        let mut from_indexes: BTreeMap<_, _> =
+            runs.map(|(start, pos)| (start, next(pos))).collect();
+        if from_indexes.len() == REQUEST_RUNS_MAX
+            && let Some((start, _)) = from_indexes.pop_last()
+        {
+            columns.end = start;
+        }
+        if has_bug_of_fetching_everything() {
+            from_indexes.values_mut().for_each(|index| *index = 0);
+        }
+        DeltaRequest { columns, from_indexes }
+    }
+
+    /// Those of these rows that exist.
+    async fn existing_rows(
+        self: &Arc<Self>,
+        keys: &[RowKey],
+    ) -> Result<BTreeMap<RowKey, Arc<Row>>> {
+        let mut found = BTreeMap::new();
+        for keys in keys.chunks(BATCH_ROWS) {
+            let batch = self.with_loaded_rows(|rows| {
+                Vec::from_iter(keys.iter().filter_map(|key| Some((*key, rows.get(*key)?))))
+            });
+            found.extend(batch.await?);
+        }
+        Ok(found)
+    }
+
+    /// Drops what a delta says about columns that are newer here. Returns the versions to remove.
+    fn narrow(&self, delta: &mut Delta, columns: &Columns) -> BTreeSet<VersionKey> {
+        let state = self.state();
+        let is_behind = |chunk| state.position_of(chunk) < Some(delta.pos);
+        delta.rows.retain(|key, _| is_behind(key.version.at.chunk));
+        let listed: Vec<_> = match delta.lists_all {
+            true => state.columns(columns.clone()).map(|(chunk, _)| chunk).collect(),
+            false => delta.remaining.keys().copied().collect(),
+        };
+        let listed = listed.into_iter().filter(|chunk| is_behind(*chunk));
+        let ours = listed.flat_map(|chunk| state.column_after(chunk, None)).map(|(key, _)| key);
+        ours.filter(|key| delta.remaining.get(&key.at.chunk).is_none_or(|all| !all.contains(key)))
+            .collect()
+    }
+
+    /// Gives a delta's pages the blocks that we have of them, and lists the others.
+    async fn draft(self: &Arc<Self>, mut delta: Delta, columns: &Columns) -> Result<Draft> {
+        let removed = self.narrow(&mut delta, columns);
+        // A page is in its own row already, or in an older version that was merged away.
+        let holders = |key: RowKey| {
+            let older = removed.range(..key.version).rev();
+            let merged = older.take_while(move |other| other.at == key.version.at);
+            std::iter::once(key).chain(merged.map(move |version| version.row(key.row)))
+        };
+        let keys: Vec<_> = delta.rows.keys().copied().flat_map(holders).collect();
+        let ours = self.existing_rows(&keys).await?;
+        let mut donors = BTreeSet::new();
+        let mut donated = BlockSet::default();
+        let mut wanted = vec![];
+        for (key, row) in &mut delta.rows {
+            let holders: Vec<_> =
+                holders(*key).filter_map(|key| ours.get_key_value(&key)).collect();
+            for page in row.damaged().iter() {
+                let birth = row.birth(page).expect("it is held");
+                // If the sender has lost the row, our newest copy may still turn out to be right.
+                let mark = birth & UNSETTLED;
+                let kept = holders.iter().find_map(|(holder, old)| {
+                    let own = old.birth(page).map(|own| own & !UNSETTLED | mark);
+                    let own = own.filter(|own| mark != 0 || *own == birth)?;
+                    let block = old.page(page).block().filter(|block| !donated.contains(*block))?;
+                    Some((*holder, old.page(page), own, block))
+                });
+                let kept = kept.filter(|_| !has_bug_of_fetching_everything());
+                let Some((holder, state, birth, block)) = kept else {
+                    let page = first_page(key.row) + page;
+                    wanted.extend((mark == 0).then_some(PageId {
+                        version: key.version,
+                        page,
+                        birth,
+                    }));
+                    continue;
+                };
+                row.write(page, state, birth);
+                if holder != key {
+                    donors.insert(holder.version);
+                    donated.insert(block..block + 1);
+                }
+            }
+        }
+        Ok(Draft { delta, removed, donors, donated, wanted })
+    }
+
+    /// A good copy of a page in any of our versions, such as the source of a missed flatten.
+    async fn other_copy(self: &Arc<Self>, id: &PageId) -> Result<Option<(u32, Bytes)>> {
+        let (key, page) = id.in_row();
+        let column = id.version.at.chunk;
+        let keys: Vec<_> =
+            self.state().column_after(column, None).map(|(other, _)| other.row(key.row)).collect();
+        for (key, row) in self.existing_rows(&keys).await? {
+            if row.birth(page) == Some(id.birth) && row.mapped().contains(page) {
+                let view = ChunkView::Version(key.version);
+                let read = self.read_pages(&view, id.page..id.page + 1).await?;
+                if read.bad.is_empty() && !sim::injected(InjectedBug::InstallDropsGoodPages) {
+                    return Ok(Some((crc32c(&read.bytes), read.bytes.freeze())));
+                }
+            }
+        }
+        Ok(None)
+    }
+
+    async fn take_blocks(&self, count: usize) -> Result<Allocation> {
+        // A draft may hold its blocks for long, so it must leave some for overwrites.
+        let priority = if count > 0 { Priority::Growth } else { Priority::Overwrite };
+        let request = BlockRequest { blocks: count as u64, priority };
+        loop {
+            if let Ok(fresh) = self.process.pool.allocate(request) {
+                return Ok(fresh);
+            }
+            self.make_room(request).await?;
+        }
+    }
+
+    /// Brings `columns` to the position of a draft, which has filled `fresh` except for `unused`.
+    async fn apply_draft(
+        self: &Arc<Self>,
+        draft: Draft,
+        columns: &Columns,
+        fresh: Allocation,
+        unused: Vec<u64>,
+    ) -> Result<()> {
+        let Draft { delta, removed, donors, donated, .. } = draft;
         let guard = self.write_lock.lock().await;
-        draft.fetched.retain(|version, _| draft.versions.contains(version));
         let mut loaded = LoadedRows::new();
-        for version in draft.fetched.keys() {
-            loaded.extend(self.rows_to_change(*version, 0..PAGES_PER_CHUNK).await?);
+        for donor in &donors {
+            loaded.extend(self.rows_to_change(*donor, 0..PAGES_PER_CHUNK).await?);
         }
-        let ours = self.column_versions(draft.chunk);
+        for key in delta.rows.keys() {
+            loaded.extend(self.rows_to_change(key.version, pages_of_row(key.row)).await?);
+        }
         let mut state = self.state();
-        for gone in ours.into_iter().filter(|version| !draft.versions.contains(version)) {
-            self.delete_version(&guard, &mut state, gone);
+        state.taken.extend(fresh.into_extents());
+        let mut released = unused;
+        let mut suspect = BTreeSet::new();
+        for version in removed.difference(&donors) {
+            self.delete_version(&guard, &mut state, *version);
         }
-        for (version, is_whole) in draft.fetched {
-            let mut rows = BTreeMap::new();
-            for (number, fetched) in draft.rows.remove(&version).unwrap_or_default() {
-                state.taken.extend(fetched.fresh.into_extents());
-                rows.insert(number, fetched.row);
-            }
-            for (number, old) in self.detach_version(&guard, &mut state, version, &loaded) {
-                if !is_whole {
-                    rows.entry(number).or_insert_with(|| old.unstored());
-                }
-                for page in old.mapped().iter() {
-                    let kept = rows.get(&number).and_then(|new| new.page(page).block());
-                    if let Some(block) = old.page(page).block().filter(|b| Some(*b) != kept) {
-                        state.release(block..block + 1);
-                    }
+        for donor in donors {
+            for (number, row) in self.detach_version(&guard, &mut state, donor, &loaded) {
+                let blocks = row.extents().into_iter().flatten();
+                released.extend(blocks.filter(|block| !donated.contains(*block)));
+                if state.note_repaired(donor.row(number)) {
+                    suspect.insert((donor.at, number));
                 }
             }
-            for (number, new) in rows {
-                state.change_row(version.row(number), Arc::default, |row| *row = new);
-            }
-            state.scattered.insert(version.at, true);
         }
+        for (key, changes) in &delta.rows {
+            let change = |row: &mut Row| {
+                row.copy_from(changes, changes.held(), |block| released.push(block));
+            };
+            state.change_row(*key, || self.take_clean_row(&loaded, *key), change);
+            if suspect.contains(&(key.version.at, key.row)) {
+                state.find(*key);
+            }
+            if state.dirty_rows[key].extents().len() > self.process.tuning.defrag_seeks_min {
+                state.scattered.insert(key.version.at, true);
+            }
+        }
+        released.into_iter().for_each(|block| state.release(block..block + 1));
+        state.note_installed(columns, delta.pos);
         state.want_checkpoint();
         self.recount(&mut state);
         Ok(())
     }
 
     /// Takes over the position and the layers of the Raft snapshot.
-    async fn finish_install(&self, applied: &Applied, layers: LayerTable) {
+    async fn finish_install(&self, applied: &Applied, manifest: Manifest) {
         let _guard = self.write_lock.lock().await;
         let mut state = self.state();
-        state.layers.replace(layers);
-        state.applied = applied.clone();
-        state.recovery.installing = false;
+        state.layers.replace(manifest.layers);
+        state.recovery.terms = manifest.terms;
+        state.applied.membership = applied.membership.clone();
+        if let Some(pos) = applied.pos {
+            state.note_applied(pos);
+        }
     }
 }

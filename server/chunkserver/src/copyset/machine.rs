@@ -9,6 +9,7 @@
 //!
 //! A command's reply is the status (u16, little-endian), then the head ([`LayerRefusal::reply`]).
 
+use super::fetch::Manifest;
 use super::install::InstallError;
 use crate::store::copyset_store::WriteGuard;
 use crate::store::error::{ChunkStoreError, Result};
@@ -17,7 +18,7 @@ use crate::store::wal_bypass::CopysetBypass;
 use crate::store::{CopysetStore, LayerRefusal, ReplicaFault};
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
-use ogee_common::id::CopysetId;
+use ogee_common::id::{ChunkIndex, CopysetId};
 use ogee_proto::data::{Command, MergeHeader, Status, WriteHeader, ZeroHeader};
 use ogee_raft::api::{
     Applied, ApplyEntry, EntryKind, LogPos, RaftSnapshot, RoomCheck, SnapshotSource, StateMachine,
@@ -25,6 +26,28 @@ use ogee_raft::api::{
 };
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
+
+/// The reply to a command that was not refused.
+const ADMITTED: &[u8] = &Status::Ok.code().to_le_bytes();
+
+/// The one column whose data a command changes. A deletion of layers can safely be repeated.
+const fn column_of(command: &Command) -> Option<ChunkIndex> {
+    match command {
+        Command::Write(WriteHeader { at, .. }, _) | Command::Zero(ZeroHeader { at, .. }) => {
+            Some(at.chunk)
+        }
+        Command::CopyUp(header, _) => Some(header.chunk),
+        Command::Flatten(header) => Some(header.chunk),
+        Command::Merge(header) => Some(header.chunk),
+        Command::Reclaim(header) => Some(header.chunk),
+        Command::MarkLost(header) => Some(header.chunk),
+        Command::DropLayers(_)
+        | Command::MarkFilled(_)
+        | Command::OpenLayer(_)
+        | Command::Seal(_)
+        | Command::Fence(..) => None,
+    }
+}
 
 /// The state machine of one copyset replica.
 #[derive(Debug)]
@@ -55,7 +78,7 @@ impl CopysetMachine {
                     self.store.wait_for_blocks(request).await?;
                 }
                 // Under the lock, so that a checkpoint gets the effects with their position.
-                reply => return reply.inspect(|_| self.store.state().applied.pos = Some(pos)),
+                reply => return reply.inspect(|_| self.store.state().note_applied(pos)),
             }
         }
     }
@@ -75,6 +98,12 @@ impl CopysetMachine {
         if matches!(command, Command::Write(..) | Command::Zero(_)) {
             store.process().guests.served();
         }
+        // An install may have brought the entry's effects already.
+        if column_of(command)
+            .is_some_and(|chunk| store.state().recovery.ahead.of(chunk) >= Some(pos))
+        {
+            return Ok(ADMITTED.into());
+        }
         match command {
             Command::Write(header, data) => match shadow {
                 Some(shadow) => store.apply_shadow(guard, shadow).await?,
@@ -93,7 +122,7 @@ impl CopysetMachine {
             | Command::Fence(..)
             | Command::MarkFilled(_) => {}
         }
-        Ok(Bytes::from_static(&const { Status::Ok.code().to_le_bytes() }))
+        Ok(ADMITTED.into())
     }
 
     /// Checks a command against the layer table and updates the table. A write is refused if its
@@ -134,13 +163,19 @@ impl CopysetMachine {
     }
 
     async fn apply_entry(&self, entry: ApplyEntry) -> Result<Bytes> {
+        // The log must pass through the newest installed position. Otherwise it is another history.
+        if self.ahead().is_some_and(|installed| entry.pos > installed) {
+            return Err(self.store.diverged());
+        }
         let reply = match entry.kind {
             EntryKind::Blank => {
-                self.store.state().applied.pos = Some(entry.pos);
+                self.store.state().note_applied(entry.pos);
                 Bytes::new()
             }
             EntryKind::Membership(membership) => {
-                self.store.state().applied = Applied { pos: Some(entry.pos), membership };
+                let mut state = self.store.state();
+                state.applied.membership = membership;
+                state.note_applied(entry.pos);
                 Bytes::new()
             }
             EntryKind::Command(command) => {
@@ -190,6 +225,17 @@ impl CopysetMachine {
 }
 
 impl StateMachine for CopysetMachine {
+    const INSTALLS_CHANGES_ONLY: bool = true;
+
+    fn ahead(&self) -> Option<LogPos> {
+        self.store.state().recovery.ahead.highest()
+    }
+
+    fn term_ends(&self, snapshot: &RaftSnapshot) -> Vec<LogPos> {
+        // The install reports a bad manifest.
+        Manifest::decode(&snapshot.manifest).map_or(vec![], |found| found.terms.as_slice().to_vec())
+    }
+
     fn room_check(&self) -> Option<Arc<dyn RoomCheck>> {
         Some(self.store.clone())
     }
@@ -252,13 +298,9 @@ impl StateMachine for CopysetMachine {
         self.check(verb)?;
         self.store.set_installing(true).await;
         let result = super::install::install(&self.store, &snapshot, source).await;
-        {
-            let mut state = self.store.state();
-            state.last_damage_index = state.applied_index().max(state.recovery.install_high);
-        }
         self.store.set_installing(false).await;
         let Err(e) = result else { return self.checkpoint().await.map(drop) };
-        // If the source failed, the install mark stays set, and the leader retries.
+        // If the source failed, the leader retries.
         if e.is_fatal() {
             self.failed = true;
             if let InstallError::Store(error) = &e {

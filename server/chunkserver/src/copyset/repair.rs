@@ -1,12 +1,11 @@
 //! Repairs pages that fail their checksum or have none, using other replicas.
 //!
-//! The replica asks all peers for the *row* (256 pages of one version) that holds the page. If it
-//! knows the page's checksum, a copy that matches it will do, unless the peer lags. The checksum
+//! The replica asks all peers for the bad pages of a *row* (256 pages of one version). A copy
+//! counts if it has the same birth ([`crate::store::row`]), however far the peer lags. The checksum
 //! alone cannot tell an old copy: all pages that end in their own CRC32C have the same one.
 //!
-//! A damaged page has no checksum. For it only a peer counts that is *in step*: each side has
-//! applied the other's last change to the row. Rows are a function of the log, so the pages must
-//! then be equal.
+//! A peer is *in step* if each side has applied the other's last change to the row. If such a peer
+//! has no good copy, it will never get one from the log.
 //!
 //! A read waits while a peer that could help is missing or out of step. It fails with `Corrupt`
 //! only when all peers have answered. Under constant writes a leader is always ahead of its peers,
@@ -23,15 +22,16 @@
 //! The daemon calls this row by row, on leaders and followers, and chooses the pace and order.
 //! A scrub evicts a row from the page cache before it reads it, so that it checks the disk.
 
-use super::fetch::{FetchRequest, FetchedRow, RowsAnswer};
+use super::fetch::{FetchRequest, RowAnswer};
 use super::serving::{ReadAnswer, ReadError};
 use crate::limits::{READ_REPAIR_PAUSE, READ_REPAIR_ROUNDS};
 use crate::store::CopysetStore;
 use crate::store::error::{ChunkStoreErrorKind, Result};
 use crate::store::key::{RowKey, VersionKey, first_page, pages_of_row, row_of};
-use crate::store::lookup::{ChunkView, PageSource};
-use crate::store::page_io::{PagesRead, block_runs, blocks_of};
+use crate::store::lookup::ChunkView;
+use crate::store::page_io::{block_runs, blocks_of};
 use crate::store::pages::PageSet;
+use crate::store::row::{PageState, Row, UNSETTLED};
 use crate::store::write::{NewPage, rows_touched};
 use futures_util::StreamExt as _;
 use futures_util::stream::FuturesUnordered;
@@ -57,6 +57,11 @@ const CATCH_UP_PAUSE: Duration = Duration::from_millis(1);
 /// The longest time that one attempt of a read holds back writes to a row.
 const QUIESCE_MAX: Duration = Duration::from_secs(1);
 
+/// The longest pause between background attempts at a row that waits for a peer or for room.
+const RETRY_PAUSE_MAX: Duration = Duration::from_secs(8);
+/// The same for a row that no peer can help with. Each attempt reads bad sectors on every disk.
+const LOST_PAUSE_MAX: Duration = Duration::from_secs(300);
+
 /// How the repair of a page ended.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum RepairOutcome {
@@ -70,43 +75,47 @@ pub enum RepairOutcome {
     Lost,
 }
 
-/// A peer's row, and its applied index from before it read the row.
-struct PeerRow {
-    row: FetchedRow,
-    applied: u64,
-}
-
 /// What one repair has heard from a peer.
 #[derive(Default)]
 struct Peer {
     requests: usize,
+    /// The pages that it was asked for.
+    asked: PageSet,
     /// `None` if the last request failed.
-    answer: Option<PeerRow>,
+    answer: Option<RowAnswer>,
 }
 
 /// Our row during a repair, and where it stands in the log.
 struct OwnRow {
-    read: PagesRead,
-    last_index: u64,
-    /// `last_index` when the repair began. A page that was written since then is not bad.
-    began_at: u64,
+    bad: PageSet,
+    row: Arc<Row>,
     applied: u64,
 }
 
 impl OwnRow {
-    fn is_in_step(&self, peer: &PeerRow) -> bool {
-        peer.applied >= self.last_index && self.applied >= peer.row.meta.last_index
+    /// Whether the peer has said all that it will ever know of our bad pages.
+    fn is_in_step(&self, peer: &RowAnswer) -> bool {
+        let is_level = peer.applied >= self.row.last_index && self.applied >= peer.last_index();
+        self.bad.iter().all(|page| match (self.row.birth(page), peer.row.birth(page)) {
+            _ if self.row.unsettled().contains(page) => peer.row.unsettled().contains(page),
+            // It has kept the right block, and will learn that from us.
+            (Some(ours), Some(theirs)) if theirs == ours | UNSETTLED => false,
+            (ours, theirs) => ours == theirs || is_level,
+        })
     }
 
-    /// The right content of a bad page of the row, if the rules in the module docs prove one.
-    fn proven<'a>(&self, page: u32, peers: &'a [Peer]) -> Option<&'a [u8]> {
-        peers.iter().filter_map(|peer| peer.answer.as_ref()).find_map(|peer| {
-            peer.row.page(page).filter(|bytes| match self.read.sources[page as usize] {
-                PageSource::Data { crc, .. } => {
-                    peer.applied >= self.began_at && crc32c(bytes) == crc
-                }
-                _ => self.is_in_step(peer),
-            })
+    /// The right content of a bad page of the row, if a peer has sent it.
+    fn proven<'a>(&self, page: u32, peers: &'a [Peer]) -> Option<NewPage<'a>> {
+        let birth = self.row.birth(page).filter(|birth| *birth < UNSETTLED)?;
+        let answers = peers.iter().filter_map(|peer| peer.answer.as_ref());
+        let mut equal = answers.filter(|peer| peer.row.birth(page) == Some(birth));
+        equal.find_map(|peer| match (self.row.page(page), peer.row.page(page)) {
+            (PageState::Data { crc, .. }, _) => {
+                peer.page(page).filter(|bytes| crc32c(bytes) == crc).map(NewPage::of)
+            }
+            // We could not tell that a part of zeros was zeroed.
+            (_, PageState::Zero) => Some(NewPage::Zero),
+            _ => peer.page(page).map(NewPage::of),
         })
     }
 
@@ -115,7 +124,7 @@ impl OwnRow {
         let ready = || peers.iter().filter_map(|p| p.answer.as_ref());
         if !ready().all(|peer| self.is_in_step(peer)) {
             RepairOutcome::OutOfStep
-        } else if ready().count() < peers.len() {
+        } else if peers.iter().any(|p| p.answer.is_none() || !self.bad.minus(p.asked).is_empty()) {
             RepairOutcome::Postponed
         } else {
             RepairOutcome::Lost
@@ -196,25 +205,30 @@ impl CopysetStore {
         page: u32,
         others: &[impl SnapshotSource],
     ) -> Result<RepairOutcome> {
-        let began_at = self.last_index(version, row_of(page).0).await?.unwrap_or(0);
+        let key = version.row(row_of(page).0);
+        if !self.unsettled_pages(key).await?.is_empty() {
+            // The disk may have failed only for a moment, so read the row again.
+            self.process.rows.lock().remove(&(self.id, key));
+        }
+        let asked = self.recheck(key).await?;
         let ask = |nth: usize, is_repeat: bool| async move {
             if is_repeat {
                 tokio::time::sleep(READ_REPAIR_PAUSE).await;
             }
-            (nth, self.ask(&others[nth], version, row_of(page).0).await)
+            (nth, self.ask(&others[nth], key, asked).await)
         };
         let mut requests: FuturesUnordered<_> =
             (0..others.len()).map(|nth| ask(nth, false)).collect();
         let mut peers: Vec<Peer> = others.iter().map(|_| Peer::default()).collect();
-        let mut outcome = self.repair_from_peers(version, page, began_at, &peers).await?;
+        let mut outcome = self.repair_from_peers(version, page, &peers).await?;
         while !matches!(outcome, RepairOutcome::Good | RepairOutcome::Lost)
             && let Some((nth, answer)) = requests.next().await
         {
             if let Some(theirs) = &answer {
-                self.wait_for_index(theirs.row.meta.last_index).await;
+                self.wait_for_index(theirs.last_index()).await;
             }
-            peers[nth] = Peer { requests: peers[nth].requests + 1, answer };
-            outcome = self.repair_from_peers(version, page, began_at, &peers).await?;
+            peers[nth] = Peer { requests: peers[nth].requests + 1, asked, answer };
+            outcome = self.repair_from_peers(version, page, &peers).await?;
             let is_exhausted = |peer: &Peer| peer.requests >= READ_REPAIR_ROUNDS;
             let is_missing = |peer: &Peer| peer.requests > 0 && peer.answer.is_none();
             if peers.iter().any(is_exhausted)
@@ -224,8 +238,7 @@ impl CopysetStore {
             }
             requests.push(ask(nth, true));
         }
-        let (row, page) = row_of(page);
-        self.settle_page(version.row(row), page, outcome, others).await
+        Ok(outcome)
     }
 
     /// Waits briefly until this replica has applied an entry. Under constant writes, a follower's
@@ -240,33 +253,21 @@ impl CopysetStore {
     }
 
     /// Fetches a peer's row. Without it a repair is postponed, and its caller reports that.
-    async fn ask(
+    pub(super) async fn ask(
         &self,
         other: &impl SnapshotSource,
-        version: VersionKey,
-        row: u8,
-    ) -> Option<PeerRow> {
+        key: RowKey,
+        pages: PageSet,
+    ) -> Option<RowAnswer> {
         let fetch = async {
-            let answer = other.fetch(FetchRequest::Row { version, row }.encode()).await?;
-            Ok::<_, Box<dyn Error + Send + Sync>>(RowsAnswer::decode(&answer)?)
+            let answer = other.fetch(FetchRequest::Row { key, pages }.encode()).await?;
+            Ok::<_, Box<dyn Error + Send + Sync>>(RowAnswer::decode(&answer)?)
         };
-        match fetch.await {
-            Ok(mut answer) => {
-                let row = answer.rows.pop().filter(|theirs| theirs.row == row)?;
-                Some(PeerRow { row, applied: answer.applied })
-            }
-            Err(error) => {
-                let error = &*error as &dyn Error;
-                tracing::debug!(
-                    copyset = self.id.0,
-                    ?version,
-                    row,
-                    error,
-                    "cannot fetch pages for a repair"
-                );
-                None
-            }
-        }
+        let answer = fetch.await.inspect_err(|error| {
+            let error = &**error as &dyn Error;
+            tracing::debug!(copyset = self.id.0, ?key, error, "cannot fetch pages for a repair");
+        });
+        answer.ok()
     }
 
     /// Rewrites all bad pages in the row of `page` whose content the peers prove. Returns the
@@ -275,15 +276,16 @@ impl CopysetStore {
         self: &Arc<Self>,
         version: VersionKey,
         page: u32,
-        began_at: u64,
         peers: &[Peer],
     ) -> Result<RepairOutcome> {
         let guard = self.write_lock.lock().await;
         let row = row_of(page).0;
         let first = first_page(row);
         let loaded = self.rows_to_change(version, pages_of_row(row)).await?;
-        let Some(last_index) = self.loaded_row(&loaded, version.row(row)).map(|r| r.last_index)
-        else {
+        for answer in peers.iter().filter_map(|peer| peer.answer.as_ref()) {
+            self.settle(&guard, version.row(row), &loaded, answer);
+        }
+        let Some(known) = self.loaded_row(&loaded, version.row(row)) else {
             return Ok(RepairOutcome::Good);
         };
         let read =
@@ -293,29 +295,20 @@ impl CopysetStore {
             if !state.may_rewrite() {
                 return Ok(RepairOutcome::Postponed);
             }
-            OwnRow { read, last_index, began_at, applied: state.applied_index() }
+            OwnRow { bad: read.bad_in_row(), row: known, applied: state.applied_index() }
         };
-        let mut outcome = RepairOutcome::Good;
         let mut pages = vec![];
-        let mut all_bad = PageSet::EMPTY;
-        let mut lost = PageSet::EMPTY;
-        for (bad, _) in own.read.bad_pages(first) {
-            all_bad.insert(bad - first);
-            let Some(bytes) = own.proven(bad - first, peers) else {
-                // A page of a lost row may never have had data.
-                let mut answers = peers.iter().filter_map(|peer| peer.answer.as_ref());
-                let had_data = answers.all(|peer| peer.row.meta.data().contains(bad - first));
-                if had_data && own.outcome_without_proof(peers) == RepairOutcome::Lost {
-                    lost.insert(bad - first);
-                }
-                if bad == page {
-                    outcome = own.outcome_without_proof(peers);
-                }
-                continue;
-            };
-            pages.push((bad, NewPage::of(bytes)));
+        let mut left = PageSet::EMPTY;
+        for bad in own.bad.iter() {
+            match own.proven(bad, peers) {
+                Some(content) => pages.push((first + bad, content)),
+                None => left.insert(bad),
+            }
         }
-        self.state().note_bad_pages(version.row(row), all_bad, lost);
+        let verdict = own.outcome_without_proof(peers);
+        let outcome = if left.contains(page - first) { verdict } else { RepairOutcome::Good };
+        let lost = if verdict == RepairOutcome::Lost { left } else { PageSet::EMPTY };
+        self.state().note_bad_pages(version.row(row), own.bad, lost);
         // Index 0: the row keeps the index of its last change.
         match self.store_pages(&guard, 0, version, &mut pages).await {
             Ok(()) => {}
@@ -324,7 +317,7 @@ impl CopysetStore {
             }
             Err(e) => return Err(e),
         }
-        if pages.len() == own.read.bad.len() {
+        if left.is_empty() {
             self.state().note_repaired(version.row(row));
         }
         if pages.is_empty() {
@@ -353,9 +346,16 @@ impl CopysetStore {
         let found = self.state().next_to_repair();
         let mut good = 0;
         for key in found {
-            if let Some(page) = self.recheck(key).await? {
-                self.repair(key.version, page, others).await?;
-                if self.recheck(key).await?.is_some() {
+            if let Some(page) = self.recheck(key).await?.iter().next() {
+                let outcome = self.repair(key.version, first_page(key.row) + page, others).await?;
+                if !self.recheck(key).await?.is_empty() {
+                    match outcome {
+                        RepairOutcome::Lost => self.state().put_off_repair(key, LOST_PAUSE_MAX),
+                        RepairOutcome::Postponed => {
+                            self.state().put_off_repair(key, RETRY_PAUSE_MAX);
+                        }
+                        RepairOutcome::Good | RepairOutcome::OutOfStep => {}
+                    }
                     continue;
                 }
             }
@@ -364,14 +364,13 @@ impl CopysetStore {
         Ok(good)
     }
 
-    /// The first page of a queued row that may be bad. If none is, takes the row off the queue.
-    async fn recheck(self: &Arc<Self>, key: RowKey) -> Result<Option<u32>> {
+    /// The bad pages of a row. If it has none, takes the row off the queue.
+    async fn recheck(self: &Arc<Self>, key: RowKey) -> Result<PageSet> {
         let pages = pages_of_row(key.row);
         let guard = self.write_lock.lock().await;
-        let read =
-            self.read_pages_locked(&guard, &ChunkView::Version(key.version), pages.clone()).await?;
-        let bad = read.bad_pages(pages.start).next().map(|(page, _)| page);
-        if bad.is_none() {
+        let read = self.read_pages_locked(&guard, &ChunkView::Version(key.version), pages).await?;
+        let bad = read.bad_in_row();
+        if bad.is_empty() {
             self.state().note_repaired(key);
         }
         Ok(bad)

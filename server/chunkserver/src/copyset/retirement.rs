@@ -4,7 +4,6 @@
 //! Invariant: once the member has answered for a row, it durably holds every page of it that the
 //! leaving replica could prove. Pages only move to later rows, so one pass in order misses none.
 
-use super::lost_rows::fetch_row;
 use super::repair::RepairOutcome;
 use crate::store::error::{ChunkStoreError, Result};
 use crate::store::key::{first_page, pages_of_row};
@@ -124,12 +123,12 @@ impl CopysetStore {
     }
 
     /// The pages of a row that fail their checksum or have none.
-    async fn bad_pages_of(self: &Arc<Self>, key: RowKey) -> Result<Vec<u32>> {
+    async fn bad_pages_of(self: &Arc<Self>, key: RowKey) -> Result<PageSet> {
         self.process.serving.pass(0).await;
         let _batch = self.process.serving.work(&self.process.guests);
         self.evict(key).await?;
         let read = self.read_pages(&ChunkView::Version(key.version), pages_of_row(key.row)).await?;
-        Ok(read.bad_pages(0).map(|(page, _)| page).collect())
+        Ok(read.bad_in_row())
     }
 
     async fn take_over_row(
@@ -142,21 +141,14 @@ impl CopysetStore {
             return Ok(());
         }
         self.state().find(key);
-        let (theirs, _) = fetch_row(leaving, key).await.ok_or(ChunkStoreError::Busy)?;
-        if theirs.held().is_empty() {
-            return Ok(());
+        let theirs = self.ask(leaving, key, bad).await.ok_or(ChunkStoreError::Busy)?.row;
+        let unsettled = self.unsettled_pages(key).await?.minus(theirs.unsettled());
+        // One repair takes all that the peer can prove of the row.
+        let Some(page) = theirs.mapped().union(unsettled).iter().next() else { return Ok(()) };
+        let peers = std::slice::from_ref(leaving);
+        match self.repair(key.version, first_page(key.row) + page, peers).await? {
+            RepairOutcome::Postponed => Err(ChunkStoreError::Busy),
+            _ => Ok(()),
         }
-        // One repair fetches all that the peer can prove of the row, and another settles the rest.
-        for offered in [theirs.mapped(), PageSet::ALL.minus(theirs.data())] {
-            let Some(page) = bad.iter().copied().find(|page| offered.contains(*page)) else {
-                continue;
-            };
-            let peers = std::slice::from_ref(leaving);
-            let outcome = self.repair(key.version, first_page(key.row) + page, peers).await?;
-            if outcome == RepairOutcome::Postponed {
-                return Err(ChunkStoreError::Busy);
-            }
-        }
-        Ok(())
     }
 }

@@ -40,33 +40,30 @@
 //!
 //! # Fetches
 //!
-//! The sending side of a Raft snapshot install.
-//!
-//! It runs while entries are applied. Invariants: a page that fails its checksum is flagged as
-//! damaged. A reply carries the applied index from *after* it was gathered.
+//! The sending side of installs, repairs and comparisons. It runs while entries are applied.
+//! Invariant: a page that fails its checksum is never sent.
 
-use super::fetch::{
-    Column, FetchRequest, FetchedRow, ListAnswer, RowsAnswer, encode_manifest, list_order,
-};
+use super::fetch::{DeltaPart, FetchRequest, Manifest, PagesAnswer, RowAnswer, encode_weight};
 use crate::store::copyset_store::RowReader;
+use crate::store::delta::PageId;
 use crate::store::error::{ChunkStoreError, ChunkStoreErrorKind, Result};
-use crate::store::key::{ChunkKey, RowKey, VersionKey, first_page, pages_of_row};
+use crate::store::key::{ChunkKey, RowKey, VersionKey, row_of, runs_of};
 use crate::store::lookup::ChunkView;
 use crate::store::page_io::PagesRead;
 use crate::store::pages::PageSet;
-use crate::store::row::{PageState, Row};
+use crate::store::row::PageState;
 use crate::store::{CopysetStore, LayerRefusal, PageSource};
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use ogee_common::checksum::{PAGE, ZERO_PAGE_CRC, crc32c};
 use ogee_common::geometry::page_fragments;
-use ogee_common::id::{AttachEpoch, ChunkIndex, LayerId, VolumeSeq};
-use ogee_common::limits::{FETCH_BYTES_MAX, PAGE_BYTES, PAGES_PER_ROW, ROWS_PER_CHUNK};
+use ogee_common::id::{AttachEpoch, LayerId, VolumeSeq};
+use ogee_common::limits::{PAGE_BYTES, ROWS_PER_CHUNK};
 use ogee_proto::data::{
     Ancestor, ChunkPages, LayerHeader, PageMapHeader, PageMapReply, ReadHeader, Status,
 };
 use ogee_raft::api::{FetchHandler, RaftSnapshot, StateMachineError};
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
@@ -309,7 +306,7 @@ struct RowMap {
     data: PageSet,
     zero: PageSet,
     changed: PageSet,
-    /// The rows whose damaged pages count as data.
+    /// The rows whose unsettled pages count as data.
     damaged: Vec<RowKey>,
 }
 
@@ -331,7 +328,7 @@ impl RowMap {
             let Some(known) = rows.get(version.row(row)) else { continue };
             map.data = map.data.union(known.data().intersection(wanted));
             map.zero = map.zero.union(known.zero().intersection(wanted));
-            if !known.damaged().intersection(wanted).is_empty() {
+            if !known.unsettled().intersection(wanted).is_empty() {
                 map.damaged.push(version.row(row));
             }
             wanted = wanted.minus(known.held());
@@ -344,7 +341,7 @@ impl RowMap {
 }
 
 impl CopysetStore {
-    /// Like [`CopysetStore::page_map`], but damaged pages count as data. Adds their rows to
+    /// Like [`CopysetStore::page_map`], but unsettled pages count as data. Adds their rows to
     /// `damaged`.
     pub(super) async fn local_page_map(
         self: &Arc<Self>,
@@ -399,9 +396,6 @@ impl CopysetStore {
     }
 }
 
-/// Bytes that one row may add to an answer.
-const ROW_ANSWER_BYTES_MAX: usize = PAGES_PER_ROW as usize * (PAGE + 4) + 128;
-
 /// Serves other replicas' fetch requests from a copyset's store.
 #[derive(Debug)]
 pub struct CopysetFetch {
@@ -428,7 +422,7 @@ impl CopysetStore {
     /// The state as of the last checkpoint, as a Raft snapshot.
     pub(crate) fn raft_snapshot(&self) -> RaftSnapshot {
         let state = self.state();
-        let manifest = encode_manifest(&state.layers);
+        let manifest = Manifest::encode(&state.layers, &state.recovery.terms);
         RaftSnapshot { applied: state.checkpointed.clone(), manifest }
     }
 
@@ -439,129 +433,86 @@ impl CopysetStore {
     /// replica is not ready; otherwise the disk failed.
     pub async fn serve_fetch(self: &Arc<Self>, request: &[u8]) -> Result<Bytes> {
         let request = FetchRequest::decode(request)?;
-        if !self.servable() {
+        if !self.state().loaded {
             return Err(ChunkStoreError::Busy);
         }
-        match request {
-            FetchRequest::List { from, to } => Ok(self.list(from, to).encode()),
-            FetchRequest::Rows { version, from_index, from_row } => {
+        let copied = match request {
+            FetchRequest::Row { key, pages } => {
+                return Ok(self.row_now(key, pages).await?.encode());
+            }
+            FetchRequest::Digests { .. } if !self.servable() => return Err(ChunkStoreError::Busy),
+            FetchRequest::Digests { after, to } => {
+                return Ok(self.digests(after, to).await?.encode());
+            }
+            FetchRequest::Weight(request) => encode_weight(self.delta_weight(&request)),
+            FetchRequest::Delta(request) => self.delta_part(self.open_transfer(request), 0).await?,
+            FetchRequest::DeltaPart { transfer, offset } => {
+                self.delta_part(transfer, offset).await?
+            }
+            FetchRequest::Pages { transfer, is_paced, pages } => {
                 let process = self.process();
-                process.serving.pass(0).await;
-                let _batch = process.serving.work(&process.guests);
-                let rows = self.rows_since(version, from_row, from_index).await?.encode();
-                process.counters.copied_out_bytes.fetch_add(rows.len() as u64, Ordering::Relaxed);
-                Ok(rows)
-            }
-            FetchRequest::Row { version, row } => Ok(self.row_now(version, row).await?.encode()),
-            FetchRequest::Digests { after, to } => Ok(self.digests(after, to).await?.encode()),
-        }
-    }
-
-    fn list(&self, from: VersionKey, to: ChunkIndex) -> ListAnswer {
-        let state = self.state();
-        let all = state.all_versions().map(|(key, version)| (key, version.record.last_index));
-        let is_wanted =
-            |key: &VersionKey| key.at.chunk <= to && list_order(key) >= list_order(&from);
-        let mut listed: Vec<_> = all.filter(|(key, _)| is_wanted(key)).collect();
-        listed.sort_by_key(|(key, _)| list_order(key));
-        // An install needs a layer's versions of a chunk as of one instant: never split them.
-        let mut most = 0;
-        for layer in listed.chunk_by(|a, b| a.0.at == b.0.at) {
-            if most > 0 && most + layer.len() > self.process.tuning.listed_versions {
-                break;
-            }
-            most += layer.len();
-        }
-        let next = listed.get(most).map(|(key, _)| *key);
-        let mut columns: BTreeMap<ChunkIndex, Column> = BTreeMap::new();
-        for (key, last_index) in listed.into_iter().take(most) {
-            columns.entry(key.at.chunk).or_default().versions.push((key, last_index));
-        }
-        let install_high = state.recovery.install_high;
-        ListAnswer { applied: state.applied_index(), install_high, next, columns }
-    }
-
-    async fn rows_since(
-        self: &Arc<Self>,
-        version: VersionKey,
-        from_row: u8,
-        from_index: u64,
-    ) -> Result<RowsAnswer> {
-        let last = u8::try_from(ROWS_PER_CHUNK).expect("a chunk has few rows");
-        let mut answer = RowsAnswer { next_row: last, ..RowsAnswer::default() };
-        let mut bytes = 0;
-        for row in from_row..last {
-            if bytes + ROW_ANSWER_BYTES_MAX > FETCH_BYTES_MAX {
-                answer.next_row = row;
-                break;
-            }
-            if let Some(fetched) = self.fetched_row(version, row, from_index).await? {
-                bytes += ROW_ANSWER_BYTES_MAX.min(fetched.data.len() + 2048);
-                answer.rows.push(fetched);
-            }
-        }
-        let state = self.state();
-        answer.gone = state.version(version).is_none();
-        answer.applied = state.applied_index();
-        Ok(answer)
-    }
-
-    /// One row, for a repair. It holds the effects of all entries up to `applied` and of none above
-    /// its `last_index`.
-    async fn row_now(self: &Arc<Self>, version: VersionKey, row: u8) -> Result<RowsAnswer> {
-        if u32::from(row) >= ROWS_PER_CHUNK {
-            return Err(ChunkStoreError::Fetch { what: "request for a row" });
-        }
-        let applied = self.state().applied_index();
-        let rows = Vec::from_iter(self.fetched_row(version, row, 0).await?);
-        let gone = self.state().version(version).is_none();
-        Ok(RowsAnswer { applied, gone, next_row: row + 1, rows })
-    }
-
-    /// Reads a row atomically, with verified pages; `None` if missing or older than `from_index`.
-    async fn fetched_row(
-        self: &Arc<Self>,
-        version: VersionKey,
-        row: u8,
-        from_index: u64,
-    ) -> Result<Option<FetchedRow>> {
-        let pages = pages_of_row(row);
-        let Some(before) = self.last_index(version, row).await? else { return Ok(None) };
-        if before < from_index {
-            return Ok(None);
-        }
-        let read = self.read_pages(&ChunkView::Version(version), pages).await?;
-        let mut meta = Row::default();
-        // The row may have changed during the read. An index that is too high is harmless.
-        meta.changed_by(before.max(self.last_index(version, row).await?.unwrap_or(0)));
-        let mut data = Vec::with_capacity(read.bytes.len());
-        for (page, (i, source)) in (0..).zip(read.sources.iter().enumerate()) {
-            let state = match *source {
-                PageSource::Absent => continue,
-                PageSource::Zero => PageState::Zero,
-                PageSource::Data { crc, .. } if !read.bad.contains(&i) => {
-                    let block = (data.len() / PAGE) as u64;
-                    data.extend_from_slice(read.page(i));
-                    PageState::Data { crc, block }
+                if is_paced {
+                    process.serving.pass(0).await;
                 }
-                PageSource::Data { .. } | PageSource::Damaged { .. } => {
-                    self.report_damage(source, version.at.chunk.0, first_page(row) + page);
-                    PageState::Damaged
-                }
-            };
-            meta.set(page, state);
-        }
-        Ok(Some(FetchedRow { row, meta, data: data.into() }))
+                let _batch = is_paced.then(|| process.serving.work(&process.guests));
+                self.transferred_pages(transfer, &pages).await?.encode()
+            }
+            FetchRequest::Close { transfer } => {
+                self.close_transfer(transfer);
+                Bytes::new()
+            }
+        };
+        self.process.counters.copied_out_bytes.fetch_add(copied.len() as u64, Ordering::Relaxed);
+        Ok(copied)
     }
 
-    pub(super) async fn last_index(
-        self: &Arc<Self>,
-        version: VersionKey,
-        row: u8,
-    ) -> Result<Option<u64>> {
-        let first = first_page(row);
-        let loaded = self.rows_to_change(version, first..first + 1).await?;
-        Ok(self.loaded_row(&loaded, version.row(row)).map(|row| row.last_index))
+    async fn delta_part(self: &Arc<Self>, transfer: u64, offset: u64) -> Result<Bytes> {
+        let mut part = DeltaPart { transfer, is_last: false, bytes: Bytes::new() };
+        if let Some(all) = self.encoded_delta(transfer).await? {
+            let start = usize::try_from(offset).unwrap_or(usize::MAX).min(all.len());
+            let end = all.len().min(start + self.process.tuning.fetch_pages * PAGE);
+            part.is_last = end == all.len();
+            part.bytes = all.slice(start..end);
+        }
+        Ok(part.encode())
+    }
+
+    async fn transferred_pages(&self, transfer: u64, pages: &[PageId]) -> Result<PagesAnswer> {
+        let PagesRead { sources, bytes, bad } = self.read_transferred(transfer, pages).await?;
+        let bytes = bytes.freeze();
+        let page = |(i, source)| match source {
+            PageSource::Data { crc, .. } if !bad.contains(&i) => {
+                Some((crc, bytes.slice(i * PAGE..(i + 1) * PAGE)))
+            }
+            _ => None,
+        };
+        Ok(PagesAnswer { pages: sources.into_iter().enumerate().map(page).collect() })
+    }
+
+    /// A row as it is between two entries, with those of the `wanted` pages that are good.
+    async fn row_now(self: &Arc<Self>, key: RowKey, wanted: PageSet) -> Result<RowAnswer> {
+        let chunk = key.version.at.chunk;
+        let guard = self.write_lock.lock().await;
+        let applied = self.state().position_of(chunk).map_or(0, |pos| pos.index);
+        let mut row =
+            self.with_loaded_rows(|rows| rows.get(key)).await?.unwrap_or_default().outline();
+        let seqs = self.state().seqs_up_to(key.version);
+        let mut data = vec![];
+        for run in runs_of(key.row, wanted.intersection(row.data()).minus(row.unsettled())) {
+            let view = ChunkView::Version(key.version);
+            let read = self.read_pages_locked(&guard, &view, run.clone()).await?;
+            for (i, page) in run.enumerate() {
+                match read.sources[i] {
+                    PageSource::Data { crc, .. } if !read.bad.contains(&i) => {
+                        let block = (data.len() / PAGE) as u64;
+                        row.set(row_of(page).1, PageState::Data { crc, block });
+                        data.extend_from_slice(read.page(i));
+                    }
+                    source => self.report_damage(&source, chunk.0, page),
+                }
+            }
+        }
+        Ok(RowAnswer { applied, seqs, row, data: data.into() })
     }
 }
 

@@ -68,7 +68,7 @@ impl CopysetStore {
     }
 
     /// Tries each source of blocks once, the cheapest first.
-    async fn make_room(&self, request: BlockRequest) -> Result<()> {
+    pub(crate) async fn make_room(&self, request: BlockRequest) -> Result<()> {
         let process = &self.process;
         process.on_pool(|pool| pool.top_up().and(pool.write_back())).await?;
         let mut holders = process.open_copysets();
@@ -82,6 +82,10 @@ impl CopysetStore {
             let _ = store.checkpoint().await;
         }
         process.on_pool(move |pool| pool.grow_for(request)).await?;
+        for store in process.open_copysets().iter().take_while(|_| !process.pool.can_grant(request))
+        {
+            store.free_withheld_blocks();
+        }
         process.pool.can_grant(request).then_some(()).ok_or(ChunkStoreError::NoBlocks(request))
     }
 

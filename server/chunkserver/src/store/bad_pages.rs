@@ -199,7 +199,7 @@ pub async fn report(stores: &[Arc<CopysetStore>]) -> Vec<mds::BadRow> {
             let cover = |version: &VersionKey| {
                 let newer = loaded.get(version.row(key.row))?;
                 // A partial write over a bad page leaves a damaged one.
-                let pages = newer.held().minus(newer.damaged()).intersection(row.bad);
+                let pages = newer.settled().minus(newer.damaged()).intersection(row.bad);
                 (!pages.is_empty()).then(|| mds::PageCover {
                     layer: version.at.layer.0,
                     seq: version.seq.0,

@@ -6,6 +6,7 @@
 
 use super::error::{ChunkStoreError, Result};
 use super::extent::{BLOCK_BYTES, SLAB_BLOCKS, SLAB_BYTES};
+use ogee_common::checksum::PAGE;
 use ogee_common::limits::HUGE_PAGE_BYTES;
 use ogee_disk::{DataDir, DataFile};
 use parking_lot::{Mutex, RwLock};
@@ -89,6 +90,13 @@ impl BlockFiles {
     /// The open file of a block, and the block's byte offset in it.
     pub(crate) fn locate(&self, block: u64) -> Result<(Arc<DataFile>, u64)> {
         Ok((Arc::clone(&self.file_of(block)?.data), offset_of(block)))
+    }
+
+    /// Reads one block past the page cache; `None` if that fails.
+    pub(crate) fn read_direct(&self, block: u64) -> Option<Vec<u8>> {
+        let (file, offset) = self.locate(block).ok()?;
+        let mut page = vec![0; PAGE];
+        file.read_direct(&mut page, offset).is_ok().then_some(page)
     }
 
     /// Fails unless a file reaches to the end of this slab.

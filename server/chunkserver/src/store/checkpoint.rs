@@ -135,6 +135,7 @@ impl CopysetStore {
         self.clean(&guard, work);
         let unused = self.reservations.lock().end(work.applied.pos.map_or(0, |pos| pos.index));
         drop(guard);
+        let released = self.transfers.lock().withhold(released);
         if !sim::injected(InjectedBug::EarlyBlockReuse) {
             process.pool.free(&released).await;
         }
@@ -220,10 +221,6 @@ impl CopysetStore {
 impl CheckpointWork {
     /// Collects everything dirty. Sets that could not be told apart from later changes are drained.
     fn take(state: &mut CopysetState, shadowed: Vec<Extent>) -> Self {
-        // An install is over once the log has overtaken it.
-        if !state.installing && state.applied_index() >= state.recovery.install_high {
-            state.recovery = RecoveryRecord::default();
-        }
         let versions = std::mem::take(&mut state.dirty_versions).into_iter();
         let layers = state.layers.take_dirty().into_iter();
         let rows = state.dirty_rows.iter_mut().map(|(key, row)| {
@@ -233,7 +230,7 @@ impl CheckpointWork {
         Self {
             rows: rows.collect(),
             applied: state.applied.clone(),
-            recovery: state.recovery,
+            recovery: state.recovery.clone(),
             bad_pages: std::mem::take(&mut state.bad_pages.is_dirty)
                 .then(|| state.bad_pages.clone()),
             versions: versions.filter_map(|key| Some((key, state.record_to_store(key)?))).collect(),

@@ -35,9 +35,8 @@
 //!   make the next incremental backup take them for changed.
 //! - **A reclaim** otherwise, and always for the base version, which is never merged. The entry
 //!   lists the version and pages, so its effect depends only on the log. The pages become *zero
-//!   pages*, which the version still holds. So no merge, flatten or copy-up refills them, no
-//!   hydrator finds the layer incomplete, and replay over a state that is ahead of the log
-//!   converges.
+//!   pages*, which the version still holds. So no merge, flatten or copy-up refills them, and no
+//!   hydrator finds the layer incomplete.
 //!
 //! **INV: hidden pages stay hidden**, so an entry may arrive late, twice or from an old leader.
 //! Merged seqs are never read again, and a version loses a page only to a newer version that the
@@ -73,9 +72,7 @@
 //! the entry, like OpenLayer, first raises the ancestors' minimum seqs. A later merge also comes
 //! later in every replay, and blocks are freed only after a checkpoint covers the
 //! removal. The entry fills only pages that the base version lacks, always with the same bytes. So
-//! replay from a checkpoint converges. After a Raft snapshot install, rows may be ahead of the log.
-//! A column without the ancestor's versions then already has the base version's pages
-//! (`crate::copyset::install`), and the entry does nothing.
+//! replay from a checkpoint converges.
 //!
 //! If a source page is corrupt on *this* replica, its copy still gets the checksum that all
 //! replicas have. Their rows stay equal, and the bad copy is later detected and repaired, as the
@@ -83,14 +80,14 @@
 
 use super::copyset_store::{CopysetStore, WriteGuard};
 use super::error::Result;
-use super::key::{ChunkKey, VersionKey, first_page, pages_of_row, runs_of};
+use super::key::{ChunkKey, RowKey, VersionKey, first_page, pages_of_row, row_of, runs_of};
 use super::lookup::{ChunkView, PageSource};
 use super::page_io::PagesRead;
 use super::pages::{ChunkSet, PageSet, each, page_count};
 use super::process::SpaceState;
-use super::row::{PageState, Row};
+use super::row::{PageState, Row, UNSETTLED};
 use super::state::{CopysetState, rows_of};
-use super::write::{NewPage, still_damaged};
+use super::write::NewPage;
 use ogee_common::id::{ChunkIndex, LayerId, VolumeSeq};
 use ogee_common::limits::{PAGES_PER_CHUNK, ROWS_PER_CHUNK};
 use ogee_proto::data::{
@@ -176,21 +173,23 @@ impl CopysetStore {
         for source in sources {
             for (row, old) in self.detach_version(guard, &mut state, source, &loaded) {
                 let new = self.known_row(&state, &loaded, target.row(row)).loaded();
-                let (hidden, damaged) = new.map(|r| (r.held(), r.damaged())).unwrap_or_default();
-                for block in hidden.iter().filter_map(|page| old.page(page).block()) {
+                let sets = new.map(|new| (new.held(), new.unsettled().minus(new.mapped())));
+                let (held, unsettled) = sets.unwrap_or_default();
+                // An unsettled page may really be absent, and then the source's block is right.
+                let kept = unsettled.intersection(old.mapped());
+                let moved = old.held().minus(held).union(kept);
+                for block in held.minus(kept).iter().filter_map(|page| old.page(page).block()) {
                     state.release(block..block + 1);
                 }
-                let moved = old.held().minus(hidden).iter();
-                let mut pages: Vec<_> = moved.map(|p| (first_page(row) + p, old.page(p))).collect();
-                // See `still_damaged`.
-                let unknown = old.held().intersection(damaged).iter();
-                pages.extend(unknown.map(|p| (first_page(row) + p, PageState::Damaged)));
+                let pages: Vec<_> =
+                    moved.iter().map(|p| (first_page(row) + p, old.page(p))).collect();
                 self.set_pages(guard, &mut state, index, target, &pages, &loaded);
-                state.bad_pages.follow_merge(
-                    source.row(row),
-                    target.row(row),
-                    old.held().minus(hidden),
-                );
+                let birth =
+                    |p| Some((p, old.birth(p)? | if kept.contains(p) { UNSETTLED } else { 0 }));
+                let births: Vec<_> = moved.iter().filter_map(birth).collect();
+                inherit_births(&mut state, target.row(row), index, &births);
+                self.note_fill(&mut state, index, target.row(row), &loaded);
+                state.bad_pages.follow_merge(source.row(row), target.row(row), moved);
                 if state.note_repaired(source.row(row)) {
                     state.find(target.row(row));
                 }
@@ -198,6 +197,20 @@ impl CopysetStore {
         }
         Ok(())
     }
+}
+
+/// Gives pages of a row the births of their sources. The entry at `index` has just put them there.
+fn inherit_births(state: &mut CopysetState, key: RowKey, index: u64, births: &[(u32, u64)]) {
+    if births.is_empty() {
+        return;
+    }
+    let clean = || unreachable!("the entry has made the row dirty");
+    state.change_row(key, clean, |row| {
+        row.inherited_index = index;
+        for (page, birth) in births {
+            row.write(*page, row.page(*page), *birth);
+        }
+    });
 }
 
 /// A version that every reader sees beneath a newer one.
@@ -253,8 +266,7 @@ impl CopysetStore {
         for CoveredVersion { version, above } in covered {
             let own = self.pages_now(&[version], Row::held).await?;
             let data = self.pages_now(&[version], Row::data).await?;
-            // A damaged page may really be absent, and then it hides nothing.
-            let over = self.pages_now(&above, |row| row.held().minus(row.damaged())).await?;
+            let over = self.pages_now(&above, Row::settled).await?;
             let (next, held) = match target.take() {
                 // This version lies between two that remain.
                 Some((next, held)) if above.contains(&next) => (next, held),
@@ -439,18 +451,23 @@ impl CopysetStore {
         let target = VersionKey::new(header.layer, header.chunk, BASE_SEQ);
         let loaded = self.rows_to_change(target, pages_of_row(header.row)).await?;
         let known = self.loaded_row(&loaded, target.row(header.row));
-        let (held, damaged) = known.map(|row| (row.held(), row.damaged())).unwrap_or_default();
+        let held = known.map_or(PageSet::EMPTY, |row| row.held());
         let mut reads = vec![];
         for run in runs_of(header.row, PageSet::decode(&header.pages).minus(held)) {
             reads.push((run.clone(), self.read_pages_locked(guard, &above, run).await?));
         }
-        let unknown = PageSet::decode(&header.pages).intersection(damaged);
-        let mut pages = still_damaged(header.row, unknown);
+        let mut pages = vec![];
         for (run, read) in &reads {
             let copy = |(i, page)| Some((page, copy_of(read, i)?));
             pages.extend(run.clone().enumerate().filter_map(copy));
         }
+        let all = self.births_of(&above, pages_of_row(header.row)).await?;
+        let copied = pages.iter().map(|(page, _)| row_of(*page).1);
+        let births: Vec<_> =
+            copied.map(|page| (page, all[page as usize].unwrap_or(UNSETTLED))).collect();
         self.store_pages(guard, index, target, &mut pages).await?;
+        inherit_births(&mut self.state(), target.row(header.row), index, &births);
+        self.note_fill(&mut self.state(), index, target.row(header.row), &loaded);
         self.process.counters.flattened_pages.fetch_add(pages.len() as u64, Ordering::Relaxed);
         for (page, source) in reads.iter().flat_map(|(run, read)| read.bad_pages(run.start)) {
             self.report_damage(&source, header.chunk.0, page);

@@ -13,12 +13,14 @@ use super::key::{
 };
 use super::layers::{LayerInfo, LayerRefusal};
 use super::process::{ChunkStore, SpaceState, count};
+use super::progress::CopyProgress;
 use super::record::VersionRecord;
 use super::reservations::Reservations;
 use super::room::FollowerRoom;
 use super::row::Row;
 use super::state::{CopysetState, RowStamp, rows_of};
 use super::throttle::Throttle;
+use super::transfers::Transfers;
 use ogee_common::id::{CopysetId, LayerId, Term};
 use ogee_common::limits::COPYSETS_PER_CHUNKSERVER_MAX;
 use ogee_proto::data::{DropVersionHeader, LayerHeader};
@@ -26,7 +28,7 @@ use ogee_raft::api::{Applied, LogPos};
 use parking_lot::{Mutex, MutexGuard};
 use std::collections::HashMap;
 use std::error::Error;
-use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
@@ -59,8 +61,8 @@ pub struct CopysetStore {
     pub(super) room: Mutex<FollowerRoom>,
     /// The operator's limit, while this replica is the target of a move that is not urgent.
     pub(crate) move_throttle: Throttle,
-    /// Bytes fetched from other replicas since this one was opened.
-    pub(crate) copied_bytes: AtomicU64,
+    pub(crate) progress: Mutex<CopyProgress>,
+    pub(super) transfers: Mutex<Transfers>,
 }
 
 /// The right to change a copyset's rows. Only [`CopysetStore::new`] makes one.
@@ -133,6 +135,7 @@ impl Drop for CopysetStore {
         if !*self.checkpoint_failed.get_mut() {
             self.process.pool.buffer().abandon(std::mem::take(&mut state.taken));
         }
+        self.process.pool.allocator().free(&self.transfers.get_mut().withheld);
         let own = self.id;
         self.process.rows.lock().retain(|(copyset, _)| *copyset != own);
     }
@@ -160,7 +163,8 @@ impl CopysetStore {
             copyset_space: Mutex::new(SpaceState::Available),
             room: Mutex::default(),
             move_throttle: Throttle::new(0),
-            copied_bytes: AtomicU64::new(0),
+            progress: Mutex::default(),
+            transfers: Mutex::default(),
         })
     }
 
@@ -216,15 +220,26 @@ impl CopysetStore {
         }
     }
 
+    /// Stops all answers, because this replica's births mean other pages in its group now.
+    pub(crate) fn diverged(&self) -> ChunkStoreError {
+        self.state().loaded = false;
+        ChunkStoreError::Diverged
+    }
+
     /// The last applied position and membership.
     pub fn applied(&self) -> Applied {
         self.state().applied.clone()
     }
 
     /// Whether the replica can serve reads. The caller still needs a read barrier. False until
-    /// loaded, and after an interrupted install until the log catches up with the fetched data.
+    /// loaded, and after an install until the log catches up with the fetched data.
     pub fn servable(&self) -> bool {
         self.state().servable()
+    }
+
+    /// How far this replica's copy from another one has come, if it has had one.
+    pub fn copy_progress(&self) -> Option<ogee_proto::mds::CopyProgress> {
+        self.progress.lock().report()
     }
 
     /// Checks a read against the layer's fence and tombstone.
@@ -276,15 +291,12 @@ impl CopysetStore {
             let stored = index::unless_damaged(index::read_applied(meta, store.id))?;
             // Unless an install brought a change, its entry and all before it were applied.
             let changes = state.all_versions().map(|(_, version)| version.record.last_index);
-            let index = changes.max().filter(|_| recovery == Some(Default::default()));
+            let is_level = recovery.as_ref().is_some_and(|known| known.ahead.highest().is_none());
+            let index = changes.max().filter(|_| is_level);
             let pos = index.map(|index| LogPos { term: Term(0), index });
             state.applied = stored.unwrap_or(Applied { pos, ..Applied::default() });
             state.checkpointed = state.applied.clone();
             state.recovery = recovery.unwrap_or_default();
-            if recovery.is_none() {
-                // Any row may be ahead of the log.
-                state.recovery.install_high = u64::MAX;
-            }
             Ok(state)
         });
         let state = state.await?;
@@ -311,6 +323,8 @@ impl CopysetStore {
             state.bad_pages = BadPages::decode(&key, &record).unwrap_or_default();
             state.bad_pages.rows().into_iter().for_each(|row| state.find(row));
         }
+        let newest = state.applied.pos.max(state.recovery.ahead.highest());
+        state.removals_known_after = newest.map_or(0, |pos| pos.index);
         Ok(state)
     }
 
@@ -417,7 +431,7 @@ impl CopysetStore {
         tracing::error!(copyset = self.id.0, ?key, "a row of the metadata cannot be read");
         state.has_lost_rows = true;
         state.find(key);
-        Row::lost(state.version(key.version).expect("it has a stamp").record.last_index)
+        Row::lost(state.version(key.version).expect("it has a stamp").row_index(key.row))
     }
 
     /// `None` if the row is missing, or if it or its patch cannot be read.

@@ -76,6 +76,9 @@ pub enum ChunkStoreError {
         #[source]
         source: DecodeError,
     },
+    /// The group has gone back in time, and this replica holds data of the history that it left.
+    #[error("the replica holds writes that its group has taken back")]
+    Diverged,
     /// An earlier checkpoint failed, so nothing can be made durable any more.
     #[error("an earlier checkpoint failed")]
     CheckpointFailed,
@@ -108,7 +111,9 @@ impl ChunkStoreError {
             | Self::BlockFileLost { .. }
             | Self::Meta(_)
             | Self::CheckpointFailed => ChunkStoreErrorKind::Disk,
-            Self::Record { .. } | Self::Entry { .. } => ChunkStoreErrorKind::Corrupt,
+            Self::Record { .. } | Self::Entry { .. } | Self::Diverged => {
+                ChunkStoreErrorKind::Corrupt
+            }
             Self::UnknownEntry { .. } => ChunkStoreErrorKind::UnknownEntry,
             Self::Busy => ChunkStoreErrorKind::Busy,
             Self::Fetch { .. } => ChunkStoreErrorKind::Fetch,

@@ -93,6 +93,7 @@ pub fn resolve(
     let hits = wanted.intersection(row.held());
     for page in hits.iter() {
         out[(page - first) as usize] = match row.page(page) {
+            _ if row.unsettled().contains(page) => PageSource::Damaged { version },
             PageState::Zero => PageSource::Zero,
             PageState::Data { crc, block } => PageSource::Data { version, crc, block },
             PageState::Damaged => PageSource::Damaged { version },

@@ -19,6 +19,7 @@
 //! | `unfilled` | pages of a restore or import that a salvage finds missing |
 //! | `wal_bypass`, `reservations` | data of large writes, written before their entry is committed |
 //! | `checkpoint` | making changes durable, and freeing blocks |
+//! | `positions`, `delta`, `transfers`, `progress` | copying columns to another replica |
 //! | `backpressure` | waiting for a slow or full disk |
 //! | `bad_pages` | what could not be repaired, for status |
 //! | `space` | what the layers hold, and take on the disk |
@@ -34,6 +35,7 @@ pub(crate) mod checkpoint;
 pub mod compaction;
 pub(crate) mod copyset_store;
 mod defrag;
+pub mod delta;
 pub mod error;
 pub mod extent;
 pub mod index;
@@ -43,7 +45,9 @@ pub mod lookup;
 mod merged;
 pub(crate) mod page_io;
 pub mod pages;
+pub mod positions;
 pub mod process;
+mod progress;
 pub mod record;
 pub mod rescue;
 pub(crate) mod reservations;
@@ -52,6 +56,7 @@ pub mod row;
 mod space;
 pub(crate) mod state;
 pub(crate) mod throttle;
+mod transfers;
 mod tuning;
 mod unfilled;
 mod unread;

@@ -96,6 +96,31 @@ impl CopysetStore {
         self.with_loaded_rows(|rows| Self::plan(rows, view, pages.clone())).await
     }
 
+    /// The birth of each page as a view sees it now; `None` if no version holds it.
+    pub(crate) async fn births_of(
+        self: &Arc<Self>,
+        view: &ChunkView,
+        pages: Range<u32>,
+    ) -> Result<Vec<Option<u64>>> {
+        let births = self.with_loaded_rows(|rows| {
+            let mut births = vec![None; pages.len()];
+            for version in rows.state.sources(view) {
+                for row in row_of(pages.start).0..=row_of(pages.end - 1).0 {
+                    let Some(known) = rows.get(version.row(row)) else { continue };
+                    let all = pages.clone().map(row_of).zip(&mut births);
+                    for ((_, page), birth) in all.filter(|((of, _), _)| *of == row) {
+                        *birth = birth.or_else(|| known.birth(page));
+                    }
+                }
+                if !births.contains(&None) {
+                    break;
+                }
+            }
+            births
+        });
+        births.await
+    }
+
     fn plan(rows: &mut RowReader<'_>, view: &ChunkView, pages: Range<u32>) -> Vec<PageSource> {
         let versions = rows.state.sources(view);
         let mut out = Vec::with_capacity(pages.len());
@@ -120,7 +145,7 @@ impl CopysetStore {
     }
 
     /// Reads the bytes of planned pages and verifies them.
-    pub(super) async fn fill(&self, sources: Vec<PageSource>) -> Result<PagesRead> {
+    pub(crate) async fn fill(&self, sources: Vec<PageSource>) -> Result<PagesRead> {
         let pool = &self.process.pool;
         let mut bytes = BytesMut::with_capacity(sources.len() * PAGE);
         let mut buffered = vec![];
@@ -160,15 +185,18 @@ impl CopysetStore {
             bytes = read;
             failed.extend(unread);
         }
-        for (_, error) in &failed {
-            let error = error as &dyn Error;
-            tracing::warn!(copyset = self.id.0, error, "read of a page failed");
-        }
         // An unreadable page is bad even if the zeros in the buffer happen to match its checksum.
-        let is_unread = |i: &usize| failed.iter().any(|(range, _)| range.contains(&(i * PAGE)));
+        let mut unread = vec![];
+        for (range, error) in failed {
+            let pages = range.start / PAGE..range.end / PAGE;
+            let lost = Box::pin(self.read_singly(&sources, pages, &mut bytes)).await?;
+            let error = &error as &dyn Error;
+            tracing::warn!(copyset = self.id.0, pages = lost.len(), error, "read of a page failed");
+            unread.extend(lost);
+        }
         let is_bad = |i: &usize| match sources[*i] {
             PageSource::Data { crc, .. } => {
-                is_unread(i) || crc32c(&bytes[i * PAGE..][..PAGE]) != crc
+                unread.contains(i) || crc32c(&bytes[i * PAGE..][..PAGE]) != crc
             }
             PageSource::Damaged { .. } => true,
             PageSource::Absent | PageSource::Zero => false,
@@ -177,6 +205,29 @@ impl CopysetStore {
         bad.iter().for_each(|i| bytes[i * PAGE..][..PAGE].fill(0));
         Ok(PagesRead { sources, bytes, bad })
     }
+
+    /// Reads the pages of a failed read one by one into `bytes`, and returns those that fail again.
+    /// One bad sector fails all reads of its folio in the page cache, so these are direct reads.
+    async fn read_singly(
+        &self,
+        sources: &[PageSource],
+        pages: Range<usize>,
+        bytes: &mut [u8],
+    ) -> Result<Vec<usize>> {
+        let blocks: Vec<_> = blocks_of(sources).filter(|(i, _)| pages.contains(i)).collect();
+        let read = self.process.on_pool(move |pool| {
+            Ok(blocks.iter().map(|(i, block)| (*i, pool.files.read_direct(*block))).collect())
+        });
+        let read: Vec<_> = read.await?;
+        let mut lost = vec![];
+        for (i, page) in read {
+            match page {
+                Some(page) => bytes[i * PAGE..][..PAGE].copy_from_slice(&page),
+                None => lost.push(i),
+            }
+        }
+        Ok(lost)
+    }
 }
 
 impl PagesRead {
@@ -184,6 +235,13 @@ impl PagesRead {
     pub(crate) fn bad_pages(&self, first: u32) -> impl Iterator<Item = (u32, PageSource)> {
         let page = move |i| first + u32::try_from(i).expect("a chunk has few pages");
         self.bad.iter().copied().map(move |i| (page(i), self.sources[i]))
+    }
+
+    /// The bad pages, if one whole row was read.
+    pub(crate) fn bad_in_row(&self) -> PageSet {
+        let mut bad = PageSet::EMPTY;
+        self.bad_pages(0).for_each(|(page, _)| bad.insert(page));
+        bad
     }
 
     /// The bytes of the `i`th page.

@@ -5,6 +5,7 @@
 //! `docs/internals/formats/chunkserver.md`.
 
 use super::error::{ChunkStoreError, Result};
+use super::positions::{ColumnPositions, TermEnds};
 use bytes::Bytes;
 use ogee_common::checksum::{crc32c, crc32c_append};
 use ogee_common::id::Term;
@@ -34,6 +35,15 @@ pub(crate) fn unseal<T>(
     }
     let value = take(&mut fields)?;
     if fields.rest.is_empty() { Ok(value) } else { Err(fields.error()) }
+}
+
+/// Appends a number as unsigned LEB128: seven bits in each byte, the lowest first.
+pub(crate) fn put_varint(mut number: u64, out: &mut Vec<u8>) {
+    while number >= 0x80 {
+        out.push(number.to_le_bytes()[0] | 0x80);
+        number >>= 7;
+    }
+    out.push(number.to_le_bytes()[0]);
 }
 
 /// A cursor over a record whose checksum and version were checked.
@@ -81,6 +91,26 @@ impl<'a> FieldReader<'a> {
         Ok(u64::from_le_bytes(self.array()?))
     }
 
+    /// Reads what [`put_varint`] wrote.
+    pub(crate) fn varint(&mut self) -> Result<u64> {
+        let (number, rest) = postcard::take_from_bytes(self.rest).map_err(|_| self.error())?;
+        self.rest = rest;
+        Ok(number)
+    }
+
+    pub(crate) fn varint_below<T: TryFrom<u64>>(&mut self, limit: u64) -> Result<T> {
+        let number = Some(self.varint()?).filter(|number| *number < limit);
+        number.and_then(|number| number.try_into().ok()).ok_or_else(|| self.error())
+    }
+
+    /// Reads a varint, and then so many items. Each must take at least one byte.
+    pub(crate) fn list<T, C: FromIterator<T>>(
+        &mut self,
+        mut item: impl FnMut(&mut Self) -> Result<T>,
+    ) -> Result<C> {
+        (0..self.varint()?).map(|_| item(self)).collect()
+    }
+
     /// Reads a list length and checks that this many `item`-byte elements fit in the remaining
     /// input. This bounds allocations.
     pub(crate) fn count(&mut self, item: usize) -> Result<usize> {
@@ -126,29 +156,28 @@ pub fn decode_applied(key: &[u8], record: &[u8]) -> Result<Applied> {
 }
 
 /// What recovery must know beyond the checkpoint.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+#[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct RecoveryRecord {
-    /// Installed chunk data may be as new as this index. A checkpoint that reaches it resets it.
-    pub install_high: u64,
-    /// Whether an install has begun and not ended.
-    pub installing: bool,
+    /// The columns that an install has fetched. Empty once the log has reached them all.
+    pub ahead: ColumnPositions,
+    /// Where the recent terms of the applied log end.
+    pub terms: TermEnds,
 }
 
 impl RecoveryRecord {
     /// Encodes the record of [`super::key::KIND_RECOVERY`].
     #[must_use]
     pub fn encode(&self, key: &[u8]) -> Vec<u8> {
-        let mut body = vec![FORMAT, u8::from(self.installing), 0, 0];
-        body.extend_from_slice(&self.install_high.to_le_bytes());
+        let mut body = vec![FORMAT];
+        self.ahead.put(&mut body);
+        self.terms.put(&mut body);
         seal(key, body)
     }
 
     /// Decodes the record of [`super::key::KIND_RECOVERY`].
     pub fn decode(key: &[u8], record: &[u8]) -> Result<Self> {
         unseal("recovery record", key, record, |fields| {
-            let [installing, _, _] = fields.array::<3>()?;
-            let install_high = fields.u64()?;
-            Ok(Self { install_high, installing: installing == 1 })
+            Ok(Self { ahead: ColumnPositions::take(fields)?, terms: TermEnds::take(fields)? })
         })
     }
 }

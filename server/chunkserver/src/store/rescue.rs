@@ -114,7 +114,7 @@ fn copy_version(
 /// No stored row has the effect of a later entry. 0 for a replica that will never apply one again.
 fn newest_index(meta: &dyn MetaStore, copyset: CopysetId) -> Result<u64> {
     let applied = unless_unreadable(index::read_applied(meta, copyset))?.unwrap_or_default();
-    let RecoveryRecord { install_high, .. } =
+    let RecoveryRecord { ahead, .. } =
         unless_unreadable(index::read_recovery(meta, copyset))?.unwrap_or_default();
-    Ok(install_high.max(applied.pos.map_or(0, |pos| pos.index)))
+    Ok(ahead.highest().max(applied.pos).map_or(0, |pos| pos.index))
 }

@@ -8,13 +8,20 @@
 //! with few changes is stored as its old record plus a *patch*, so that one random write does not
 //! cost 2 KiB of index.
 //!
-//! Invariants: only a damaged page becomes absent, and `last_index` never decreases. Addresses are
+//! Each page has a *birth*: the index of the log entry that wrote its content. A merge, a flatten
+//! and a repair keep it. An entry writes one version, so in a copyset **two pages with the same
+//! chunk, number and birth are equal**. A checksum cannot prove that.
+//!
+//! A page of a lost row is *unsettled*: it may really be absent, zero or data. It cannot be read
+//! until another replica says which. Meanwhile it may keep a block that could turn out to be right.
+//!
+//! Invariants: only an unsettled page becomes absent, and `last_index` never falls. Addresses are
 //! private to a replica; all else is a function of the log, except for damage.
 
 use super::error::Result;
 use super::extent::{Extent, push_extent};
 use super::pages::PageSet;
-use super::record::{FORMAT, FieldReader, seal, unseal};
+use super::record::{FORMAT, FieldReader, put_varint, seal, unseal};
 use ogee_common::checksum::crc32c;
 use ogee_common::limits::PAGES_PER_ROW;
 use smallvec::SmallVec;
@@ -28,11 +35,17 @@ const ADDRESS_BYTES: usize = 5;
 /// Bytes of memory that a row costs in the maps that hold it.
 const MAP_ENTRY_BYTES: usize = 160;
 
+/// Set in the birth of an unsettled page. The other bits are the birth of its block, if it has one.
+pub(crate) const UNSETTLED: u64 = 1 << 63;
+
 /// States, checksums and data blocks of 256 pages.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Row {
     /// Raft index of the last entry that changed the row.
     pub last_index: u64,
+    /// Index of the last merge or flatten that gave it pages with an earlier birth; 0 for none.
+    /// No later entry has changed the true state of an unsettled page.
+    pub inherited_index: u64,
     /// Pages with a block and a checksum.
     mapped: PageSet,
     zero: PageSet,
@@ -43,6 +56,12 @@ pub struct Row {
     extent_starts: PageSet,
     /// The block of each of those.
     addresses: SmallVec<[u64; 2]>,
+    /// Held pages whose birth is not that of the page before.
+    birth_starts: PageSet,
+    /// The birth of each of those.
+    births: SmallVec<[u64; 2]>,
+    /// Pages whose birth has [`UNSETTLED`].
+    unsettled: PageSet,
     /// The pages changed since the row was stored whole; `None` if that record takes no patch.
     patched: Option<PageSet>,
 }
@@ -61,8 +80,7 @@ pub enum PageState {
         /// The data block that holds it.
         block: u64,
     },
-    /// This replica has lost the data, and does not know its checksum. If it lost the whole row,
-    /// the page may really be absent or zero.
+    /// This replica has lost the data, and does not know its checksum.
     Damaged,
 }
 
@@ -83,14 +101,42 @@ pub(crate) enum RowForm {
 impl Row {
     /// Stands for a row that cannot be read, and that no entry above `last_index` has changed.
     pub(crate) fn lost(last_index: u64) -> Self {
-        Self { last_index, damaged: PageSet::ALL, ..Self::default() }
+        let mut row = Self { last_index, inherited_index: last_index, ..Self::default() };
+        for page in 0..PAGES_PER_ROW {
+            row.write(page, PageState::Damaged, UNSETTLED);
+        }
+        row
     }
 
-    /// Makes damaged pages absent: another replica has proved that the row never held them.
-    pub(crate) fn forget_damaged(&mut self, pages: PageSet) {
-        self.damaged = self.damaged.minus(pages);
-        // A patch cannot say that.
-        self.patched = None;
+    /// Pages whose true state this replica does not know.
+    pub const fn unsettled(&self) -> PageSet {
+        self.unsettled
+    }
+
+    /// Pages that certainly mask older versions.
+    pub fn settled(&self) -> PageSet {
+        self.held().minus(self.unsettled)
+    }
+
+    /// Gives the unsettled pages the states and births that they have in `truth`, as far as that
+    /// knows them. Passes each block that turns out to be outdated to `release`.
+    pub(crate) fn settle(&mut self, truth: &Self, mut release: impl FnMut(u64)) {
+        let pages = self.unsettled.minus(truth.unsettled);
+        let mut new = self.only(self.held().minus(pages));
+        for page in pages.iter() {
+            if let Some(birth) = truth.birth(page) {
+                let state = match truth.page(page) {
+                    PageState::Zero => PageState::Zero,
+                    _ if self.birth(page) == Some(birth | UNSETTLED) => self.page(page),
+                    _ => PageState::Damaged,
+                };
+                new.write(page, state, birth);
+            }
+            if let (Some(block), None) = (self.block(page), new.block(page)) {
+                release(block);
+            }
+        }
+        *self = new;
     }
 
     /// The state of a page.
@@ -110,6 +156,74 @@ impl Row {
         }
         let start = self.extent_starts.last_up_to(page).expect("a mapped page lies in an extent");
         Some(self.addresses[self.extent_starts.rank(start)] + u64::from(page - start))
+    }
+
+    /// The index of the entry that wrote a page's content; `None` if the page is absent.
+    #[must_use]
+    pub fn birth(&self, page: u32) -> Option<u64> {
+        let holds = |pages: &PageSet| page < PAGES_PER_ROW && pages.contains(page);
+        if !(holds(&self.mapped) || holds(&self.zero) || holds(&self.damaged)) {
+            return None;
+        }
+        let start = self.birth_starts.last_up_to(page).expect("a held page has a birth");
+        Some(self.births[self.birth_starts.rank(start)])
+    }
+
+    /// The pages that a replica may lack if it has applied the entries below `from_index`.
+    #[must_use]
+    pub fn changed_from(&self, from_index: u64) -> PageSet {
+        if self.inherited_index >= from_index {
+            return self.held();
+        }
+        let mut changed = PageSet::EMPTY;
+        let ends = self.birth_starts.iter().skip(1).chain([PAGES_PER_ROW]);
+        for ((start, end), birth) in self.birth_starts.iter().zip(ends).zip(&self.births) {
+            if *birth >= from_index {
+                changed = changed.union(PageSet::range(start..end));
+            }
+        }
+        changed.intersection(self.settled())
+    }
+
+    /// A row with only these of its pages.
+    #[must_use]
+    pub fn only(&self, pages: PageSet) -> Self {
+        if pages == self.held() {
+            return Self { patched: None, ..self.clone() };
+        }
+        let mut part = Self::default();
+        part.copy_from(self, pages, drop);
+        part
+    }
+
+    /// A copy without checksums and addresses. Its data pages count as damaged.
+    #[must_use]
+    pub fn outline(&self) -> Self {
+        Self {
+            last_index: self.last_index,
+            inherited_index: self.inherited_index,
+            zero: self.zero,
+            damaged: self.data(),
+            birth_starts: self.birth_starts,
+            births: self.births.clone(),
+            unsettled: self.unsettled,
+            ..Self::default()
+        }
+    }
+
+    /// Takes over these pages of `other`, as far as it holds them, with their births and blocks.
+    /// Passes each block that this replaces to `release`.
+    pub fn copy_from(&mut self, other: &Self, pages: PageSet, mut release: impl FnMut(u64)) {
+        self.changed_by(other.last_index);
+        self.inherited_index = self.inherited_index.max(other.inherited_index);
+        for page in pages.iter() {
+            let Some(birth) = other.birth(page) else { continue };
+            let new = other.page(page);
+            if let Some(old) = self.write(page, new, birth).filter(|old| Some(*old) != new.block())
+            {
+                release(old);
+            }
+        }
     }
 
     /// Pages that mask older versions.
@@ -137,9 +251,9 @@ impl Row {
         self.damaged
     }
 
-    /// Whether a page is damaged.
+    /// Whether a page is damaged or unsettled.
     pub fn needs_repair(&self) -> bool {
-        !self.damaged.is_empty()
+        !self.damaged.union(self.unsettled).is_empty()
     }
 
     /// The data blocks, in the order of their pages.
@@ -158,10 +272,11 @@ impl Row {
             + MAP_ENTRY_BYTES
             + size_of_val(&self.crcs[..]).next_power_of_two()
             + size_of_val(&self.addresses[..]).next_power_of_two()
+            + size_of_val(&self.births[..]).next_power_of_two()
     }
 
     /// CRC32C over the page states and checksums; `None` if the row needs repair, since that is
-    /// local to a replica. Excludes `last_index`, which may be higher in a fetched row.
+    /// local to a replica.
     pub fn digest(&self) -> Option<u32> {
         if self.needs_repair() {
             return None;
@@ -175,8 +290,14 @@ impl Row {
         self.last_index = self.last_index.max(index);
     }
 
-    /// Changes a page and returns the block that it had. Panics for [`PageState::Absent`].
+    /// Like [`Row::write`], but the page keeps its birth. A new one gets the row's last index.
     pub fn set(&mut self, page: u32, state: PageState) -> Option<u64> {
+        self.write(page, state, self.birth(page).unwrap_or(self.last_index))
+    }
+
+    /// Changes a page and returns the block that it had. Panics for [`PageState::Absent`].
+    pub fn write(&mut self, page: u32, state: PageState, birth: u64) -> Option<u64> {
+        self.set_birth(page, birth);
         let old = self.block(page);
         let before = page.checked_sub(1).and_then(|before| self.block(before));
         let after = self.block(page + 1);
@@ -198,6 +319,22 @@ impl Row {
             patched.insert(page);
         }
         old
+    }
+
+    fn set_birth(&mut self, page: u32, birth: u64) {
+        if birth >= UNSETTLED {
+            self.unsettled.insert(page);
+        } else {
+            self.unsettled.remove(page);
+        }
+        let before = page.checked_sub(1).and_then(|before| self.birth(before));
+        let after = self.birth(page + 1);
+        let own = (before != Some(birth)).then_some(birth);
+        set_value(&mut self.birth_starts, &mut self.births, page, own);
+        if after.is_some() {
+            let next = after.filter(|after| *after != birth);
+            set_value(&mut self.birth_starts, &mut self.births, page + 1, next);
+        }
     }
 
     /// Starts an extent at `page`, unless its block follows the block of the page `before`.
@@ -224,29 +361,28 @@ impl Row {
         self.patched = (self.mapped.len() >= PATCHED_ROW_PAGES_MIN).then_some(PageSet::EMPTY);
     }
 
-    /// A copy that has no stored record to patch.
-    pub(crate) fn unstored(&self) -> Self {
-        Self { patched: None, ..self.clone() }
-    }
-
     /// A row with only the pages that have changed since this one was stored whole.
     pub(crate) fn patch(&self) -> Self {
-        let mut patch = Self { last_index: self.last_index, ..Self::default() };
-        for page in self.patched.unwrap_or_default().iter() {
-            patch.set(page, self.page(page));
-        }
-        patch
+        self.only(self.patched.unwrap_or_default())
     }
 
     pub(crate) fn apply_patch(&mut self, patch: &Self) {
-        self.changed_by(patch.last_index);
-        for page in patch.held().iter() {
-            self.set(page, patch.page(page));
-        }
+        self.copy_from(patch, patch.held(), drop);
     }
 
     /// Appends the fields that are sent to other replicas: all but the addresses.
     pub(crate) fn put(&self, out: &mut Vec<u8>) {
+        self.put_states(out);
+        self.put_births(out);
+    }
+
+    fn put_births(&self, out: &mut Vec<u8>) {
+        put_varint(self.inherited_index, out);
+        put_pages(self.birth_starts, out);
+        self.births.iter().for_each(|birth| put_varint(self.last_index.wrapping_sub(*birth), out));
+    }
+
+    fn put_states(&self, out: &mut Vec<u8>) {
         out.extend_from_slice(&self.last_index.to_le_bytes());
         for pages in [self.mapped, self.zero, self.damaged] {
             put_pages(pages, out);
@@ -256,11 +392,46 @@ impl Row {
 
     /// Reads what [`Row::put`] wrote. The blocks are numbered from 0, as the pages of a message.
     pub(crate) fn take(fields: &mut FieldReader<'_>) -> Result<Self> {
+        let mut row = Self::take_states(fields)?;
+        row.take_births(fields)?;
+        Ok(row)
+    }
+
+    fn take_births(&mut self, fields: &mut FieldReader<'_>) -> Result<()> {
+        self.inherited_index = fields.varint()?;
+        let starts = take_pages(fields)?;
+        // Each run of held pages begins with a birth.
+        if !self.birth_starts.minus(starts).union(starts.minus(self.held())).is_empty() {
+            return Err(fields.error());
+        }
+        self.birth_starts = starts;
+        self.births.clear();
+        for page in starts.iter() {
+            let birth = self.last_index.wrapping_sub(fields.varint()?);
+            if page.checked_sub(1).and_then(|before| self.birth(before)) == Some(birth) {
+                return Err(fields.error());
+            }
+            self.births.push(birth);
+        }
+        if self.births.iter().any(|birth| *birth >= UNSETTLED) {
+            for page in self.held().iter() {
+                if self.birth(page) >= Some(UNSETTLED) {
+                    self.unsettled.insert(page);
+                }
+            }
+        }
+        Ok(())
+    }
+
+    /// All pages are born at the last index.
+    fn take_states(fields: &mut FieldReader<'_>) -> Result<Self> {
         let mut row = Self { last_index: fields.u64()?, ..Self::default() };
         row.mapped = take_pages(fields)?;
         row.zero = take_pages(fields)?;
         row.damaged = take_pages(fields)?;
-        if row.held().len() != row.mapped.len() + row.zero.len() + row.damaged.len() {
+        if row.last_index >= UNSETTLED
+            || row.held().len() != row.mapped.len() + row.zero.len() + row.damaged.len()
+        {
             return Err(fields.error());
         }
         let (crcs, _) = fields.take(4 * row.mapped.len())?.as_chunks();
@@ -269,18 +440,26 @@ impl Row {
             row.extent_starts.insert(run.start);
             row.addresses.push(row.mapped.rank(run.start) as u64);
         }
+        for run in row.held().runs() {
+            row.birth_starts.insert(run.start);
+            row.births.push(row.last_index);
+        }
         Ok(row)
     }
 
     /// Encodes the row as it is stored under `key`.
     #[must_use]
     pub fn encode(&self, key: &[u8]) -> Vec<u8> {
-        let mut body = Vec::with_capacity(160 + (4 + ADDRESS_BYTES) * self.crcs.len());
+        let mut body = Vec::with_capacity(200 + (8 + ADDRESS_BYTES) * self.crcs.len());
         body.push(FORMAT);
-        self.put(&mut body);
+        self.put_states(&mut body);
         put_pages(self.extent_starts, &mut body);
         for address in &self.addresses {
             body.extend_from_slice(&address.to_le_bytes()[..ADDRESS_BYTES]);
+        }
+        // A row that one large write has made needs no births.
+        if self.inherited_index > 0 || self.births.iter().any(|birth| *birth != self.last_index) {
+            self.put_births(&mut body);
         }
         seal(key, body)
     }
@@ -288,7 +467,7 @@ impl Row {
     /// Decodes a stored row. Fails if it is damaged or belongs to another key.
     pub fn decode(key: &[u8], record: &[u8]) -> Result<Self> {
         unseal("metadata row", key, record, |fields| {
-            let mut row = Self::take(fields)?;
+            let mut row = Self::take_states(fields)?;
             let starts = take_pages(fields)?;
             // Each run of mapped pages begins with an address.
             if !row.extent_starts.minus(starts).union(starts.minus(row.mapped)).is_empty() {
@@ -302,6 +481,9 @@ impl Row {
             };
             let stored = fields.take(ADDRESS_BYTES * starts.len())?;
             row.addresses = stored.chunks_exact(ADDRESS_BYTES).map(address).collect();
+            if !fields.rest().is_empty() {
+                row.take_births(fields)?;
+            }
             row.note_stored_whole();
             Ok(row)
         })
@@ -330,7 +512,7 @@ fn set_value<A: smallvec::Array>(
 }
 
 /// Appends a length byte, then the page numbers or, from 32 pages on, the bitmap.
-fn put_pages(pages: PageSet, out: &mut Vec<u8>) {
+pub(crate) fn put_pages(pages: PageSet, out: &mut Vec<u8>) {
     let len = pages.len().min(PageSet::BYTES);
     out.push(u8::try_from(len).expect("at most 32"));
     if len == PageSet::BYTES {
@@ -340,7 +522,7 @@ fn put_pages(pages: PageSet, out: &mut Vec<u8>) {
     }
 }
 
-fn take_pages(fields: &mut FieldReader<'_>) -> Result<PageSet> {
+pub(crate) fn take_pages(fields: &mut FieldReader<'_>) -> Result<PageSet> {
     let len = usize::from(fields.u8()?);
     if len == PageSet::BYTES {
         return Ok(PageSet::decode(&fields.array()?));
@@ -370,6 +552,7 @@ mod tests {
             let key = VersionKey::new(LayerId(1), ChunkIndex(2), VolumeSeq(3)).row(4);
             let mut row = Row::default();
             let mut plain = [PageState::Absent; 256];
+            let mut births = [None; 256];
             for (index, (first, len, kind, checkpoints)) in (1..).zip(steps) {
                 row.changed_by(index);
                 for page in first..256.min(first + len) {
@@ -380,8 +563,12 @@ mod tests {
                         _ => PageState::Data { crc: page * len, block },
                     };
                     let old = std::mem::replace(&mut plain[page as usize], state);
-                    prop_assert_eq!(row.set(page, state), old.block());
+                    prop_assert_eq!(row.write(page, state, index), old.block());
+                    births[page as usize] = Some(index);
                 }
+                prop_assert!((0..256).map(|page| row.birth(page)).eq(births));
+                let newer = (0..256).filter(|page| births[*page as usize] > Some(index / 2));
+                prop_assert!(row.changed_from(index / 2 + 1).iter().eq(newer));
                 prop_assert!((0..256).map(|page| row.page(page)).eq(plain));
                 prop_assert_eq!(row.addresses.len(), row.extents().len());
                 if checkpoints {
@@ -401,13 +588,14 @@ mod tests {
         let mut row = Row::default();
         let mut stored_bytes = 0;
         for n in 0..2560 {
-            row.set(n * 77 % 256, PageState::Data { crc: n, block: n.into() });
+            row.changed_by(u64::from(n) * 1000);
+            row.write(n * 77 % 256, PageState::Data { crc: n, block: n.into() }, row.last_index);
             stored_bytes += match row.begin_store() {
                 RowForm::Patch => row.patch().encode(&[]).len(),
                 RowForm::Whole { .. } => row.encode(&[]).len(),
             };
         }
-        assert_eq!(row.encode(&[]).len(), 2385);
-        assert!(stored_bytes / 2560 < 250, "{} bytes", stored_bytes / 2560);
+        assert_eq!(row.encode(&[]).len(), 3169);
+        assert!(stored_bytes / 2560 < 330, "{} bytes", stored_bytes / 2560);
     }
 }

@@ -14,16 +14,19 @@ use super::extent::{Extent, block_count, push_extent};
 use super::key::{ChunkKey, RowKey, VersionKey};
 use super::layers::LayerTable;
 use super::lookup::ChunkView;
+use super::positions::{ColumnPositions, Columns};
 use super::record::{RecoveryRecord, VersionRecord};
 use super::row::Row;
 use ogee_common::clock::{self, Instant};
 use ogee_common::id::{ChunkIndex, LayerId, VolumeSeq};
-use ogee_raft::api::Applied;
+use ogee_common::limits::ROWS_PER_CHUNK;
+use ogee_raft::api::{Applied, LogPos};
 use parking_lot::Mutex;
 use smallvec::SmallVec;
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::ops::{Bound, RangeInclusive};
 use std::sync::{Arc, Weak};
+use std::time::Duration;
 
 /// Rows queued for repair per copyset. Further ones are left to reads and the daily comparison.
 const REPAIR_QUEUE_ROWS_MAX: usize = 65_536;
@@ -31,7 +34,7 @@ const REPAIR_QUEUE_ROWS_MAX: usize = 65_536;
 const REPAIR_BATCH_ROWS: usize = 4;
 
 /// A chunk version in memory.
-#[derive(Debug, Clone, Copy)]
+#[derive(Debug, Clone)]
 pub(crate) struct Version {
     pub(crate) seq: VolumeSeq,
     pub(crate) record: VersionRecord,
@@ -39,6 +42,32 @@ pub(crate) struct Version {
     pub(crate) created_at: u64,
     /// Logical time of the last change to which pages hold data or zeros. Overwrites leave it.
     pub(crate) reshaped: u64,
+    /// Logical time of the last change to a row, even if only to an address.
+    pub(crate) changed_at: u64,
+    /// For each row, its last index or a higher one. It spares an install from loading unchanged
+    /// rows. Only a version with several rows has it, from its first change in this process on.
+    row_indexes: Option<Box<[u64; ROWS_PER_CHUNK as usize]>>,
+}
+
+impl Version {
+    /// The last index of a row, or a higher one.
+    pub(crate) fn row_index(&self, row: u8) -> u64 {
+        self.row_indexes.as_ref().map_or(self.record.last_index, |all| all[usize::from(row)])
+    }
+
+    /// The rows that an entry at or above `index` may have changed.
+    pub(crate) fn rows_changed_from(&self, index: u64) -> impl Iterator<Item = u8> {
+        rows_of(self.record.rows).filter(move |row| self.row_index(*row) >= index)
+    }
+}
+
+/// The last entries that have touched a column.
+#[derive(Debug, Clone, Copy, Default)]
+pub(crate) struct ColumnMarks {
+    /// Index of the last change to a row.
+    pub(crate) last_change: u64,
+    /// Index of the last removal of a version, if above [`CopysetState::removals_known_after`].
+    pub(crate) last_removal: u64,
 }
 
 /// Detects whether a clean row may have changed since it was read.
@@ -69,10 +98,10 @@ pub(crate) struct CopysetState {
     repair_queue: BTreeSet<RowKey>,
     /// Round-robin cursor into `repair_queue`, so that unrepairable rows do not starve the others.
     repair_cursor: Option<RowKey>,
+    /// For queued rows whose repair has failed: when to try again, and the pause after that.
+    repair_pauses: BTreeMap<RowKey, (Instant, Duration)>,
     /// A row could not be read, so the bitmap may keep blocks that nothing refers to.
     pub(crate) has_lost_rows: bool,
-    /// Since the replica was loaded, no entry above this index has left a page damaged.
-    pub(crate) last_damage_index: u64,
     pub(crate) applied: Applied,
     /// The position in the metadata store.
     pub(crate) checkpointed: Applied,
@@ -85,6 +114,12 @@ pub(crate) struct CopysetState {
     pub(crate) layers: LayerTable,
     pub(super) bad_pages: BadPages,
     chunks: BTreeMap<ChunkKey, SmallVec<[Version; 1]>>,
+    /// The keys of `chunks`, by column.
+    by_column: BTreeSet<(ChunkIndex, LayerId)>,
+    /// For each column that has had a version in this process.
+    marks: BTreeMap<ChunkIndex, ColumnMarks>,
+    /// Which columns lost versions up to this index is unknown: a start or an install came since.
+    pub(crate) removals_known_after: u64,
     pub(crate) dirty_rows: HashMap<RowKey, Arc<Row>>,
     pub(crate) dirty_versions: BTreeSet<VersionKey>,
     /// The memory of `dirty_rows`.
@@ -119,6 +154,12 @@ impl CopysetState {
         versions.binary_search_by_key(&key.seq, |v| v.seq).ok().map(|i| &versions[i])
     }
 
+    /// The seqs of a chunk's versions up to this one, without the base version.
+    pub(crate) fn seqs_up_to(&self, key: VersionKey) -> Vec<VolumeSeq> {
+        let seqs = self.versions(key.at).iter().map(|version| version.seq);
+        seqs.filter(|seq| (1..=key.seq.0).contains(&seq.0)).collect()
+    }
+
     fn version_mut(&mut self, key: VersionKey) -> Option<&mut Version> {
         let versions = self.chunks.get_mut(&key.at)?;
         let i = versions.binary_search_by_key(&key.seq, |v| v.seq).ok()?;
@@ -135,7 +176,18 @@ impl CopysetState {
         let created_at = self.clock;
         let versions = self.chunks.entry(key.at).or_default();
         if let Err(i) = versions.binary_search_by_key(&key.seq, |v| v.seq) {
-            versions.insert(i, Version { seq: key.seq, record, created_at, reshaped: created_at });
+            let version = Version {
+                seq: key.seq,
+                record,
+                created_at,
+                reshaped: created_at,
+                changed_at: created_at,
+                row_indexes: None,
+            };
+            versions.insert(i, version);
+            self.by_column.insert((key.at.chunk, key.at.layer));
+            let marks = self.marks.entry(key.at.chunk).or_default();
+            marks.last_change = marks.last_change.max(record.last_index);
         }
         if versions.len() > 1 {
             self.unswept.insert(key.at);
@@ -157,6 +209,7 @@ impl CopysetState {
         let version = versions.remove(i);
         if versions.is_empty() {
             self.chunks.remove(&key.at);
+            self.by_column.remove(&(key.at.chunk, key.at.layer));
             // Only a leader sweeps, so a follower would keep this for ever.
             self.unswept.remove(&key.at);
             self.scattered.remove(&key.at);
@@ -165,6 +218,9 @@ impl CopysetState {
             self.take_dirty_row(key.row(row));
         }
         self.dirty_versions.remove(&key);
+        // The entry that is being applied.
+        let index = self.applied_index() + 1;
+        self.marks.entry(key.at.chunk).or_default().last_removal = index;
         let removed = self.removed.entry(key).or_default();
         removed.rows |= version.record.rows;
         removed.unreleased_rows |= unreleased_rows;
@@ -191,10 +247,17 @@ impl CopysetState {
         if let Some(before) = with_bad_pages {
             self.bad_pages.follow_change(key, &before, &row);
         }
+        let marks = self.marks.entry(key.version.at.chunk).or_default();
+        marks.last_change = marks.last_change.max(row.last_index);
         let now = self.clock;
         let version = self.version_mut(key.version).expect("created above");
         let record = &mut version.record;
         record.rows |= 1 << key.row;
+        version.changed_at = now;
+        if record.rows.count_ones() > 2 {
+            let unknown = || Box::new([record.last_index; ROWS_PER_CHUNK as usize]);
+            version.row_indexes.get_or_insert_with(unknown)[usize::from(key.row)] = row.last_index;
+        }
         record.last_index = record.last_index.max(row.last_index);
         let blocks = (usize::from(record.blocks) + row.mapped().len()).saturating_sub(mapped.len());
         // The blocks of lost rows count too, until the bitmap is rebuilt.
@@ -202,6 +265,8 @@ impl CopysetState {
         if row.mapped() != mapped || row.held() != held {
             version.reshaped = now;
         }
+        // The change may have replaced its bad pages.
+        self.repair_pauses.remove(&key);
         if row.needs_repair() {
             self.find(key);
         }
@@ -253,6 +318,51 @@ impl CopysetState {
         })
     }
 
+    /// Those of `columns` that have or had a version, in order.
+    pub(crate) fn columns(
+        &self,
+        columns: Columns,
+    ) -> impl Iterator<Item = (ChunkIndex, ColumnMarks)> {
+        let first = ChunkIndex(u32::try_from(columns.start).unwrap_or(u32::MAX));
+        let all = self.marks.range(first..).map(|(chunk, marks)| (*chunk, *marks));
+        all.take_while(move |(chunk, _)| columns.contains(&chunk.0.into()))
+    }
+
+    /// The versions of a column behind `cursor`, in order of layer and seq.
+    pub(crate) fn column_after(
+        &self,
+        chunk: ChunkIndex,
+        cursor: Option<VersionKey>,
+    ) -> impl Iterator<Item = (VersionKey, &Version)> {
+        let first = cursor.map_or(LayerId(0), |key| key.at.layer);
+        let layers = self.by_column.range((chunk, first)..=(chunk, LayerId(u64::MAX)));
+        let all = layers.flat_map(move |(_, layer)| {
+            let at = ChunkKey { layer: *layer, chunk };
+            self.versions(at).iter().map(move |v| (VersionKey { at, seq: v.seq }, v))
+        });
+        all.filter(move |(key, _)| Some(*key) > cursor)
+    }
+
+    /// The last entry whose effects a column holds.
+    pub(crate) fn position_of(&self, chunk: ChunkIndex) -> Option<LogPos> {
+        self.applied.pos.max(self.recovery.ahead.of(chunk))
+    }
+
+    /// Records that an install has brought these columns to `pos`.
+    pub(crate) fn note_installed(&mut self, columns: &Columns, pos: LogPos) {
+        self.recovery.ahead.raise(columns, pos);
+        self.removals_known_after = self.removals_known_after.max(pos.index);
+    }
+
+    /// Moves the applied position.
+    pub(crate) fn note_applied(&mut self, pos: LogPos) {
+        self.applied.pos = Some(pos);
+        self.recovery.terms.note(pos);
+        if self.recovery.ahead.highest().is_some_and(|highest| highest <= pos) {
+            self.recovery.ahead = ColumnPositions::default();
+        }
+    }
+
     /// The first `limit` rows after `after`, in order of layer, chunk, seq, row.
     pub(crate) fn rows_after(&self, after: Option<RowKey>, limit: usize) -> Vec<RowKey> {
         let from = after
@@ -290,6 +400,7 @@ impl CopysetState {
 
     /// Takes a row off the repair queue. Returns whether it was there.
     pub(crate) fn note_repaired(&mut self, key: RowKey) -> bool {
+        self.repair_pauses.remove(&key);
         let was_queued = self.repair_queue.remove(&key);
         // Its stored record may say that it needs repair. Each start would read it all again.
         if was_queued && self.version(key.version).is_some() {
@@ -297,6 +408,13 @@ impl CopysetState {
         }
         self.bad_pages.forget(key);
         was_queued
+    }
+
+    /// Delays the next background repair of a row: not at first, then ever longer.
+    pub(crate) fn put_off_repair(&mut self, key: RowKey, pause_max: Duration) {
+        let pause = self.repair_pauses.get(&key).map_or(Duration::ZERO, |(_, next)| *next);
+        let pause = pause.min(pause_max);
+        self.repair_pauses.insert(key, (clock::now() + pause, 2 * pause + Duration::from_secs(1)));
     }
 
     fn awaits_repair(&self, key: VersionKey) -> bool {
@@ -335,10 +453,18 @@ impl CopysetState {
 
     /// Up to `REPAIR_BATCH_ROWS` rows that await repair, round-robin. They stay queued.
     pub(crate) fn next_to_repair(&mut self) -> Vec<RowKey> {
-        let mut rows = self.queued_after(self.repair_cursor, REPAIR_BATCH_ROWS);
-        if rows.is_empty() {
-            rows = self.repair_queue.iter().take(REPAIR_BATCH_ROWS).copied().collect();
-        }
+        let behind = self.repair_cursor.map_or(Bound::Unbounded, Bound::Excluded);
+        let now = clock::now();
+        let is_due = |key: &RowKey| {
+            self.repair_pauses.get(key).is_none_or(|(until, _)| *until <= now)
+                || self.version(key.version).is_none()
+        };
+        let due = |from| -> Vec<RowKey> {
+            let queued = self.repair_queue.range((from, Bound::Unbounded));
+            queued.copied().filter(is_due).take(REPAIR_BATCH_ROWS).collect()
+        };
+        let rows = Some(due(behind)).filter(|rows| !rows.is_empty());
+        let rows = rows.unwrap_or_else(|| due(Bound::Unbounded));
         self.repair_cursor = rows.last().copied();
         rows
     }
@@ -348,18 +474,9 @@ impl CopysetState {
         self.applied.pos.map_or(0, |p| p.index)
     }
 
-    /// Whether reads may be answered: loaded, and no half-fetched state ahead of the log.
+    /// Whether reads may be answered: loaded, and no column is ahead of the log.
     pub(crate) fn servable(&self) -> bool {
-        self.loaded
-            && (!self.recovery.installing || self.applied_index() >= self.recovery.install_high)
-    }
-
-    /// Whether an install has left data that a log up to `log_end` cannot explain. Such a replica
-    /// is a mix of several moments, and must not go on alone.
-    pub(crate) fn is_ahead_of_log(&self, log_end: u64) -> bool {
-        // During an install, the rest of the log may be from a deposed leader.
-        let reached = if self.recovery.installing { self.applied_index() } else { log_end };
-        self.recovery.install_high > reached
+        self.loaded && self.recovery.ahead.highest().is_none()
     }
 
     /// Whether a repair or a defragmentation may give pages new blocks.
@@ -379,20 +496,4 @@ impl CopysetState {
 /// Numbers of the rows in a mask.
 pub(crate) fn rows_of(mask: u16) -> impl Iterator<Item = u8> {
     (0..16u8).filter(move |r| mask >> r & 1 == 1)
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn data_is_ahead_of_the_log_also_after_its_install_has_ended() {
-        let is_ahead = |installing, log_end| {
-            let mut state = CopysetState::default();
-            state.recovery.install_high = 9;
-            state.recovery.installing = installing;
-            state.is_ahead_of_log(log_end)
-        };
-        assert!(is_ahead(false, 8) && !is_ahead(false, 9) && is_ahead(true, 9));
-    }
 }

@@ -38,8 +38,10 @@ pub struct StoreTuning {
     pub defrag_seeks_min: usize,
     /// A version with at most this many needed pages is merged into the next one.
     pub fold_pages: usize,
-    /// Chunk versions in one part of the listing for an install; at least 1.
-    pub listed_versions: usize,
+    /// A delta for an install ends with the column in which it reaches this many pages; at least 1.
+    pub delta_pages: usize,
+    /// Pages in one answer to an install; 1 to 256.
+    pub fetch_pages: usize,
     /// Bytes per second that all installs together fetch from other replicas; 0: no limit.
     pub install_bytes_per_second: u64,
 }
@@ -56,8 +58,8 @@ impl Default for StoreTuning {
             bypass_bytes_min: None,
             defrag_seeks_min: DEFRAG_SEEKS_MIN,
             fold_pages: FOLD_PAGES,
-            // Each takes at most 32 bytes.
-            listed_versions: limits::FETCH_BYTES_MAX / 32,
+            delta_pages: 1024,
+            fetch_pages: limits::PAGES_PER_ROW as usize,
             install_bytes_per_second: crate::limits::INSTALL_BYTES_PER_SECOND,
         };
         if !sim::running() {
@@ -69,6 +71,8 @@ impl Default for StoreTuning {
             headroom_bytes: 2 << 20,
             bypass_bytes_min: Some(8 << 10),
             defrag_seeks_min: 2,
+            delta_pages: 16,
+            fetch_pages: 16,
             ..real
         }
     }

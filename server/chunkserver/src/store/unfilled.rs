@@ -9,6 +9,9 @@ use super::copyset_store::{CopysetStore, WriteGuard};
 use super::error::Result;
 use super::key::{ChunkKey, VersionKey, row_of};
 use super::lookup::ChunkView;
+use super::pages::PageSet;
+use super::row::Row;
+use super::state::rows_of;
 use super::write::NewPage;
 use ogee_common::id::VolumeSeq;
 use ogee_common::limits::{CHUNK_BYTES, PAGE_BYTES, PAGES_PER_CHUNK};
@@ -28,7 +31,7 @@ impl CopysetStore {
         let versions = self.state().sources(&view);
         let start = u64::from(at.chunk.0) * u64::from(CHUNK_BYTES);
         let mut pages = ChunkPages::none();
-        for page in self.pages_not_in(&versions).await? {
+        for page in self.pages_not_in(&versions, Row::settled).await? {
             if start + u64::from(page * PAGE_BYTES) < size_bytes {
                 pages.insert(page);
             }
@@ -48,15 +51,23 @@ impl CopysetStore {
         header: &MarkLostHeader,
     ) -> Result<()> {
         let target = VersionKey::new(header.layer, header.chunk, BASE_SEQ);
-        let mut lost = self.pages_not_in(&[target]).await?;
+        let loaded = self.rows_to_change(target, 0..PAGES_PER_CHUNK).await?;
+        let mut lost = self.pages_not_in(&[target], Row::held).await?;
         lost.retain(|page| header.pages.contains(*page));
         let mut pages: Vec<_> = lost.into_iter().map(|page| (page, NewPage::Damaged)).collect();
-        self.store_pages(guard, index, target, &mut pages).await
+        self.store_pages(guard, index, target, &mut pages).await?;
+        for row in rows_of(u16::MAX) {
+            self.note_fill(&mut self.state(), index, target.row(row), &loaded);
+        }
+        Ok(())
     }
 
-    async fn pages_not_in(self: &Arc<Self>, versions: &[VersionKey]) -> Result<Vec<u32>> {
-        // A damaged page may really be absent, if this replica has lost its row.
-        let held = self.pages_now(versions, |row| row.held().minus(row.damaged())).await?;
+    async fn pages_not_in(
+        self: &Arc<Self>,
+        versions: &[VersionKey],
+        of: fn(&Row) -> PageSet,
+    ) -> Result<Vec<u32>> {
+        let held = self.pages_now(versions, of).await?;
         let is_missing = |page: &u32| {
             let (row, in_row) = row_of(*page);
             !held[usize::from(row)].contains(in_row)

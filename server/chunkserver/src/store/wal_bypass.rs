@@ -285,7 +285,7 @@ impl CopysetStore {
     /// See [`WalBypass::read_back`].
     async fn read_back(self: &Arc<Self>, reference: Bytes) -> Option<Bytes> {
         let shadow = ShadowWrite::decode(&reference).ok()?;
-        let read = self.read_shadow(&shadow).await.inspect_err(|error| self.note(error)).ok()?;
+        let read = self.read_shadow(&shadow).await.inspect_err(|error| self.note(error)).ok()??;
         let is_same = |(source, sent): (&PageSource, &u32)| matches!(source, PageSource::Data { crc, .. } if crc == sent);
         let is_whole =
             read.bad.is_empty() && read.sources.iter().zip(&shadow.header.crcs).all(is_same);
@@ -293,8 +293,8 @@ impl CopysetStore {
     }
 
     /// Reads the blocks of a shadow write while they are reserved. Afterwards they may be anybody's,
-    /// so it reads what its pages hold now.
-    async fn read_shadow(self: &Arc<Self>, shadow: &ShadowWrite) -> Result<PagesRead> {
+    /// so it reads what its pages hold now. `None` if that is another entry's data.
+    async fn read_shadow(self: &Arc<Self>, shadow: &ShadowWrite) -> Result<Option<PagesRead>> {
         let version = Self::target(&shadow.header.at);
         let is_reserved = || self.reservations.lock().get(shadow.pos).as_deref() == Some(shadow);
         if is_reserved() {
@@ -302,9 +302,13 @@ impl CopysetStore {
             let sources = shadow.pages().map(source).collect();
             let read = self.fill(sources).await?;
             if is_reserved() {
-                return Ok(read);
+                return Ok(Some(read));
             }
         }
-        self.read_pages(&ChunkView::Version(version), pages_of(&shadow.header.at)).await
+        let view = ChunkView::Version(version);
+        let read = self.read_pages(&view, pages_of(&shadow.header.at)).await?;
+        // After the read: a page that has its birth now had it then.
+        let births = self.births_of(&view, pages_of(&shadow.header.at)).await?;
+        Ok(births.iter().all(|birth| *birth == Some(shadow.pos.index)).then_some(read))
     }
 }

@@ -22,15 +22,6 @@
 //! - **A present page stays present** at every seq that is read. Only `Merge` takes a page
 //!   from a version, and it moves the page to a version that every higher needed seq reads. A
 //!   client relies on this when it makes a page present and then writes part of it.
-//!
-//! ## Replay and replicas
-//!
-//! The entry carries its data. It fills the pages that the base version's rows lack at that point
-//! in the log, always with the same bytes. After a Raft snapshot install, rows may be ahead of the
-//! log. The base version then already has the page, from this entry or an equivalent one. An
-//! earlier *partial* write sees the page as absent or, with rows ahead, as copied up. Both give the
-//! same result: a client writes part of a page only if the page is already present (then this entry
-//! changes nothing) or the backup has zeros there.
 
 use super::block_pool::{BlockRequest, Priority};
 use super::compaction::BASE_SEQ;
@@ -78,12 +69,6 @@ impl<'a> NewPage<'a> {
     pub(crate) fn of(bytes: &'a [u8]) -> Self {
         Self::Data { crc: crc32c(bytes), bytes }
     }
-}
-
-/// Damaged pages that an entry would fill if they were absent. They may be, so the row must record
-/// the entry as a change. Otherwise a replica without it could prove them absent.
-pub(crate) fn still_damaged<'a>(row: u8, pages: PageSet) -> Vec<(u32, NewPage<'a>)> {
-    pages.iter().map(|page| (first_page(row) + page, NewPage::Damaged)).collect()
 }
 
 /// Splits a list of a chunk's pages where the row changes.
@@ -295,8 +280,33 @@ impl CopysetStore {
         Ok(())
     }
 
+    /// The row to start from if it is not dirty. It leaves the cache, because it will change.
+    pub(crate) fn take_clean_row(&self, loaded: &LoadedRows, key: RowKey) -> Arc<Row> {
+        self.process.rows.lock().remove(&(self.id, key));
+        loaded.get(&key).map(|(_, row)| Arc::clone(row)).unwrap_or_default()
+    }
+
+    /// Call it after an entry that fills the absent pages of a row. If some pages may be absent,
+    /// this records it as a change, so that no replica without the entry settles them.
+    pub(crate) fn note_fill(
+        &self,
+        state: &mut CopysetState,
+        index: u64,
+        key: RowKey,
+        loaded: &LoadedRows,
+    ) {
+        let known = self.known_row(state, loaded, key).loaded();
+        if known.is_some_and(|row| !row.unsettled().is_empty()) {
+            let change = |row: &mut Row| {
+                row.changed_by(index);
+                row.inherited_index = index;
+            };
+            state.change_row(key, || self.take_clean_row(loaded, key), change);
+        }
+    }
+
     /// Records the new page states and releases the old blocks. `loaded` must have been loaded
-    /// under the same guard.
+    /// under the same guard. With index 0 the pages keep their births: only their blocks change.
     #[expect(clippy::too_many_arguments, reason = "two of them are the locks")]
     pub(crate) fn set_pages(
         &self,
@@ -307,20 +317,16 @@ impl CopysetStore {
         pages: &[(u32, PageState)],
         loaded: &LoadedRows,
     ) {
-        if pages.iter().any(|(_, new)| *new == PageState::Damaged) {
-            state.last_damage_index = state.last_damage_index.max(index);
-        }
         let mut old_blocks = SmallVec::<[u64; 4]>::new();
         for (row, in_row) in by_row(pages) {
             let key = target.row(row);
-            let clean = || {
-                self.process.rows.lock().remove(&(self.id, key));
-                loaded.get(&key).map(|(_, row)| Arc::clone(row)).unwrap_or_default()
-            };
+            let clean = || self.take_clean_row(loaded, key);
             state.change_row(key, clean, |row: &mut Row| {
                 row.changed_by(index);
                 for (page, new) in in_row {
-                    old_blocks.extend(row.set(row_of(*page).1, *new));
+                    let page = row_of(*page).1;
+                    let birth = if index == 0 { row.birth(page).unwrap_or(0) } else { index };
+                    old_blocks.extend(row.write(page, *new, birth));
                 }
             });
             state.record_digest(key, index);
@@ -383,7 +389,7 @@ impl CopysetStore {
         let first = first_page(header.pages.row);
         let loaded = self.rows_to_change(target, pages_of_row(row)).await?;
         let known = self.loaded_row(&loaded, target.row(row));
-        let (held, damaged) = known.map(|row| (row.held(), row.damaged())).unwrap_or_default();
+        let held = known.map_or(PageSet::EMPTY, |row| row.held());
         let carried = PageSet::decode(&header.pages.data)
             .iter()
             .zip(data.chunks_exact(PAGE))
@@ -394,9 +400,8 @@ impl CopysetStore {
         }
         let zero = PageSet::decode(&header.pages.zero).minus(held);
         pages.extend(zero.iter().map(|page| (first + page, NewPage::Zero)));
-        let listed = PageSet::decode(&header.pages.data).union(PageSet::decode(&header.pages.zero));
-        pages.extend(still_damaged(row, listed.intersection(damaged)));
         self.store_pages(guard, index, target, &mut pages).await?;
+        self.note_fill(&mut self.state(), index, target.row(row), &loaded);
         self.process.counters.copied_up_pages.fetch_add(pages.len() as u64, Ordering::Relaxed);
         Ok(())
     }

@@ -120,7 +120,8 @@ fn a_page_that_replay_cannot_read_is_damaged() {
         replica.checkpoint().await;
         replica.apply(&write(1, 1024, vec![9; 512])).await;
         replica.kill().await;
-        replica.fail(DiskOp::Read, libc::EIO, 2);
+        // Two attempts, each through the page cache and past it.
+        replica.fail(DiskOp::Read, libc::EIO, 4);
         for offset in [1024, 2048] {
             replica.apply(&write(1, offset, vec![9; 512])).await;
             assert!(is_corrupt(&replica.read_at(1, 0, 4096).await, 0), "it has no checksum");

@@ -6,12 +6,15 @@ use crate::support::ops::{version, with_pages, write};
 use crate::support::{run, world};
 use bytes::Bytes;
 use ogee_chunkserver::copyset::fetch::{
-    Column, DigestsAnswer, FetchRequest, FetchedRow, ListAnswer, RowDigest, RowsAnswer,
-    decode_manifest, encode_manifest,
+    DeltaPart, DigestsAnswer, FetchRequest, Manifest, PagesAnswer, RowAnswer, RowDigest,
+    decode_weight, encode_weight,
 };
+use ogee_chunkserver::store::delta::{Delta, DeltaRequest, PageId};
 use ogee_chunkserver::store::key::{
     KIND_APPLIED, KIND_RECOVERY, TABLE_BITMAP, TABLE_ROW, TABLE_SLAB, copyset_key, layer_key,
 };
+use ogee_chunkserver::store::pages::PageSet;
+use ogee_chunkserver::store::positions::TermEnds;
 use ogee_chunkserver::store::record::{
     RecoveryRecord, VersionRecord, decode_applied, encode_applied,
 };
@@ -22,7 +25,6 @@ use ogee_common::id::{AttachEpoch, ChunkIndex, CopysetId, LayerId, Term, VolumeS
 use ogee_disk::MetaStore;
 use ogee_proto::data::{Ancestor, DropVersionHeader};
 use ogee_raft::api::{Applied, LogPos};
-use std::collections::BTreeMap;
 
 const COPYSET: CopysetId = CopysetId(9);
 const VERSION: VersionKey = VersionKey::new(LayerId(0x1122), ChunkIndex(0x33), VolumeSeq(0x44));
@@ -76,11 +78,18 @@ fn applied() {
 #[test]
 fn recovery() {
     let key = copyset_key(COPYSET, KIND_RECOVERY);
-    let recovery = RecoveryRecord { install_high: 0x0708, installing: true };
+    let mut recovery = RecoveryRecord { terms: terms(), ..RecoveryRecord::default() };
+    recovery.ahead.raise(&(1..5), LogPos { term: Term(2), index: 0x81 });
     let record = recovery.encode(&key);
-    golden(&key, &record, "01 01 0000 0807000000000000");
+    golden(&key, &record, "01  02 01 01 02 8101 05 00  01 02 07");
     assert_eq!(RecoveryRecord::decode(&key, &record).expect("decode"), recovery);
     is_guarded(&key, &record, RecoveryRecord::decode);
+}
+
+fn terms() -> TermEnds {
+    let mut terms = TermEnds::default();
+    terms.note(LogPos { term: Term(2), index: 7 });
+    terms
 }
 
 const LAYER_FIELDS: &str =
@@ -128,11 +137,11 @@ fn layers_with_merged_seqs() {
     is_guarded(&key, &record, LayerInfo::decode);
     let mut layers = LayerTable::default();
     layers.restore(LayerId(5), info);
-    let manifest = encode_manifest(&layers);
+    let manifest = Manifest::encode(&layers, &terms());
     let none = "0000000000000000 0000000000000000";
     let listed = format!("0500000000000000 00 0000 {none} 02000000 {spans}");
-    golden(&[], &manifest, &format!("01 01000000 {listed}"));
-    assert_eq!(decode_manifest(&manifest).expect("decode"), layers);
+    golden(&[], &manifest, &format!("01 01000000 {listed} 01 02 07"));
+    assert_eq!(Manifest::decode(&manifest).expect("decode"), Manifest { layers, terms: terms() });
 }
 
 #[test]
@@ -165,6 +174,16 @@ fn rows() {
     golden(&key, &record, &format!("01 3412000000000000 {sets} {crcs} {extents}"));
     assert_eq!(Row::decode(&key, &record).expect("decode"), row);
     is_guarded(&key, &record, Row::decode);
+
+    row.inherited_index = 0x7f;
+    row.write(1, row.page(1), 0x1230);
+    let births = "7f 05 00010810ff 00 04 00 00 00";
+    golden(
+        &key,
+        &row.encode(&key),
+        &format!("01 3412000000000000 {sets} {crcs} {extents} {births}"),
+    );
+    assert_eq!(Row::decode(&key, &row.encode(&key)).expect("decode"), row);
 }
 
 #[test]
@@ -209,27 +228,40 @@ fn block_files() {
 fn manifest() {
     let mut layers = LayerTable::default();
     layers.restore(LayerId(5), layer());
-    let manifest = encode_manifest(&layers);
-    golden(&[], &manifest, &format!("01 01000000 0500000000000000 {LAYER_FIELDS} 00000000"));
-    assert_eq!(decode_manifest(&manifest).expect("decode"), layers);
-    is_guarded(&[], &manifest, |key, m| decode_manifest(if key.is_empty() { m } else { key }));
+    let manifest = Manifest::encode(&layers, &terms());
+    golden(
+        &[],
+        &manifest,
+        &format!("01 01000000 0500000000000000 {LAYER_FIELDS} 00000000 01 02 07"),
+    );
+    assert_eq!(Manifest::decode(&manifest).expect("decode"), Manifest { layers, terms: terms() });
+    is_guarded(&[], &manifest, |key, m| Manifest::decode(if key.is_empty() { m } else { key }));
+}
+
+fn delta_request() -> DeltaRequest {
+    DeltaRequest { columns: 1..0x40, from_indexes: [(1, 9)].into() }
 }
 
 #[test]
 fn requests() {
-    let list = FetchRequest::List { from: VERSION, to: ChunkIndex(0xFFFF_FFFF) };
-    golden(&[], &list.encode(), "01 01 2211000000000000 33000000 4400000000000000 ffffffff");
-    assert_eq!(FetchRequest::decode(&list.encode()).expect("decode"), list);
-    let rows = FetchRequest::Rows { version: VERSION, from_index: 0x0c0d, from_row: 3 };
-    golden(
-        &[],
-        &rows.encode(),
-        "01 02 03 2211000000000000 33000000 4400000000000000 0d0c000000000000",
-    );
-    assert_eq!(FetchRequest::decode(&rows.encode()).expect("decode"), rows);
-    let row = FetchRequest::Row { version: VERSION, row: 3 };
-    golden(&[], &row.encode(), "01 03 03 2211000000000000 33000000 4400000000000000");
-    assert_eq!(FetchRequest::decode(&row.encode()).expect("decode"), row);
+    let pages = vec![PageId { version: VERSION, page: 0x100, birth: 7 }];
+    for (request, hex) in [
+        (FetchRequest::Weight(delta_request()), "01 01 01 40 01 01 09"),
+        (FetchRequest::Delta(delta_request()), "01 02 01 40 01 01 09"),
+        (
+            FetchRequest::Row { key: VERSION.row(3), pages: PageSet::range(4..6) },
+            "01 03 2211000000000000 33000000 4400000000000000 03 02 0405",
+        ),
+        (FetchRequest::DeltaPart { transfer: 2, offset: 3 }, "01 05 02 03"),
+        (
+            FetchRequest::Pages { transfer: 2, is_paced: true, pages },
+            "01 06 01 02 01 33 a222 44 8002 07",
+        ),
+        (FetchRequest::Close { transfer: 2 }, "01 07 02"),
+    ] {
+        golden(&[], &request.encode(), hex);
+        assert_eq!(FetchRequest::decode(&request.encode()).expect("decode"), request);
+    }
     let digests = FetchRequest::Digests { after: None, to: Some(VERSION.row(3)) };
     let none = "00 0000000000000000 00000000 0000000000000000 00";
     golden(
@@ -240,35 +272,58 @@ fn requests() {
     assert_eq!(FetchRequest::decode(&digests.encode()).expect("decode"), digests);
 }
 
+fn sent_row() -> Row {
+    let mut row = Row::default();
+    row.changed_by(0x1234);
+    row.write(0, PageState::Data { crc: ZERO_PAGE_CRC, block: 0 }, 0x1230);
+    row.set(8, PageState::Zero);
+    row.set(255, PageState::Damaged);
+    row
+}
+
+#[test]
+fn deltas() {
+    let delta = Delta {
+        pos: LogPos { term: Term(2), index: 7 },
+        end: 0x34,
+        weight: 5,
+        remaining: [(VERSION.at.chunk, [VERSION].into())].into(),
+        lists_all: true,
+        rows: [(VERSION.row(3), sent_row().outline())].into(),
+    };
+    let encoded = delta.encode(&delta_request());
+    let row = "33 a222 44 03 3412000000000000 00 0108 0200ff 00 030008ff 040000";
+    golden(&[1, 0x40, 1, 1, 9], &encoded, &format!("01 01 0207 34 05  01 33 01 a222 44  01 {row}"));
+    assert_eq!(Delta::decode(&delta_request(), &encoded).expect("decode"), delta);
+    let other = DeltaRequest { from_indexes: [(1, 8)].into(), ..delta_request() };
+    Delta::decode(&other, &encoded).expect_err("it answers another request");
+
+    let part = DeltaPart { transfer: 2, is_last: true, bytes: Bytes::from_static(b"ab") };
+    golden(&[], &part.encode(), "01 01 02 6162");
+    assert_eq!(DeltaPart::decode(&part.encode()).expect("decode"), part);
+    golden(&[], &encode_weight(0x81), "01 8101");
+    assert_eq!(decode_weight(&encode_weight(u64::MAX)).expect("decode"), u64::MAX);
+}
+
 #[test]
 fn answers() {
-    let columns =
-        BTreeMap::from([(ChunkIndex(0x33), Column { versions: vec![(VERSION, 0x1234)] })]);
-    let list = ListAnswer {
-        install_high: 0x0708,
-        applied: 0x2000,
-        next: Some(VersionKey { seq: VolumeSeq(0x45), ..VERSION }),
-        columns,
-    };
-    let next = "2211000000000000 33000000 4500000000000000";
-    let column = "33000000 01000000 2211000000000000 4400000000000000 3412000000000000";
-    let indexes = "0020000000000000 0807000000000000";
-    golden(&[], &list.encode(), &format!("01 01 {indexes} {next} 01000000 {column}"));
-    assert_eq!(ListAnswer::decode(&list.encode()).expect("decode"), list);
+    let zeros = "00".repeat(4096);
+    let pages =
+        |byte| PagesAnswer { pages: vec![None, Some((ZERO_PAGE_CRC, vec![byte; 4096].into()))] };
+    golden(&[], &pages(0).encode(), &format!("01 02 00 01 8941f998 {zeros}"));
+    assert_eq!(PagesAnswer::decode(&pages(0).encode()).expect("decode"), pages(0));
+    PagesAnswer::decode(&pages(1).encode()).expect_err("the page fails its checksum");
 
-    let mut meta = Row::default();
-    meta.changed_by(0x1234);
-    meta.set(0, PageState::Data { crc: ZERO_PAGE_CRC, block: 0 });
-    meta.set(8, PageState::Zero);
-    meta.set(255, PageState::Damaged);
-    let fetched = FetchedRow { row: 7, meta, data: vec![0; 4096].into() };
-    let rows = RowsAnswer { applied: 0x2000, gone: false, next_row: 16, rows: vec![fetched] };
-    let row = format!("07 3412000000000000 0100 0108 01ff 8941f998 {}", "00".repeat(4096));
-    golden(&[], &rows.encode(), &format!("01 00 10 01 0020000000000000 {row}"));
-    assert_eq!(RowsAnswer::decode(&rows.encode()).expect("decode"), rows);
-    let mut rotten = rows;
-    rotten.rows[0].data = vec![1; 4096].into();
-    RowsAnswer::decode(&rotten.encode()).expect_err("the page fails its checksum");
+    let row = |byte| RowAnswer {
+        applied: 0x2000,
+        seqs: vec![VolumeSeq(3)],
+        row: sent_row(),
+        data: vec![byte; 4096].into(),
+    };
+    let fields = "3412000000000000 0100 0108 01ff 8941f998 00 030008ff 040000";
+    golden(&[], &row(0).encode(), &format!("01 0020000000000000 0103 {fields} {zeros}"));
+    assert_eq!(RowAnswer::decode(&row(0).encode()).expect("decode"), row(0));
+    RowAnswer::decode(&row(1).encode()).expect_err("the page fails its checksum");
 
     let digest = |row, crc| RowDigest { key: VERSION.row(row), last_index: 0x1234, crc };
     let digests = DigestsAnswer {

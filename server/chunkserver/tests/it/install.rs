@@ -4,10 +4,8 @@
 
 use crate::support;
 use bytes::Bytes;
-use ogee_chunkserver::copyset::fetch::{
-    FetchRequest, ListAnswer, RowsAnswer, column_start, decode_manifest, encode_manifest,
-};
-use ogee_chunkserver::store::{ChunkStoreErrorKind, CopysetStore, LayerTable};
+use ogee_chunkserver::copyset::fetch::FetchRequest;
+use ogee_chunkserver::store::{ChunkStoreErrorKind, CopysetStore, StoreTuning};
 use ogee_common::id::ChunkIndex;
 use ogee_raft::api::{RaftSnapshot, SnapshotSource, StateMachineError};
 use proptest::prelude::*;
@@ -78,6 +76,10 @@ impl SnapshotSource for Sender {
             source: Box::new(std::io::Error::other("link down")),
         };
         *budget = budget.checked_sub(1).ok_or_else(broken)?;
+        if self.entries_per_fetch > 0 && rng.chance(6) {
+            // The receiver then follows the columns that it has copied.
+            tokio::time::advance(std::time::Duration::from_secs(1)).await;
+        }
         let at = replica.next_index();
         let more = usize::try_from(rng.below(self.entries_per_fetch + 1)).expect("small");
         replica.catch_up(&self.log, (at + more).min(self.log.len())).await;
@@ -115,7 +117,7 @@ async fn lagging(world: &World, upto: usize, rng: &mut Rng) -> Replica {
 async fn bring_up(receiver: &mut Replica, sender: &Sender, world: &World, rng: &mut Rng) {
     loop {
         let fails = rng.chance(2);
-        let budget = if fails { rng.below(40) } else { u64::MAX };
+        let budget = if fails { rng.below(12) } else { u64::MAX };
         let snapshot = sender.snapshot(budget).await;
         let before = receiver.next_index();
         let position =
@@ -134,10 +136,7 @@ async fn bring_up(receiver: &mut Replica, sender: &Sender, world: &World, rng: &
                 break;
             }
             Err(e) => {
-                // A sender that merges faster than it is read from is the other legal reason.
-                let chased = std::error::Error::source(&e)
-                    .is_some_and(|s| format!("{s:?}").contains("keep changing"));
-                assert!(fails || chased, "{e}: {:?}", std::error::Error::source(&e));
+                assert!(fails, "{e}: {:?}", std::error::Error::source(&e));
                 if rng.chance(2) {
                     receiver.crash(rng).await;
                 }
@@ -165,6 +164,8 @@ async fn bring_up(receiver: &mut Replica, sender: &Sender, world: &World, rng: &
     assert!(receiver.store().servable(), "the log has overtaken every fetch");
     receiver.check(world).await;
     receiver.check_no_leaks().await;
+    sender.advance(world.log.len()).await;
+    assert_eq!(receiver.outlines().await, sender.state.lock().await.0.outlines().await);
 }
 
 async fn history(seed: u64, events: u32, mut world: World) {
@@ -232,44 +233,42 @@ proptest! {
             let crc = ogee_common::checksum::crc32c(&bytes[..at]);
             bytes[at..].copy_from_slice(&crc.to_le_bytes());
         }
-        let _ = FetchRequest::decode(&bytes);
-        let _ = ListAnswer::decode(&bytes);
-        let _ = RowsAnswer::decode(&Bytes::from(bytes.clone()));
-        let _ = decode_manifest(&bytes);
+        ogee_chunkserver::fuzzing::manifests(&bytes);
+    }
+}
+
+/// A link that flips a bit in one answer.
+struct Flipping {
+    sender: support::ops::Other,
+    answers_before: Mutex<i32>,
+}
+
+impl SnapshotSource for Flipping {
+    async fn fetch(&self, request: Bytes) -> Result<Bytes, StateMachineError> {
+        let mut answer = self.sender.fetch(request).await?.to_vec();
+        let mut before = self.answers_before.lock().await;
+        if *before == 0 {
+            let middle = answer.len() / 2;
+            answer[middle] ^= 1;
+        }
+        *before -= 1;
+        Ok(answer.into())
     }
 }
 
 #[test]
 fn a_damaged_answer_is_refused() {
     run(async {
-        let mut rng = Rng::new(5);
-        let mut world = World::default();
-        (0..30).for_each(|_| world.event(&mut rng));
-        let mut sender = Replica::new(tiny()).await;
-        sender.catch_up(&world.log, world.log.len()).await;
-        let list =
-            FetchRequest::List { from: column_start(ChunkIndex(0)), to: ChunkIndex(9) }.encode();
-        let answer = sender.store().serve_fetch(&list).await.expect("list");
-        let (version, _) = ListAnswer::decode(&answer)
-            .expect("list")
-            .columns
-            .values()
-            .next()
-            .expect("a column")
-            .versions[0];
-        let request = FetchRequest::Rows { version, from_index: 0, from_row: 0 }.encode();
-        let rows = sender.store().serve_fetch(&request).await.expect("rows");
-        RowsAnswer::decode(&rows).expect("undamaged");
-        let mut bad = rows.to_vec();
-        let middle = bad.len() / 2;
-        bad[middle] ^= 1;
-        let error = RowsAnswer::decode(&bad.into()).expect_err("damaged");
-        assert_eq!(error.kind(), ChunkStoreErrorKind::Fetch);
+        let mut sender = support::ops::with_pages().await;
+        let mut receiver = Replica::new(tiny()).await;
+        for nth in 0..3 {
+            let other = support::ops::Other(Some(sender.store()));
+            let link = Flipping { sender: other, answers_before: nth.into() };
+            receiver.install(sender.snapshot().await, &link).await.expect_err("damaged");
+            assert_eq!((receiver.store().fault(), receiver.store().versions()), (None, vec![]));
+        }
         let error = sender.store().serve_fetch(b"nonsense").await.expect_err("no request");
         assert_eq!(error.kind(), ChunkStoreErrorKind::Fetch);
-        assert!(
-            decode_manifest(&encode_manifest(&LayerTable::default())).expect("empty").is_empty()
-        );
     });
 }
 
@@ -290,9 +289,8 @@ fn a_lagging_replica_fetches_only_what_changed() {
         let snapshot = sender.snapshot(u64::MAX).await;
         receiver.install(snapshot, &sender).await.expect("install");
         let used = u64::MAX - sender.state.lock().await.2;
-        // One list, and per column one check; rows only for the version that the last entry
-        // changed.
-        assert!(used <= 1 + 2 + 2, "{used} requests");
+        // The weight, one delta, its pages and its end.
+        assert!(used <= 4, "{used} requests");
         receiver.check(&world).await;
     });
 }
@@ -306,14 +304,13 @@ fn a_half_installed_replica_is_not_read() {
         let mut world = World::default();
         (0..60).for_each(|_| world.event(&mut rng));
         let log = Arc::new(world.log.clone());
-        let mut sender = Replica::new(tiny()).await;
+        let mut sender = Replica::new(StoreTuning { delta_pages: 1, ..tiny() }).await;
         sender.catch_up(&world.log, world.log.len()).await;
-        let first_column = sender.store().versions().iter().filter(|v| v.at.chunk.0 == 0).count();
         let sender = Sender::new(sender, &log, 1, 0);
         let mut receiver = Replica::new(tiny()).await;
         receiver.catch_up(&world.log, 10).await;
-        // Enough for the list, the first column and its check.
-        let snapshot = sender.snapshot(first_column as u64 + 2).await;
+        // Enough for the first column.
+        let snapshot = sender.snapshot(4).await;
         receiver.install(snapshot, &sender).await.expect_err("the link breaks");
         assert!(!receiver.store().servable());
         receiver.checkpoint().await;
@@ -331,9 +328,8 @@ fn a_half_installed_replica_is_not_read() {
         };
         let error = receiver.read(&range).await.expect_err("not servable");
         assert_eq!(error.status(), ogee_proto::data::Status::NotReady);
-        let list =
-            FetchRequest::List { from: column_start(ChunkIndex(0)), to: ChunkIndex(9) }.encode();
-        let error = receiver.store().serve_fetch(&list).await.expect_err("not servable");
+        let digests = FetchRequest::Digests { after: None, to: None }.encode();
+        let error = receiver.store().serve_fetch(&digests).await.expect_err("not servable");
         assert_eq!(error.kind(), ChunkStoreErrorKind::Busy);
         receiver.catch_up(&world.log, world.log.len()).await;
         receiver.check(&world).await;
@@ -360,10 +356,10 @@ fn a_broken_install_is_followed_by_the_log_in_the_same_process() {
         let mut sender = Replica::new(tiny()).await;
         sender.catch_up(&log, 4).await;
         let sender = Sender::new(sender, &log, 1, 0);
-        let mut receiver = Replica::new(tiny()).await;
+        let mut receiver = Replica::new(StoreTuning { fetch_pages: 1, ..tiny() }).await;
         receiver.catch_up(&log, 2).await;
-        // One list, one answer with rows; the check of the column fails.
-        let snapshot = sender.snapshot(2).await;
+        // The weight, the delta and the first of two pages.
+        let snapshot = sender.snapshot(3).await;
         receiver.install(snapshot, &sender).await.expect_err("the link breaks");
         receiver.catch_up(&log, 4).await;
         let mut expected = vec![7; 8192];

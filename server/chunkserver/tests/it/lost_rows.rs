@@ -107,6 +107,25 @@ fn a_peer_on_the_other_side_of_a_merge_proves_no_page_absent() {
 }
 
 #[test]
+fn an_install_from_a_lost_row_keeps_the_pages_that_a_third_replica_may_prove() {
+    run(async {
+        let [mut sender, mut third] = [with_pages().await, with_pages().await];
+        for replica in [&mut sender, &mut third] {
+            replica.apply(&write(1, 0, vec![8; 4096])).await;
+        }
+        lose(&mut sender, version(1).row(0)).await;
+        third.rot(1, 4096).await;
+        let mut own = with_pages().await;
+        own.install(sender.snapshot().await, &Other(Some(sender.store()))).await.expect("install");
+        own.kill().await;
+        assert!(is_corrupt(&own.read_at(1, 0, 512).await, 0), "it may be outdated");
+        let read = read_with_repair(&own, &[Other(Some(third.store()))], 1, 0, 5 * 4096).await;
+        assert!(read.expect("settled") == [8, 7, 7, 7, 0].map(|byte| [byte; 4096]).concat());
+        own.check_no_leaks().await;
+    });
+}
+
+#[test]
 fn a_merge_waits_until_the_leader_has_both_rows() {
     run(async {
         let mut own = two_versions().await;
@@ -173,12 +192,14 @@ fn a_rescue_derives_a_lost_version_record_from_its_rows() {
     });
 }
 
-/// A leader loses rows, and goes on planning and applying entries. Its peer often lags.
+/// A leader loses rows, and goes on planning and applying entries. Its peer often lags, and a third
+/// replica installs from it.
 async fn history(seed: u64, mut world: World) {
     let mut rng = Rng::new(seed);
     let mut own = Replica::new(tiny()).await;
     let mut other = Replica::new(tiny()).await;
     let others = [Other(Some(other.store()))];
+    let mut copy = Replica::new(tiny()).await;
     for _ in 0..50 {
         world.event(&mut rng);
         own.catch_up(&world.log, world.log.len()).await;
@@ -188,11 +209,22 @@ async fn history(seed: u64, mut world: World) {
             3..6 => hidden(&own).await.iter().for_each(|entry| world.reclaim(entry)),
             6 | 7 => other.catch_up(&world.log, world.log.len()).await,
             8 => drop(own.store().repair_queued(&others).await.expect("repair")),
+            9 if copy.next_index() < own.next_index() => {
+                let sender = Other(Some(own.store()));
+                copy.install(own.snapshot().await, &sender).await.expect("install");
+            }
             _ => {}
         }
     }
-    own.catch_up(&world.log, world.log.len()).await;
     other.catch_up(&world.log, world.log.len()).await;
+    for replica in [own, copy] {
+        check_heals(replica, &other, &world).await;
+    }
+}
+
+async fn check_heals(mut own: Replica, other: &Replica, world: &World) {
+    let others = [Other(Some(other.store()))];
+    own.catch_up(&world.log, world.log.len()).await;
     own.checkpoint().await;
     own.kill().await;
     // A comparison reads every row.
@@ -204,7 +236,7 @@ async fn history(seed: u64, mut world: World) {
     assert_eq!((found.different, found.uncompared), (vec![], vec![]));
     own.checkpoint().await;
     own.kill().await;
-    own.check(&world).await;
+    own.check(world).await;
     own.check_no_leaks().await;
 }
 

@@ -3,6 +3,7 @@
 mod bad_pages;
 mod blocks;
 mod bounds;
+mod catch_up;
 mod compare;
 mod copy_up;
 mod damage;

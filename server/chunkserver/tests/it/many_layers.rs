@@ -7,7 +7,7 @@ use crate::support::run;
 use crate::support::world::COPYSET;
 use bytes::Bytes;
 use ogee_chunkserver::copyset::CopysetMachine;
-use ogee_chunkserver::copyset::fetch::{FetchRequest, ListAnswer, RowsAnswer, column_start};
+use ogee_chunkserver::copyset::fetch::FetchRequest;
 use ogee_chunkserver::store::pages::PageSet;
 use ogee_chunkserver::store::{ChunkStore, CopysetStore, ReadOutcome, StoreTuning, VersionKey};
 use ogee_common::checksum::fragment_crcs;
@@ -68,7 +68,7 @@ impl Disk {
     async fn start(temp: TempDir) -> Self {
         let dir = DataDir::open(temp.path()).expect("data dir");
         let meta = Arc::new(RocksStore::open(&temp.path().join("meta")).expect("metadata store"));
-        let tuning = StoreTuning { listed_versions: 32, ..StoreTuning::default() };
+        let tuning = StoreTuning { fetch_pages: 1, ..StoreTuning::default() };
         let process = ChunkStore::open(dir.clone(), meta, tuning, &[].into()).expect("open");
         let store = process.copyset(COPYSET);
         let mut machine = CopysetMachine::new(Arc::clone(&store));
@@ -288,7 +288,7 @@ fn a_rebuild_ends_while_some_clones_are_deleted_and_others_keep_writing() {
         let farm = Farm { state: (disk, 0).into(), running: (26..=50).collect() };
         new.machine.install(snapshot, &farm).await.expect("install");
         let (disk, requests) = farm.state.into_inner();
-        assert_eq!(requests, 50 + 3, "each version once, and the listings");
+        assert_eq!(requests, 50 + 3, "each page once, and the delta");
         for deleted in 1..=requests / 20 {
             new.apply(&[delete(deleted)]).await;
             new.apply(&Vec::from_iter((26..=50).map(write))).await;
@@ -326,22 +326,15 @@ async fn apply_all(replica: &mut Replica, commands: &[Command]) {
 /// Every version, with the first page that a reader sees in it.
 async fn content(replica: &Replica) -> Vec<(VersionKey, Bytes)> {
     let mut found = vec![];
-    let mut next = Some(column_start(ChunkIndex(0)));
-    while let Some(from) = next {
-        let request = FetchRequest::List { from, to: ChunkIndex(0) }.encode();
-        let answer = replica.store().serve_fetch(&request).await.expect("list");
-        let list = ListAnswer::decode(&answer).expect("list");
-        next = list.next;
-        for (version, _) in list.columns.into_values().flat_map(|column| column.versions) {
-            let at = reader(version.at.layer.0, version.seq.0.max(1));
-            let header = ReadHeader { at, reports_missing: false, chain: vec![] };
-            let bytes = match replica.store().read(&header).await.map(|answer| answer.outcome) {
-                Ok(ReadOutcome::AllZero) => Bytes::new(),
-                Ok(ReadOutcome::Data { bytes, .. }) => bytes,
-                Err(e) => panic!("{version:?}: {e:?}"),
-            };
-            found.push((version, bytes));
-        }
+    for version in replica.store().versions().into_iter().filter(|v| v.at.chunk.0 == 0) {
+        let at = reader(version.at.layer.0, version.seq.0.max(1));
+        let header = ReadHeader { at, reports_missing: false, chain: vec![] };
+        let bytes = match replica.store().read(&header).await.map(|answer| answer.outcome) {
+            Ok(ReadOutcome::AllZero) => Bytes::new(),
+            Ok(ReadOutcome::Data { bytes, .. }) => bytes,
+            Err(e) => panic!("{version:?}: {e:?}"),
+        };
+        found.push((version, bytes));
     }
     found
 }
@@ -351,11 +344,12 @@ async fn content(replica: &Replica) -> Vec<(VersionKey, Bytes)> {
 async fn race(
     before: &[Command],
     known: usize,
-    listed_versions: usize,
+    pages: usize,
     script: impl Fn(u64) -> Vec<Command> + Send + Sync + 'static,
 ) -> Result<u64, StateMachineError> {
-    let mut sender = Replica::new(StoreTuning { listed_versions, ..tiny() }).await;
-    let mut receiver = Replica::new(tiny()).await;
+    let tuning = StoreTuning { delta_pages: pages, fetch_pages: pages, ..tiny() };
+    let mut sender = Replica::new(tuning.clone()).await;
+    let mut receiver = Replica::new(tuning).await;
     apply_all(&mut sender, before).await;
     apply_all(&mut receiver, &before[..known]).await;
     let snapshot = sender.snapshot().await;
@@ -364,19 +358,20 @@ async fn race(
     let (sender, requests) = source.state.into_inner();
     apply_all(&mut receiver, &Vec::from_iter((0..requests).flat_map(source.script))).await;
     let is_equal = content(&receiver).await == content(&sender).await;
-    assert!(is_equal, "the replicas differ: {known} entries known, parts of {listed_versions}");
+    assert!(is_equal, "the replicas differ: {known} entries known, parts of {pages}");
+    assert_eq!(receiver.outlines().await, sender.outlines().await);
     Ok(requests)
 }
 
-/// Applies `during` before each request in turn, for every lag of the receiver, with whole
-/// listings and with the smallest parts.
+/// Applies `during` before each request in turn, for every lag of the receiver, with large
+/// answers and with the smallest.
 fn check_races(before: &[Command], during: &[Command]) {
     run(async {
-        for (known, listed) in (0..before.len()).flat_map(|known| [(known, 1), (known, 99)]) {
+        for (known, pages) in (0..before.len()).flat_map(|known| [(known, 1), (known, 99)]) {
             for turn in 0..99 {
                 let during = during.to_vec();
                 let script = move |n| if n == turn { during.clone() } else { vec![] };
-                if race(before, known, listed, script).await.expect("install") <= turn + 1 {
+                if race(before, known, pages, script).await.expect("install") <= turn + 1 {
                     break;
                 }
             }
@@ -444,7 +439,7 @@ fn a_rebuild_finds_pages_that_move_to_layers_newer_than_its_manifest() {
         1 | 3 | 5 => vec![flatten(n + 2, n), delete(n)],
         _ => vec![],
     };
-    run(async { assert_eq!(race(&before, 0, 99, script).await.expect("install"), 9) });
+    run(async { assert_eq!(race(&before, 0, 99, script).await.expect("install"), 4) });
 }
 
 #[test]
@@ -469,51 +464,39 @@ fn a_rebuild_ends_while_clones_are_replaced_before_their_turn() {
         commands.extend((n < 36).then(|| delete(n + 2)));
         commands
     };
-    run(async { assert!(race(&before, 0, 99, script).await.expect("install") <= 40 + 2 * 9 + 2) });
+    run(async { assert_eq!(race(&before, 0, 1, script).await.expect("install"), 40 + 3) });
 }
 
 #[test]
-fn a_rebuild_gives_up_if_it_never_reaches_the_newest_clone() {
-    run(async {
-        let script = |n| vec![flatten(n + 2, n + 1), delete(n + 1)];
-        let error = race(&[open(1, []), write(1)], 0, 99, script).await.expect_err("outpaced");
-        assert!(format!("{error:?}").contains("keep changing"), "{error:?}");
-    });
+fn a_rebuild_ends_although_a_new_clone_appears_with_every_request() {
+    let script = |n| vec![flatten(n + 2, n + 1), delete(n + 1)];
+    run(race(&[open(1, []), write(1)], 0, 99, script)).expect("install");
 }
 
 /// A sender whose link may break after the first column.
 struct Link {
     sender: Other,
     breaks: bool,
-    /// Added to the applied index in every answer.
-    overstates: u64,
 }
 
 impl SnapshotSource for Link {
     async fn fetch(&self, request: Bytes) -> Result<Bytes, StateMachineError> {
-        let answer = self.sender.fetch(request.clone()).await?;
-        let FetchRequest::Rows { version, .. } = FetchRequest::decode(&request).expect("request")
-        else {
-            let list = ListAnswer::decode(&answer).expect("list");
-            return Ok(ListAnswer { applied: list.applied + self.overstates, ..list }.encode());
-        };
-        if self.breaks && version.at.chunk != ChunkIndex(0) {
-            return Other(None).fetch(request).await;
+        match FetchRequest::decode(&request).expect("request") {
+            FetchRequest::Close { .. } if self.breaks => Other(None).fetch(request).await,
+            _ => self.sender.fetch(request).await,
         }
-        let rows = RowsAnswer::decode(&answer).expect("rows");
-        Ok(RowsAnswer { applied: rows.applied + self.overstates, ..rows }.encode())
     }
 }
 
 async fn replica_after(commands: &[Command]) -> Replica {
-    let mut replica = Replica::new(tiny()).await;
+    let mut replica = Replica::new(StoreTuning { delta_pages: 1, ..tiny() }).await;
     apply_all(&mut replica, commands).await;
     replica
 }
 
 /// Installs data from after a page was copied and lost, replays a little, and then installs from a
 /// sender that has not made the copy yet. Returns for each history whether the bytes end up right.
-async fn installs_from_an_older_sender(overstates: u64) -> Vec<bool> {
+async fn installs_from_an_older_sender() -> Vec<bool> {
     let at = LayerHeader { layer: LayerId(GOLDEN), chunk: ChunkIndex(1), ..at(1, 0, 4096) };
     let crcs = fragment_crcs(0, &page(1)).collect();
     let start = [open(1, []), write(1), Command::Write(WriteHeader { at, crcs }, page(1))];
@@ -521,7 +504,7 @@ async fn installs_from_an_older_sender(overstates: u64) -> Vec<bool> {
     for (replayed, end) in [
         (0, [open(8, []), open(9, []), flatten(2, 1), reclaim(0)]),
         (0, [patch(1, 2, 4096), open(9, []), patch(1, 2, 0), reclaim(0)]),
-        // Replay recreates the deleted source with a low index, and without its first page.
+        // Replay must not recreate the deleted source.
         (4, [patch(1, 1, 4096), open(9, []), flatten(2, 1), delete(1)]),
     ] {
         let log = [&start[..], &end[..]].concat();
@@ -536,16 +519,15 @@ async fn installs_from_an_older_sender(overstates: u64) -> Vec<bool> {
                 sender = Other(Some(relay.store()));
             }
             let mut receiver = replica_after(&log[..2]).await;
-            let first = receiver.install(snapshot, &Link { sender, breaks, overstates: 0 }).await;
-            // The deletion leaves no second column to break at.
-            assert_eq!(first.is_err(), breaks && replayed == 0);
+            let first = receiver.install(snapshot, &Link { sender, breaks }).await;
+            assert_eq!(first.is_err(), breaks);
             receiver.checkpoint().await;
             receiver.kill().await;
             let next = receiver.next_index();
             apply_all(&mut receiver, &log[next..next.max(replayed)]).await;
 
             let mut older = replica_after(&log[..5]).await;
-            let link = Link { sender: Other(Some(older.store())), breaks: false, overstates };
+            let link = Link { sender: Other(Some(older.store())), breaks: false };
             receiver.install(older.snapshot().await, &link).await.expect("install");
             apply_all(&mut receiver, &log[5..]).await;
             results.push(content(&receiver).await == content(&newest).await);
@@ -555,24 +537,18 @@ async fn installs_from_an_older_sender(overstates: u64) -> Vec<bool> {
 }
 
 #[test]
-fn a_rebuild_from_an_older_sender_replaces_what_an_earlier_install_left() {
-    run(async { assert_eq!(installs_from_an_older_sender(0).await, [true; 9]) });
+fn a_rebuild_from_an_older_sender_keeps_the_newer_columns_of_an_earlier_install() {
+    run(async { assert_eq!(installs_from_an_older_sender().await, [true; 9]) });
 }
 
-/// Shows that each of these histories ends in wrong bytes if the receiver keeps its rows.
-#[test]
-fn a_rebuild_depends_on_knowing_that_the_sender_is_older() {
-    run(async { assert_eq!(installs_from_an_older_sender(2).await, [false; 9]) });
-}
-
-/// A sender that is back at its checkpoint when it is asked for a clone's rows.
+/// A sender that goes back to its checkpoint when it is first asked for pages.
 struct Restarting(tokio::sync::Mutex<Replica>);
 
 impl SnapshotSource for Restarting {
     async fn fetch(&self, request: Bytes) -> Result<Bytes, StateMachineError> {
         let mut replica = self.0.lock().await;
         let asked = FetchRequest::decode(&request).expect("request");
-        if matches!(asked, FetchRequest::Rows { version, .. } if version.at.layer.0 != GOLDEN) {
+        if matches!(asked, FetchRequest::Pages { .. }) && replica.next_index() > 2 {
             replica.kill().await;
         }
         let other = Other(Some(replica.store()));

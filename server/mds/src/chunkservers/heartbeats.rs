@@ -115,7 +115,6 @@ impl Heartbeats {
         self.upgrades.refuse_older_build(r.level)?;
         self.core.confirmed_by(id)?;
         self.salvages.take_salvage_reports(&mut r).await?;
-        let copied = r.copysets.iter().filter(|c| c.copied_bytes > 0);
         let vitals = Vitals {
             capacity_bytes: r.capacity_bytes,
             free_bytes: r.free_bytes,
@@ -130,7 +129,6 @@ impl Heartbeats {
             different_records: r.different_records,
             protocol: r.protocol,
             protocol_min: r.protocol_min,
-            copied: copied.map(|c| (CopysetId(c.copyset), c.copied_bytes)).collect(),
             version: r.version.clone(),
             level: r.level,
             broken_links: r.broken_links.clone(),

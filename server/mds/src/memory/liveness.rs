@@ -56,8 +56,6 @@ pub(crate) struct Vitals {
     /// Newest data protocol version that it supports; 0 if not reported.
     pub(crate) protocol: u32,
     pub(crate) protocol_min: u32,
-    /// Bytes that its replicas have fetched from others, by copyset.
-    pub(crate) copied: Vec<(CopysetId, u64)>,
     /// Build version, for display; empty if not reported.
     pub(crate) version: String,
     /// Newest feature level that its build supports.
@@ -308,10 +306,22 @@ impl Liveness {
                 has_quorum: report.has_quorum,
                 followers: report.followers.iter().copied().map(ReplicaId).collect(),
                 lag: flush_wait.max(now - progress.current_at),
+                copy: report.copy.unwrap_or_default(),
             };
             replicas.insert(ReplicaId(report.replica), facts);
         }
         self.0.lock().replicas.insert(id, replicas);
+    }
+
+    /// How far a replica's copy from another one has come, as last reported.
+    pub(crate) fn copy(
+        &self,
+        id: ChunkserverId,
+        replica: ReplicaId,
+    ) -> ogee_proto::mds::CopyProgress {
+        let state = self.0.lock();
+        let facts = state.replicas.get(&id).and_then(|all| all.get(&replica));
+        facts.map(|facts| facts.copy).unwrap_or_default()
     }
 
     /// What the heartbeats of the chunkserver at `addr` tell the health model.
@@ -577,7 +587,6 @@ mod tests {
     fn vitals(disk_error: &str) -> Vitals {
         Vitals {
             failing_jobs: vec![],
-            copied: vec![],
             protocol_min: 0,
             capacity_bytes: 10,
             free_bytes: 5,

@@ -364,6 +364,9 @@ impl Moves {
             |(id, row): (&CopysetId, _)| self.show(*id, row, copysets.get(id).copied(), sizes(*id));
         let mut moves: Vec<mds::Move> = scene.moves.iter().map(show).collect();
         moves.sort_by_key(|m| (m.started_unix_ms, m.copyset));
+        for (id, row) in &scene.copysets {
+            moves.extend(row.replicas.iter().filter_map(|member| self.show_catch_up(*id, member)));
+        }
         let queued = scene.copysets.iter().map(|(id, row)| {
             let running = usize::from(scene.moves.get(id).is_some_and(|m| m.added.is_some()));
             sizes(*id) * scene.missing(row).saturating_sub(running) as u64
@@ -377,6 +380,22 @@ impl Moves {
             bytes_per_second: if moves.is_empty() { 0 } else { rate },
             moves,
         }
+    }
+
+    /// `None` unless a member is fetching what it has missed.
+    fn show_catch_up(&self, id: CopysetId, member: &ReplicaRow) -> Option<mds::Move> {
+        let to = member.chunkserver;
+        let copy = self.live.copy(to, member.replica);
+        (copy.left_bytes > 0 && self.live.is_up(to)).then(|| mds::Move {
+            copyset: id.0,
+            to: to.0,
+            state: mds::MoveState::CatchingUp.into(),
+            applied: self.live.applied(id, to),
+            leader_applied: self.live.applied(id, self.live.leader(id).chunkserver),
+            bytes: copy.copied_bytes.saturating_add(copy.left_bytes),
+            copied_bytes: copy.copied_bytes,
+            ..mds::Move::default()
+        })
     }
 
     fn show(
@@ -397,11 +416,15 @@ impl Moves {
         };
         let to = row.target().unwrap_or(ChunkserverId(0));
         let applied = |chunkserver| self.live.applied(id, chunkserver);
-        let copied = self.live.vitals(to).0.unwrap_or_default().copied;
-        let copied = copied.iter().find(|(copyset, _)| *copyset == id).map_or(0, |(_, n)| *n);
+        let copy = row.added.map(|added| self.live.copy(to, added.replica)).unwrap_or_default();
+        // The receiver knows better than our estimate.
+        let bytes = match copy.left_bytes {
+            0 => bytes,
+            left => copy.copied_bytes.saturating_add(left),
+        };
         mds::Move {
             bytes,
-            copied_bytes: copied.min(bytes),
+            copied_bytes: copy.copied_bytes.min(bytes),
             copyset: id.0,
             from,
             to: to.0,

@@ -96,7 +96,7 @@ impl FakePool {
                 let voters = voters.into_iter().collect();
                 let learners = learners.into_iter().collect();
                 m::CopysetReport {
-                    copied_bytes: 0,
+                    copy: None,
                     has_quorum: true,
                     followers: vec![],
                     copyset,

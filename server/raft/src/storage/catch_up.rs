@@ -1,12 +1,15 @@
 //! [`CatchUp`] keeps large commands in the leader's log while a member catches up from a snapshot.
 //!
 //! A reference is useless to a follower once its data is overwritten; the follower then needs
-//! another snapshot. Under load this could repeat forever. So the log keeps whole commands while a
-//! snapshot is being sent and until the receiver has nearly caught up.
+//! another snapshot. Under load this could repeat forever. So the log keeps whole commands while the
+//! last snapshot is being sent and until the receiver has nearly caught up.
 //! [`crate::transport::network`] sets the state and [`crate::storage::log_store`] reads it.
 
-use crate::types::CoreMetrics;
+use crate::types::{AppendRequest, CoreMetrics};
+use ogee_common::sim::{self, InjectedBug};
 use openraft::async_runtime::{Instant as _, WatchReceiver as _};
+use parking_lot::Mutex;
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::time::Duration;
@@ -23,6 +26,8 @@ pub(crate) struct CatchUp {
     /// A snapshot was sent, and no check since has found all members nearly caught up.
     is_open: AtomicBool,
     published: CoreMetrics,
+    /// By replica: the term in which it last installed our snapshot, and that snapshot's index.
+    installed: Mutex<BTreeMap<u64, (u64, u64)>>,
 }
 
 /// A snapshot that is being sent.
@@ -40,6 +45,29 @@ impl CatchUp {
         SnapshotSendGuard(Arc::clone(self))
     }
 
+    pub(crate) fn note_installed(&self, target: u64, term: u64, index: u64) {
+        let mut installed = self.installed.lock();
+        installed.retain(|_, (known, _)| *known >= term);
+        installed.insert(target, (term, index));
+    }
+
+    /// Leaves out the entries that `target` has from a snapshot. openraft believes that it has sent
+    /// its last checkpoint, which may be much older.
+    pub(crate) fn without_installed(
+        &self,
+        target: u64,
+        mut request: AppendRequest,
+    ) -> AppendRequest {
+        let installed = self.installed.lock().get(&target).copied();
+        if let Some((_, index)) = installed.filter(|(term, _)| *term == request.vote.leader_id.term)
+        {
+            let known = request.entries.partition_point(|entry| entry.log_id.index <= index);
+            let last = request.entries.drain(..known).next_back().map(|entry| entry.log_id);
+            request.prev_log_id = last.or(request.prev_log_id);
+        }
+        request
+    }
+
     /// Whether this replica leads, as far as its core has said.
     pub(crate) fn is_leader(&self) -> bool {
         self.published.get().is_some_and(|core| core.borrow_watched().state.is_leader())
@@ -47,6 +75,9 @@ impl CatchUp {
 
     /// Whether a member is still catching up, and so will read new entries late.
     pub(crate) fn is_active(&self) -> bool {
+        if sim::injected(InjectedBug::TrimDuringInstall) {
+            return false;
+        }
         if self.sending.load(Ordering::Relaxed) > 0 {
             return true;
         }

@@ -70,6 +70,8 @@ trait AnyMachine: Send + Sync {
     fn snapshot(&mut self) -> Call<'_, RaftSnapshot>;
     fn background_snapshot(&self) -> Option<Call<'static, RaftSnapshot>>;
     fn install<'a>(&'a mut self, snapshot: RaftSnapshot, source: &'a AnySource) -> Call<'a, ()>;
+    fn term_ends(&self, snapshot: &RaftSnapshot) -> Vec<LogPos>;
+    fn ahead(&self) -> Option<LogPos>;
 }
 
 impl<S: StateMachine> AnyMachine for S {
@@ -95,6 +97,14 @@ impl<S: StateMachine> AnyMachine for S {
 
     fn install<'a>(&'a mut self, snapshot: RaftSnapshot, source: &'a AnySource) -> Call<'a, ()> {
         Box::pin(StateMachine::install(self, snapshot, source))
+    }
+
+    fn term_ends(&self, snapshot: &RaftSnapshot) -> Vec<LogPos> {
+        StateMachine::term_ends(self, snapshot)
+    }
+
+    fn ahead(&self) -> Option<LogPos> {
+        StateMachine::ahead(self)
     }
 }
 
@@ -160,6 +170,8 @@ impl MachineState {
 pub(crate) struct SharedMachine {
     /// Group and replica, for a simulation.
     name: (u64, u64),
+    /// See [`StateMachine::INSTALLS_CHANGES_ONLY`].
+    pub(crate) installs_changes_only: bool,
     inner: Mutex<MachineState>,
     /// Counts finished checkpoints, so that callers can wait for one.
     checkpoints: watch::Sender<u64>,
@@ -190,7 +202,14 @@ impl SharedMachine {
         let inner = Mutex::new(state);
         let applied_prefix = Arc::new(AppliedPrefix::default());
         applied_prefix.confirm(applied);
-        Ok(Arc::new(Self { name, inner, checkpoints: watch::Sender::new(0), applied_prefix, room }))
+        Ok(Arc::new(Self {
+            name,
+            installs_changes_only: S::INSTALLS_CHANGES_ONLY,
+            inner,
+            checkpoints: watch::Sender::new(0),
+            applied_prefix,
+            room,
+        }))
     }
 
     pub(crate) const fn applied_prefix(&self) -> &Arc<AppliedPrefix> {
@@ -282,6 +301,29 @@ impl SharedMachine {
 
     pub(crate) async fn applied(&self) -> Option<LogId> {
         self.inner.lock().await.applied
+    }
+
+    pub(crate) async fn term_ends(&self, snapshot: &RaftSnapshot) -> Vec<LogPos> {
+        self.inner.lock().await.machine.term_ends(snapshot)
+    }
+
+    pub(crate) async fn ahead(&self) -> Option<LogId> {
+        self.inner.lock().await.machine.ahead().map(log_id_at)
+    }
+
+    /// Durably gives up the entries that are missing up to `target`. Raft must not run yet.
+    pub(crate) async fn skip_to(&self, target: LogId) -> Result<(), MachineFault> {
+        let mut inner = self.inner.lock().await;
+        inner
+            .machine
+            .apply(vec![ApplyEntry { pos: pos_of(&target), kind: EntryKind::Blank }])
+            .await?;
+        inner.machine.checkpoint().await?;
+        inner.applied = Some(target);
+        inner.confirmed = Some(target);
+        inner.checkpoint = Some(meta(target, inner.membership.clone()));
+        self.applied_prefix.install(Some(target));
+        Ok(())
     }
 
     /// Builds a manifest, in the background if the state machine supports that. The work has its

@@ -4,8 +4,9 @@
 //! ignore a leader with a lower term than one they know. Each step may be repeated after a crash.
 
 use crate::storage::log_store::LogStore;
+use crate::storage::machine::SharedMachine;
 use crate::storage::repair::{self, RepairError};
-use crate::types::{Entry, LogId, Membership, PeerNode, Vote};
+use crate::types::{Entry, LogId, Membership, PeerNode, Vote, point};
 use futures_util::future::BoxFuture;
 use ogee_common::clock;
 use ogee_common::id::ReplicaId;
@@ -30,18 +31,40 @@ pub enum Restart {
     Alone,
 }
 
-pub(crate) fn prepare(
-    log: &mut LogStore,
-    applied: Option<LogId>,
+/// An install may have left data that is newer than the log. A replica that goes on alone then
+/// applies the log that it has, and skips the rest. No later entry gets the index of a lost one.
+async fn skip_missing_entries(log: &mut LogStore, machine: &SharedMachine) -> io::Result<()> {
+    let ahead = machine.ahead().await;
+    let Some(target) = ahead.filter(|at| !log.wal().holds(log.group(), point(at))) else {
+        return Ok(());
+    };
+    loop {
+        let next = machine.applied().await.map_or(0, |at| at.index + 1);
+        let entries = log.limited_get_log_entries(next, target.index.max(next)).await?;
+        if entries.is_empty() {
+            return Ok(machine.skip_to(target).await?);
+        }
+        machine.apply(entries, None).await?;
+    }
+}
+
+pub(crate) fn prepare<'a>(
+    log: &'a mut LogStore,
+    machine: &'a SharedMachine,
     replica: ReplicaId,
     process: u32,
     restart: Restart,
-) -> BoxFuture<'_, Result<(), RepairError>> {
+) -> BoxFuture<'a, Result<(), RepairError>> {
     Box::pin(async move {
-        repair::align(log, applied).await?;
+        repair::align(log, machine.applied().await).await?;
+        if restart == Restart::Alone {
+            skip_missing_entries(log, machine).await?;
+            repair::align(log, machine.applied().await).await?;
+        }
         if restart == Restart::Normal {
             return Ok(());
         }
+        let applied = machine.applied().await;
         let logged = log.get_log_state().await?.last_log_id;
         let last = logged.into_iter().chain(applied).max_by_key(|id| id.index);
         let voted = log.read_vote().await?.map_or(0, |vote| vote.leader_id.term);

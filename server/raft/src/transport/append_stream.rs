@@ -117,6 +117,7 @@ where
         first: AppendRequest,
         requests: S,
     ) -> Self {
+        let first = peer.without_installed(first);
         let (reading_back, waiting) = if read_back::has_references(&first) {
             (Some(read_back::whole(peer, first).boxed()), SmallVec::new())
         } else {
@@ -188,7 +189,8 @@ where
                 continue;
             }
             let Some(requests) = &mut self.requests else { return };
-            match requests.poll_next_unpin(cx) {
+            let polled = requests.poll_next_unpin(cx);
+            match polled.map(|next| next.map(|request| self.peer.without_installed(request))) {
                 Poll::Ready(Some(request)) if read_back::has_references(&request) => {
                     self.reading_back = Some(read_back::whole(self.peer, request).boxed())
                 }

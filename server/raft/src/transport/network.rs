@@ -114,7 +114,7 @@ impl RaftNetworkV2<TypeConfig> for PeerClient {
         _option: RPCOption,
     ) -> Result<SnapshotResponse<TypeConfig>, StreamingError<TypeConfig>> {
         tokio::select! {
-            result = self.send_snapshot(vote) => result,
+            result = self.catch_up(vote) => result,
             closed = cancel => Err(StreamingError::Closed(closed)),
         }
     }
@@ -173,6 +173,27 @@ impl PeerClient {
         }
     }
 
+    /// Brings the follower to where the log can take over. Nothing is kept for a first install that
+    /// may take hours. The follower keeps up during it, so the second one is short.
+    async fn catch_up(
+        &self,
+        vote: Vote,
+    ) -> Result<SnapshotResponse<TypeConfig>, StreamingError<TypeConfig>> {
+        self.acquire().await?;
+        let applied = || self.net.machine.applied_prefix().index();
+        let before = applied();
+        let first = match self.net.machine.installs_changes_only {
+            true => Some(self.send_snapshot(vote).await?),
+            false => None,
+        };
+        let _sending = self.net.catch_up.begin();
+        if let Some(reply) = first.filter(|reply| reply.vote > vote || applied() == before) {
+            return Ok(reply);
+        }
+        self.wait_until_applied().await;
+        self.send_snapshot(vote).await
+    }
+
     /// Sends a fresh manifest and waits, maybe for hours, until it is installed. openraft's
     /// snapshot is only a marker: by the time it is sent the state machine may have a later one.
     async fn send_snapshot(
@@ -180,8 +201,6 @@ impl PeerClient {
         vote: Vote,
     ) -> Result<SnapshotResponse<TypeConfig>, StreamingError<TypeConfig>> {
         let live = self.acquire().await?;
-        let _sending = self.net.catch_up.begin();
-        self.wait_until_applied().await;
         let snapshot = self.net.machine.snapshot().await.map_err(|e| {
             StorageError::from_io_error(ErrorSubject::StateMachine, ErrorVerb::Read, e)
         })?;
@@ -210,6 +229,9 @@ impl PeerClient {
             if theirs > vote {
                 break;
             }
+        }
+        if let Some(pos) = snapshot.applied.pos.filter(|_| theirs == vote) {
+            self.net.catch_up.note_installed(self.target, vote.leader_id.term, pos.index);
         }
         Ok(SnapshotResponse::new(theirs))
     }

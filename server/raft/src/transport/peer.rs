@@ -9,7 +9,7 @@ use crate::storage::catch_up::CatchUp;
 use crate::storage::machine::SharedMachine;
 use crate::transport::links::{Links, LiveLink};
 use crate::transport::log_reversion::LogReversions;
-use crate::types::{CoreMetrics, LogId, RpcError, matching};
+use crate::types::{AppendRequest, CoreMetrics, LogId, RpcError, matching};
 use bytes::Bytes;
 use ogee_common::clock::{self, Instant};
 use ogee_proto::data::{Frame, Opcode, RaftHeader, Status};
@@ -85,6 +85,11 @@ impl PeerClient {
     /// The head of a frame with `message`.
     pub(crate) fn head(&self, message: Bytes) -> Bytes {
         RaftHeader { group: self.net.group, target: self.target, message }.encode()
+    }
+
+    /// See [`CatchUp::without_installed`].
+    pub(crate) fn without_installed(&self, request: AppendRequest) -> AppendRequest {
+        self.net.catch_up.without_installed(self.target, request)
     }
 
     /// Whether the core knows that `at` is committed.

@@ -143,6 +143,42 @@ fn leave_behind(cluster: &mut RaftHarness) -> (u32, u32) {
 }
 
 #[test]
+fn before_an_install_a_replica_applies_its_committed_entries_and_drops_the_others() {
+    let mut cluster = RaftHarness::start(short_tail());
+    let old = cluster.leader(1);
+    propose_all(&cluster, old, &numbered(0..10));
+    cluster.converged(1, &numbered(0..10));
+    advance(std::time::Duration::from_secs(1));
+    let committed = cluster.node(old).group(1).log_end().expect("a log");
+    cluster.net.isolate(old, cluster.all());
+    let group = cluster.node(old).group(1);
+    cluster.node(old).run(async move { drop(group.propose("lost".into(), None)) });
+    advance(std::time::Duration::from_secs(1));
+    cluster.kill(old);
+    cluster.net.heal();
+    let leader = cluster.leader(1);
+    propose_all(&cluster, leader, &numbered(10..200));
+    cluster.node(leader).checkpoint(1).expect("checkpoint");
+    wait("the purge", || cluster.node(leader).group(1).purged_index() > 100);
+    let sender = cluster.node(leader).watched[&1].clone();
+    sender.snapshot_paused.send_replace(true);
+    sender.slow.send_replace(true);
+
+    cluster.boot(old);
+    let node = cluster.node(old);
+    assert!(node.commands(1).is_empty() && node.group(1).log_end() > Some(committed));
+    let newest = sender.state().applied.pos.expect("a position");
+    *node.watched[&1].term_ends.lock().expect("lock") = vec![committed, newest];
+    sender.snapshot_paused.send_replace(false);
+    wait("the install", || sender.fetches.load(Ordering::Relaxed) > 0);
+    assert_eq!(node.commands(1), numbered(0..10));
+    assert_eq!(node.watched[&1].checkpointed(), Some(committed.index));
+    assert_eq!(node.group(1).log_end(), Some(committed));
+    sender.slow.send_replace(false);
+    cluster.converged(1, &numbered(0..200));
+}
+
+#[test]
 fn a_manifest_may_be_longer_than_a_frame() {
     let mut cluster = RaftHarness::start(short_tail());
     let (leader, behind) = leave_behind(&mut cluster);

@@ -6,6 +6,7 @@ mod access;
 mod blocks;
 mod byte_flips;
 mod cancelled;
+mod catch_up;
 mod clear_errors;
 mod clone_cost;
 mod crash;

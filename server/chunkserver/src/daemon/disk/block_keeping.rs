@@ -45,6 +45,7 @@ fn if_healthy(copyset: &Weak<CopysetStore>) -> Option<Arc<CopysetStore>> {
 async fn free_blocks(store: &ChunkStore, jobs: &Jobs) {
     loop {
         tokio::time::sleep(TICK).await;
+        store.open_copysets().iter().for_each(|copyset| copyset.close_idle_transfers());
         for copyset in copysets(store) {
             if let Some(copyset) = if_healthy(&copyset).filter(|c| c.wants_checkpoint()) {
                 let step = jobs.begin_on("free-blocks", format!("copyset {}", copyset.id().0));

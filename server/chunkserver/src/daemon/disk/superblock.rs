@@ -3,7 +3,7 @@
 //! | offset | bytes | field |
 //! | --: | --: | --- |
 //! | 0 | 8 | magic `OGEECS\0\1` |
-//! | 8 | 4 | format of the whole data directory, 4 |
+//! | 8 | 4 | format of the whole data directory, 5 |
 //! | 12 | 4 | chunkserver id; 0 until the MDS gave one |
 //! | 16 | 16 | uuid, random, for life |
 //! | 32 | 16 | cluster; zeros until known |
@@ -27,7 +27,7 @@ use std::path::Path;
 /// File name in the data directory.
 const FILE: &str = "superblock";
 const MAGIC: [u8; 8] = *b"OGEECS\0\x01";
-const VERSION: u32 = 4;
+const VERSION: u32 = 5;
 const BYTES: usize = 64;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -161,7 +161,7 @@ mod tests {
             &hex[..120],
             concat!(
                 "4f47454543530001",
-                "04000000",
+                "05000000",
                 "07000000",
                 "abababababababababababababababab",
                 "cdcdcdcdcdcdcdcdcdcdcdcdcdcdcdcd",

@@ -122,7 +122,8 @@ impl Replicas {
                 broken.remains.as_ref().map(|remains| (&remains.store, remains.members.clone()))?
             }
         };
-        (store.servable() && !store.rows_after(None, 1).is_empty()).then(|| (store.clone(), group))
+        let answers = store.state().loaded;
+        (answers && !store.rows_after(None, 1).is_empty()).then(|| (store.clone(), group))
     }
 
     /// Removes this broken replica, but no other one of the copyset. Returns whether it was there.
@@ -370,7 +371,7 @@ impl Copysets {
                 || h.group.learners().contains_key(&h.replica);
             let voters =
                 h.group.voter_sets().into_iter().map(|replicas| mds::VoterSet { replicas });
-            let whole = is_member && term > 0 && !h.store.state().is_ahead_of_log(index);
+            let whole = is_member && term > 0;
             mds::ReplicaLog { replica: h.replica.0, term, index, voters: voters.collect(), whole }
         };
         self.all().iter().filter(|h| !h.has_failed()).map(log).collect()
@@ -658,7 +659,7 @@ impl Copysets {
                     term: leader.term.0,
                     applied: h.group.applied_index(),
                     conf_epoch: h.ordered_at.load(Ordering::Relaxed),
-                    copied_bytes: h.store.copied_bytes.load(Ordering::Relaxed),
+                    copy: h.store.copy_progress(),
                 }
             })
             .collect()

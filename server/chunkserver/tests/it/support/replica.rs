@@ -6,10 +6,13 @@ use super::world::{CHUNKS, COPYSET, Image, REGIONS, Step, World, backup_page, se
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use ogee_chunkserver::copyset::CopysetMachine;
+use ogee_chunkserver::copyset::fetch::{FetchRequest, RowAnswer};
 use ogee_chunkserver::store::check::{CheckReport, check};
+use ogee_chunkserver::store::pages::PageSet;
+use ogee_chunkserver::store::row::Row;
 use ogee_chunkserver::store::{
     ChunkKey, ChunkStore, ChunkStoreError, ChunkView, CopysetBypass, CopysetStore, LayerSpace,
-    ReadChain, ReadError, ReadOutcome, ReadRange, SpaceCache, StoreTuning, Throttle,
+    ReadChain, ReadError, ReadOutcome, ReadRange, RowKey, SpaceCache, StoreTuning, Throttle,
 };
 use ogee_common::checksum::fragment_crcs;
 use ogee_common::id::{AttachEpoch, ChunkIndex, LayerId, Term, VolumeSeq};
@@ -81,12 +84,13 @@ pub fn tiny() -> StoreTuning {
     }
 }
 
-/// Like [`tiny`], but pages may stay in the write buffer, and listings may come in parts.
+/// Like [`tiny`], but pages may stay in the write buffer, and installs may take small steps.
 pub fn varied(rng: &mut Rng) -> StoreTuning {
     StoreTuning {
         writeback_bytes: rng.pick(&[1, 16 << 10, 1 << 20]),
         bypass_bytes_min: rng.pick(&[Some(0), Some(0), Some(12 << 10)]),
-        listed_versions: rng.pick(&[2, 5, 1000]),
+        delta_pages: rng.pick(&[1, 1, 1000]),
+        fetch_pages: rng.pick(&[7, 256]),
         ..tiny()
     }
 }
@@ -499,6 +503,17 @@ impl Replica {
                 Ok(bytes.to_vec())
             }
         }
+    }
+
+    /// What all replicas must agree on, except for the data: each row's pages and their births.
+    pub async fn outlines(&self) -> Vec<(RowKey, Row)> {
+        let mut all = vec![];
+        for key in self.store().rows_after(None, usize::MAX) {
+            let request = FetchRequest::Row { key, pages: PageSet::EMPTY }.encode();
+            let answer = self.store().serve_fetch(&request).await.expect("a row");
+            all.push((key, RowAnswer::decode(&answer).expect("a row").row));
+        }
+        all
     }
 
     pub async fn snapshot(&mut self) -> RaftSnapshot {

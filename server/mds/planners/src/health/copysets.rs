@@ -33,7 +33,7 @@ pub struct CopysetHealth {
 
 impl ReplicaFacts {
     pub fn is_current(&self) -> bool {
-        self.has_quorum && self.lag <= LAG_MAX
+        self.has_quorum && self.lag <= LAG_MAX && self.copy.left_bytes == 0
     }
 
     /// Whether it could take over as leader without a pause.

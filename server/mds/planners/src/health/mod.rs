@@ -116,6 +116,8 @@ pub struct ReplicaFacts {
     pub followers: Vec<ReplicaId>,
     /// It has applied all that its leader had applied this long before its report.
     pub lag: Duration,
+    /// Its copy from another replica.
+    pub copy: ogee_proto::mds::CopyProgress,
 }
 
 #[derive(Debug, Clone, Default)]

@@ -302,12 +302,25 @@ impl HealthFacts {
         let replicas =
             serving.flat_map(|(copyset, health)| copyset.members.iter().zip(&health.replicas));
         let stuck = replicas.filter(|(_, state)| **state == ReplicaState::Stuck);
-        let stuck: BTreeSet<u32> = stuck.map(|(member, _)| member.chunkserver.0).collect();
-        if !stuck.is_empty() {
+        let mut copying: BTreeMap<u32, mds::CopyProgress> = BTreeMap::new();
+        let mut behind = BTreeSet::new();
+        for (member, _) in stuck {
+            let copy = self.report_of(member).map(|report| report.copy).unwrap_or_default();
+            if copy.left_bytes == 0 {
+                behind.insert(member.chunkserver.0);
+                continue;
+            }
+            let sum = copying.entry(member.chunkserver.0).or_default();
+            sum.copied_bytes = sum.copied_bytes.saturating_add(copy.copied_bytes);
+            sum.left_bytes = sum.left_bytes.saturating_add(copy.left_bytes);
+            sum.left_seconds = sum.left_seconds.max(copy.left_seconds);
+        }
+        found.extend(copying.iter().map(|(id, copy)| catch_up_problem(*id, copy)));
+        if !behind.is_empty() {
             let text = format!(
                 "replicas on chunkserver {} are behind or cut off from their leaders \
                  (ogee cluster copysets)",
-                listed(stuck)
+                listed(behind)
             );
             found.push(ProblemKind::ReplicasStuck.about("", text));
         }
@@ -432,6 +445,20 @@ impl HealthFacts {
         };
         found.push(ProblemKind::Upgrading.about("", format!("{upgrade} (ogee cluster upgrade)")));
     }
+}
+
+fn catch_up_problem(chunkserver: u32, copy: &mds::CopyProgress) -> Problem {
+    let name = format!("chunkserver {chunkserver}");
+    let [copied, left] = [copy.copied_bytes, copy.left_bytes].map(ogee_common::size::ByteLen);
+    let time = match copy.left_seconds {
+        0 => String::new(),
+        seconds @ 1..120 => format!(", about {seconds} s"),
+        seconds => format!(", about {} min", seconds / 60),
+    };
+    let text = format!(
+        "{name} is catching up: {copied} copied, {left} left{time} (ogee cluster moves --watch)"
+    );
+    ProblemKind::ReplicasStuck.about(&name, text)
 }
 
 fn check_daemons(daemons: &DaemonsByAddr<'_>, found: &mut Vec<Problem>) {

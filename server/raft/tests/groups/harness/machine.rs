@@ -36,6 +36,8 @@ pub struct Watched {
     pub installs: AtomicU64,
     /// Extra bytes in a manifest. An install takes over the number.
     pub padding: AtomicUsize,
+    /// What the machine finds in every snapshot.
+    pub term_ends: Mutex<Vec<LogPos>>,
     /// Makes the next apply fail.
     pub broken: AtomicBool,
     /// Makes fetches wait while it is true.
@@ -159,6 +161,10 @@ impl Machine {
 impl StateMachine for Machine {
     fn wal_bypass(&self) -> Option<Arc<dyn WalBypass>> {
         self.bypass.clone().map(|bypass| bypass as Arc<dyn WalBypass>)
+    }
+
+    fn term_ends(&self, _: &RaftSnapshot) -> Vec<LogPos> {
+        self.watched.term_ends.lock().expect("no test panics while it holds them").clone()
     }
 
     async fn load(&mut self) -> Result<Applied, StateMachineError> {

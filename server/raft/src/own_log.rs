@@ -1,0 +1,53 @@
+//! Applies a follower's own log before a snapshot replaces it.
+//!
+//! After a restart a follower does not know which of its entries were committed, and a leader that
+//! has purged them cannot tell it. But they may be the last good copy of their data, and they would
+//! hold the log of all groups for as long as the install takes.
+//!
+//! Invariant: the core gets only requests that the sender could have made if it had kept its log.
+
+use crate::api::LogPos;
+use crate::group::RaftGroup;
+use crate::replica::Replica;
+use crate::types::{AppendRequest, AppendResponse, LogId, TypeConfig, Vote, log_id_at};
+use openraft::async_runtime::WatchReceiver as _;
+use openraft::errors::Fatal;
+use std::sync::Arc;
+
+/// Applies and checkpoints the entries that `term_ends` prove committed, and drops those that they
+/// contradict. See [`crate::api::StateMachine::term_ends`].
+pub(crate) async fn settle(
+    replica: &Arc<Replica>,
+    vote: Vote,
+    term_ends: &[LogPos],
+) -> Result<(), Fatal<TypeConfig>> {
+    // A term has one leader, so our entries of that term are a prefix of what it committed.
+    let shared = term_ends.iter().rev().find_map(|end| {
+        let own = replica.wal.last_of_term(replica.group, end.term.0)?;
+        Some(LogPos { term: end.term, index: own.min(end.index) })
+    });
+    let Some(shared) = shared else { return Ok(()) };
+    let last = log_id_at(shared);
+    if !matches!(append(replica, vote, last, Some(last)).await?, AppendResponse::Success) {
+        return Ok(());
+    }
+    if let Some(next) = term_ends.iter().find(|end| end.index > shared.index) {
+        // A conflict truncates our log there.
+        append(replica, vote, log_id_at(LogPos { index: shared.index + 1, ..*next }), None).await?;
+    }
+    let mut metrics = replica.metrics.clone();
+    let applied = metrics.wait_until(|now| now.last_applied >= Some(last));
+    applied.await.map_err(|_| Fatal::Stopped)?;
+    RaftGroup(replica.clone()).checkpoint().await.map_err(|_| Fatal::Stopped)
+}
+
+async fn append(
+    replica: &Replica,
+    vote: Vote,
+    prev: LogId,
+    leader_commit: Option<LogId>,
+) -> Result<AppendResponse, Fatal<TypeConfig>> {
+    let _pending_vote = replica.authorized();
+    let request = AppendRequest { vote, prev_log_id: Some(prev), entries: vec![], leader_commit };
+    replica.raft.append_entries(request).await.map_err(|_| Fatal::Stopped)
+}
