@@ -196,7 +196,14 @@ fn filled(
     layer: &LayerRow,
 ) -> Step<Option<mds::FilledLayer>> {
     let is_in_doubt = |row: &FilledRow| row.went_back && row.copysets.contains(&copyset);
-    let Some(row) = tx.get(&id)?.filter(is_in_doubt) else { return Ok(None) };
+    // A layer gets its own row only when all copysets have flattened it. This one may be done.
+    let owner = match tx.get::<FlattenRow>(&id)? {
+        Some(row) if !tx.has::<TaskTodoRow>(&(copyset, row.task))? => {
+            layers::ancestry(tx, layer)?.last().map_or(id, |bottom| bottom.layer)
+        }
+        _ => id,
+    };
+    let Some(row) = tx.get(&owner)?.filter(is_in_doubt) else { return Ok(None) };
     let mut chunks = vec![];
     for (index, segment) in layers::placement(tx, id, layer, SegmentIndex(0), u32::MAX)? {
         let all = (index.0 * CHUNKS_PER_SEGMENT..).zip(segment.copysets);

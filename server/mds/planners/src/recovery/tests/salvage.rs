@@ -7,7 +7,7 @@ use ogee_mds_machine::command::Command;
 use ogee_mds_machine::moves::{ReplicaStatus, replica_status};
 use ogee_mds_machine::refusal::CommandRefusal;
 use ogee_mds_machine::row::{
-    Consistency, CopysetRow, LayerRow, Row as _, SalvageRow, TaskRow, TaskTodoRow,
+    Consistency, CopysetRow, FlattenRow, LayerRow, Row as _, SalvageRow, TaskRow, TaskTodoRow,
 };
 use ogee_mds_machine::salvage::{self, DeadCopyset, SalvageCommand};
 use ogee_mds_machine::{tasks, topology};
@@ -262,4 +262,26 @@ fn a_salvage_checks_a_restore_also_in_a_flattened_clone_that_outlived_it() {
         filled(&b),
         [mds::FilledLayer { layer: 3, origin: 1, size_bytes: GIB, needed: 1, chunks }]
     );
+}
+
+#[test]
+fn a_salvage_checks_a_restore_in_a_clone_that_only_this_copyset_has_flattened() {
+    for (done, expected) in [(COPYSET, vec![(1, 1), (2, 1)]), (CopysetId(2), vec![(1, 1)])] {
+        let mut b = Bench::with_pool(2);
+        b.create("a", 2 * GIB).expect("create");
+        let epoch = b.attach("a", 1);
+        b.allocate("a", 0, 1).expect("place");
+        b.allocate("a", 1, 2).expect("place");
+        let volume = b.row("a").0;
+        b.run(Command::Salvage(SalvageCommand::MarkFilled { volume, epoch })).expect("marked");
+        let snapshot = b.snapshot("a", Some("s"), Consistency::Bypassed).expect("snapshot");
+        finish_tasks(&mut b);
+        b.clone_of(&snapshot, "clone").expect("clone");
+        b.run(Command::FlattenVolume { path: "clone".into(), cancels: false }).expect("flatten");
+        let task = b.read(|tx| Ok(tx.expect::<FlattenRow>(&LayerId(2))?.task));
+        b.run(Command::TasksDone { done: vec![(task, done)] }).expect("done");
+        b.run(declare(Some(ReplicaId(1)))).expect("declared");
+        let filled = b.read(|tx| calls::tasks(tx, COPYSET, LayerId(0))).filled;
+        assert_eq!(filled.iter().map(|f| (f.layer, f.origin)).collect::<Vec<_>>(), expected);
+    }
 }
