@@ -16,7 +16,7 @@ use tokio::sync::watch;
 /// A busy connection pauses all the time. A shorter pause than this counts as network delay, which
 /// no server can see. Otherwise busy connections with overlapping IO would hold each other up.
 const PAUSE_MIN: Duration = Duration::from_millis(100);
-/// Further ranges widen the last one.
+/// Further ranges widen the nearest one.
 const TOUCHES_MAX: usize = 1024;
 
 #[derive(Debug, Default)]
@@ -25,6 +25,17 @@ struct Touches {
     silent_since: Option<Instant>,
     /// Oldest first.
     ranges: Vec<(Instant, Range<u64>)>,
+}
+
+impl Touches {
+    /// Leaves the ranges of earlier pauses alone: they must not be forgotten with this one.
+    fn take_nearest(&mut self, to: &Range<u64>) -> Option<Range<u64>> {
+        let gap = |r: &Range<u64>| r.start.max(to.start).saturating_sub(r.end.min(to.end));
+        let all = self.ranges.iter().enumerate();
+        let recent = all.filter(|(_, (at, _))| Some(*at) >= self.silent_since);
+        let (index, _) = recent.min_by_key(|(_, (_, range))| gap(range))?;
+        Some(self.ranges.remove(index).1)
+    }
 }
 
 /// The TCP connections of one export.
@@ -73,12 +84,10 @@ impl<'a> Backlog<'a> {
                 continue;
             }
             let mut range = range.clone();
-            // The last range of an earlier pause must not be forgotten with this one.
-            let since = other.silent_since;
             if other.ranges.len() >= TOUCHES_MAX
-                && let Some((_, last)) = other.ranges.pop_if(|(at, _)| Some(*at) >= since)
+                && let Some(near) = other.take_nearest(&range)
             {
-                range = range.start.min(last.start)..range.end.max(last.end);
+                range = range.start.min(near.start)..range.end.max(near.end);
             }
             other.ranges.push((clock::now(), range));
         }
@@ -139,8 +148,28 @@ impl<'a> Backlog<'a> {
         }
     }
 
-    /// Fails the writes that still wait.
+    /// Drops the writes that still wait.
     pub(crate) fn close(&mut self) {
         self.alive_at = None;
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn reads_at_both_ends_hold_no_write_in_the_middle() {
+        let all = Backlogs::default();
+        let paused = Backlog::new(&all, true);
+        let other = Backlog::new(&all, true);
+        paused.paused();
+        let starts = (0..TOUCHES_MAX as u64).flat_map(|n| [n << 12, (1 << 40) + (n << 12)]);
+        let reads: Vec<_> = starts.map(|start| start..start + 512).collect();
+        for read in &reads {
+            other.touch(read);
+        }
+        assert!(reads.iter().all(|read| paused.hold(read).is_some()));
+        assert!(paused.hold(&(1 << 30..1 << 31)).is_none());
     }
 }

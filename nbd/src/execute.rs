@@ -108,20 +108,36 @@ impl RequestWork {
     }
 }
 
-/// Executes a request.
-pub(crate) async fn execute(export: &OpenExport, work: RequestWork) -> RequestOutcome {
+/// Executes a request. `None`: it never ran and gets no reply, so that a live client resends it.
+/// It keeps a clone of `at_device` once it waits for no other request.
+pub(crate) async fn execute(
+    export: &OpenExport,
+    work: RequestWork,
+    at_device: &Arc<()>,
+) -> Option<RequestOutcome> {
     if let Some(held) = work.held
         && !held.may_run().await
     {
-        return failed(Errno::Shutdown, "the connection ended");
+        return None;
     }
     if let Some(queued) = &work.queued {
         queued.ready().await;
     }
-    call(export, work.command, work.payload).await.unwrap_or_else(|error| {
+    match work.command {
+        Command::Read { offset, len, .. } => {
+            export.order.ready_to_read(offset..offset + u64::from(len)).await;
+        }
+        // A reported hole is as good as a read of zeros.
+        Command::BlockStatus { offset, len, .. } => {
+            export.order.ready_to_read(offset..offset + len).await;
+        }
+        _ => {}
+    }
+    let _at_device = Arc::clone(at_device);
+    Some(call(export, work.command, work.payload).await.unwrap_or_else(|error| {
         tracing::debug!(target: "datapath", %error, "request failed");
         RequestOutcome::Failed(refusal(error.kind))
-    })
+    }))
     // Dropping `work.queued` here unblocks overlapping writes.
 }
 
@@ -134,7 +150,6 @@ async fn call(
     let sector = export.sector_bytes;
     match command {
         Command::Read { offset, len, one_chunk } => {
-            export.order.ready_to_read(offset..offset + u64::from(len)).await;
             let data = odd_range::read(device, sector, offset, len).await?;
             if data.len() != len as usize {
                 tracing::error!(target: "datapath", offset, len, got = data.len(), "read returned the wrong length");
@@ -175,8 +190,6 @@ async fn call(
             read_ahead(device, sectors.start, sectors.end - sectors.start).await?;
         }
         Command::BlockStatus { offset, len, one, contexts } => {
-            // A reported hole is as good as a read of zeros.
-            export.order.ready_to_read(offset..offset + len).await;
             let mut reported = Vec::new();
             for context in contexts.iter() {
                 let extents_max = if one { 1 } else { NBD_EXTENTS_MAX };
@@ -273,6 +286,7 @@ fn refusal(kind: IoErrorKind) -> RequestRefusal {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use futures_util::FutureExt;
     use ogee_client::MemoryDevice;
     use std::sync::atomic::Ordering;
 
@@ -293,6 +307,32 @@ mod tests {
     }
 
     #[tokio::test]
+    async fn a_held_write_gets_no_reply_at_a_close_and_a_read_behind_it_promises_none() {
+        let export = OpenExport {
+            device: AnyDevice::new(MemoryDevice::new(1 << 20)),
+            sector_bytes: 512,
+            order: Arc::default(),
+            succession: Arc::default(),
+            changed_since: vec![],
+        };
+        tokio::time::pause();
+        let mut backlog = Backlog::new(&export.succession.backlogs, true);
+        backlog.paused();
+        tokio::time::advance(crate::flow::TICK).await;
+        Backlog::new(&export.succession.backlogs, true).touch(&(0..512));
+        let work = |command| RequestWork::new(command, Bytes::new(), &export, &backlog, true);
+        let write = work(Command::Trim { offset: 0, len: 512 });
+        let read = work(Command::Read { offset: 0, len: 512, one_chunk: false });
+        let at_device = Arc::new(());
+        let mut read = Box::pin(execute(&export, read, &at_device));
+        assert!(read.as_mut().now_or_never().is_none());
+        assert_eq!(Arc::strong_count(&at_device), 1);
+        backlog.close();
+        assert_eq!(execute(&export, write, &at_device).await, None);
+        assert!(read.await.is_some());
+    }
+
+    #[tokio::test]
     async fn zeros_without_a_hole_are_written() {
         let device = MemoryDevice::with_data(vec![7; 20 << 20], false);
         let export = OpenExport {
@@ -306,7 +346,7 @@ mod tests {
         let backlog = Backlog::new(&export.succession.backlogs, false);
         let work =
             RequestWork::new(zeroes(512, (18 << 20) - 512), Bytes::new(), &export, &backlog, false);
-        assert_eq!(execute(&export, work).await, RequestOutcome::Done);
+        assert_eq!(execute(&export, work, &Arc::default()).await, Some(RequestOutcome::Done));
         let data = device.read(0, 20 << 20).await.unwrap().to_vec();
         assert!(data[..512].iter().all(|b| *b == 7) && data[18 << 20..].iter().all(|b| *b == 7));
         assert!(data[512..18 << 20].iter().all(|b| *b == 0));

@@ -38,6 +38,7 @@ use ogee_common::clock;
 use std::future::poll_fn;
 use std::io;
 use std::pin::{Pin, pin};
+use std::sync::Arc;
 use std::task::{Context, Poll};
 use tokio::io::{AsyncReadExt, AsyncWrite};
 use tokio::sync::Semaphore;
@@ -133,6 +134,7 @@ impl<'a> Transmission<'a> {
         stop: impl Future<Output = ()>,
     ) -> Result<(), ConnectionError> {
         let gone = CancellationToken::new();
+        let at_device = Arc::new(());
         let mut ticks = tokio::time::interval(TICK);
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
         ticks.reset();
@@ -147,7 +149,7 @@ impl<'a> Transmission<'a> {
                     in_flight.poll_next_unpin(cx)
                 {
                     self.held -= held;
-                    self.answer(to, taken, outcome);
+                    self.finish(to, taken, outcome);
                 }
                 if self.closing.is_none() && stopped.as_mut().poll(cx).is_ready() {
                     self.closing = Some(Ok(()));
@@ -176,12 +178,12 @@ impl<'a> Transmission<'a> {
                 self.drop_if_cut(&mut fresh);
                 for (receipt, work) in fresh.drain(..) {
                     let gone = &gone;
+                    let at_device = &at_device;
                     in_flight.push(async move {
-                        let outcome = gone.run_until_cancelled(execute(export, work)).await;
-                        (
-                            receipt,
-                            outcome.unwrap_or(failed(Errno::Shutdown, "the connection ended")),
-                        )
+                        let outcome =
+                            gone.run_until_cancelled(execute(export, work, at_device)).await;
+                        let cancelled = Some(failed(Errno::Shutdown, "the connection ended"));
+                        (receipt, outcome.unwrap_or(cancelled))
                     });
                 }
                 let requests = in_flight.len();
@@ -192,7 +194,7 @@ impl<'a> Transmission<'a> {
                     gone.cancel();
                 }
                 if is_tick {
-                    self.tick(requests, is_awaited);
+                    self.tick(requests, Arc::strong_count(&at_device) - 1, is_awaited);
                     progress = true;
                 }
                 if is_awaited && let Some(traffic) = self.settled_traffic(requests) {
@@ -248,15 +250,15 @@ impl<'a> Transmission<'a> {
             && self.stream.is_cut()
     }
 
-    fn tick(&mut self, in_flight: usize, is_awaited: bool) {
+    fn tick(&mut self, in_flight: usize, at_device: usize, is_awaited: bool) {
         let has_unsent = self.replies.bytes() > 0;
         let may_borrow = self.closing.is_none() && !has_unsent;
         self.flow.tick(self.load(in_flight), !self.takes_requests(in_flight), may_borrow);
         if !self.stream.is_cut() {
             self.backlog.tick(!self.flow.has_backlog(self.stream.has_tcp_input()));
         }
-        // With nothing to send and no room to read, no sign of life can come.
-        if self.backlog.holds_writes() && self.flow.is_long_stalled() {
+        // With no reply to expect and no room to read, no sign of life can come.
+        if self.backlog.holds_writes() && at_device == 0 && self.flow.is_long_stalled() {
             self.cannot_send(io::ErrorKind::TimedOut.into());
         }
         // A client that takes no replies must not keep all new ones out.
@@ -275,6 +277,13 @@ impl<'a> Transmission<'a> {
             (in_flight == 0 || !is_cut || waits_on).then_some(u64::MAX)
         } else {
             self.flow.settled_traffic(self.stream.has_tcp_input()).filter(|_| !is_cut)
+        }
+    }
+
+    fn finish(&mut self, to: ReplyTo, taken: RequestStart, outcome: Option<RequestOutcome>) {
+        match outcome {
+            Some(outcome) => self.answer(to, taken, outcome),
+            None => self.counters.end(taken, false, clock::now()),
         }
     }
 
