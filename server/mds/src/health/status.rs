@@ -25,7 +25,7 @@ use ogee_mds_machine::row::{
     SalvageRow, TaskRow, VolumeRow,
 };
 use ogee_mds_machine::tx::Tx;
-use ogee_mds_machine::{Step, info, namespace, salvage};
+use ogee_mds_machine::{Step, info, namespace, salvage, snapshots};
 use ogee_mds_planners::health::{
     ClientFacts, CopysetFacts, CopysetHealth, CopysetState, DiskFacts, HealthFacts, OBSERVATION,
     Presence, ProblemKind, ReplicaState, UnreadableData, describe_unreadable, unreadable,
@@ -48,8 +48,10 @@ const REPORTED_MAX: usize = 1024;
 const UNREADABLE_LISTED_MAX: usize = 512;
 /// The search for the readers of bad pages takes at most one part in this many of the time.
 const SEARCH_SHARE: u32 = 20;
-/// The MDS keeps at most this many failed reads of a volume, and failing jobs of a service.
+/// The MDS keeps at most this many volumes with failed reads, or failing jobs, of one report.
 const FAILURES_MAX: usize = 32;
+/// The volumes of one report share this many ranges of failed reads.
+const FAILED_RANGES_MAX: usize = 128;
 /// The longest host name, with a port.
 const ADDR_BYTES_MAX: usize = 260;
 
@@ -252,8 +254,7 @@ impl ClusterHealth {
         r.description = names::description(&r.description)?;
         r.refused.truncate(REPORTED_MAX);
         r.waiting.truncate(REPORTED_MAX);
-        r.failed_reads.truncate(REPORTED_MAX);
-        r.failed_reads.iter_mut().for_each(|reads| reads.ranges.truncate(FAILURES_MAX));
+        bound_failed_reads(&mut r.failed_reads);
         r.broken_links.truncate(REPORTED_MAX);
         // These reach the operator's terminal and the history.
         let is_plain =
@@ -264,7 +265,15 @@ impl ClusterHealth {
         let is_own = |id| self.core.read(|tx| caller.sees(tx, VolumeId(id))).unwrap_or(false);
         r.refused.retain(|id| is_own(*id));
         r.waiting.retain(|io| is_own(io.volume));
-        r.failed_reads.retain(|reads| is_plain(&reads.snapshot) && is_own(reads.volume));
+        let exists = |volume: u64, name: &str| {
+            name.is_empty()
+                || self.core.read(|tx| snapshots::named(tx, VolumeId(volume), "", name)).is_ok()
+        };
+        r.failed_reads.retain(|reads| {
+            is_plain(&reads.snapshot)
+                && is_own(reads.volume)
+                && exists(reads.volume, &reads.snapshot)
+        });
         self.members.count_client(r.client)?;
         self.members.note_certificate(r.certificate);
         self.live.note_client(r);
@@ -455,6 +464,21 @@ impl ClusterHealth {
         };
         Ok(mds::EventList { events: rows.into_iter().map(event).collect(), more })
     }
+}
+
+/// Every status works through the failed reads of all clients, so each may have only a few.
+fn bound_failed_reads(all: &mut Vec<mds::FailedReads>) {
+    let mut merged: BTreeMap<_, Vec<_>> = BTreeMap::new();
+    for reads in all.drain(..).take(FAILURES_MAX) {
+        merged.entry((reads.volume, reads.snapshot)).or_default().extend(reads.ranges);
+    }
+    let share = FAILED_RANGES_MAX / merged.len().max(1);
+    for ((volume, snapshot), mut ranges) in merged {
+        ranges.truncate(share);
+        ranges.shrink_to_fit();
+        all.push(mds::FailedReads { volume, snapshot, ranges });
+    }
+    all.shrink_to_fit();
 }
 
 /// The paths of the volumes that wait, are refused or have a silent client, and of `others`.

@@ -500,13 +500,12 @@ async fn a_tenant_learns_its_own_unreadable_ranges_among_a_million_lost_pages() 
     subjects.live.note_bad_rows(disk, (0..4096).map(row).collect());
     let s = rpc(&subjects);
     let ranges = vec![m::VolumeRange { offset: 512, length: 512 }];
-    let failed = [own, foreign].map(|id| m::FailedReads {
-        volume: id.0,
-        ranges: ranges.clone(),
-        snapshot: String::new(),
+    let failed = [(own, ""), (own, ""), (own, "made-up"), (foreign, "")].map(|(id, name)| {
+        m::FailedReads { volume: id.0, ranges: ranges.clone(), snapshot: name.to_owned() }
     });
     let report = m::ClientReport { client: 1, failed_reads: failed.into(), ..Default::default() };
     s.report_client(from("operator:x@own", report)).await.unwrap();
+    assert_eq!(subjects.live.failed_reads().len(), 1);
     let status = async |who| s.cluster_status(from(who, m::Empty {})).await.unwrap().into_inner();
 
     let all = status("admin:x").await.problems;
