@@ -14,6 +14,9 @@ use serde::{Deserialize, Serialize};
 pub(crate) const EVENTS_KEPT: u64 = 10_000;
 /// A reported deletion is a retry if it is among this many of the newest events.
 const RETRY_WINDOW: u64 = 64;
+/// An event takes further retired replicas for this long, and until its text has this length.
+const RETIRED_BATCH_MS: u64 = 600_000;
+const RETIRED_TEXT_BYTES: usize = 4000;
 
 /// What a problem means for guests. The cluster's health is the worst of them.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -144,14 +147,31 @@ pub(crate) fn record_retired(tx: &mut Tx<'_>, unix_ms: u64) -> Step {
     let changed: Vec<_> = tx.changed_keys::<RetiredRow>().collect();
     for (copyset, replica) in changed {
         let Some(RetiredRow { chunkserver }) = tx.get(&(copyset, replica))? else { continue };
-        let text = format!(
-            "replica {} of copyset {} on chunkserver {}: other replicas hold its data",
+        let name = format!(
+            "replica {} of copyset {} on chunkserver {}",
             replica.0, copyset.0, chunkserver.0
         );
-        let deletion = RecordedDeletion::new(mds::DeletionKind::ReplicaRetired, text);
-        record_deletion(tx, deletion, unix_ms)?;
+        add_retired(tx, &name, unix_ms)?;
     }
     Ok(CommandOutcome::Done)
+}
+
+/// Consecutive replicas share an event, or a rebalance would push all others out of the history.
+fn add_retired(tx: &mut Tx<'_>, name: &str, unix_ms: u64) -> Step {
+    let kind = mds::DeletionKind::ReplicaRetired;
+    let last = tx.get::<OpenProblemsRow>(&())?.map_or(0, |open| open.last_event);
+    if let Some(mut event) = tx.get::<EventRow>(&last)?
+        && event.unix_ms.abs_diff(unix_ms) < RETIRED_BATCH_MS
+        && let EventChange::Deleted(deletion) = &mut event.change
+        && deletion.kind == kind.as_str()
+        && deletion.text.len() < RETIRED_TEXT_BYTES
+    {
+        deletion.text.extend(["; also ", name]);
+        tx.put(&last, &event);
+        return Ok(CommandOutcome::Done);
+    }
+    let text = format!("{name}: other replicas hold its data");
+    record_deletion(tx, RecordedDeletion::new(kind, text), unix_ms)
 }
 
 #[cfg(test)]
@@ -187,6 +207,19 @@ mod tests {
             record_reported(&mut tx, &deletion, 7).unwrap();
         }
         assert_eq!(tx.all::<EventRow>().unwrap().len(), 2);
+    }
+
+    #[test]
+    fn a_rebalance_takes_few_events_and_names_every_replica() {
+        let store = MemStore::new();
+        let mut tx = Tx::new(&store);
+        for second in 0..1000 {
+            add_retired(&mut tx, "replica 1000 of copyset 100 on chunkserver 10", second * 1000)
+                .unwrap();
+        }
+        let events = tx.all::<EventRow>().unwrap();
+        assert!(events.len() < 20);
+        assert_eq!(format!("{events:?}").matches("of copyset").count(), 1000);
     }
 
     #[test]

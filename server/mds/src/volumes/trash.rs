@@ -299,13 +299,17 @@ impl Trash {
             };
             return purge.run().await;
         }
+        // One bad item must not keep the others.
+        let mut result = Ok(());
         for (retention, entry) in due.into_iter().take(PURGED_MAX) {
             let items = [(retention.order, entry)].into();
-            self.core
-                .propose(Command::Trash(TrashCommand::Evict { items, full_disk: None }))
-                .await?;
+            let evict = Command::Trash(TrashCommand::Evict { items, full_disk: None });
+            if let Err(error) = self.core.propose(evict).await {
+                self.core.lead().await?;
+                result = Err(error);
+            }
         }
-        Ok(())
+        result
     }
 
     pub(crate) async fn delete_snapshot(
