@@ -5,11 +5,12 @@ import shutil
 from harness.commands import run
 from harness.waiting import say, wait_for
 from installed import InstalledHost, add, three_hosts
-from scenario import scenario
+from scenario import PREFILL, scenario
 
 
 def two_hosts_burn(lost, survivor):
     survivor.ogee("verify volume data")
+    survivor.ogee("volume create thin --size 2M")
     survivor.wait_for_copy()
     for host in lost:
         host.reinstall()
@@ -22,7 +23,8 @@ def two_hosts_burn(lost, survivor):
     run(f"cd {survivor.name}/var/lib/ogee; mv -T mds mds.old")
     survivor.ogee(new_mds)
     survivor.start_mds()
-    assert survivor.ogee("mds recover --without 1,2")["volumes"] == 1
+    survivor.refuses("mds recover --without 1,2", "add --accept-zeros")
+    assert survivor.ogee("mds recover --without 1,2 --accept-zeros")["volumes"] == 2
     survivor.ogee("cluster declare-lost 1 2")
     for disk in (1, 2):
         survivor.ogee(f"cluster rm {disk}")
@@ -30,6 +32,7 @@ def two_hosts_burn(lost, survivor):
         run(f"ip link set {host.name} up")
     add(lost, to=survivor)
     survivor.wait_for_health()
+    survivor.ogee(f"bench thin {PREFILL}")
 
 
 def all_are_reinstalled(hosts):

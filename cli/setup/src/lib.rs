@@ -192,7 +192,8 @@ fn tls_folder(
 pub async fn set_up_client(root: &Path, invitation: &Invitation) -> Result<PathBuf> {
     let file = root.join(CONFIG_DIR).join(plan::CLIENT_FILE);
     let present = ogee_cli_support::text::read_if_exists(&file)?;
-    let text = plan::client_file(&nodes_of(invitation).collect::<Vec<_>>(), present.as_deref())?;
+    let text =
+        plan::client_file(&nodes_of(invitation).collect::<Vec<_>>(), present.as_deref(), false)?;
     let dir = tls::make_folder_of(root, invitation.principal.role)?;
     tls::join_into(&dir, invitation).await?;
     text.map_or(Ok(()), |text| replace(&file, &text))?;

@@ -127,13 +127,13 @@ pub(super) fn plan(request: &SetupRequest, files: &HostFiles) -> Result<SetupPla
     let mut write = vec![];
     let (mds, nodes) = mds_file(request, files.mds.as_deref())?;
     write.extend(mds.map(|text| (MDS_FILE.to_owned(), text)));
-    let client = client_file(&nodes, files.client.as_deref())?;
+    let client = client_file(&nodes, files.client.as_deref(), request.new_mds)?;
     write.extend(client.map(|text| (CLIENT_FILE.to_owned(), text)));
     let mut known = BTreeMap::new();
     for (name, text) in &files.chunkservers {
         let file = chunkserver_path(name);
         let config = read_chunkserver(&file, text)?;
-        if let Some(text) = with_mds(&file, text, &config, &nodes)? {
+        if let Some(text) = with_mds(&file, text, &config, &nodes, request.new_mds)? {
             write.push((file, text));
         }
         known.insert(name.clone(), config);
@@ -300,8 +300,12 @@ fn by_hand(file: &str, key: &str, value: &str) -> CliError {
     ))
 }
 
-/// The clients' file if it is new or changes.
-pub(super) fn client_file(nodes: &[Address], present: Option<&str>) -> Result<Option<String>> {
+/// The clients' file if it is new or changes. `replaces`: it keeps no other nodes.
+pub(super) fn client_file(
+    nodes: &[Address],
+    present: Option<&str>,
+    replaces: bool,
+) -> Result<Option<String>> {
     const KEY: &str = "OGEE_MDS";
     let list =
         |nodes: &[Address]| nodes.iter().map(ToString::to_string).collect::<Vec<_>>().join(",");
@@ -327,18 +331,19 @@ pub(super) fn client_file(nodes: &[Address], present: Option<&str>) -> Result<Op
             list(&named)
         )));
     }
-    let all = adding(&named, nodes.iter().cloned());
+    let all = if replaces { nodes.to_vec() } else { adding(&named, nodes.iter().cloned()) };
     Ok((all != named).then(|| with_line(present, KEY, &list(&all))).flatten())
 }
 
-/// The new text of an existing chunkserver file, if its list of MDS nodes grows.
+/// The new text of an existing chunkserver file, if its list of MDS nodes changes.
 fn with_mds(
     file: &str,
     present: &str,
     config: &ChunkserverConfig,
     nodes: &[Address],
+    replaces: bool,
 ) -> Result<Option<String>> {
-    let all = adding(&config.mds, nodes.iter().cloned());
+    let all = if replaces { nodes.to_vec() } else { adding(&config.mds, nodes.iter().cloned()) };
     if all == config.mds {
         return Ok(None);
     }

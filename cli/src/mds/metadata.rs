@@ -80,8 +80,9 @@ impl RecoverArgs {
         Err(fail::conflict(format!(
             "nothing was changed: most replicas of a copyset have not reported or cannot reach \
              each other, so new data may read as zeros in {} (--dry-run lists all); start and \
-             connect their chunkservers, or if they are lost, add --accept-zeros, or \
-             --accept-errors to make every GiB of these volumes fail that seems unwritten",
+             connect their chunkservers, or if they are lost, add --accept-zeros to keep using \
+             these volumes; with --accept-errors instead, reads and writes may fail for good in \
+             every GiB that seems unwritten",
             named.join(", ")
         )))
     }

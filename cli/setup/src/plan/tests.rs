@@ -225,3 +225,13 @@ fn names_are_written_as_names() {
     assert_eq!(disk.mds, ["node2", "node1", "node3"].map(on));
     assert!(files.client.expect("a file").ends_with("=node2:7000,node1:7000,node3:7000\n"));
 }
+
+#[test]
+fn a_new_mds_replaces_the_old_nodes_in_every_file() {
+    let mut files = HostFiles::default();
+    let host = || request("10.0.0.3", &["/srv/disk1"]);
+    apply(&SetupRequest { join: vec![on("10.0.0.1")], ..host() }, &mut files);
+    apply(&SetupRequest { new_mds: true, ..host() }, &mut files);
+    assert_eq!(chunkserver(&files, "disk1").mds, [on("10.0.0.3")]);
+    assert!(!files.client.expect("a file").contains("10.0.0.1"));
+}

@@ -149,11 +149,11 @@ pub(crate) enum CallError {
     )]
     ForeignCopy(String),
     #[error(
-        "a rival MDS has used this disk after an `ogee mds recover`, while this cluster went on; \
-         the disk is set aside, and nothing on it is deleted; if `ogee status` on the other hosts \
-         shows your volumes and a leader for every copyset, type `ogee cluster out {}`, move all \
-         files out of the data directory and start once with --new-disk; keep them until the \
-         status is OK",
+        "chunkserver {} has served another MDS since an `ogee mds recover`, so this MDS refuses \
+         it; the disk is set aside, and nothing on it is deleted; do not empty it: it may hold the \
+         only current data, even if `ogee status` says OK; if hosts that were given up as lost run \
+         again, turn them off and start this chunkserver again; otherwise see \"A second cluster \
+         was made by mistake\" in docs/guide/lost-hosts.md",
         .0.get()
     )]
     RivalDisk(ChunkserverId),

@@ -39,6 +39,7 @@ impl Disk {
     async fn assert_set_aside(&self, c: &mut Client) {
         let (kind, text) = refused(c.register_chunkserver(self.identity.clone()).await);
         assert!(kind == MdsErrorKind::WrongCluster && text.contains("set aside"), "{text}");
+        assert!(text.contains("do not empty it") && !text.contains("--new-disk"), "{text}");
     }
 }
 
