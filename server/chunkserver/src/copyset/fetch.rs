@@ -45,6 +45,8 @@ pub enum FetchRequest {
         /// At most 256 pages.
         pages: Vec<PageId>,
     },
+    /// At most 256 pages, from whichever version has them: [`PagesAnswer`].
+    Copies(Vec<PageId>),
     /// Ends a transfer. The answer is empty.
     Close {
         /// From [`DeltaPart::transfer`].
@@ -101,7 +103,7 @@ pub struct DeltaPart {
     pub bytes: Bytes,
 }
 
-/// Answer to [`FetchRequest::Pages`].
+/// Answer to [`FetchRequest::Pages`] and [`FetchRequest::Copies`].
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct PagesAnswer {
     /// For each requested page its CRC32C and its 4 KiB; `None` if the sender's copy is bad.
@@ -166,6 +168,16 @@ fn take_bound(f: &mut FieldReader<'_>) -> Result<Option<RowKey>> {
     Ok(is_some.then_some(key))
 }
 
+fn put_page_ids(pages: &[PageId], out: &mut Vec<u8>) {
+    put_varint(pages.len() as u64, out);
+    pages.iter().for_each(|page| page.put(out));
+}
+
+fn take_page_ids(f: &mut FieldReader<'_>) -> Result<Vec<PageId>> {
+    let pages: Vec<_> = f.list(PageId::take)?;
+    if pages.len() <= PAGES_PER_ROW as usize { Ok(pages) } else { Err(f.error()) }
+}
+
 fn put_count(n: usize, out: &mut Vec<u8>) {
     out.extend_from_slice(
         &u32::try_from(n).expect("messages are bounded by their size").to_le_bytes(),
@@ -198,8 +210,11 @@ impl FetchRequest {
             Self::Pages { transfer, is_paced, pages } => {
                 out.extend_from_slice(&[6, u8::from(*is_paced)]);
                 put_varint(*transfer, &mut out);
-                put_varint(pages.len() as u64, &mut out);
-                pages.iter().for_each(|page| page.put(&mut out));
+                put_page_ids(pages, &mut out);
+            }
+            Self::Copies(pages) => {
+                out.push(8);
+                put_page_ids(pages, &mut out);
             }
             Self::Close { transfer } => {
                 out.push(7);
@@ -225,16 +240,13 @@ impl FetchRequest {
             3 => Ok(Self::Row { key: take_row_key(f)?, pages: take_pages(f)? }),
             4 => Ok(Self::Digests { after: take_bound(f)?, to: take_bound(f)? }),
             5 => Ok(Self::DeltaPart { transfer: f.varint()?, offset: f.varint()? }),
-            6 => {
-                let is_paced = f.u8()? == 1;
-                let transfer = f.varint()?;
-                let pages: Vec<_> = f.list(PageId::take)?;
-                if pages.len() > PAGES_PER_ROW as usize {
-                    return Err(f.error());
-                }
-                Ok(Self::Pages { transfer, is_paced, pages })
-            }
+            6 => Ok(Self::Pages {
+                is_paced: f.u8()? == 1,
+                transfer: f.varint()?,
+                pages: take_page_ids(f)?,
+            }),
             7 => Ok(Self::Close { transfer: f.varint()? }),
+            8 => take_page_ids(f).map(Self::Copies),
             _ => Err(f.error()),
         })
     }

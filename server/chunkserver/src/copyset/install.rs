@@ -20,11 +20,10 @@ use crate::store::delta::{Delta, DeltaRequest, PageId};
 use crate::store::error::{ChunkStoreError, ChunkStoreErrorKind, Result};
 use crate::store::extent::BlockSet;
 use crate::store::key::{RowKey, VersionKey, first_page, pages_of_row};
-use crate::store::lookup::ChunkView;
 use crate::store::positions::{ALL_COLUMNS, Columns};
-use crate::store::row::{PageState, Row, UNSETTLED};
+use crate::store::row::{PageState, Row, UNSETTLED, is_written};
 use bytes::Bytes;
-use ogee_common::checksum::{PAGE, crc32c};
+use ogee_common::checksum::PAGE;
 use ogee_common::limits::PAGES_PER_CHUNK;
 use ogee_common::sim::{self, InjectedBug};
 use ogee_common::{clock, failpoint};
@@ -202,8 +201,7 @@ impl<S: SnapshotSource> Install<'_, S> {
             let process = store.process();
             let _batch =
                 (self.old_bytes(pages) > 0).then(|| process.throttle.work(&process.guests));
-            for (id, sent) in pages.iter().zip(answer.pages) {
-                let found = if sent.is_some() { sent } else { store.other_copy(id).await? };
+            for (id, found) in pages.iter().zip(answer.pages) {
                 // Without any copy the page stays damaged, and a repair asks the other replicas.
                 let Some((crc, bytes)) = found else { continue };
                 let block = unused.next().expect("one for each wanted page");
@@ -257,9 +255,16 @@ impl<S: SnapshotSource> Install<'_, S> {
             self.store.process().throttle.pass(old_bytes).await;
         }
         let request = FetchRequest::Pages { transfer, is_paced, pages: pages.to_vec() };
-        let answer = PagesAnswer::decode(&self.ask(request).await?)?;
+        let mut answer = PagesAnswer::decode(&self.ask(request).await?)?;
         if answer.pages.len() != pages.len() {
             return Err(ChunkStoreError::Fetch { what: "pages" }.into());
+        }
+        // What is bad there may be good here, such as the source of a missed flatten.
+        let all = pages.iter().copied().zip(&mut answer.pages);
+        let (missing, gaps): (Vec<_>, Vec<_>) = all.filter(|(_, sent)| sent.is_none()).unzip();
+        if !sim::injected(InjectedBug::InstallDropsGoodPages) {
+            let own = self.store.copies_of(&missing).await?;
+            gaps.into_iter().zip(own.pages).for_each(|(gap, copy)| *gap = copy);
         }
         self.store.progress.lock().advance(old_bytes);
         Ok(answer)
@@ -298,7 +303,7 @@ impl CopysetStore {
     }
 
     /// Those of these rows that exist.
-    async fn existing_rows(
+    pub(super) async fn existing_rows(
         self: &Arc<Self>,
         keys: &[RowKey],
     ) -> Result<BTreeMap<RowKey, Arc<Row>>> {
@@ -357,7 +362,7 @@ impl CopysetStore {
                 let kept = kept.filter(|_| !has_bug_of_fetching_everything());
                 let Some((holder, state, birth, block)) = kept else {
                     let page = first_page(key.row) + page;
-                    wanted.extend((mark == 0).then_some(PageId {
+                    wanted.extend(is_written(birth).then_some(PageId {
                         version: key.version,
                         page,
                         birth,
@@ -372,24 +377,6 @@ impl CopysetStore {
             }
         }
         Ok(Draft { delta, removed, donors, donated, wanted })
-    }
-
-    /// A good copy of a page in any of our versions, such as the source of a missed flatten.
-    async fn other_copy(self: &Arc<Self>, id: &PageId) -> Result<Option<(u32, Bytes)>> {
-        let (key, page) = id.in_row();
-        let column = id.version.at.chunk;
-        let keys: Vec<_> =
-            self.state().column_after(column, None).map(|(other, _)| other.row(key.row)).collect();
-        for (key, row) in self.existing_rows(&keys).await? {
-            if row.birth(page) == Some(id.birth) && row.mapped().contains(page) {
-                let view = ChunkView::Version(key.version);
-                let read = self.read_pages(&view, id.page..id.page + 1).await?;
-                if read.bad.is_empty() && !sim::injected(InjectedBug::InstallDropsGoodPages) {
-                    return Ok(Some((crc32c(&read.bytes), read.bytes.freeze())));
-                }
-            }
-        }
-        Ok(None)
     }
 
     async fn take_blocks(&self, count: usize) -> Result<Allocation> {

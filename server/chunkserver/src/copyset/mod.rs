@@ -6,6 +6,7 @@
 //! [`crate::store::CopysetStore`]. This module knows nothing of the network, leases or leadership.
 
 pub mod compare;
+mod copies;
 pub mod fetch;
 pub mod install;
 mod lost_rows;

@@ -26,7 +26,7 @@ use super::fetch::{FetchRequest, RowAnswer};
 use super::serving::{ReadAnswer, ReadError};
 use crate::limits::{READ_REPAIR_PAUSE, READ_REPAIR_ROUNDS};
 use crate::store::CopysetStore;
-use crate::store::error::{ChunkStoreErrorKind, Result};
+use crate::store::error::{ChunkStoreError, ChunkStoreErrorKind, Result};
 use crate::store::key::{RowKey, VersionKey, first_page, pages_of_row, row_of};
 use crate::store::lookup::ChunkView;
 use crate::store::page_io::{block_runs, blocks_of};
@@ -238,6 +238,16 @@ impl CopysetStore {
             }
             requests.push(ask(nth, true));
         }
+        // A peer on the other side of a merge or a flatten has the page in another version.
+        for (other, peer) in others.iter().zip(&peers) {
+            if outcome == RepairOutcome::OutOfStep && peer.answer.is_some() {
+                match self.repair_by_birth(key, asked, other).await {
+                    Ok(pages) if pages.contains(row_of(page).1) => outcome = RepairOutcome::Good,
+                    Ok(_) | Err(ChunkStoreError::Busy | ChunkStoreError::NoBlocks(_)) => {}
+                    Err(error) => return Err(error),
+                }
+            }
+        }
         Ok(outcome)
     }
 
@@ -320,15 +330,8 @@ impl CopysetStore {
         if left.is_empty() {
             self.state().note_repaired(version.row(row));
         }
-        if pages.is_empty() {
-            return Ok(outcome);
-        }
         drop(guard);
-        self.state().want_checkpoint();
-        let pages = pages.len() as u64;
-        self.process().counters.repaired_pages.fetch_add(pages, Ordering::Relaxed);
-        tracing::warn!(copyset = self.id.0, ?version, row, pages, "pages repaired");
-        self.limit_buffer().await?;
+        self.note_pages_repaired(version.row(row), pages.len()).await?;
         Ok(outcome)
     }
 
@@ -350,11 +353,13 @@ impl CopysetStore {
                 let outcome = self.repair(key.version, first_page(key.row) + page, others).await?;
                 if !self.recheck(key).await?.is_empty() {
                     match outcome {
-                        RepairOutcome::Lost => self.state().put_off_repair(key, LOST_PAUSE_MAX),
+                        RepairOutcome::Lost => self.state().note_lost(key, LOST_PAUSE_MAX),
                         RepairOutcome::Postponed => {
                             self.state().put_off_repair(key, RETRY_PAUSE_MAX);
                         }
-                        RepairOutcome::Good | RepairOutcome::OutOfStep => {}
+                        RepairOutcome::Good | RepairOutcome::OutOfStep => {
+                            self.state().put_off_repair(key, Duration::ZERO);
+                        }
                     }
                     continue;
                 }
@@ -437,6 +442,10 @@ impl CopysetStore {
             let in_row = row_of(page).1 as usize;
             let repaired = given_up.as_ref().is_none_or(|bad| !bad.contains(&in_row));
             done.repaired += u32::from(repaired);
+            if !repaired && source.block().is_none() {
+                // Status has it, and there may be millions.
+                continue;
+            }
             tracing::warn!(
                 target: "scrub",
                 finding = "page",

@@ -4,9 +4,8 @@
 //! Invariant: once the member has answered for a row, it durably holds every page of it that the
 //! leaving replica could prove. Pages only move to later rows, so one pass in order misses none.
 
-use super::repair::RepairOutcome;
 use crate::store::error::{ChunkStoreError, Result};
-use crate::store::key::{first_page, pages_of_row};
+use crate::store::key::pages_of_row;
 use crate::store::pages::PageSet;
 use crate::store::record::{FORMAT, FieldReader, seal, unseal};
 use crate::store::{ChunkView, CopysetStore, RowKey, VersionKey};
@@ -91,7 +90,7 @@ impl RetirementRequest {
 }
 
 impl CopysetStore {
-    /// Serves a [`RetirementRequest`]. Fails with [`ChunkStoreError::Busy`] if a page that
+    /// Serves a [`RetirementRequest`]. Fails if a page that
     /// `leaving` may have cannot be repaired now.
     pub async fn serve_retirement(
         self: &Arc<Self>,
@@ -141,14 +140,13 @@ impl CopysetStore {
             return Ok(());
         }
         self.state().find(key);
-        let theirs = self.ask(leaving, key, bad).await.ok_or(ChunkStoreError::Busy)?.row;
-        let unsettled = self.unsettled_pages(key).await?.minus(theirs.unsettled());
-        // One repair takes all that the peer can prove of the row.
-        let Some(page) = theirs.mapped().union(unsettled).iter().next() else { return Ok(()) };
-        let peers = std::slice::from_ref(leaving);
-        match self.repair(key.version, first_page(key.row) + page, peers).await? {
-            RepairOutcome::Postponed => Err(ChunkStoreError::Busy),
-            _ => Ok(()),
+        if !self.unsettled_pages(key).await?.is_empty() {
+            let theirs =
+                self.ask(leaving, key, PageSet::EMPTY).await.ok_or(ChunkStoreError::Busy)?;
+            let guard = self.write_lock.lock().await;
+            let loaded = self.rows_to_change(key.version, pages_of_row(key.row)).await?;
+            self.settle(&guard, key, &loaded, &theirs);
         }
+        self.repair_by_birth(key, bad, leaving).await.map(drop)
     }
 }

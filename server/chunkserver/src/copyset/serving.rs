@@ -444,6 +444,7 @@ impl CopysetStore {
             FetchRequest::Digests { after, to } => {
                 return Ok(self.digests(after, to).await?.encode());
             }
+            FetchRequest::Copies(pages) => return Ok(self.copies_of(&pages).await?.encode()),
             FetchRequest::Weight(request) => encode_weight(self.delta_weight(&request)),
             FetchRequest::Delta(request) => self.delta_part(self.open_transfer(request), 0).await?,
             FetchRequest::DeltaPart { transfer, offset } => {

@@ -4,9 +4,11 @@
 //! Invariants: a file never gets shorter. After one failed flush all later ones fail, because the
 //! kernel reports a write-back error only once.
 
+use super::bad_sectors::BadSectors;
 use super::error::{ChunkStoreError, Result};
 use super::extent::{BLOCK_BYTES, SLAB_BLOCKS, SLAB_BYTES};
 use ogee_common::checksum::PAGE;
+use ogee_common::clock;
 use ogee_common::limits::HUGE_PAGE_BYTES;
 use ogee_disk::{DataDir, DataFile};
 use parking_lot::{Mutex, RwLock};
@@ -53,6 +55,7 @@ pub(crate) struct BlockFiles {
     /// Whether a flush has failed. The running flush holds the lock, so none can miss the error
     /// that another one took.
     flush_failed: Mutex<bool>,
+    pub(crate) bad_sectors: Mutex<BadSectors>,
 }
 
 impl BlockFiles {
@@ -61,7 +64,12 @@ impl BlockFiles {
         // A folder that cannot be reached must not pass for a lost one: that retires the disk.
         let has_folder = dir.list("")?.iter().any(|name| name == BLOCKS_FOLDER);
         let names = if has_folder { dir.list(BLOCKS_FOLDER)? } else { vec![] };
-        let files = Self { dir, files: RwLock::default(), flush_failed: Mutex::new(false) };
+        let files = Self {
+            dir,
+            files: RwLock::default(),
+            flush_failed: Mutex::new(false),
+            bad_sectors: Mutex::default(),
+        };
         for number in names.iter().filter_map(|name| name.parse().ok()) {
             files.open_file(number)?;
         }
@@ -96,7 +104,15 @@ impl BlockFiles {
     pub(crate) fn read_direct(&self, block: u64) -> Option<Vec<u8>> {
         let (file, offset) = self.locate(block).ok()?;
         let mut page = vec![0; PAGE];
-        file.read_direct(&mut page, offset).is_ok().then_some(page)
+        if self.bad_sectors.lock().avoids(block..block + 1) {
+            return None;
+        }
+        let began = clock::now();
+        if file.read_direct(&mut page, offset).is_err() {
+            self.bad_sectors.lock().note_failure(block, began.elapsed());
+            return None;
+        }
+        Some(page)
     }
 
     /// Fails unless a file reaches to the end of this slab.
@@ -166,7 +182,7 @@ impl BlockFiles {
     pub(crate) fn write(&self, first: u64, bytes: &[u8]) -> Result<()> {
         let file = self.file_of(first)?;
         file.data.write_at(bytes, offset_of(first))?;
-        file.writes.fetch_add(1, Ordering::SeqCst);
+        self.note_write(&file, first, bytes);
         Ok(())
     }
 
@@ -179,8 +195,13 @@ impl BlockFiles {
             return self.verify().and_then(|()| self.write(first, bytes));
         };
         own.write_direct(bytes, offset_of(first))?;
-        file.writes.fetch_add(1, Ordering::SeqCst);
+        self.note_write(&file, first, bytes);
         Ok(())
+    }
+
+    fn note_write(&self, file: &BlockFile, first: u64, bytes: &[u8]) {
+        file.writes.fetch_add(1, Ordering::SeqCst);
+        self.bad_sectors.lock().note_write(first..first + bytes.len() as u64 / BLOCK_BYTES);
     }
 
     /// Drops the clean cached pages of consecutive blocks in one file.

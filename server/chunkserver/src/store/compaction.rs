@@ -200,7 +200,12 @@ impl CopysetStore {
 }
 
 /// Gives pages of a row the births of their sources. The entry at `index` has just put them there.
-fn inherit_births(state: &mut CopysetState, key: RowKey, index: u64, births: &[(u32, u64)]) {
+pub(super) fn inherit_births(
+    state: &mut CopysetState,
+    key: RowKey,
+    index: u64,
+    births: &[(u32, u64)],
+) {
     if births.is_empty() {
         return;
     }

@@ -8,7 +8,7 @@
 //! | file | what |
 //! | --- | --- |
 //! | `key`, `record`, `row`, `layers`, `pages`, `extent` | names, formats, pure parts |
-//! | `block_pool`, `allocator`, `block_files`, `write_buffer` | the data blocks |
+//! | `block_pool`, `allocator`, `block_files`, `write_buffer`, `bad_sectors` | the data blocks |
 //! | `index`, `check` | rows and allocation bitmap as they are stored; the offline check |
 //! | `rescue` | copying what is readable of a damaged index |
 //! | `process`, `cache`, `tuning` | what all copysets of a process share |
@@ -27,6 +27,7 @@
 mod allocator;
 mod backpressure;
 pub mod bad_pages;
+mod bad_sectors;
 mod block_files;
 pub(crate) mod block_pool;
 pub(crate) mod cache;

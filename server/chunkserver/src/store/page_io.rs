@@ -159,9 +159,15 @@ impl CopysetStore {
         };
         let mut cold = vec![];
         let mut failed = vec![];
+        let mut singly = vec![];
         for BlockRun { first, range } in runs {
             // Zero-fill only the gaps between reads.
             bytes.resize(range.start, 0);
+            if pool.files.bad_sectors.lock().is_near(&(first..first + (range.len() / PAGE) as u64))
+            {
+                singly.push(range);
+                continue;
+            }
             let (file, offset) = pool.files.locate(first)?;
             match file.append_nowait(&mut bytes, range.len(), offset) {
                 Ok(true) => {}
@@ -185,14 +191,19 @@ impl CopysetStore {
             bytes = read;
             failed.extend(unread);
         }
+        for (range, error) in failed {
+            tracing::warn!(
+                copyset = self.id.0,
+                error = &error as &dyn Error,
+                "read of a page failed"
+            );
+            singly.push(range);
+        }
         // An unreadable page is bad even if the zeros in the buffer happen to match its checksum.
         let mut unread = vec![];
-        for (range, error) in failed {
+        for range in singly {
             let pages = range.start / PAGE..range.end / PAGE;
-            let lost = Box::pin(self.read_singly(&sources, pages, &mut bytes)).await?;
-            let error = &error as &dyn Error;
-            tracing::warn!(copyset = self.id.0, pages = lost.len(), error, "read of a page failed");
-            unread.extend(lost);
+            unread.extend(Box::pin(self.read_singly(&sources, pages, &mut bytes)).await?);
         }
         let is_bad = |i: &usize| match sources[*i] {
             PageSource::Data { crc, .. } => {

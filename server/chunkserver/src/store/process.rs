@@ -320,6 +320,11 @@ impl ChunkStore {
         }
     }
 
+    /// How many data blocks the device has failed to read within a day.
+    pub fn bad_sectors(&self) -> u64 {
+        self.pool.files.bad_sectors.lock().count()
+    }
+
     /// The size of the file system, and the space for new data in it and in the block files.
     pub fn disk_usage(&self) -> Result<DiskUsage> {
         self.pool.disk_usage()

@@ -38,6 +38,14 @@ const MAP_ENTRY_BYTES: usize = 160;
 /// Set in the birth of an unsettled page. The other bits are the birth of its block, if it has one.
 pub(crate) const UNSETTLED: u64 = 1 << 63;
 
+/// The birth of a page that a salvage has marked as lost. No replica ever had its content.
+pub(crate) const NEVER_WRITTEN: u64 = 0;
+
+/// Whether a birth names a content that some replica may have.
+pub(crate) const fn is_written(birth: u64) -> bool {
+    birth != NEVER_WRITTEN && birth < UNSETTLED
+}
+
 /// States, checksums and data blocks of 256 pages.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Row {

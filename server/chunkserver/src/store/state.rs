@@ -30,6 +30,8 @@ use std::time::Duration;
 
 /// Rows queued for repair per copyset. Further ones are left to reads and the daily comparison.
 const REPAIR_QUEUE_ROWS_MAX: usize = 65_536;
+/// A longer queue drops the rows that no replica has.
+const LOST_ROWS_MAX: usize = 256;
 /// Queued rows to try before moving on to the next copyset. A hung replica costs seconds per row.
 const REPAIR_BATCH_ROWS: usize = 4;
 
@@ -266,7 +268,9 @@ impl CopysetState {
             version.reshaped = now;
         }
         // The change may have replaced its bad pages.
-        self.repair_pauses.remove(&key);
+        if let Some((until, _)) = self.repair_pauses.get_mut(&key) {
+            *until = clock::now();
+        }
         if row.needs_repair() {
             self.find(key);
         }
@@ -412,9 +416,28 @@ impl CopysetState {
 
     /// Delays the next background repair of a row: not at first, then ever longer.
     pub(crate) fn put_off_repair(&mut self, key: RowKey, pause_max: Duration) {
+        if !self.repair_queue.contains(&key) {
+            return;
+        }
         let pause = self.repair_pauses.get(&key).map_or(Duration::ZERO, |(_, next)| *next);
         let pause = pause.min(pause_max);
         self.repair_pauses.insert(key, (clock::now() + pause, 2 * pause + Duration::from_secs(1)));
+    }
+
+    /// Like [`CopysetState::put_off_repair`], for a row that no peer can help with. Many of those
+    /// would crowd out the others. So they are left to reads and scrubs, unless status lists them.
+    pub(crate) fn note_lost(&mut self, key: RowKey, pause_max: Duration) {
+        if self.repair_queue.len() > LOST_ROWS_MAX && !self.bad_pages.has(key) {
+            self.repair_queue.remove(&key);
+            self.repair_pauses.remove(&key);
+        } else {
+            self.put_off_repair(key, pause_max);
+        }
+    }
+
+    /// Whether a queued row has not had a failed repair yet.
+    pub(crate) fn has_untried_repairs(&self) -> bool {
+        self.may_rewrite() && self.repair_queue.len() > self.repair_pauses.len()
     }
 
     fn awaits_repair(&self, key: VersionKey) -> bool {

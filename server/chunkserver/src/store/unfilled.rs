@@ -4,13 +4,13 @@
 //! They become damaged pages of the base version. So they fail in every snapshot and clone, until a
 //! write or a discard covers them. Invariant: no page that a version holds is changed or hidden.
 
-use super::compaction::BASE_SEQ;
+use super::compaction::{BASE_SEQ, inherit_births};
 use super::copyset_store::{CopysetStore, WriteGuard};
 use super::error::Result;
 use super::key::{ChunkKey, VersionKey, row_of};
 use super::lookup::ChunkView;
 use super::pages::PageSet;
-use super::row::Row;
+use super::row::{NEVER_WRITTEN, Row};
 use super::state::rows_of;
 use super::write::NewPage;
 use ogee_common::id::VolumeSeq;
@@ -57,6 +57,9 @@ impl CopysetStore {
         let mut pages: Vec<_> = lost.into_iter().map(|page| (page, NewPage::Damaged)).collect();
         self.store_pages(guard, index, target, &mut pages).await?;
         for row in rows_of(u16::MAX) {
+            let marked = pages.iter().map(|(page, _)| row_of(*page)).filter(|(of, _)| *of == row);
+            let births: Vec<_> = marked.map(|(_, page)| (page, NEVER_WRITTEN)).collect();
+            inherit_births(&mut self.state(), target.row(row), index, &births);
             self.note_fill(&mut self.state(), index, target.row(row), &loaded);
         }
         Ok(())

@@ -196,7 +196,16 @@ impl CopysetStore {
         }
         count(&self.process.counters.corrupt_pages);
         let copyset = self.id.0;
-        tracing::error!(copyset, chunk, page, ?source, "stored page does not match its checksum");
+        // A damaged page was logged when it was found, and there may be millions.
+        if source.block().is_some() {
+            tracing::error!(
+                copyset,
+                chunk,
+                page,
+                ?source,
+                "stored page does not match its checksum"
+            );
+        }
     }
 
     /// Loads the existing rows that cover `pages`, so that they can be changed without waiting.
@@ -351,7 +360,7 @@ impl CopysetStore {
     }
 
     /// Whether a write must wait until versions of its chunk are merged. A hostile client can make
-    /// one with every write, and a rebuild lists all versions of a chunk in one message.
+    /// one with every write, and a repair lists all versions of a chunk in one message.
     #[must_use]
     pub fn has_too_many_versions(&self, at: &LayerHeader) -> bool {
         /// Four times the snapshots that a volume can have.
@@ -359,15 +368,15 @@ impl CopysetStore {
         self.state().versions(Self::target(at).at).len() >= VERSIONS_MAX
     }
 
-    /// The pages of a row that hold data. This may block on a metadata read.
+    /// The pages of a row that have a data block. This may block on a metadata read.
     fn pages_with_data(&self, key: RowKey) -> PageSet {
         let known = self.known_row(&self.state(), &LoadedRows::new(), key);
         match known {
             RowLookup::Absent => PageSet::EMPTY,
-            RowLookup::Row(row) => row.data(),
+            RowLookup::Row(row) => row.mapped(),
             // Treat an unreadable row as empty. The next user of the row reports the error.
             RowLookup::Unknown => match self.read_row(key) {
-                Ok(Some(row)) => row.data(),
+                Ok(Some(row)) => row.mapped(),
                 _ => PageSet::EMPTY,
             },
         }

@@ -7,14 +7,16 @@ use crate::support::replica::{Replica, tiny};
 use crate::support::run;
 use bytes::Bytes;
 use ogee_chunkserver::copyset::repair::RepairOutcome;
+use ogee_chunkserver::copyset::retirement::RetirementRequest;
 use ogee_chunkserver::store::pages::PageSet;
 use ogee_chunkserver::store::{ChunkView, StoreTuning, VersionKey};
 use ogee_common::checksum::{crc32c, fragment_crcs};
 use ogee_common::clock::{self, Instant};
-use ogee_common::id::{ChunkIndex, LayerId, Term, VolumeSeq};
+use ogee_common::id::{ChunkIndex, LayerId, ReplicaId, Term, VolumeSeq};
 use ogee_disk::DiskOp;
 use ogee_proto::data::{
-    Ancestor, Command, DropVersionHeader, FlattenHeader, LayerHeader, WriteHeader, ZeroHeader,
+    Ancestor, ChunkPages, Command, DropVersionHeader, FlattenHeader, LayerHeader, MarkLostHeader,
+    WriteHeader, ZeroHeader,
 };
 use ogee_raft::api::{EntryKind, SnapshotSource, StateMachine, StateMachineError, WalBypass};
 use ogee_test_support::wait;
@@ -137,6 +139,51 @@ fn a_lagging_replica_repairs_the_pages_that_it_has_not_missed() {
         own.rot(1, 8192).await;
         let read = read_with_repair(&own, &[Other(Some(other.store()))], 1, 8192, 4096).await;
         assert_eq!(read.expect("repaired"), [7; PAGE]);
+    });
+}
+
+#[test]
+fn a_replica_that_has_missed_a_merge_supplies_its_pages_also_when_it_leaves() {
+    for leaves in [false, true] {
+        run(async {
+            let mut own = with_pages().await;
+            let behind = with_pages().await;
+            let peers = [Other(Some(behind.store()))];
+            own.apply(&write(2, 0, vec![8; PAGE])).await;
+            own.apply(&delete_snapshot()).await;
+            own.rot(2, 4096).await;
+            own.rot(2, 8192).await;
+            if leaves {
+                let request = RetirementRequest {
+                    replica: ReplicaId(9),
+                    process: 9,
+                    applied: 0,
+                    known_damage_only: false,
+                    after: None,
+                };
+                own.store().serve_retirement(&request, &peers[0]).await.expect("it may leave");
+            } else {
+                read_with_repair(&own, &peers, 2, 4096, 512).await.expect("repaired");
+            }
+            assert!(own.read_at(2, 4096, 8192).await.expect("both pages") == [7; 2 * PAGE]);
+        });
+    }
+}
+
+#[test]
+fn pages_that_a_salvage_has_marked_are_not_fetched_and_crowd_out_no_repair() {
+    run(async {
+        let mark =
+            |n| MarkLostHeader { layer: LAYER, chunk: ChunkIndex(n), pages: ChunkPages::all() };
+        let sender = Metered::new(after((0..17).map(|n| Command::MarkLost(mark(n)))).await);
+        let mut receiver = Replica::new(tiny()).await;
+        let (_, bytes) = sender.install_on(&mut receiver).await;
+        assert!(bytes < 17 * 16 * 100, "{bytes} bytes");
+        receiver.read_at(1, 0, 512).await.expect_err("it is lost");
+        for _ in 0..20 {
+            receiver.store().repair_queued(&[] as &[Other]).await.expect("no fault");
+        }
+        assert_eq!(receiver.store().rows_awaiting_repair(), 256);
     });
 }
 

@@ -257,6 +257,7 @@ fn requests() {
             FetchRequest::Pages { transfer: 2, is_paced: true, pages },
             "01 06 01 02 01 33 a222 44 8002 07",
         ),
+        (FetchRequest::Copies(vec![]), "01 08 00"),
         (FetchRequest::Close { transfer: 2 }, "01 07 02"),
     ] {
         golden(&[], &request.encode(), hex);

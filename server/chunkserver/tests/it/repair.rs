@@ -3,10 +3,10 @@
 
 use crate::support;
 use bytes::Bytes;
-use ogee_chunkserver::store::ReadError;
+use ogee_chunkserver::store::{ReadError, block_location};
 use ogee_common::checksum::crc32c;
 use ogee_common::id::VolumeSeq;
-use ogee_disk::DiskOp;
+use ogee_disk::{DiskOp, FaultPlan, SimulatedDevice};
 use ogee_proto::data::{Command, DropVersionHeader, ReadHeader};
 use ogee_raft::api::{SnapshotSource, StateMachineError};
 use std::sync::Arc;
@@ -219,6 +219,30 @@ fn a_restarted_replica_helps_with_the_good_pages_of_a_row_that_has_a_bad_one() {
             is_corrupt(&read_with_repair(&own, &others, 1, 4096, 4096).await, 1),
             "bad on both"
         );
+    });
+}
+
+#[test]
+fn two_replicas_with_bad_sectors_in_one_folio_repair_each_other() {
+    run(async {
+        let mut replicas = [with_pages().await, with_pages().await];
+        for (replica, page) in replicas.iter_mut().zip([0, 3]) {
+            let block = block_of(&replica.store(), 1, page).await.expect("data");
+            replica.checkpoint().await;
+            let device = Arc::new(SimulatedDevice::new(64 << 20));
+            let (file, offset) = block_location(block);
+            device.break_sector(&replica.root().join(file), offset);
+            replica.faults = FaultPlan::on_device(device);
+            replica.kill().await;
+            assert_eq!(replica.check_offline().bad_pages, 1);
+        }
+        for (own, other) in [(0, 1), (1, 0)] {
+            let others = [Other(Some(replicas[other].store()))];
+            let read = read_with_repair(&replicas[own], &others, 1, 0, 4 * 4096).await;
+            assert!(read.expect("repaired") == [7; 4 * 4096]);
+            assert_eq!(repaired(&mut replicas[own]), 1);
+            assert_eq!(replicas[own].store().process().bad_sectors(), 1);
+        }
     });
 }
 

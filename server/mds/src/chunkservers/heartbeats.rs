@@ -126,6 +126,7 @@ impl Heartbeats {
             failed: r.failed.iter().map(|f| ReplicaId(f.replica)).collect(),
             scrub: r.scrub.unwrap_or_default(),
             verify: r.verify.unwrap_or_default(),
+            bad_sectors: r.bad_sectors,
             different_records: r.different_records,
             protocol: r.protocol,
             protocol_min: r.protocol_min,

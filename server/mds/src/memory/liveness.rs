@@ -53,6 +53,8 @@ pub(crate) struct Vitals {
     pub(crate) verify: ScrubReport,
     /// Records that its scrubs found to differ from those of other replicas.
     pub(crate) different_records: u64,
+    /// Data blocks that its device has failed to read within a day.
+    pub(crate) bad_sectors: u64,
     /// Newest data protocol version that it supports; 0 if not reported.
     pub(crate) protocol: u32,
     pub(crate) protocol_min: u32,
@@ -355,6 +357,7 @@ impl Liveness {
             is_low: vitals.low_space,
             is_slow,
             different_records: vitals.different_records,
+            bad_sectors: vitals.bad_sectors,
             error: vitals.disk_error,
             damaged: vitals.failed.into_iter().collect(),
             replicas: state.replicas.get(&id).cloned().unwrap_or_default(),
@@ -599,6 +602,7 @@ mod tests {
             scrub: ScrubReport::default(),
             verify: ScrubReport::default(),
             different_records: 0,
+            bad_sectors: 0,
             protocol: 3,
             version: String::new(),
             level: 1,

@@ -248,6 +248,7 @@ impl Control {
             failed: self.copysets.damaged(),
             scrub: Some(self.scrub.report()),
             verify: Some(self.verify.report()),
+            bad_sectors: self.store.bad_sectors(),
             different_records: different_records(
                 [self.scrub.report(), self.compare.report()],
                 self.verify.report(),

@@ -28,8 +28,8 @@ pub(crate) async fn run(copysets: Arc<Copysets>) {
             let step = copysets.step("repair", hosted.copyset).may_take(LONG_STEP);
             match step.end(hosted.store.repair_queued(&hosted.group.others()).await) {
                 Ok(rows) => {
-                    is_idle &= rows == 0;
-                    tokio::time::sleep(ROW_PAUSE * rows).await;
+                    is_idle &= rows == 0 && !hosted.store.state().has_untried_repairs();
+                    tokio::time::sleep(ROW_PAUSE * rows.max(1)).await;
                 }
                 Err(error) => {
                     let error = &error as &dyn std::error::Error;

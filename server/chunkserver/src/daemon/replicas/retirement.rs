@@ -23,13 +23,14 @@ const RETRY_PAUSE: Duration = Duration::from_secs(1);
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(4);
 
 /// Serves retirement requests, and passes all other fetches to the store.
+#[derive(Clone)]
 pub(super) struct MemberFetch {
     pub(super) store: Arc<CopysetStore>,
     pub(super) process: Weak<RaftProcess>,
 }
 
 impl MemberFetch {
-    async fn serve(&self, request: RetirementRequest) -> Result<Bytes> {
+    async fn serve(self, request: RetirementRequest) -> Result<Bytes> {
         let id = self.store.id().0.into();
         let process = self.process.upgrade().ok_or(ChunkStoreError::Stopped)?;
         let group = process.group(id).ok_or(ChunkStoreError::Stopped)?;
@@ -50,8 +51,12 @@ impl FetchHandler for MemberFetch {
                 return CopysetFetch::new(self.store.clone()).fetch(request).await;
             };
             // An empty answer means "not now". The store has noted any fatal error.
-            let answer = tokio::time::timeout(ANSWER_TIMEOUT, self.serve(request)).await;
-            Ok(answer.ok().and_then(Result::ok).unwrap_or_default())
+            // A step that meets slow bad sectors goes on, so that the next one is quicker.
+            let step = tokio::spawn(self.clone().serve(request));
+            match tokio::time::timeout(ANSWER_TIMEOUT, step).await {
+                Ok(Ok(Ok(answer))) => Ok(answer),
+                _ => Ok(Bytes::new()),
+            }
         })
     }
 }

@@ -103,6 +103,8 @@ pub struct DiskFacts {
     pub is_slow: bool,
     /// Records that its scrubs found to differ from those of other replicas.
     pub different_records: u64,
+    /// Data blocks that its device has failed to read within a day.
+    pub bad_sectors: u64,
     pub damaged: BTreeSet<ReplicaId>,
     /// The replicas in its last heartbeat.
     pub replicas: BTreeMap<ReplicaId, ReplicaFacts>,

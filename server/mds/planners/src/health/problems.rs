@@ -17,6 +17,8 @@ use std::fmt::Display;
 
 /// More problems of one kind, or more names in one text, are only counted.
 const SHOWN_MAX: usize = 8;
+/// A disk with fewer bad sectors in a day only shows in its metrics. Their pages are repaired.
+const BAD_SECTORS_MAX: u64 = 64;
 /// Far more than a report is on its way.
 const CLOCK_SKEW_MAX_MS: u64 = 10_000;
 
@@ -76,6 +78,7 @@ kinds! {
     ReplicasStuck AtRisk,
     PagesDamaged AtRisk,
     ReplicasDiffer AtRisk,
+    DiskFailing AtRisk,
     NoCopysets AtRisk,
     TooFewReplicas AtRisk,
     SharedFailureDomain AtRisk,
@@ -241,6 +244,7 @@ impl HealthFacts {
                 by_host.entry(&disk.host).or_default().push(id.0);
             }
             let next = match kind {
+                ProblemKind::DiskFailing => "replace it: add a disk, then ogee cluster out ID",
                 ProblemKind::ReplicasDiffer => "compare again: ogee scrub start --watch",
                 ProblemKind::DiskFull | ProblemKind::DiskFullDegraded => {
                     "add a disk, remove other files, or delete volumes or snapshots with --now"
@@ -260,6 +264,9 @@ impl HealthFacts {
         check(ProblemKind::DiskFailed, "failed disk", |disk| !disk.error.is_empty());
         check(ProblemKind::ChunkserverSilent, "down or cut off from the MDS", |disk| {
             disk.daemon.presence == Presence::Silent && !disk.is_lost
+        });
+        check(ProblemKind::DiskFailing, "many sectors cannot be read", |disk| {
+            disk.bad_sectors >= BAD_SECTORS_MAX
         });
         check(ProblemKind::ReplicasDiffer, "a scrub found that replicas differ", |disk| {
             disk.different_records > 0

@@ -94,6 +94,24 @@ fn a_healthy_cluster_has_no_problem_and_can_spare_any_host() {
 }
 
 #[test]
+fn a_catch_up_shows_at_once_with_its_time_left() {
+    let mut facts = healthy();
+    facts.replica(3).copy.left_bytes = 3 << 30;
+    facts.replica(3).copy.left_seconds = 600;
+    facts.assert_says(Severity::AtRisk, "3 is catching up: 0 B copied, 3 GiB left, about 10 min");
+    assert_eq!(facts.may_stop(), [3]);
+}
+
+#[test]
+fn many_bad_sectors_are_a_problem_and_a_few_are_not() {
+    let mut facts = healthy();
+    facts.disk(2).bad_sectors = 3;
+    assert_eq!(facts.problems(&facts.copyset_health()), []);
+    facts.disk(2).bad_sectors = 300;
+    facts.assert_says(Severity::AtRisk, "many sectors cannot be read: chunkserver 2");
+}
+
+#[test]
 fn a_client_that_waits_outweighs_healthy_daemons() {
     let mut facts = healthy();
     facts.clients[0].waiting = vec![WaitingIo { volume: 7, seconds: 9 }];
