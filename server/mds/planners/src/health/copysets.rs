@@ -12,6 +12,8 @@ use std::time::Duration;
 
 /// A replica that lags more cannot stand in for another one without a stall.
 const LAG_MAX: Duration = Duration::from_secs(10);
+/// A disk with fewer bad sectors in a day only shows in its metrics. Their pages are repaired.
+const BAD_SECTORS_MAX: u64 = 64;
 /// A replica that lags more is not made leader: the transfer would pause IO.
 const HEIR_LAG_MAX: Duration = Duration::from_millis(1500);
 
@@ -39,6 +41,17 @@ impl ReplicaFacts {
     /// Whether it could take over as leader without a pause.
     pub fn can_lead(&self) -> bool {
         self.has_quorum && self.lag <= HEIR_LAG_MAX
+    }
+}
+
+impl DiskFacts {
+    pub(super) const fn is_failing(&self) -> bool {
+        self.bad_sectors >= BAD_SECTORS_MAX
+    }
+
+    /// A leader serves all reads.
+    const fn may_lead(&self) -> bool {
+        !self.is_out && !self.is_slow && !self.is_failing()
     }
 }
 
@@ -138,7 +151,9 @@ impl HealthFacts {
                 && self.report_of(member).is_some_and(ReplicaFacts::can_lead)
                 // Also, all members are steady.
                 && self.disk_of(member).is_some_and(|disk| {
-                    !disk.is_out && !disk.is_slow && (!disk.is_full || leader.is_full) && reach(disk) == members.len()
+                    disk.may_lead()
+                        && (!disk.is_full || leader.is_full)
+                        && reach(disk) == members.len()
                 })
         };
         let others = members.iter().filter(|member| member.chunkserver != copyset.leader);
@@ -147,7 +162,7 @@ impl HealthFacts {
             copyset: copyset.id,
             leader: copyset.leader,
             heirs: others.filter(|member| !is_moving && is_fit(member)).copied().collect(),
-            must_leave: leader.is_out || leader.is_slow || reach(leader) < members.len(),
+            must_leave: !leader.may_lead() || reach(leader) < members.len(),
         })
     }
 }

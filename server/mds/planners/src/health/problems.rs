@@ -17,8 +17,6 @@ use std::fmt::Display;
 
 /// More problems of one kind, or more names in one text, are only counted.
 const SHOWN_MAX: usize = 8;
-/// A disk with fewer bad sectors in a day only shows in its metrics. Their pages are repaired.
-const BAD_SECTORS_MAX: u64 = 64;
 /// Far more than a report is on its way.
 const CLOCK_SKEW_MAX_MS: u64 = 10_000;
 
@@ -265,9 +263,7 @@ impl HealthFacts {
         check(ProblemKind::ChunkserverSilent, "down or cut off from the MDS", |disk| {
             disk.daemon.presence == Presence::Silent && !disk.is_lost
         });
-        check(ProblemKind::DiskFailing, "many sectors cannot be read", |disk| {
-            disk.bad_sectors >= BAD_SECTORS_MAX
-        });
+        check(ProblemKind::DiskFailing, "many sectors cannot be read", DiskFacts::is_failing);
         check(ProblemKind::ReplicasDiffer, "a scrub found that replicas differ", |disk| {
             disk.different_records > 0
         });

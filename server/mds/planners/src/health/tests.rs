@@ -109,6 +109,8 @@ fn many_bad_sectors_are_a_problem_and_a_few_are_not() {
     assert_eq!(facts.problems(&facts.copyset_health()), []);
     facts.disk(2).bad_sectors = 300;
     facts.assert_says(Severity::AtRisk, "many sectors cannot be read: chunkserver 2");
+    facts.disk(1).bad_sectors = 300;
+    assert_eq!(facts.heirs(), (true, vec![3]));
 }
 
 #[test]
