@@ -77,7 +77,7 @@ DISTRO ?= debian
 SYSTEM := $(DESTDIR)/usr/lib
 OF_PREFIX := sed 's\#/usr/local/bin/\#$(PREFIX)/bin/\#'
 install-units: ## put the systemd units, their user, the folder of sockets and the hook of libvirt in place (DISTRO=debian or fedora)
-	@test -f packaging/systemd/ogee-vhost-blk.service.d/$(DISTRO).conf || { echo "install-units: DISTRO is debian or fedora" >&2; exit 2; }
+	@test -f packaging/systemd/ogee-host.service.d/$(DISTRO).conf || { echo "install-units: DISTRO is debian or fedora" >&2; exit 2; }
 	install -d "$(SYSTEM)/systemd/system" "$(DESTDIR)/etc/libvirt/hooks/qemu.d"
 	for unit in packaging/systemd/*.service packaging/systemd/*.timer; do \
 		$(OF_PREFIX) "$$unit" >"$(SYSTEM)/systemd/system/$${unit##*/}" || exit; done

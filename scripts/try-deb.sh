@@ -99,13 +99,13 @@ within() { # SECONDS HOST COMMAND: repeats it until it succeeds
 # What a host does besides: it serves a disk to a machine, and makes backups.
 try_services() {
 	say "a disk for a virtual machine"
-	type_in 1 "systemctl enable --now ogee-vhost-blk"
-	within 20 1 "ogee vhost-blk attach vm1 --control /run/ogee/vhost-blk.control"
+	type_in 1 "systemctl enable --now ogee-host"
+	within 20 1 "ogee host attach vm1 --control /run/ogee/host.control"
 	in_host 1 stat -c %U:%G:%a /run/ogee/vm1.sock | grep -x ogee-host:libvirt-qemu:660 ||
 		die "wrong permissions of the socket"
 	in_host 1 perl -MSocket -e 'socket S, AF_UNIX, SOCK_STREAM, 0;
 		connect S, pack_sockaddr_un $ARGV[0] or die $!; sleep' /run/ogee/vm1.sock &
-	local guest=$! list="ogee vhost-blk ls --control /run/ogee/vhost-blk.control"
+	local guest=$! list="ogee host ls --control /run/ogee/host.control"
 	within 20 1 "$list --json | grep '\"connected\":true'"
 	! in_host 1 apt-get -y remove ogee >"$dir/remove.log" 2>&1 ||
 		die "the package went from under a machine"
@@ -142,7 +142,7 @@ try_new_authority() {
 	for host in 1 2 3; do
 		type_in $host "chown -R ogee: $tls/storage; ogee setup 10.0.0.$host --start >/dev/null"
 	done
-	in_host 1 bash -ec 'systemctl stop ogee-renew.timer; systemctl start ogee-vhost-blk; touch /mark'
+	in_host 1 bash -ec 'systemctl stop ogee-renew.timer; systemctl start ogee-host; touch /mark'
 	within 60 1 "[ $tls/storage/cert.pem -nt /mark -a $tls/host/cert.pem -nt /mark ]"
 	within 60 1 "sleep 3; systemctl start ogee-renew && [ $tls/service/cert.pem -nt /mark ]"
 	in_host 1 runuser -u ogee-service -- ogee access ls
@@ -178,7 +178,7 @@ try_hosts() {
 	wait_end 1
 	boot 1
 	within 120 1 "ogee status --exit-code"
-	within 60 1 "ogee vhost-blk ls --control /run/ogee/vhost-blk.control | grep vm1.sock"
+	within 60 1 "ogee host ls --control /run/ogee/host.control | grep vm1.sock"
 	in_host 1 ogee status
 
 	try_new_authority

@@ -3,9 +3,9 @@
 use crate::connect::GlobalArgs;
 use crate::daemon::chunkserver::ChunkserverArgs;
 use crate::{
-    Result, access, backup, checksum, cluster, console, daemon, dev, export, image, import_diff,
-    libvirt, manual, mds, nbd, scrub, setup, snapshot, task, tenant, tls, trash, verify, vhost,
-    volume, why,
+    Result, access, backup, checksum, cluster, console, daemon, dev, export, host, image,
+    import_diff, libvirt, manual, mds, nbd, scrub, setup, snapshot, task, tenant, tls, trash,
+    verify, volume, why,
 };
 use clap::error::ErrorKind as ClapKind;
 use clap::{CommandFactory, FromArgMatches, Parser, Subcommand};
@@ -136,10 +136,12 @@ pub(crate) enum Command {
     /// Manage snapclone's background backups and restores: list, show, watch, cancel
     #[command(subcommand)]
     Task(task::TaskCommand),
-    /// Serve volumes to virtual machines (QEMU, libvirt) over vhost-user sockets: one in the
-    /// foreground, or many with serve, attach and detach
-    #[command(after_help = vhost::EXAMPLES)]
-    VhostBlk(Box<vhost::VhostArgs>),
+    /// The daemon that serves all disks of this host, over vhost-user or NBD
+    #[command(subcommand)]
+    Host(Box<host::HostCommand>),
+    /// Serve one volume to a virtual machine on a vhost-user socket, in the foreground
+    #[command(after_help = host::EXAMPLES)]
+    VhostBlk(Box<host::single::VhostBlkArgs>),
     /// Print the libvirt XML for a volume: a disk element or a whole domain
     #[command(after_help = libvirt::EXAMPLES)]
     LibvirtXml(libvirt::LibvirtXmlArgs),

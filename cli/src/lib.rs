@@ -47,6 +47,7 @@ mod dev;
 mod domain;
 mod events;
 mod export;
+mod host;
 mod image;
 mod import_diff;
 mod labels;
@@ -68,7 +69,6 @@ mod tenant;
 mod tls;
 mod trash;
 mod verify;
-mod vhost;
 mod volume;
 mod volume_space;
 mod why;
@@ -163,7 +163,8 @@ async fn act_as_client(context: Context, command: Command) -> Result<()> {
         Command::Backup(command) => Box::pin(backup::run(c, command)).await,
         Command::Restore(args) => Box::pin(backup::run_restore(c, args)).await,
         Command::Task(command) => task::run(c, command).await,
-        Command::VhostBlk(args) => Box::pin(vhost::run(c, *args)).await,
+        Command::Host(command) => Box::pin(host::run(c, *command)).await,
+        Command::VhostBlk(args) => Box::pin(host::single::run(c, &args)).await,
         Command::Nbd(command) => nbd::run(c, command).await,
         Command::Csi(command) => csi::run(c, command).await,
         Command::Bench(args) => ogee_bench::run(c, *args).await,

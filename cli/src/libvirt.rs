@@ -1,7 +1,7 @@
 //! `ogee libvirt-xml`: prints the libvirt XML for a volume that `ogee vhost-blk` serves.
 //!
 //! It contacts neither the cluster nor the socket, so it works before the volume or its daemon
-//! exists. `ogee-vhost-blk` generates the XML; this file has the arguments, defaults and three
+//! exists. `ogee-host` generates the XML; this file has the arguments, defaults and three
 //! output modes.
 
 use crate::{Context, Result};
@@ -26,7 +26,7 @@ pub(crate) const EXAMPLES: &str = "\
 Examples:
   ogee libvirt-xml vm1                                    # what to add to a domain, and where
   ogee libvirt-xml vm1 --domain --memory 4G --vcpus 4 >vm1.xml && virsh define vm1.xml
-  ogee libvirt-xml data1 --device --target vdb             # a running machine: ogee vhost-blk plug
+  ogee libvirt-xml data1 --device --target vdb             # a running machine: ogee host plug
   ogee libvirt-xml team/db                                # on /run/ogee/team/db.sock
 
 Nothing is served by this: the host's daemon does that when the domain starts (docs/guide/libvirt.md).";

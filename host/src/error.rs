@@ -339,14 +339,14 @@ fn stop_guest_advice(socket: &Path, control: Option<&Path>) -> String {
     let Some(control) = control else { return format!("{stop}, then this daemon") };
     let socket = socket.to_string_lossy();
     let control = control.to_string_lossy();
-    let words = ["ogee", "vhost-blk", "detach", "--socket", &socket, "--control", &control];
+    let words = ["ogee", "host", "detach", "--socket", &socket, "--control", &control];
     format!("{stop}, then: {}", shell_words(&words.map(str::to_owned)))
 }
 
 fn control_advice(error: &io::Error) -> (ErrorKind, &'static str) {
     match error.kind() {
         io::ErrorKind::NotFound => {
-            (ErrorKind::NotFound, " (is it running? see: ogee vhost-blk serve --help)")
+            (ErrorKind::NotFound, " (is it running? see: ogee host serve --help)")
         }
         io::ErrorKind::ConnectionRefused => (ErrorKind::Unavailable, " (nothing is listening)"),
         _ => (ErrorKind::Failure, ""),

@@ -4,6 +4,8 @@
 //! This crate parses no arguments and prints no results: `cli` does both. Its entry points return
 //! boxed futures, so that their code is compiled here and not again in each caller.
 
+pub mod control_client;
+pub mod daemon;
 mod error;
 mod limits;
 pub mod mds_error;
@@ -11,8 +13,6 @@ pub mod nbd;
 pub mod open;
 mod served;
 pub mod socket_lock;
-pub mod vhost;
-pub mod vhost_control;
 pub mod volume_metrics;
 
 pub use error::{HostError, VolumeStep};

@@ -65,7 +65,7 @@ my sub ogee ($arguments, %options) {
 }
 
 my sub daemon ($arguments, %options) {
-    return ogee([@$arguments, '--control', "$RUN_DIR/ogee/vhost-blk.control"], %options);
+    return ogee([@$arguments, '--control', "$RUN_DIR/ogee/host.control"], %options);
 }
 
 my sub poll ($seconds, $is_done) {
@@ -160,7 +160,7 @@ my sub check_ownership ($storeid, $volname, $volume) {
 
 # Exports
 
-my sub exports (%options) { daemon([qw(vhost-blk ls)], %options)->@* }
+my sub exports (%options) { daemon([qw(host ls)], %options)->@* }
 
 my sub private_dir () {
     my $dir = "$RUN_DIR/ogee-proxmox";
@@ -256,8 +256,8 @@ sub options {
 }
 
 sub activate_storage ($class, $storeid, $scfg, @) {
-    die "Ogee's daemon does not run on this node: systemctl enable --now ogee-vhost-blk\n"
-        if !-S "$RUN_DIR/ogee/vhost-blk.control";
+    die "Ogee's daemon does not run on this node: systemctl enable --now ogee-host\n"
+        if !-S "$RUN_DIR/ogee/host.control";
     return 1;
 }
 

@@ -30,7 +30,7 @@ stdio_handler = "file"
 """
 OGEE = "/usr/local/bin/ogee"
 VIRSH = ["virsh", "--quiet", "--connect", "qemu:///system"]
-CONTROL = "/run/ogee/vhost-blk.control"
+CONTROL = "/run/ogee/host.control"
 
 
 def set_up(chroot):
@@ -56,14 +56,14 @@ def start(row, chroot, images):
     chroot.ready([package])
     row.versions = chroot.version(package)
     clone(row.name, "amd64", images)
-    serve = ["env", f"OGEE_MDS={mds()}", OGEE, "vhost-blk", "serve"]
+    serve = ["env", f"OGEE_MDS={mds()}", OGEE, "host", "serve"]
     serve += ["--tls-dir", f"{INSIDE}/cluster/tls/admin"]
     serve += ["--control", CONTROL, "--socket-mode", "660", "--socket-group", "libvirt-qemu"]
     libvirtd = ["libvirtd", "-f", f"{INSIDE}/libvirtd.conf", "-p", f"{INSIDE}/libvirtd.pid"]
     with volumes.served(row, chroot.run_dir, chroot.command(serve)), \
             Daemon(chroot.run_dir / f"{row.name}-libvirtd", chroot.command(libvirtd)) as virtd:
         machine(row, chroot)
-        if row.name in chroot.run([OGEE, "vhost-blk", "ls", "--control", CONTROL]).stdout:
+        if row.name in chroot.run([OGEE, "host", "ls", "--control", CONTROL]).stdout:
             raise Failure("the volume is still attached after `virsh destroy`")
         virtd.stop(volumes.STOP_SECONDS)
     check(row.name, chroot.run_dir, images)
@@ -111,7 +111,7 @@ def machine(row, chroot):
         chroot.run([*VIRSH, "reset", row.name])
         guest.expect(2, end)
         cli.text(["volume", "create", f"{row.name}-data", "--size", "64M"])
-        chroot.run([OGEE, "vhost-blk", "plug", f"{row.name}-data", "--guest", row.name])
+        chroot.run([OGEE, "host", "plug", f"{row.name}-data", "--guest", row.name])
     finally:
         chroot.run([*VIRSH, "destroy", row.name], check=False)
         chroot.run([*VIRSH, "undefine", row.name], check=False)

@@ -24,7 +24,7 @@ def killed_server(hosts, rng):
 
 @contextmanager
 def killed_vhost_daemon(hosts, _rng):
-    hosts[1].run("systemctl kill --signal KILL ogee-vhost-blk")
+    hosts[1].run("systemctl kill --signal KILL ogee-host")
     yield hosts[1].name
 
 

@@ -25,8 +25,8 @@ def prepare(hosts):
         [[repository]]
         name = "main"
         url = "file:///srv/backup"\n""")
-    first.path("/etc/ogee/vhost-blk.conf").write_text(
-        "OGEE_VHOST_OPTIONS=--repo-config /etc/ogee/snapclone.toml\n")
+    first.path("/etc/ogee/host.conf").write_text(
+        "OGEE_HOST_OPTIONS=--repo-config /etc/ogee/snapclone.toml\n")
     run(f"mv guest.raw {first.path('/root')}")
     first.run("""ogee pool create default
         install -d -o ogee-service -g ogee-host -m 2750 /srv/backup
@@ -35,8 +35,8 @@ def prepare(hosts):
         ogee snapshot create golden@v1""")
     first.task("backup init")
     for host in hosts[:2]:
-        host.run("systemctl enable --now ogee-vhost-blk")
-        wait_for("the host's daemon", lambda: host.attempt("ogee vhost-blk ls").returncode == 0)
+        host.run("systemctl enable --now ogee-host")
+        wait_for("the host's daemon", lambda: host.attempt("ogee host ls").returncode == 0)
 
 
 class Guest:
@@ -44,7 +44,7 @@ class Guest:
 
     def __init__(self, host, load, cache):
         self.rounds = 0
-        host.run(f"ogee clone golden@v1 {load}; ogee vhost-blk attach {load}")
+        host.run(f"ogee clone golden@v1 {load}; ogee host attach {load}")
         # QEMU 9.2 renamed the option.
         usage = run("qemu-system-x86_64 -help")
         reconnect = "reconnect-ms=200" if "reconnect-ms" in usage else "reconnect=1"

@@ -24,7 +24,7 @@ JUDGED_FROM_SECONDS = 7000
 
 def daemons_of(host):
     """Yields the name and the folder in /proc of each daemon."""
-    for unit in ("ogee-mds", host.disks[0].unit, "ogee-vhost-blk", "ogee-snapclone"):
+    for unit in ("ogee-mds", host.disks[0].unit, "ogee-host", "ogee-snapclone"):
         pid = int(host.run(f"systemctl show --value -p MainPID {unit}"))
         yield unit.removeprefix("ogee-").split("@")[0], host.path(f"/proc/{pid}")
 

@@ -18,7 +18,7 @@ use clap::Args;
 use ogee_cli_support::fail::{self, OrError};
 use ogee_common::backoff::Backoff;
 use ogee_common::clock;
-use ogee_host::vhost::protocol::ControlRefusal;
+use ogee_host::daemon::protocol::ControlRefusal;
 use ogee_os::process::program;
 use ogee_os::signals::StopSignals;
 use serde::{Deserialize, Serialize};

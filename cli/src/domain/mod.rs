@@ -10,7 +10,7 @@ pub(crate) mod snapshot;
 
 use crate::Result;
 use ogee_cli_support::fail::{self, OrError};
-use ogee_host::vhost::spec::Protocol;
+use ogee_host::daemon::spec::Protocol;
 use roxmltree::Node;
 use std::io::Write as _;
 use std::path::{Path, PathBuf};

@@ -7,15 +7,15 @@
 use super::freeze::FrozenGuest;
 use super::{DiskSocket, child, virsh};
 use crate::error::{CliError, ErrorKind};
+use crate::host::ControlArgs;
 use crate::output::{counted, joined};
-use crate::vhost::ControlArgs;
 use crate::{Context, Result, names};
 use clap::Args;
 use ogee_cli_support::duration::timeout_seconds;
 use ogee_cli_support::fail::{self, ErrorContext, OnFile, OrError};
 use ogee_cli_support::work::unless_stopped;
-use ogee_host::vhost::protocol::{Listed, Phase, Reply, Request};
-use ogee_host::vhost_control::ask;
+use ogee_host::control_client::ask;
+use ogee_host::daemon::protocol::{Listed, Phase, Reply, Request};
 use ogee_os::files::folder_of;
 use ogee_os::signals::StopSignals;
 use ogee_sdk::{Client, DeleteOptions, Labels, Selector, SnapshotInfo};
@@ -164,7 +164,7 @@ impl DomainVolumes {
                 (None, Some(name)) if !runs => volumes.push(name.into()),
                 _ => {
                     let state = listed.map_or("not served by the daemon", |it| it.state.word());
-                    let text = format!("{target} is {state}; see: ogee vhost-blk ls");
+                    let text = format!("{target} is {state}; see: ogee host ls");
                     return Err(fail::conflict(text));
                 }
             }

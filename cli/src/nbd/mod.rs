@@ -5,8 +5,8 @@ mod map;
 mod nbdtab;
 mod options;
 
+use crate::host::{DetachArgs, NbdAttachArgs, client};
 use crate::socket_access::{socket_group, socket_mode};
-use crate::vhost::{DetachArgs, NbdAttachArgs, client};
 use crate::{Context, Result};
 use clap::{Args, Subcommand, ValueEnum};
 use ogee_cli_support::duration;
@@ -45,7 +45,7 @@ Examples:
   ogee nbd attach vm1 --incoming   # on the destination of a live migration
   ogee nbd attach golden@v1
 
-The daemon is `ogee vhost-blk serve`, and `ogee vhost-blk ls` lists its volumes. The command is safe
+The daemon is `ogee host serve`, and `ogee host ls` lists its volumes. The command is safe
 to repeat. Give QEMU a long reconnect-delay: a restart of the daemon closes the connection, and so
 does growing the volume.";
 

@@ -4,7 +4,7 @@
 //! [`MetricsServer`]. Invariants: this crate keeps no counters; each scrape reads current values.
 //! Scrapes run on a dedicated thread, never on the daemon's event loop. The server handles a few
 //! connections at a time, for at most [`CONNECTION_TIMEOUT`], so clients cannot tie up memory or
-//! threads. There is no TLS or authentication. Only `ogee vhost-blk serve` exposes volume names.
+//! threads. There is no TLS or authentication. Only `ogee host serve` exposes volume names.
 //!
 //! ```no_run
 //! # use std::sync::Arc;

@@ -108,7 +108,7 @@ impl HostDaemon {
         self.starts += 1;
         let log = format!("{}-{}", self.name, self.starts);
         let state = format!("--state={}/state", self.folder.display());
-        let words = ["vhost-blk", "serve", &self.control(), &state];
+        let words = ["host", "serve", &self.control(), &state];
         self.process = Some(cluster.start_server(&log, &self.folder.join("control"), &words)?);
         Ok(())
     }
@@ -141,9 +141,9 @@ impl HostDaemon {
         cluster.ok(&words).map(drop)
     }
 
-    /// The line of its first volume in `ogee vhost-blk ls --json`.
+    /// The line of its first volume in `ogee host ls --json`.
     pub fn listed(&self, cluster: &Cluster) -> Result<Value> {
-        Ok(cluster.json(&["vhost-blk", "ls", "--json", &self.control()])?[0].clone())
+        Ok(cluster.json(&["host", "ls", "--json", &self.control()])?[0].clone())
     }
 
     /// Waits until a field of that line has this value.

@@ -29,8 +29,8 @@ impl Host<'_> {
     fn script(&self, script: &str) -> Command {
         let folder = self.libvirt.folder().display().to_string();
         let script = script
-            .replace("nbd attach", "nbd attach --control /run/ogee/vhost-blk.control")
-            .replace("snapshot domain", "snapshot domain --control /run/ogee/vhost-blk.control")
+            .replace("nbd attach", "nbd attach --control /run/ogee/host.control")
+            .replace("snapshot domain", "snapshot domain --control /run/ogee/host.control")
             .replace("libvirt-xml data1", "libvirt-xml data1 --socket /run/ogee/data1.sock")
             .replace("/run/ogee", &folder);
         let script = format!("cd; PATH={folder}:$PATH; {script}");
@@ -119,10 +119,10 @@ fn define(cluster: &Cluster, libvirt: &Libvirt) -> Result<()> {
 fn a_disk_moves_in_and_snapshots_of_its_domain_always_thaw_the_guest() -> Result<()> {
     let cluster = Cluster::start(NAME, 3, 1)?;
     let libvirt = Libvirt::start_with(NAME, Some(&hook))?;
-    let control = libvirt.folder().join("vhost-blk.control");
+    let control = libvirt.folder().join("host.control");
     let access = libvirt.socket_access();
     let serve = format!(
-        "vhost-blk serve --control {0} --state {0}.state --tls-dir {1} {2} --control-group {3}",
+        "host serve --control {0} --state {0}.state --tls-dir {1} {2} --control-group {3}",
         control.display(),
         cluster.join("host hv1")?.display(),
         access.join(" "),

@@ -24,7 +24,7 @@ impl Host<'_> {
     fn daemon(&mut self) -> Result<VhostBackend> {
         self.starts += 1;
         let folder = self.libvirt.folder();
-        let control = folder.join("vhost-blk.control");
+        let control = folder.join("host.control");
         let access = self.libvirt.socket_access();
         VhostBackend::start(
             &format!("{}-{}", self.name, self.starts),
@@ -34,7 +34,7 @@ impl Host<'_> {
             |command| {
                 command
                     .envs(self.cluster.environment())
-                    .args(["vhost-blk", "serve", "--control"])
+                    .args(["host", "serve", "--control"])
                     .arg(&control);
                 command
                     .arg("--state")
@@ -56,7 +56,7 @@ impl Host<'_> {
 
     fn plug(&self, arguments: &[&str]) -> Result<String> {
         let folder = self.libvirt.folder();
-        let control = format!("--control={}/vhost-blk.control", folder.display());
+        let control = format!("--control={}/host.control", folder.display());
         let mds = format!("--mds={}", self.cluster.mds().join(","));
         // libvirt's user needs a copy of the certificate that it can read.
         let mut copy = tied("sh");
@@ -64,8 +64,7 @@ impl Host<'_> {
         copy.arg(self.cluster.path("cluster/tls/admin")).current_dir(folder);
         run(copy, "copy the certificate")?;
         let tls = format!("--tls-dir={}/tls", folder.display());
-        let words =
-            [&["vhost-blk", "plug", "--guest", "one", &control, &mds, &tls], arguments].concat();
+        let words = [&["host", "plug", "--guest", "one", &control, &mds, &tls], arguments].concat();
         self.libvirt.run_client(&folder.join("ogee"), &words)
     }
 

@@ -9,7 +9,7 @@ use std::path::Path;
 use std::process::{Command, Output};
 
 /// The unit with one volume, and the one with many; both stand in the folder of units.
-const UNITS: [&str; 2] = ["ogee-vhost-blk@.service", "ogee-vhost-blk.service"];
+const UNITS: [&str; 2] = ["ogee-vhost-blk@.service", "ogee-host.service"];
 /// The units of a host of the cluster, with the configuration that each names.
 const DAEMONS: [(&str, &str); 3] = [
     ("ogee-mds.service", "mds.toml"),
@@ -47,8 +47,7 @@ fn read(path: impl AsRef<Path>) -> String {
 fn ogee_accepts_the_command_line_of_each_unit() {
     let root = tempfile::tempdir().expect("a folder");
     installed(root.path(), "debian");
-    for (unit, path) in UNITS.into_iter().zip(["/run/ogee/vm1.sock", "/run/ogee/vhost-blk.control"])
-    {
+    for (unit, path) in UNITS.into_iter().zip(["/run/ogee/vm1.sock", "/run/ogee/host.control"]) {
         ogee_takes(root.path(), &read(root.path().join(FOLDER).join(unit)), path);
     }
 }
@@ -75,7 +74,7 @@ fn ogee_takes(root: &Path, unit: &str, path: &str) {
     } else {
         "--queues 16 --metrics 127.0.0.1:0"
     };
-    let line = line.replace("$OGEE_VHOST_OPTIONS", more);
+    let line = line.replace("$OGEE_HOST_OPTIONS", more);
     assert!(line.contains(path) && !line.contains('$') && !line.contains('%'), "{line}");
     let line = line.replace("/run/ogee", missing.to_str().expect("UTF-8"));
     let mut ogee = Command::new(program());
@@ -192,7 +191,7 @@ fn every_unit_without_a_device_is_confined_to_its_role() {
         let role = match unit.trim_end_matches('@') {
             "ogee-nbd-map" | "ogee-nbd-shutdown" | "ogee-nbd-watchdog" => continue,
             "ogee-mds" | "ogee-chunkserver" => Some(("ogee", "storage")),
-            "ogee-vhost-blk" => Some(("ogee-host", "host")),
+            "ogee-host" => Some(("ogee-host", "host")),
             "ogee-renew" => None,
             _ => Some(("ogee-service", "service")),
         };

@@ -187,7 +187,7 @@ fn an_export_waits_for_its_client_through_growth_a_rename_and_a_restart() -> Res
         host.nbd(&cluster, "attach vm@s")?;
         assert_eq!(Client::connect(&host.socket("vm@s"))?.read()?, byte, "the new snapshot");
         wait::for_value("its client to be gone", || {
-            let all = cluster.json(&["vhost-blk", "ls", "--json", &host.control()])?;
+            let all = cluster.json(&["host", "ls", "--json", &host.control()])?;
             Ok((all[1]["connected"] == false).then_some(()))
         })?;
         cluster.ok(&["snapshot", "rm", "vm@s"])?;
@@ -220,7 +220,7 @@ fn the_libvirt_hook_gives_an_export_to_one_domain() -> Result<()> {
         let source = format!("<source protocol='nbd'><host socket={socket:?}/></source>");
         let xml = cluster.path("domain.xml");
         std::fs::write(&xml, format!("<domain><disk type='network'>{source}</disk></domain>"))?;
-        let mut command = cluster.command(&["vhost-blk", "libvirt-hook", &host.control()]);
+        let mut command = cluster.command(&["host", "libvirt-hook", &host.control()]);
         Ok(command.args(event.split(' ')).stdin(std::fs::File::open(xml)?).output()?.status.code())
     };
     assert_eq!(hook(&a, "one prepare begin")?, Some(0));

@@ -231,7 +231,7 @@ async fn steal_two(cluster: &Cluster, writer: &Writer, socket: &str) -> Result<(
     second.stop().await
 }
 
-/// The same by `ogee vhost-blk attach`, which asks a daemon with many volumes.
+/// The same by `ogee host attach`, which asks a daemon with many volumes.
 fn attach_to_a_daemon(cluster: &Cluster, writer: &Writer, taken: &Taken) -> Result<()> {
     let mut host = HostDaemon::new(cluster, "taking-daemon");
     let daemon = host.start()?;

@@ -1,4 +1,4 @@
-//! `ogee vhost-blk serve`: one daemon with many volumes and a control socket. Front ends verify
+//! `ogee host serve`: one daemon with many volumes and a control socket. Front ends verify
 //! every byte while volumes come and go, the daemon is killed, and others send it invalid input.
 
 #![allow(clippy::unwrap_used, missing_docs, unreachable_pub, reason = "test code")]
@@ -688,7 +688,7 @@ fn a_guest_keeps_its_volume_when_another_gets_its_name() -> Result<()> {
     waits_because(
         &host,
         "old",
-        "was deleted; stop the virtual machine that has this socket, then: ogee vhost-blk detach --socket",
+        "was deleted; stop the virtual machine that has this socket, then: ogee host detach --socket",
     )?;
     let reason = host.listed("old")?["reason"].as_str().context("a reason")?.to_owned();
     let command = reason.split("then: ogee ").nth(1).context("a command")?;

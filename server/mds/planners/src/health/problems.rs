@@ -207,7 +207,7 @@ impl HealthFacts {
         if !client.refused.is_empty() {
             let text = format!(
                 "{name} refuses the guest of {}, which hangs if it still runs (on that host: \
-                 ogee vhost-blk ls)",
+                 ogee host ls)",
                 self.paths_of(&client.refused)
             );
             let volumes = client.refused.clone();

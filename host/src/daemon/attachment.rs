@@ -16,10 +16,10 @@
 //! and the state file; a volume is stolen only on the first attempt, and only on request; a
 //! reattach follows the rules in `known.rs`; waiters learn that the task ended, even if it panics.
 
-use super::daemon::{DaemonContext, DaemonMode};
 use super::guests::Guest;
 use super::known::{AttachHistory, LaterWriter};
 use super::nbd_export::{NbdClients, NbdSocket};
+use super::operations::{DaemonContext, DaemonMode};
 use super::protocol::{ControlRefusal, DiskStats, Listed, Phase, RequestStats};
 use super::running::{Disk, DiskServer, ServedVolume, ServerThread, SocketStats, reserve};
 use super::spec::{Protocol, Spec};
@@ -654,7 +654,7 @@ impl Attachment {
     }
 }
 
-/// Has the cluster's status show what `ogee vhost-blk ls` lists as refused. Never returns.
+/// Has the cluster's status show what `ogee host ls` lists as refused. Never returns.
 async fn report_refusals(context: &DaemonContext, disk: &Disk, stats: &SocketStats) {
     let is_refused = || stats.refusal().is_some() || disk.refusal().is_some();
     loop {

@@ -1,4 +1,4 @@
-//! `ogee vhost-blk libvirt-hook`: attaches a VM's volumes at start and detaches them at stop.
+//! `ogee host libvirt-hook`: attaches a VM's volumes at start and detaches them at stop.
 //!
 //! libvirt runs the hook synchronously with the VM's name and the event, and passes the XML on
 //! standard input. It would treat any standard output as replacement XML. Invariants: a VM without
@@ -10,9 +10,9 @@ use crate::Result;
 use crate::domain::{DiskSocket, child};
 use crate::error::{CliError, ErrorKind};
 use ogee_cli_support::fail::{ErrorContext, OrError};
-use ogee_host::vhost::protocol::{Attach, Detach, Listed, Phase, Reply, Request, Which};
-use ogee_host::vhost::spec::{Protocol, Spec};
-use ogee_host::vhost_control::ask;
+use ogee_host::control_client::ask;
+use ogee_host::daemon::protocol::{Attach, Detach, Listed, Phase, Reply, Request, Which};
+use ogee_host::daemon::spec::{Protocol, Spec};
 use ogee_os::process::shell_words;
 use ogee_vhost_blk::limits::VHOST_QUEUES_MAX;
 use std::io::Read as _;

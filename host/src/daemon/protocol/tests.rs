@@ -1,7 +1,7 @@
 //! Golden lines of the control socket, and lines that nobody should send.
 
 use super::*;
-use crate::vhost::spec::tests::spec;
+use crate::daemon::spec::tests::spec;
 use ogee_os::error::ErrorKind;
 use proptest::prelude::*;
 

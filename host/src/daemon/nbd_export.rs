@@ -4,7 +4,7 @@
 //! have no connection for hours. Invariant: a process uses the export until it closes its last
 //! connection itself, or exits. The state file keeps that list for the next daemon.
 
-use super::daemon::DaemonContext;
+use super::operations::DaemonContext;
 use super::running::with_socket;
 use super::spec::Spec;
 use crate::error::{HostError, OrFailure, Result};

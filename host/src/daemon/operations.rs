@@ -33,7 +33,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use tokio::sync::{Semaphore, oneshot};
 
-/// Concurrent attaches per `ogee vhost-blk serve`, so that startup does not flood the MDS.
+/// Concurrent attaches per `ogee host serve`, so that startup does not flood the MDS.
 const VHOST_ATTACHES_PARALLEL: usize = 16;
 
 /// How the daemon is told what to serve.
@@ -248,7 +248,7 @@ impl Daemon {
         }
         if !self.let_go(there, |one| !one.is_connected()) {
             let text = format!(
-                "a process still uses an earlier export on {}; see: ogee vhost-blk ls",
+                "a process still uses an earlier export on {}; see: ogee host ls",
                 spec.socket.display()
             );
             return Err(ControlRefusal::new(ErrorKind::Conflict, text));

@@ -5,8 +5,8 @@
 //! after the server stops, so that late IO is not refused; a volume that cannot be served is
 //! detached.
 
-use super::daemon::{DaemonContext, DaemonMode};
 use super::nbd_export::NbdExport;
+use super::operations::{DaemonContext, DaemonMode};
 use super::spec::Spec;
 use crate::error::{HostError, OrFailure, Result};
 use crate::open::{close_incoming, close_volume};

@@ -1,13 +1,13 @@
 //! Volumes that belong to a VM and are detached when it stops.
 //!
-//! The libvirt hook (`cli/src/vhost/hook.rs`) reports when a VM starts and stops. The daemon misses
+//! The libvirt hook (`cli/src/host/hook.rs`) reports when a VM starts and stops. The daemon misses
 //! the stop if it is down or the host crashes. It then relies on two facts: no VM survives a host
 //! reboot, and a running VM is connected to its disk's socket. Invariants: a running VM's volume is
 //! never detached; a dead VM's volume is detached at the MDS so that it can be attached elsewhere,
 //! and stays in the state file until then.
 
-use super::daemon::DaemonContext;
 use super::known::{AttachHistory, LaterWriter};
+use super::operations::DaemonContext;
 use super::state::SavedAttachment;
 use crate::open::look_up_known;
 use ogee_common::name::VolumeRef;

@@ -3,9 +3,9 @@
 //! A reply is limited to `VHOST_CONTROL_REPLY_BYTES_MAX` bytes and must arrive within
 //! `VHOST_CONTROL_REPLY_LIMIT`. A timeout does not cancel the request in the daemon.
 
+use crate::daemon::protocol::{Reply, Request, parse_reply, request_line};
 use crate::error::{HostError, Result};
 use crate::limits::VHOST_CONTROL_REPLY_BYTES_MAX;
-use crate::vhost::protocol::{Reply, Request, parse_reply, request_line};
 use futures_util::future::BoxFuture;
 use std::io::{self, ErrorKind as IoKind};
 use std::path::Path;

@@ -1,4 +1,4 @@
-//! `ogee vhost-blk plug`: attaches a volume and hotplugs it into a running libvirt VM.
+//! `ogee host plug`: attaches a volume and hotplugs it into a running libvirt VM.
 //!
 //! libvirt runs no hook on hotplug, so `virsh attach-device` alone is not enough. Invariant: if
 //! libvirt rejects the disk, the volume is detached again.
@@ -12,23 +12,23 @@ use crate::open::close_volume;
 use clap::Args;
 use ogee_cli_support::fail::{self, ErrorContext, OrError};
 use ogee_common::name::VolumeRef;
-use ogee_host::vhost::protocol::{Attach, Detach, Request, Which};
-use ogee_host::vhost::spec::Spec;
-use ogee_host::vhost_control::ask;
+use ogee_host::control_client::ask;
+use ogee_host::daemon::protocol::{Attach, Detach, Request, Which};
+use ogee_host::daemon::spec::Spec;
 use ogee_vhost_blk::LibvirtDisk;
 use std::path::Path;
 
 pub(super) const EXAMPLES: &str = "\
 Example:
-  ogee vhost-blk plug data1 --guest vm1
+  ogee host plug data1 --guest vm1
 
 The machine keeps the disk when it starts again. To remove it:
-  virsh detach-disk vm1 vdb --persistent && ogee vhost-blk detach data1
+  virsh detach-disk vm1 vdb --persistent && ogee host detach data1
 
 It runs virsh, which finds libvirt by LIBVIRT_DEFAULT_URI.";
 
 #[derive(Debug, Clone, Args)]
-pub(super) struct PlugArgs {
+pub(crate) struct PlugArgs {
     /// The volume, or a snapshot, which is read-only
     #[arg(value_name = "VOLUME[@SNAPSHOT]", value_parser = VolumeRef::parse)]
     volume: VolumeRef,

@@ -190,7 +190,7 @@ pub(super) mod tests {
     use super::*;
 
     /// Returns a valid spec.
-    pub(in crate::vhost) fn spec(volume: &str, socket: &str) -> Spec {
+    pub(in crate::daemon) fn spec(volume: &str, socket: &str) -> Spec {
         Spec { queues: 2, ..Spec::new(volume.to_owned(), socket.into()) }
     }
 

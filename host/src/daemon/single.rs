@@ -5,8 +5,8 @@
 //! the daemon exits without detaching.
 
 use super::attachment::{Attachment, AttachmentEnd, ResumeWhen, StartReason};
-use super::daemon::{Daemon, DaemonMode};
 use super::known::AttachHistory;
+use super::operations::{Daemon, DaemonMode};
 use super::spec::Spec;
 use super::state::{PersistentTable, SavedAttachment, TableStore};
 use super::{Launcher, take_over};

@@ -1,4 +1,4 @@
-//! `ogee vhost-blk serve`: starts the host's daemon ([`serve`]) and prints that it is ready.
+//! `ogee host serve`: starts the host's daemon ([`serve`]) and prints that it is ready.
 
 use super::ServeArgs;
 use crate::daemon::allow_many_files;
@@ -6,9 +6,9 @@ use crate::output::counted;
 use crate::{Context, Result};
 use ogee_client::Cluster;
 use ogee_host::HostError;
-use ogee_host::vhost::Launcher;
-use ogee_host::vhost::protocol::Listed;
-use ogee_host::vhost::serve::{self, ServeConfig};
+use ogee_host::daemon::Launcher;
+use ogee_host::daemon::protocol::Listed;
+use ogee_host::daemon::serve::{self, ServeConfig};
 use ogee_vhost_blk::DISK_THREAD_NAME;
 use serde::Serialize;
 use std::net::SocketAddr;

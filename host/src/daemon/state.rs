@@ -231,7 +231,7 @@ impl PersistentTable {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::vhost::spec::tests::spec;
+    use crate::daemon::spec::tests::spec;
     use ogee_common::id::{AttachEpoch, VolumeId};
     use std::os::unix::fs::PermissionsExt;
 

@@ -2,13 +2,13 @@
 //!
 //! ```text
 //!   serve.rs   any number of volumes, named on a control socket ─┐
-//!                                                                ├─► daemon.rs ─► attachment.rs
+//!                                                                ├─► operations.rs ─► attachment.rs
 //!   single.rs  one volume, named on the command line ────────────┘                (one a volume)
 //! ```
 //!
 //! | file | contents |
 //! | --- | --- |
-//! | `daemon.rs`, `table.rs` | attach, detach and `/metrics`; attachments by socket |
+//! | `operations.rs`, `table.rs` | attach, detach and `/metrics`; attachments by socket |
 //! | `attachment.rs`, `running.rs` | life cycle of one volume; its server thread |
 //! | `nbd_export.rs` | a volume that is served over NBD instead, and who uses it |
 //! | `known.rs` | which guests may resume on a volume |
@@ -22,10 +22,10 @@
 
 mod attachment;
 mod control;
-mod daemon;
 mod guests;
 mod known;
 mod nbd_export;
+mod operations;
 pub mod protocol;
 mod running;
 pub mod serve;

@@ -1,4 +1,4 @@
-//! `ogee vhost-blk serve`: startup and shutdown of the multi-volume daemon.
+//! `ogee host serve`: startup and shutdown of the multi-volume daemon.
 //!
 //! The daemon locks and binds the control socket, starts attaching the state file's volumes, and
 //! serves requests. It reports `ready` after one attempt per volume. On SIGINT or SIGTERM it closes
@@ -9,7 +9,7 @@
 
 use super::Launcher;
 use super::control::ControlSocket;
-use super::daemon::{Daemon, DaemonMode};
+use super::operations::{Daemon, DaemonMode};
 use super::state::{PersistentTable, SavedAttachment, StateFile, TableStore};
 use crate::error::{HostError, Result};
 use crate::socket_lock::SocketLock;
@@ -29,7 +29,7 @@ use std::sync::Arc;
 /// Stands in for the volume name in the lock file. Real names have no spaces.
 const MANY_VOLUMES: &str = "many volumes";
 
-/// Options of `ogee vhost-blk serve`.
+/// Options of `ogee host serve`.
 #[derive(Debug, Clone)]
 pub struct ServeConfig {
     /// The control socket.
@@ -46,7 +46,7 @@ pub struct ServeConfig {
     pub metrics: Option<SocketAddr>,
 }
 
-/// Runs `ogee vhost-blk serve`. Fails if the control socket or metrics address cannot be bound, the
+/// Runs `ogee host serve`. Fails if the control socket or metrics address cannot be bound, the
 /// state file is invalid, or a detach fails at shutdown.
 pub fn run<'a>(
     launcher: &'a dyn Launcher,

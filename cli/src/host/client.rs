@@ -1,4 +1,4 @@
-//! `ogee vhost-blk attach`, `detach`, `ls` and `stats`, and `ogee nbd attach` and `detach`.
+//! `ogee host attach`, `detach`, `ls` and `stats`, and `ogee nbd attach` and `detach`.
 //! Each sends one request to the control socket.
 //!
 //! Paths are sent as absolute paths, because the daemon has its own working directory.
@@ -10,12 +10,12 @@ use crate::{Context, Result};
 use ogee_cli_support::fail::{self, ErrorContext, OnFile};
 use ogee_common::name::VolumeRef;
 use ogee_common::size::ByteLen;
-use ogee_host::nbd::serve::socket_uri;
-use ogee_host::vhost::protocol::{
+use ogee_host::control_client::ask;
+use ogee_host::daemon::protocol::{
     Attach, Detach, DiskStats, Listed, Reply, Request, RequestStats, Which,
 };
-use ogee_host::vhost::spec::{Protocol, Spec};
-use ogee_host::vhost_control::ask;
+use ogee_host::daemon::spec::{Protocol, Spec};
+use ogee_host::nbd::serve::socket_uri;
 use serde::Serialize;
 use std::path::{Path, PathBuf};
 
@@ -231,7 +231,7 @@ mod tests {
             volume: "vm1".to_owned(),
             socket: "/s".into(),
             read_only: true,
-            state: ogee_host::vhost::protocol::Phase::Waiting,
+            state: ogee_host::daemon::protocol::Phase::Waiting,
             connected: false,
             queues: 8,
             size_bytes: 0,
@@ -264,7 +264,7 @@ mod tests {
     #[test]
     fn sockets_are_beside_the_control_socket() {
         let volume = |name| VolumeRef::parse(name).expect("a name");
-        let control = Path::new("/run/ogee/vhost-blk.control");
+        let control = Path::new("/run/ogee/host.control");
         assert_eq!(
             default_socket(control, &volume("vm1")).expect("a path"),
             Path::new("/run/ogee/vm1.sock")

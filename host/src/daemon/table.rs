@@ -179,9 +179,9 @@ fn snapshot_of(volume: &str) -> Option<String> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::vhost::known::AttachHistory;
-    use crate::vhost::spec::Spec;
-    use crate::vhost::spec::tests::spec;
+    use crate::daemon::known::AttachHistory;
+    use crate::daemon::spec::Spec;
+    use crate::daemon::spec::tests::spec;
     use ogee_common::id::AttachEpoch;
 
     /// An attachment whose volume id follows from its name.

@@ -1,4 +1,4 @@
-//! The commands of `ogee vhost-blk`. The daemon itself is [`ogee_host::vhost`].
+//! `ogee host` and `ogee vhost-blk`. The daemon itself is [`ogee_host::daemon`].
 //!
 //! | file | what |
 //! | --- | --- |
@@ -10,17 +10,16 @@ pub(crate) mod client;
 mod hook;
 mod plug;
 mod serve;
-mod single;
+pub(crate) mod single;
 
 use crate::socket_access::{socket_group, socket_mode};
 use crate::{Context, Result};
 use clap::{Args, Subcommand};
 use ogee_cli_support::duration;
-use ogee_cli_support::fail::{self, ErrorContext};
+use ogee_cli_support::fail::ErrorContext;
 use ogee_common::name::VolumeRef;
-use ogee_host::vhost::spec::serial;
+use ogee_host::daemon::spec::serial;
 use ogee_proto::net::Address;
-use single::VhostBlkArgs;
 use std::net::SocketAddr;
 use std::path::PathBuf;
 
@@ -31,14 +30,11 @@ Examples:
 
 It prints `ready` and what QEMU and libvirt need. SIGTERM and SIGINT end it: requests in flight are answered first.
 
-Many volumes in one daemon:
-  ogee vhost-blk serve --control /run/ogee/vhost-blk.control --state /var/lib/ogee-host/vhost-blk.state
-  ogee vhost-blk attach vm1
-A volume that has the name of one of these commands comes after the options: ogee vhost-blk --socket /run/ogee/ls.sock ls";
+For many volumes in one daemon, see: ogee host --help";
 
 const SERVE_EXAMPLES: &str = "\
 Example:
-  ogee vhost-blk serve --control /run/ogee/vhost-blk.control --state /var/lib/ogee-host/vhost-blk.state --socket-mode 660 \\
+  ogee host serve --control /run/ogee/host.control --state /var/lib/ogee-host/host.state --socket-mode 660 \\
     --socket-group libvirt-qemu --metrics 127.0.0.1:9200
 
 Anyone who can write to the control socket may attach any volume: it is its owner's, and with --control-group also a group's.
@@ -48,43 +44,29 @@ An NBD export that a process still uses stays attached.";
 
 const ATTACH_EXAMPLES: &str = "\
 Examples:
-  ogee vhost-blk attach vm1           # serves /run/ogee/vm1.sock
-  ogee vhost-blk attach team/db --socket /run/ogee/team-db.sock --queues 4
-  ogee vhost-blk attach golden@v1 --read-only
+  ogee host attach vm1           # serves /run/ogee/vm1.sock
+  ogee host attach team/db --socket /run/ogee/team-db.sock --queues 4
+  ogee host attach golden@v1 --read-only
 
 When it returns the socket can be connected to. `ogee libvirt-xml` prints the XML for libvirt.";
 
 const HOOK_HELP: &str = "\
 Set-up, once per host (`make install-units` does it): a file in /etc/libvirt/hooks/qemu.d with
-  exec ogee vhost-blk libvirt-hook --control /run/ogee/vhost-blk.control \"$@\"
+  exec ogee host libvirt-hook --control /run/ogee/host.control \"$@\"
 
 A disk whose socket lies beside the control socket is served: /run/ogee/team/db.sock is the volume team/db. See docs/guide/libvirt.md";
 
 const DETACH_EXAMPLES: &str = "\
 Examples:
-  ogee vhost-blk detach vm1
-  ogee vhost-blk detach --socket /run/ogee/v1.sock
-  ogee vhost-blk detach vm1 --force   # its virtual machine loses the disk
+  ogee host detach vm1
+  ogee host detach --socket /run/ogee/v1.sock
+  ogee host detach vm1 --force   # its virtual machine loses the disk
 
 When it returns requests in flight were answered, the socket is gone and the volume is detached.";
 
-/// Arguments of `ogee vhost-blk`: one volume, or a command for the multi-volume daemon.
-#[derive(Debug, Args)]
-#[command(
-    args_conflicts_with_subcommands = true,
-    subcommand_negates_reqs = true,
-    disable_help_subcommand = true
-)]
-pub(crate) struct VhostArgs {
-    #[command(subcommand)]
-    many: Option<ManyCommand>,
-    #[command(flatten)]
-    one: Option<VhostBlkArgs>,
-}
-
 /// Many volumes in one daemon.
 #[derive(Debug, Subcommand)]
-enum ManyCommand {
+pub(crate) enum HostCommand {
     /// Serve any number of volumes in one foreground daemon, managed through a control socket
     #[command(after_help = SERVE_EXAMPLES)]
     Serve(ServeArgs),
@@ -98,10 +80,10 @@ enum ManyCommand {
     #[command(after_help = DETACH_EXAMPLES)]
     Detach(DetachArgs),
     /// List a daemon's attached volumes
-    #[command(after_help = "Example:\n  ogee vhost-blk ls --json")]
+    #[command(after_help = "Example:\n  ogee host ls --json")]
     Ls(ControlArgs),
     /// Show each volume's statistics since it was attached: IOs, errors, bytes, latency
-    #[command(after_help = "Example:\n  ogee vhost-blk stats --json")]
+    #[command(after_help = "Example:\n  ogee host stats --json")]
     Stats(ControlArgs),
     /// Run by libvirt to attach a virtual machine's volumes at start and detach them at stop
     #[command(after_help = HOOK_HELP)]
@@ -110,7 +92,7 @@ enum ManyCommand {
 
 /// Arguments of `libvirt-hook`: those of libvirt's hook for QEMU.
 #[derive(Debug, Clone, Args)]
-struct HookArgs {
+pub(crate) struct HookArgs {
     #[command(flatten)]
     control: ControlArgs,
     /// The virtual machine's name
@@ -126,12 +108,12 @@ struct HookArgs {
 #[derive(Debug, Clone, Args)]
 pub(crate) struct ControlArgs {
     /// The daemon's control socket
-    #[arg(long, value_name = "PATH", default_value = "/run/ogee/vhost-blk.control")]
+    #[arg(long, value_name = "PATH", default_value = "/run/ogee/host.control")]
     pub control: PathBuf,
 }
 
 #[derive(Debug, Clone, Args)]
-struct ServeArgs {
+pub(crate) struct ServeArgs {
     /// The control socket, a UNIX socket; at most 107 bytes
     #[arg(long, value_name = "PATH")]
     control: PathBuf,
@@ -157,7 +139,7 @@ struct ServeArgs {
 }
 
 #[derive(Debug, Clone, Args)]
-struct AttachArgs {
+pub(crate) struct AttachArgs {
     /// The volume, or with --read-only also a snapshot
     #[arg(value_name = "VOLUME[@SNAPSHOT]", value_parser = VolumeRef::parse)]
     volume: VolumeRef,
@@ -242,20 +224,17 @@ pub(crate) struct DetachArgs {
     force: bool,
 }
 
-pub(crate) async fn run(context: &Context, args: VhostArgs) -> Result<()> {
-    match (args.many, args.one) {
-        (Some(ManyCommand::Serve(args)), _) => {
+pub(crate) async fn run(context: &Context, command: HostCommand) -> Result<()> {
+    match command {
+        HostCommand::Serve(args) => {
             let action = format!("serve volumes with control socket {}", args.control.display());
             serve::run(context, &args).await.context(action)
         }
-        (Some(ManyCommand::Attach(args)), _) => client::attach(context, args).await,
-        (Some(ManyCommand::Plug(args)), _) => plug::run(context, &args).await,
-        (Some(ManyCommand::Detach(args)), _) => client::detach(context, args).await,
-        (Some(ManyCommand::Ls(args)), _) => client::list(context, &args).await,
-        (Some(ManyCommand::Stats(args)), _) => client::stats(context, &args).await,
-        (Some(ManyCommand::LibvirtHook(args)), _) => hook::run(&args).await,
-        (None, Some(args)) => single::run(context, &args).await,
-        // Not reached: without a subcommand, clap requires the single-volume arguments.
-        (None, None) => Err(fail::usage("specify a volume and --socket; see --help")),
+        HostCommand::Attach(args) => client::attach(context, args).await,
+        HostCommand::Plug(args) => plug::run(context, &args).await,
+        HostCommand::Detach(args) => client::detach(context, args).await,
+        HostCommand::Ls(args) => client::list(context, &args).await,
+        HostCommand::Stats(args) => client::stats(context, &args).await,
+        HostCommand::LibvirtHook(args) => hook::run(&args).await,
     }
 }

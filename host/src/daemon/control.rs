@@ -8,7 +8,7 @@
 //! line closes the connection, because the start of the next line is unknown. Other invalid
 //! requests do not.
 
-use super::daemon::Daemon;
+use super::operations::Daemon;
 use super::protocol::{ControlRefusal, Reply, parse_request, reply_line};
 use crate::error::{HostError, OnFile, Result};
 use crate::limits::VHOST_CONTROL_LINE_BYTES_MAX;

@@ -9,10 +9,10 @@ use ogee_client::Cluster;
 use ogee_common::name::VolumeRef;
 use ogee_common::size::ByteLen;
 use ogee_host::HostError;
-use ogee_host::vhost::Launcher;
-use ogee_host::vhost::protocol::Listed;
-use ogee_host::vhost::single::{self, SingleConfig};
-use ogee_host::vhost::spec::{Protocol, Spec, serial};
+use ogee_host::daemon::Launcher;
+use ogee_host::daemon::protocol::Listed;
+use ogee_host::daemon::single::{self, SingleConfig};
+use ogee_host::daemon::spec::{Protocol, Spec, serial};
 use ogee_os::process::shell_words;
 use ogee_proto::net::Address;
 use ogee_snapclone::BootProfile;
@@ -112,7 +112,7 @@ impl SingleReadyView<'_> {
     }
 }
 
-pub(super) async fn run(context: &Context, args: &VhostBlkArgs) -> Result<()> {
+pub(crate) async fn run(context: &Context, args: &VhostBlkArgs) -> Result<()> {
     let spec = Spec {
         volume: args.volume.to_string(),
         socket: args.socket.clone(),
