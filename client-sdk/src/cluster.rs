@@ -8,6 +8,7 @@ pub(crate) mod block_cache;
 pub(crate) mod certificate;
 pub(crate) mod config;
 pub(crate) mod health;
+pub(crate) mod keep_alive;
 pub(crate) mod replicas;
 pub(crate) mod reported;
 pub(crate) mod routing;
@@ -69,6 +70,7 @@ impl Cluster {
             config,
             mds,
             client,
+            contact: Default::default(),
             routes,
             volumes: OpenVolumes::default(),
             refused: RefusedVolumes::default(),
@@ -78,6 +80,7 @@ impl Cluster {
         inner.control().spawn(replicas::follow_replicas(Arc::downgrade(&inner)));
         inner.control().spawn(health::report(Arc::downgrade(&inner)));
         inner.control().spawn(health::log_stalls(Arc::downgrade(&inner)));
+        inner.control().spawn(keep_alive::keep_alive(Arc::downgrade(&inner)));
         if inner.config.network.tls_dir().is_some() {
             let network = inner.config.network.clone();
             inner.control().spawn(keep_renewing(network, inner.mds.clone()));

@@ -228,7 +228,7 @@ impl PendingAttach {
         let open = |mode| Volume::open_known(&cluster, info.volume, &info.name, mode);
         let failed = |source| OpenError::Attach { volume: info.name.to_string(), source };
         let found = find(&cluster, info.volume).await.map_err(failed)?;
-        if found.tenure_epoch > self.source.0 {
+        if found.boot_epoch > self.source.0 {
             // The new tenure may be our own, if the answer to our attach was lost.
             return open(OpenMode::Resume).await.map(Some);
         }
@@ -237,8 +237,7 @@ impl PendingAttach {
         if !is_due {
             return Ok(None);
         }
-        let epoch = AttachEpoch(found.attach_epoch);
-        match open(OpenMode::ReadWriteAfter { epoch, steal: true }).await {
+        match open(OpenMode::ReadWrite { steal: true }).await {
             // Somebody has attached since the lookup. The next one shows who.
             Err(error) if is_conflict(&error) => Ok(None),
             opened => opened.map(Some),

@@ -51,7 +51,7 @@ mod volume;
 
 pub use any_device::AnyDevice;
 pub use attachment::profile::PageRun;
-pub use attachment::types::{AttachInfo, OpenError, OpenMode};
+pub use attachment::types::{AttachInfo, AttachOptions, OpenError, OpenMode};
 pub use attachment::write_order::{QueuedWrite, WriteOrder};
 pub use backed::layer::BackupLayer;
 pub use backup_source::{

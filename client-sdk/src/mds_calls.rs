@@ -52,6 +52,12 @@ rpcs! {
     pub attach_volume(m::AttachVolumeRequest) -> m::AttachGrant;
     /// Releases an attach. [`crate::Volume::detach`] calls this when all IO is done.
     pub detach_volume(m::DetachVolumeRequest) -> m::Empty;
+    /// Ends the attach or the migration of a tenure, if it has one. Idempotent.
+    pub release_volume(m::TenureRequest) -> m::Empty;
+    /// See [`crate::Volume::begin_migration`].
+    pub(crate) begin_migration(m::BeginMigrationRequest) -> m::Volume;
+    /// How the migration to a tenure stands. A destination that stops asking counts as gone.
+    pub check_migration(m::TenureRequest) -> m::CheckMigrationReply;
     /// See [`crate::Volume::mark_filled`].
     pub(crate) mark_filled(m::MarkFilledRequest) -> m::Empty;
     /// Reports that all writes are paused and drained.
@@ -190,6 +196,8 @@ rpcs! {
     /// refuses, that client keeps the volume.
     /// Errors: `not-found`, `in-use`, `denied`, `unavailable`.
     pub take_and_delete_volume(m::DeleteVolumeRequest) -> m::Trashed;
+    /// Gives a volume another owner, or none. Errors: `not-found`, `attached`, `in-use`.
+    pub hand_over_volume(m::HandOverVolumeRequest) -> m::Volume;
     /// Takes a volume from its client and fences that client. Succeeds if nobody has it.
     /// Errors: `not-found`, `attached` (the client is not gone, and no `force`), `unavailable`.
     pub take_volume(m::TakeVolumeRequest) -> m::TakeVolumeReply;

@@ -4,6 +4,7 @@
 //! sent after the detach request. All handles of a volume share its lifecycle, seq and statistics,
 //! but each has its own limits on requests in flight.
 
+mod migration;
 mod open;
 mod renew;
 mod watch;
@@ -11,7 +12,7 @@ mod watch;
 use crate::attachment::Attachment;
 use crate::attachment::layout::LayoutCache;
 use crate::attachment::profile::{PageRun, ProfileRecorder};
-use crate::attachment::types::{AttachInfo, OpenMode, OpenResult};
+use crate::attachment::types::{AttachInfo, AttachOptions, OpenMode, OpenResult};
 use crate::backed::device::BackedDevice;
 use crate::backed::fetch::LazyBackup;
 use crate::block_device::{
@@ -33,6 +34,7 @@ use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use ogee_common::id::VolumeId;
 use ogee_common::name::VolumeRef;
+use ogee_common::owner::DiskId;
 use ogee_common::qos::VolumeLimits;
 use ogee_proto::MdsErrorKind;
 use ogee_proto::mds::{DetachVolumeRequest, MarkFilledRequest};
@@ -199,7 +201,9 @@ impl Volume {
     /// writing through the same [`Cluster`] fences the first even without `steal`, because the MDS
     /// sees the same client.
     pub async fn open(cluster: &Cluster, volume: &VolumeRef, mode: OpenMode) -> OpenResult<Self> {
-        OpenedVolume::open(cluster, None, volume, mode).await.map(Self::new)
+        OpenedVolume::open(cluster, None, volume, mode, &AttachOptions::default())
+            .await
+            .map(Self::new)
     }
 
     /// Like [`Volume::open`], but identifies the volume by id; `last_name` is its last known name.
@@ -210,7 +214,20 @@ impl Volume {
         last_name: &VolumeRef,
         mode: OpenMode,
     ) -> OpenResult<Self> {
-        OpenedVolume::open(cluster, Some(volume), last_name, mode).await.map(Self::new)
+        let path = DiskId { cluster: 0, volume, snapshot: None }.selector().path;
+        Self::open(cluster, &VolumeRef { path, ..last_name.clone() }, mode).await
+    }
+
+    /// Like [`Volume::open`], but for an owner, and by id. `last_name` is only for messages. Fails
+    /// with `not-found` in another cluster.
+    pub async fn open_disk(
+        cluster: &Cluster,
+        disk: DiskId,
+        last_name: &VolumeRef,
+        mode: OpenMode,
+        options: &AttachOptions,
+    ) -> OpenResult<Self> {
+        OpenedVolume::open(cluster, Some(disk), last_name, mode, options).await.map(Self::new)
     }
 
     fn new(OpenedVolume { at, backup, session }: OpenedVolume) -> Self {

@@ -12,6 +12,7 @@ pub mod link;
 pub mod load;
 pub mod metadata_copy;
 pub mod net;
+mod owner;
 mod qos;
 pub mod service_manager;
 pub mod unix_socket;

@@ -37,6 +37,7 @@ pub(crate) fn mds_config(daemon: &DevDaemon<'_>) -> Result<String, toml::ser::Er
         bootstrap: true,
         metrics: metrics.map(Into::into),
         rebuild_after_seconds: 600,
+        takeover_seconds: 60,
         trash_hours: 24,
         // A dev cluster also allows experiments that would be unwise in production.
         copysets_per_chunkserver_max: COPYSETS_PER_CHUNKSERVER_LIMIT,

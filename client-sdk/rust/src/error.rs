@@ -120,6 +120,7 @@ impl Error {
             OpenError::Attach { volume, source } => {
                 Self::of_call(&format!("open {volume}"), &source)
             }
+            OpenError::NoDataPath { .. } => Self::caused(ErrorKind::Unavailable, &error),
             OpenError::SnapshotIsReadOnly { .. } => Self::caused(ErrorKind::ReadOnly, &error),
             _ => Self::caused(ErrorKind::Internal, &error),
         }

@@ -2,9 +2,12 @@
 
 use crate::backup_source::UnknownRepository;
 use crate::block_device::SnapshotPosition;
+use crate::cluster::routing::ReplicaAddr;
 use crate::mds_client::MdsCallError;
 use ogee_common::id::{AttachEpoch, LayerId, VolumeId};
 use ogee_common::name::VolumeRef;
+use ogee_common::owner::{DiskId, Owner};
+use std::num::NonZeroU64;
 
 /// How to open a volume.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -14,19 +17,29 @@ pub enum OpenMode {
         /// Take it from another client that has it attached.
         steal: bool,
     },
-    /// Read and write, continuing this client's attach. The MDS refuses (`attached`, `fenced`)
-    /// unless this client currently has the volume.
+    /// Read and write, continuing a tenure. The MDS refuses (`attached`, `fenced`) unless that
+    /// tenure has the volume now.
     Resume,
-    /// Like `ReadWrite`, for a caller with cached data. The MDS refuses (`attached`, `fenced`) if
-    /// another client has attached the volume for writing since `epoch`.
-    ReadWriteAfter {
-        /// The last attach that the caller knows of.
-        epoch: AttachEpoch,
-        /// Take the volume from the client of that attach.
-        steal: bool,
-    },
+    /// Like `Resume`, but it also ends a migration to this tenure, and fences its source. See
+    /// [`crate::Volume::begin_migration`].
+    TakeOver,
     /// Read a snapshot, or the live volume while others may write it.
     ReadOnly,
+}
+
+/// For whom a volume is opened for writing. See `docs/internals/ownership.md`.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct AttachOptions {
+    /// The MDS refuses (`in-use`) if the volume has another owner. A tool names none.
+    pub owner: Option<Owner>,
+    /// A random id for all attaches of one guest process; by default the client's id. A daemon
+    /// saves it before its first request, so that the next daemon can resume or release it.
+    pub tenure: Option<NonZeroU64>,
+    /// For a guest with caches: the [`AttachInfo::boot`] that it had. The MDS refuses (`fenced`) an
+    /// open or a migration if anything else may have changed the volume since.
+    pub boot: Option<AttachEpoch>,
+    /// The tenure's last known epoch, or 0. A resume needs it only after a recovery of the metadata.
+    pub last_epoch: AttachEpoch,
 }
 
 /// Why a volume could not be opened.
@@ -39,6 +52,14 @@ pub enum OpenError {
         volume: String,
         /// The refusal.
         source: MdsCallError,
+    },
+    /// The destination of a migration cannot reach the volume's data.
+    #[error(
+        "this host does not reach the chunkservers of {volume}; check its firewall, and see: ogee status"
+    )]
+    NoDataPath {
+        /// The volume's name.
+        volume: String,
     },
     /// A snapshot cannot be written.
     #[error("{volume} is a snapshot; open it read-only or clone it")]
@@ -74,6 +95,12 @@ pub struct AttachInfo {
     pub name: VolumeRef,
     /// The volume.
     pub volume: VolumeId,
+    /// The volume or snapshot, with its cluster.
+    pub disk: DiskId,
+    /// The volume's boot epoch: since then only one guest has written it, on whatever host.
+    pub boot: AttachEpoch,
+    /// A few of the volume's pool.
+    pub(crate) chunkservers: Vec<ReplicaAddr>,
     /// The layer read and written.
     pub layer: LayerId,
     /// The attach epoch; 0 when read-only.

@@ -24,6 +24,7 @@ use futures_util::future::BoxFuture;
 use ogee_common::id::{AttachEpoch, ChunkIndex, CopysetId, VolumeId, VolumeSeq};
 use ogee_common::limits::{CHUNK_BYTES, PAGE_BYTES, SECTOR_BYTES};
 use ogee_common::name::{VolumePath, VolumeRef};
+use ogee_common::owner::DiskId;
 use ogee_proto::data::ChunkPages;
 use std::ops::Range;
 use std::sync::Arc;
@@ -60,6 +61,9 @@ impl BackupLayer {
         let info = AttachInfo {
             name: VolumeRef { path, snapshot: None },
             volume: VolumeId(0),
+            disk: DiskId { cluster: 0, volume: VolumeId(0), snapshot: None },
+            boot: AttachEpoch(0),
+            chunkservers: vec![],
             layer: parent.layer,
             epoch: AttachEpoch(0),
             sector_bytes: SECTOR_BYTES,

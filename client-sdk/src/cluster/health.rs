@@ -61,9 +61,14 @@ pub(crate) async fn report(weak: Weak<ClusterState>) {
         let mds = cluster.mds.clone();
         let network = cluster.config.network.clone();
         drop(cluster);
-        let weak = weak.clone();
-        let report = move || weak.upgrade().map(|cluster| report_of(&cluster)).unwrap_or_default();
-        match mds.call(methods::report_client, Attempts::Idempotent, report).await {
+        let source = weak.clone();
+        let report =
+            move || source.upgrade().map(|cluster| report_of(&cluster)).unwrap_or_default();
+        let answer = mds.call(methods::report_client, Attempts::Idempotent, report).await;
+        if let (Ok(_), Some(cluster)) = (&answer, weak.upgrade()) {
+            cluster.contact.answered();
+        }
+        match answer {
             Ok(reply) if ![0, probe_round].contains(&reply.probe_round) => {
                 probe_round = reply.probe_round;
                 network.suspect_all();

@@ -85,6 +85,12 @@ impl RouteTable {
         }
     }
 
+    /// Where the known replicas are.
+    pub(crate) fn chunkservers(&self) -> std::collections::BTreeSet<(ChunkserverId, SocketAddr)> {
+        let map = self.0.lock();
+        map.values().flat_map(|route| &route.replicas).map(|r| (r.chunkserver, r.addr)).collect()
+    }
+
     /// Every copyset that was used.
     pub(crate) fn known(&self) -> Vec<u32> {
         self.0.lock().keys().map(|c| c.0).collect()

@@ -2,6 +2,7 @@
 
 use crate::cluster::block_cache::BlockCache;
 use crate::cluster::config::ClusterConfig;
+use crate::cluster::keep_alive::MdsContact;
 use crate::cluster::reported::{OpenVolumes, RefusedVolumes};
 use crate::cluster::routing::RouteTable;
 use crate::control::RuntimeThread;
@@ -14,6 +15,7 @@ pub(crate) struct ClusterState {
     pub(crate) config: ClusterConfig,
     pub(crate) mds: MdsClient,
     pub(crate) client: u64,
+    pub(crate) contact: MdsContact,
     pub(crate) routes: RouteTable,
     pub(crate) volumes: OpenVolumes,
     pub(crate) refused: RefusedVolumes,

@@ -4,26 +4,31 @@
 
 use crate::attachment::Attachment;
 use crate::attachment::layout::LayoutCache;
-use crate::attachment::types::{AttachInfo, OpenError, OpenMode, OpenResult};
+use crate::attachment::types::{AttachInfo, AttachOptions, OpenError, OpenMode, OpenResult};
 use crate::backed::attach as backup_attach;
 use crate::backed::fetch::LazyBackup;
 use crate::block_device::SnapshotPosition;
 use crate::cluster::Cluster;
+use crate::cluster::routing::ReplicaAddr;
 use crate::session::ClientSession;
 use crate::volume::watch;
 use futures_util::future::BoxFuture;
-use ogee_common::id::{AttachEpoch, LayerId, VolumeId, VolumeSeq};
+use ogee_common::id::{AttachEpoch, ChunkserverId, LayerId, VolumeId, VolumeSeq, VolumeSnapshotId};
 use ogee_common::limits::{ANCESTRY_DEPTH_MAX, PAGE_BYTES, SECTOR_BYTES, VOLUME_BYTES_MAX};
-use ogee_common::name::{VolumePath, VolumeRef};
+use ogee_common::name::{VolumePath, VolumeRef, parse_id};
+use ogee_common::owner::{DiskId, cluster_prefix};
 use ogee_proto::data::{Ancestor, LIVE_READ_SEQ};
 use ogee_proto::mds::{AttachGrant, AttachVolumeRequest};
 use ogee_proto::volume_limits;
 use std::sync::Arc;
 
-/// `name` with the volume's current path from the grant.
-fn called_now(name: &VolumeRef, grant: &AttachGrant) -> VolumeRef {
+/// The current name of what was asked for as `wanted`. A grant has no snapshot's name.
+fn called_now(wanted: VolumeRef, last_name: &VolumeRef, grant: &AttachGrant) -> VolumeRef {
     let path = grant.volume.as_ref().and_then(|volume| VolumePath::parse(&volume.path).ok());
-    VolumeRef { path: path.unwrap_or_else(|| name.path.clone()), snapshot: name.snapshot.clone() }
+    VolumeRef {
+        path: path.unwrap_or_else(|| last_name.path.clone()),
+        snapshot: wanted.snapshot.map(|id| last_name.snapshot.clone().unwrap_or(id)),
+    }
 }
 
 /// A granted attach whose background tasks run, and the session of its first handle.
@@ -34,31 +39,32 @@ pub(super) struct OpenedVolume {
 }
 
 impl OpenedVolume {
-    /// Attaches the volume with the id `number`, or else the one with this name.
+    /// Attaches `disk`, or else the volume with this name.
     pub(super) fn open<'a>(
         cluster: &'a Cluster,
-        number: Option<VolumeId>,
+        disk: Option<DiskId>,
         volume: &'a VolumeRef,
         mode: OpenMode,
+        options: &'a AttachOptions,
     ) -> BoxFuture<'a, OpenResult<Self>> {
         Box::pin(async move {
             let name = volume.to_string();
-            if volume.snapshot.is_some() && mode != OpenMode::ReadOnly {
+            let wanted = disk.map_or_else(|| volume.clone(), DiskId::selector);
+            let number = parse_id(wanted.path.as_str()).map(VolumeId);
+            if wanted.snapshot.is_some() && mode != OpenMode::ReadOnly {
                 return Err(OpenError::SnapshotIsReadOnly { volume: name });
             }
             let request = AttachVolumeRequest {
-                path: volume.path.to_string(),
-                snapshot: volume.snapshot.clone().unwrap_or_default(),
+                path: wanted.path.to_string(),
+                snapshot: wanted.snapshot.clone().unwrap_or_default(),
                 read_only: mode == OpenMode::ReadOnly,
-                steal: matches!(
-                    mode,
-                    OpenMode::ReadWrite { steal: true }
-                        | OpenMode::ReadWriteAfter { steal: true, .. }
-                ),
-                after_epoch: match mode {
-                    OpenMode::ReadWriteAfter { epoch, .. } => Some(epoch.0),
-                    _ => None,
-                },
+                steal: mode == OpenMode::ReadWrite { steal: true },
+                take_over: mode == OpenMode::TakeOver,
+                cluster: disk.map(|disk| disk.cluster),
+                tenure: options.tenure.map_or(0, Into::into),
+                owner: options.owner.clone().map(Into::into),
+                boot_epoch: options.boot.map(|epoch| epoch.0),
+                last_epoch: options.last_epoch.0,
                 resume: mode == OpenMode::Resume,
                 client: cluster.0.client,
                 description: cluster.0.config.description.clone(),
@@ -73,7 +79,7 @@ impl OpenedVolume {
                 .await
                 .map_err(|source| OpenError::Attach { volume: name.clone(), source })?;
             cluster.0.routes.remove_chunkservers(&grant.lost_chunkservers);
-            let volume = &called_now(volume, &grant);
+            let volume = &called_now(wanted, volume, &grant);
             let bad = |field| OpenError::BadGrant { volume: name.clone(), field };
             let below = backup_attach::of(cluster, &grant, &name);
             if matches!(below, Err(OpenError::NoRepository { .. })) {
@@ -131,7 +137,20 @@ impl OpenedVolume {
             seq: VolumeSeq(a.seq),
         };
         let position = |Ancestor { layer, seq }| SnapshotPosition { layer, seq };
+        let chunkservers = grant.chunkservers.iter().filter_map(|one| {
+            Some(ReplicaAddr {
+                chunkserver: ChunkserverId(one.chunkserver),
+                addr: one.addr.parse().ok()?,
+            })
+        });
         let info = AttachInfo {
+            disk: DiskId {
+                cluster: cluster_prefix(identity),
+                volume: VolumeId(volume.id),
+                snapshot: (grant.snapshot != 0).then_some(VolumeSnapshotId(grant.snapshot)),
+            },
+            boot: AttachEpoch(volume.boot_epoch),
+            chunkservers: chunkservers.collect(),
             name: name.clone(),
             volume: VolumeId(volume.id),
             layer,
@@ -139,6 +158,7 @@ impl OpenedVolume {
             sector_bytes,
             salvaged_at: grant.salvaged_at.iter().map(parent).map(position).collect(),
         };
+        cluster.0.contact.granted(identity, &info.chunkservers);
         let chain = grant.ancestry.iter().map(parent).collect();
         let layout = match name.snapshot {
             Some(_) => LayoutCache::of_snapshot(layer, seq),

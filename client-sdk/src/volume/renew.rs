@@ -1,18 +1,18 @@
 //! Gives each new client of a read-only live volume the volume's current content.
 //!
 //! The NBD server uses this through [`crate::BlockDevice::renewed`]. A read-only attach is bound to
-//! a layer, but a rollback replaces the layer, and a restore may give the name to another volume.
+//! a layer, but a rollback replaces the layer.
 //! Copysets refuse live reads of the old layer, but only up to a heartbeat later. So we ask the MDS
 //! for every new client: one that connects after `ogee rollback` has returned sees the result. If
 //! the MDS does not reply, readers keep the current attach, unless it is known to be replaced.
 //! Snapshots are never renewed, because a reconnecting client must find the same content.
 
 use crate::attachment::Attachment;
-use crate::attachment::types::OpenMode;
+use crate::attachment::types::{AttachOptions, OpenMode};
 use crate::block_device::IoErrorKind;
 use crate::cluster::Cluster;
 use crate::volume::open::OpenedVolume;
-use ogee_common::id::{LayerId, VolumeId};
+use ogee_common::id::LayerId;
 use ogee_proto::mds::AttachVolumeRequest;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
@@ -27,7 +27,7 @@ pub(super) enum Renewal {
     Gone,
 }
 
-/// Reopens a read-only volume by name. Returns `None` if it is not known to have changed.
+/// Reopens a read-only volume. Returns `None` if it is not known to have changed.
 pub(super) async fn renewed(at: &Attachment) -> Option<Renewal> {
     let now = tokio::time::timeout(CHECK_TIMEOUT, reopen_if_replaced(at)).await;
     let name = &at.info.name;
@@ -43,11 +43,11 @@ async fn reopen_if_replaced(at: &Attachment) -> Option<OpenedVolume> {
     let cluster = Cluster(at.cluster.clone());
     let info = &at.info;
     let request = AttachVolumeRequest {
-        path: info.name.path.to_string(),
+        volume: info.volume.0,
         read_only: true,
         client: cluster.0.client,
         description: cluster.0.config.description.clone(),
-        // This grant is only looked at. A refusal would hide that a lazy restore has the name.
+        // This grant is only looked at. A refusal would hide that a lazy restore has begun.
         reads_backups: true,
         ..AttachVolumeRequest::default()
     };
@@ -55,13 +55,15 @@ async fn reopen_if_replaced(at: &Attachment) -> Option<OpenedVolume> {
         tracing::warn!(target: "controlpath", volume = %info.name, error, "check whether a volume was rolled back");
     };
     let grant = cluster.mds().attach_volume(request).await.inspect_err(|e| failed(e)).ok()?;
-    let found = (LayerId(grant.layer), VolumeId(grant.volume.as_ref().map_or(0, |v| v.id)));
-    let is_replaced = found != (info.layer, info.volume);
+    let is_replaced = LayerId(grant.layer) != info.layer;
     at.is_replaced.store(is_replaced, Ordering::Relaxed);
     if !is_replaced && at.admission.check() != Err(IoErrorKind::Gone) {
         return None;
     }
-    let opened = OpenedVolume::open(&cluster, None, &info.name, OpenMode::ReadOnly).await;
+    let options = AttachOptions::default();
+    let opened =
+        OpenedVolume::open(&cluster, Some(info.disk), &info.name, OpenMode::ReadOnly, &options)
+            .await;
     let opened = opened.inspect_err(|e| failed(e)).ok()?;
     tracing::info!(target: "controlpath", volume = %info.name, "the volume was rolled back or replaced; new clients see the new content");
     Some(opened)

@@ -392,6 +392,8 @@ impl AttachService for Node {
                 size_bytes: v.volume.size_bytes,
                 ancestry: v.ancestry.clone(),
                 salvaged_at: v.salvaged_at.clone(),
+                snapshot: 0,
+                chunkservers: vec![],
                 cluster: Bytes::copy_from_slice(&CLUSTER),
                 backup: v.backup.clone(),
                 ticket: Default::default(),

@@ -427,7 +427,7 @@ impl Attachment {
             LaterWriter::Nobody => {
                 let epoch = AttachEpoch(found.attach_epoch);
                 let steal = asked == Some(OpenMode::ReadWrite { steal: true });
-                let refusal = match open(OpenMode::ReadWriteAfter { epoch, steal }).await {
+                let refusal = match open(OpenMode::ReadWrite { steal }).await {
                     Err(error) if error.kind() == ErrorKind::Conflict => error,
                     opened => return opened,
                 };

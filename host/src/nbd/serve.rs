@@ -353,7 +353,7 @@ async fn reattach(
         _ if version.layer != last.layer => return Err(changed()),
         // The last server may have died before it recorded its attach.
         _ if last.is_outdated_by(version) => OpenMode::Resume,
-        _ => OpenMode::ReadWriteAfter { epoch: version.epoch, steal: false },
+        _ => OpenMode::ReadWrite { steal: false },
     };
     let volume = match open_same(cluster, name, mode, volume_id).await {
         Err(error) if error.kind() == ErrorKind::Conflict => return Err(changed()),

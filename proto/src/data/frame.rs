@@ -60,6 +60,8 @@ opcodes! {
     CopyUp = 0x08,
     /// Show a ticket for further requests of this connection. The header is the ticket.
     Ticket = 0x09,
+    /// A client that cannot reach the MDS says that it lives.
+    KeepAlive = 0x0A,
     /// Only in the Raft log: refuse writes below a seq.
     Seal = 0x10,
     /// Only in the Raft log: delete a span of layers.

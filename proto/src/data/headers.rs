@@ -361,6 +361,25 @@ impl OpenLayerHeader {
     }
 }
 
+/// A sign of life, which the chunkserver passes on to the MDS.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct KeepAliveHeader {
+    /// The id under which the client attaches volumes.
+    pub client: u64,
+}
+
+impl KeepAliveHeader {
+    /// Encodes the header.
+    pub fn encode(&self) -> Bytes {
+        Bytes::copy_from_slice(&self.client.to_le_bytes())
+    }
+
+    /// Decodes the header.
+    pub fn decode(header: &[u8]) -> Result<Self> {
+        whole(header, |r| Ok(Self { client: r.u64("client")? }))
+    }
+}
+
 /// Ask who leads a copyset.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct StatusHeader {

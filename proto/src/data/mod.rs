@@ -28,8 +28,8 @@ pub use frame::{
     ServiceTime, VERSION,
 };
 pub use headers::{
-    Ancestor, HelloHeader, HelloReply, LIVE_READ_SEQ, LayerHeader, OpenLayerHeader, RaftHeader,
-    ReadHeader, Role, StatusHeader, WriteHeader, ZeroHeader,
+    Ancestor, HelloHeader, HelloReply, KeepAliveHeader, LIVE_READ_SEQ, LayerHeader,
+    OpenLayerHeader, RaftHeader, ReadHeader, Role, StatusHeader, WriteHeader, ZeroHeader,
 };
 pub use page_map::{ChunkPages, PageMapHeader, PageMapReply};
 pub use reader::FrameReader;

@@ -150,6 +150,15 @@ fn all_frames() -> Vec<(&'static str, OutFrame)> {
                 none(),
             ),
         ),
+        (
+            "keep-alive",
+            OutFrame::request(
+                Opcode::KeepAlive,
+                5,
+                &ogee_proto::data::KeepAliveHeader { client: 77 }.encode(),
+                none(),
+            ),
+        ),
         ("ticket", OutFrame::request(Opcode::Ticket, 5, b"sealed by the MDS", none())),
         ("open_layer", OutFrame::request(Opcode::OpenLayer, 5, &open.encode(), none())),
         (

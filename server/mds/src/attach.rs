@@ -1,25 +1,29 @@
-//! Calls of attached clients: attach, detach, watch, acknowledge.
+//! Calls of attached clients: attach, migrate, detach, watch, acknowledge.
 
 use crate::access::tickets::Tickets;
 use crate::call::error::{CallError, Result};
 use crate::call::{convert, names};
-use crate::core::Core;
-use crate::memory::client_registry::{ClientRegistry, EventStream};
+use crate::core::{Core, RequestId};
+use crate::memory::client_registry::{ClientRegistry, EventStream, LifeSign};
 use crate::memory::liveness::Liveness;
 use crate::volumes::namespace::Volumes;
 use crate::volumes::taking::Takeovers;
 use ogee_common::id::{AttachEpoch, LayerId, VolumeId};
 use ogee_common::name::id_text;
-use ogee_mds_machine::command::{Command, CommandOutcome, Grant};
+use ogee_common::owner::{Owner, cluster_prefix};
+use ogee_mds_machine::attach::{Applicant, AttachWay};
+use ogee_mds_machine::command::{Command, CommandOutcome, Grant, VolumeInfo};
 use ogee_mds_machine::namespace::VolumeSelector;
 use ogee_mds_machine::refusal::CommandRefusal;
-use ogee_mds_machine::row::LayerRow;
-use ogee_mds_machine::{attach, options};
+use ogee_mds_machine::row::{ClusterRow, LayerRow, VolumeRow};
+use ogee_mds_machine::{attach, migration, options, owners};
 use ogee_proto::mds;
 use std::sync::Arc;
 
 /// Maximum attempts for an attach that races with other attaches.
 const ATTEMPTS: usize = 4;
+/// For the keep-alives of a client that knows no copyset yet.
+const CHUNKSERVERS_PER_GRANT: usize = 6;
 
 /// Returns a refusal if the grant needs a backup and the client cannot read backups.
 fn unreadable(grant: &Grant, reads_backups: bool) -> Option<CommandRefusal> {
@@ -27,11 +31,18 @@ fn unreadable(grant: &Grant, reads_backups: bool) -> Option<CommandRefusal> {
     Some(CommandRefusal::NeedsBackup { repository: row.repository.clone() })
 }
 
-/// The attach that a client wants to resume.
-#[derive(Clone, Copy)]
-struct OwnAttach {
-    volume: VolumeId,
-    epoch: AttachEpoch,
+fn applicant(
+    client: u64,
+    description: &str,
+    tenure: u64,
+    owner: Option<&mds::Owner>,
+) -> Result<Applicant> {
+    Ok(Applicant {
+        client: names::id("client", client)?,
+        description: names::description(description)?,
+        tenure: if tenure == 0 { client } else { tenure },
+        owner: names::owner(owner)?,
+    })
 }
 
 /// Grants volumes to clients.
@@ -53,9 +64,9 @@ impl Attaches {
             0 => VolumeSelector::Path(names::path("path", &r.path)?),
             number => VolumeSelector::Number(VolumeId(number)),
         };
-        let description = names::description(&r.description)?;
         let snapshot = names::optional_snapshot(&r.snapshot)?;
         self.core.lead().await?;
+        r.cluster.map(|wanted| self.check_cluster(wanted)).transpose()?;
         if r.read_only || snapshot.is_some() {
             names::require(r.read_only, "read_only", "a snapshot is attached read-only")?;
             let path = match which {
@@ -65,7 +76,7 @@ impl Attaches {
             let grant = self.core.read(|tx| attach::read_only(tx, &path, snapshot.as_deref()))?;
             return match unreadable(&grant, r.reads_backups) {
                 Some(refusal) => Err(refusal.into()),
-                None => self.granted(grant, snapshot.is_some()),
+                None => self.granted(grant),
             };
         }
         self.live.expect_client(r.client);
@@ -73,38 +84,19 @@ impl Attaches {
             let (_, row) = self.core.read(|tx| which.find(tx))?;
             self.check_reads_backups(row.layer)?;
         }
-        let client = names::id("client", r.client)?;
-        let after_epoch = r.after_epoch.map(AttachEpoch);
-        let _pending = self.clients.begin_attach(client);
+        let applicant = applicant(r.client, &r.description, r.tenure, r.owner.as_ref())?;
+        let _pending = self.clients.begin_attach(applicant.client);
         let mut attempts = ATTEMPTS;
         loop {
-            let takes_over =
-                if r.resume { None } else { self.takes_over(&which, client, r.steal)? };
-            // An attach after the expected epoch may be this request's own, whose answer was lost.
-            let is_overtaken = match after_epoch {
-                Some(after) => self.core.read(|tx| which.find(tx))?.1.epoch != after,
-                None => false,
-            };
-            let own = (r.resume || is_overtaken).then(|| self.own(&which, client)).transpose()?;
-            let description = description.clone();
-            let command = match own {
-                Some(OwnAttach { volume, epoch }) => {
-                    Command::ResumeAttach { volume, client, description, epoch }
-                }
-                None => Command::AttachVolume {
-                    volume: which.clone(),
-                    client,
-                    description,
-                    takes_over,
-                    after_epoch,
-                },
-            };
+            let way = self.way(&which, &applicant, &r)?;
+            let command =
+                Command::AttachVolume { volume: which.clone(), applicant: applicant.clone(), way };
             attempts -= 1;
             match self.core.propose(command).await {
                 Ok(CommandOutcome::Attached(grant)) => {
                     self.clients.attached(grant.volume.id, grant.epoch);
                     let Some(refusal) = unreadable(&grant, r.reads_backups) else {
-                        return self.granted(*grant, false);
+                        return self.granted(*grant);
                     };
                     // Another volume took this name after the check above.
                     let volume = grant.volume.id;
@@ -119,28 +111,69 @@ impl Attaches {
                 // Another client attached or detached between the check and the command.
                 Err(CallError::Refused(r))
                     if attempts > 0
-                        && matches!(
-                            *r,
-                            CommandRefusal::Attached { .. } | CommandRefusal::Fenced { .. }
-                        ) => {}
+                        && matches!(way, AttachWay::Open { .. })
+                        && matches!(*r, CommandRefusal::Attached { .. }) => {}
                 Err(e) => return Err(e),
             }
         }
     }
 
-    fn own(&self, which: &VolumeSelector, client: u64) -> Result<OwnAttach> {
+    /// Decides which attach and which migration must give way to the applicant.
+    fn way(
+        &self,
+        which: &VolumeSelector,
+        applicant: &Applicant,
+        r: &mds::AttachVolumeRequest,
+    ) -> Result<AttachWay> {
+        if r.take_over {
+            return Ok(AttachWay::TakeOver);
+        }
+        if r.resume {
+            return Ok(AttachWay::Resume { last: AttachEpoch(r.last_epoch) });
+        }
+        let boot = r.boot_epoch.map(AttachEpoch);
         let (volume, row) = self.core.read(|tx| which.find(tx))?;
-        match row.attached {
-            Some(attached) if attached.client == client => {
-                Ok(OwnAttach { volume, epoch: attached.epoch })
-            }
-            Some(attached) => Err(attached.refusal().into()),
-            None => Err(CallError::NotAttached),
+        if row.attach_of(applicant.tenure).is_some() {
+            return Ok(AttachWay::Open { ends: None, cancels: None, boot });
+        }
+        let owner = applicant.owner.as_ref();
+        owners::admit(volume, &row, owner)?;
+        let cancels = self.takeovers.may_cancel(&row, r.steal);
+        // A tool does not outwait the destination of an owner.
+        if cancels.is_none() || (row.owner.is_some() && owner.is_none() && !r.steal) {
+            migration::refuse(&row)?;
+        }
+        if let Some(other) = row.attached.clone().filter(|a| !r.steal && !a.passes_to(owner)) {
+            return Err(other.refusal().into());
+        }
+        let is_own = row.attached.as_ref().is_some_and(|a| a.client == applicant.client);
+        let ends = self.takeovers.may_end(volume, &row, r.steal || is_own)?;
+        Ok(AttachWay::Open { ends, cancels, boot })
+    }
+
+    fn check_cluster(&self, wanted: u64) -> Result<()> {
+        let row = self.core.row::<ClusterRow>(&())?.ok_or(CommandRefusal::NotFormed)?;
+        let found = cluster_prefix(row.cluster);
+        if found == wanted {
+            Ok(())
+        } else {
+            Err(CommandRefusal::OtherCluster { wanted, found }.into())
         }
     }
 
-    fn granted(&self, grant: Grant, is_snapshot: bool) -> Result<mds::AttachGrant> {
-        let ticket = self.tickets.ticket_for(&grant, is_snapshot)?;
+    /// A few chunkservers of a pool that are up. Their ids lie far apart, so their hosts differ.
+    fn some_chunkservers(&self, pool: &str) -> Result<Vec<mds::ChunkserverAddr>> {
+        let addresses = self.core.shared.addresses()?;
+        let all = addresses.by_pool.get(pool).map_or(&[][..], |peers| &peers.list);
+        let parts = all.chunks(all.len().div_ceil(CHUNKSERVERS_PER_GRANT).max(1));
+        let chosen = parts.filter_map(|part| part.iter().find(|(id, _)| self.live.is_up(*id)));
+        Ok(chosen
+            .map(|(id, addr)| mds::ChunkserverAddr { chunkserver: id.0, addr: addr.clone() })
+            .collect())
+    }
+
+    fn granted(&self, grant: Grant) -> Result<mds::AttachGrant> {
+        let ticket = self.tickets.ticket_for(&grant)?;
         let options = self.core.read(|tx| options::of(tx, grant.volume.id))?;
         let lost_chunkservers = self.core.lost_chunkservers()?;
         let mut salvaged_at = vec![];
@@ -153,21 +186,75 @@ impl Attaches {
             ticket,
             lost_chunkservers,
             salvaged_at,
+            chunkservers: self.some_chunkservers(&grant.volume.pool_name)?,
             ..convert::grant(grant, options)
         })
     }
 
-    /// The attach that this client may take over: its own, a dead one, or any when stealing.
-    fn takes_over(
+    pub(crate) async fn begin_migration(
         &self,
-        which: &VolumeSelector,
-        client: u64,
-        steal: bool,
-    ) -> Result<Option<AttachEpoch>> {
-        let (volume, row) = self.core.read(|tx| which.find(tx))?;
-        let Some(attached) = row.attached else { return Ok(None) };
-        let force = steal || attached.client == client;
-        self.takeovers.may_end(volume, attached, force).map(Some)
+        r: mds::BeginMigrationRequest,
+    ) -> Result<mds::Volume> {
+        let to = applicant(r.client, &r.description, r.tenure, r.owner.as_ref())?;
+        self.core.lead().await?;
+        let (volume, row) =
+            self.core.read(|tx| VolumeSelector::Number(VolumeId(r.volume)).find(tx))?;
+        self.takeovers.hear([LifeSign::Destination(to.tenure)]);
+        let replaces = self.takeovers.may_cancel(&row, false);
+        let boot = r.boot_epoch.map(AttachEpoch);
+        let command = Command::BeginMigration { volume, to, boot, replaces };
+        self.described(self.core.change_volume(None, command).await?)
+    }
+
+    pub(crate) async fn check_migration(
+        &self,
+        r: mds::TenureRequest,
+    ) -> Result<mds::CheckMigrationReply> {
+        let tenure = names::id("tenure", r.tenure)?;
+        self.core.lead().await?;
+        let state = match self.core.row::<VolumeRow>(&VolumeId(r.volume))? {
+            Some(row) if row.attach_of(tenure).is_some() => mds::MigrationState::TakenOver,
+            Some(row) if row.migration_of(tenure).is_some() => {
+                self.takeovers.hear([LifeSign::Destination(tenure)]);
+                match row.attached {
+                    Some(_) => mds::MigrationState::SourceAttached,
+                    None => mds::MigrationState::SourceDetached,
+                }
+            }
+            _ => mds::MigrationState::Over,
+        };
+        Ok(mds::CheckMigrationReply { state: state.into() })
+    }
+
+    pub(crate) async fn hand_over_volume(
+        &self,
+        id: RequestId,
+        r: mds::HandOverVolumeRequest,
+    ) -> Result<mds::Volume> {
+        let path = names::path("path", &r.path)?;
+        let to = names::owner(r.to.as_ref())?;
+        names::require(to.as_ref().is_none_or(Owner::is_lasting), "owner", "a VM or a claim")?;
+        let command =
+            Command::HandOverVolume { path: path.clone(), to, only_if_free: r.only_if_free };
+        let changed = self.core.change_volume(id, command).await;
+        self.described(changed.map_err(|error| self.takeovers.blame_client(&path, error))?)
+    }
+
+    fn described(&self, info: VolumeInfo) -> Result<mds::Volume> {
+        let options = self.core.read(|tx| options::of(tx, info.id))?;
+        self.takeovers.with_client(convert::volume(info, options))
+    }
+
+    pub(crate) async fn release_volume(&self, r: mds::TenureRequest) -> Result<mds::Empty> {
+        let volume = VolumeId(r.volume);
+        let tenure = names::id("tenure", r.tenure)?;
+        self.core.lead().await?;
+        let before = self.core.row::<VolumeRow>(&volume)?;
+        self.core.propose(Command::ReleaseVolume { volume, tenure }).await?;
+        if let Some(attached) = before.as_ref().and_then(|row| row.attach_of(tenure)) {
+            self.clients.ended(volume, attached.epoch);
+        }
+        Ok(mds::Empty {})
     }
 
     pub(crate) async fn detach_volume(&self, r: mds::DetachVolumeRequest) -> Result<mds::Empty> {

@@ -18,6 +18,8 @@ const INITIAL_NODES_MAX: usize = 5;
 
 /// A shorter silence may just be a stall on a busy machine.
 const REBUILD_AFTER_SECONDS_MIN: u32 = 3;
+/// A client needs this long to notice that it is cut off, and to be heard through chunkservers.
+const TAKEOVER_SECONDS_MIN: u32 = 5;
 
 /// The configuration of one node.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -52,6 +54,10 @@ pub struct MdsConfig {
     /// before a rollback. Default: 24. With 0, deletion is immediate.
     #[serde(default = "default_trash_hours")]
     pub trash_hours: u32,
+    /// Seconds for which the host of a VM or a claim must be silent before that may start elsewhere.
+    /// Default: 60, at least 5. A restart of the host's daemon must take less.
+    #[serde(default = "default_takeover_seconds")]
+    pub takeover_seconds: u32,
     /// TLS with other hosts, for gRPC and for Raft; by default none. See [`TlsConfig`].
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub tls: Option<TlsConfig>,
@@ -67,6 +73,10 @@ fn default_rebuild_after_seconds() -> u32 {
 
 fn default_copysets_per_chunkserver_max() -> u32 {
     COPYSETS_PER_CHUNKSERVER_MAX
+}
+
+fn default_takeover_seconds() -> u32 {
+    60
 }
 
 fn default_trash_hours() -> u32 {
@@ -108,6 +118,9 @@ pub enum ConfigProblem {
     /// So short that a brief silence would trigger a rebuild.
     #[error("rebuild_after_seconds = {0}: at least {REBUILD_AFTER_SECONDS_MIN}")]
     RebuildAfter(u32),
+    /// So short that a living guest could lose its disk.
+    #[error("takeover_seconds = {0}: at least {TAKEOVER_SECONDS_MIN}")]
+    TakeoverAfter(u32),
     /// Zero, or more than a heartbeat can report.
     #[error(
         "copysets_per_chunkserver_max = {0}: 1 to {COPYSETS_PER_CHUNKSERVER_LIMIT} are possible"
@@ -150,6 +163,9 @@ impl MdsConfig {
         }
         if self.rebuild_after_seconds < REBUILD_AFTER_SECONDS_MIN {
             problems.push(ConfigProblem::RebuildAfter(self.rebuild_after_seconds));
+        }
+        if self.takeover_seconds < TAKEOVER_SECONDS_MIN {
+            problems.push(ConfigProblem::TakeoverAfter(self.takeover_seconds));
         }
         if !(1..=COPYSETS_PER_CHUNKSERVER_LIMIT).contains(&self.copysets_per_chunkserver_max) {
             problems.push(ConfigProblem::CopysetsMax(self.copysets_per_chunkserver_max));

@@ -181,6 +181,7 @@ mod tests {
         let dir = DataDir::open(temp.path()).expect("open");
         let config = |node, bootstrap| MdsConfig {
             rebuild_after_seconds: 600,
+            takeover_seconds: 60,
             trash_hours: 0,
             copysets_per_chunkserver_max: 50,
             tls: None,

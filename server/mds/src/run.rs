@@ -261,6 +261,7 @@ impl Node {
         let policy = Policy {
             rebuild_after: Duration::from_secs(config.rebuild_after_seconds.into()),
             copysets_max: config.copysets_per_chunkserver_max,
+            takeover_after: Duration::from_secs(config.takeover_seconds.into()),
             trash_keep: Duration::from_hours(config.trash_hours.into()),
         };
         let nodes = self.nodes.clone();

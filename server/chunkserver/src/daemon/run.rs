@@ -178,6 +178,7 @@ impl Process {
             bad_rows: Arc::default(),
             tombstones: Arc::default(),
             withdrawals: server.withdrawals.clone(),
+            sessions: server.sessions.clone(),
             moves: Arc::default(),
             tasks: Default::default(),
         });

@@ -144,6 +144,9 @@ fn assign(tx: &mut Tx<'_>, path: &str, add: &[String], remove: &[String]) -> Ste
         {
             return Err(attached.refusal().into());
         }
+        if volume.migration.as_ref().is_some_and(|record| record.host.as_ref() == Some(host)) {
+            super::migration::refuse(&volume)?;
+        }
         withdraw(tx, host, false)?;
     }
     row.hosts.extend(add.iter().cloned());

@@ -13,8 +13,8 @@ use super::snapshots::NewSnapshot;
 use super::tx::{RowError, Tx};
 use super::{
     Halt, Step, access, attach, backups, clones, deletion, events, flatten, groups, identity,
-    level, moves, namespace, nodes, options, pools, recovery, salvage, schedules, service_tasks,
-    snapshots, taking, tasks, tenants, topology, trash, version,
+    level, migration, moves, namespace, nodes, options, owners, pools, recovery, salvage,
+    schedules, service_tasks, snapshots, taking, tasks, tenants, topology, trash, version,
 };
 use ogee_common::id::PoolId;
 use ogee_common::name::Labels;
@@ -50,6 +50,11 @@ fn run_and_account(tx: &mut Tx<'_>, envelope: &Envelope) -> Step {
     let outcome = run(tx, &envelope.command, envelope.now_unix_ms)?;
     if let (CommandOutcome::Attached(grant), Some(caller)) = (&outcome, &envelope.caller) {
         access::note_writer(tx, grant.volume.id, caller)?;
+    }
+    if let (Command::BeginMigration { volume, to, .. }, Some(caller)) =
+        (&envelope.command, &envelope.caller)
+    {
+        migration::note_host(tx, *volume, to.tenure, &caller.name)?;
     }
     match envelope.command {
         // It replaces all rows, and no quota may stand in its way.
@@ -137,13 +142,17 @@ fn run(tx: &mut Tx<'_>, command: &Command, now_unix_ms: u64) -> Step {
             clones::clone_volume(tx, *snapshot, new, *size_bytes)
         }
         Command::RollbackVolumes { parts } => clones::rollback_all(tx, parts, now_unix_ms),
-        Command::AttachVolume { volume, client, description, takes_over, after_epoch } => {
-            attach::attach(tx, volume.find(tx)?, *client, description, *takes_over, *after_epoch)
+        Command::AttachVolume { volume, applicant, way } => {
+            attach::attach(tx, volume.find(tx)?, applicant, *way)
         }
-        Command::ResumeAttach { volume, client, description, epoch } => {
-            attach::resume(tx, *volume, *client, description, *epoch)
+        Command::ReleaseVolume { volume, tenure } => attach::release(tx, *volume, *tenure),
+        Command::BeginMigration { volume, to, boot, replaces } => {
+            migration::begin(tx, *volume, to, *boot, *replaces)
         }
-        Command::TakeVolume { volume, ends } => taking::take(tx, *volume, *ends),
+        Command::HandOverVolume { path, to, only_if_free } => {
+            owners::hand_over(tx, path, to.as_ref(), *only_if_free)
+        }
+        Command::TakeVolume { volume, ends, cancels } => taking::take(tx, *volume, *ends, *cancels),
         Command::DetachVolume { volume, epoch, unclean } => {
             attach::detach(tx, *volume, *epoch, *unclean)
         }

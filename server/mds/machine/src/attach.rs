@@ -1,42 +1,70 @@
 //! Attaching for writing: the epochs that fence older writers, and segment placement on first
 //! write.
 //!
-//! ```text
-//!              AttachVolume(takes_over: none)           DetachVolume(epoch)
-//!   detached ────────────────────────────────> attached ──────────────────> detached
-//!                                               │    ^
-//!                                               └────┘ AttachVolume(takes_over: epoch): epoch + 1, unclean
-//! ```
+//! `docs/internals/ownership.md` explains the three ways to attach, and who may use which.
 //!
 //! Invariants: each epoch is issued once and is higher than all earlier ones (INV). Only the
 //! current epoch may place segments. If an attach ends without a detach, or its client abandoned
 //! writes, the layer is *unclean*: some writes may still land. See [`super::snapshots`].
 
 use super::command::{CommandOutcome, ExpectedHead, Grant};
-use super::namespace::VolumeSelector;
 use super::row::{
     AttachRow, BackupRow, ClusterRow, CopysetRow, LayerRow, LostCopysetRow, SegmentRow,
     SnapshotState, TaskEffect, TaskKind, VolumeRow,
 };
-use super::{CommandRefusal, Step, Tx, info, layers, namespace, snapshots, taking, tasks};
+use super::{
+    CommandRefusal, Step, Tx, info, layers, migration, namespace, owners, snapshots, taking, tasks,
+};
 use ogee_common::id::{AttachEpoch, CopysetId, LayerId, PoolId, SegmentIndex, VolumeId, VolumeSeq};
 use ogee_common::limits::{CHUNKS_PER_SEGMENT, SEGMENT_BYTES};
+use ogee_common::owner::Owner;
+use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
 
-/// Attaches a volume for writing. `takes_over` names the attach that is dead or being stolen. Fails
-/// with `Attached` if an attach other than `takes_over` holds the volume, or with `Unavailable`
-/// while copysets are still fencing a client that a rollback detached. Fails with `Fenced` if
-/// `after_epoch` is given and is not the volume's last epoch.
+/// A client that asks for a volume.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Applicant {
+    pub client: u64,
+    pub description: String,
+    /// Not 0.
+    pub tenure: u64,
+    pub owner: Option<Owner>,
+}
+
+/// How a tenure gets a volume. One that has it already gets a new epoch, whatever the way. So a
+/// request whose answer was lost is safe to repeat.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub enum AttachWay {
+    Open {
+        /// The attach whose client is gone, or is robbed.
+        ends: Option<AttachEpoch>,
+        /// The same for the destination of a migration: its tenure.
+        cancels: Option<u64>,
+        /// Only if this is still the volume's boot epoch.
+        boot: Option<AttachEpoch>,
+    },
+    /// The tenure's last epoch identifies it if a recovery has lost its id.
+    Resume {
+        last: AttachEpoch,
+    },
+    TakeOver,
+}
+
+/// Attaches a volume for writing. Fails with `InUse` if it has another owner, and with `Attached`
+/// if somebody else uses it. Fails with `Fenced` if the applicant's guest has lost it, and with
+/// `Unavailable` while copysets are still fencing a client that a rollback detached.
 pub fn attach(
     tx: &mut Tx<'_>,
     (id, mut volume): (VolumeId, VolumeRow),
-    client: u64,
-    description: &str,
-    takes_over: Option<AttachEpoch>,
-    after_epoch: Option<AttachEpoch>,
+    applicant: &Applicant,
+    way: AttachWay,
 ) -> Step {
-    if let Some(given) = after_epoch.filter(|after| *after != volume.epoch) {
-        return Err(CommandRefusal::Fenced { given, current: volume.epoch }.into());
+    let Applicant { client, description, tenure, mut owner } = applicant.clone();
+    let epoch = AttachEpoch(volume.epoch.0 + 1);
+    owners::admit(id, &volume, owner.as_ref())?;
+    match volume.attach_of(tenure) {
+        Some(own) => owner = owner.or_else(|| own.owner.clone()),
+        None => begin_tenure(&mut volume, tenure, way, epoch)?,
     }
     // The old client must not get a write acknowledged after one of the new client. Checked here
     // because the MDS leader that waited for the fence may have died.
@@ -44,49 +72,61 @@ pub fn attach(
         let by = "the client that a rollback took it from".to_owned();
         return Err(CommandRefusal::MaybeAttached { by }.into());
     }
-    volume.epoch = AttachEpoch(volume.epoch.0 + 1);
-    if volume.attached.as_ref().is_none_or(|attached| attached.client != client) {
-        volume.tenure = volume.epoch;
-    }
-    if let Some(attached) = volume.attached.take() {
-        if takes_over != Some(attached.epoch) {
-            return Err(attached.refusal().into());
-        }
+    volume.epoch = epoch;
+    volume.owner = owner.clone().filter(Owner::is_lasting).or(volume.owner);
+    let new = AttachRow { epoch, client, description, tenure, owner };
+    if let Some(old) = volume.attached.replace(new) {
         mark_unclean(tx, volume.layer)?;
         // The new client raises the fence only in the copysets that it uses.
-        if attached.client != client {
+        if (old.client, old.tenure) != (client, tenure) {
             taking::fence_older(tx, &volume)?;
         }
     }
     let mut layer: LayerRow = tx.expect(&volume.layer)?;
     layers::skip_lost_seqs(tx, volume.layer, &mut layer)?;
     tx.put(&volume.layer, &layer);
-    volume.attached =
-        Some(AttachRow { epoch: volume.epoch, client, description: description.to_owned() });
     tx.put(&id, &volume);
-    let grant = grant(
-        tx,
-        id,
-        &volume,
-        (volume.layer, namespace::head_seq(tx, &volume)?),
-        volume.size_bytes,
-    )?;
-    Ok(CommandOutcome::Attached(Box::new(Grant { epoch: volume.epoch, ..grant })))
+    let grant = grant(tx, id, &volume, (volume.layer, layer.seq), volume.size_bytes)?;
+    Ok(CommandOutcome::Attached(Box::new(Grant { epoch, ..grant })))
 }
 
-/// Replaces the attach `epoch`. Fails like [`attach`], or with `Fenced` if that attach has ended.
-pub fn resume(
-    tx: &mut Tx<'_>,
-    id: VolumeId,
-    client: u64,
-    description: &str,
+/// Checks the right of a tenure that does not have the volume, and uses that right up.
+fn begin_tenure(
+    volume: &mut VolumeRow,
+    tenure: u64,
+    way: AttachWay,
     epoch: AttachEpoch,
-) -> Step {
-    let (id, row) = VolumeSelector::Number(id).find(tx)?;
-    if row.attached.is_none() {
-        return Err(CommandRefusal::Fenced { given: epoch, current: row.epoch }.into());
+) -> Result<(), CommandRefusal> {
+    let attached = volume.attached.clone();
+    let is_allowed = match way {
+        AttachWay::Open { ends, cancels, boot } => {
+            if boot.is_some_and(|boot| boot != volume.boot || boot == VolumeRow::UNKNOWN_BOOT) {
+                return Err(CommandRefusal::StaleGuest);
+            }
+            volume.migration.take_if(|record| Some(record.tenure) == cancels);
+            migration::refuse(volume)?;
+            volume.boot = epoch;
+            attached.as_ref().is_none_or(|other| Some(other.epoch) == ends)
+        }
+        AttachWay::Resume { last } => volume.attach_of(0).is_some_and(|found| found.epoch <= last),
+        AttachWay::TakeOver => volume.migration.take_if(|record| record.tenure == tenure).is_some(),
+    };
+    if is_allowed {
+        return Ok(());
     }
-    attach(tx, (id, row), client, description, Some(epoch), None)
+    Err(attached.map_or(CommandRefusal::NotAttached, AttachRow::refusal))
+}
+
+/// Ends the attach or the migration of a tenure, if it has one. Its writes may still be in flight.
+pub fn release(tx: &mut Tx<'_>, id: VolumeId, tenure: u64) -> Step {
+    let mut volume: VolumeRow = tx.get(&id)?.ok_or(CommandRefusal::VolumeGone)?;
+    if let Some(attached) = volume.attach_of(tenure) {
+        return detach(tx, id, attached.epoch, true);
+    }
+    if volume.migration.take_if(|record| record.tenure == tenure).is_some() {
+        tx.put(&id, &volume);
+    }
+    Ok(CommandOutcome::Done)
 }
 
 /// Notes that writes to the layer may still be in flight.
@@ -108,11 +148,12 @@ pub fn read_only(tx: &Tx<'_>, path: &str, snapshot: Option<&str>) -> Step<Grant>
         return grant(tx, id, &volume, (volume.layer, seq), volume.size_bytes);
     };
     let path = namespace::path_of(tx, &volume)?;
-    let (_, row) = snapshots::named(tx, id, &path, name)?;
+    let (snapshot, row) = snapshots::named(tx, id, &path, name)?;
     if row.state != SnapshotState::Ready {
         return Err(CommandRefusal::NotReady { name: row.name }.into());
     }
-    grant(tx, id, &volume, (row.layer, row.seq), row.size_bytes)
+    let grant = grant(tx, id, &volume, (row.layer, row.seq), row.size_bytes)?;
+    Ok(Grant { snapshot: Some(snapshot), ..grant })
 }
 
 /// Reads ancestry and backup in one transaction. If they disagreed, the client could read zeros.
@@ -131,6 +172,7 @@ fn grant(
         layer,
         seq,
         epoch: AttachEpoch(0),
+        snapshot: None,
         size_bytes,
         ancestry: chain.into_iter().map(|p| (p.layer, p.seq)).collect(),
         cluster: cluster.cluster,

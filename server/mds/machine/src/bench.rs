@@ -162,14 +162,7 @@ impl Bench {
 
     pub fn try_attach(&mut self, path: &str, client: u64) -> Result<AttachEpoch, CommandRefusal> {
         let takes_over = self.row(path).1.attached.map(|a| a.epoch);
-        let description = format!("client {client}");
-        let attach = Command::AttachVolume {
-            volume: VolumeSelector::Path(path.into()),
-            client,
-            description,
-            takes_over,
-            after_epoch: None,
-        };
+        let attach = open(VolumeSelector::Path(path.into()), client, takes_over);
         match self.run(attach)? {
             CommandOutcome::Attached(grant) => Ok(grant.epoch),
             other => panic!("{other:?}"),
@@ -277,4 +270,20 @@ pub fn snapshot(
 /// The work of backing up one volume.
 pub fn backup_of(path: &str) -> Work {
     Work::Backup(BackupTask { volume: path.into(), ..BackupTask::default() })
+}
+
+/// A client without an owner.
+pub fn tool(client: u64) -> attach::Applicant {
+    attach::Applicant {
+        client,
+        description: format!("client {client}"),
+        tenure: client,
+        owner: None,
+    }
+}
+
+/// Opens a volume for a [`tool`], in the place of the attach `ends`.
+pub fn open(volume: VolumeSelector, client: u64, ends: Option<AttachEpoch>) -> Command {
+    let way = attach::AttachWay::Open { ends, cancels: None, boot: None };
+    Command::AttachVolume { volume, applicant: tool(client), way }
 }

@@ -68,13 +68,11 @@ pub(crate) fn rollback_all(tx: &mut Tx<'_>, parts: &[RollbackPart], now_unix_ms:
 pub fn rollback(tx: &mut Tx<'_>, path: &str, name: &str, ends: Option<AttachEpoch>) -> Step<()> {
     let (volume_id, mut volume) = namespace::volume(tx, path)?;
     let (_, snapshot) = snapshots::named(tx, volume_id, path, name)?;
+    super::migration::refuse(&volume)?;
     if let Some(other) = volume.attached.take().filter(|attached| ends != Some(attached.epoch)) {
         return Err(other.refusal().into());
     }
-    // Even if the volume is detached, a guest with a stale page cache may be waiting for its
-    // daemon. The daemon detects the rollback by the new epoch.
-    volume.epoch = AttachEpoch(volume.epoch.0 + 1);
-    volume.tenure = volume.epoch;
+    volume.outdate_guests();
     let old = rebase_head(tx, (volume_id, volume), &snapshot)?;
     let has_writer = ends.is_some() || taking::is_unfenced(tx, volume_id)?;
     if has_writer {

@@ -4,6 +4,7 @@
 //! Invariant: a command carries every nondeterministic input (time, random choices, client
 //! liveness), so it produces the same rows on every replica. The service has validated all names.
 
+use super::attach::{Applicant, AttachWay};
 use super::identity::IdentityCommand;
 use super::namespace::VolumeSelector;
 use super::nodes::NodeCommand;
@@ -22,6 +23,7 @@ use ogee_common::id::{
     SnapshotGroupId, VolumeId, VolumeSeq, VolumeSnapshotId,
 };
 use ogee_common::name::Labels;
+use ogee_common::owner::Owner;
 use ogee_common::qos::LimitChanges;
 use serde::{Deserialize, Serialize};
 
@@ -129,18 +131,10 @@ pub enum Command {
     },
     /// Rolls each volume back to one of its snapshots: all of them or none.
     RollbackVolumes { parts: Vec<RollbackPart> },
-    /// Attaches for writing and replaces the attach `takes_over`.
-    AttachVolume {
-        volume: VolumeSelector,
-        client: u64,
-        description: String,
-        takes_over: Option<AttachEpoch>,
-        /// Only if this is still the volume's last epoch.
-        after_epoch: Option<AttachEpoch>,
-    },
-    /// Like `AttachVolume`, but fails with `Fenced` if the attach `epoch` has ended. The content
-    /// may have changed since then.
-    ResumeAttach { volume: VolumeId, client: u64, description: String, epoch: AttachEpoch },
+    /// Attaches for writing.
+    AttachVolume { volume: VolumeSelector, applicant: Applicant, way: AttachWay },
+    /// Ends the attach or the migration of a tenure.
+    ReleaseVolume { volume: VolumeId, tenure: u64 },
     /// Ends an attach. With `unclean`, its client abandoned writes with an unknown outcome.
     DetachVolume { volume: VolumeId, epoch: AttachEpoch, unclean: bool },
     /// Places a segment.
@@ -226,7 +220,7 @@ pub enum Command {
     /// The Raft group has committed a membership without this replica.
     FinishRemoval { copyset: CopysetId, conf_epoch: u64, removed: ReplicaId },
     /// Ends the attach `ends` without its client, and fences that client.
-    TakeVolume { volume: VolumeId, ends: Option<AttachEpoch> },
+    TakeVolume { volume: VolumeId, ends: Option<AttachEpoch>, cancels: Option<u64> },
     /// See [`super::salvage`].
     Salvage(SalvageCommand),
     /// Changes the labels of a volume, or of one of its snapshots.
@@ -235,6 +229,15 @@ pub enum Command {
     Access(super::access::AccessCommand),
     /// A task deletes something by itself; see [`super::events`].
     RecordDeletion(super::events::RecordedDeletion),
+    /// See [`super::migration::begin`].
+    BeginMigration {
+        volume: VolumeId,
+        to: Applicant,
+        boot: Option<AttachEpoch>,
+        replaces: Option<u64>,
+    },
+    /// See [`super::owners::hand_over`].
+    HandOverVolume { path: String, to: Option<Owner>, only_if_free: bool },
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -282,7 +285,12 @@ pub struct VolumeInfo {
     pub allocated_segments: u64,
     pub snapshots: u32,
     pub epoch: AttachEpoch,
-    pub tenure: AttachEpoch,
+    pub boot: AttachEpoch,
+    /// As in a disk id.
+    pub cluster: u64,
+    pub owner: Option<Owner>,
+    /// The source's epoch, and the destination's description.
+    pub migration: Option<(AttachEpoch, String)>,
     pub attached_by: Option<String>,
     pub depth: u32,
     pub pool: PoolId,
@@ -316,6 +324,7 @@ pub struct SnapshotInfo {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Grant {
     pub volume: VolumeInfo,
+    pub snapshot: Option<VolumeSnapshotId>,
     pub layer: LayerId,
     pub seq: VolumeSeq,
     pub epoch: AttachEpoch,

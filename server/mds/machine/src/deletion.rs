@@ -37,6 +37,7 @@ pub fn delete(tx: &mut Tx<'_>, path: &str, takes: bool, retention: Option<Retent
         return Ok(CommandOutcome::Done);
     }
     let (id, mut row) = namespace::volume(tx, path)?;
+    super::migration::refuse(&row)?;
     if let Some(attached) = row.attached.clone().filter(|_| !takes) {
         return Err(attached.refusal().into());
     }

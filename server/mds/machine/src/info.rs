@@ -10,6 +10,7 @@ use super::row::{
 };
 use super::{Step, Tx, namespace, options};
 use ogee_common::id::{DirectoryId, LayerId, VolumeId, VolumeSnapshotId};
+use ogee_common::owner::cluster_prefix;
 use std::collections::HashMap;
 
 /// Caches layer depths during a listing, because clones of one image share their ancestors.
@@ -67,7 +68,12 @@ fn volume_at(
         allocated_segments: u64::from(layer.segments) + u64::from(layer.inherited),
         snapshots: row.snapshots,
         epoch: row.epoch,
-        tenure: row.tenure,
+        boot: row.boot,
+        cluster: tx
+            .get::<super::row::ClusterRow>(&())?
+            .map_or(0, |row| cluster_prefix(row.cluster)),
+        owner: row.owner.clone().or_else(|| row.attached.as_ref()?.owner.clone()),
+        migration: row.migration.as_ref().map(|record| (record.from, record.description.clone())),
         attached_by: row.attached.as_ref().map(|a| a.description.clone()),
         depth: depth(tx, &layer, depths)?,
         pool: row.pool,

@@ -65,7 +65,7 @@ pub const fn needed(command: &Command) -> u32 {
         | C::ReplicasCreated { .. }
         | C::TasksDone { .. }
         | C::Pool(_)
-        | C::ResumeAttach { .. }
+        | C::ReleaseVolume { .. } | C::BeginMigration { .. } | C::HandOverVolume { .. }
         | C::CreateGroup { .. }
         | C::ConfirmGroup { .. }
         | C::DropGroup { .. }

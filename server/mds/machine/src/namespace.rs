@@ -188,7 +188,9 @@ pub fn insert(
         labels: new.labels,
         snapshots: 0,
         epoch: AttachEpoch(0),
-        tenure: AttachEpoch(0),
+        boot: AttachEpoch(0),
+        owner: None,
+        migration: None,
         attached: None,
     };
     tx.put(&id, &row);
@@ -255,6 +257,10 @@ pub fn rename(tx: &mut Tx<'_>, path: &str, new_path: &str, create_parents: bool)
 pub fn extend(tx: &mut Tx<'_>, path: &str, size_bytes: u64) -> Step {
     let (id, mut row) = volume(tx, path)?;
     check_size(row.size_bytes, size_bytes, options::of(tx, id)?.sector_bytes)?;
+    if size_bytes != row.size_bytes {
+        // The two hypervisors must agree about the size.
+        super::migration::refuse(&row)?;
+    }
     row.size_bytes = size_bytes;
     tx.put(&id, &row);
     info::volume_now(tx, id)

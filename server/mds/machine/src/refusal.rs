@@ -12,6 +12,7 @@ use ogee_common::id::{
     VolumeSeq,
 };
 use ogee_common::limits::{ANCESTRY_DEPTH_MAX, MDS_NODES_MAX};
+use ogee_common::owner::Owner;
 use ogee_common::size::ByteLen;
 use ogee_proto::MdsErrorKind;
 use serde::{Deserialize, Serialize};
@@ -184,6 +185,27 @@ pub enum CommandRefusal {
     NotInTrash,
     #[error("{0} was declared lost; its disk can only come back empty, with --new-disk")]
     DeclaredLost(ChunkserverId),
+    #[error(
+        "the volume belongs to {owner}; use a clone of it, or if that owner needs it no more: \
+         ogee volume hand-over id:{volume} --to-nobody"
+    )]
+    Owned { owner: Owner, volume: u64 },
+    #[error(
+        "{guest} is migrating to {to}; wait until that has ended, or if both hosts have died: \
+         ogee volume detach VOLUME"
+    )]
+    Migrating { guest: String, to: String },
+    #[error("no guest has the volume attached, so none can migrate here; boot the guest instead")]
+    NoMigrationSource,
+    #[error(
+        "the volume was rolled back, taken or opened for writing since this guest had it, and \
+         the guest's caches would damage it"
+    )]
+    StaleGuest,
+    #[error("this client does not have the volume attached any more")]
+    NotAttached,
+    #[error("the disk belongs to cluster {wanted:016x}, and this is cluster {found:016x}")]
+    OtherCluster { wanted: u64, found: u64 },
 }
 
 /// Joins names, and marks that there are `more`.
@@ -213,6 +235,7 @@ impl CommandRefusal {
             | Self::NoSuchSchedule { .. }
             | Self::NoSuchMdsNode(_)
             | Self::NotInTrash
+            | Self::OtherCluster { .. }
             | Self::NoSuchTenant(_)
             | Self::NoSuchMember(_)
             | Self::NoPool => Kind::NotFound,
@@ -236,14 +259,19 @@ impl CommandRefusal {
             | Self::NotOutdated
             | Self::DeclaredLost(_)
             | Self::ForeignCopyset(_) => Kind::InvalidArgument,
-            Self::Attached { .. } => Kind::Attached,
-            Self::Fenced { .. } | Self::ServiceTaskFenced { .. } => Kind::Fenced,
+            Self::Attached { .. } | Self::Migrating { .. } => Kind::Attached,
+            Self::Fenced { .. }
+            | Self::NoMigrationSource
+            | Self::StaleGuest
+            | Self::NotAttached
+            | Self::ServiceTaskFenced { .. } => Kind::Fenced,
             Self::PoolInUse { .. }
             | Self::FolderNotEmpty { .. }
             | Self::Hydrating { .. }
             | Self::ReplicaNeeded { .. }
             | Self::LastMdsNode(_)
             | Self::TenantInUse(_)
+            | Self::Owned { .. }
             | Self::ChunkserverInUse { .. } => Kind::InUse,
             Self::Denied { .. } => Kind::Denied,
             Self::TooDeep { .. }

@@ -24,6 +24,7 @@ use ogee_common::id::{
 };
 use ogee_common::limits::SECTOR_BYTES;
 use ogee_common::name::Labels;
+use ogee_common::owner::Owner;
 use ogee_common::qos::VolumeLimits;
 use ogee_disk::meta::Table;
 use ogee_proto::mds;
@@ -207,27 +208,78 @@ pub struct VolumeRow {
     pub snapshots: u32,
     /// The last attach epoch given out; raised, never lowered.
     pub epoch: AttachEpoch,
-    /// The epoch at which the last writer's tenure began. A client that replaces its own attach
-    /// continues its tenure. Any other attach, a rollback and a salvage begin a new one.
-    pub tenure: AttachEpoch,
+    /// The epoch since which only one guest has written. Resumes and migrations keep it.
+    pub boot: AttachEpoch,
     /// The current attach for writing.
     pub attached: Option<AttachRow>,
+    /// A VM or a claim. A mapping is only in `attached`.
+    pub owner: Option<Owner>,
+    pub migration: Option<MigrationRow>,
+}
+
+impl VolumeRow {
+    /// The boot epoch of an attach that a recovery has found.
+    pub const UNKNOWN_BOOT: AttachEpoch = AttachEpoch(u64::MAX);
+
+    pub fn attach_of(&self, tenure: u64) -> Option<&AttachRow> {
+        self.attached.as_ref().filter(|attached| attached.tenure == tenure)
+    }
+
+    pub fn migration_of(&self, tenure: u64) -> Option<&MigrationRow> {
+        self.migration.as_ref().filter(|record| record.tenure == tenure)
+    }
+
+    /// Uses up an epoch, so that no earlier guest can migrate or be restored.
+    pub fn outdate_guests(&mut self) {
+        self.epoch = AttachEpoch(self.epoch.0 + 1);
+        self.boot = self.epoch;
+        self.migration = None;
+    }
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct AttachRow {
     pub epoch: AttachEpoch,
-    /// The SDK process.
+    /// The SDK process. 0, like `tenure`, if a recovery has found the attach.
     pub client: u64,
     /// The client's description of itself, for display.
     pub description: String,
+    /// Whoever knows this may resume the attach.
+    pub tenure: u64,
+    /// Whom it is for; `None` for a tool.
+    pub owner: Option<Owner>,
 }
 
 impl AttachRow {
+    /// Who has the volume, for people.
+    pub fn holder(&self) -> String {
+        match &self.owner {
+            Some(owner) => format!("{} for {owner}", self.description),
+            None => self.description.clone(),
+        }
+    }
+
+    /// Whether `wanted` may have the volume once this attach's client is gone.
+    pub fn passes_to(&self, wanted: Option<&Owner>) -> bool {
+        self.owner.as_ref().is_none_or(|owner| wanted.is_some_and(|wanted| owner.is(wanted)))
+    }
+
     /// The refusal of a command that needs the volume detached.
     pub fn refusal(self) -> CommandRefusal {
-        CommandRefusal::Attached { by: self.description, epoch: self.epoch }
+        CommandRefusal::Attached { by: self.holder(), epoch: self.epoch }
     }
+}
+
+/// See [`crate::migration`]. All but `from` describe the destination.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct MigrationRow {
+    /// The source's attach when the migration began. The source may have resumed it since.
+    pub from: AttachEpoch,
+    pub tenure: u64,
+    pub client: u64,
+    pub description: String,
+    /// The name in its certificate.
+    pub host: Option<String>,
 }
 
 /// Where a layer's unwritten blocks are read.

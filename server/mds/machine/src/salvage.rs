@@ -190,14 +190,13 @@ fn go_back(tx: &mut Tx<'_>, copysets: &BTreeSet<CopysetId>) -> Step<()> {
 }
 
 /// A guest that ran on would trust its caches, and damage what is left on its disk. The new epoch
-/// also stops a guest whose daemon has detached for a restart.
+/// also stops a guest that was saved.
 fn end_attaches(tx: &mut Tx<'_>, copysets: &BTreeSet<CopysetId>) -> Step<()> {
     for (id, mut volume) in tx.all::<VolumeRow>()? {
         if bytes_in(tx, volume.layer, volume.size_bytes, copysets, 1)? == 0 {
             continue;
         }
-        volume.epoch = AttachEpoch(volume.epoch.0 + 1);
-        volume.tenure = volume.epoch;
+        volume.outdate_guests();
         if volume.attached.take().is_some() {
             attach::mark_unclean(tx, volume.layer)?;
             taking::fence_older(tx, &volume)?;

@@ -52,8 +52,8 @@ pub struct PendingSnapshot {
 /// with `Unavailable` when the volume is not as the leader expected.
 pub fn create(tx: &mut Tx<'_>, new: &NewSnapshot<'_>) -> Step {
     let PendingSnapshot { id, mut row, mut layer } = begin(tx, new)?;
-    // A seal has changed the consistency to `Bypassed`, and needs no confirmation.
-    if row.consistency == Consistency::Quiesced {
+    let is_sealed = layer.min_seq > row.seq;
+    if row.consistency == Consistency::Quiesced && !is_sealed {
         row.state = SnapshotState::Confirming;
         layer.confirming += 1;
     }
@@ -127,7 +127,6 @@ fn seal_layer(
 ) -> Step<()> {
     let bound = VolumeSeq(row.seq.0 + 1);
     layer.min_seq = layer.min_seq.max(bound);
-    row.consistency = Consistency::Bypassed;
     let copysets = layers::copysets(tx, row.layer, layer)?;
     let effect = TaskEffect::SnapshotReady(id);
     row.state = match tasks::create(tx, row.layer, TaskKind::Seal(bound), effect, &copysets)? {
@@ -187,6 +186,7 @@ pub fn seal(tx: &mut Tx<'_>, id: VolumeSnapshotId) -> Step {
     let mut row: SnapshotRow = tx.get(&id)?.ok_or(CommandRefusal::SnapshotGone)?;
     if row.state == SnapshotState::Confirming && groups::in_progress(tx, id)?.is_none() {
         let mut layer = end_confirming(tx, row.layer)?;
+        row.consistency = Consistency::Bypassed;
         seal_layer(tx, &mut layer, id, &mut row)?;
         tx.put(&row.layer, &layer);
     }

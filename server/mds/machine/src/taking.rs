@@ -26,18 +26,28 @@ pub(crate) fn end_attach(tx: &mut Tx<'_>, row: &mut VolumeRow) -> Step<()> {
         return Ok(());
     }
     row.epoch = AttachEpoch(row.epoch.0 + 1);
+    // The guest may already be at the destination of its migration.
+    if row.migration.is_none() {
+        row.boot = row.epoch;
+    }
     attach::mark_unclean(tx, row.layer)?;
     fence_older(tx, row)
 }
 
-/// Ends the attach `ends`, and returns the volume's previous state. Fails with `NotFound`, or with
-/// `Attached` if another attach holds the volume.
-pub fn take(tx: &mut Tx<'_>, id: VolumeId, ends: Option<AttachEpoch>) -> Step {
+/// Ends the attach `ends` and the migration to the tenure `cancels`. Returns the volume's previous
+/// state. Fails with `NotFound`, or with `Attached` if another attach holds the volume.
+pub fn take(
+    tx: &mut Tx<'_>,
+    id: VolumeId,
+    ends: Option<AttachEpoch>,
+    cancels: Option<u64>,
+) -> Step {
     let (id, mut row) = namespace::VolumeSelector::Number(id).find(tx)?;
     if let Some(other) = row.attached.clone().filter(|a| Some(a.epoch) != ends) {
         return Err(other.refusal().into());
     }
     let before = info::volume(tx, id, &row)?;
+    row.migration.take_if(|record| Some(record.tenure) == cancels);
     end_attach(tx, &mut row)?;
     tx.put(&id, &row);
     Ok(CommandOutcome::Volume(Box::new(before)))

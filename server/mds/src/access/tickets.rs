@@ -25,7 +25,7 @@ pub(crate) struct Tickets {
 
 impl Tickets {
     /// The current caller's ticket for a grant.
-    pub(crate) fn ticket_for(&self, grant: &Grant, is_snapshot: bool) -> Result<Bytes> {
+    pub(crate) fn ticket_for(&self, grant: &Grant) -> Result<Bytes> {
         let holder = Caller::current().peer.member().cloned();
         self.seal(Ticket {
             cluster: grant.cluster,
@@ -34,7 +34,7 @@ impl Tickets {
             volume: grant.volume.id,
             layer: grant.layer,
             epoch: grant.epoch,
-            seqs: match (is_snapshot, grant.epoch.0) {
+            seqs: match (grant.snapshot.is_some(), grant.epoch.0) {
                 (false, 0) => LIVE_READ_SEQ..=LIVE_READ_SEQ,
                 _ => grant.seq..=grant.seq,
             },

@@ -38,7 +38,10 @@ pub(crate) fn volume(v: VolumeInfo, options: VolumeOptionsRow) -> mds::Volume {
         allocated_segments: v.allocated_segments,
         snapshots: v.snapshots,
         attach_epoch: v.epoch.0,
-        tenure_epoch: v.tenure.0,
+        boot_epoch: v.boot.0,
+        cluster: v.cluster,
+        owner: v.owner.map(Into::into),
+        migration: v.migration.map(|(from, to)| mds::Migration { from_epoch: from.0, to }),
         attached: v.attached_by.is_some(),
         depth: v.depth,
         attached_by: v.attached_by.unwrap_or_default(),
@@ -97,6 +100,8 @@ pub(crate) fn grant(g: Grant, options: VolumeOptionsRow) -> mds::AttachGrant {
         backup: g.backup.map(|(layer, row)| backup_parent((layer, row, None))),
         lost_chunkservers: vec![],
         salvaged_at: vec![],
+        snapshot: g.snapshot.map_or(0, |id| id.0),
+        chunkservers: vec![],
         ticket: Default::default(),
     }
 }

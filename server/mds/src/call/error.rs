@@ -166,9 +166,15 @@ pub(crate) enum CallError {
     /// The command needs the volume detached.
     #[error("{}", ogee_proto::attached_text(path, by, *is_gone))]
     Attached { path: String, by: String, is_gone: bool },
-    /// The client tried to resume an attach that has ended.
-    #[error("this client does not have the volume attached any more")]
-    NotAttached,
+    /// The client of an owner is silent, but not gone yet.
+    #[error(
+        "attached by {by}, which has been silent for {silent_s} s and may still run the guest; \
+         if that host is dead, try again in {left_s} s"
+    )]
+    Held { by: String, silent_s: u64, left_s: u64 },
+    /// Chunkservers that the MDS does not hear may still hear the client.
+    #[error("attached by {by}, which may live behind chunkservers that are cut off: ogee status")]
+    MaybeHeard { by: String },
     #[error("read metadata")]
     Rows(#[source] Box<RowError>),
     /// The state machine's answer cannot be decoded. Mixed versions can cause this.
@@ -248,9 +254,9 @@ impl CallError {
             Self::NoSuchQuiesce | Self::NoSuchNode { .. } | Self::NoSuchOrphan { .. } => {
                 MdsErrorKind::NotFound
             }
-            Self::Attached { .. } => MdsErrorKind::Attached,
+            Self::Attached { .. } | Self::Held { .. } => MdsErrorKind::Attached,
             Self::RivalDisk(_) => MdsErrorKind::WrongCluster,
-            Self::NotAttached => MdsErrorKind::Fenced,
+            Self::MaybeHeard { .. } => MdsErrorKind::Unavailable,
             Self::Unreachable { .. }
             | Self::NeedsMdsNode { .. }
             | Self::NotLost(_)

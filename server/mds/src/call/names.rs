@@ -4,6 +4,7 @@
 use super::error::{CallError, Result};
 use ogee_common::limits::{NAME_BYTES_MAX, PAGE_BYTES, SECTOR_BYTES, SNAPSHOT_GROUP_VOLUMES_MAX};
 use ogee_common::name::{Labels, VolumePath, check_name, parse_id};
+use ogee_common::owner::Owner;
 use ogee_common::qos::{LimitChanges, VolumeLimits};
 use ogee_mds_machine::limits::LABELS_MAX;
 use ogee_mds_machine::row::VolumeOptionsRow;
@@ -112,6 +113,14 @@ pub(crate) fn description(text: &str) -> Result<String> {
     let is_valid = text.len() <= NAME_BYTES_MAX && !text.chars().any(char::is_control);
     require(is_valid, "description", "at most 255 bytes without control characters")?;
     Ok(text.to_owned())
+}
+
+pub(crate) fn owner(message: Option<&ogee_proto::mds::Owner>) -> Result<Option<Owner>> {
+    let Some(message) = message else { return Ok(None) };
+    let is_text = |text: &str| !text.is_empty() && description(text).is_ok();
+    let owner = message.parsed().filter(|owner| is_text(&owner.id) && is_text(&owner.name));
+    require(owner.is_some(), "owner", "a kind, and an id and a name of 1 to 255 bytes")?;
+    Ok(owner)
 }
 
 /// An `ip:port` that others can connect to.

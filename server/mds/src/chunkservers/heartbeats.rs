@@ -8,6 +8,7 @@ use crate::call::names;
 use crate::cluster::upgrades::Upgrades;
 use crate::core::{Core, freshness};
 use crate::health::topology::Topology;
+use crate::memory::client_registry::LifeSign;
 use crate::memory::liveness::{Liveness, Vitals, clock_skew_ms};
 use crate::memory::observed_replicas::ObservedReplicas;
 use crate::placement::full_disks;
@@ -16,6 +17,7 @@ use crate::placement::space::Spaces;
 use crate::recovery::copies::MetadataCopies;
 use crate::recovery::metadata::{MetadataRecovery, Witness};
 use crate::recovery::salvage::Salvages;
+use crate::volumes::taking::Takeovers;
 use ogee_common::id::{ChunkserverId, CopysetId, LayerId, ReplicaId};
 use ogee_common::limits::COPYSETS_PER_CHUNKSERVER_LIMIT;
 use ogee_mds_machine::command::Command;
@@ -80,6 +82,7 @@ pub(crate) struct Heartbeats {
     pub(crate) recovery: Arc<MetadataRecovery>,
     pub(crate) salvages: Arc<Salvages>,
     pub(crate) registrar: Arc<Registrar>,
+    pub(crate) takeovers: Arc<Takeovers>,
 }
 
 impl Heartbeats {
@@ -137,6 +140,7 @@ impl Heartbeats {
             clock_skew_ms: clock_skew_ms(r.unix_ms),
         };
         self.live.note_bad_rows(id, std::mem::take(&mut r.bad_rows));
+        self.takeovers.hear(r.clients.iter().copied().map(LifeSign::KeepAlive));
         self.live.heard(id, vitals);
         self.members.note_certificate(r.certificate);
         self.members.note_withdrawals(id, r.withdrawals_through);

@@ -63,11 +63,22 @@ impl AttachSession {
         let event = Ok(AttachEvent { event: Some(event) });
         let sent = self.stream.as_ref().is_some_and(|(_, stream)| stream.try_send(event).is_ok());
         if !sent {
-            self.stream = None;
+            if self.stream.take().is_some() {
+                self.seen = clock::now();
+            }
             self.quiesce = None;
         }
         sent
     }
+}
+
+/// How the MDS hears of a client without a stream.
+#[derive(Clone, Copy, PartialEq, Eq, Hash)]
+pub(crate) enum LifeSign {
+    /// This client has sent a keep-alive to a chunkserver.
+    KeepAlive(u64),
+    /// The destination with this tenure has asked about its migration.
+    Destination(u64),
 }
 
 #[derive(Default)]
@@ -76,6 +87,8 @@ struct RegistryState {
     since: Option<Instant>,
     sessions: HashMap<VolumeId, AttachSession>,
     streams: u64,
+    heard: HashMap<LifeSign, Instant>,
+    heard_pruned: Option<Instant>,
     /// Callers that wait for a sample, by token.
     samples: HashMap<u64, oneshot::Sender<ClientSample>>,
 }
@@ -214,12 +227,35 @@ impl ClientRegistry {
 
     /// Whether the client is connected or still within its grace period.
     pub(crate) fn is_alive(&self, volume: VolumeId, epoch: AttachEpoch) -> bool {
+        self.without_stream(volume, epoch) < ATTACH_GRACE
+    }
+
+    /// For how long an attach has had no stream to this leader.
+    pub(crate) fn without_stream(&self, volume: VolumeId, epoch: AttachEpoch) -> Duration {
         let state = self.state.lock();
-        let recent = |at: Instant| at.elapsed() < ATTACH_GRACE;
-        match state.sessions.get(&volume) {
-            Some(session) if session.epoch == epoch => session.is_open() || recent(session.seen),
-            _ => state.since.is_none_or(recent),
+        let seen = match state.sessions.get(&volume).filter(|session| session.epoch == epoch) {
+            Some(session) => session.stream.is_none().then_some(session.seen),
+            None => state.since,
+        };
+        seen.map_or(Duration::ZERO, |at| at.elapsed())
+    }
+
+    /// Notes signs of life. They may be forgotten after `keep`.
+    pub(crate) fn hear(&self, signs: impl IntoIterator<Item = LifeSign>, keep: Duration) {
+        let mut state = self.state.lock();
+        state.heard.extend(signs.into_iter().map(|sign| (sign, clock::now())));
+        if state.heard_pruned.is_none_or(|at| at.elapsed() >= keep) {
+            state.heard.retain(|_, at| at.elapsed() < keep);
+            state.heard_pruned = Some(clock::now());
         }
+    }
+
+    /// For how long this leader has not had that sign.
+    pub(crate) fn unheard(&self, sign: LifeSign) -> Duration {
+        let state = self.state.lock();
+        let last =
+            state.since.map(|since| state.heard.get(&sign).map_or(since, |at| since.max(*at)));
+        last.map_or(Duration::ZERO, |at| at.elapsed())
     }
 
     pub(crate) fn is_connected(&self, volume: VolumeId, epoch: AttachEpoch) -> bool {

@@ -102,6 +102,7 @@ samples! { s;
     AssignVolumeRequest { path: s.path.clone() }
     AttachVolumeRequest { path: s.path.clone(), client: 1, read_only: s.is_shared(), snapshot: if
         s.is_shared() { "s".into() } else { String::new() } }
+    BeginMigrationRequest { volume: s.volume, client: 1 }
     CloneVolumeRequest { path: s.path.clone(), source_snapshot: "s".into(), new_path:
         "own/new".into() }
     CreateLazyVolumeRequest { volume: Some(About::about(s)) }
@@ -119,6 +120,7 @@ samples! { s;
     GetLayoutRequest { layer: s.layer, seq: Some(1) }
     GetSpaceRequest { path: s.path.clone() }
     GetTicketRequest { old: s.ticket.clone() }
+    HandOverVolumeRequest { path: s.path.clone() }
     JoinRequest { public_key: vec![4; 65].into() }
     ListSnapshotsRequest { path: s.path.clone() }
     ListVolumesRequest { directory: s.folder.into() }
@@ -136,6 +138,7 @@ samples! { s;
     ShareSnapshotRequest { path: s.path.clone(), name: "s".into() }
     StatVolumeRequest { path: s.path.clone() }
     TakeVolumeRequest { path: s.path.clone() }
+    TenureRequest { volume: s.volume, tenure: 1 }
     TrashVolumeRequest { path: s.path.clone() }
     UpgradeClusterRequest { finalize: true }
     WatchAttachRequest { volume: s.volume, epoch: 1 }

@@ -52,6 +52,7 @@ pub(crate) struct Policy {
     pub(crate) rebuild_after: Duration,
     pub(crate) copysets_max: u32,
     pub(crate) trash_keep: Duration,
+    pub(crate) takeover_after: Duration,
 }
 
 /// What calls, leader tasks and metrics start from. No subject knows this type.
@@ -104,7 +105,7 @@ impl Subjects {
         nodes: Arc<RosterStore>,
         policy: Policy,
     ) -> Arc<Self> {
-        let Policy { rebuild_after, copysets_max, trash_keep } = policy;
+        let Policy { rebuild_after, copysets_max, trash_keep, takeover_after } = policy;
         let clients = Arc::new(ClientRegistry::default());
         let live = Arc::new(Liveness::default());
         let claims = Arc::new(Claims::default());
@@ -136,7 +137,7 @@ impl Subjects {
         let segments = subject!(Segments: core, live, scenes; memory: Default::default());
         let pools = subject!(Pools: core, scenes; copysets_max);
         let moves = subject!(Moves: core, live, scenes; rebuild_after, memory: Default::default());
-        let takeovers = subject!(Takeovers: core, clients);
+        let takeovers = subject!(Takeovers: core, clients, live; takeover_after);
         let volumes = subject!(Volumes: core, clients, takeovers);
         let trash = subject!(Trash:
             core, live, ops, usage, takeovers, volumes; trash_keep, memory: Default::default()
@@ -169,7 +170,7 @@ impl Subjects {
         );
         let heartbeats = subject!(Heartbeats:
             core, live, observed_replicas, spaces, upgrades, moves, members, topology, copies,
-            recovery, salvages, registrar
+            recovery, salvages, registrar, takeovers
         );
 
         Arc::new(Self {

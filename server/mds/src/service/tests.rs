@@ -120,6 +120,7 @@ fn node_on(shared: Arc<SharedRows>, log: Arc<LocalLog>, network: Network) -> Arc
         rebuild_after: std::time::Duration::from_secs(600),
         copysets_max: 50,
         trash_keep: std::time::Duration::ZERO,
+        takeover_after: std::time::Duration::from_mins(1),
     };
     let subjects = Subjects::new(shared, log, nodes, policy);
     // The chunkservers of a bench report nothing.
@@ -393,13 +394,7 @@ async fn a_snapshot_starts_again_when_the_volume_changes_under_it() {
     let (volume, row) = subjects.core.read(|tx| namespace::volume(tx, "a")).expect("volume");
     let expected = subjects.core.read(|tx| attach::expected(tx, &row)).expect("expected");
     // Somebody attaches between the look and the command.
-    let attached = Command::AttachVolume {
-        volume: VolumeSelector::Path("a".into()),
-        client: 9,
-        description: String::new(),
-        takes_over: None,
-        after_epoch: None,
-    };
+    let attached = ogee_mds_machine::bench::open(VolumeSelector::Path("a".into()), 9, None);
     assert!(matches!(subjects.core.propose(attached).await, Ok(CommandOutcome::Attached(_))));
     let stale = Command::CreateSnapshot {
         volume,
@@ -447,13 +442,7 @@ async fn a_resume_fails_if_another_writer_came_and_went_after_the_check() {
     let own = bench.attach("a", 1);
     let volume = bench.row("a").0;
     let (subjects, log) = service(bench);
-    let steal = Command::AttachVolume {
-        volume: VolumeSelector::Path("a".into()),
-        client: 2,
-        description: String::new(),
-        takes_over: Some(own),
-        after_epoch: None,
-    };
+    let steal = ogee_mds_machine::bench::open(VolumeSelector::Path("a".into()), 2, Some(own));
     let detach = Command::DetachVolume {
         volume,
         epoch: ogee_common::id::AttachEpoch(own.0 + 1),
@@ -704,7 +693,11 @@ async fn a_plain_rollback_succeeds_only_when_the_volume_can_be_attached() {
     let (subjects, _) = attached_with_snapshot();
     let volume = subjects.core.volume_at("a").expect("there");
     let ends = Some(ogee_common::id::AttachEpoch(1));
-    subjects.core.propose(Command::TakeVolume { volume, ends }).await.expect("taken");
+    subjects
+        .core
+        .propose(Command::TakeVolume { volume, ends, cancels: None })
+        .await
+        .expect("taken");
     let mds = rpc(&subjects);
     let request = RollbackVolumeRequest { path: "a".into(), snapshot: "s".into(), detach: false };
     mds.rollback_volume(attempt(1, &request)).await.expect_err("the client can still write");

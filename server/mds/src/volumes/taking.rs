@@ -1,19 +1,21 @@
 //! Clients that are in a command's way: whether they are gone, and taking their volume.
 //!
-//! A client is *gone* when it has had no stream to the leader for a grace period. The MDS cannot
-//! tell a dead client from one that is cut off and still serves its guest. So no command destroys
-//! the volume of a gone client unless the operator says so.
+//! A client is *gone* when neither the leader nor a chunkserver has heard it for the takeover time
+//! (`docs/internals/ownership.md`). It may only be cut off, and still have a guest. So no command
+//! destroys the volume of a gone client unless the operator says so.
 
 use crate::call::error::{CallError, Result};
 use crate::call::{convert, names};
 use crate::core::{Core, RequestId};
-use crate::memory::client_registry::ClientRegistry;
+use crate::memory::client_registry::{ATTACH_GRACE, ClientRegistry, LifeSign};
+use crate::memory::liveness::Liveness;
 use ogee_common::id::{AttachEpoch, VolumeId};
+use ogee_common::owner::Owner;
 use ogee_mds_machine::command::{Command, VolumeInfo};
 use ogee_mds_machine::refusal::CommandRefusal;
-use ogee_mds_machine::row::{AttachRow, VolumeRow};
+use ogee_mds_machine::row::{AttachRow, CopysetRow, VolumeRow};
 use ogee_mds_machine::tx::Tx;
-use ogee_mds_machine::{access, namespace, taking};
+use ogee_mds_machine::{access, layers, migration, namespace, taking};
 use ogee_proto::mds;
 use std::sync::Arc;
 use std::time::Duration;
@@ -25,16 +27,16 @@ const FENCE_TIMEOUT: Duration = Duration::from_secs(5);
 pub(crate) struct Takeovers {
     pub(crate) core: Arc<Core>,
     pub(crate) clients: Arc<ClientRegistry>,
+    pub(crate) live: Arc<Liveness>,
+    /// The takeover time of VMs and claims.
+    pub(crate) takeover_after: Duration,
 }
 
 impl Takeovers {
     /// Fills in whether the volume's client is gone.
     pub(crate) fn with_client(&self, mut volume: mds::Volume) -> Result<mds::Volume> {
         if volume.attached {
-            let id = VolumeId(volume.id);
-            // After a metadata recovery, `attach_epoch` is above the epoch of the current attach.
-            let attach = self.core.row::<VolumeRow>(&id)?.and_then(|row| row.attached);
-            volume.client_gone = attach.is_some_and(|a| !self.clients.is_alive(id, a.epoch));
+            volume.client_gone = self.is_gone(VolumeId(volume.id))?;
         }
         Ok(volume)
     }
@@ -42,10 +44,10 @@ impl Takeovers {
     /// Adds the next step to a refusal because the volume at `path` is attached.
     pub(crate) fn blame_client(&self, path: &str, error: CallError) -> CallError {
         if let CallError::Refused(refusal) = &error
-            && let CommandRefusal::Attached { by, epoch } = &**refusal
+            && let CommandRefusal::Attached { by, .. } = &**refusal
             && let Ok(volume) = self.core.volume_at(path)
+            && let Ok(is_gone) = self.is_gone(volume)
         {
-            let is_gone = !self.clients.is_alive(volume, *epoch);
             return CallError::Attached { path: path.to_owned(), by: by.clone(), is_gone };
         }
         error
@@ -75,34 +77,105 @@ impl Takeovers {
                 let (volume, row) = self.core.read(|tx| namespace::volume(tx, &path))?;
                 // If the writer changes after the row was read, the command fails by its epoch.
                 let writer = self.core.read(|tx| access::of(tx, volume))?.writer;
-                if !r.from_host.is_empty() && writer != Some(r.from_host) {
+                let is_meant = |host: &Option<String>| {
+                    r.from_host.is_empty() || host.as_ref() == Some(&r.from_host)
+                };
+                let is_destination = row.migration.as_ref().is_some_and(|to| is_meant(&to.host));
+                let cancels = self.may_cancel(&row, r.force).filter(|_| is_destination);
+                if !is_meant(&writer) {
+                    if let Some(tenure) = cancels {
+                        self.core.propose(Command::ReleaseVolume { volume, tenure }).await?;
+                    }
                     return Ok(mds::TakeVolumeReply::default());
                 }
-                let ends = row.attached.map(|a| self.may_end(volume, a, r.force)).transpose()?;
-                self.core.change_volume(id, Command::TakeVolume { volume, ends }).await?
+                let ends = self.may_end(volume, &row, r.force)?;
+                if is_destination && ends.is_none() && cancels.is_none() {
+                    migration::refuse(&row)?;
+                }
+                self.core.change_volume(id, Command::TakeVolume { volume, ends, cancels }).await?
             }
         };
         let unfenced = !self.dismiss_client(&before).await?;
         Ok(mds::TakeVolumeReply { client: before.attached_by, unfenced })
     }
 
-    /// The epoch of an attach that may be ended: by force, or because its client is gone.
+    pub(crate) fn hear(&self, signs: impl IntoIterator<Item = LifeSign>) {
+        self.clients.hear(signs, self.takeover_after);
+    }
+
+    fn silence(&self, volume: VolumeId, attached: &AttachRow) -> Duration {
+        if self.clients.is_attaching(attached.client) {
+            return Duration::ZERO;
+        }
+        let unheard = self.clients.unheard(LifeSign::KeepAlive(attached.client));
+        unheard.min(self.clients.without_stream(volume, attached.epoch))
+    }
+
+    fn takeover_time(&self, owner: Option<&Owner>) -> Duration {
+        if owner.is_some_and(Owner::is_lasting) { self.takeover_after } else { ATTACH_GRACE }
+    }
+
+    fn is_gone(&self, volume: VolumeId) -> Result<bool> {
+        let attached = self.core.row::<VolumeRow>(&volume)?.and_then(|row| row.attached);
+        Ok(attached
+            .is_some_and(|a| self.silence(volume, &a) >= self.takeover_time(a.owner.as_ref())))
+    }
+
+    /// The tenure of a migration that may be cancelled: by force, or because its destination is
+    /// gone.
+    pub(crate) fn may_cancel(&self, row: &VolumeRow, force: bool) -> Option<u64> {
+        let record = row.migration.as_ref()?;
+        let is_missing =
+            |sign| self.clients.unheard(sign) >= self.takeover_time(row.owner.as_ref());
+        let is_gone = is_missing(LifeSign::Destination(record.tenure))
+            && is_missing(LifeSign::KeepAlive(record.client));
+        (force || is_gone).then_some(record.tenure)
+    }
+
+    /// The epoch of the volume's attach, if it has one. Fails unless that may be ended: by force,
+    /// or because its client is gone.
     pub(crate) fn may_end(
         &self,
         volume: VolumeId,
-        attached: AttachRow,
+        row: &VolumeRow,
         force: bool,
-    ) -> Result<AttachEpoch> {
-        let is_alive = self.clients.is_attaching(attached.client)
-            || self.clients.is_alive(volume, attached.epoch);
-        if force || !is_alive {
-            return Ok(attached.epoch);
+    ) -> Result<Option<AttachEpoch>> {
+        let Some(attached) = &row.attached else { return Ok(None) };
+        if force {
+            return Ok(Some(attached.epoch));
         }
-        if self.clients.is_connected(volume, attached.epoch) {
-            return Err(attached.refusal().into());
+        let by = attached.holder();
+        let silence = self.silence(volume, attached);
+        let left = self.takeover_time(attached.owner.as_ref()).saturating_sub(silence);
+        let is_held = attached.owner.as_ref().is_some_and(Owner::is_lasting);
+        if left.is_zero() {
+            if is_held && !self.hears_copysets_of(row)? {
+                return Err(CallError::MaybeHeard { by });
+            }
+            Ok(Some(attached.epoch))
+        } else if self.clients.is_connected(volume, attached.epoch) {
+            Err(attached.clone().refusal().into())
+        } else if is_held {
+            // Not retried: a second start would wait until it can rob a guest that still runs.
+            Err(CallError::Held { by, silent_s: silence.as_secs(), left_s: left.as_secs() + 1 })
+        } else {
+            // The client retries this, so no tool's lock outlives a power cut.
+            Err(CommandRefusal::MaybeAttached { by }.into())
         }
-        // The holder's host may have died. A retry succeeds after the grace period, so no lock
-        // outlives a power cut.
-        Err(CommandRefusal::MaybeAttached { by: attached.description }.into())
+    }
+
+    /// Whether this leader hears most replicas of each copyset. If not, it may be the one that is
+    /// cut off, while the guest writes on.
+    fn hears_copysets_of(&self, row: &VolumeRow) -> Result<bool> {
+        self.core.read(|tx| {
+            for id in layers::copysets(tx, row.layer, &tx.expect(&row.layer)?)? {
+                let replicas = tx.expect::<CopysetRow>(&id)?.replicas;
+                let heard = replicas.iter().filter(|one| self.live.is_up(one.chunkserver)).count();
+                if 2 * heard <= replicas.len() {
+                    return Ok(false);
+                }
+            }
+            Ok(true)
+        })
     }
 }

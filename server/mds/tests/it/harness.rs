@@ -93,6 +93,7 @@ impl MdsGroup {
             (1..).zip(&addrs).map(|(id, addr)| PeerConfig { id, addr: (*addr).into() }).collect();
         let config = |(node, (dir, listen)): (u32, (&TempDir, &SocketAddr))| MdsConfig {
             rebuild_after_seconds: REBUILD_AFTER_SECONDS,
+            takeover_seconds: 60,
             trash_hours: 0,
             copysets_per_chunkserver_max: 50,
             tls: None,
@@ -433,10 +434,7 @@ pub(crate) fn attach(path: &str, client: u64, steal: bool) -> m::AttachVolumeReq
         steal,
         client,
         description: format!("client {client}"),
-        resume: false,
-        after_epoch: None,
-        reads_backups: false,
-        volume: 0,
+        ..Default::default()
     }
 }
 

@@ -273,28 +273,3 @@ fn attach_to_a_daemon(cluster: &Cluster, writer: &Writer, taken: &Taken) -> Resu
     host.json(&["detach", "other"])?;
     daemon.stop()
 }
-
-/// What a daemon asks for after it has looked at the volume of a waiting guest.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[ignore = "system test"]
-async fn a_conditional_attach_can_be_repeated_but_never_follows_another_writer() -> Result<()> {
-    let cluster = Cluster::start("taking-conditional", 3, 1)?;
-    cluster.ok(&["volume", "create", "disk", "--size", "64M"])?;
-    let ours = cluster.connect().await?;
-    let theirs = cluster.connect().await?;
-    let name = VolumeRef::parse("disk")?;
-    let after = |epoch| OpenMode::ReadWriteAfter { epoch, steal: true };
-    let first = Volume::open(&theirs, &name, OpenMode::ReadWrite { steal: false }).await?;
-    let seen = first.attach_info().epoch;
-    let _answer_lost = Volume::open(&ours, &name, after(seen)).await?;
-    let repeated = Volume::open(&ours, &name, after(seen)).await?;
-    let seen = repeated.attach_info().epoch;
-    repeated.detach().await?;
-
-    let other = Volume::open(&theirs, &name, after(seen)).await?;
-    ensure!(Volume::open(&ours, &name, after(seen)).await.is_err(), "another writer is there");
-    other.write(0, Bytes::from(vec![1; 4096])).await?;
-    other.detach().await?;
-    ensure!(Volume::open(&ours, &name, after(seen)).await.is_err(), "another writer was there");
-    cluster.shut_down()
-}

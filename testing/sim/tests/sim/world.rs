@@ -154,6 +154,7 @@ pub(crate) fn mds_config(root: &Path, nodes: &[Host], host: Host, begun: u32) ->
         bootstrap: begun == 0,
         metrics: None,
         rebuild_after_seconds: 600,
+        takeover_seconds: 60,
         trash_hours: 0,
         copysets_per_chunkserver_max: 50,
         tls: None,

@@ -17,9 +17,9 @@ use ogee_common::id::{CopysetId, LayerId, Term, VolumeSeq};
 use ogee_common::limits::PAGE_BYTES;
 use ogee_proto::access::{CopyUpRight, TicketExtension};
 use ogee_proto::data::{
-    Command, CopyUpHeader, DecodeError, Frame, HelloHeader, Opcode, OpenLayerHeader, PageMapHeader,
-    ReadHeader, ReadReply, Redirect, Role, Status, StatusHeader, StatusReply, ThinReply,
-    ZeroHeader,
+    Command, CopyUpHeader, DecodeError, Frame, HelloHeader, KeepAliveHeader, Opcode,
+    OpenLayerHeader, PageMapHeader, ReadHeader, ReadReply, Redirect, Role, Status, StatusHeader,
+    StatusReply, ThinReply, ZeroHeader,
 };
 use ogee_proto::link::{Handler, Responder};
 use ogee_proto::net::Peer;
@@ -56,14 +56,14 @@ enum Caller {
 
 impl Handler for Connection {
     fn handle(&self, frame: Frame, responder: Responder) {
-        match &self.caller {
+        let session = match &self.caller {
             Caller::Chunkserver(peer) if RaftProcess::handles(frame.header.opcode) => {
                 return peer.handle(frame, responder);
             }
             Caller::Chunkserver(_) => return responder.bad_request(&"not a Raft request"),
-            Caller::Client(session) if session.is_current() => {}
+            Caller::Client(session) if session.is_current() => session,
             Caller::Client(_) => return responder.status(Status::OldGeneration),
-        }
+        };
         match frame.header.opcode {
             Opcode::Write => self.write(&frame, responder),
             Opcode::Zero => self.zero(&frame, responder),
@@ -72,6 +72,14 @@ impl Handler for Connection {
             Opcode::PageMap => self.page_map(&frame, responder),
             Opcode::CopyUp => self.copy_up(&frame, responder),
             Opcode::Ticket => responder.status(self.rights.show(&frame, self.server.cluster)),
+            // It needs no ticket, which only the MDS could renew. Nobody can guess a client's id.
+            Opcode::KeepAlive => match KeepAliveHeader::decode(frame.op_header()) {
+                Ok(header) => {
+                    session.keep_alive(header.client);
+                    responder.status(Status::Ok);
+                }
+                Err(error) => responder.bad_request(&error),
+            },
             Opcode::Status => self.status(&frame, responder),
             opcode => responder.bad_request(&format_args!("{opcode:?} is not for this connection")),
         }

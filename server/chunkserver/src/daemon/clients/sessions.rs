@@ -5,15 +5,22 @@
 //! ensures that a retried write is never applied after a later write of the same session
 //! (`docs/internals/invariants.md`).
 
+use ogee_common::clock::{self, Instant};
 use ogee_common::id::{ConnectionGeneration, SessionId};
 use parking_lot::Mutex;
 use std::collections::HashMap;
 use std::sync::Arc;
+use std::time::Duration;
+
+/// Heartbeats repeat a keep-alive for this long, because one of them may be lost.
+const KEEP_ALIVE_LIFE: Duration = Duration::from_secs(2);
 
 #[derive(Debug, Default)]
 struct SessionGenerations {
     newest: u64,
     connections: usize,
+    /// The client that the last keep-alive named, and when it came.
+    keep_alive: Option<(u64, Instant)>,
 }
 
 #[derive(Debug, Default)]
@@ -32,6 +39,16 @@ impl Sessions {
     pub(crate) fn count(&self) -> (usize, usize) {
         let all = self.0.lock();
         (all.len(), all.values().map(|entry| entry.connections).sum())
+    }
+
+    /// The clients that have just sent a keep-alive, sorted.
+    pub(crate) fn living_clients(&self) -> Vec<u64> {
+        let all = self.0.lock();
+        let heard = all.values().filter_map(|entry| entry.keep_alive);
+        let recent = heard.filter(|(_, at)| at.elapsed() < KEEP_ALIVE_LIFE);
+        let mut clients: Vec<u64> = recent.map(|(client, _)| client).collect();
+        clients.sort_unstable();
+        clients
     }
 
     /// Registers a connection. Returns `None` unless its generation is above all known ones.
@@ -55,6 +72,12 @@ impl Sessions {
 }
 
 impl SessionGuard {
+    pub(crate) fn keep_alive(&self, client: u64) {
+        if let Some(entry) = self.all.0.lock().get_mut(&self.id) {
+            entry.keep_alive = Some((client, clock::now()));
+        }
+    }
+
     pub(crate) fn is_current(&self) -> bool {
         self.all.0.lock().get(&self.id).is_some_and(|e| e.newest == self.generation)
     }

@@ -7,6 +7,7 @@
 use super::bad_rows::BadRows;
 use super::load::LoadMeter;
 use super::metadata_witness::MetadataWitness;
+use crate::daemon::clients::sessions::Sessions;
 use crate::daemon::clients::tickets::Withdrawals;
 use crate::daemon::disk::identity::Identity;
 use crate::daemon::layers::copying::{CopyOutcome, Copying, merge_of, order_of};
@@ -79,6 +80,7 @@ pub(crate) struct Control {
     pub(crate) tombstones: Arc<TombstoneMerger>,
     pub(crate) moves: Arc<Moves>,
     pub(crate) withdrawals: Arc<Withdrawals>,
+    pub(crate) sessions: Arc<Sessions>,
     pub(crate) tasks: Mutex<LayerTasks>,
 }
 
@@ -271,6 +273,7 @@ impl Control {
             withdrawals_through: self.withdrawals.through(),
             broken_links: self.mds.network.broken_links(),
             failing_jobs: self.copysets.jobs.failing(),
+            clients: self.sessions.living_clients(),
             bad_rows: self.bad_rows.report(),
             peers_digest: self.addresses.digest(),
             unix_ms: ogee_common::clock::unix_ms(),

@@ -175,13 +175,7 @@ fn nonsense_is_refused_and_leaves_nothing() {
 /// What an attach of a volume would be told about its backup, by the very command.
 fn granted(b: &mut Bench, path: &str) -> Grant {
     let takes_over = b.row(path).1.attached.map(|a| a.epoch);
-    let attach = Command::AttachVolume {
-        volume: VolumeSelector::Path(path.into()),
-        client: 5,
-        description: String::new(),
-        takes_over,
-        after_epoch: None,
-    };
+    let attach = crate::bench::open(VolumeSelector::Path(path.into()), 5, takes_over);
     match b.run(attach) {
         Ok(CommandOutcome::Attached(grant)) => *grant,
         other => panic!("{other:?}"),

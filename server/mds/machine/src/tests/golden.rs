@@ -5,6 +5,7 @@
 use crate::access::{
     AccessCommand, MemberRow, SharedRow, UsedInvitationRow, VolumeAccessRow, WithdrawalRow,
 };
+use crate::attach::{Applicant, AttachWay};
 use crate::bench::backup_of;
 use crate::bench::registration;
 use crate::command::RollbackPart;
@@ -32,6 +33,7 @@ use ogee_common::id::{
     AttachEpoch, ChunkserverId, CopysetId, DirectoryId, LayerId, PoolId, ReplicaId, SegmentIndex,
     ServiceTaskId, SnapshotGroupId, VolumeId, VolumeSeq, VolumeSnapshotId,
 };
+use ogee_common::owner::{Owner, OwnerKind};
 use ogee_common::qos::{LimitChanges, LimitKind, RateLimit, VolumeLimits};
 use proptest::prelude::*;
 use std::fmt::{Debug, Write as _};
@@ -80,6 +82,11 @@ fn layer_row() -> LayerRow {
     }
 }
 
+fn applicant() -> Applicant {
+    let owner = Owner { kind: OwnerKind::Vm, id: "uuid".into(), name: "web1".into() };
+    Applicant { client: 77, description: "vm".into(), tenure: 5, owner: Some(owner) }
+}
+
 fn volume_row() -> VolumeRow {
     VolumeRow {
         directory: DirectoryId(1),
@@ -92,11 +99,21 @@ fn volume_row() -> VolumeRow {
         labels: [("k".into(), "v".into())].into(),
         snapshots: 2,
         epoch: AttachEpoch(3),
-        tenure: AttachEpoch(2),
+        boot: AttachEpoch(2),
+        owner: applicant().owner,
+        migration: Some(crate::row::MigrationRow {
+            from: AttachEpoch(3),
+            tenure: 6,
+            client: 78,
+            description: "next host".into(),
+            host: Some("hv2".into()),
+        }),
         attached: Some(AttachRow {
             epoch: AttachEpoch(3),
             client: 77,
             description: "vm host".into(),
+            tenure: 5,
+            owner: applicant().owner,
         }),
     }
 }
@@ -388,21 +405,19 @@ fn commands() -> Vec<Command> {
         },
         Command::AttachVolume {
             volume: VolumeSelector::Number(volume),
-            client: 77,
-            description: "vm".into(),
-            takes_over: Some(epoch),
-            after_epoch: None,
+            applicant: applicant(),
+            way: AttachWay::Open { ends: Some(epoch), cancels: Some(6), boot: Some(epoch) },
         },
-        Command::ResumeAttach { volume, client: 77, description: "vm".into(), epoch },
         Command::AttachVolume {
-            volume: VolumeSelector::Path(path),
-            client: 77,
-            description: "vm".into(),
-            takes_over: None,
-            after_epoch: None,
+            volume: VolumeSelector::Path(path.clone()),
+            applicant: applicant(),
+            way: AttachWay::Resume { last: epoch },
         },
+        Command::ReleaseVolume { volume, tenure: 5 },
+        Command::BeginMigration { volume, to: applicant(), boot: Some(epoch), replaces: Some(6) },
+        Command::HandOverVolume { path, to: applicant().owner, only_if_free: true },
         Command::DetachVolume { volume, epoch, unclean: false },
-        Command::TakeVolume { volume, ends: Some(epoch) },
+        Command::TakeVolume { volume, ends: Some(epoch), cancels: Some(6) },
         Command::AllocateSegment {
             volume,
             epoch,

@@ -249,13 +249,7 @@ fn attaches_exclude_each_other() {
     let mut b = Bench::with_pool(1);
     b.create("a", GIB).expect("create");
     let epoch = b.attach("a", 1);
-    let attach = |takes_over| Command::AttachVolume {
-        volume: VolumeSelector::Path("a".into()),
-        client: 2,
-        description: "other".into(),
-        takes_over,
-        after_epoch: None,
-    };
+    let attach = |takes_over| crate::bench::open(VolumeSelector::Path("a".into()), 2, takes_over);
     assert!(
         matches!(b.run(attach(None)), Err(CommandRefusal::Attached { by, .. }) if by == "client 1")
     );

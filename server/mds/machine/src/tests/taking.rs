@@ -64,13 +64,8 @@ fn a_volume_is_attached_by_its_number_whatever_has_its_name() {
     b.create("a", GIB).expect("another one");
     b.attach("a", 2);
     let other = b.row("a");
-    let attach = |volume, takes_over| Command::AttachVolume {
-        volume: VolumeSelector::Number(volume),
-        client: 1,
-        description: "vm".into(),
-        takes_over,
-        after_epoch: None,
-    };
+    let attach =
+        |volume, takes_over| crate::bench::open(VolumeSelector::Number(volume), 1, takes_over);
     let again = b.run(attach(number, Some(epoch)));
     let Ok(CommandOutcome::Attached(grant)) = again else { panic!("{again:?}") };
     assert_eq!(
@@ -91,17 +86,21 @@ fn attached() -> Bench {
     b
 }
 
-fn steal(after_epoch: u64) -> Command {
+fn steal(boot: u64) -> Command {
+    let way = crate::attach::AttachWay::Open {
+        ends: Some(AttachEpoch(1)),
+        cancels: None,
+        boot: Some(AttachEpoch(boot)),
+    };
     Command::AttachVolume {
         volume: VolumeSelector::Path("a".into()),
-        client: 2,
-        description: String::new(),
-        takes_over: Some(AttachEpoch(1)),
-        after_epoch: Some(AttachEpoch(after_epoch)),
+        applicant: crate::bench::tool(2),
+        way,
     }
 }
 
-const TAKE: Command = Command::TakeVolume { volume: VolumeId(1), ends: Some(AttachEpoch(1)) };
+const TAKE: Command =
+    Command::TakeVolume { volume: VolumeId(1), ends: Some(AttachEpoch(1)), cancels: None };
 
 #[test]
 fn every_way_to_take_a_volume_fences_its_client() {
@@ -120,7 +119,7 @@ fn every_way_to_take_a_volume_fences_its_client() {
 fn a_command_that_expects_another_epoch_changes_nothing() {
     let mut b = attached();
     let before = b.row("a");
-    assert!(matches!(b.run(steal(0)), Err(CommandRefusal::Fenced { .. })));
+    assert!(matches!(b.run(steal(0)), Err(CommandRefusal::StaleGuest)));
     assert_eq!(b.row("a"), before);
     b.run(steal(1)).expect("as expected");
     assert!(matches!(b.run(TAKE), Err(CommandRefusal::Attached { .. })));

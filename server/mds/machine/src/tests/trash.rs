@@ -102,13 +102,7 @@ fn a_deleted_volume_comes_back_as_it_was() {
     );
     b.delete("f").expect("its folder is empty");
     // Nobody attaches it by its number either: a daemon that knows it must not serve it on.
-    let attach = Command::AttachVolume {
-        volume: VolumeSelector::Number(volume),
-        client: 1,
-        description: "vm".into(),
-        takes_over: None,
-        after_epoch: None,
-    };
+    let attach = crate::bench::open(VolumeSelector::Number(volume), 1, None);
     assert_eq!(b.run(attach).err(), Some(CommandRefusal::VolumeGone));
     b.create("f/a", 2 * GIB).expect("another one of the name");
     let recover = |path: &str| TrashCommand::RecoverVolume { volume, path: path.into() };

@@ -555,6 +555,8 @@ fn heads_left_behind(tx: &mut Tx<'_>, known: &Layers, found: &mut RecoveryFindin
         };
         let mut volume: VolumeRow = tx.expect(&row.volume)?;
         volume.attached = None;
+        volume.boot = VolumeRow::UNKNOWN_BOOT;
+        volume.migration = None;
         let old = clones::rebase_head(tx, (row.volume, volume), &snapshot)?;
         tx.put(&old, &LayerRow { head: false, ..tx.expect(&old)? });
         found.unknown.push(format!(
@@ -779,14 +781,18 @@ fn attaches(
         let fence = known.get(&row.layer).map_or(AttachEpoch(0), |layer| layer.fence);
         if ended.contains(&id) {
             row.attached = None;
-            row.tenure = AttachEpoch(row.epoch.max(fence).0 + 1);
+            row.boot = AttachEpoch(row.epoch.max(fence).0 + 1);
+            row.migration = None;
             attach::mark_unclean(tx, row.layer)?;
         } else if fence > row.epoch {
             // The client's id is unknown, so only its epoch identifies it.
             let description =
                 "a client that attached after the copy of the metadata was made".to_owned();
-            row.attached = Some(AttachRow { epoch: fence, client: 0, description });
-            row.tenure = fence;
+            let owner = row.owner.clone();
+            row.attached =
+                Some(AttachRow { epoch: fence, client: 0, description, tenure: 0, owner });
+            row.boot = VolumeRow::UNKNOWN_BOOT;
+            row.migration = None;
             found.changes.push(format!("{}: a newer client has it attached", path(tx, id)?));
         }
         row.epoch = AttachEpoch(row.epoch.max(fence).0 + epochs_skipped);

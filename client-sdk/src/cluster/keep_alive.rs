@@ -1,0 +1,103 @@
+//! Tells chunkservers that this client lives, for as long as it cannot tell the MDS.
+//!
+//! They pass that on with their heartbeats, so the client keeps its volumes even if its guests are
+//! idle (`docs/internals/ownership.md`). The cost does not depend on the number of volumes.
+
+use crate::cluster::config::Workload;
+use crate::cluster::routing::ReplicaAddr;
+use crate::cluster::state::ClusterState;
+use crate::session::ClientSession;
+use futures_util::future::join_all;
+use ogee_common::clock::{self, Instant};
+use ogee_common::id::ChunkserverId;
+use ogee_common::limits::CLIENT_REPORT_INTERVAL;
+use ogee_common::rng;
+use ogee_proto::data::{KeepAliveHeader, Opcode};
+use parking_lot::Mutex;
+use std::collections::BTreeMap;
+use std::net::SocketAddr;
+use std::sync::Weak;
+use std::time::Duration;
+
+/// Keep-alives begin when the MDS has not answered for this long. It waits for at least 5 s.
+const CUT_OFF_AFTER: Duration = Duration::from_secs(2);
+/// So many chunkservers get each keep-alive. One that does not answer makes room for another.
+const LISTENERS_MAX: usize = 8;
+const ANSWER_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// What this client has last heard from the MDS.
+#[derive(Debug, Default)]
+pub(crate) struct MdsContact(Mutex<ContactState>);
+
+#[derive(Debug, Default)]
+struct ContactState {
+    answered: Option<Instant>,
+    cluster: [u8; 16],
+    /// From grants. An empty volume has no copyset that would name any.
+    chunkservers: BTreeMap<ChunkserverId, SocketAddr>,
+}
+
+impl MdsContact {
+    pub(crate) fn answered(&self) {
+        self.0.lock().answered = Some(clock::now());
+    }
+
+    pub(crate) fn granted(&self, cluster: [u8; 16], chunkservers: &[ReplicaAddr]) {
+        let mut state = self.0.lock();
+        state.answered = Some(clock::now());
+        state.cluster = cluster;
+        state.chunkservers.extend(chunkservers.iter().map(|one| (one.chunkserver, one.addr)));
+    }
+
+    fn is_lost(&self) -> bool {
+        self.0.lock().answered.is_some_and(|at| at.elapsed() >= CUT_OFF_AFTER)
+    }
+}
+
+/// Runs until the client is dropped.
+pub(crate) async fn keep_alive(weak: Weak<ClusterState>) {
+    let mut session = None;
+    let mut listeners = vec![];
+    let mut next = clock::now();
+    loop {
+        tokio::time::sleep_until(next).await;
+        next = clock::now() + CLIENT_REPORT_INTERVAL;
+        let Some(cluster) = weak.upgrade() else { return };
+        if !cluster.contact.is_lost() || cluster.volumes.all().is_empty() {
+            session = None;
+            continue;
+        }
+        let session = &*session.get_or_insert_with(|| {
+            let identity = cluster.contact.0.lock().cluster;
+            ClientSession::new(identity, cluster.config.network.clone(), Workload::Guest)
+        });
+        add_listeners(&cluster, &mut listeners);
+        let client = cluster.client;
+        drop(cluster);
+        let sent = listeners.into_iter().map(|to| send(session, client, to));
+        listeners = join_all(sent).await.into_iter().flatten().collect();
+    }
+}
+
+fn add_listeners(cluster: &ClusterState, listeners: &mut Vec<ReplicaAddr>) {
+    let mut known = cluster.contact.0.lock().chunkservers.clone();
+    known.extend(cluster.routes.chunkservers());
+    let all = known.into_iter().map(|(chunkserver, addr)| ReplicaAddr { chunkserver, addr });
+    let mut others: Vec<_> = all.filter(|one| !listeners.contains(one)).collect();
+    others.sort_by_cached_key(|_| rng::nonzero_u64());
+    listeners.extend(others);
+    listeners.truncate(LISTENERS_MAX);
+}
+
+/// Returns `to` if it answers.
+async fn send(session: &ClientSession, client: u64, to: ReplicaAddr) -> Option<ReplicaAddr> {
+    let deadline = clock::now() + ANSWER_TIMEOUT;
+    let connection = tokio::time::timeout_at(deadline, session.connect(to)).await.ok()?.ok()?;
+    let header = KeepAliveHeader { client }.encode();
+    let reply = connection.link.call(Opcode::KeepAlive, &header, Default::default());
+    if let Ok(Ok(_)) = tokio::time::timeout_at(deadline, reply).await {
+        return Some(to);
+    }
+    session.retire(to.chunkserver, &connection);
+    None
+}

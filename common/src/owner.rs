@@ -1,0 +1,139 @@
+//! Who owns a volume, and how that owner refers to it. See `docs/internals/ownership.md`.
+
+use crate::id::{VolumeId, VolumeSnapshotId};
+use crate::name::{VolumePath, VolumeRef, id_text};
+use serde::{Deserialize, Serialize};
+use std::fmt;
+use std::str::FromStr;
+
+/// What kind of thing owns a volume.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum OwnerKind {
+    /// A virtual machine.
+    Vm,
+    /// A claim of a container orchestrator.
+    Claim,
+    /// A block device of one host. It owns the volume only while it has it attached.
+    Mapping,
+}
+
+/// The owner of a volume. Both texts have 1 to 255 bytes, and no control characters.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct Owner {
+    /// What it is.
+    pub kind: OwnerKind,
+    /// What identifies it for life, such as a domain's UUID in lower case.
+    pub id: String,
+    /// What people call it. It may change.
+    pub name: String,
+}
+
+impl Owner {
+    /// Whether both are one owner, perhaps under different names.
+    pub fn is(&self, other: &Self) -> bool {
+        (self.kind, &self.id) == (other.kind, &other.id)
+    }
+
+    /// Whether it keeps its volume while that is detached.
+    pub fn is_lasting(&self) -> bool {
+        self.kind != OwnerKind::Mapping
+    }
+}
+
+impl fmt::Display for Owner {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let Self { kind, id, name } = self;
+        match kind {
+            OwnerKind::Vm => write!(f, "VM {name}")?,
+            OwnerKind::Claim => write!(f, "claim {name}")?,
+            OwnerKind::Mapping => return write!(f, "the mapping on {name}"),
+        }
+        if id == name { Ok(()) } else { write!(f, " ({id})") }
+    }
+}
+
+/// The first eight bytes of a cluster's identity, as a number that prints like them.
+pub const fn cluster_prefix(identity: [u8; 16]) -> u64 {
+    let [a, b, c, d, e, f, g, h, ..] = identity;
+    u64::from_be_bytes([a, b, c, d, e, f, g, h])
+}
+
+/// A volume or snapshot, whatever it is called: `3f9a1c2e77b04d15-12` or `3f9a1c2e77b04d15-12@7`.
+/// Each has exactly one text, which is also its serialized form.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(into = "String", try_from = "String")]
+pub struct DiskId {
+    /// See [`cluster_prefix`].
+    pub cluster: u64,
+    /// The volume.
+    pub volume: VolumeId,
+    /// `None`: the live volume.
+    pub snapshot: Option<VolumeSnapshotId>,
+}
+
+impl DiskId {
+    /// `id:12` or `id:12@id:7`, which every call of the MDS takes. It lacks the cluster.
+    pub fn selector(self) -> VolumeRef {
+        let path = VolumePath::parse(&id_text(self.volume.0)).expect("an id is a path");
+        VolumeRef { path, snapshot: self.snapshot.map(|snapshot| id_text(snapshot.0)) }
+    }
+}
+
+/// A text is not a [`DiskId`].
+#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
+#[error("expected a disk id, such as 3f9a1c2e77b04d15-12")]
+pub struct DiskIdError;
+
+impl FromStr for DiskId {
+    type Err = DiskIdError;
+
+    fn from_str(text: &str) -> Result<Self, DiskIdError> {
+        let id = |text: &str| text.parse().ok().filter(|id| *id != 0).ok_or(DiskIdError);
+        let (cluster, rest) = text.split_once('-').ok_or(DiskIdError)?;
+        let (volume, snapshot) = match rest.split_once('@') {
+            Some((volume, snapshot)) => (volume, Some(VolumeSnapshotId(id(snapshot)?))),
+            None => (rest, None),
+        };
+        let cluster = u64::from_str_radix(cluster, 16).map_err(|_| DiskIdError)?;
+        let disk = Self { cluster, volume: VolumeId(id(volume)?), snapshot };
+        if disk.to_string() == text { Ok(disk) } else { Err(DiskIdError) }
+    }
+}
+
+impl fmt::Display for DiskId {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{:016x}-{}", self.cluster, self.volume.0)?;
+        self.snapshot.map_or(Ok(()), |snapshot| write!(f, "@{}", snapshot.0))
+    }
+}
+
+impl From<DiskId> for String {
+    fn from(disk: DiskId) -> Self {
+        disk.to_string()
+    }
+}
+
+impl TryFrom<String> for DiskId {
+    type Error = DiskIdError;
+
+    fn try_from(text: String) -> Result<Self, DiskIdError> {
+        text.parse()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_disk_has_exactly_one_text() {
+        let disk: DiskId = "00000000000000ab-12@7".parse().unwrap();
+        assert_eq!((disk.cluster, disk.selector().to_string()), (0xab, "id:12@id:7".to_owned()));
+        assert_eq!("00000000000000ab-12".parse(), Ok(DiskId { snapshot: None, ..disk }));
+        for end in ["b-12", "AB-12", "ab-012", "ab-+12", "ab-0", "ab-12@", "ab-12@s", "ab"] {
+            assert_eq!(format!("00000000000000{end}").parse::<DiskId>(), Err(DiskIdError), "{end}");
+        }
+    }
+}

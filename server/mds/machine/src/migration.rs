@@ -1,0 +1,70 @@
+//! The record of a live migration: its destination's right to take a volume from the source.
+//!
+//! Invariants (`docs/internals/ownership.md`): while the record exists, only its source and its
+//! destination write the volume, and nobody deletes, resizes or rolls it back. Whatever gives the
+//! volume to a third client removes the record, so a guest never arrives on changed data.
+
+use super::attach::Applicant;
+use super::namespace::VolumeSelector;
+use super::row::{MigrationRow, VolumeRow};
+use super::{CommandRefusal, Step, Tx, info, owners};
+use ogee_common::id::{AttachEpoch, VolumeId};
+
+/// Records a migration to `to`. It replaces the record of the tenure `replaces`, whose client is
+/// gone. Idempotent. Fails with `Attached` during another migration or for another owner, and with
+/// `Fenced` unless the guest that migrates has the volume now.
+pub fn begin(
+    tx: &mut Tx<'_>,
+    id: VolumeId,
+    to: &Applicant,
+    boot: Option<AttachEpoch>,
+    replaces: Option<u64>,
+) -> Step {
+    let (id, mut volume) = VolumeSelector::Number(id).find(tx)?;
+    if volume.migration_of(to.tenure).is_some() || volume.attach_of(to.tenure).is_some() {
+        return info::volume_now(tx, id);
+    }
+    owners::admit(id, &volume, to.owner.as_ref())?;
+    volume.migration.take_if(|record| Some(record.tenure) == replaces);
+    if let (Some(record), None) = (&volume.migration, &volume.attached) {
+        // The guest has just arrived there, and its daemon is about to attach.
+        return Err(CommandRefusal::MaybeAttached { by: record.description.clone() }.into());
+    }
+    refuse(&volume)?;
+    let source = volume.attached.clone().ok_or(CommandRefusal::NoMigrationSource)?;
+    // A tool that has borrowed the volume is neither a source nor a destination of its owner.
+    if volume.owner.is_some() && (source.owner.is_none() || to.owner.is_none()) {
+        return Err(source.refusal().into());
+    }
+    match boot {
+        Some(boot) if volume.boot == VolumeRow::UNKNOWN_BOOT => volume.boot = boot,
+        Some(boot) if boot != volume.boot => return Err(CommandRefusal::StaleGuest.into()),
+        _ => {}
+    }
+    volume.migration = Some(MigrationRow {
+        from: source.epoch,
+        tenure: to.tenure,
+        client: to.client,
+        description: to.description.clone(),
+        host: None,
+    });
+    tx.put(&id, &volume);
+    info::volume_now(tx, id)
+}
+
+/// Completes [`begin`] with the name in the destination's certificate.
+pub(crate) fn note_host(tx: &mut Tx<'_>, id: VolumeId, tenure: u64, name: &str) -> Step<()> {
+    let mut volume: VolumeRow = tx.expect(&id)?;
+    if let Some(record) = volume.migration.as_mut().filter(|record| record.tenure == tenure) {
+        record.host = Some(name.to_owned());
+        tx.put(&id, &volume);
+    }
+    Ok(())
+}
+
+/// Fails with `Attached` during a migration.
+pub fn refuse(volume: &VolumeRow) -> Result<(), CommandRefusal> {
+    let Some(record) = &volume.migration else { return Ok(()) };
+    let guest = volume.owner.as_ref().map_or_else(|| "its guest".to_owned(), ToString::to_string);
+    Err(CommandRefusal::Migrating { guest, to: record.description.clone() })
+}
