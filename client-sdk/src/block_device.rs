@@ -239,7 +239,7 @@ pub trait BlockDevice: Clone + Send + Sync + 'static {
     }
 
     /// Announces a guest before its first IO, and again whenever it restarts. Returns immediately.
-    /// For devices that attach on demand ([`crate::IncomingVolume`]).
+    /// For devices that attach on demand ([`crate::GuestDisk`]).
     fn guest_starts(&self, _arrival: Arrival) {}
 
     /// Announces that the guest's front end has disconnected, so nothing waits for its IO any more.
@@ -263,8 +263,7 @@ pub trait BlockDevice: Clone + Send + Sync + 'static {
     fn leave(&self) {}
 
     /// The device to give to a new client, if it differs from this one. A volume that is served
-    /// read-only may be rolled back, or its name may pass to another volume. Existing clients keep
-    /// their device.
+    /// read-only may be rolled back. Existing clients keep their device.
     fn renewed(&self) -> BoxFuture<'_, Option<Self>> {
         Box::pin(async { None })
     }

@@ -15,7 +15,7 @@
 //!
 //! | modules | what |
 //! | --- | --- |
-//! | `incoming`, `deferred`, `standby` | volumes that attach later: migrations and upgrades |
+//! | `guest_disk` | a volume that may attach later: migrations and upgrades |
 //! | `volume` | an open volume: attach, handles, control task, detach |
 //! | `backed` | IO during a lazy restore |
 //! | `path` | IO: splitting, sending and retrying |
@@ -32,12 +32,11 @@ mod backup_source;
 mod block_device;
 mod cluster;
 mod control;
-mod deferred;
 pub mod discovery;
 mod extent_walk;
 mod failed_reads;
 mod failure;
-mod incoming;
+mod guest_disk;
 pub mod limits;
 mod mds_calls;
 mod mds_client;
@@ -45,7 +44,6 @@ mod memory;
 mod path;
 mod qos;
 mod session;
-mod standby;
 mod stats;
 mod volume;
 
@@ -67,13 +65,11 @@ pub use cluster::certificate::RenewalError;
 pub use cluster::config::{ClusterConfig, LimitsPolicy, Workload};
 pub use cluster::reported::ReportedRefusal;
 pub use control::{AbortOnDrop, RuntimeThread};
-pub use deferred::DeferredVolume;
 pub use extent_walk::ExtentWalk;
-pub use incoming::{IncomingEnd, IncomingVolume};
+pub use guest_disk::{GuestDisk, TakeOverAt};
 pub use mds_client::{MdsCallError, MdsClient, on_behalf_of};
 pub use memory::{MemoryCounters, MemoryDevice};
 pub use path::space::VolumeSpace;
 pub use session::share_connections_on_this_thread;
-pub use standby::StandbyVolume;
 pub use stats::{LATENCY_BUCKETS, OpStats, VolumeStats};
 pub use volume::{DetachError, Volume, serial};

@@ -1,4 +1,4 @@
-//! The client of the vhost daemon's control socket.
+//! The client of the host daemon's control socket.
 //!
 //! A reply is limited to `VHOST_CONTROL_REPLY_BYTES_MAX` bytes and must arrive within
 //! `VHOST_CONTROL_REPLY_LIMIT`. A timeout does not cancel the request in the daemon.
@@ -7,6 +7,8 @@ use crate::daemon::protocol::{Reply, Request, parse_reply, request_line};
 use crate::error::{HostError, Result};
 use crate::limits::VHOST_CONTROL_REPLY_BYTES_MAX;
 use futures_util::future::BoxFuture;
+use ogee_common::name::VolumeRef;
+use ogee_common::owner::DiskId;
 use std::io::{self, ErrorKind as IoKind};
 use std::path::Path;
 use std::time::Duration;
@@ -44,4 +46,13 @@ pub fn ask(control: &Path, request: Request) -> BoxFuture<'_, Result<Reply>> {
             }),
         }
     })
+}
+
+/// Asks the daemon which disk has this name. So a command needs no certificate of its own, and
+/// cannot mean another cluster than the daemon.
+pub async fn resolve(control: &Path, name: &VolumeRef) -> Result<DiskId> {
+    match ask(control, Request::Resolve(name.to_string())).await? {
+        Reply::Disk(disk) => Ok(disk),
+        _ => Err(HostError::UnexpectedReply),
+    }
 }

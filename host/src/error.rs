@@ -7,6 +7,7 @@ use crate::mds_error::{advice, describe};
 use ogee_client::{MdsCallError, OpenError};
 use ogee_common::id::VolumeId;
 use ogee_common::name::VolumeRef;
+use ogee_common::owner::DiskId;
 use ogee_nbd::kernel::KernelError;
 use ogee_nbd::{ListenError, ServeError as NbdError};
 use ogee_os::error::{ErrorKind, OsError, chain};
@@ -56,16 +57,13 @@ pub enum HostError {
     Open { step: VolumeStep, name: VolumeRef, source: Box<OpenError> },
     #[error("open {name}")]
     SnapshotForWriting { name: VolumeRef, source: Box<OpenError> },
-    #[error("open {name}: no such snapshot")]
-    NoSuchSnapshot { name: VolumeRef },
-    #[error("{name} is a snapshot; --incoming is for volumes that are written")]
-    IncomingSnapshot { name: VolumeRef },
-    #[error("{name} was attached by another client, or rolled back, since its migration began")]
-    ChangedSinceMigration { name: VolumeRef },
+    #[error(
+        "disk {disk} belongs to another cluster; this daemon uses cluster {cluster:016x}, so check \
+         its --mds"
+    )]
+    OtherCluster { disk: DiskId, cluster: u64 },
     #[error("{name} was attached by another client, or rolled back, since it was served here")]
     ChangedSinceServed { name: VolumeRef },
-    #[error("{name} was renamed just now")]
-    Renamed { name: VolumeRef },
     #[error("{name} (volume {}) was deleted", .id.0)]
     Deleted { name: VolumeRef, id: VolumeId },
     #[error("detach {name}: IO in flight did not complete within {} s", .limit.as_secs())]
@@ -78,12 +76,15 @@ pub enum HostError {
     NoSocketFolder { socket: PathBuf },
     #[error("{path}: not an ogee lock file; remove it, or use another socket path")]
     NotALockFile { path: PathBuf },
+    #[error("{name} is not what this socket has served last")]
+    OtherDisk { name: VolumeRef },
+    #[error("{why}; a client may still wait for this socket: stop it, then remove {path}")]
+    ClientsMustStop { why: Box<HostError>, path: PathBuf },
     #[error(
-        "{volume} is now a different volume ({}, was {}), and a client of the old one may be \
-         waiting here; stop it, then remove {path}",
-        .now.0, .was.0
+        "{name} was disk {disk}, which is deleted or not assigned to this host; to use the volume \
+         that has the name now, remove {path}"
     )]
-    LockOfOtherVolume { volume: String, now: VolumeId, was: VolumeId, path: PathBuf },
+    PinnedDiskGone { name: VolumeRef, disk: DiskId, path: PathBuf },
     #[error("{path}: another daemon uses it")]
     StateInUse { path: PathBuf },
     #[error(
@@ -104,8 +105,8 @@ pub enum HostError {
     #[error("{why}; {}", stop_guest_advice(.socket, .control.as_deref()))]
     GuestMustStop { why: Box<HostError>, socket: PathBuf, control: Option<PathBuf> },
     #[error(
-        "the guest of this socket still runs, and its volume is called {new_path} now; to keep \
-         serving it, omit --steal and --incoming; for the new {name}, use another socket"
+        "the volume of this socket is called {new_path} now; to keep serving it, omit --steal; for \
+         the new {name}, use another socket"
     )]
     GuestHasRenamedVolume { name: VolumeRef, new_path: String },
 
@@ -114,6 +115,8 @@ pub enum HostError {
     ControlSocket(#[source] SocketError),
     #[error("{why}; cannot resolve the volume's name; use --socket PATH")]
     NameUnresolved { why: Box<HostError> },
+    #[error("unexpected reply from the daemon")]
+    UnexpectedReply,
     #[error("write the request as JSON")]
     EncodeRequest(#[source] serde_json::Error),
     #[error("ask the daemon at {control}{}", control_advice(.source).1)]
@@ -131,11 +134,8 @@ pub enum HostError {
     // Its upgrade.
     #[error("take over from the running daemon")]
     HandOver(#[source] HandOverError),
-    #[error(
-        "{name} is volume {found} now, and the running daemon serves volume {}: it keeps serving",
-        .served.0
-    )]
-    UpgradeOfOtherVolume { name: VolumeRef, found: VolumeId, served: VolumeId },
+    #[error("{path} does not describe the running daemon's volume: it keeps serving")]
+    UpgradeWithoutState { path: PathBuf },
     #[error("the running daemon did not hand over its socket lock")]
     LockNotHandedOver,
     #[error("attach {name}: stopped before the MDS answered")]
@@ -151,8 +151,6 @@ pub enum HostError {
     NoListener(NbdError),
     #[error("set up TLS; to create a certificate: ogee tls server")]
     NbdTls(#[source] TlsError),
-    #[error("{name} is a snapshot; omit --incoming")]
-    IncomingSnapshotExport { name: VolumeRef },
     #[error(
         "running clients have {first} and {second}, and --steal takes only one volume; stop those \
          clients first (ogee volume info {first})"
@@ -226,21 +224,21 @@ impl HostError {
             | Self::LockNotHandedOver
             | Self::SupervisorStopped
             | Self::NoPipe
+            | Self::UnexpectedReply
             | Self::ThreadPanicked => ErrorKind::Failure,
             Self::SnapshotForWriting { .. }
-            | Self::IncomingSnapshot { .. }
             | Self::EncodeRequest(_)
             | Self::NoListener(_)
-            | Self::NbdTls(_)
-            | Self::IncomingSnapshotExport { .. } => ErrorKind::Usage,
-            Self::NoSuchSnapshot { .. } | Self::Deleted { .. } | Self::NoSocketFolder { .. } => {
-                ErrorKind::NotFound
-            }
-            Self::ChangedSinceMigration { .. }
+            | Self::NbdTls(_) => ErrorKind::Usage,
+            Self::OtherCluster { .. }
+            | Self::PinnedDiskGone { .. }
+            | Self::Deleted { .. }
+            | Self::NoSocketFolder { .. } => ErrorKind::NotFound,
+            Self::OtherDisk { .. }
+            | Self::ClientsMustStop { .. }
             | Self::ChangedSinceServed { .. }
             | Self::SocketInUse { .. }
             | Self::NotALockFile { .. }
-            | Self::LockOfOtherVolume { .. }
             | Self::StateInUse { .. }
             | Self::GuestHasRenamedVolume { .. }
             | Self::StealsSeveral { .. }
@@ -250,12 +248,11 @@ impl HostError {
             | Self::Supervised
             | Self::DeviceInUse { .. }
             | Self::NoServer { .. } => ErrorKind::Conflict,
-            Self::Renamed { .. }
-            | Self::DetachTimeout { .. }
+            Self::DetachTimeout { .. }
             | Self::ShuttingDown
             | Self::DaemonTimeout { .. }
             | Self::AttachStopped { .. } => ErrorKind::Unavailable,
-            Self::UpgradeOfOtherVolume { .. } => ErrorKind::NotTakenOver,
+            Self::UpgradeWithoutState { .. } => ErrorKind::NotTakenOver,
         }
     }
 
@@ -311,10 +308,8 @@ pub enum VolumeStep {
     Open,
     /// Opening it by id, because it may have been renamed.
     OpenById(VolumeId),
-    /// Looking it up for a guest that will migrate here.
-    LookUp,
-    /// Preparing its attach during an upgrade.
-    Attach,
+    /// Preparing for a guest that will migrate here.
+    Migrate,
     /// Asking the MDS for it during an upgrade.
     AttachForGuest,
     /// Detaching it.
@@ -326,8 +321,7 @@ impl VolumeStep {
         match self {
             Self::Open => format!("open {name}"),
             Self::OpenById(id) => format!("open volume {} ({name})", id.0),
-            Self::LookUp => format!("look up {name}"),
-            Self::Attach => format!("attach {name}"),
+            Self::Migrate => format!("migrate {name} here"),
             Self::AttachForGuest => format!("attach {name} for the running daemon's guest"),
             Self::Detach => format!("detach {name}"),
         }

@@ -9,7 +9,7 @@ pub(crate) const VHOST_CONTROL_LINE_BYTES_MAX: usize = 64 << 10;
 /// Bytes of one reply line: statistics for `VHOST_VOLUMES_MAX` volumes with five histograms each.
 pub(crate) const VHOST_CONTROL_REPLY_BYTES_MAX: usize = 16 << 20;
 /// Bytes of the state file in which `ogee host serve` lists its attached volumes.
-pub(crate) const VHOST_STATE_BYTES_MAX: usize = 8 << 20;
-// Per volume: a 4,351-byte name, an escaped 107-byte path, and options.
-const _: () = assert!(VHOST_VOLUMES_MAX * 8192 <= VHOST_STATE_BYTES_MAX);
+pub(crate) const VHOST_STATE_BYTES_MAX: usize = 16 << 20;
+// Per volume: two 4,351-byte names, an escaped 107-byte path, an owner, and options.
+const _: () = assert!(VHOST_VOLUMES_MAX * 16_384 <= VHOST_STATE_BYTES_MAX);
 const _: () = assert!(VHOST_VOLUMES_MAX * 16_384 <= VHOST_CONTROL_REPLY_BYTES_MAX);

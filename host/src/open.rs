@@ -2,12 +2,10 @@
 
 use crate::error::{HostError, Result, VolumeStep};
 use futures_util::future::BoxFuture;
-use ogee_client::{
-    Cluster, DeferredVolume, DetachError, IncomingEnd, IncomingVolume, OpenError, OpenMode, Volume,
-};
-use ogee_common::id::{AttachEpoch, VolumeId};
+use ogee_client::{AttachOptions, Cluster, OpenError, OpenMode, Volume};
+use ogee_common::id::VolumeId;
 use ogee_common::name::{VolumeRef, parse_id};
-use ogee_os::error::ErrorKind;
+use ogee_common::owner::DiskId;
 use ogee_proto::{MdsErrorKind, mds};
 use std::time::Duration;
 
@@ -33,8 +31,8 @@ pub fn look_up<'a>(
 }
 
 /// Looks up a volume by id, even if it is no longer called `last_name`. Fails with
-/// [`ErrorKind::NotFound`] if it was deleted, unless the name is that of a snapshot.
-pub(crate) async fn look_up_known(
+/// `NotFound` if it was deleted, unless the name is that of a snapshot.
+async fn look_up_known(
     cluster: &Cluster,
     last_name: &VolumeRef,
     volume_id: VolumeId,
@@ -49,21 +47,25 @@ pub(crate) async fn look_up_known(
     found.map_err(|e| HostError::mds(VolumeStep::OpenById(volume_id), last_name, e))
 }
 
-/// Like [`look_up`], for a restarted daemon. If the name no longer exists, falls back to `before`,
-/// the predecessor's volume: it may have been renamed while its client was waiting.
-pub(crate) async fn look_up_served(
+/// Looks up the volume of a disk. `last_name` is for messages.
+pub(crate) async fn look_up_disk(
     cluster: &Cluster,
-    name: &VolumeRef,
-    before: Option<VolumeId>,
+    disk: DiskId,
+    last_name: &VolumeRef,
 ) -> Result<mds::Volume> {
-    match (look_up(cluster, name).await, before) {
-        (Err(error), Some(before))
-            if matches!(error.kind(), ErrorKind::NotFound | ErrorKind::Denied) =>
-        {
-            look_up_known(cluster, name, before).await.map_err(|_| error)
-        }
-        (found, _) => found,
+    let found = look_up_known(cluster, last_name, disk.volume).await?;
+    if found.cluster != disk.cluster {
+        return Err(HostError::OtherCluster { disk, cluster: found.cluster });
     }
+    Ok(found)
+}
+
+/// The disk that has this name now.
+pub(crate) async fn resolve(cluster: &Cluster, name: &VolumeRef) -> Result<DiskId> {
+    Ok(match name.snapshot {
+        None => look_up(cluster, name).await?.disk(),
+        Some(_) => open_volume(cluster, name, OpenMode::ReadOnly).await?.attach_info().disk,
+    })
 }
 
 /// Attaches a volume or a snapshot.
@@ -75,29 +77,20 @@ pub fn open_volume<'a>(
     Box::pin(async move { opened(name, Volume::open(cluster, name, mode).await) })
 }
 
-/// Like [`open_volume`], but by id, because the name may have moved since the lookup.
-pub(crate) async fn open_same(
+/// Calls [`Volume::open_disk`].
+pub(crate) async fn open_disk(
     cluster: &Cluster,
+    disk: DiskId,
     name: &VolumeRef,
     mode: OpenMode,
-    volume_id: VolumeId,
+    options: &AttachOptions,
 ) -> Result<Volume> {
-    opened(name, Volume::open_known(cluster, volume_id, name, mode).await)
+    opened(name, Volume::open_disk(cluster, disk, name, mode, options).await)
 }
 
-/// Calls [`DeferredVolume::open`].
-pub(crate) async fn open_deferred(
-    cluster: &Cluster,
-    name: &VolumeRef,
-    volume_id: VolumeId,
-    source: AttachEpoch,
-    has_client: impl Fn() -> bool + Send + 'static,
-) -> Result<DeferredVolume> {
-    let outcome = DeferredVolume::open(cluster, volume_id, name, source, has_client).await;
-    opened(name, outcome).map_err(|error| match error.kind() {
-        ErrorKind::Conflict => HostError::ChangedSinceMigration { name: name.clone() },
-        _ => error,
-    })
+/// Opens a disk read-only.
+pub(crate) async fn read_disk(cluster: &Cluster, disk: DiskId, name: &VolumeRef) -> Result<Volume> {
+    open_disk(cluster, disk, name, OpenMode::ReadOnly, &AttachOptions::default()).await
 }
 
 fn opened<T>(name: &VolumeRef, outcome: Result<T, OpenError>) -> Result<T> {
@@ -115,22 +108,13 @@ fn opened<T>(name: &VolumeRef, outcome: Result<T, OpenError>) -> Result<T> {
 /// Waits for IO in flight and detaches the volume. If the MDS does not answer or the IO times out,
 /// this fails, and the next attach fences this client.
 pub fn close_volume(volume: &Volume) -> BoxFuture<'_, Result<()>> {
-    Box::pin(async move { detached(&volume.attach_info().name, volume.detach()).await })
-}
-
-/// Looks up the volume of a guest that will migrate here. The volume is attached when that guest
-/// starts. Snapshots are rejected.
-pub(crate) async fn look_up_incoming(
-    cluster: &Cluster,
-    name: &VolumeRef,
-    serial: Option<&str>,
-) -> Result<IncomingVolume> {
-    if name.snapshot.is_some() {
-        return Err(HostError::IncomingSnapshot { name: name.clone() });
-    }
-    IncomingVolume::look_up(cluster, &name.path, serial)
-        .await
-        .map_err(|e| HostError::open(VolumeStep::LookUp, name, e))
+    Box::pin(async move {
+        let name = &volume.attach_info().name;
+        let Ok(done) = tokio::time::timeout(DETACH_TIMEOUT, volume.detach()).await else {
+            return Err(HostError::DetachTimeout { name: name.clone(), limit: DETACH_TIMEOUT });
+        };
+        done.map_err(|e| HostError::mds(VolumeStep::Detach, name, e.0))
+    })
 }
 
 /// Detaches a volume that turned out not to be needed. A failure is only logged.
@@ -139,22 +123,4 @@ pub async fn release(volume: &Volume) {
         let name = &volume.attach_info().name;
         tracing::warn!(target: "controlpath", volume = %name, error = error.chain(), "failed to detach the volume");
     }
-}
-
-/// Like [`close_volume`], for a volume that may never have been attached.
-pub(crate) async fn close_incoming(
-    volume: &IncomingVolume,
-    name: &VolumeRef,
-) -> Result<IncomingEnd> {
-    detached(name, volume.detach()).await
-}
-
-async fn detached<T>(
-    name: &VolumeRef,
-    detach: impl Future<Output = Result<T, DetachError>>,
-) -> Result<T> {
-    let Ok(done) = tokio::time::timeout(DETACH_TIMEOUT, detach).await else {
-        return Err(HostError::DetachTimeout { name: name.clone(), limit: DETACH_TIMEOUT });
-    };
-    done.map_err(|e| HostError::mds(VolumeStep::Detach, name, e.0))
 }

@@ -4,7 +4,7 @@
 //! assume that it is the socket's last user. The same holds for a mapped NBD device.
 //!
 //! ```text
-//! PATH.served    the layer and our last attach epoch, 16 hexadecimal digits each
+//! PATH.served    the layer, our last attach epoch and its stamp; 16 hexadecimal digits each
 //! PATH.changed   the change marker: the volume has changed, and no guest has booted since
 //! ```
 //!
@@ -12,8 +12,8 @@
 //! before anything is served. Nothing is synced, because an older record only refuses more.
 
 use crate::error::{HostError, OnFile, Result};
-use ogee_client::Volume;
-use ogee_common::id::{AttachEpoch, LayerId};
+use ogee_client::AttachInfo;
+use ogee_common::id::AttachEpoch;
 use ogee_common::limits::RECOVERY_IDS_SKIPPED;
 use ogee_os::files::{beside, folder_of};
 use ogee_proto::mds;
@@ -23,28 +23,40 @@ use std::io::{self, Write};
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
 
+/// Whether nobody has attached a volume between two of its epochs. A recovery of the metadata raises
+/// the epoch without a writer. The boot epoch cannot tell this, because a migration keeps it.
+pub(crate) fn is_same_epoch(last: AttachEpoch, now: AttachEpoch) -> bool {
+    now.0.saturating_sub(last.0).is_multiple_of(RECOVERY_IDS_SKIPPED)
+}
+
 /// A state of a volume. A rollback or a replacement changes the layer, and a writer the epoch.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct VolumeVersion {
-    pub(crate) layer: LayerId,
+    /// The layer's id, mixed with the cluster's.
+    pub(crate) layer: u64,
     pub(crate) epoch: AttachEpoch,
+    /// That of the tenure that served it, or 0.
+    pub(crate) stamp: u64,
 }
 
 impl VolumeVersion {
     pub(crate) fn found(volume: &mds::Volume) -> Self {
-        Self { layer: LayerId(volume.layer), epoch: AttachEpoch(volume.attach_epoch) }
+        let epoch = AttachEpoch(volume.attach_epoch);
+        Self { layer: volume.layer ^ volume.cluster, epoch, stamp: 0 }
     }
 
-    pub(crate) fn attached(volume: &Volume) -> Self {
-        let info = volume.attach_info();
-        Self { layer: info.layer, epoch: info.epoch }
+    pub(crate) fn attached(info: &AttachInfo) -> Self {
+        Self { layer: info.layer.0 ^ info.disk.cluster, epoch: info.epoch, stamp: 0 }
     }
 
-    /// Whether `other` has another layer or a later writer. A recovery of the metadata raises the
-    /// epoch without a writer.
+    /// The state that the volume's last open has found.
+    pub(crate) fn before_open(info: &AttachInfo) -> Self {
+        Self { epoch: AttachEpoch(info.boot.0.saturating_sub(1)), ..Self::attached(info) }
+    }
+
+    /// Whether `other` has another layer or a later writer.
     pub(crate) fn is_outdated_by(self, other: Self) -> bool {
-        let attaches = other.epoch.0.saturating_sub(self.epoch.0);
-        self.layer != other.layer || !attaches.is_multiple_of(RECOVERY_IDS_SKIPPED)
+        self.layer != other.layer || !is_same_epoch(self.epoch, other.epoch)
     }
 }
 
@@ -65,9 +77,9 @@ impl ServedRecord {
     pub(crate) fn read(&self) -> Result<Option<VolumeVersion>> {
         let bytes = or_missing(fs::read(&self.path)).on_file("read", &self.path)?;
         let text = String::from_utf8_lossy(&bytes);
-        let (layer, epoch) = text.trim_end().split_once(' ').unwrap_or_default();
-        let hex = |text| u64::from_str_radix(text, 16).unwrap_or(0);
-        let version = VolumeVersion { layer: LayerId(hex(layer)), epoch: AttachEpoch(hex(epoch)) };
+        let mut words = text.split_whitespace();
+        let mut next = || words.next().and_then(|it| u64::from_str_radix(it, 16).ok()).unwrap_or(0);
+        let version = VolumeVersion { layer: next(), epoch: AttachEpoch(next()), stamp: next() };
         Ok((!bytes.is_empty()).then_some(version))
     }
 
@@ -78,16 +90,19 @@ impl ServedRecord {
         let mut options = File::options();
         options.write(true).create(true).truncate(false).mode(0o644);
         options.custom_flags(OFlags::NOFOLLOW.bits().cast_signed());
-        let text = format!("{:016x} {:016x}\n", version.layer.0, version.epoch.0);
+        let text =
+            format!("{:016x} {:016x} {:016x}\n", version.layer, version.epoch.0, version.stamp);
         options.open(&self.path).map_err(failed)?.write_all(text.as_bytes()).map_err(failed)
     }
 
-    /// Sets the change marker if `now` outdates the record.
-    pub(crate) fn mark_if_outdated(&self, now: VolumeVersion) -> Result<()> {
-        if self.read()?.is_some_and(|last| last.is_outdated_by(now)) {
+    /// Sets the change marker if `now` outdates the record. Otherwise returns the record's stamp.
+    pub(crate) fn mark_if_outdated(&self, now: VolumeVersion) -> Result<Option<u64>> {
+        let last = self.read()?;
+        if last.is_some_and(|last| last.is_outdated_by(now)) {
             fs::rename(&self.path, &self.marker).on_file("create", &self.marker)?;
+            return Ok(None);
         }
-        Ok(())
+        Ok(last.map(|last| last.stamp).filter(|stamp| *stamp != 0))
     }
 
     /// Removes both files.
@@ -99,7 +114,7 @@ impl ServedRecord {
 }
 
 /// Treats a missing file as an empty one.
-fn or_missing<T: Default>(result: io::Result<T>) -> io::Result<T> {
+pub(crate) fn or_missing<T: Default>(result: io::Result<T>) -> io::Result<T> {
     match result {
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(T::default()),
         other => other,

@@ -1,9 +1,9 @@
-//! The per-volume SDK counters that `ogee vhost-blk` and `ogee nbd serve` export at `/metrics`.
+//! The per-volume SDK counters that the host's daemon exports at `/metrics`.
 //!
 //! Invariant: this only reads counters and does not affect the IO path.
 
 use crate::error::{HostError, Result};
-use ogee_client::{LATENCY_BUCKETS, OpStats, Volume, VolumeStats};
+use ogee_client::{LATENCY_BUCKETS, OpStats, VolumeStats};
 use ogee_metrics::{Latencies, MetricSource, MetricsServer, Page};
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -57,45 +57,58 @@ const OF_VOLUME: [Counter<VolumeStats>; 6] = [
 /// The gauge's name and help text.
 const IN_FLIGHT: (&str, &str) = ("volume_ios_in_flight", "IOs in flight");
 
-/// Writes counters summed over all volumes, and latencies by volume.
-pub fn fill(volumes: &[Volume], page: &mut Page<'_>) -> std::fmt::Result {
-    let stats: Vec<VolumeStats> = volumes.iter().map(Volume::stats).collect();
-    let sum = |value: fn(&VolumeStats) -> u64| stats.iter().map(value).sum::<u64>();
-    for (name, meaning, value) in OF_KIND {
-        let of = |of_kind: StatsOf| stats.iter().map(|s| value(of_kind(s))).sum();
-        page.counters(name, meaning, "kind", KINDS.map(|(kind, of_kind)| (kind, of(of_kind))))?;
-    }
-    page.gauge(IN_FLIGHT.0, IN_FLIGHT.1, sum(|s| s.inflight))?;
-    for (name, meaning, value) in OF_VOLUME {
-        page.counter(name, meaning, sum(value))?;
-    }
-    let named: Vec<_> =
-        volumes.iter().map(|v| v.attach_info().name.to_string()).zip(stats).collect();
-    fill_latencies(&by_name(&named), page)
+/// The names of [`VolumeLabels::values`].
+pub(crate) const LABELS: [&str; 2] = ["volume", "domain"];
+
+/// Whose figures these are.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) struct VolumeLabels {
+    volume: String,
+    domain: String,
 }
 
-/// Writes the metrics with a `volume` label. Volumes with the same name are summed, because a page
-/// must not repeat a series.
-pub fn fill_by_volume(volumes: &[(String, VolumeStats)], page: &mut Page<'_>) -> std::fmt::Result {
+impl VolumeLabels {
+    /// To Prometheus, an empty `domain` is the same as none.
+    pub(crate) fn new(volume: &str, domain: &str) -> Self {
+        // The encoder escapes nothing, and a domain may have any name.
+        let domain = domain.replace('\\', r"\\").replace('"', "\\\"").replace('\n', r"\n");
+        Self { volume: volume.to_owned(), domain }
+    }
+
+    pub(crate) fn values(&self) -> [&str; 2] {
+        [&self.volume, &self.domain]
+    }
+
+    fn and<'a>(&'a self, third: &'a str) -> [&'a str; 3] {
+        [&self.volume, &self.domain, third]
+    }
+}
+
+/// Volumes with the same labels are summed, because a page must not repeat a series.
+pub(crate) fn fill_by_volume(
+    volumes: &[(VolumeLabels, VolumeStats)],
+    page: &mut Page<'_>,
+) -> std::fmt::Result {
     let by_name = by_name(volumes);
     for (name, meaning, value) in OF_KIND {
         let values = by_name.iter().flat_map(|(volume, stats)| {
-            KINDS.map(|(kind, of_kind)| ([*volume, kind], sum(stats, |s| value(of_kind(s)))))
+            KINDS.map(|(kind, of_kind)| (volume.and(kind), sum(stats, |s| value(of_kind(s)))))
         });
-        page.counters_by(name, meaning, ["volume", "kind"], values)?;
+        page.counters_by(name, meaning, ["volume", "domain", "kind"], values)?;
     }
-    let inflight = by_name.iter().map(|(volume, stats)| (*volume, sum(stats, |s| s.inflight)));
-    page.gauges(IN_FLIGHT.0, IN_FLIGHT.1, "volume", inflight)?;
+    let inflight =
+        by_name.iter().map(|(volume, stats)| (volume.values(), sum(stats, |s| s.inflight)));
+    page.gauges_by(IN_FLIGHT.0, IN_FLIGHT.1, LABELS, inflight)?;
     for (name, meaning, value) in OF_VOLUME {
-        let values = by_name.iter().map(|(volume, stats)| (*volume, sum(stats, value)));
-        page.counters(name, meaning, "volume", values)?;
+        let values = by_name.iter().map(|(volume, stats)| (volume.values(), sum(stats, value)));
+        page.counters_by(name, meaning, LABELS, values)?;
     }
     fill_latencies(&by_name, page)
 }
 
-type StatsByName<'a> = BTreeMap<&'a str, Vec<&'a VolumeStats>>;
+type StatsByName<'a> = BTreeMap<&'a VolumeLabels, Vec<&'a VolumeStats>>;
 
-fn by_name(volumes: &[(String, VolumeStats)]) -> StatsByName<'_> {
+fn by_name(volumes: &[(VolumeLabels, VolumeStats)]) -> StatsByName<'_> {
     let mut by_name = StatsByName::new();
     for (name, stats) in volumes {
         by_name.entry(name).or_default().push(stats);
@@ -109,19 +122,29 @@ fn fill_latencies(by_name: &StatsByName<'_>, page: &mut Page<'_>) -> std::fmt::R
         [reads, writes].map(|(kind, of)| {
             let log2 =
                 (0..LATENCY_BUCKETS).map(|i| sum(stats, |s| of(s).latency_us_log2[i])).collect();
-            ([*volume, kind], Latencies { sum_micros: sum(stats, |s| of(s).micros), log2 })
+            (volume.and(kind), Latencies { sum_micros: sum(stats, |s| of(s).micros), log2 })
         })
     });
-    page.latencies_by("volume_latency_seconds", "Latency of IOs", ["volume", "kind"], latencies)?;
+    page.latencies_by(
+        "volume_latency_seconds",
+        "Latency of IOs",
+        ["volume", "domain", "kind"],
+        latencies,
+    )?;
     let stages = by_name.iter().flat_map(|(volume, stats)| {
         [
-            ([*volume, "limits"], sum(stats, |s| s.limit_micros)),
-            ([*volume, "retries"], sum(stats, |s| s.retry_micros)),
-            ([*volume, "network"], sum(stats, |s| s.transit_micros)),
-            ([*volume, "chunkserver"], sum(stats, |s| s.server_micros)),
+            (volume.and("limits"), sum(stats, |s| s.limit_micros)),
+            (volume.and("retries"), sum(stats, |s| s.retry_micros)),
+            (volume.and("network"), sum(stats, |s| s.transit_micros)),
+            (volume.and("chunkserver"), sum(stats, |s| s.server_micros)),
         ]
     });
-    page.seconds_by("volume_stage_seconds", "Where IOs spent time", ["volume", "stage"], stages)
+    page.seconds_by(
+        "volume_stage_seconds",
+        "Where IOs spent time",
+        ["volume", "domain", "stage"],
+        stages,
+    )
 }
 
 fn sum(stats: &[&VolumeStats], value: impl Fn(&VolumeStats) -> u64) -> u64 {
@@ -143,7 +166,10 @@ mod tests {
                 ..VolumeStats::default()
             };
             let volumes = [("b@s", of(2, 1)), ("team/a", of(3, 0)), ("b@s", of(5, 1))];
-            fill_by_volume(&volumes.map(|(name, stats)| (name.to_owned(), stats)), page)
+            fill_by_volume(
+                &volumes.map(|(name, stats)| (VolumeLabels::new(name, "a\"b"), stats)),
+                page,
+            )
         }
     }
 
@@ -152,11 +178,11 @@ mod tests {
         let figures: Arc<dyn MetricSource> = Arc::new(Two);
         let page = ogee_metrics::render(&figures).expect("rendered");
         for line in [
-            "ogee_volume_ios_total{volume=\"b@s\",kind=\"read\"} 7",
-            "ogee_volume_ios_total{volume=\"team/a\",kind=\"read\"} 3",
-            "ogee_volume_ios_total{volume=\"team/a\",kind=\"write_zeroes\"} 0",
-            "ogee_volume_ios_in_flight{volume=\"b@s\"} 2",
-            "ogee_volume_retries_total{volume=\"team/a\"} 0",
+            r#"ogee_volume_ios_total{volume="b@s",domain="a\"b",kind="read"} 7"#,
+            r#"ogee_volume_ios_total{volume="team/a",domain="a\"b",kind="read"} 3"#,
+            r#"ogee_volume_ios_total{volume="team/a",domain="a\"b",kind="write_zeroes"} 0"#,
+            r#"ogee_volume_ios_in_flight{volume="b@s",domain="a\"b"} 2"#,
+            r#"ogee_volume_retries_total{volume="team/a",domain="a\"b"} 0"#,
         ] {
             assert_eq!(page.lines().filter(|found| *found == line).count(), 1, "{line}:\n{page}");
         }

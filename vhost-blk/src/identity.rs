@@ -12,10 +12,8 @@
 use crate::refusal::FrontEndRefusal;
 use std::path::Path;
 
-/// Bits of a stamp that hold the layer id. Layer ids are sequential.
-const LAYER_BITS: u32 = 40;
-/// A stamp holds the attach epoch modulo this value, plus 1. Zero means unknown.
-const ATTACHES: u64 = (1 << (u64::BITS - LAYER_BITS)) - 1;
+/// Each half of a stamp holds a number modulo this value, plus 1. Zero means unknown.
+const HALF: u64 = u32::MAX as u64;
 
 /// Identifies the data that a server offers to its guest.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
@@ -23,9 +21,9 @@ pub struct Identity {
     /// The id of the layer that the guest uses, or 0. No other volume ever has this id, and a
     /// rollback starts a new layer.
     pub layer: u64,
-    /// The first and last attach epoch between which no other client wrote the volume. A guest last
-    /// served under an earlier epoch is refused. `None` skips this check.
-    pub attaches: Option<(u64, u64)>,
+    /// A random number for the attaches between which no other client wrote the volume. A guest
+    /// that was served under another one is refused. 0 skips this check.
+    pub tenure: u64,
 }
 
 /// Why a guest may not resume.
@@ -45,28 +43,20 @@ pub(crate) enum IdentityMismatch {
 impl Identity {
     /// Encodes the identity for the in-flight memory.
     pub(crate) fn stamp(self) -> u64 {
-        let attach = self.attaches.map_or(0, |(_, last)| 1 + last % ATTACHES);
-        (attach << LAYER_BITS) | layer_of(self.layer)
+        let half = |number| if number == 0 { 0 } else { 1 + number % HALF };
+        (half(self.tenure) << u32::BITS) | half(self.layer)
     }
 
     /// Checks whether a guest with this stamp may resume. A stamp of 0 means unknown and passes.
     pub(crate) fn check(self, stamp: u64) -> Result<(), IdentityMismatch> {
-        let theirs = layer_of(stamp);
-        let ours = layer_of(self.layer);
-        if theirs != 0 && ours != 0 && theirs != ours {
-            return Err(IdentityMismatch::Layer);
-        }
-        let (attach, Some((first, last))) = (stamp >> LAYER_BITS, self.attaches) else {
-            return Ok(());
+        let differs = |shift: u32| {
+            let [theirs, ours] = [stamp, self.stamp()].map(|both| (both >> shift) & HALF);
+            theirs != 0 && ours != 0 && theirs != ours
         };
-        if attach == 0 {
-            return Ok(());
-        }
-        let since_first = (attach + ATTACHES - (1 + first % ATTACHES)) % ATTACHES;
-        if since_first <= last.saturating_sub(first) {
-            Ok(())
-        } else {
-            Err(IdentityMismatch::Written)
+        match (differs(0), differs(u32::BITS)) {
+            (true, _) => Err(IdentityMismatch::Layer),
+            (false, true) => Err(IdentityMismatch::Written),
+            (false, false) => Ok(()),
         }
     }
 }
@@ -82,37 +72,21 @@ pub(crate) fn admit(marker: &Path, boots: bool) -> Result<(), FrontEndRefusal> {
     }
 }
 
-fn layer_of(stamp: u64) -> u64 {
-    stamp & ((1 << LAYER_BITS) - 1)
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
 
     #[test]
     fn a_guest_goes_on_only_with_what_it_left() {
-        let served = |layer, first, last| Identity { layer, attaches: Some((first, last)) };
-        let read = |layer| Identity { layer, attaches: None };
-        let left = served(7, 3, 5).stamp();
-        assert_eq!(served(7, 5, 6).check(left), Ok(()), "the next daemon");
-        assert_eq!(served(7, 5, 9).check(left), Ok(()), "daemons later");
-        assert_eq!(
-            served(7, 6, 6).check(left),
-            Err(IdentityMismatch::Written),
-            "somebody else was there"
-        );
-        assert_eq!(served(8, 5, 6).check(left), Err(IdentityMismatch::Layer));
-        assert_eq!(read(7).check(left), Ok(()));
-        assert_eq!(read(8).check(left), Err(IdentityMismatch::Layer));
+        let served = |layer, tenure| Identity { layer, tenure };
+        let left = served(7, u64::MAX).stamp();
+        assert_eq!(served(7, u64::MAX).check(left), Ok(()), "the next daemon");
+        assert_eq!(served(7, 6).check(left), Err(IdentityMismatch::Written));
+        assert_eq!(served(8, u64::MAX).check(left), Err(IdentityMismatch::Layer));
+        assert_eq!(served(7, 0).check(left), Ok(()), "a reader");
+        assert_eq!(served(8, 0).check(left), Err(IdentityMismatch::Layer));
         assert_eq!(Identity::default().check(left), Ok(()), "a null device");
-        assert_eq!(served(7, 6, 6).check(read(7).stamp()), Ok(()), "no more was known");
-        assert_eq!(served(7, 6, 6).check(0), Ok(()), "new memory has no stamp");
-        let wraps = ATTACHES - 1;
-        assert_eq!(served(7, wraps, wraps + 3).check(served(7, wraps, wraps + 2).stamp()), Ok(()));
-        assert_eq!(
-            served(7, wraps + 1, wraps + 3).check(served(7, wraps, wraps).stamp()),
-            Err(IdentityMismatch::Written)
-        );
+        assert_eq!(served(7, 6).check(served(7, 0).stamp()), Ok(()), "no more was known");
+        assert_eq!(served(7, 6).check(0), Ok(()), "new memory has no stamp");
     }
 }

@@ -202,7 +202,11 @@ mod tests {
             socket: Path::new("/run/ogee").join(file),
             volume_id,
             state: Phase::Serving,
-            ..Listed::default()
+            ..ogee_host::daemon::spec::Spec::named(
+                &ogee_common::name::VolumeRef::parse("a").unwrap(),
+                "/".into(),
+            )
+            .listed()
         };
         let mut served = [("a.sock", 7), ("t/b.nbd", 8), ("copy.nbd", 9)].map(listed);
         assert_eq!(read(XML, &served), Ok("id:7 id:8".into()));

@@ -1,16 +1,17 @@
 //! `ogee host attach`, `detach`, `ls` and `stats`, and `ogee nbd attach` and `detach`.
-//! Each sends one request to the control socket.
+//! They use only the control socket: the daemon resolves names, so they need no certificate.
 //!
 //! Paths are sent as absolute paths, because the daemon has its own working directory.
 
-use super::{AttachArgs, ControlArgs, DetachArgs, NbdAttachArgs};
+use super::{AttachArgs, ControlArgs, DetachArgs, GuestArgs, NbdAttachArgs};
 use crate::error::CliError;
-use crate::output::{date, or_dash, table};
+use crate::output::{date, joined, or_dash, table};
 use crate::{Context, Result};
 use ogee_cli_support::fail::{self, ErrorContext, OnFile};
 use ogee_common::name::VolumeRef;
+use ogee_common::owner::{DiskId, Owner, OwnerKind};
 use ogee_common::size::ByteLen;
-use ogee_host::control_client::ask;
+use ogee_host::control_client::{ask, resolve};
 use ogee_host::daemon::protocol::{
     Attach, Detach, DiskStats, Listed, Reply, Request, RequestStats, Which,
 };
@@ -22,6 +23,7 @@ use std::path::{Path, PathBuf};
 #[derive(Debug, Serialize)]
 struct AttachView<'a> {
     attached: bool,
+    disk: DiskId,
     volume: &'a str,
     socket: &'a Path,
     read_only: bool,
@@ -31,6 +33,7 @@ struct AttachView<'a> {
 #[derive(Debug, Serialize)]
 struct NbdAttachView {
     attached: bool,
+    disk: DiskId,
     volume: String,
     socket: PathBuf,
     uri: String,
@@ -46,56 +49,71 @@ struct DetachView<'a> {
     socket: Option<&'a Path>,
 }
 
+impl GuestArgs {
+    fn owner(self) -> Option<Owner> {
+        let name = self.guest?;
+        let id = self.guest_id.map_or_else(|| name.clone(), |id| id.to_ascii_lowercase());
+        Some(Owner { kind: OwnerKind::Vm, id, name })
+    }
+}
+
+/// Resolves the name. The default socket lies next to the control socket.
+pub(super) async fn spec_of(
+    daemon: &ControlArgs,
+    name: &VolumeRef,
+    socket: Option<&Path>,
+    protocol: Protocol,
+) -> Result<Spec> {
+    let disk = resolve(&daemon.control, name).await.context(format!("attach {name}"))?;
+    let default = protocol.socket(daemon.control.parent().unwrap_or(Path::new("/")), disk);
+    Ok(Spec { disk, protocol, ..Spec::named(name, absolute(socket.unwrap_or(&default))?) })
+}
+
 pub(super) async fn attach(context: &Context, args: AttachArgs) -> Result<()> {
-    let socket = match &args.socket {
-        Some(path) => absolute(path)?,
-        None => default_socket(&args.control.control, &args.volume)?,
-    };
     let spec = Spec {
-        volume: args.volume.to_string(),
-        socket,
         read_only: args.read_only,
         incoming: args.incoming,
         queues: args.queues,
         serial: args.serial,
         socket_mode: args.access.socket_mode,
         socket_group: args.access.socket_group,
-        protocol: Protocol::VhostUser,
+        ..spec_of(&args.control, &args.volume, args.socket.as_deref(), Protocol::VhostUser).await?
     };
     let attached = AttachView {
         attached: true,
+        disk: spec.disk,
         volume: &spec.volume,
         socket: &spec.socket,
         read_only: spec.read_only,
         queues: spec.queues,
     };
-    let request =
-        Request::Attach(Attach { spec: spec.clone(), steal: args.steal, guest: args.guest });
+    let request = Request::Attach(Attach {
+        spec: spec.clone(),
+        steal: args.steal,
+        owner: args.guest.owner(),
+        boot: None,
+    });
     order(&args.control, request).await.context(format!("attach {}", spec.volume))?;
     let text = format!("attached: {} on {}", spec.volume, spec.socket.display());
     context.out.result(&attached, |_| text)
 }
 
 pub(crate) async fn attach_nbd(context: &Context, args: NbdAttachArgs) -> Result<()> {
-    let socket = match &args.socket {
-        Some(path) => absolute(path)?,
-        None => default_socket(&args.control.control, &args.volume)?
-            .with_extension(Protocol::Nbd.extension()),
-    };
     let volume = args.volume.to_string();
     let read_only = args.read_only || args.volume.snapshot.is_some();
     let spec = Spec {
-        protocol: Protocol::Nbd,
         read_only,
         incoming: args.incoming,
         socket_mode: args.access.socket_mode,
         socket_group: args.access.socket_group,
-        ..Spec::new(volume.clone(), socket.clone())
+        ..spec_of(&args.control, &args.volume, args.socket.as_deref(), Protocol::Nbd).await?
     };
-    let request = Request::Attach(Attach { spec, steal: args.steal, guest: args.guest });
+    let Spec { disk, socket, .. } = spec.clone();
+    let request =
+        Request::Attach(Attach { spec, steal: args.steal, owner: args.guest.owner(), boot: None });
     order(&args.control, request).await.context(format!("attach {volume}"))?;
     let view =
-        NbdAttachView { attached: true, volume, uri: socket_uri(&socket), socket, read_only };
+        NbdAttachView { attached: true, disk, volume, uri: socket_uri(&socket), socket, read_only };
     context.out.result(&view, |view| format!("attached: {} on {}", view.volume, view.uri))
 }
 
@@ -105,7 +123,7 @@ pub(crate) async fn detach(context: &Context, args: DetachArgs) -> Result<()> {
         (None, Some(socket)) => (socket.display().to_string(), Which::Socket(absolute(socket)?)),
         (None, None) => return Err(fail::usage("specify a volume or --socket")),
     };
-    let request = Request::Detach(Detach { of, force: args.force, guest: None });
+    let request = Request::Detach(Detach { of, force: args.force, owner: None });
     order(&args.control, request).await.context(format!("detach {what}"))?;
     let volume = args.volume.as_ref().map(ToString::to_string);
     let detached = DetachView { detached: true, volume, socket: args.socket.as_deref() };
@@ -124,11 +142,6 @@ pub(super) async fn stats(context: &Context, args: &ControlArgs) -> Result<()> {
         Reply::Stats(volumes) => context.out.result(&volumes, |volumes| stats_table(volumes)),
         _ => Err(not_asked_for()),
     }
-}
-
-/// `VOLUME.sock` next to the control socket, including the volume's folders.
-pub(super) fn default_socket(control: &Path, volume: &VolumeRef) -> Result<PathBuf> {
-    Ok(absolute(control)?.with_file_name(format!("{volume}.sock")))
 }
 
 pub(super) fn absolute(path: &Path) -> Result<PathBuf> {
@@ -153,6 +166,10 @@ fn list_table(volumes: &[Listed]) -> String {
         .column("SIZE", |it| or_dash((it.size_bytes > 0).then_some(ByteLen(it.size_bytes))))
         .column("MODE", |it| if it.read_only { "ro" } else { "rw" })
         .column("STATE", |it| it.state.word())
+        .column("GUEST", |it| {
+            let names = joined(it.owners.iter().map(|owner| &owner.name), ",");
+            or_dash((!names.is_empty()).then_some(names))
+        })
         .column("CONNECTED", |it| if it.connected { "yes" } else { "no" })
         .column("QUEUES", |it| or_dash((it.protocol == Protocol::VhostUser).then_some(it.queues)))
         .column("PROTOCOL", |it| it.protocol.word())
@@ -226,7 +243,9 @@ mod tests {
     fn tables_show_what_waits_and_why() {
         let listed = Listed {
             volume_id: 1,
-            guest: None,
+            disk: "00000000000000ab-1".parse().expect("a disk id"),
+            owners: vec![],
+            boot: None,
             protocol: Protocol::VhostUser,
             volume: "vm1".to_owned(),
             socket: "/s".into(),
@@ -259,19 +278,5 @@ mod tests {
         };
         let table = stats_table(&[figures]);
         assert!(table.contains("read") && !table.contains("flush"), "{table}");
-    }
-
-    #[test]
-    fn sockets_are_beside_the_control_socket() {
-        let volume = |name| VolumeRef::parse(name).expect("a name");
-        let control = Path::new("/run/ogee/host.control");
-        assert_eq!(
-            default_socket(control, &volume("vm1")).expect("a path"),
-            Path::new("/run/ogee/vm1.sock")
-        );
-        assert_eq!(
-            default_socket(control, &volume("team/vm1@a")).expect("a path"),
-            Path::new("/run/ogee/team/vm1@a.sock")
-        );
     }
 }

@@ -10,8 +10,11 @@ use crate::Result;
 use crate::domain::{DiskSocket, child};
 use crate::error::{CliError, ErrorKind};
 use ogee_cli_support::fail::{ErrorContext, OrError};
+use ogee_common::owner::{Owner, OwnerKind};
 use ogee_host::control_client::ask;
-use ogee_host::daemon::protocol::{Attach, Detach, Listed, Phase, Reply, Request, Which};
+use ogee_host::daemon::protocol::{
+    Attach, CheckRestore, Detach, Listed, Phase, Reply, Request, Which,
+};
 use ogee_host::daemon::spec::{Protocol, Spec};
 use ogee_os::process::shell_words;
 use ogee_vhost_blk::limits::VHOST_QUEUES_MAX;
@@ -47,7 +50,7 @@ pub(super) async fn run(args: &HookArgs) -> Result<()> {
     read.or_usage("read the machine's XML from standard input")?;
     let control = client::absolute(&args.control.control)?;
     let is_expected =
-        |it: Listed| it.state == Phase::Incoming && it.guest.as_ref() == Some(&args.guest);
+        |it: Listed| it.state == Phase::Incoming && it.owners.iter().any(|o| o.id == args.guest);
     for mut disk in disks(&xml, control.parent().unwrap_or(Path::new("/")))? {
         disk.incoming = event == HookEvent::Migrate && !disk.read_only;
         let action = format!("{} of {}", disk.socket.display(), args.guest);
@@ -75,7 +78,7 @@ pub(super) async fn run(args: &HookArgs) -> Result<()> {
 }
 
 async fn check_restore(control: &Path, spec: Spec, domain: &str) -> Result<()> {
-    match ask(control, Request::CheckRestore(spec)).await {
+    match ask(control, Request::CheckRestore(CheckRestore { spec, boot: None })).await {
         Err(error) if error.kind() == ErrorKind::Conflict => {
             let boot = shell_words(&["virsh", "start", domain, "--force-boot"].map(str::to_owned));
             Err(CliError::from(error)
@@ -88,7 +91,8 @@ async fn check_restore(control: &Path, spec: Spec, domain: &str) -> Result<()> {
 
 async fn attach(control: &Path, spec: Spec, domain: &str) -> Result<()> {
     let socket = spec.socket.clone();
-    let request = Request::Attach(Attach { spec, steal: false, guest: Some(domain.to_owned()) });
+    let owner = Owner { kind: OwnerKind::Vm, id: domain.to_owned(), name: domain.to_owned() };
+    let request = Request::Attach(Attach { spec, steal: false, owner: Some(owner), boot: None });
     match ask(control, request).await {
         Ok(_) => Ok(()),
         // A dedicated daemon (ogee-vhost-blk@.service) serves this socket.
@@ -109,7 +113,7 @@ async fn served(control: &Path, socket: &Path) -> Option<Listed> {
 
 async fn detach(control: &Path, socket: PathBuf, domain: &str) -> Result<()> {
     let request =
-        Detach { of: Which::Socket(socket), force: false, guest: Some(domain.to_owned()) };
+        Detach { of: Which::Socket(socket), force: false, owner: Some(domain.to_owned()) };
     ask(control, Request::Detach(request)).await?;
     Ok(())
 }
@@ -128,7 +132,11 @@ fn disks(xml: &str, folder: &Path) -> Result<Vec<Spec>> {
         let queues =
             queues.unwrap_or(cpus).clamp(ogee_vhost_blk::NUM_QUEUES_DEFAULT, VHOST_QUEUES_MAX);
         let read_only = volume.contains('@') || child(disk, "readonly").is_some();
-        let spec = Spec { read_only, protocol: socket.protocol, ..Spec::new(volume, socket.path) };
+        let spec = Spec {
+            read_only,
+            protocol: socket.protocol,
+            ..Spec::new(volume.parse().ok()?, socket.path)
+        };
         Some(if spec.protocol == Protocol::Nbd { spec } else { Spec { queues, ..spec } })
     };
     let all = document.descendants().filter(|node| node.has_tag_name("disk"));
@@ -143,16 +151,22 @@ mod tests {
     fn the_disks_of_the_folder_are_found_with_their_volumes() {
         let xml = "<domain type='kvm' id='3'><name>m</name><devices>
             <disk type='file' device='disk'><source file='/run/ogee/a.sock'/></disk>
-            <disk type='vhostuser' device='disk'><driver name='qemu' queues='12'/><source type='unix' path='/run/ogee/vm1.sock'/></disk>
-            <disk type='vhostuser'><source type='unix' path='/run/ogee/team/db@v1.sock'><reconnect enabled='yes'/></source></disk>
-            <disk type='vhostuser'><source type='unix' path='/run/others/vm1.sock'/></disk>
+            <disk type='vhostuser' device='disk'><driver name='qemu' queues='12'/><source type='unix' path='/run/ogee/00000000000000ab-1.sock'/></disk>
+            <disk type='vhostuser'><source type='unix' path='/run/ogee/00000000000000ab-2@1.sock'><reconnect enabled='yes'/></source></disk>
+            <disk type='vhostuser'><source type='unix' path='/run/others/00000000000000ab-1.sock'/></disk>
             <interface type='vhostuser'><source type='unix' path='/run/ogee/net.sock'/></interface></devices></domain>";
         let found = disks(xml, Path::new("/run/ogee")).expect("good");
         let queues = ogee_vhost_blk::NUM_QUEUES_DEFAULT;
-        let spec = |volume: &str, socket: &str| Spec::new(volume.to_owned(), socket.into());
-        let first = Spec { queues: 12.max(queues), ..spec("vm1", "/run/ogee/vm1.sock") };
-        let second =
-            Spec { queues, read_only: true, ..spec("team/db@v1", "/run/ogee/team/db@v1.sock") };
+        let spec = |volume: &str, socket: &str| Spec::new(volume.parse().unwrap(), socket.into());
+        let first = Spec {
+            queues: 12.max(queues),
+            ..spec("00000000000000ab-1", "/run/ogee/00000000000000ab-1.sock")
+        };
+        let second = Spec {
+            queues,
+            read_only: true,
+            ..spec("00000000000000ab-2@1", "/run/ogee/00000000000000ab-2@1.sock")
+        };
         assert_eq!(found, [first, second]);
         let large = xml.replace("<devices>", "<vcpu>16</vcpu><devices>");
         let found = disks(&large, Path::new("/run/ogee")).expect("good");

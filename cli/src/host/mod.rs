@@ -39,12 +39,12 @@ Example:
 
 Anyone who can write to the control socket may attach any volume: it is its owner's, and with --control-group also a group's.
 It prints `ready` when each volume of the state file was tried once; one that fails is tried again every second. SIGTERM and SIGINT
-end it: requests in flight are answered first, then all volumes are detached; the state file keeps them for the next start.
-An NBD export that a process still uses stays attached.";
+end it: requests in flight are answered first, then unused volumes are detached; the state file keeps them for the next start.
+A volume that a virtual machine or a process still uses stays attached.";
 
 const ATTACH_EXAMPLES: &str = "\
 Examples:
-  ogee host attach vm1           # serves /run/ogee/vm1.sock
+  ogee host attach vm1           # serves /run/ogee/DISK-ID.sock
   ogee host attach team/db --socket /run/ogee/team-db.sock --queues 4
   ogee host attach golden@v1 --read-only
 
@@ -145,7 +145,7 @@ pub(crate) struct AttachArgs {
     volume: VolumeRef,
     #[command(flatten)]
     control: ControlArgs,
-    /// The UNIX socket to serve, at most 107 bytes; by default VOLUME.sock beside the control
+    /// The UNIX socket to serve, at most 107 bytes; by default DISK-ID.sock beside the control
     /// socket
     #[arg(long, value_name = "PATH")]
     socket: Option<PathBuf>,
@@ -167,9 +167,8 @@ pub(crate) struct AttachArgs {
     /// resumes here
     #[arg(long, conflicts_with_all = ["read_only", "steal"])]
     incoming: bool,
-    /// Detach the volume when this libvirt virtual machine stops
-    #[arg(long, value_name = "NAME")]
-    guest: Option<String>,
+    #[command(flatten)]
+    guest: GuestArgs,
 }
 
 #[derive(Debug, Clone, Args)]
@@ -179,7 +178,8 @@ pub(crate) struct NbdAttachArgs {
     volume: VolumeRef,
     #[command(flatten)]
     control: ControlArgs,
-    /// The UNIX socket to serve, at most 107 bytes; by default VOLUME.nbd beside the control socket
+    /// The UNIX socket to serve, at most 107 bytes; by default DISK-ID.nbd beside the control
+    /// socket
     #[arg(long, value_name = "PATH")]
     socket: Option<PathBuf>,
     #[command(flatten)]
@@ -193,10 +193,19 @@ pub(crate) struct NbdAttachArgs {
     /// For the destination of a live migration: take the volume from the source at the first write
     #[arg(long, conflicts_with_all = ["read_only", "steal"])]
     incoming: bool,
-    /// The virtual machine that it is for; the volume is then detached when this host reboots, or
-    /// after five minutes without a client
+    #[command(flatten)]
+    guest: GuestArgs,
+}
+
+#[derive(Debug, Clone, Args)]
+struct GuestArgs {
+    /// The virtual machine that owns the volume; it is then detached when that machine stops, when
+    /// this host reboots, or after five minutes without a client
     #[arg(long, value_name = "NAME")]
     guest: Option<String>,
+    /// What identifies that machine for life; for libvirt: virsh domuuid NAME [default: its name]
+    #[arg(long, value_name = "UUID", requires = "guest")]
+    guest_id: Option<String>,
 }
 
 #[derive(Debug, Clone, Args)]

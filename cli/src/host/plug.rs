@@ -4,7 +4,7 @@
 //! libvirt rejects the disk, the volume is detached again.
 
 use super::ControlArgs;
-use super::client::default_socket;
+use super::client::spec_of;
 use crate::Result;
 use crate::connect::{Context, open_for_reading};
 use crate::domain::virsh;
@@ -12,9 +12,10 @@ use crate::open::close_volume;
 use clap::Args;
 use ogee_cli_support::fail::{self, ErrorContext, OrError};
 use ogee_common::name::VolumeRef;
+use ogee_common::owner::{Owner, OwnerKind};
 use ogee_host::control_client::ask;
 use ogee_host::daemon::protocol::{Attach, Detach, Request, Which};
-use ogee_host::daemon::spec::Spec;
+use ogee_host::daemon::spec::{Protocol, Spec};
 use ogee_vhost_blk::LibvirtDisk;
 use std::path::Path;
 
@@ -52,17 +53,19 @@ pub(super) async fn run(context: &Context, args: &PlugArgs) -> Result<()> {
 
 async fn plug(context: &Context, args: &PlugArgs) -> Result<String> {
     let control = &args.control.control;
-    let socket = default_socket(control, &args.volume)?;
+    let spec = spec_of(&args.control, &args.volume, None, Protocol::VhostUser).await?;
+    let socket = spec.socket.clone();
     let machine = DomainInfo::read(&virsh(&["dumpxml", "--domain", &args.guest], "")?, &socket)?;
     let target = args.target.clone().or(machine.free_target);
     let target = target.ok_or_else(|| fail::usage("vda to vdz are taken; use --target"))?;
     let read_only = args.volume.snapshot.is_some();
-    let spec = Spec { read_only, ..Spec::new(args.volume.to_string(), socket.clone()) };
+    let spec = Spec { read_only, ..spec };
     let disk = LibvirtDisk::new(&socket, spec.queues).and_then(|disk| disk.with_target(&target));
     let disk = disk.or_usage("describe the disk")?;
     if machine.runs {
-        ask(control, Request::Attach(Attach { spec, steal: false, guest: Some(machine.name) }))
-            .await?;
+        let owner =
+            Some(Owner { kind: OwnerKind::Vm, id: machine.name.clone(), name: machine.name });
+        ask(control, Request::Attach(Attach { spec, steal: false, owner, boot: None })).await?;
     } else {
         // Check that the volume exists: a wrong name would keep the VM from starting.
         close_volume(&open_for_reading(context, &args.volume).await?.1).await?;
@@ -71,7 +74,7 @@ async fn plug(context: &Context, args: &PlugArgs) -> Result<String> {
     let added = virsh(&words, &disk.xml());
     if added.is_err() && machine.runs {
         // Do not force: QEMU may have the disk. The daemon later detaches unused volumes anyway.
-        let detach = Detach { of: Which::Socket(socket), force: false, guest: None };
+        let detach = Detach { of: Which::Socket(socket), force: false, owner: None };
         let _ = ask(control, Request::Detach(detach)).await;
     }
     added.map(|_| target)

@@ -12,7 +12,7 @@ use ogee_host::HostError;
 use ogee_host::daemon::Launcher;
 use ogee_host::daemon::protocol::Listed;
 use ogee_host::daemon::single::{self, SingleConfig};
-use ogee_host::daemon::spec::{Protocol, Spec, serial};
+use ogee_host::daemon::spec::{Spec, serial};
 use ogee_os::process::shell_words;
 use ogee_proto::net::Address;
 use ogee_snapclone::BootProfile;
@@ -62,6 +62,9 @@ pub(crate) struct VhostBlkArgs {
     /// start normally
     #[arg(long)]
     upgrade: bool,
+    /// Remember in this folder which volume a name means, and keep to it after a rename; for units
+    #[arg(long, value_name = "DIR")]
+    pin_dir: Option<PathBuf>,
     /// Fail an IO after this long (30s, 5m); by default the guest waits forever
     #[arg(long, value_name = "DURATION")]
     #[arg(value_parser = duration::timeout_seconds)]
@@ -114,21 +117,26 @@ impl SingleReadyView<'_> {
 
 pub(crate) async fn run(context: &Context, args: &VhostBlkArgs) -> Result<()> {
     let spec = Spec {
-        volume: args.volume.to_string(),
-        socket: args.socket.clone(),
         read_only: args.read_only,
         incoming: args.incoming,
         queues: args.queues,
         serial: args.serial.clone(),
         socket_mode: args.socket_mode,
         socket_group: args.socket_group,
-        protocol: Protocol::VhostUser,
+        ..Spec::named(&args.volume, args.socket.clone())
     };
     let action = format!("serve {} on {}", spec.volume, args.socket.display());
     let launch = SingleLauncher { context, args };
     let VhostBlkArgs { steal, upgrade, metrics, .. } = *args;
     let records_reads = args.record_profile.is_some();
-    let config = SingleConfig { spec, steal, upgrade, metrics, records_reads };
+    let config = SingleConfig {
+        spec,
+        pin_dir: args.pin_dir.clone(),
+        steal,
+        upgrade,
+        metrics,
+        records_reads,
+    };
     ogee_os::panics::abort_on_panic();
     let served = single::run(&launch, &config).await.context(action)?;
     let Some((path, volume)) = args.record_profile.as_ref().zip(served) else { return Ok(()) };

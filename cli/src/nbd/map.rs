@@ -4,7 +4,7 @@
 use super::nbdtab::{self, NbdtabEntry, TABLE_DEFAULT};
 use super::options::{MapOptions, device_index};
 use crate::Result;
-use crate::connect::{Context, cluster_arguments};
+use crate::connect::{Context, cluster_arguments, open_for_reading};
 use crate::error::{CliError, ErrorKind};
 use crate::output::{joined, or_dash, table};
 use clap::{Args, ValueEnum};
@@ -12,12 +12,12 @@ use ogee_cli_support::duration::timeout_seconds;
 use ogee_cli_support::fail::{self, ErrorContext, OrError};
 use ogee_cli_support::work::blocking;
 use ogee_common::name::VolumeRef;
+use ogee_common::owner::DiskId;
 use ogee_common::size::ByteLen;
 use ogee_host::nbd::map::{
     self as mapping, DIR_DEFAULT, Mapped, MappingFiles, MappingPlan, MappingRecord, records,
 };
 use ogee_os::process::DETACH_VARIABLE;
-use ogee_proto::mds::StatVolumeRequest;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
@@ -55,6 +55,9 @@ pub(crate) struct MapArgs {
     /// Stay in the foreground and maintain the mapping until SIGTERM; the device stays attached
     #[arg(long)]
     foreground: bool,
+    /// Remember in this folder which volume a name means, and keep to it after a rename; for units
+    #[arg(long, value_name = "DIR")]
+    pin_dir: Option<PathBuf>,
     #[command(flatten)]
     dir: DirArgs,
 }
@@ -122,7 +125,7 @@ pub(crate) async fn map(context: &Context, args: MapArgs) -> Result<()> {
         return Err(fail::usage("specify a volume or --all"));
     };
     let within = format!("map {volume}");
-    let plan = plan(context, &args.dir, NbdtabEntry { volume, options: args.options });
+    let plan = plan(context, &args, NbdtabEntry { volume, options: args.options.clone() });
     let out = context.out;
     if args.foreground {
         let ready = move |mapped: &Mapped| {
@@ -140,11 +143,16 @@ pub(crate) async fn map(context: &Context, args: MapArgs) -> Result<()> {
     out.result(&mapped, |mapped| mapped.device.display().to_string())
 }
 
-fn plan(context: &Context, dir: &DirArgs, entry: NbdtabEntry) -> MappingPlan {
+fn plan(context: &Context, args: &MapArgs, entry: NbdtabEntry) -> MappingPlan {
     let volume = entry.volume;
     let options = entry.options.into();
-    let files = MappingFiles::of(&dir.socket_dir, &volume.to_string());
-    MappingPlan { volume, options, files, cluster: cluster_arguments(&context.global) }
+    let files = MappingFiles::of(&args.dir.socket_dir, &volume.to_string());
+    let mut cluster = cluster_arguments(&context.global);
+    if let Some(dir) = &args.pin_dir {
+        let dir = std::path::absolute(dir).unwrap_or_else(|_| dir.clone());
+        cluster.extend(["--pin-dir".into(), dir.into()]);
+    }
+    MappingPlan { volume, options, files, cluster }
 }
 
 /// Maps the table's entries in order. Existing mappings stay as they are.
@@ -156,7 +164,7 @@ async fn map_all(context: &Context, args: &MapArgs) -> Result<()> {
     let mut failed = None;
     for entry in nbdtab::read(&args.table)? {
         let within = format!("map {}", entry.volume);
-        let done = map_one(context, plan(context, &args.dir, entry)).await;
+        let done = map_one(context, plan(context, args, entry)).await;
         mapped.extend(keep_first_error(context, &mut failed, done.context(within)));
     }
     failed.map_or(Ok(()), Err)?;
@@ -182,32 +190,31 @@ fn keep_first_error<T>(
 
 /// Maps in the background, unless it is mapped.
 async fn map_one(context: &Context, plan: MappingPlan) -> Result<Mapped> {
-    let path = plan.volume.path.to_string();
+    let name = plan.volume.clone();
     let files = plan.files.clone();
     // A new supervisor may adopt the device of a dead one.
     let had_record = files.record().is_some();
     let mapped =
         blocking("start the supervisor", move || Ok(mapping::start_supervisor(&plan)?)).await?;
-    if had_record && let Some(volume_id) = files.record().and_then(|record| record.volume_id) {
-        let found = context.mds()?.stat_volume(StatVolumeRequest { path }).await;
+    if had_record && let Some(disk) = files.record().and_then(|record| record.disk) {
+        let found = open_for_reading(context, &name).await;
         match found.context(format!("check that {} is this volume", mapped.device.display())) {
             // It was renamed, and no other volume has the name.
             Err(error) if error.kind() == ErrorKind::NotFound => {}
-            found => check_same(&mapped.device, volume_id, found?.id)?,
+            found => check_same(&mapped.device, disk, found?.1.attach_info().disk)?,
         }
     }
     Ok(mapped)
 }
 
 /// Checks that the name still refers to the mapped volume, since the user will write to the device.
-fn check_same(device: &Path, mapped: u64, named: u64) -> Result<()> {
+fn check_same(device: &Path, mapped: DiskId, named: DiskId) -> Result<()> {
     if mapped == named {
         return Ok(());
     }
     let device = device.display();
-    let text = format!(
-        "it is volume {named} now; {device} is volume {mapped}, which had this name before"
-    );
+    let text =
+        format!("it is disk {named} now; {device} is disk {mapped}, which had this name before");
     let advice =
         format!("when that device is no longer in use: ogee nbd unmap {device}, then map again");
     Err(fail::conflict(text).with_advice(&advice))
@@ -265,9 +272,14 @@ mod tests {
     #[test]
     fn a_device_is_not_named_for_a_volume_that_only_got_its_name() {
         let device = Path::new("/dev/nbd3");
-        check_same(device, 7, 7).expect("the same volume");
-        let refused = check_same(device, 7, 8).expect_err("another one");
+        let [old, new] = [7, 8].map(|id| format!("{:016}-{id}", 1).parse().expect("a disk"));
+        check_same(device, old, old).expect("the same volume");
+        let refused = check_same(device, old, new).expect_err("another one");
         assert_eq!(refused.kind(), ErrorKind::Conflict);
-        assert!(refused.chain().contains("/dev/nbd3 is volume 7"), "{}", refused.chain());
+        assert!(
+            refused.chain().contains(&format!("/dev/nbd3 is disk {old}")),
+            "{}",
+            refused.chain()
+        );
     }
 }

@@ -16,6 +16,7 @@ use ogee_common::name::VolumeRef;
 use ogee_common::size::ByteLen;
 use ogee_host::HostError;
 use ogee_host::nbd::TlsOptions;
+use ogee_host::nbd::map::this_host;
 use ogee_host::nbd::serve::{self, NbdLauncher, NbdReadyView, NbdServeConfig, ReadyExport};
 use ogee_nbd::TlsMode;
 use ogee_nbd::limits::NBD_CONNECTIONS_DEFAULT;
@@ -41,7 +42,7 @@ It prints `ready` and the addresses. SIGTERM and SIGINT end it: requests in flig
 
 const ATTACH_EXAMPLES: &str = "\
 Examples:
-  ogee nbd attach vm1              # serves nbd+unix:///?socket=/run/ogee/vm1.nbd
+  ogee nbd attach vm1              # serves nbd+unix:///?socket=/run/ogee/DISK-ID.nbd
   ogee nbd attach vm1 --incoming   # on the destination of a live migration
   ogee nbd attach golden@v1
 
@@ -79,9 +80,11 @@ pub(crate) struct ServeArgs {
     /// What to export
     #[arg(required = true, value_name = "VOLUME[@SNAPSHOT]", value_parser = VolumeRef::parse)]
     volumes: Vec<VolumeRef>,
-    /// Find the single named volume by this id, even if it was renamed; for reconnecting clients
-    #[arg(long, value_name = "N", hide = true)]
-    number: Option<u64>,
+    #[command(flatten)]
+    claim: options::ClaimArgs,
+    /// Remember in this folder which volume a name means, and keep to it after a rename; for units
+    #[arg(long, value_name = "DIR")]
+    pin_dir: Option<PathBuf>,
     /// Refuse the volume if it has changed since the last server on the socket; for `nbd map`
     #[arg(long, hide = true, requires = "socket")]
     mapped: bool,
@@ -180,7 +183,8 @@ impl From<ServeArgs> for NbdServeConfig {
         let anonymous = args.tls.tls_anonymous;
         Self {
             volumes: args.volumes,
-            number: args.number,
+            owner: args.claim.owner().or_else(|| args.mapped.then(this_host)),
+            pin_dir: args.pin_dir,
             mapped: args.mapped,
             socket: args.socket,
             socket_mode: args.socket_mode,

@@ -1,7 +1,8 @@
 //! How a volume is mapped: options of `ogee nbd map`, on the command line and in the table.
 
-use clap::Parser;
+use clap::{Args, Parser};
 use ogee_cli_support::duration;
+use ogee_common::owner::{Owner, OwnerKind};
 use ogee_host::nbd::map::MappingOptions;
 
 /// Options of one mapping.
@@ -36,6 +37,29 @@ pub(crate) struct MapOptions {
     #[arg(long, value_name = "DURATION")]
     #[arg(value_parser = duration::SECONDS.parser::<u64>(1..=31_536_000))]
     pub dead_timeout: Option<u64>,
+    #[command(flatten)]
+    pub claim: ClaimArgs,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, Args)]
+pub(crate) struct ClaimArgs {
+    /// Attach for this claim of a container orchestrator, which then owns the volume
+    #[arg(long, value_name = "ID")]
+    claim: Option<String>,
+    /// What people call the claim; by default its id
+    #[arg(long, value_name = "NAME", requires = "claim")]
+    claim_name: Option<String>,
+}
+
+impl ClaimArgs {
+    pub(crate) fn owner(self) -> Option<Owner> {
+        let id = self.claim?;
+        Some(Owner {
+            kind: OwnerKind::Claim,
+            name: self.claim_name.unwrap_or_else(|| id.clone()),
+            id,
+        })
+    }
 }
 
 impl MapOptions {
@@ -56,8 +80,20 @@ impl From<MapOptions> for MappingOptions {
             block_size,
             timeout,
             dead_timeout,
+            claim: ClaimArgs { claim, claim_name },
         } = options;
-        Self { device, connections, read_only, steal, incoming, block_size, timeout, dead_timeout }
+        Self {
+            device,
+            connections,
+            read_only,
+            steal,
+            incoming,
+            block_size,
+            timeout,
+            dead_timeout,
+            claim,
+            claim_name,
+        }
     }
 }
 
@@ -95,6 +131,8 @@ mod tests {
             "--timeout=30",
             "--dead-timeout=60",
             "--steal",
+            "--claim=pvc-1",
+            "--claim-name=team/db",
         ];
         let none: &[&str] = &[];
         let one: &[&str] = &["--read-only"];

@@ -14,30 +14,31 @@
 //! Serving turns to Waiting when the server exits by itself, after a failed system call or a panic.
 //! Invariants: volumes do not affect each other, as their tasks share only the cluster connection
 //! and the state file; a volume is stolen only on the first attempt, and only on request; a
-//! reattach follows the rules in `known.rs`; waiters learn that the task ended, even if it panics.
+//! restart only resumes (`tenure.rs`); a daemon that stops under a guest does not detach; waiters
+//! learn that the task ended, even if it panics.
 
 use super::guests::Guest;
-use super::known::{AttachHistory, LaterWriter};
-use super::nbd_export::{NbdClients, NbdSocket};
+use super::nbd_export::{self, NbdSocket};
 use super::operations::{DaemonContext, DaemonMode};
 use super::protocol::{ControlRefusal, DiskStats, Listed, Phase, RequestStats};
-use super::running::{Disk, DiskServer, ServedVolume, ServerThread, SocketStats, reserve};
+use super::running::{DiskServer, ServedVolume, ServerThread, SocketStats, identity, reserve};
 use super::spec::{Protocol, Spec};
 use super::state::SavedAttachment;
-use crate::error::{HostError, Result, VolumeStep};
-use crate::open::{look_up_incoming, look_up_known, open_deferred, open_same, release};
+use super::tenure::{OpenRequest, Tenure};
+use super::users::SocketUsers;
+use crate::error::{HostError, Result};
+use crate::open::{close_volume, look_up_disk, read_disk};
 use crate::served::VolumeVersion;
 use crate::volume_metrics::KINDS;
-use ogee_client::{
-    DeferredVolume, IncomingEnd, IncomingVolume, OpStats, OpenMode, Volume, VolumeStats,
-};
+use futures_util::future::{BoxFuture, OptionFuture};
+use ogee_client::{AttachInfo, BlockDevice, GuestDisk, OpStats, Volume, VolumeStats};
 use ogee_common::clock::{self, Instant};
-use ogee_common::id::{AttachEpoch, VolumeId};
 use ogee_common::limits::{BOOT_PROFILE_RECORD_BYTES, CLIENT_REPORT_INTERVAL};
 use ogee_common::name::{VolumePath, VolumeRef};
+use ogee_nbd::Export;
 use ogee_os::error::ErrorKind;
 use ogee_proto::mds;
-use ogee_vhost_blk::{Identity, ServeEnd, VhostBlkStats};
+use ogee_vhost_blk::ServeEnd;
 use parking_lot::Mutex;
 use std::convert::Infallible;
 use std::sync::Arc;
@@ -46,17 +47,18 @@ use tokio::sync::{oneshot, watch};
 
 /// Pause before retrying a volume whose attach failed at startup or whose server exited.
 const VHOST_REATTACH_PAUSE: Duration = Duration::from_secs(1);
+/// How long the metrics may show a volume's old name.
+const RENAME_POLL_INTERVAL: Duration = Duration::from_secs(60);
 
+const WAITS_FOR_SOURCE: &str = "a guest has started here and the volume is not attached; its IO \
+                                waits for the source to detach: stop it if it also runs there";
 const FENCED: &str = "the volume was taken from this daemon; stop the virtual machine that has \
                       this socket, then detach the volume";
 
 /// Why an attachment starts.
 pub(super) enum StartReason {
     /// A client requested the attach and is waiting. A failure is final.
-    Asked {
-        /// Whether to take the volume from its current client.
-        steal: bool,
-    },
+    Asked(OpenRequest),
     /// The volume is in the state file or was served before. Failures are retried indefinitely.
     Kept,
     /// Another daemon handed the volume over, and its server is already running.
@@ -74,11 +76,11 @@ pub(super) enum ResumeWhen {
 
 /// How an attachment ended.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) enum AttachmentEnd {
+pub(crate) enum AttachmentEnd {
     /// The volume was detached.
     Released,
-    /// This daemon detached nothing. The volume may still be attached under its client id.
-    NotAttached,
+    /// This daemon detached nothing. The volume is left as it is, for the next one.
+    Held,
     /// Another daemon took over.
     HandedOver,
     /// The volume may still be attached.
@@ -88,21 +90,24 @@ pub(super) enum AttachmentEnd {
 /// The attachment's state as other tasks see it.
 enum AttachmentView {
     Starting,
-    Serving { disk: Disk, stats: SocketStats, since_unix_ms: u64 },
+    Serving { disk: Box<GuestDisk>, stats: SocketStats, since_unix_ms: u64 },
     Waiting { reason: String },
     Leaving,
 }
 
 /// One attached volume.
-pub(super) struct Attachment {
+pub(crate) struct Attachment {
     /// The volume name in here may be stale; see [`Attachment::name`].
-    pub(super) spec: Spec,
+    pub(crate) spec: Spec,
     /// The volume's name at the last MDS lookup.
     name: Mutex<VolumeRef>,
-    known: Mutex<AttachHistory>,
-    /// The VM that owns the attachment, and since when.
-    guest: Mutex<(Option<Guest>, Instant)>,
-    pub(super) clients: Arc<NbdClients>,
+    /// Set while the MDS may have something for it.
+    tenure: Mutex<Option<Tenure>>,
+    /// The VMs that it is for.
+    pub(super) guests: Mutex<Vec<Guest>>,
+    /// When a VM was last known to need it.
+    pub(super) last_needed: Mutex<Instant>,
+    users: Arc<SocketUsers>,
     view: Mutex<AttachmentView>,
     end: watch::Sender<Option<ResumeWhen>>,
     ended: watch::Sender<Option<AttachmentEnd>>,
@@ -122,69 +127,64 @@ impl Drop for EndGuard<'_> {
 }
 
 impl Attachment {
-    /// Creates an attachment without starting its task. `name` is the spec's parsed volume name.
-    pub(super) fn new(saved: SavedAttachment, name: VolumeRef) -> Self {
-        Self {
+    /// Creates an attachment without starting its task. `users` replace the saved ones.
+    pub(super) fn new(
+        saved: SavedAttachment,
+        users: Arc<SocketUsers>,
+    ) -> Result<Self, ControlRefusal> {
+        Ok(Self {
+            name: Mutex::new(VolumeRef::parse(&saved.name).or_else(|_| saved.spec.name())?),
             spec: saved.spec,
-            name: Mutex::new(name),
-            known: Mutex::new(saved.attach),
-            guest: Mutex::new((saved.guest, clock::now())),
-            clients: Arc::new(NbdClients::new(saved.clients)),
+            tenure: Mutex::new(saved.tenure),
+            guests: Mutex::new(saved.guests),
+            last_needed: Mutex::new(clock::now()),
+            users,
             view: Mutex::new(AttachmentView::Starting),
             end: watch::Sender::new(None),
             ended: watch::Sender::new(None),
-        }
+        })
     }
 
     /// The name of the volume or snapshot at the last MDS lookup.
-    pub(super) fn name(&self) -> VolumeRef {
+    pub(crate) fn name(&self) -> VolumeRef {
         self.name.lock().clone()
-    }
-
-    /// Updates the name with the path that the MDS reported.
-    pub(super) fn is_called(&self, path: &str) {
-        if let Ok(path) = VolumePath::parse(path) {
-            self.name.lock().path = path;
-        }
     }
 
     /// Returns this attachment's entry for the state file.
     pub(super) fn kept(&self) -> SavedAttachment {
         SavedAttachment {
-            spec: Spec { volume: self.name().to_string(), ..self.spec.clone() },
-            attach: self.known(),
-            guest: self.guest(),
-            clients: self.clients.marks(),
+            spec: self.spec.clone(),
+            name: self.name().to_string(),
+            tenure: self.tenure(),
+            guests: self.guests(),
+            users: self.users.marks(),
         }
     }
 
-    pub(super) fn known(&self) -> AttachHistory {
-        *self.known.lock()
+    pub(super) fn tenure(&self) -> Option<Tenure> {
+        self.tenure.lock().clone()
     }
 
-    pub(super) fn guest(&self) -> Option<Guest> {
-        self.guest.lock().0.clone()
+    pub(super) fn guests(&self) -> Vec<Guest> {
+        self.guests.lock().clone()
     }
 
-    /// When the current VM became the owner.
-    pub(super) fn guest_since(&self) -> Instant {
-        self.guest.lock().1
+    /// Those of its server, while that runs.
+    pub(super) fn stats(&self) -> Option<SocketStats> {
+        match &*self.view.lock() {
+            AttachmentView::Serving { stats, .. } => Some(stats.clone()),
+            _ => None,
+        }
     }
 
-    /// Makes `guest` the owner.
-    pub(super) fn is_for(&self, guest: Option<Guest>) {
-        *self.guest.lock() = (guest, clock::now());
-    }
-
-    /// Whether nobody uses the socket. A vhost-user front end may wait unseen until it is served.
+    /// Whether no process can need the socket any more.
     pub(super) fn is_idle(&self) -> bool {
-        let is_served = matches!(&*self.view.lock(), AttachmentView::Serving { .. });
-        (is_served || self.spec.protocol == Protocol::Nbd) && !self.is_connected()
+        !self.users.any() && !self.users.are_expected(self.stats().as_ref())
     }
 
-    /// Updates the attach history in memory only.
-    pub(super) fn learn(&self, known: AttachHistory) {
-        *self.known.lock() = known;
+    /// See [`SocketUsers::settle`].
+    pub(super) async fn settle(&self) {
+        self.users.settle(self.stats().as_ref()).await;
     }
 
     /// Asks the task to stop, without waiting.
@@ -198,28 +198,20 @@ impl Attachment {
         found.expect("the sender is ours, and it was waited for")
     }
 
-    /// Whether a front end is connected, or an NBD client will reconnect.
+    /// Whether a front end is connected, or will reconnect and be served.
     pub(super) fn is_connected(&self) -> bool {
-        self.clients.any()
-            || matches!(&*self.view.lock(), AttachmentView::Serving { stats, .. }
-                if stats.vhost_user().is_some_and(VhostBlkStats::is_connected))
-    }
-
-    /// Whether a front end is connected, or `None` if none has connected yet.
-    pub(super) fn guest_is_there(&self) -> Option<bool> {
-        match &*self.view.lock() {
-            AttachmentView::Serving { stats, .. } => {
-                (stats.connections() > 0).then(|| stats.connections_open() > 0)
-            }
-            // A front end may be waiting for the socket.
-            _ => Some(true),
+        match self.stats() {
+            Some(SocketStats::VhostUser(stats)) if stats.connections() > 0 => stats.is_connected(),
+            // Its stamp keeps it from whatever the socket serves next.
+            None if self.spec.protocol == Protocol::VhostUser => false,
+            _ => self.users.any(),
         }
     }
 
     /// The volume, while it is attached and served.
     pub(super) fn volume(&self) -> Option<Volume> {
         match &*self.view.lock() {
-            AttachmentView::Serving { disk, .. } => disk.volume(),
+            AttachmentView::Serving { disk, .. } => disk.attached(),
             _ => None,
         }
     }
@@ -252,7 +244,7 @@ impl Attachment {
         loop {
             let permit = tokio::select! {
                 biased;
-                _ = end.wait_for(Option::is_some) => return AttachmentEnd::NotAttached,
+                _ = end.wait_for(Option::is_some) => return AttachmentEnd::Held,
                 permit = context.attaches.acquire() => permit,
             };
             let is_repeated = matches!(begin, StartReason::Kept);
@@ -262,10 +254,7 @@ impl Attachment {
             drop(permit);
             match started {
                 Ok(running) => {
-                    let disk = running.disk.clone();
-                    let stats = running.server.stats();
-                    let since_unix_ms = clock::unix_ms();
-                    *self.view.lock() = AttachmentView::Serving { disk, stats, since_unix_ms };
+                    self.is_served(&running.disk, running.server.stats());
                     report(Ok(()));
                     match self.serve(context, running, &mut end).await {
                         Ok(ended) => return ended,
@@ -283,7 +272,7 @@ impl Attachment {
             }
             tokio::select! {
                 biased;
-                _ = end.wait_for(Option::is_some) => return AttachmentEnd::NotAttached,
+                _ = end.wait_for(Option::is_some) => return AttachmentEnd::Held,
                 () = tokio::time::sleep(VHOST_REATTACH_PAUSE) => {}
             }
         }
@@ -292,213 +281,180 @@ impl Attachment {
     /// Attaches the volume and starts serving it. All checks come first, because the attach may
     /// take the volume from another client.
     async fn start(&self, context: &DaemonContext, begin: StartReason) -> Result<ServedVolume> {
-        let asked = match begin {
-            StartReason::Asked { steal } => Some(OpenMode::ReadWrite { steal }),
+        let request = match begin {
+            StartReason::Asked(request) => Some(request),
             StartReason::Kept => None,
-            StartReason::TakenOver(running) => {
-                if let Disk::Attached(volume) = &running.disk {
-                    self.is_called(&volume.attach_info().name.path.to_string());
-                    self.note_attach(context, volume).await;
-                    self.note_served(context, volume);
-                }
-                return Ok(*running);
+            StartReason::TakenOver(running) => return Ok(*running),
+        };
+        let advise = |error| match error {
+            HostError::ChangedSinceServed { .. } | HostError::Deleted { .. } => {
+                self.guest_ends_first(context, error)
             }
+            _ => error,
         };
         if self.spec.protocol == Protocol::Nbd {
-            return Box::pin(self.start_nbd(context, asked)).await;
+            let socket = NbdSocket::open(context, &self.spec, self.users.clone()).await?;
+            let export = self.export(context, request.as_ref()).await.map_err(advise)?;
+            let disk = export.device.clone();
+            return Ok(ServedVolume { disk, server: DiskServer::Nbd(socket.serve(export)) });
         }
         let socket = reserve(context, &self.spec).await?;
-        let (before, found) = self.find(context).await?;
-        let known = before.begun(&found, self.spec.incoming);
-        if known != before && !self.spec.read_only {
-            self.remember(context, known).await?;
+        self.find(context).await.map_err(advise)?;
+        if self.spec.disk.snapshot.is_some() {
+            self.snapshots(context).await?;
         }
-        let name = self.name();
-        let record = context.served_record(&self.spec);
-        if self.spec.incoming {
-            match record {
-                // Without a source, this is no live migration.
-                Some(record) if !found.attached => {
-                    record.mark_if_outdated(VolumeVersion::found(&found))?;
-                }
-                // The guest knows the volume from its source, not from an earlier stay here.
-                Some(record) if asked.is_some() => record.forget()?,
-                _ => {}
-            }
-            let volume = self.expect(context, known.volume_id).await?;
-            let identity = Identity { layer: volume.layer().0, attaches: known.attaches() };
-            let server = ServerThread::listen(context, socket, volume.clone(), identity, &name)?;
-            return Ok(ServedVolume { disk: Disk::Incoming(volume), server });
-        }
-        let volume = self.spec.with_serial(self.open(context, asked, known, &found).await?);
+        let disk = self.attach(context, request.as_ref()).await.map_err(advise)?;
         if context.single().is_some_and(|single| single.records_reads) {
-            volume.record(BOOT_PROFILE_RECORD_BYTES);
+            disk.first_attach().record(BOOT_PROFILE_RECORD_BYTES);
         }
-        let known = self.note_attach(context, &volume).await;
-        let layer = volume.attach_info().layer;
-        let listen = || {
-            if let Some(record) = record {
-                record
-                    .mark_if_outdated(VolumeVersion { layer, epoch: AttachEpoch(known.first) })?;
-            }
-            self.note_served(context, &volume);
-            let identity = Identity { layer: layer.0, attaches: known.attaches() };
-            ServerThread::listen(context, socket, volume.clone(), identity, &name)
-        };
-        match listen() {
-            Ok(server) => Ok(ServedVolume { disk: Disk::Attached(volume), server }),
-            Err(error) => {
-                release(&volume).await;
-                Err(error)
-            }
-        }
+        let identity = identity(&disk, self.tenure().as_ref());
+        let server = ServerThread::listen(context, socket, disk.clone(), identity, &self.name())?;
+        Ok(ServedVolume { disk, server })
     }
 
-    async fn start_nbd(
+    /// Attaches the volume for an NBD server.
+    pub(crate) async fn export(
         &self,
         context: &DaemonContext,
-        asked: Option<OpenMode>,
-    ) -> Result<ServedVolume> {
-        let socket = NbdSocket::open(context, &self.spec, self.clients.clone()).await?;
-        let (mut known, found) = self.find(context).await?;
+        request: Option<&OpenRequest>,
+    ) -> Result<Export<GuestDisk>> {
+        self.find(context).await?;
+        let snapshots = self.snapshots(context).await?;
+        Ok(nbd_export::export(self.attach(context, request).await?, &snapshots))
+    }
+
+    /// Looks up the volume, and learns its name.
+    pub(crate) async fn find(&self, context: &DaemonContext) -> Result<mds::Volume> {
         let name = self.name();
-        let cluster = &context.cluster;
-        // Once it has had the volume, a destination is a writer like any other.
-        let volume = if self.spec.incoming && known.epoch.0 == 0 {
-            if asked.is_some() {
-                let source = DeferredVolume::find_source(cluster, known.volume_id).await;
-                known.first = source.map_err(|e| HostError::mds(VolumeStep::Open, &name, e))?.0;
-                self.learn(known);
+        let found = match look_up_disk(&context.cluster, self.spec.disk, &name).await {
+            Err(error @ HostError::Mds { .. })
+                if error.kind() == ErrorKind::NotFound && self.tenure().is_some() =>
+            {
+                return Err(HostError::Deleted { name, id: self.spec.disk.volume });
             }
-            let source = AttachEpoch(known.first);
-            let clients = self.clients.clone();
-            let opened =
-                open_deferred(cluster, &name, known.volume_id, source, move || clients.any());
-            opened.await.map_err(|error| match error.kind() {
-                ErrorKind::Conflict if asked.is_none() => self.guest_ends_first(context, error),
-                _ => error,
-            })?
-        } else {
-            self.open(context, asked, known, &found).await?.into()
+            found => found?,
         };
-        if let Some(attached) = volume.attached() {
-            self.note_attach(context, &attached).await;
+        if let Ok(path) = VolumePath::parse(&found.path) {
+            self.name.lock().path = path;
         }
-        let server = DiskServer::Nbd(socket.serve(volume.clone()));
-        Ok(ServedVolume { disk: Disk::Nbd(volume), server })
+        Ok(found)
     }
 
-    /// Looks up the volume by id, because it may have been renamed.
-    async fn find(&self, context: &DaemonContext) -> Result<(AttachHistory, mds::Volume)> {
-        let known = self.known();
-        let name = self.name();
-        let found = look_up_known(&context.cluster, &name, known.volume_id)
-            .await
-            .map_err(|e| self.if_gone(context, known, e))?;
-        self.is_called(&found.path);
-        Ok((known, found))
+    /// Lists the volume's snapshots, and learns the name of the served one.
+    async fn snapshots(&self, context: &DaemonContext) -> Result<Vec<mds::Snapshot>> {
+        let path = self.spec.disk.selector().path.to_string();
+        let request = mds::ListSnapshotsRequest { path: path.clone() };
+        let all = match context.cluster.mds().list_snapshots(request).await {
+            Err(error) if error.kind.passes() => {
+                return Err(HostError::ListSnapshots { path, error: Box::new(error) });
+            }
+            // A snapshot may outlive its volume.
+            listed => listed.unwrap_or_default().snapshots,
+        };
+        let served = self.spec.disk.snapshot.and_then(|id| all.iter().find(|it| it.id == id.0));
+        if let Some(served) = served {
+            self.name.lock().snapshot = Some(served.name.clone());
+        }
+        Ok(all)
     }
 
-    /// Prepares the volume for an incoming migration.
-    async fn expect(&self, context: &DaemonContext, volume_id: VolumeId) -> Result<IncomingVolume> {
-        let name = self.name();
-        let volume = look_up_incoming(&context.cluster, &name, self.spec.serial.as_deref()).await?;
-        if volume.id() != volume_id {
-            return Err(HostError::Renamed { name });
-        }
-        Ok(volume)
-    }
-
-    /// Opens the volume. If another client has attached it since we did, this requires an explicit
-    /// request (`asked`).
-    async fn open(
-        &self,
-        context: &DaemonContext,
-        asked: Option<OpenMode>,
-        known: AttachHistory,
-        found: &mds::Volume,
-    ) -> Result<Volume> {
-        let name = self.name();
-        let open = |mode| open_same(&context.cluster, &name, mode, known.volume_id);
-        if self.spec.read_only {
-            return open(OpenMode::ReadOnly).await;
-        }
-        match known.since(found) {
-            LaterWriter::Nobody => {
-                let epoch = AttachEpoch(found.attach_epoch);
-                let steal = asked == Some(OpenMode::ReadWrite { steal: true });
-                let refusal = match open(OpenMode::ReadWrite { steal }).await {
-                    Err(error) if error.kind() == ErrorKind::Conflict => error,
-                    opened => return opened,
-                };
-                // Either the volume is in use, or another client came after our lookup.
-                if self.find(context).await?.1.attach_epoch == epoch.0 {
-                    return Err(refusal);
+    /// Resumes the tenure. Only a `request` begins a new one.
+    fn attach<'a>(
+        &'a self,
+        context: &'a DaemonContext,
+        request: Option<&'a OpenRequest>,
+    ) -> BoxFuture<'a, Result<GuestDisk>> {
+        Box::pin(async move {
+            let name = self.name();
+            if self.spec.read_only {
+                let volume = read_disk(&context.cluster, self.spec.disk, &name).await?;
+                context.store.save_or_warn().await;
+                return Ok(self.spec.with_serial(volume).into());
+            }
+            if let Some(tenure) = self.tenure() {
+                if let Some(disk) = tenure.resume(&context.cluster, &self.spec, &name).await? {
+                    return self.note_grant(context, tenure, &disk, false).await.map(|()| disk);
+                }
+                // An NBD client has no stamp, so it would go on with its old caches.
+                let was_granted = tenure.boot.is_some();
+                if was_granted
+                    && self.spec.protocol == Protocol::Nbd
+                    && self.users.are_expected(None)
+                {
+                    return Err(HostError::ChangedSinceServed { name });
                 }
             }
-            LaterWriter::PerhapsUs => match open(OpenMode::Resume).await {
-                Err(error) if error.kind() == ErrorKind::Conflict => {}
-                opened => return opened,
-            },
-            LaterWriter::Somebody => {}
-        }
-        let Some(mode) = asked else {
-            return Err(self.guest_ends_first(context, HostError::ChangedSinceServed { name }));
-        };
-        // Save this before the attach. Otherwise, after a crash right after the attach, the next
-        // daemon would consider the range unbroken.
-        self.remember(context, known.interrupted()).await?;
-        open(mode).await
+            let request = request.ok_or(HostError::ChangedSinceServed { name })?;
+            let begun = self.begin(context, request).await;
+            // Without an MDS, the tenure stays in the state file.
+            if begun.as_ref().is_err_and(|error| error.kind() != ErrorKind::Unavailable)
+                && self.release(context).await.is_ok()
+            {
+                self.forget_tenure(context).await;
+            }
+            begun
+        })
     }
 
-    /// Updates and saves the attach history. An attachment that is not kept yet is saved later,
-    /// just before its request is answered.
-    async fn remember(
+    async fn begin(&self, context: &DaemonContext, request: &OpenRequest) -> Result<GuestDisk> {
+        let mut tenure = Tenure::new(request.owner.clone(), self.spec.incoming);
+        *self.tenure.lock() = Some(tenure.clone());
+        context.store.save().await?;
+        let disk = tenure.begin(&context.cluster, &self.spec, &self.name(), request).await?;
+        self.note_grant(context, tenure, &disk, request.boot.is_some()).await.map(|()| disk)
+    }
+
+    /// Decides which guests may go on, before anything is served. `is_checked` says that the MDS
+    /// has compared the guest's boot epoch.
+    async fn note_grant(
         &self,
         context: &DaemonContext,
-        known: AttachHistory,
-    ) -> Result<(), ControlRefusal> {
-        self.learn(known);
-        let is_kept = context.store.table().is_kept(self);
-        if is_kept { context.store.save().await } else { Ok(()) }
-    }
-
-    /// Records a successful attach.
-    async fn note_attach(&self, context: &DaemonContext, volume: &Volume) -> AttachHistory {
-        let info = volume.attach_info();
-        let known = self.known().attached(info.epoch);
-        if let Err(error) = self.remember(context, known).await {
-            // Serve it anyway: the next daemon has the same client id and can resume the attach.
-            tracing::warn!(target: "controlpath", volume = %self.name(), error = error.message,
-                "failed to record the attach");
+        mut tenure: Tenure,
+        disk: &GuestDisk,
+        is_checked: bool,
+    ) -> Result<()> {
+        let info = disk.first_attach().attach_info();
+        match context.served_record(&self.spec).filter(|_| tenure.epoch.0 == 0) {
+            // The guest does not know the volume from an earlier stay here.
+            Some(record) if is_checked || tenure.incoming => record.forget()?,
+            Some(record) if self.spec.protocol == Protocol::VhostUser => {
+                let last = record.mark_if_outdated(VolumeVersion::before_open(info))?;
+                tenure.stamp = last.filter(|_| tenure.owner.is_none()).unwrap_or(tenure.id);
+            }
+            _ => {}
         }
-        known
+        tenure.boot.get_or_insert(info.boot);
+        *self.tenure.lock() = Some(tenure);
+        self.note_attach(context, info);
+        context.store.save_or_warn().await;
+        Ok(())
     }
 
-    /// Updates the socket's record. A full disk must not keep a running guest from its volume.
-    fn note_served(&self, context: &DaemonContext, volume: &Volume) {
-        if let Some(record) = context.served_record(&self.spec)
-            && let Err(error) = record.write(VolumeVersion::attached(volume))
-        {
+    /// Notes an attach for writing. A full disk must not keep a running guest from its volume.
+    fn note_attach(&self, context: &DaemonContext, info: &AttachInfo) {
+        let Some(mut tenure) = self.tenure().filter(|it| it.epoch < info.epoch) else { return };
+        tenure.epoch = info.epoch;
+        // After a recovery of the metadata, the MDS may not know it.
+        if info.boot <= info.epoch {
+            tenure.boot = Some(info.boot);
+        }
+        let version = VolumeVersion { stamp: tenure.stamp, ..VolumeVersion::attached(info) };
+        *self.tenure.lock() = Some(tenure);
+        if let Some(Err(error)) = context.served_record(&self.spec).map(|it| it.write(version)) {
             tracing::warn!(target: "controlpath", volume = %self.name(), error = error.chain(),
                 "a saved or suspended guest cannot be checked");
         }
     }
 
-    /// Improves the error if a volume that was served here has been deleted.
-    fn if_gone(
-        &self,
-        context: &DaemonContext,
-        known: AttachHistory,
-        error: HostError,
-    ) -> HostError {
-        if error.kind() != ErrorKind::NotFound || known.epoch.0 == 0 {
-            return error;
-        }
-        self.guest_ends_first(
-            context,
-            HostError::Deleted { name: self.name(), id: known.volume_id },
-        )
+    async fn release(&self, context: &DaemonContext) -> Result<()> {
+        let Some(leftover) = self.kept().leftover() else { return Ok(()) };
+        leftover.release(&context.cluster).await
+    }
+
+    /// The MDS has confirmed that the tenure has nothing.
+    pub(crate) async fn forget_tenure(&self, context: &DaemonContext) {
+        *self.tenure.lock() = None;
+        context.store.save_or_warn().await;
     }
 
     /// Adds advice for a volume that must no longer be served. The user must stop the guest first,
@@ -506,9 +462,21 @@ impl Attachment {
     fn guest_ends_first(&self, context: &DaemonContext, error: HostError) -> HostError {
         let control = match &context.mode {
             DaemonMode::Control { path, .. } => Some(path.clone()),
-            DaemonMode::Single(_) => None,
+            DaemonMode::Single(_) | DaemonMode::Exports => None,
         };
         HostError::GuestMustStop { why: Box::new(error), socket: self.spec.socket.clone(), control }
+    }
+
+    /// Notes that a server has the disk. From now on a destination may take over.
+    pub(crate) fn is_served(&self, disk: &GuestDisk, stats: SocketStats) {
+        *self.view.lock() = AttachmentView::Serving {
+            disk: Box::new(disk.clone()),
+            stats: stats.clone(),
+            since_unix_ms: clock::unix_ms(),
+        };
+        let users = self.users.clone();
+        let is_used = move || users.are_expected(Some(&stats)) && stats.refusal().is_none();
+        disk.follow_migration(Box::new(is_used));
     }
 
     /// Serves until asked to stop. Returns an error if the server exits by itself.
@@ -522,65 +490,97 @@ impl Attachment {
         tracing::info!(target: "controlpath", volume = %self.name(),
             socket = %self.spec.socket.display(), "volume is served");
         let stats = server.stats();
-        tokio::select! {
+        let told_to_end = async {
+            let until = end.wait_for(Option::is_some).await.ok().and_then(|until| *until);
+            if until == Some(ResumeWhen::NextDaemon) && self.guests().is_empty() {
+                self.settle().await;
+            }
+        };
+        let has_exited = tokio::select! {
             biased;
-            never = self.note_guests(context, &disk, &stats) => match never {},
-            _ = end.wait_for(Option::is_some) => {}
-            () = server.ended() => {}
-        }
+            never = self.note_changes(context, &disk, &stats) => match never {},
+            () = server.ended() => true,
+            () = told_to_end => false,
+        };
         *self.view.lock() = AttachmentView::Leaving;
         let until = *end.borrow();
         // A signal during a take-over stops the server directly.
         let was_requested = until.is_some() || server.is_stopped();
+        // A server that has exited has closed its connections itself.
+        let was_used = self.users.are_expected((!has_exited).then_some(&stats));
         let served = server.end().await.map_err(ControlRefusal::from);
         if served == Ok(ServeEnd::HandedOver) {
             return Ok(AttachmentEnd::HandedOver);
         }
-        let is_unused_export = self.spec.protocol == Protocol::Nbd && !self.clients.any();
-        let stays = until != Some(ResumeWhen::Asked) && !is_unused_export;
-        let closed = disk.close(&self.name(), stays).await.map_err(ControlRefusal::from);
         if !was_requested {
-            if let Err(refusal) = closed {
-                tracing::warn!(target: "controlpath", volume = %self.name(), error = refusal.message,
-                    "failed to detach the volume");
-            }
+            disk.leave();
             served?;
             let why = "its server stopped unexpectedly";
             return Err(ControlRefusal::new(ErrorKind::Failure, why));
         }
+        // The next daemon goes on with a migration, unless only a command line asks for it.
+        let awaits_guest = context.single().is_none() && disk.attached().is_none();
+        let is_needed = was_used || awaits_guest || !self.guests().iter().all(Guest::is_gone);
+        let ended = self.close(context, &disk, is_needed && until != Some(ResumeWhen::Asked)).await;
         tracing::info!(target: "controlpath", volume = %self.name(), "volume is no longer served");
-        let was_ever_attached = self.known().epoch.0 != 0;
-        Ok(match served.and(closed) {
-            Ok(IncomingEnd::GivenBack) => AttachmentEnd::Released,
-            Ok(IncomingEnd::NeverAttached) if !was_ever_attached => AttachmentEnd::Released,
-            // The volume may still be attached, for a guest that reconnects to the next daemon.
-            Ok(_) => AttachmentEnd::NotAttached,
-            Err(refusal) => AttachmentEnd::Failed(refusal),
-        })
+        Ok(served.map_or_else(AttachmentEnd::Failed, |_| ended))
     }
 
-    /// Records each front end that connects or is refused, and the attach of a migrated guest.
-    async fn note_guests(
+    /// Ends the use of a disk whose server has stopped. With `holds` the MDS is not told, so that
+    /// the next daemon can resume.
+    pub(crate) async fn close(
         &self,
         context: &DaemonContext,
-        disk: &Disk,
+        disk: &GuestDisk,
+        holds: bool,
+    ) -> AttachmentEnd {
+        let closed = match disk.attached() {
+            _ if holds => {
+                disk.leave();
+                context.store.save_or_warn().await;
+                return AttachmentEnd::Held;
+            }
+            Some(volume) if !volume.is_fenced() => close_volume(&volume).await,
+            // A late request of the tenure itself may be what has fenced it.
+            _ => {
+                disk.leave();
+                self.release(context).await
+            }
+        };
+        self.users.forget();
+        closed.map_or_else(|e| AttachmentEnd::Failed(e.into()), |()| AttachmentEnd::Released)
+    }
+
+    /// Records who connects or is refused, a new name, and the attach that ends a standby.
+    pub(crate) async fn note_changes(
+        &self,
+        context: &DaemonContext,
+        disk: &GuestDisk,
         stats: &SocketStats,
     ) -> Infallible {
         let arrival = async {
-            let volume = disk.arrived().await;
-            self.note_served(context, &volume);
-            self.note_attach(context, &volume).await
-        };
-        let front_ends = async {
-            if let (Some(single), Some(stats)) = (context.single(), stats.vhost_user()) {
-                single.note_front_ends(stats).await;
+            if let Some(volume) = disk.decided().await {
+                self.note_attach(context, volume.attach_info());
+                self.users.changed.notify_one();
             }
+        };
+        let front_ends = OptionFuture::from(stats.vhost_user().map(|it| self.users.follow(it)));
+        let saves = async {
             loop {
-                self.clients.changed.notified().await;
+                self.users.changed.notified().await;
+                let users = self.users.marks();
+                self.guests.lock().iter_mut().for_each(|guest| guest.recognise(&users));
                 context.store.save_or_warn().await;
             }
         };
-        tokio::join!(arrival, front_ends, report_refusals(context, disk, stats));
+        let renames = async {
+            loop {
+                tokio::time::sleep(RENAME_POLL_INTERVAL).await;
+                // The old name will do meanwhile.
+                let _ = self.find(context).await;
+            }
+        };
+        tokio::join!(arrival, front_ends, saves, renames, report_refusals(context, disk, stats));
         std::future::pending().await
     }
 
@@ -597,9 +597,9 @@ impl Attachment {
     pub(super) fn listed(&self) -> Listed {
         let mut listed = Listed {
             volume: self.name().to_string(),
-            volume_id: self.known().volume_id.0,
+            boot: self.tenure().and_then(|tenure| tenure.boot),
             connected: self.is_connected(),
-            guest: self.guest().map(|guest| guest.domain),
+            owners: self.guests().into_iter().map(|guest| guest.owner).collect(),
             ..self.spec.listed()
         };
         match &*self.view.lock() {
@@ -610,15 +610,15 @@ impl Attachment {
                 listed.reason = Some(reason.clone());
             }
             AttachmentView::Serving { disk, stats, since_unix_ms } => {
-                let is_incoming = matches!(disk, Disk::Nbd(_)) && disk.volume().is_none();
-                (listed.state, listed.reason) = match stats.refusal().or_else(|| disk.refusal()) {
+                let is_incoming = disk.attached().is_none();
+                (listed.state, listed.reason) = match refusal(disk, stats) {
                     _ if disk.is_fenced() => (Phase::Fenced, Some(FENCED.to_owned())),
                     Some(reason) => (Phase::Refused, Some(reason)),
                     None if is_incoming => (Phase::Incoming, None),
                     None => (Phase::Serving, None),
                 };
                 listed.since_unix_ms = *since_unix_ms;
-                listed.size_bytes = disk.size_bytes();
+                listed.size_bytes = disk.info().size_bytes;
             }
         }
         listed
@@ -628,7 +628,7 @@ impl Attachment {
     pub(super) fn volume_stats(&self) -> Option<(VolumeStats, SocketStats)> {
         match &*self.view.lock() {
             AttachmentView::Serving { disk, stats, .. } => {
-                Some((disk.volume()?.stats(), stats.clone()))
+                Some((disk.attached()?.stats(), stats.clone()))
             }
             _ => None,
         }
@@ -654,11 +654,19 @@ impl Attachment {
     }
 }
 
+fn refusal(disk: &GuestDisk, stats: &SocketStats) -> Option<String> {
+    stats.refusal().or_else(|| disk.waits_for_source().then(|| WAITS_FOR_SOURCE.to_owned()))
+}
+
 /// Has the cluster's status show what `ogee host ls` lists as refused. Never returns.
-async fn report_refusals(context: &DaemonContext, disk: &Disk, stats: &SocketStats) {
-    let is_refused = || stats.refusal().is_some() || disk.refusal().is_some();
+async fn report_refusals(context: &DaemonContext, disk: &GuestDisk, stats: &SocketStats) {
+    let is_refused = || refusal(disk, stats).is_some();
+    let AttachInfo { volume, name, .. } = disk.first_attach().attach_info();
     loop {
-        let reported = is_refused().then(|| context.cluster.report_refusal(disk.id()));
+        let reported = is_refused().then(|| context.cluster.report_refusal(*volume));
+        if disk.waits_for_source() {
+            tracing::warn!(target: "controlpath", volume = %name, "{WAITS_FOR_SOURCE}");
+        }
         while is_refused() == reported.is_some() {
             tokio::time::sleep(CLIENT_REPORT_INTERVAL).await;
         }

@@ -1,96 +1,84 @@
-//! Volumes that belong to a VM and are detached when it stops.
+//! The VMs that a volume is attached for. It is detached when the last of them has stopped.
 //!
-//! The libvirt hook (`cli/src/host/hook.rs`) reports when a VM starts and stops. The daemon misses
-//! the stop if it is down or the host crashes. It then relies on two facts: no VM survives a host
-//! reboot, and a running VM is connected to its disk's socket. Invariants: a running VM's volume is
-//! never detached; a dead VM's volume is detached at the MDS so that it can be attached elsewhere,
-//! and stays in the state file until then.
+//! The libvirt hook reports when a VM starts and stops. The daemon misses the stop if it is down or
+//! the host crashes. It then relies on two facts: no VM survives a reboot of its host, or the end
+//! of its QEMU. Invariant: a VM keeps its volume while its QEMU lives, however slow that is.
 
-use super::known::{AttachHistory, LaterWriter};
-use super::operations::DaemonContext;
-use super::state::SavedAttachment;
-use crate::open::look_up_known;
-use ogee_common::name::VolumeRef;
-use ogee_os::error::ErrorKind;
-use ogee_os::process::this_boot;
-use ogee_proto::{MdsErrorKind, mds};
+use ogee_common::owner::Owner;
+use ogee_os::process::{self, ProcessHandle, this_boot};
 use serde::{Deserialize, Serialize};
-use std::sync::Arc;
 use std::time::Duration;
 
-/// A VM counts as dead if it stays disconnected from a served socket this long. QEMU retries every
-/// second, but may have to preallocate a lot of memory before it first connects.
+/// A VM without a known QEMU counts as dead if no process has used its socket for this long.
 pub(super) const IDLE_TIMEOUT: Duration = Duration::from_secs(300);
-/// Interval between checks for disconnected VMs.
-pub(super) const POLL_INTERVAL: Duration = Duration::from_secs(5);
-/// Delay before retrying a detach.
-const PAUSE: Duration = Duration::from_secs(2);
+/// Interval between checks for dead VMs.
+pub(super) const POLL_INTERVAL: Duration = Duration::from_secs(2);
 
-/// A special boot id: the volume must be detached and not served again.
-const ENDED: &str = "ended";
-
-/// The virtual machine that a volume is attached for.
+/// One run of a virtual machine.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub(crate) struct Guest {
-    /// The libvirt domain name.
-    pub domain: String,
+    pub owner: Owner,
     /// The host's boot id when the VM started.
-    pub boot: String,
+    pub host_boot: String,
+    /// The [`process::mark`] of its QEMU, once that has connected. Only libvirt's can be told.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub process: Option<String>,
 }
 
 impl Guest {
     /// A machine that starts now.
-    pub(super) fn now(domain: String) -> Self {
-        Self { domain, boot: this_boot() }
+    pub(super) fn now(owner: Owner) -> Self {
+        Self { owner, host_boot: this_boot(), process: None }
     }
 
-    /// Marks a volume that is no longer served but may still be attached at the MDS.
-    pub(super) fn ended() -> Self {
-        Self { domain: String::new(), boot: ENDED.to_owned() }
-    }
-
-    /// Whether the VM has ended, or the host has rebooted since it started.
+    /// Whether its QEMU has ended, or the host has rebooted since it started.
     pub(super) fn is_gone(&self) -> bool {
         let now = this_boot();
-        self.boot == ENDED || !now.is_empty() && !self.boot.is_empty() && self.boot != now
+        let has_rebooted = !now.is_empty() && !self.host_boot.is_empty() && self.host_boot != now;
+        has_rebooted || self.process.as_deref().is_some_and(|mark| !process::runs(mark))
+    }
+
+    /// Notes its QEMU, if that is among the socket's users.
+    pub(super) fn recognise(&mut self, users: &[String]) {
+        let is_its = |mark: &&String| {
+            let open = |pid| ProcessHandle::open(pid, |arguments| self.is_qemu(arguments));
+            process::pid_of(mark).and_then(open).is_some()
+        };
+        if let Some(mark) = users.iter().find(is_its) {
+            self.process = Some(mark.clone());
+        }
+    }
+
+    /// Searches all processes for its QEMU, which may not have connected yet.
+    pub(super) fn has_qemu(&self) -> bool {
+        ProcessHandle::search(|arguments| self.is_qemu(arguments)).is_some()
+    }
+
+    fn is_qemu(&self, arguments: &[&[u8]]) -> bool {
+        arguments.windows(2).any(|pair| *pair == [&b"-uuid"[..], self.owner.id.as_bytes()])
     }
 }
 
-/// Detaches a volume that is no longer served. Retries until the MDS confirms, or until another
-/// client has the volume.
-pub(super) async fn release(context: Arc<DaemonContext>, kept: SavedAttachment) {
-    let Ok(name) = VolumeRef::parse(&kept.spec.volume) else {
-        return context.store.forget(&kept).await;
-    };
-    while let Err(error) = released(&context, &name, kept.attach).await {
-        tracing::debug!(target: "controlpath", volume = %name, error, "failed to detach the volume; retrying");
-        tokio::time::sleep(PAUSE).await;
-    }
-    tracing::info!(target: "controlpath", volume = %name, "detached a volume that is no longer used here");
-    context.store.forget(&kept).await;
-}
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use ogee_common::owner::OwnerKind;
+    use std::io::Read;
+    use std::process::{Command, Stdio};
 
-async fn released(
-    context: &DaemonContext,
-    name: &VolumeRef,
-    known: AttachHistory,
-) -> Result<(), String> {
-    let AttachHistory { volume_id, epoch, .. } = known;
-    match look_up_known(&context.cluster, name, volume_id).await {
-        Ok(found)
-            if found.attached && epoch.0 != 0 && known.since(&found) == LaterWriter::Nobody => {}
-        Err(error) if error.kind() != ErrorKind::NotFound => {
-            return Err(error.chain());
-        }
-        _ => return Ok(()),
-    }
-    // Unclean, because IO in flight when the host died may still reach a chunkserver.
-    let request = mds::DetachVolumeRequest { volume: volume_id.0, epoch: epoch.0, unclean: true };
-    match context.cluster.mds().detach_volume(request).await {
-        Err(error) if !matches!(error.kind, MdsErrorKind::Fenced | MdsErrorKind::NotFound) => {
-            Err(error.to_string())
-        }
-        _ => Ok(()),
+    #[test]
+    fn a_domain_lives_exactly_as_long_as_its_qemu() {
+        let id = format!("uuid-{}", std::process::id());
+        let mut qemu = Command::new("sh");
+        qemu.args(["-c", "echo; read line", "qemu", "-uuid", &id]);
+        let mut qemu = qemu.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().unwrap();
+        qemu.stdout.take().unwrap().read_exact(&mut [0]).unwrap();
+        let mut guest = Guest::now(Owner { kind: OwnerKind::Vm, id, name: "vm".into() });
+        assert!(guest.has_qemu(), "before it has connected");
+        guest.recognise(&[std::process::id(), qemu.id()].map(|pid| process::mark(pid).unwrap()));
+        assert!(!guest.is_gone());
+        qemu.wait().unwrap();
+        assert!(guest.is_gone() && !guest.has_qemu());
     }
 }

@@ -1,39 +1,43 @@
-//! The daemon that serves volumes to virtual machines. One engine has two entry points:
+//! The daemon that serves volumes, over vhost-user and NBD. One engine has three entry points:
 //!
 //! ```text
-//!   serve.rs   any number of volumes, named on a control socket ─┐
-//!                                                                ├─► operations.rs ─► attachment.rs
-//!   single.rs  one volume, named on the command line ────────────┘                (one a volume)
+//!   serve.rs       any volumes, named on a control socket ─► operations.rs ─┐
+//!   single.rs      one volume over vhost-user ─────┬───────► dedicated.rs ──┴─► attachment.rs
+//!   nbd/serve.rs   exports that share their socket ┘                           (one a volume)
 //! ```
 //!
 //! | file | contents |
 //! | --- | --- |
-//! | `operations.rs`, `table.rs` | attach, detach and `/metrics`; attachments by socket |
-//! | `attachment.rs`, `running.rs` | life cycle of one volume; its server thread |
-//! | `nbd_export.rs` | a volume that is served over NBD instead, and who uses it |
-//! | `known.rs` | which guests may resume on a volume |
+//! | `operations.rs`, `table.rs` | attach and detach; attachments by socket |
+//! | `dedicated.rs` | volumes that are named on the command line |
+//! | `attachment.rs`, `tenure.rs` | life cycle of one volume; what it asks of the MDS |
+//! | `running.rs`, `nbd_export.rs` | its server |
+//! | `guests.rs`, `users.rs` | the VMs that it is for; the processes on its socket |
 //! | `state.rs` | saving state for the next daemon; the state file |
 //! | `control.rs`, `protocol.rs`, `spec.rs` | the control socket and its protocol |
-//! | `guests.rs` | detaching a volume when its VM stops |
+//! | `metrics.rs` | `/metrics` |
 //! | `take_over.rs` | upgrade without a reconnection |
 //!
 //! The MDS sees the process as one client. Invariants: a failure of one volume does not affect the
 //! others. Volumes are tracked by id, never by name.
 
-mod attachment;
+pub(crate) mod attachment;
 mod control;
+pub(crate) mod dedicated;
 mod guests;
-mod known;
+mod metrics;
 mod nbd_export;
-mod operations;
+pub(crate) mod operations;
 pub mod protocol;
-mod running;
+pub(crate) mod running;
 pub mod serve;
 pub mod single;
 pub mod spec;
 mod state;
 mod table;
 mod take_over;
+pub(crate) mod tenure;
+mod users;
 
 use crate::error::Result;
 use ogee_client::Cluster;

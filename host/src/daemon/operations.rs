@@ -1,43 +1,46 @@
 //! The daemon's operations: attach, detach, list, and starting or stopping all volumes.
 //!
 //! The control socket, `serve.rs` and `single.rs` call them. Invariants: an attach or detach is
-//! acknowledged only after the state file is saved, so it survives a kill; no lock is held across
-//! an await.
+//! acknowledged only after the state file is saved, so it survives a kill; requests for one socket
+//! take turns; a socket never gets another volume or tenure under a connected client.
 
 use super::attachment::{Attachment, AttachmentEnd, ResumeWhen, StartReason};
 use super::guests::{self, Guest};
-use super::known::AttachHistory;
 use super::protocol::{
-    Attach, ControlRefusal, Detach, DiskStats, Listed, Phase, Reply, Request, Which,
+    Attach, CheckRestore, ControlRefusal, Detach, DiskStats, Listed, Phase, Reply, Request, Which,
 };
-use super::running::SocketStats;
 use super::single::SingleVolumeState;
 use super::spec::{Protocol, Spec};
-use super::state::{PersistentTable, SavedAttachment};
+use super::state::{PersistentTable, SavedAttachment, SavedState};
 use super::table::AttachmentTable;
+use super::tenure::OpenRequest;
+use super::users::SocketUsers;
 use crate::error::{HostError, OnFile, Result};
-use crate::open::{look_up, look_up_known, open_same};
+use crate::open::{look_up_disk, resolve};
 use crate::served::{ServedRecord, VolumeVersion};
-use crate::volume_metrics::fill_by_volume;
-use ogee_client::{Cluster, OpenMode};
-use ogee_common::clock::{self, Instant};
-use ogee_common::id::VolumeId;
+use futures_util::future::join_all;
+use ogee_client::Cluster;
+use ogee_common::clock;
 use ogee_common::name::VolumeRef;
-use ogee_metrics::Page;
+use ogee_common::owner::DiskId;
 use ogee_os::error::ErrorKind;
 use ogee_proto::mds;
-use parking_lot::MutexGuard;
-use std::collections::{BTreeMap, HashMap};
+use ogee_vhost_blk::limits::VHOST_QUEUES_MAX;
+use parking_lot::{Mutex, MutexGuard};
+use std::collections::HashMap;
 use std::fmt;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use tokio::sync::{Semaphore, oneshot};
+use std::time::Duration;
+use tokio::sync::{OwnedMutexGuard, Semaphore, oneshot};
 
+/// How long a listing waits for the volumes' current names.
+const NAMES_TIMEOUT: Duration = Duration::from_secs(1);
 /// Concurrent attaches per `ogee host serve`, so that startup does not flood the MDS.
 const VHOST_ATTACHES_PARALLEL: usize = 16;
 
 /// How the daemon is told what to serve.
-pub(super) enum DaemonMode {
+pub(crate) enum DaemonMode {
     /// Through a control socket.
     Control {
         /// An absolute path, for the commands that error messages suggest.
@@ -50,11 +53,13 @@ pub(super) enum DaemonMode {
         records: Option<PathBuf>,
     },
     /// On the command line, with a single volume.
-    Single(Arc<SingleVolumeState>),
+    Single(SingleVolumeState),
+    /// On the command line, as the exports of one NBD server.
+    Exports,
 }
 
 /// State shared by all of the daemon's volumes.
-pub(super) struct DaemonContext {
+pub(crate) struct DaemonContext {
     pub(super) mode: DaemonMode,
     pub(super) cluster: Cluster,
     /// Limits concurrent attaches.
@@ -67,6 +72,7 @@ impl DaemonContext {
         match &self.mode {
             DaemonMode::Control { records, .. } => spec.served_record(records.as_deref()),
             DaemonMode::Single(_) => spec.served_record(None),
+            DaemonMode::Exports => None,
         }
     }
 
@@ -78,22 +84,40 @@ impl DaemonContext {
 /// Receives the result of the first attach attempt.
 pub(super) type FirstAttempt = oneshot::Receiver<Result<()>>;
 
-pub(super) struct Daemon {
-    context: Arc<DaemonContext>,
+pub(crate) struct Daemon {
+    pub(crate) context: Arc<DaemonContext>,
+    turns: Mutex<HashMap<PathBuf, Arc<tokio::sync::Mutex<()>>>>,
+}
+
+/// The right to change what one socket serves.
+type SocketTurn = OwnedMutexGuard<()>;
+
+fn conflict(text: String) -> ControlRefusal {
+    ControlRefusal::new(ErrorKind::Conflict, text)
 }
 
 impl Daemon {
     pub(super) fn new(mode: DaemonMode, cluster: Cluster, store: PersistentTable) -> Arc<Self> {
         let attaches = Semaphore::new(VHOST_ATTACHES_PARALLEL);
-        Arc::new(Self { context: Arc::new(DaemonContext { mode, cluster, attaches, store }) })
+        let context = Arc::new(DaemonContext { mode, cluster, attaches, store });
+        Arc::new(Self { context, turns: Mutex::default() })
     }
 
     pub(super) async fn answer(&self, request: Request) -> Reply {
         let done = match request {
             Request::Attach(attach) => self.attach(attach).await,
             Request::Detach(detach) => self.detach(detach).await,
-            Request::CheckRestore(spec) => self.check_restore(&spec).await,
-            Request::List => return Reply::List(self.list()),
+            Request::CheckRestore(check) => self.check_restore(check).await,
+            Request::Resolve(name) => {
+                return self
+                    .resolve(&name)
+                    .await
+                    .map_or_else(|e| Reply::Error(e.into()), Reply::Disk);
+            }
+            Request::List => {
+                self.learn_names().await;
+                return Reply::List(self.list());
+            }
             Request::Stats => return Reply::Stats(self.figures()),
         };
         done.map_or_else(Reply::Error, |()| Reply::Done)
@@ -101,15 +125,14 @@ impl Daemon {
 
     /// Starts attaching the state file's volumes. Call this before serving requests. A failed
     /// attach is retried until the volume is detached.
-    pub(super) fn resume(&self, volumes: Vec<SavedAttachment>) -> Vec<FirstAttempt> {
+    pub(super) fn resume(&self, state: SavedState) -> Vec<FirstAttempt> {
         let mut added = vec![];
-        let (gone, volumes): (Vec<_>, Vec<_>) =
-            volumes.into_iter().partition(|kept| kept.guest.as_ref().is_some_and(Guest::is_gone));
-        for kept in gone {
-            self.table().leave(kept.clone());
-            drop(tokio::spawn(guests::release(Arc::clone(&self.context), kept)));
-        }
-        for kept in volumes {
+        self.table().leftovers = state.leftovers;
+        for kept in state.volumes {
+            if !kept.guests.is_empty() && kept.guests.iter().all(Guest::is_gone) {
+                self.table().leftovers.extend(kept.leftover());
+                continue;
+            }
             match self.add(kept) {
                 Ok(attachment) => {
                     self.table().keep(&attachment, true);
@@ -125,247 +148,188 @@ impl Daemon {
         added.iter().map(|attachment| self.begin(attachment, StartReason::Kept)).collect()
     }
 
-    /// Detaches the volumes of VMs that disappeared without notice. Never returns.
+    /// Releases leftovers, and the volumes of VMs that disappeared without notice. Never returns.
     pub(super) async fn miss_guests(self: Arc<Self>) {
-        let mut idle: HashMap<PathBuf, Instant> = HashMap::new();
         loop {
+            if let Err(error) = self.release_leftovers(None).await {
+                tracing::debug!(target: "controlpath", error = error.chain(), "failed to detach a volume; retrying");
+            }
             tokio::time::sleep(guests::POLL_INTERVAL).await;
-            let mut all = self.attachments();
-            all.retain(|one| one.guest().is_some() && one.is_idle());
-            idle.retain(|socket, _| all.iter().any(|one| one.spec.socket == *socket));
-            for attachment in all {
-                let since = *idle.entry(attachment.spec.socket.clone()).or_insert_with(clock::now);
-                // Check again under the table lock: the VM may be restarting right now.
-                let is_gone = |one: &Attachment| {
-                    one.is_idle() && since.max(one.guest_since()).elapsed() >= guests::IDLE_TIMEOUT
-                };
-                if !self.let_go(&attachment, is_gone) {
-                    continue;
-                }
-                tracing::info!(target: "controlpath", volume = %attachment.name(), "its virtual machine is gone: detaching the volume");
-                if let Err(refusal) = self.end_one(&attachment).await {
+            for attachment in self.attachments() {
+                if let Err(refusal) = self.miss_guests_of(&attachment).await {
                     tracing::warn!(target: "controlpath", volume = %attachment.name(), error = refusal.message, "failed to detach the volume");
                 }
             }
         }
     }
 
-    /// Tries to reuse a socket's existing attachment for a starting VM. If the attachment is an
-    /// unsuitable leftover, detaches it and returns false.
-    async fn adopt(
-        &self,
-        attachment: &Arc<Attachment>,
-        spec: &Spec,
-        guest: &Guest,
-        volume_id: VolumeId,
-    ) -> Result<bool, ControlRefusal> {
-        let listed = attachment.listed();
-        let owner = attachment.guest();
-        let volume = &listed.volume;
-        let conflict = |text: String| ControlRefusal::new(ErrorKind::Conflict, text);
-        if let Some(Guest { domain, .. }) = owner.as_ref().filter(|o| o.domain != guest.domain) {
-            let text =
-                format!("{volume} is the disk of the virtual machine {domain}; stop that first");
-            return Err(conflict(text));
-        }
-        let is_it = attachment.known().volume_id == volume_id
-            && listed.protocol == spec.protocol
-            && matches!(listed.state, Phase::Serving | Phase::Refused);
-        // An incoming volume is not attached yet. It is requested a second time when its VM is
-        // prepared.
-        if is_it
-            && (attachment.spec.incoming || !spec.incoming)
-            && (owner.is_some() || !listed.connected)
-        {
-            {
-                let table = self.table();
-                if !table.is_kept(attachment) {
-                    let text = format!("{volume} is being attached or detached; try again");
-                    return Err(conflict(text));
-                }
-                attachment.is_for(Some(guest.clone()));
-            }
-            self.save().await?;
-            return Ok(true);
-        }
-        if !self.let_go(attachment, |one| !one.is_connected()) {
-            return Err(conflict(format!("a running virtual machine uses {volume}")));
-        }
-        self.end_one(attachment).await.map(|()| false)
-    }
-
-    /// Makes the attach of an NBD export safe to repeat. Returns true if `there` is what was asked
-    /// for. Detaches it if it is outdated, but never under a client: that would reconnect to the
-    /// next export with its old caches.
-    async fn reuse_export(
-        &self,
-        there: &Arc<Attachment>,
-        spec: &Spec,
-        guest: Option<Guest>,
-        found: &mds::Volume,
-        steal: bool,
-    ) -> Result<bool, ControlRefusal> {
-        there.clients.settle().await;
-        let name = spec.name()?;
-        let listed = there.listed();
-        let is_it = listed.volume_id == found.id && there.name().snapshot == name.snapshot;
-        if listed.protocol != Protocol::Nbd || !(is_it || there.spec.volume == name.to_string()) {
-            return Ok(false);
-        }
-        // NBD takes any number of clients, but two machines must not write one disk.
-        let owner = there.guest();
-        let is_taken = listed.connected || owner.is_some();
-        if is_taken && !spec.read_only && guest.is_some() && guest != owner {
-            let text = format!("another virtual machine or process uses {name}; stop that first");
-            return Err(ControlRefusal::new(ErrorKind::Conflict, text));
-        }
-        let is_current = match there.volume() {
-            _ if !is_it || listed.read_only != spec.read_only => false,
-            None => listed.state == Phase::Incoming && listed.connected && !steal,
-            // The name of a snapshot may have passed to a new one.
-            Some(volume) if spec.read_only => {
-                let id = VolumeId(found.id);
-                let now = open_same(&self.context.cluster, &name, OpenMode::ReadOnly, id).await?;
-                now.positions().first() == volume.positions().first()
-            }
-            Some(volume) => {
-                !volume.is_fenced()
-                    && !VolumeVersion::attached(&volume).is_outdated_by(VolumeVersion::found(found))
-            }
-        };
-        {
-            let table = self.table();
-            if !table.is_kept(there) || listed.state == Phase::Starting {
-                let text = format!("{name} is being attached or detached; try again");
-                return Err(ControlRefusal::new(ErrorKind::Unavailable, text));
-            }
-            if is_current {
-                there.is_for(guest.or(owner.filter(|_| listed.connected)));
-            }
-        }
-        if is_current {
-            return self.save().await.map(|()| true);
-        }
-        if !self.let_go(there, |one| !one.is_connected()) {
-            let text = format!(
-                "a process still uses an earlier export on {}; see: ogee host ls",
-                spec.socket.display()
-            );
-            return Err(ControlRefusal::new(ErrorKind::Conflict, text));
-        }
-        self.end_one(there).await.map(|()| false)
-    }
-
-    async fn attach(&self, Attach { spec, steal, guest }: Attach) -> Result<(), ControlRefusal> {
-        let name = spec.check()?;
-        let guest = guest.map(Guest::now);
-        // Check for conflicts by id. The volume may be attached here under an old name, and a
-        // second attach would take it from that guest.
-        let found = look_up(&self.context.cluster, &name).await?;
-        let known = AttachHistory::unattached(VolumeId(found.id));
-        let there = self.table().on_socket(&spec.socket);
-        let is_done = match (there, spec.protocol, &guest) {
-            (Some(there), Protocol::Nbd, _) => {
-                self.reuse_export(&there, &spec, guest.clone(), &found, steal).await?
-            }
-            (Some(there), _, Some(guest)) => {
-                self.adopt(&there, &spec, guest, known.volume_id).await?
-            }
-            _ => false,
-        };
-        if is_done {
+    async fn miss_guests_of(&self, attachment: &Arc<Attachment>) -> Result<(), ControlRefusal> {
+        let turn = self.turn(&attachment.spec.socket).await;
+        let guests = attachment.guests();
+        if guests.is_empty() || !self.table().is_kept(attachment) {
             return Ok(());
         }
-        self.learn_who_had_the_name(&name, known.volume_id).await;
-        if steal {
-            // Do not steal a volume if we cannot save the state, for example on a full disk.
-            self.save().await?;
+        let is_overdue = || attachment.last_needed.lock().elapsed() >= guests::IDLE_TIMEOUT;
+        if !attachment.is_idle() || (is_overdue() && guests.iter().any(Guest::has_qemu)) {
+            *attachment.last_needed.lock() = clock::now();
         }
-        let attachment =
-            self.add(SavedAttachment { spec, attach: known, guest, clients: vec![] })?;
-        self.start(&attachment, StartReason::Asked { steal }).await?;
-        self.table().keep(&attachment, true);
-        let Err(error) = self.save().await else { return Ok(()) };
-        // Undo the attach, because the next daemon would not know about it.
-        self.table().keep(&attachment, false);
-        attachment.end(ResumeWhen::Asked);
-        attachment.wait_ended().await;
-        self.table().remove(&attachment);
-        self.context.store.save_or_warn().await;
-        Err(error)
+        let is_abandoned = is_overdue();
+        self.dismiss(attachment, |guest| is_abandoned || guest.is_gone(), &turn).await
     }
 
-    /// Lets libvirt refuse a restore before QEMU starts. Later, we could only let the disk hang.
-    async fn check_restore(&self, spec: &Spec) -> Result<(), ControlRefusal> {
-        let name = spec.check()?;
-        let Some(record) = self.context.served_record(spec) else { return Ok(()) };
-        let now = VolumeVersion::found(&look_up(&self.context.cluster, &name).await?);
-        if record.read()?.is_some_and(|last| last.is_outdated_by(now))
-            || record.marker.try_exists().on_file("look for", &record.marker)?
-        {
-            let text = format!(
-                "{name} was rolled back, replaced or attached by another client since the machine \
-                 ran here, and the saved machine's caches would damage it"
-            );
-            return Err(ControlRefusal::new(ErrorKind::Conflict, text));
+    /// Removes the VMs that have stopped. The last one takes the attachment along, but waits for
+    /// other users of the socket.
+    async fn dismiss(
+        &self,
+        attachment: &Arc<Attachment>,
+        has_stopped: impl Fn(&Guest) -> bool,
+        turn: &SocketTurn,
+    ) -> Result<(), ControlRefusal> {
+        let (stopped, others): (Vec<_>, _) = attachment.guests().into_iter().partition(has_stopped);
+        if stopped.is_empty() {
+            return Ok(());
+        }
+        if !others.is_empty() {
+            attachment.guests.lock().retain(|guest| !stopped.contains(guest));
+            return self.save().await;
+        }
+        if attachment.spec.read_only || attachment.spec.protocol == Protocol::Nbd {
+            attachment.settle().await;
+            if attachment.is_connected() {
+                return Ok(());
+            }
+        }
+        tracing::info!(target: "controlpath", volume = %attachment.name(), "its virtual machine is gone: detaching the volume");
+        self.end_one(attachment, turn).await
+    }
+
+    /// Releases the leftovers of one disk, or all.
+    async fn release_leftovers(&self, of: Option<DiskId>) -> Result<()> {
+        let all = self.table().leftovers.clone();
+        for leftover in all.into_iter().filter(|it| of.is_none_or(|disk| it.disk == disk)) {
+            leftover.release(&self.context.cluster).await?;
+            self.table().leftovers.retain(|other| *other != leftover);
+            self.context.store.save_or_warn().await;
         }
         Ok(())
     }
 
-    /// Serves the volume of a daemon without a control socket.
-    pub(super) async fn start_only(
+    async fn turn(&self, socket: &Path) -> SocketTurn {
+        let turn = {
+            let mut turns = self.turns.lock();
+            turns.retain(|_, turn| Arc::strong_count(turn) > 1);
+            turns.entry(socket.to_owned()).or_default().clone()
+        };
+        turn.lock_owned().await
+    }
+
+    async fn attach(&self, mut request: Attach) -> Result<(), ControlRefusal> {
+        let name = request.spec.check()?;
+        if request.spec.read_only && request.owner.is_some() {
+            // The next VM that shares the socket may have more CPUs.
+            request.spec.queues = VHOST_QUEUES_MAX;
+        }
+        let turn = self.turn(&request.spec.socket).await;
+        let found = look_up_disk(&self.context.cluster, request.spec.disk, &name).await?;
+        let there = self.table().on_socket(&request.spec.socket);
+        if let Some(there) = there {
+            there.settle().await;
+            if serves_already(&there, &request, &found)? {
+                if let Some(owner) = request.owner.filter(|_| there.spec.read_only) {
+                    there.guests.lock().retain(|guest| !guest.owner.is(&owner));
+                    there.guests.lock().push(Guest::now(owner));
+                }
+                *there.last_needed.lock() = clock::now();
+                return self.save().await;
+            }
+            if there.spec.disk == request.spec.disk {
+                // An operator may have attached it by hand, to give these options.
+                let spec = &mut request.spec;
+                spec.serial = spec.serial.take().or_else(|| there.spec.serial.clone());
+                spec.socket_mode = spec.socket_mode.or(there.spec.socket_mode);
+                spec.socket_group = spec.socket_group.or(there.spec.socket_group);
+            }
+            self.end_one(&there, &turn).await?;
+        }
+        let Attach { spec, steal, owner, boot } = request;
+        // After a power cut, the VM's own old attach would hold it up for the takeover time.
+        self.release_leftovers(Some(spec.disk)).await?;
+        let guests = owner.iter().cloned().map(Guest::now).collect();
+        let attachment = self.add(SavedAttachment { guests, ..SavedAttachment::new(spec) })?;
+        let attached = async {
+            self.start(&attachment, StartReason::Asked(OpenRequest { steal, owner, boot })).await?;
+            self.table().keep(&attachment, true);
+            self.save().await
+        };
+        let Err(error) = attached.await else { return Ok(()) };
+        self.table().keep(&attachment, false);
+        self.remove(&attachment).await;
+        Err(error)
+    }
+
+    /// Lets libvirt refuse a restore before QEMU starts. Later, we could only let the disk hang.
+    async fn check_restore(&self, check: CheckRestore) -> Result<(), ControlRefusal> {
+        let CheckRestore { spec, boot } = check;
+        let name = spec.check()?;
+        let Some(record) = self.context.served_record(&spec) else { return Ok(()) };
+        let found = look_up_disk(&self.context.cluster, spec.disk, &name).await?;
+        let has_changed = match boot {
+            // A boot epoch that a recovery has lost is higher than every attach epoch.
+            Some(boot) => boot.0 != found.boot_epoch || boot.0 > found.attach_epoch,
+            None => {
+                record.read()?.is_some_and(|last| last.is_outdated_by(VolumeVersion::found(&found)))
+                    || record.marker.try_exists().on_file("look for", &record.marker)?
+            }
+        };
+        if has_changed {
+            return Err(conflict(format!(
+                "{} was rolled back, replaced or attached by another client since the machine was \
+                 saved, and the saved machine's caches would damage it",
+                found.path
+            )));
+        }
+        Ok(())
+    }
+
+    /// Starts an added attachment and waits for its first attempt.
+    pub(super) async fn start(
         &self,
         attachment: &Arc<Attachment>,
         begin: StartReason,
     ) -> Result<()> {
-        self.table().add(attachment)?;
-        self.table().keep(attachment, true);
-        self.start(attachment, begin).await
+        self.begin(attachment, begin).await.unwrap_or(Err(HostError::ShuttingDown))
     }
 
-    /// Starts an added attachment and waits for its first attempt. Removes it on failure.
-    async fn start(&self, attachment: &Arc<Attachment>, begin: StartReason) -> Result<()> {
-        let ending = |_| Err(HostError::ShuttingDown);
-        let started = self.begin(attachment, begin).await.unwrap_or_else(ending);
-        if started.is_err() {
-            // Let the task release whatever it opened first.
-            attachment.wait_ended().await;
-            self.table().remove(attachment);
-        }
-        started
-    }
-
-    /// Refreshes the names of attachments still listed as `name`, which now belongs to `has_it`.
-    async fn learn_who_had_the_name(&self, name: &VolumeRef, has_it: VolumeId) {
-        for attachment in self.attachments() {
-            let before = attachment.known();
-            if before.volume_id == has_it || attachment.name().path != name.path {
-                continue;
+    /// Follows renames, as far as the MDS answers in time.
+    async fn learn_names(&self) {
+        let learn = async {
+            for some in self.attachments().chunks(VHOST_ATTACHES_PARALLEL) {
+                join_all(some.iter().map(|attachment| attachment.find(&self.context))).await;
             }
-            if let Ok(found) = look_up_known(&self.context.cluster, name, before.volume_id).await {
-                attachment.is_called(&found.path);
-            }
-        }
+        };
+        let _ = tokio::time::timeout(NAMES_TIMEOUT, learn).await;
     }
 
-    /// Resolves a volume name to its id. Returns `None` for a socket or an unknown name.
-    async fn number(&self, which: &Which) -> Result<Option<VolumeId>, ControlRefusal> {
-        let Which::Volume(text) = which else { return Ok(None) };
-        let Ok(name) = VolumeRef::parse(text) else { return Ok(None) };
-        match look_up(&self.context.cluster, &name).await {
-            Ok(found) => Ok(Some(VolumeId(found.id))),
+    async fn resolve(&self, name: &str) -> Result<DiskId> {
+        let wrong = |e| ControlRefusal::new(ErrorKind::Usage, format!("volume {name:?}: {e}"));
+        resolve(&self.context.cluster, &VolumeRef::parse(name).map_err(wrong)?).await
+    }
+
+    /// The disk that a name means. Returns `None` for a socket or an unknown name.
+    async fn disk_of(&self, which: &Which) -> Result<Option<DiskId>> {
+        let Which::Volume(name) = which else { return Ok(None) };
+        match self.resolve(name).await {
             Err(e) if e.kind() == ErrorKind::Unavailable => {
-                Err(HostError::NameUnresolved { why: Box::new(e) }.into())
+                Err(HostError::NameUnresolved { why: Box::new(e) })
             }
-            Err(_) => Ok(None),
+            resolved => Ok(resolved.ok()),
         }
     }
 
     /// Adds a volume to the table without starting its task.
-    fn add(&self, mut kept: SavedAttachment) -> Result<Arc<Attachment>, ControlRefusal> {
-        let name = kept.spec.check()?;
-        kept.spec.volume = name.to_string();
-        let attachment = Arc::new(Attachment::new(kept, name));
+    fn add(&self, kept: SavedAttachment) -> Result<Arc<Attachment>, ControlRefusal> {
+        let users = Arc::new(SocketUsers::new(&kept.users, None));
+        let attachment = Arc::new(Attachment::new(kept, users)?);
         self.table().add(&attachment)?;
         Ok(attachment)
     }
@@ -378,69 +342,53 @@ impl Daemon {
         outcome
     }
 
-    async fn detach(&self, Detach { of, force, guest }: Detach) -> Result<(), ControlRefusal> {
-        if let (Some(guest), Which::Socket(socket)) = (&guest, &of) {
-            let is_its = |one: &Arc<Attachment>| one.guest().is_some_and(|o| o.domain == *guest);
-            let there = self.table().on_socket(socket).filter(is_its);
-            if let Some(there) = &there {
-                there.clients.settle().await;
-            }
-            // The stopped VM's vhost-user connection may not be closed yet. But other VMs may read
-            // the same NBD socket.
-            let is_free =
-                |one: &Attachment| one.spec.protocol != Protocol::Nbd || !one.is_connected();
-            return match there.filter(|there| self.let_go(there, is_free)) {
-                Some(there) => self.end_one(&there).await,
-                None => Ok(()),
-            };
-        }
-        let number = self.number(&of).await?;
-        let found = self.table().find(&of, number)?;
-        found.clients.settle().await;
-        let attachment = {
-            let mut table = self.table();
-            let attachment = table.find(&of, number)?;
-            if attachment.is_connected() && !force {
-                let text = "a virtual machine is connected; stop it or unplug its disk first (with --force it loses the disk while running)";
-                return Err(ControlRefusal::new(ErrorKind::Conflict, text));
-            }
-            table.keep(&attachment, false);
-            attachment
+    async fn detach(&self, Detach { of, force, owner }: Detach) -> Result<(), ControlRefusal> {
+        let disk = self.disk_of(&of).await?;
+        let socket = match &of {
+            Which::Socket(socket) => socket.clone(),
+            Which::Volume(_) => self.table().find(&of, disk)?.spec.socket.clone(),
         };
-        self.end_one(&attachment).await
+        let turn = self.turn(&socket).await;
+        let found = self.table().find(&of, disk);
+        if let Some(id) = owner {
+            let Ok(attachment) = found else { return Ok(()) };
+            return self.dismiss(&attachment, |guest| guest.owner.id == id, &turn).await;
+        }
+        let attachment = found?;
+        if !force {
+            attachment.settle().await;
+            if attachment.is_connected() {
+                let text = "a virtual machine is connected; stop it or unplug its disk first (with --force it loses the disk while running)";
+                return Err(conflict(text.to_owned()));
+            }
+        }
+        self.end_one(&attachment, &turn).await
     }
 
-    /// Marks the attachment as no longer kept if `may` holds under the table lock. Returns false if
-    /// it does not hold, or if another task is already ending the attachment.
-    fn let_go(&self, attachment: &Arc<Attachment>, may: impl FnOnce(&Attachment) -> bool) -> bool {
-        let mut table = self.table();
-        let goes = table.is_kept(attachment) && may(attachment);
-        if goes {
-            table.keep(attachment, false);
+    /// Ends a kept attachment. If the MDS is unreachable, the detach is retried later, by the next
+    /// daemon if necessary.
+    async fn end_one(
+        &self,
+        attachment: &Arc<Attachment>,
+        _: &SocketTurn,
+    ) -> Result<(), ControlRefusal> {
+        self.table().keep(attachment, false);
+        self.save().await.inspect_err(|_| self.table().keep(attachment, true))?;
+        match self.remove(attachment).await {
+            AttachmentEnd::Failed(refusal) => Err(refusal),
+            _ => Ok(()),
         }
-        goes
     }
 
-    /// Ends an attachment that is no longer kept. If the MDS is unreachable, the detach is retried
-    /// later, by the next daemon if necessary.
-    async fn end_one(&self, attachment: &Arc<Attachment>) -> Result<(), ControlRefusal> {
-        let left = SavedAttachment { guest: Some(Guest::ended()), ..attachment.kept() };
-        self.table().leave(left.clone());
-        if let Err(error) = self.save().await {
-            let mut table = self.table();
-            table.forget(&left);
-            table.keep(attachment, true);
-            return Err(error);
-        }
+    /// Ends an attachment that is not kept.
+    async fn remove(&self, attachment: &Arc<Attachment>) -> AttachmentEnd {
         attachment.end(ResumeWhen::Asked);
         let ended = attachment.wait_ended().await;
-        self.table().remove(attachment);
-        if ended == AttachmentEnd::Released || left.attach.epoch.0 == 0 {
-            self.context.store.forget(&left).await;
-        } else {
-            drop(tokio::spawn(guests::release(Arc::clone(&self.context), left)));
+        if ended == AttachmentEnd::Released {
+            attachment.forget_tenure(&self.context).await;
         }
-        if let AttachmentEnd::Failed(refusal) = ended { Err(refusal) } else { Ok(()) }
+        self.table().remove(attachment);
+        ended
     }
 
     /// Returns the status of every volume, sorted by socket.
@@ -449,7 +397,7 @@ impl Daemon {
     }
 
     /// Returns all attachments, sorted by socket.
-    fn attachments(&self) -> Vec<Arc<Attachment>> {
+    pub(super) fn attachments(&self) -> Vec<Arc<Attachment>> {
         self.table().all()
     }
 
@@ -457,12 +405,13 @@ impl Daemon {
         self.attachments().iter().filter_map(|attachment| attachment.figures()).collect()
     }
 
-    /// Detaches all volumes concurrently but keeps them in the state file. Returns true if the MDS
-    /// confirmed every detach. Logs each failure and returns the first.
+    /// Stops serving, and detaches the volumes that nobody needs. All stay in the state file.
+    /// Returns true if nothing is attached any more.
+    /// Logs each failure and returns the first.
     pub(super) async fn end(&self) -> Result<bool> {
         let all = self.table().close();
         all.iter().for_each(|attachment| attachment.end(ResumeWhen::NextDaemon));
-        let mut is_released = !self.table().has_left();
+        let mut is_released = self.table().leftovers.is_empty();
         let mut result = Ok(());
         for attachment in all {
             let ended = attachment.wait_ended().await;
@@ -474,7 +423,13 @@ impl Daemon {
                     result.and(Err(HostError::End { name: volume, why: Box::new(refusal.into()) }));
             }
         }
+        self.context.store.save_or_warn().await;
         result.map(|()| is_released)
+    }
+
+    /// Leaves the state file alone from now on.
+    pub(crate) fn stop_saving(&self) {
+        self.context.store.stop_saving();
     }
 
     /// Writes the table to the state file, if there is one.
@@ -487,40 +442,59 @@ impl Daemon {
     }
 }
 
-/// The daemon's `/metrics`, labeled by `volume`.
-///
-/// Invariant: this only reads counters and does not affect the IO path. Attachments with the same
-/// name are summed. A reattached volume restarts at 0, which Prometheus treats as a counter reset.
-impl ogee_metrics::MetricSource for Daemon {
-    fn fill(&self, page: &mut Page<'_>) -> fmt::Result {
-        use Phase::{Fenced, Incoming, Leaving, Refused, Serving, Starting, Waiting};
-        let mut phases = vec![];
-        let mut volumes = vec![];
-        let mut front_ends: BTreeMap<String, Vec<SocketStats>> = BTreeMap::new();
-        for attachment in self.attachments() {
-            let listed = attachment.listed();
-            phases.push(listed.state);
-            if let Some((io, stats)) = attachment.volume_stats() {
-                front_ends.entry(listed.volume.clone()).or_default().push(stats);
-                volumes.push((listed.volume, io));
-            }
-        }
-        let count = |phase: Phase| phases.iter().filter(|of| **of == phase).count() as u64;
-        let by_phase = [Starting, Serving, Incoming, Refused, Fenced, Waiting, Leaving]
-            .map(|p| (p.word(), count(p)));
-        page.gauges("vhost_volumes", "Volumes of this daemon", "state", by_phase)?;
-        let each = |value: fn(&SocketStats) -> u64| {
-            let sum = move |all: &[SocketStats]| all.iter().map(value).sum::<u64>();
-            front_ends.iter().map(move |(volume, all)| (volume.as_str(), sum(all)))
-        };
-        let meaning = "Front ends that are connected";
-        page.gauges("vhost_front_ends", meaning, "volume", each(SocketStats::connections_open))?;
-        let meaning = "Front ends that connected";
-        page.counters("vhost_connections", meaning, "volume", each(SocketStats::connections))?;
-        let meaning = "Requests that a dead daemon left in flight and that were run again";
-        page.counters("vhost_resubmitted_requests", meaning, "volume", each(|s| s.resubmitted()))?;
-        fill_by_volume(&volumes, page)
+/// Decides about the attachment that a request finds on its socket. Returns true if that is what
+/// was asked for, and false if it must be replaced. Fails if it is neither.
+fn serves_already(
+    there: &Attachment,
+    Attach { spec, steal, owner, boot }: &Attach,
+    found: &mds::Volume,
+) -> Result<bool, ControlRefusal> {
+    let Listed { volume, state, connected, .. } = there.listed();
+    let socket = spec.socket.display();
+    let is_nbd = spec.protocol == Protocol::Nbd;
+    if state == Phase::Starting {
+        let text = format!("{volume} is being attached; try again");
+        return Err(ControlRefusal::new(ErrorKind::Unavailable, text));
     }
+    let is_meant = there.spec.disk == spec.disk || (is_nbd && there.spec.volume == spec.volume);
+    if !is_meant || (owner.is_none() && !is_nbd) {
+        return Err(conflict(format!("attached already: {volume} on {socket}")));
+    }
+    let kind = |it: &Spec| (it.disk, it.protocol, it.read_only);
+    let is_current = kind(&there.spec) == kind(spec)
+        && match there.volume() {
+            None => state == Phase::Incoming && connected && !steal,
+            Some(_) if spec.disk.snapshot.is_some() => true,
+            Some(volume) if spec.read_only => volume.attach_info().layer.0 == found.layer,
+            Some(volume) => {
+                let attached = VolumeVersion::attached(volume.attach_info());
+                !volume.is_fenced() && !attached.is_outdated_by(VolumeVersion::found(found))
+            }
+        };
+    let guests = there.guests();
+    let is_asker = |guest: &Guest| owner.as_ref().is_some_and(|owner| guest.owner.is(owner));
+    let is_enough = match owner {
+        _ if spec.read_only => is_nbd || connected || there.spec.queues >= spec.queues,
+        None => connected || guests.is_empty(),
+        // Only a VM that runs repeats its request. One that starts gets a new tenure.
+        Some(_) => {
+            let runs = connected && guests.iter().any(|it| is_asker(it) && !it.is_gone());
+            runs && is_nbd && boot.is_none()
+        }
+    };
+    if is_current && is_enough {
+        return Ok(true);
+    }
+    if let Some(other) = guests.iter().find(|it| owner.is_some() && !is_asker(it) && !it.is_gone())
+    {
+        let other = &other.owner;
+        return Err(conflict(format!("{volume} is the disk of {other}; use a clone of it")));
+    }
+    if connected {
+        let text = format!("a process still uses {volume} on {socket}; see: ogee host ls");
+        return Err(conflict(text));
+    }
+    Ok(false)
 }
 
 impl fmt::Debug for Daemon {

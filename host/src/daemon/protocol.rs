@@ -1,7 +1,9 @@
 //! The control protocol. Each request and each reply is one line of JSON. This module does no IO.
 //!
 //! ```text
-//! > {"version":1,"request":{"attach":{"spec":{"volume":"vm1","socket":"/run/ogee/vm1.sock"}}}}
+//! > {"version":1,"request":{"resolve":"vm1"}}
+//! < {"version":1,"reply":{"disk":"3f9a1c2e77b04d15-12"}}
+//! > {"version":1,"request":{"attach":{"spec":{"disk":"3f9a1c2e77b04d15-12", ...}}}}
 //! < {"version":1,"reply":"done"}
 //! > {"version":1,"request":"list"}
 //! < {"version":1,"reply":{"list":[{"volume":"vm1", ...}]}}
@@ -16,6 +18,8 @@
 use super::spec::{Protocol, Spec};
 use crate::error::{HostError, OrFailure, Result};
 use crate::limits::VHOST_CONTROL_LINE_BYTES_MAX;
+use ogee_common::id::AttachEpoch;
+use ogee_common::owner::{DiskId, Owner};
 use ogee_os::error::ErrorKind;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use std::path::PathBuf;
@@ -27,13 +31,15 @@ pub const VERSION: u32 = 1;
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum Request {
+    /// Ask which disk has this name now.
+    Resolve(String),
     /// Attach and serve a volume. The daemon replies once the socket accepts connections.
     Attach(Attach),
     /// Stop serving a volume and detach it. The daemon replies when it is done.
     Detach(Detach),
     /// Ask whether a saved VM may be restored on this disk. The reply is a conflict if the volume
-    /// is known to have changed since the socket's last guest. Attaches nothing.
-    CheckRestore(Spec),
+    /// is known to have changed since. Attaches nothing.
+    CheckRestore(CheckRestore),
     /// List the attached volumes.
     List,
     /// Get IO statistics for each volume.
@@ -49,10 +55,24 @@ pub struct Attach {
     /// Take the volume from the client that has it attached.
     #[serde(default)]
     pub steal: bool,
-    /// The VM that owns the attachment until it stops. It adopts an unowned attachment of the same
-    /// volume on the socket.
+    /// The VM that starts. A writable volume is opened anew for it, and a read-only one is shared.
+    /// The attachment lasts until its last VM has stopped.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub guest: Option<String>,
+    pub owner: Option<Owner>,
+    /// For a guest that migrates or is restored: the [`Listed::boot`] that it had.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub boot: Option<AttachEpoch>,
+}
+
+/// See [`Request::CheckRestore`].
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct CheckRestore {
+    /// The volume and its socket.
+    pub spec: Spec,
+    /// As [`Attach::boot`]. Without it, the guest is taken for the socket's last one.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub boot: Option<AttachEpoch>,
 }
 
 /// See [`Request::Detach`].
@@ -64,9 +84,10 @@ pub struct Detach {
     /// Detach even if a front end is connected. Its guest loses the disk.
     #[serde(default)]
     pub force: bool,
-    /// The VM that stopped. Only its own attachment is detached, and finding none is not an error.
+    /// The [`Owner::id`] of the VM that stopped. Only its own attachment is detached, and finding
+    /// none is not an error.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub guest: Option<String>,
+    pub owner: Option<String>,
 }
 
 /// Selects an attachment.
@@ -85,6 +106,8 @@ pub enum Which {
 pub enum Reply {
     /// An attach or detach is done.
     Done,
+    /// The disk that has the name.
+    Disk(DiskId),
     /// The attached volumes, sorted by socket.
     List(Vec<Listed>),
     /// Statistics for each volume, sorted by socket.
@@ -102,7 +125,7 @@ pub enum Phase {
     Starting,
     /// The daemon is serving the socket.
     Serving,
-    /// An NBD socket is served, but the source of the live migration still has the volume.
+    /// The socket is served, but the source of the live migration still has the volume.
     Incoming,
     /// The socket is served, but its last front end was refused, or a part of its IO.
     Refused,
@@ -130,8 +153,10 @@ impl Phase {
 }
 
 /// The status of one attachment.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Listed {
+    /// The volume or snapshot.
+    pub disk: DiskId,
     /// The volume's name.
     pub volume: String,
     /// Its permanent id.
@@ -146,9 +171,10 @@ pub struct Listed {
     pub state: Phase,
     /// Whether a front end is connected, or an NBD client will reconnect.
     pub connected: bool,
-    /// The VM that owns the attachment.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub guest: Option<String>,
+    /// The VMs that it is attached for. Only a read-only disk has several.
+    pub owners: Vec<Owner>,
+    /// The boot epoch of a writable volume.
+    pub boot: Option<AttachEpoch>,
     /// Queues offered.
     pub queues: u16,
     /// The volume's size, or 0 while it is not served.

@@ -8,10 +8,10 @@
 use super::nbd_export::NbdExport;
 use super::operations::{DaemonContext, DaemonMode};
 use super::spec::Spec;
+use super::tenure::Tenure;
 use crate::error::{HostError, OrFailure, Result};
-use crate::open::{close_incoming, close_volume};
-use ogee_client::{BlockDevice, DeferredVolume, IncomingEnd, IncomingVolume, Volume};
-use ogee_common::id::VolumeId;
+use crate::served::VolumeVersion;
+use ogee_client::GuestDisk;
 use ogee_common::name::VolumeRef;
 use ogee_nbd::NbdStats;
 use ogee_os::logging;
@@ -19,7 +19,6 @@ use ogee_vhost_blk::{
     DISK_THREAD_NAME, Identity, ServeEnd, ServeError, StopHandle, VhostBlkConfig, VhostBlkServer,
     VhostBlkSocket, VhostBlkStats,
 };
-use std::path::Path;
 use std::sync::Arc;
 use std::thread::JoinHandle;
 use tokio::sync::watch;
@@ -43,113 +42,22 @@ pub(super) async fn with_socket<T: Send + 'static>(
     create: impl FnOnce(Spec) -> Result<T> + Send + 'static,
 ) -> Result<T> {
     let mut spec = spec.clone();
-    let mut folder = None;
-    if let DaemonMode::Control { path, socket_mode, socket_group, .. } = &context.mode {
+    if let DaemonMode::Control { socket_mode, socket_group, .. } = &context.mode {
         spec.socket_mode = spec.socket_mode.or(*socket_mode);
         spec.socket_group = spec.socket_group.or(*socket_group);
-        // The default socket path mirrors the volume's folder, so create that directory.
-        let default = path.with_file_name(format!("{}.{}", spec.volume, spec.protocol.extension()));
-        folder = spec.socket.parent().filter(|_| spec.socket == default).map(Path::to_owned);
     }
     // Probing another process's socket at this path may block.
-    let created = tokio::task::spawn_blocking(move || {
-        if let Some(folder) = folder {
-            // If this fails, creating the socket reports the error.
-            let _ = std::fs::create_dir_all(folder);
-        }
-        create(spec)
-    });
-    created.await.or_failure("create the socket")?
+    tokio::task::spawn_blocking(move || create(spec)).await.or_failure("create the socket")?
 }
 
-/// The device behind a socket.
-#[derive(Clone)]
-pub(super) enum Disk {
-    /// An attached volume.
-    Attached(Volume),
-    /// The volume of a guest that will migrate here, or already has.
-    Incoming(IncomingVolume),
-    /// A volume that is served over NBD.
-    Nbd(DeferredVolume),
-}
-
-impl Disk {
-    pub(super) fn id(&self) -> VolumeId {
-        match self {
-            Self::Attached(volume) => volume.attach_info().volume,
-            Self::Incoming(incoming) => incoming.id(),
-            Self::Nbd(volume) => volume.current().attach_info().volume,
-        }
-    }
-
-    /// The volume, if it is attached.
-    pub(super) fn volume(&self) -> Option<Volume> {
-        match self {
-            Self::Attached(volume) => Some(volume.clone()),
-            Self::Incoming(incoming) => incoming.attached(),
-            Self::Nbd(volume) => volume.attached(),
-        }
-    }
-
-    /// Waits until a migrated guest attaches the volume. Never returns for `Attached`.
-    pub(super) async fn arrived(&self) -> Volume {
-        match self {
-            Self::Attached(_) => std::future::pending().await,
-            Self::Incoming(incoming) => incoming.arrived().await,
-            Self::Nbd(volume) => match volume.decided().await {
-                Some(volume) => volume,
-                None => std::future::pending().await,
-            },
-        }
-    }
-
-    /// Why an incoming volume is not attached for the guest that has started.
-    pub(super) fn refusal(&self) -> Option<String> {
-        match self {
-            Self::Attached(_) | Self::Nbd(_) => None,
-            Self::Incoming(incoming) => incoming.refusal(),
-        }
-    }
-
-    pub(super) fn is_fenced(&self) -> bool {
-        match self {
-            Self::Nbd(volume) => volume.is_fenced(),
-            _ => self.volume().is_some_and(|volume| volume.is_fenced()),
-        }
-    }
-
-    pub(super) fn size_bytes(&self) -> u64 {
-        match self {
-            Self::Attached(volume) => volume.info().size_bytes,
-            Self::Incoming(incoming) => incoming.info().size_bytes,
-            Self::Nbd(volume) => volume.info().size_bytes,
-        }
-    }
-
-    /// Detaches the volume. With `stays`, a volume that a migrated guest still uses remains
-    /// attached for the next daemon. So does one over NBD, or a destination would take it.
-    pub(super) async fn close(&self, name: &VolumeRef, stays: bool) -> Result<IncomingEnd> {
-        match self {
-            Self::Attached(volume) => close_volume(volume).await.map(|()| IncomingEnd::GivenBack),
-            Self::Nbd(volume) => match volume.stop_waiting().await {
-                None => Ok(IncomingEnd::Unknown),
-                Some(_) if stays => Ok(IncomingEnd::Kept),
-                Some(volume) => close_volume(&volume).await.map(|()| IncomingEnd::GivenBack),
-            },
-            Self::Incoming(incoming) => {
-                match (close_incoming(incoming, name).await?, incoming.attached()) {
-                    (IncomingEnd::Kept, Some(volume)) if !stays => {
-                        close_volume(&volume).await.map(|()| IncomingEnd::GivenBack)
-                    }
-                    (end, _) => Ok(end),
-                }
-            }
-        }
-    }
+/// What a hypervisor that reconnects must have been served.
+pub(super) fn identity(disk: &GuestDisk, tenure: Option<&Tenure>) -> Identity {
+    let layer = VolumeVersion::attached(disk.first_attach().attach_info()).layer;
+    Identity { layer, tenure: tenure.map_or(0, |tenure| tenure.stamp) }
 }
 
 pub(super) struct ServedVolume {
-    pub(super) disk: Disk,
+    pub(super) disk: GuestDisk,
     pub(super) server: DiskServer,
 }
 
@@ -188,7 +96,7 @@ impl DiskServer {
 
 /// What the server of a socket has counted.
 #[derive(Clone)]
-pub(super) enum SocketStats {
+pub(crate) enum SocketStats {
     VhostUser(Arc<VhostBlkStats>),
     Nbd(NbdStats),
 }
@@ -235,7 +143,7 @@ impl ServerThread {
     pub(super) fn listen(
         context: &DaemonContext,
         socket: VhostBlkSocket,
-        device: impl BlockDevice,
+        device: GuestDisk,
         identity: Identity,
         name: &VolumeRef,
     ) -> Result<DiskServer> {

@@ -2,15 +2,14 @@
 //!
 //! The daemon locks and binds the control socket, starts attaching the state file's volumes, and
 //! serves requests. It reports `ready` after one attempt per volume. On SIGINT or SIGTERM it closes
-//! the control socket, drains and detaches all volumes concurrently, and exits with 0. A second
-//! signal exits immediately, which loses no acknowledged write. The lock file (`socket_lock.rs`)
-//! holds the daemon's client id. A killed daemon's successor reuses it, so the MDS grants each
-//! attach immediately. Some volumes stay attached for the next daemon: see `Disk::close`.
+//! the control socket, drains all volumes concurrently, and exits with 0. A volume that a guest
+//! needs stays attached for the next daemon. A second signal exits immediately, which loses no
+//! acknowledged write.
 
 use super::Launcher;
 use super::control::ControlSocket;
 use super::operations::{Daemon, DaemonMode};
-use super::state::{PersistentTable, SavedAttachment, StateFile, TableStore};
+use super::state::{PersistentTable, SavedState, StateFile};
 use crate::error::{HostError, Result};
 use crate::socket_lock::SocketLock;
 use crate::volume_metrics::serve_metrics;
@@ -25,9 +24,6 @@ use std::net::SocketAddr;
 use std::num::NonZeroU64;
 use std::path::PathBuf;
 use std::sync::Arc;
-
-/// Stands in for the volume name in the lock file. Real names have no spaces.
-const MANY_VOLUMES: &str = "many volumes";
 
 /// Options of `ogee host serve`.
 #[derive(Debug, Clone)]
@@ -57,7 +53,7 @@ pub fn run<'a>(
 
 async fn serve(launcher: &dyn Launcher, config: &ServeConfig) -> Result<()> {
     let mut signals = StopSignals::listen()?;
-    let socket_lock = SocketLock::take(&config.control, MANY_VOLUMES)?;
+    let socket_lock = SocketLock::take(&config.control)?;
     let PreparedDaemon { daemon, control, metrics, volumes } =
         prepare(launcher, config, socket_lock.client())
             .inspect_err(|_| socket_lock.not_attached())?;
@@ -101,7 +97,7 @@ struct PreparedDaemon {
     daemon: Arc<Daemon>,
     control: ControlSocket,
     metrics: Option<MetricsServer>,
-    volumes: Vec<SavedAttachment>,
+    volumes: SavedState,
 }
 
 fn prepare(launcher: &dyn Launcher, config: &ServeConfig, client: u64) -> Result<PreparedDaemon> {
@@ -112,7 +108,7 @@ fn prepare(launcher: &dyn Launcher, config: &ServeConfig, client: u64) -> Result
     let control = control?;
     let (state, volumes) = match &config.state {
         Some(path) => StateFile::open(path).map(|(file, volumes)| (Some(file), volumes))?,
-        None => (None, vec![]),
+        None => (None, SavedState::default()),
     };
     let cluster = launcher.connect(NonZeroU64::new(client))?;
     let mode = DaemonMode::Control {
@@ -121,7 +117,7 @@ fn prepare(launcher: &dyn Launcher, config: &ServeConfig, client: u64) -> Result
         socket_group: config.socket_group,
         records: config.state.as_ref().map(|state| beside(state, ".sockets")),
     };
-    let daemon = Daemon::new(mode, cluster, PersistentTable::new(state.map(TableStore::State)));
+    let daemon = Daemon::new(mode, cluster, PersistentTable::new(state));
     let metrics = config.metrics.map(|addr| serve_metrics(addr, daemon.clone())).transpose()?;
     Ok(PreparedDaemon { daemon, control, metrics, volumes })
 }

@@ -2,14 +2,16 @@
 //! them. This module does no IO.
 //!
 //! Invariant: a [`Spec`] that passed [`Spec::check`] has a valid name, an absolute socket path that
-//! fits a socket address, and numbers that the server accepts. The check does not resolve the name
+//! fits a socket address, and numbers that the server accepts. The check does not look for the disk
 //! or detect conflicts. `steal` is deliberately not stored: a restarted daemon must not take a
 //! volume back from a client that has attached it since.
 
-use super::protocol::{ControlRefusal, Listed};
+use super::protocol::{ControlRefusal, Listed, Phase};
 use crate::served::ServedRecord;
 use ogee_client::Volume;
+use ogee_common::id::VolumeId;
 use ogee_common::name::VolumeRef;
+use ogee_common::owner::DiskId;
 use ogee_os::error::ErrorKind;
 use ogee_vhost_blk::limits::VHOST_QUEUES_MAX;
 use ogee_vhost_blk::{SOCKET_PATH_BYTES_MAX, VhostBlkConfig};
@@ -44,6 +46,11 @@ impl Protocol {
         }
     }
 
+    /// The default path of a disk's socket. `folder` is that of the control socket.
+    pub fn socket(self, folder: &Path, disk: DiskId) -> PathBuf {
+        folder.join(format!("{disk}.{}", self.extension()))
+    }
+
     fn is_default(&self) -> bool {
         *self == Self::default()
     }
@@ -53,7 +60,9 @@ impl Protocol {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Spec {
-    /// The volume, or with `read_only` also a snapshot: `path` or `path@snapshot`.
+    /// The volume, or with `read_only` also a snapshot.
+    pub disk: DiskId,
+    /// What the user called it: `path` or `path@snapshot`. It selects nothing.
     pub volume: String,
     /// The UNIX socket: absolute, at most 107 bytes.
     pub socket: PathBuf,
@@ -80,6 +89,10 @@ pub struct Spec {
     pub socket_group: Option<u32>,
 }
 
+fn wrong(text: String) -> ControlRefusal {
+    ControlRefusal::new(ErrorKind::Usage, text)
+}
+
 const fn queues_default() -> u16 {
     ogee_vhost_blk::NUM_QUEUES_DEFAULT
 }
@@ -94,9 +107,10 @@ pub fn serial(text: &str) -> Result<String, String> {
 
 impl Spec {
     /// Creates a read-write spec with default settings.
-    pub fn new(volume: String, socket: PathBuf) -> Self {
+    pub fn new(disk: DiskId, socket: PathBuf) -> Self {
         Self {
-            volume,
+            disk,
+            volume: disk.selector().to_string(),
             socket,
             protocol: Protocol::VhostUser,
             read_only: false,
@@ -106,6 +120,12 @@ impl Spec {
             socket_mode: None,
             socket_group: None,
         }
+    }
+
+    /// Like [`Spec::new`], for a caller that fills in `disk` once it has resolved the name.
+    pub fn named(name: &VolumeRef, socket: PathBuf) -> Self {
+        let none = DiskId { cluster: 0, volume: VolumeId(u64::MAX), snapshot: None };
+        Self { volume: name.to_string(), ..Self::new(none, socket) }
     }
 
     pub(super) fn name(&self) -> Result<VolumeRef, ControlRefusal> {
@@ -137,21 +157,44 @@ impl Spec {
     }
 
     /// Returns the status to show before the volume is served.
-    pub(super) fn listed(&self) -> Listed {
-        let Self { volume, socket, protocol, read_only, queues, .. } = self.clone();
-        Listed { volume, socket, protocol, read_only, queues, ..Listed::default() }
+    pub fn listed(&self) -> Listed {
+        let Self { disk, volume, socket, protocol, read_only, queues, .. } = self.clone();
+        Listed {
+            disk,
+            volume,
+            volume_id: disk.volume.0,
+            socket,
+            protocol,
+            read_only,
+            queues,
+            state: Phase::Starting,
+            connected: false,
+            owners: vec![],
+            boot: None,
+            size_bytes: 0,
+            since_unix_ms: 0,
+            reason: None,
+        }
     }
 
-    /// Validates the fields and returns the parsed volume name. Reports the first invalid field as
-    /// [`ErrorKind::Usage`].
-    pub fn check(&self) -> Result<VolumeRef, ControlRefusal> {
-        let wrong = |text: String| ControlRefusal::new(ErrorKind::Usage, text);
+    /// The part of [`Spec::check`] that needs neither disk nor socket.
+    pub(super) fn check_volume(&self) -> Result<VolumeRef, ControlRefusal> {
         let name = self.name()?;
         if name.snapshot.is_some() && !self.read_only {
             return Err(wrong(format!("{name} is a snapshot; attach it read-only or clone it")));
         }
         if self.incoming && self.read_only {
             return Err(wrong(format!("{name}: --incoming requires a writable volume")));
+        }
+        Ok(name)
+    }
+
+    /// Validates the fields and returns the parsed volume name. Reports the first invalid field as
+    /// [`ErrorKind::Usage`].
+    pub fn check(&self) -> Result<VolumeRef, ControlRefusal> {
+        let name = self.check_volume()?;
+        if name.snapshot.is_some() != self.disk.snapshot.is_some() {
+            return Err(wrong(format!("only one of {name} and {} is a snapshot", self.disk)));
         }
         let path = self.socket.as_os_str();
         let is_path = self.socket.is_absolute()
@@ -191,7 +234,9 @@ pub(super) mod tests {
 
     /// Returns a valid spec.
     pub(in crate::daemon) fn spec(volume: &str, socket: &str) -> Spec {
-        Spec { queues: 2, ..Spec::new(volume.to_owned(), socket.into()) }
+        let disk = if volume.contains('@') { "00000000000000ab-8@2" } else { "00000000000000ab-7" };
+        let new = Spec::new(disk.parse().expect("a disk id"), socket.into());
+        Spec { volume: volume.to_owned(), queues: 2, ..new }
     }
 
     #[test]

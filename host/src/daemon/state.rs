@@ -1,22 +1,20 @@
 //! The state file. It lists the attachments, so that a restarted daemon serves the same sockets.
 //!
 //! ```text
-//! STATE        {"format": "ogee-vhost-blk-state", "version": 1, "volumes": [ a spec each, and its "attach" ]}     mode 0600, by socket
+//! STATE        {"format": "ogee-host-state", "version": 1, "volumes": [...], "leftovers": [...]}
 //! STATE.lock   locked by the daemon that uses it
 //! ```
 //!
 //! Invariants: updates are atomic and durable before they are acknowledged (write, sync, rename,
 //! sync the directory); an invalid file is never overwritten, and the daemon refuses to start on
-//! it. The file holds no client id, because the MDS decides at each start who may write. Each entry
-//! has the volume id and the last attach epoch (`known.rs`), so that a guest never resumes on a
-//! different volume or after another writer. Without `--state` nothing is saved.
+//! it. Each entry has its disk id and its tenure, so a guest never resumes on a different volume or
+//! after another writer. Without `--state` nothing is saved.
 
 use super::guests::Guest;
-use super::known::AttachHistory;
 use super::protocol::ControlRefusal;
-use super::single::SingleVolumeState;
 use super::spec::Spec;
 use super::table::AttachmentTable;
+use super::tenure::{Leftover, Tenure};
 use crate::error::{HostError, OnFile, OrFailure, Result};
 use crate::limits::{VHOST_STATE_BYTES_MAX, VHOST_VOLUMES_MAX};
 use ogee_os::error::ErrorKind;
@@ -30,7 +28,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-const FORMAT: &str = "ogee-vhost-blk-state";
+const FORMAT: &str = "ogee-host-state";
 const VERSION: u32 = 1;
 
 #[derive(Debug, Serialize, Deserialize)]
@@ -39,6 +37,25 @@ struct StateFileContents {
     format: String,
     version: u32,
     volumes: Vec<SavedAttachment>,
+    leftovers: Vec<Leftover>,
+}
+
+/// What a daemon leaves to the next one.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub(crate) struct SavedState {
+    pub volumes: Vec<SavedAttachment>,
+    pub leftovers: Vec<Leftover>,
+}
+
+impl SavedState {
+    /// Reads a state file without locking it. A missing file counts as empty. Blocks.
+    pub(super) fn read(path: &Path) -> Result<Self> {
+        match File::open(path) {
+            Ok(file) => read(file, path),
+            Err(e) if e.kind() == std::io::ErrorKind::NotFound => Ok(Self::default()),
+            Err(e) => Err(HostError::file("open", path, e)),
+        }
+    }
 }
 
 /// One entry of the state file.
@@ -49,21 +66,33 @@ pub(crate) struct SavedAttachment {
     /// The attachment's settings.
     #[serde(flatten)]
     pub spec: Spec,
-    /// The volume id and attach epochs.
-    pub attach: AttachHistory,
-    /// The VM that owns the attachment. Without one, it lasts until an explicit detach.
+    /// The disk's last known name.
+    pub name: String,
+    /// `None` for a read-only disk.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub guest: Option<Guest>,
-    /// The processes that use it over NBD (`nbd_export.rs`).
+    pub tenure: Option<Tenure>,
+    /// The VMs that it is for. Without one, it lasts until an explicit detach.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    pub clients: Vec<String>,
+    pub guests: Vec<Guest>,
+    /// The processes that use its socket (`users.rs`).
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub users: Vec<String>,
 }
 
 impl SavedAttachment {
+    pub(super) fn new(spec: Spec) -> Self {
+        Self { name: spec.volume.clone(), spec, tenure: None, guests: vec![], users: vec![] }
+    }
+
+    /// What remains to release if it is not served again.
+    pub(super) fn leftover(&self) -> Option<Leftover> {
+        Some(Leftover { disk: self.spec.disk, tenure: self.tenure.as_ref()?.id })
+    }
+
     /// Whether two entries share a socket or write the same volume. Volumes are compared by id,
     /// because names can move.
     pub(super) fn conflicts_with(&self, other: &Self) -> bool {
-        let is_same_volume = self.attach.volume_id == other.attach.volume_id;
+        let is_same_volume = self.spec.disk == other.spec.disk;
         self.spec.socket == other.spec.socket
             || (!self.spec.read_only && !other.spec.read_only && is_same_volume)
     }
@@ -74,57 +103,65 @@ impl SavedAttachment {
 pub(crate) struct StateFile {
     path: PathBuf,
     /// Holds the lock.
-    _lock: File,
+    _lock: Option<File>,
 }
 
 impl StateFile {
     /// Locks and reads the file. A missing file counts as empty. Blocks. Fails if another daemon
     /// uses the file ([`ErrorKind::Conflict`]), or it is invalid ([`ErrorKind::Failure`]) or
     /// unreadable.
-    pub(crate) fn open(path: &Path) -> Result<(Self, Vec<SavedAttachment>)> {
+    pub(crate) fn open(path: &Path) -> Result<(Self, SavedState)> {
         let lock_path = beside(path, ".lock");
         let lock = File::options().create(true).append(true).mode(0o600).open(&lock_path);
         let lock = lock.on_file("open", &lock_path)?;
         if !try_lock(&lock, &lock_path)? {
             return Err(HostError::StateInUse { path: path.to_owned() });
         }
-        let volumes = match File::open(path) {
-            Ok(file) => read(file, path)?,
-            Err(e) if e.kind() == std::io::ErrorKind::NotFound => vec![],
-            Err(e) => return Err(HostError::file("open", path, e)),
-        };
-        Ok((Self { path: path.to_owned(), _lock: lock }, volumes))
+        let state = SavedState::read(path)?;
+        check(&state.volumes)
+            .map_err(|why| HostError::InvalidState { path: path.to_owned(), why })?;
+        Ok((Self { path: path.to_owned(), _lock: Some(lock) }, state))
+    }
+
+    /// A file that the lock of a socket guards.
+    pub(super) fn unlocked(path: PathBuf) -> Self {
+        Self { path, _lock: None }
     }
 
     /// Durably replaces the contents. Blocks. After an error, the file has either the old or the
     /// new contents.
-    pub(crate) fn save(&self, volumes: Vec<SavedAttachment>) -> Result<()> {
-        Ok(replace_file(&self.path, &text_of(volumes)?, Some(0o600))?)
+    pub(crate) fn save(&self, state: SavedState) -> Result<()> {
+        Ok(replace_file(&self.path, &text_of(state)?, Some(0o600))?)
     }
 }
 
-fn text_of(volumes: Vec<SavedAttachment>) -> Result<String> {
-    let contents = StateFileContents { format: FORMAT.to_owned(), version: VERSION, volumes };
+fn text_of(SavedState { volumes, leftovers }: SavedState) -> Result<String> {
+    let contents =
+        StateFileContents { format: FORMAT.to_owned(), version: VERSION, volumes, leftovers };
     Ok(serde_json::to_string_pretty(&contents).or_failure("write the state as JSON")? + "\n")
 }
 
-fn read(file: File, path: &Path) -> Result<Vec<SavedAttachment>> {
+fn read(file: File, path: &Path) -> Result<SavedState> {
     let mut text = vec![];
     let limit = u64::try_from(VHOST_STATE_BYTES_MAX).unwrap_or(u64::MAX);
     file.take(limit + 1).read_to_end(&mut text).on_file("read", path)?;
     parse(&text).map_err(|why| HostError::InvalidState { path: path.to_owned(), why })
 }
 
-/// Parses and validates a state file.
-fn parse(text: &[u8]) -> Result<Vec<SavedAttachment>, String> {
+fn parse(text: &[u8]) -> Result<SavedState, String> {
     if text.len() > VHOST_STATE_BYTES_MAX {
         return Err(format!("longer than {VHOST_STATE_BYTES_MAX} bytes"));
     }
-    let StateFileContents { format, version, volumes } =
+    let StateFileContents { format, version, volumes, leftovers } =
         serde_json::from_slice(text).map_err(|e| e.to_string())?;
     if format != FORMAT || version != VERSION {
         return Err(format!("format {format:?} version {version}, not {FORMAT} version {VERSION}"));
     }
+    Ok(SavedState { volumes, leftovers })
+}
+
+/// Makes the checks that the attach requests have passed.
+fn check(volumes: &[SavedAttachment]) -> Result<(), String> {
     let count = volumes.len();
     if count > VHOST_VOLUMES_MAX {
         return Err(format!("{count} volumes, at most {VHOST_VOLUMES_MAX} can be attached"));
@@ -138,32 +175,12 @@ fn parse(text: &[u8]) -> Result<Vec<SavedAttachment>, String> {
             return Err(format!("{a} and {b} cannot both be attached"));
         }
     }
-    Ok(volumes)
-}
-
-/// Where the table is saved for the next daemon.
-pub(super) enum TableStore {
-    /// Any number of volumes.
-    State(StateFile),
-    /// One volume, beside its socket.
-    SocketLock(Arc<SingleVolumeState>),
-}
-
-impl TableStore {
-    fn save(&self, volumes: Vec<SavedAttachment>) -> Result<()> {
-        match self {
-            Self::State(file) => file.save(volumes),
-            Self::SocketLock(single) => single
-                .socket_lock
-                .lock()
-                .attached(volumes.first().and_then(|kept| kept.attach.attaches())),
-        }
-    }
+    Ok(())
 }
 
 /// Serializes and batches writes to the store.
 struct TableWriter {
-    file: TableStore,
+    file: StateFile,
     /// The number of saves requested so far.
     asked: AtomicU64,
     /// The last request that has been written. A writer holds this lock.
@@ -181,7 +198,7 @@ pub(super) struct PersistentTable {
 }
 
 impl PersistentTable {
-    pub(super) fn new(state: Option<TableStore>) -> Self {
+    pub(super) fn new(state: Option<StateFile>) -> Self {
         let record = state.map(|file| {
             Arc::new(TableWriter { file, asked: AtomicU64::new(0), written: Mutex::new(0) })
         });
@@ -192,10 +209,11 @@ impl PersistentTable {
         self.table.lock()
     }
 
-    /// Removes a pending detach that has completed, and saves the table.
-    pub(super) async fn forget(&self, kept: &SavedAttachment) {
-        self.table().forget(kept);
-        self.save_or_warn().await;
+    /// Waits for a write in progress, and lets no other begin.
+    pub(super) fn stop_saving(&self) {
+        if let Some(record) = &self.record {
+            *record.written.lock() = u64::MAX;
+        }
     }
 
     /// Saves the table. A failure is only logged.
@@ -217,8 +235,8 @@ impl PersistentTable {
             }
             // Every request counted so far changed the table first, so this write covers it.
             let asked = record.asked.load(Ordering::SeqCst);
-            let volumes = table.lock().kept();
-            record.file.save(volumes)?;
+            let state = table.lock().kept();
+            record.file.save(state)?;
             *written = asked;
             Ok(())
         };
@@ -236,7 +254,7 @@ mod tests {
     use std::os::unix::fs::PermissionsExt;
 
     const GOLDEN: &str = r#"{
-  "format": "ogee-vhost-blk-state",
+  "format": "ogee-host-state",
   "version": 1,
   "volumes": [
     {

@@ -3,13 +3,14 @@
 //! Invariants: each socket has at most one entry, and each volume at most one writer under any
 //! name. An entry exists from before the attach until after the detach. It is *kept* once its
 //! attach has succeeded or it was loaded from the state file, and until a detach begins. Only kept
-//! entries are saved or can be detached.
+//! entries can be detached, or are served by the next daemon. The others are saved as leftovers.
 
 use super::attachment::Attachment;
 use super::protocol::{ControlRefusal, Which};
-use super::state::SavedAttachment;
+use super::state::{SavedAttachment, SavedState};
+use super::tenure::Leftover;
 use crate::limits::VHOST_VOLUMES_MAX;
-use ogee_common::id::VolumeId;
+use ogee_common::owner::DiskId;
 use ogee_os::error::ErrorKind;
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -23,8 +24,8 @@ struct TableEntry {
 #[derive(Default)]
 pub(super) struct AttachmentTable {
     entries: BTreeMap<PathBuf, TableEntry>,
-    /// Pending detaches: volumes that are no longer served but may still be attached at the MDS.
-    left: Vec<SavedAttachment>,
+    /// They stay in the state file until the MDS has confirmed their release.
+    pub(super) leftovers: Vec<Leftover>,
     is_closed: bool,
 }
 
@@ -42,12 +43,13 @@ impl AttachmentTable {
         }
         let mine = attachment.kept();
         let mut others = self.entries.values().map(|entry| entry.attachment.kept());
-        if let Some(SavedAttachment { spec, .. }) = others.find(|other| other.conflicts_with(&mine))
+        if let Some(SavedAttachment { spec, name: known, .. }) =
+            others.find(|other| other.conflicts_with(&mine))
         {
-            let at = format!("{} on {}", spec.volume, spec.socket.display());
-            let name = &mine.spec.volume;
-            let text = if spec.volume != *name && spec.socket != mine.spec.socket {
-                format!("{name} is volume {}, which is attached as {at}", mine.attach.volume_id.0)
+            let at = format!("{known} on {}", spec.socket.display());
+            let name = &mine.name;
+            let text = if known != *name && spec.socket != mine.spec.socket {
+                format!("{name} is volume {}, which is attached as {at}", spec.disk.volume.0)
             } else {
                 format!("attached already: {at}")
             };
@@ -66,33 +68,32 @@ impl AttachmentTable {
         }
     }
 
-    /// Removes this attachment, but not a different one on the same socket.
+    /// Removes this attachment, but not a different one on the same socket. A tenure that it
+    /// still has becomes a leftover.
     pub(super) fn remove(&mut self, attachment: &Arc<Attachment>) {
         let socket = &attachment.spec.socket;
         if self.entries.get(socket).is_some_and(|entry| Arc::ptr_eq(&entry.attachment, attachment))
         {
             self.entries.remove(socket);
+            self.leftovers.extend(attachment.kept().leftover());
         }
     }
 
-    /// Finds the kept attachment that `which` selects. `number` is the id that the name currently
+    /// Finds the kept attachment that `which` selects. `disk` is the id that the name currently
     /// resolves to, if any. It takes precedence, because names in the table may be stale. Fails if
     /// nothing matches ([`ErrorKind::NotFound`]), several match ([`ErrorKind::Usage`]), or the
     /// match is being attached or detached ([`ErrorKind::Conflict`]).
     pub(super) fn find(
         &self,
         which: &Which,
-        number: Option<VolumeId>,
+        disk: Option<DiskId>,
     ) -> Result<Arc<Attachment>, ControlRefusal> {
         let has_name = |attachment: &Attachment, volume: &str| {
             attachment.name().to_string() == volume.trim_start_matches('/')
         };
         let is_meant = |attachment: &Attachment| match which {
-            Which::Volume(volume) => match number {
-                Some(number) => {
-                    attachment.known().volume_id == number
-                        && attachment.name().snapshot == snapshot_of(volume)
-                }
+            Which::Volume(volume) => match disk {
+                Some(disk) => attachment.spec.disk == disk,
                 None => has_name(attachment, volume),
             },
             Which::Socket(socket) => attachment.spec.socket == *socket,
@@ -137,32 +138,18 @@ impl AttachmentTable {
         self.entries.get(socket).map(|entry| Arc::clone(&entry.attachment))
     }
 
-    /// Adds a pending detach. It stays in the state file until `forget`.
-    pub(super) fn leave(&mut self, kept: SavedAttachment) {
-        self.left.push(kept);
-    }
-
-    /// Removes a pending detach that has completed.
-    pub(super) fn forget(&mut self, kept: &SavedAttachment) {
-        self.left.retain(|other| other != kept);
-    }
-
-    /// Whether any detach is pending.
-    pub(super) fn has_left(&self) -> bool {
-        !self.left.is_empty()
-    }
-
-    /// Returns the state file's entries. The next daemon rejects conflicts and too many entries, so
-    /// a pending detach gives way to kept attachments and to newer pending detaches.
-    pub(super) fn kept(&self) -> Vec<SavedAttachment> {
-        let kept = self.entries.values().filter(|entry| entry.is_kept);
-        let mut all: Vec<SavedAttachment> = kept.map(|entry| entry.attachment.kept()).collect();
-        for left in self.left.iter().rev() {
-            if all.len() < VHOST_VOLUMES_MAX && !all.iter().any(|kept| kept.conflicts_with(left)) {
-                all.push(left.clone());
+    /// Returns the contents of the state file.
+    pub(super) fn kept(&self) -> SavedState {
+        let mut state = SavedState { volumes: vec![], leftovers: self.leftovers.clone() };
+        for entry in self.entries.values() {
+            let saved = entry.attachment.kept();
+            if entry.is_kept {
+                state.volumes.push(saved);
+            } else {
+                state.leftovers.extend(saved.leftover());
             }
         }
-        all
+        state
     }
 
     /// Rejects further additions and returns all attachments.
@@ -170,10 +157,6 @@ impl AttachmentTable {
         self.is_closed = true;
         self.all()
     }
-}
-
-fn snapshot_of(volume: &str) -> Option<String> {
-    volume.split_once('@').map(|(_, snapshot)| snapshot.to_owned())
 }
 
 #[cfg(test)]

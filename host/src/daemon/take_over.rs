@@ -6,15 +6,16 @@
 
 use super::Launcher;
 use super::attachment::StartReason;
-use super::running::{Disk, DiskServer, ServedVolume, ServerThread};
+use super::dedicated::{SocketFiles, state_path};
+use super::running::{DiskServer, ServedVolume, ServerThread, identity};
 use super::single::LockedSocket;
 use super::spec::Spec;
+use super::state::SavedState;
+use super::tenure::Tenure;
 use crate::error::{HostError, OrFailure, Result, VolumeStep};
-use crate::open::{look_up_incoming, look_up_known, open_same};
+use crate::open::read_disk;
 use crate::socket_lock::SocketLock;
-use ogee_client::{BlockDevice, OpenError, OpenMode, StandbyVolume};
-use ogee_common::id::{LayerId, VolumeId};
-use ogee_common::name::{VolumePath, VolumeRef};
+use ogee_client::GuestDisk;
 use ogee_os::signals::StopSignals;
 use ogee_vhost_blk::{
     HandOverError, Identity, StopHandle, TakenOver, Upgrade, VhostBlkConfig, VhostBlkServer,
@@ -56,42 +57,39 @@ pub(super) async fn run(
     signals: &mut StopSignals,
 ) -> Result<LockedSocket> {
     let cluster = launcher.connect(NonZeroU64::new(upgrade.client()))?;
-    let name = spec.name()?;
-    let volume_id = VolumeId(upgrade.volume());
-    let serial = spec.serial.as_deref();
     // The guest keeps its volume, even if that has been renamed.
-    let found = or_stopped(signals, look_up_known(&cluster, &name, volume_id)).await?;
-    let path = VolumePath::parse(&found.path).unwrap_or(name.path);
-    let name = &VolumeRef { path, snapshot: name.snapshot };
-    let (socket_lock, running) = if spec.incoming {
-        let volume = or_stopped(signals, look_up_incoming(&cluster, name, serial)).await?;
-        check_volume(name, volume.id(), &upgrade)?;
-        let taken = take(spec, upgrade, volume.clone(), volume.layer(), signals).await?;
-        taken.run(Disk::Incoming(volume), name)?
-    } else if spec.read_only {
-        let open = open_same(&cluster, name, OpenMode::ReadOnly, volume_id);
-        let volume = spec.with_serial(or_stopped(signals, open).await?);
-        let taken =
-            take(spec, upgrade, volume.clone(), volume.attach_info().layer, signals).await?;
-        taken.run(Disk::Attached(volume), name)?
-    } else {
-        let prepare = async {
-            StandbyVolume::prepare(&cluster, name, serial).await.map_err(|e| not_attached(name, e))
-        };
-        let standby = or_stopped(signals, prepare).await?;
-        check_volume(name, standby.id(), &upgrade)?;
-        let taken = take(spec, upgrade, standby.clone(), standby.layer(), signals).await?;
-        // Guest IO stalls from here until the MDS answers, however long that takes.
-        let volume = tokio::select! {
-            attached = standby.attach() => attached.map_err(|e| not_attached(name, e))?,
-            () = signals.wait() => {
-                return Err(HostError::AttachStopped { name: name.clone() });
-            }
-        };
-        taken.run(Disk::Attached(volume), name)?
+    let path = state_path(&spec.socket);
+    let saved = SavedState::read(&path)?.volumes.pop();
+    let saved = saved.filter(|saved| saved.spec.disk.volume.0 == upgrade.volume());
+    let mut saved = saved.ok_or(HostError::UpgradeWithoutState { path })?;
+    saved.spec = Spec { disk: saved.spec.disk, ..spec.clone() };
+    let spec = &saved.spec;
+    let tenure = saved.tenure.as_ref();
+    let open = async {
+        let name = spec.name()?;
+        match tenure {
+            Some(tenure) => tenure.standby(&cluster, spec, &name).await,
+            None => Ok(spec.with_serial(read_disk(&cluster, spec.disk, &name).await?).into()),
+        }
     };
-    let begin = StartReason::TakenOver(Box::new(running));
-    Ok(LockedSocket { socket_lock, cluster, volume_id, begin })
+    let disk = or_stopped(signals, open).await?;
+    let name = disk.first_attach().attach_info().name.clone();
+    let TakenServer { server, stop, socket_lock } =
+        take(spec, upgrade, disk.clone(), identity(&disk, tenure), signals).await?;
+    // A destination goes on following its migration once it is served.
+    if !tenure.is_some_and(Tenure::awaits_guest) {
+        // Guest IO stalls from here until the MDS answers, however long that takes.
+        let resumed = tokio::select! {
+            resumed = disk.resume() => resumed,
+            () = signals.wait() => return Err(HostError::AttachStopped { name }),
+        };
+        resumed.map_err(|e| HostError::open(VolumeStep::AttachForGuest, &name, e))?;
+    }
+    saved.name = name.to_string();
+    let server = DiskServer::VhostUser(ServerThread::spawn(server, stop, &saved.name)?);
+    let files = SocketFiles::open(&spec.socket, socket_lock, None)?;
+    let begin = StartReason::TakenOver(Box::new(ServedVolume { disk, server }));
+    Ok(LockedSocket { files, cluster, saved, begin })
 }
 
 /// A server that was taken over but is not running yet.
@@ -101,38 +99,15 @@ struct TakenServer {
     socket_lock: SocketLock,
 }
 
-impl TakenServer {
-    fn run(self, disk: Disk, name: &VolumeRef) -> Result<(SocketLock, ServedVolume)> {
-        let server =
-            DiskServer::VhostUser(ServerThread::spawn(self.server, self.stop, &name.to_string())?);
-        Ok((self.socket_lock, ServedVolume { disk, server }))
-    }
-}
-
-/// Checks that the name still refers to the running daemon's volume. It may have moved since the
-/// lookup.
-fn check_volume(name: &VolumeRef, found: VolumeId, upgrade: &Upgrade) -> Result<()> {
-    if found.0 == upgrade.volume() {
-        return Ok(());
-    }
-    Err(HostError::UpgradeOfOtherVolume {
-        name: name.clone(),
-        found,
-        served: VolumeId(upgrade.volume()),
-    })
-}
-
 /// Performs the hand-over. A signal aborts it, or, if that is too late, stops the server as soon as
 /// it runs.
-async fn take<D: BlockDevice>(
+async fn take(
     spec: &Spec,
     upgrade: Upgrade,
-    device: D,
-    layer: LayerId,
+    device: GuestDisk,
+    identity: Identity,
     signals: &mut StopSignals,
 ) -> Result<TakenServer> {
-    let attaches = SocketLock::attaches_beside(&spec.socket);
-    let identity = Identity { layer: layer.0, attaches };
     let change_marker = spec.served_record(None).map(|record| record.marker);
     let config = VhostBlkConfig { identity, change_marker, ..spec.config() };
     let client = upgrade.client();
@@ -150,19 +125,10 @@ async fn take<D: BlockDevice>(
     let TakenOver { server, socket_lock } = taken?;
     let socket_lock = SocketLock::handed_over(
         &spec.socket,
-        &spec.volume,
         socket_lock.ok_or(HostError::LockNotHandedOver)?,
         client,
-    )?;
+    );
     Ok(TakenServer { server, stop, socket_lock })
-}
-
-fn not_attached(name: &VolumeRef, error: OpenError) -> HostError {
-    let step = match error {
-        OpenError::Attach { .. } => VolumeStep::AttachForGuest,
-        _ => VolumeStep::Attach,
-    };
-    HostError::open(step, name, error)
 }
 
 /// Runs a blocking step of the hand-over off the runtime.

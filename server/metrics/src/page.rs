@@ -124,9 +124,20 @@ impl Page<'_> {
         label: &str,
         values: impl IntoIterator<Item = (&'v str, u64)>,
     ) -> fmt::Result {
+        self.gauges_by(name, meaning, [label], values.into_iter().map(|(value, n)| ([value], n)))
+    }
+
+    /// Writes gauges with several labels.
+    pub fn gauges_by<'v, const N: usize>(
+        &mut self,
+        name: &str,
+        meaning: &str,
+        labels: [&str; N],
+        values: impl IntoIterator<Item = ([&'v str; N], u64)>,
+    ) -> fmt::Result {
         let mut family = self.0.encode_descriptor(name, meaning, None, MetricType::Gauge)?;
         for (value, count) in values {
-            let labels = [(label, value)];
+            let labels: [(&str, &str); N] = std::array::from_fn(|i| (labels[i], value[i]));
             ConstGauge::new(count).encode(family.encode_family(&labels)?)?;
         }
         Ok(())

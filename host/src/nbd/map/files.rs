@@ -3,6 +3,7 @@
 //! ```text
 //! DIR/NAME.sock          the server's socket
 //! DIR/NAME.sock.client   the client that the server attached as (socket_lock.rs)
+//! DIR/NAME.sock.state    its disk id and its tenure (daemon/dedicated.rs)
 //! DIR/NAME.sock.served   the state of the volume that the device knows (served.rs)
 //! DIR/NAME.sock.changed  exists once a server has found the device outdated
 //! DIR/NAME.lock          locked by the supervisor
@@ -19,6 +20,7 @@ use super::device::{System, device_path};
 use super::supervisor::backend;
 use crate::error::{HostError, OnFile, OrFailure, Result};
 use crate::served::ServedRecord;
+use ogee_common::owner::DiskId;
 use ogee_os::files::{open_to_append, replace_file, try_lock};
 use serde::{Deserialize, Serialize};
 use sha2::{Digest, Sha256};
@@ -46,18 +48,14 @@ pub struct MappingFiles {
 pub struct MappingRecord {
     /// The volume's name when it was mapped.
     pub volume: String,
-    /// The volume's permanent id; `None` in records of older supervisors.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub volume_id: Option<u64>,
+    /// What the device is; `None` until a server has said so.
+    pub disk: Option<DiskId>,
     /// The `N` of `/dev/nbdN`.
     pub index: u32,
     /// The device size.
     pub size_bytes: u64,
     /// Whether writes are refused.
     pub read_only: bool,
-    /// Whether it was mapped for a live migration.
-    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
-    pub incoming: bool,
     /// Configured number of connections.
     pub connections: u16,
     /// Number of live connections.
@@ -210,6 +208,8 @@ impl MappingState {
 pub struct MappingRow {
     /// `/dev/nbdN`.
     pub device: PathBuf,
+    /// The volume or snapshot.
+    pub disk: Option<DiskId>,
     /// The volume's name when it was mapped.
     pub volume: String,
     /// The device size.
@@ -244,6 +244,7 @@ fn line(dir: &Path, record: MappingRecord) -> MappingRow {
     };
     MappingRow {
         device: device_path(record.index),
+        disk: record.disk,
         size_bytes: record.size_bytes,
         read_only: record.read_only,
         state,
@@ -263,11 +264,10 @@ mod tests {
     fn record(volume: &str, index: u32) -> MappingRecord {
         MappingRecord {
             volume: volume.to_owned(),
-            volume_id: None,
+            disk: None,
             index,
             size_bytes: 1 << 30,
             read_only: false,
-            incoming: false,
             connections: 4,
             live: 3,
             supervisor_pid: 7,
@@ -316,9 +316,8 @@ mod tests {
     #[test]
     fn every_state_has_its_cause() {
         let record = |live| MappingRecord {
-            incoming: false,
             volume: "vm1".to_owned(),
-            volume_id: None,
+            disk: None,
             index: 0,
             size_bytes: 1 << 30,
             read_only: false,

@@ -24,7 +24,7 @@ pub use files::{
     DIR_DEFAULT, MappingFiles, MappingRecord, MappingRow, MappingState, list, records,
 };
 pub use shutdown::{unmap_at_shutdown, watch_at_shutdown};
-pub use supervisor::{MappingOptions, MappingPlan};
+pub use supervisor::{MappingOptions, MappingPlan, this_host};
 pub use unmap::{Unmapped, find_device, unmap};
 
 use crate::error::{HostError, OrFailure, Result};

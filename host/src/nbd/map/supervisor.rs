@@ -26,6 +26,7 @@ use crate::error::{HostError, OrFailure, Result};
 use crate::served::ServedRecord;
 use ogee_common::backoff::Backoff;
 use ogee_common::name::VolumeRef;
+use ogee_common::owner::{DiskId, Owner, OwnerKind};
 use ogee_nbd::client::{self, Negotiated};
 use ogee_nbd::kernel::{Attach, KernelError, KernelNbd, is_taken};
 use ogee_os::logging;
@@ -60,7 +61,7 @@ pub struct MappingPlan {
     pub options: MappingOptions,
     /// Its files.
     pub files: MappingFiles,
-    /// Arguments that select the cluster.
+    /// Arguments that select the cluster, and the folder of pins.
     pub cluster: Vec<OsString>,
 }
 
@@ -95,9 +96,8 @@ struct Supervisor<'a> {
     /// Sockets that the kernel took and that have not hung up.
     live: Vec<UnixStream>,
     saved: Option<MappingRecord>,
-    /// The volume id, once a server has reported it. A restarted server then serves the same
-    /// volume, even if the name now refers to another one.
-    number: Option<u64>,
+    /// As the server has reported it. Its state file keeps the disk for the next one.
+    disk: Option<DiskId>,
     _lock: File,
 }
 
@@ -116,18 +116,12 @@ pub(crate) fn supervise(
     child::end_server(&plan.files)?;
     let system = System::default();
     let found = system.find(&plan.backend());
-    let number = found.and_then(|_| plan.files.record()?.volume_id);
-    // The served record of an incoming mapping names the source's attach, not ours.
-    let mut plan = plan.clone();
-    if let Some(record) = found.and_then(|_| plan.files.record()) {
-        plan.options.incoming = record.incoming;
-    }
-    let plan = &plan;
+    let disk = found.and_then(|_| plan.files.record()?.disk);
     let server = None;
     let live = vec![];
     let saved = None;
     let mut supervisor =
-        Supervisor { plan, kernel, system, stop, server, live, saved, number, _lock: lock };
+        Supervisor { plan, kernel, system, stop, server, live, saved, disk, _lock: lock };
     let (index, size_bytes) = match (found, plan.options.device) {
         (Some(index), Some(wanted)) if index != wanted => {
             return Err(HostError::MappedAlready(index));
@@ -347,12 +341,13 @@ impl Supervisor<'_> {
         arguments.extend(options.read_only.then(|| OsString::from("--read-only")));
         arguments.extend(steal.then(|| OsString::from("--steal")));
         arguments.extend(options.incoming.then(|| OsString::from("--incoming")));
-        arguments.extend(self.number.map(|number| OsString::from(format!("--number={number}"))));
+        arguments.extend(options.owner_arguments().into_iter().map(OsString::from));
         arguments.extend(cluster.iter().cloned());
         let ready = child::start(files, &arguments, ChildSession::Parents, Some(self.stop))?;
-        let reported =
-            ready.as_ref().and_then(|ready| ready.line["exports"][0]["volume_id"].as_u64());
-        self.number = reported.or(self.number);
+        let reported = ready
+            .as_ref()
+            .and_then(|ready| ready.line["exports"][0]["disk"].as_str()?.parse().ok());
+        self.disk = reported.or(self.disk);
         Ok(ready)
     }
 
@@ -369,11 +364,10 @@ impl Supervisor<'_> {
     fn save(&mut self, index: u32, size_bytes: u64) -> Result<()> {
         let record = MappingRecord {
             volume: self.plan.volume.to_string(),
-            volume_id: self.number,
+            disk: self.disk,
             index,
             size_bytes,
             read_only: self.plan.options.read_only || self.plan.volume.snapshot.is_some(),
-            incoming: self.plan.options.incoming,
             connections: self.plan.options.connections,
             live: u16::try_from(self.live.len()).unwrap_or(u16::MAX),
             supervisor_pid: std::process::id(),
@@ -406,6 +400,18 @@ pub struct MappingOptions {
     pub timeout: u64,
     /// Seconds without a server after which IO fails; `None` waits forever.
     pub dead_timeout: Option<u64>,
+    /// The id of the claim that owns the volume. Without one, the owner is [`this_host`].
+    pub claim: Option<String>,
+    /// What people call that claim.
+    pub claim_name: Option<String>,
+}
+
+/// The owner of this host's mappings.
+pub fn this_host() -> Owner {
+    let name = ogee_client::discovery::host_name();
+    let machine = std::fs::read_to_string("/etc/machine-id").unwrap_or_default();
+    let id = machine.split_whitespace().next().unwrap_or(&name).to_owned();
+    Owner { kind: OwnerKind::Mapping, id, name }
 }
 
 impl MappingOptions {
@@ -421,7 +427,13 @@ impl MappingOptions {
         words.extend(self.read_only.then(|| "--read-only".to_owned()));
         words.extend(self.steal.then(|| "--steal".to_owned()));
         words.extend(self.incoming.then(|| "--incoming".to_owned()));
+        words.extend(self.owner_arguments());
         words
+    }
+
+    fn owner_arguments(&self) -> Vec<String> {
+        let id = self.claim.iter().map(|id| format!("--claim={id}"));
+        id.chain(self.claim_name.iter().map(|name| format!("--claim-name={name}"))).collect()
     }
 }
 

@@ -117,11 +117,10 @@ mod tests {
     fn a_stale_record_does_not_hide_the_mapping_of_a_device() {
         let record = |volume: &str, index| MappingRecord {
             volume: volume.to_owned(),
-            volume_id: None,
+            disk: None,
             index,
             size_bytes: 1 << 20,
             read_only: false,
-            incoming: false,
             connections: 1,
             live: 1,
             supervisor_pid: std::process::id(),

@@ -1,0 +1,413 @@
+//! The device behind every socket of the host's daemon: a volume whose attach may come later.
+//!
+//! The destination of a migration and the new daemon of an upgrade begin in *standby*. They open
+//! the volume read-only, which disturbs nobody, and later use the same connections for writing.
+//!
+//! ```text
+//!             an upgrade resumes; a migrated guest runs;
+//!             the source has detached, and a hypervisor is here
+//!   Standby ────────────────────────────────────────────────────► Attached
+//!      ├── the migration's record is gone ──────────────────────► Refused
+//!      └── `leave` ─────────────────────────────────────────────► Left
+//! ```
+//!
+//! Invariants (`docs/internals/ownership.md`, ADRs 0013, 0015 and 0030):
+//! - The device never opens or steals a volume. It only asks for what the MDS keeps for its tenure.
+//!   So a request is safe to repeat or to cancel, and a disk that was fenced stays so.
+//! - No write is sent before the grant, so the fence (`attachment/fence.rs`) covers them all.
+//! - An attached disk returns the volume's own futures, and takes no lock.
+
+use crate::attachment::types::{AttachInfo, AttachOptions, OpenError, OpenMode, OpenResult};
+use crate::block_device::{
+    Arrival, BlockDevice, DeviceInfo, Extent, IoErrorKind, IoFuture, IoResult, ReadData,
+    SnapshotPosition,
+};
+use crate::cluster::Cluster;
+use crate::control::AbortOnDrop;
+use crate::limits::{RETRY_BACKOFF_MAX, RETRY_BACKOFF_MIN};
+use crate::stats::IoKind;
+use crate::volume::Volume;
+use bytes::Bytes;
+use futures_util::future::BoxFuture;
+use ogee_common::backoff::Backoff;
+use ogee_proto::mds::{MigrationState, TenureRequest};
+use std::sync::{Arc, OnceLock};
+use std::time::Duration;
+use tokio::sync::watch;
+
+/// How often a destination asks whether its source has detached.
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
+
+/// What shows a destination that the migrated guest runs here.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum TakeOverAt {
+    /// [`BlockDevice::guest_starts`] with [`Arrival::Migrated`]. All IO waits for the attach. Any
+    /// other guest may have been started by mistake, so it waits for the source to detach.
+    GuestStart,
+    /// The first write, for NBD. Until then, reads see what the source writes.
+    FirstWrite,
+}
+
+#[derive(Debug)]
+enum StandbyEnd {
+    Attached(Volume),
+    Refused,
+    Left,
+}
+
+#[derive(Debug, Default)]
+struct StandbyState {
+    end: Option<StandbyEnd>,
+    /// The guest whose IO waits.
+    guest: Option<Arrival>,
+    /// Whether the MDS may grant a take-over at any moment.
+    is_asking: bool,
+}
+
+impl StandbyState {
+    fn has_migrated_guest(&self) -> bool {
+        self.guest == Some(Arrival::Migrated)
+    }
+}
+
+#[derive(Debug)]
+struct Standby {
+    reader: Volume,
+    options: AttachOptions,
+    take_over_at: TakeOverAt,
+    state: watch::Sender<StandbyState>,
+}
+
+/// A volume as a guest's disk. An open [`Volume`] converts into one that waits for nothing. Clones
+/// share the attach; [`BlockDevice::for_thread`] makes a handle for another thread.
+#[derive(Debug, Clone)]
+pub struct GuestDisk {
+    /// With `standby` the read-only attach, and else the only one.
+    first: Volume,
+    standby: Option<Arc<Standby>>,
+    /// Ends with the last handle.
+    task: Arc<OnceLock<AbortOnDrop<()>>>,
+    /// This thread's handle of the later attach, created on first use.
+    granted: OnceLock<Volume>,
+}
+
+impl From<Volume> for GuestDisk {
+    fn from(first: Volume) -> Self {
+        Self { first, standby: None, task: Arc::default(), granted: OnceLock::new() }
+    }
+}
+
+impl GuestDisk {
+    /// Makes a writable disk of a volume that is open read-only, and loads its layout. It asks the
+    /// MDS for no attach before [`Self::resume`] or [`Self::follow_migration`].
+    pub fn standby(
+        reader: Volume,
+        options: AttachOptions,
+        take_over_at: TakeOverAt,
+    ) -> BoxFuture<'static, Self> {
+        Box::pin(async move {
+            reader.load_layout().await;
+            let state = watch::Sender::default();
+            let standby = Standby { reader: reader.clone(), options, take_over_at, state };
+            Self { standby: Some(Arc::new(standby)), ..reader.into() }
+        })
+    }
+
+    /// Resumes the tenure, whose previous process must have stopped its IO for good. Retries until
+    /// the MDS replies, because a guest depends on it. Fails if the tenure has lost the volume.
+    /// Does nothing unless the disk is in standby.
+    pub fn resume(&self) -> BoxFuture<'_, OpenResult<()>> {
+        Box::pin(async move {
+            let Some(standby) = self.waiting() else { return Ok(()) };
+            let volume = standby.attach(OpenMode::Resume).await?;
+            standby.end(StandbyEnd::Attached(volume.clone()));
+            self.spawn(async move { standby.forward_sizes(&volume).await });
+            Ok(())
+        })
+    }
+
+    /// Keeps the record of [`Volume::begin_migration`] alive, and takes over when the time has
+    /// come. `is_used` says whether a hypervisor has the disk open; it must not block. Does nothing
+    /// unless the disk is in standby.
+    pub fn follow_migration(&self, is_used: Box<dyn Fn() -> bool + Send + Sync>) {
+        let Some(standby) = self.waiting() else { return };
+        self.spawn(async move {
+            let name = &standby.reader.attach_info().name;
+            let taken = tokio::select! {
+                biased;
+                () = standby.until(|state| state.end.is_some()) => return,
+                taken = standby.take_over(&*is_used) => taken,
+            };
+            match taken {
+                Ok(volume) => {
+                    tracing::info!(target: "controlpath", volume = %name,
+                        "the guest has migrated here: volume attached");
+                    standby.end(StandbyEnd::Attached(volume.clone()));
+                    standby.forward_sizes(&volume).await;
+                }
+                Err(error) => {
+                    let error = &error as &dyn std::error::Error;
+                    tracing::warn!(target: "controlpath", volume = %name, error,
+                        "the volume can no longer migrate here, so its IO fails");
+                    standby.end(StandbyEnd::Refused);
+                }
+            }
+        });
+    }
+
+    /// The attach with which the disk began. It is read-only if that was in standby.
+    pub fn first_attach(&self) -> &Volume {
+        &self.first
+    }
+
+    /// The volume, unless the disk is in standby or has never got it.
+    pub fn attached(&self) -> Option<Volume> {
+        let Some(standby) = &self.standby else { return Some(self.first.clone()) };
+        match &standby.state.borrow().end {
+            Some(StandbyEnd::Attached(volume)) => Some(volume.clone()),
+            _ => None,
+        }
+    }
+
+    /// Like [`Self::attached`], but waits for the end of the standby.
+    pub async fn decided(&self) -> Option<Volume> {
+        if let Some(standby) = &self.standby {
+            standby.until(|state| state.end.is_some()).await;
+        }
+        self.attached()
+    }
+
+    /// Whether all IO fails, because the tenure has lost the volume or its right to it.
+    pub fn is_fenced(&self) -> bool {
+        self.in_state(|state| matches!(state.end, Some(StandbyEnd::Refused)))
+            || self.attached().is_some_and(|volume| volume.is_fenced())
+    }
+
+    /// Whether a guest has started here that must wait for the source to detach.
+    pub fn waits_for_source(&self) -> bool {
+        self.in_state(|it| it.end.is_none() && it.guest.is_some() && !it.has_migrated_guest())
+    }
+
+    fn in_state(&self, holds: impl FnOnce(&StandbyState) -> bool) -> bool {
+        self.standby.as_ref().is_some_and(|standby| holds(&standby.state.borrow()))
+    }
+
+    fn waiting(&self) -> Option<Arc<Standby>> {
+        self.standby.clone().filter(|standby| standby.state.borrow().end.is_none())
+    }
+
+    fn spawn(&self, task: impl Future<Output = ()> + Send + 'static) {
+        self.task.get_or_init(|| AbortOnDrop(self.first.at().cluster.control().spawn(task)));
+    }
+
+    fn set_guest(&self, guest: Option<Arrival>) {
+        if let Some(standby) = &self.standby {
+            standby.state.send_modify(|state| state.guest = guest);
+        }
+    }
+
+    /// Runs `io` on the attach that must serve it.
+    fn route<'a, T: 'a>(
+        &'a self,
+        kind: IoKind,
+        offset: u64,
+        len: u64,
+        io: impl FnOnce(&'a Volume) -> IoFuture<'a, T> + Send + 'a,
+    ) -> IoFuture<'a, T> {
+        match (&self.standby, self.granted.get()) {
+            (None, _) => io(&self.first),
+            (_, Some(volume)) => io(volume),
+            (Some(standby), None) => {
+                Box::pin(async move { io(self.admit(standby, kind, offset, len).await?).await })
+            }
+        }
+    }
+
+    /// Lets an IO wait for the attach, up to the IO timeout or until its guest has left.
+    async fn admit(
+        &self,
+        standby: &Standby,
+        kind: IoKind,
+        offset: u64,
+        len: u64,
+    ) -> IoResult<&Volume> {
+        if standby.take_over_at == TakeOverAt::FirstWrite && self.waiting().is_some() {
+            if matches!(kind, IoKind::Read | IoKind::Flush) {
+                return Ok(&self.first);
+            }
+            self.set_guest(Some(Arrival::Migrated));
+        }
+        let admitted = self.first.at().with_io_timeout(async {
+            standby.until(|state| state.end.is_some() || state.guest.is_none()).await;
+            match &standby.state.borrow().end {
+                Some(StandbyEnd::Attached(volume)) => {
+                    Ok(self.granted.get_or_init(|| self.first.with_attach_of(volume)))
+                }
+                Some(StandbyEnd::Refused) => Err(IoErrorKind::Fenced.into()),
+                Some(StandbyEnd::Left) | None => Err(IoErrorKind::Closed.into()),
+            }
+        });
+        admitted.await.map_err(|failure| failure.during(kind.as_str(), offset, len))
+    }
+}
+
+impl Standby {
+    async fn until(&self, holds: fn(&StandbyState) -> bool) {
+        // The sender is ours, so this cannot fail.
+        let _ = self.state.subscribe().wait_for(holds).await;
+    }
+
+    /// Only the first end counts.
+    fn end(&self, end: StandbyEnd) {
+        self.state.send_modify(|state| {
+            state.end.get_or_insert(end);
+        });
+    }
+
+    async fn take_over(&self, is_used: &(dyn Fn() -> bool + Sync)) -> OpenResult<Volume> {
+        loop {
+            let is_for_guest = tokio::select! {
+                biased;
+                () = self.until(StandbyState::has_migrated_guest) => true,
+                () = self.source_ended(is_used) => false,
+            };
+            self.state.send_modify(|state| state.is_asking = true);
+            // If the guest dies first, the source may go on. Should the MDS have granted the
+            // cancelled request, the next check shows that.
+            tokio::select! {
+                biased;
+                () = self.until(|state| !state.has_migrated_guest()), if is_for_guest => {}
+                taken = self.attach(OpenMode::TakeOver) => return taken,
+            }
+            self.state.send_modify(|state| state.is_asking = false);
+        }
+    }
+
+    /// Waits until the source has left the volume to a hypervisor here, or the record is gone.
+    async fn source_ended(&self, is_used: &(dyn Fn() -> bool + Sync)) {
+        let at = self.reader.at();
+        let tenure = self.options.tenure.map_or(at.cluster.client, Into::into);
+        let request = TenureRequest { volume: at.info.volume.0, tenure };
+        loop {
+            match at.cluster.mds.check_migration(request).await.map(|reply| reply.state()) {
+                Ok(MigrationState::TakenOver | MigrationState::Over) => return,
+                Ok(MigrationState::SourceDetached) if is_used() => return,
+                Ok(_) => {}
+                Err(error) => tracing::debug!(target: "controlpath", %error, "check a migration"),
+            }
+            tokio::time::sleep(POLL_INTERVAL).await;
+        }
+    }
+
+    /// Asks until the MDS answers.
+    async fn attach(&self, mode: OpenMode) -> OpenResult<Volume> {
+        let at = self.reader.at();
+        let cluster = Cluster(at.cluster.clone());
+        let AttachInfo { disk, name, .. } = &at.info;
+        let mut backoff = Backoff::new(RETRY_BACKOFF_MIN, RETRY_BACKOFF_MAX);
+        let volume = loop {
+            match Volume::open_disk(&cluster, *disk, name, mode, &self.options).await {
+                Err(OpenError::Attach { source, .. }) if source.kind.passes() => {
+                    tracing::warn!(target: "controlpath", volume = %name, error = %source,
+                        "a guest waits for its volume, and the MDS does not answer");
+                }
+                opened => break opened?,
+            }
+            backoff.wait().await;
+        };
+        if volume.attach_info().layer != at.info.layer {
+            return Err(OpenError::BadGrant { volume: name.to_string(), field: "layer" });
+        }
+        volume.at().layout.learn_from(&at.layout);
+        at.grow(volume.info().size_bytes);
+        Ok(volume)
+    }
+
+    /// Front ends keep watching the reader's size.
+    async fn forward_sizes(&self, volume: &Volume) {
+        let mut sizes = volume.resized();
+        sizes.mark_changed();
+        while sizes.changed().await.is_ok() {
+            self.reader.at().grow(*sizes.borrow_and_update());
+        }
+    }
+}
+
+impl BlockDevice for GuestDisk {
+    fn info(&self) -> DeviceInfo {
+        let info = self.first.info();
+        DeviceInfo { read_only: info.read_only && self.standby.is_none(), ..info }
+    }
+
+    fn for_thread(&self) -> Self {
+        Self { first: self.first.for_thread(), granted: OnceLock::new(), ..self.clone() }
+    }
+
+    fn read(&self, offset: u64, len: u32) -> IoFuture<'_, ReadData> {
+        self.route(IoKind::Read, offset, len.into(), move |to| to.read(offset, len))
+    }
+
+    fn write(&self, offset: u64, data: Bytes) -> IoFuture<'_, ()> {
+        self.route(IoKind::Write, offset, data.len() as u64, move |to| to.write(offset, data))
+    }
+
+    fn flush(&self) -> IoFuture<'_, ()> {
+        self.route(IoKind::Flush, 0, 0, Volume::flush)
+    }
+
+    fn discard(&self, offset: u64, len: u64) -> IoFuture<'_, ()> {
+        self.route(IoKind::Discard, offset, len, move |to| to.discard(offset, len))
+    }
+
+    fn write_zeroes(&self, offset: u64, len: u64) -> IoFuture<'_, ()> {
+        self.route(IoKind::WriteZeroes, offset, len, move |to| to.write_zeroes(offset, len))
+    }
+
+    fn extents(
+        &self,
+        offset: u64,
+        len: u64,
+        since: Option<SnapshotPosition>,
+    ) -> IoFuture<'_, Vec<Extent>> {
+        self.route(IoKind::Read, offset, len, move |to| to.extents(offset, len, since))
+    }
+
+    fn guest_starts(&self, arrival: Arrival) {
+        self.set_guest(Some(arrival));
+    }
+
+    fn guest_left(&self) {
+        self.set_guest(None);
+    }
+
+    fn warm_up(&self) -> BoxFuture<'_, ()> {
+        self.first.warm_up()
+    }
+
+    fn may_leave(&self) -> bool {
+        !self.in_state(|it| it.end.is_none() && (it.is_asking || it.has_migrated_guest()))
+    }
+
+    fn leave(&self) {
+        if let Some(standby) = &self.standby {
+            standby.end(StandbyEnd::Left);
+            standby.reader.leave();
+        }
+        if let Some(volume) = self.attached() {
+            volume.leave();
+        }
+    }
+
+    fn renewed(&self) -> BoxFuture<'_, Option<Self>> {
+        Box::pin(async move {
+            match self.standby {
+                None => self.first.renewed().await.map(Self::from),
+                Some(_) => None,
+            }
+        })
+    }
+
+    fn resized(&self) -> watch::Receiver<u64> {
+        self.first.resized()
+    }
+}

@@ -1,0 +1,214 @@
+//! A daemon whose volumes are named on its command line: `ogee vhost-blk`, `ogee nbd serve`, and the
+//! server of a mapping. This file decides which disks those names mean after a restart.
+//!
+//! ```text
+//! SOCKET.client    the lock (socket_lock.rs)
+//! SOCKET.state     the state file; it stays until a daemon has detached everything
+//! PINS/NAME.disk   the disk id that NAME had at the first start; for units, which outlive /run
+//! ```
+//!
+//! Invariant: while one of these files knows a name, the name keeps its disk.
+
+use super::attachment::Attachment;
+use super::operations::{Daemon, DaemonMode};
+use super::spec::{Protocol, Spec};
+use super::state::{PersistentTable, SavedAttachment, SavedState, StateFile};
+use super::tenure::Tenure;
+use super::users::SocketUsers;
+use crate::error::{HostError, OnFile, Result};
+use crate::open::{read_disk, resolve};
+use crate::served::{ServedRecord, or_missing};
+use crate::socket_lock::SocketLock;
+use ogee_client::Cluster;
+use ogee_common::name::VolumeRef;
+use ogee_common::owner::DiskId;
+use ogee_os::error::ErrorKind;
+use ogee_os::files::{beside, replace_file};
+use std::num::NonZeroU64;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+
+pub(super) fn state_path(socket: &Path) -> PathBuf {
+    beside(socket, ".state")
+}
+
+/// What the command line asks for.
+pub(crate) struct WantedVolumes<'a> {
+    /// Their `disk` is not known yet.
+    pub specs: Vec<Spec>,
+    pub steal: bool,
+    pub pin_dir: Option<&'a Path>,
+}
+
+/// The files beside the socket. A daemon without a UNIX socket has none.
+#[derive(Default)]
+pub(crate) struct SocketFiles {
+    pub(super) lock: Option<Arc<SocketLock>>,
+    state: Option<PathBuf>,
+    saved: SavedState,
+    is_mapping: bool,
+    pub users: Arc<SocketUsers>,
+}
+
+impl SocketFiles {
+    /// Reads what the last daemon has left. `device` is the record of a mapping.
+    pub(crate) fn open(
+        socket: &Path,
+        lock: SocketLock,
+        device: Option<ServedRecord>,
+    ) -> Result<Self> {
+        let state = state_path(socket);
+        let saved = SavedState::read(&state)?;
+        let is_mapping = device.is_some();
+        let marks = saved.volumes.first().map_or(&[][..], |first| &first.users);
+        let users = Arc::new(SocketUsers::new(marks, device));
+        Ok(Self { lock: Some(Arc::new(lock)), state: Some(state), saved, is_mapping, users })
+    }
+
+    pub(crate) fn client(&self) -> Option<NonZeroU64> {
+        NonZeroU64::new(self.lock.as_ref()?.client())
+    }
+
+    /// Makes a daemon with these attachments, and starts none of them.
+    pub(crate) fn daemon(
+        &self,
+        mode: DaemonMode,
+        cluster: Cluster,
+        volumes: Vec<SavedAttachment>,
+    ) -> Result<(Arc<Daemon>, Vec<Arc<Attachment>>)> {
+        let store = PersistentTable::new(self.state.clone().map(StateFile::unlocked));
+        let mut attachments = vec![];
+        for saved in volumes {
+            let attachment = Arc::new(Attachment::new(saved, self.users.clone())?);
+            store.table().add(&attachment)?;
+            store.table().keep(&attachment, true);
+            attachments.push(attachment);
+        }
+        Ok((Daemon::new(mode, cluster, store), attachments))
+    }
+
+    /// Finds the disks, and their tenures. Releases those of the last daemon that are not wanted.
+    pub(crate) async fn choose(
+        &self,
+        cluster: &Cluster,
+        wanted: &WantedVolumes<'_>,
+    ) -> Result<Vec<SavedAttachment>> {
+        let is_awaited = self.users.are_expected(None);
+        let before = match (self.is_mapping, is_awaited) {
+            (true, true) if !self.saved.volumes.is_empty() => {
+                return Ok(self.saved.volumes.clone());
+            }
+            // A new device knows nothing of the last one.
+            (true, _) => &[][..],
+            (false, _) => &self.saved.volumes,
+        };
+        let mut chosen = vec![];
+        let mut follows_any = false;
+        for spec in &wanted.specs {
+            let named = before.iter().find(|it| it.spec.volume == spec.volume);
+            let disk = self.disk_of(cluster, spec, named.map(|it| it.spec.disk), wanted).await?;
+            let is_same =
+                |it: &&SavedAttachment| (it.spec.disk, it.spec.read_only) == (disk, spec.read_only);
+            let same = before.iter().find(is_same);
+            follows_any |= same.is_some();
+            // A guest that boots must not find the leftover of a migration.
+            let goes_on = |it: &Tenure| is_awaited || spec.incoming || !it.awaits_guest();
+            let tenure = same.and_then(|it| it.tenure.clone()).filter(goes_on);
+            let new = SavedAttachment::new(Spec { disk, ..spec.clone() });
+            chosen.push(SavedAttachment { tenure, ..new });
+        }
+        // An NBD client cannot tell that it has reconnected to another disk.
+        if let Some(spec) = wanted.specs.first().filter(|it| it.protocol == Protocol::Nbd)
+            && is_awaited
+            && !follows_any
+        {
+            return Err(self.clients_end_first(HostError::OtherDisk { name: spec.name()? }));
+        }
+        for leftover in self.saved.volumes.iter().filter_map(SavedAttachment::leftover) {
+            if !chosen.iter().any(|it| it.leftover() == Some(leftover)) {
+                leftover.release(cluster).await?;
+            }
+        }
+        Ok(chosen)
+    }
+
+    async fn disk_of(
+        &self,
+        cluster: &Cluster,
+        spec: &Spec,
+        served: Option<DiskId>,
+        wanted: &WantedVolumes<'_>,
+    ) -> Result<DiskId> {
+        let name = spec.check_volume()?;
+        let pin = wanted.pin_dir.map(|dir| pin_path(dir, &name));
+        let pinned = pin.as_deref().map_or(Ok(None), read_pin)?;
+        let is_missing =
+            |e: &HostError| matches!(e.kind(), ErrorKind::NotFound | ErrorKind::Denied);
+        let named = match resolve(cluster, &name).await {
+            Err(error) if !is_missing(&error) => return Err(error),
+            named => named,
+        };
+        let disk = match served.or(pinned).filter(|own| named.as_ref().ok() != Some(own)) {
+            None => named?,
+            Some(own) => match (read_disk(cluster, own, &name).await, &pin) {
+                // Never take a volume from another client unless the user has named that volume.
+                (Ok(found), _) if named.is_ok() && wanted.steal => {
+                    let new_path = found.attach_info().name.to_string();
+                    return Err(HostError::GuestHasRenamedVolume { name, new_path });
+                }
+                (Ok(_), _) => own,
+                (Err(error), _) if !is_missing(&error) => return Err(error),
+                (Err(_), Some(path)) if pinned.is_some() => {
+                    return Err(HostError::PinnedDiskGone { name, disk: own, path: path.clone() });
+                }
+                (Err(error), _) if self.users.are_expected(None) => {
+                    return Err(self.clients_end_first(error));
+                }
+                // Both the volume and its guest have ended.
+                (Err(_), _) => named?,
+            },
+        };
+        if let (Some(path), None) = (pin, pinned) {
+            replace_file(&path, &format!("{disk}\n"), Some(0o644))?;
+        }
+        Ok(disk)
+    }
+
+    /// Adds the advice for a socket whose clients must not get what it would serve.
+    pub(crate) fn clients_end_first(&self, error: HostError) -> HostError {
+        match &self.state {
+            Some(path) => HostError::ClientsMustStop { why: Box::new(error), path: path.clone() },
+            None => error,
+        }
+    }
+
+    /// Cleans up after a failed start, unless the files still know a volume or a tenure.
+    pub(crate) fn not_started(&self) {
+        let has_no_tenure = |path: &PathBuf| {
+            SavedState::read(path).is_ok_and(|now| now.volumes.iter().all(|it| it.tenure.is_none()))
+        };
+        if self.saved.volumes.is_empty() && self.state.as_ref().is_some_and(has_no_tenure) {
+            self.remove();
+        }
+    }
+
+    /// Everything is detached, and nobody waits.
+    pub(crate) fn remove(&self) {
+        if let (Some(state), Some(lock)) = (&self.state, &self.lock) {
+            if let Err(error) = or_missing(std::fs::remove_file(state)) {
+                tracing::warn!(target: "controlpath", %error, "state file not removed");
+            }
+            lock.released();
+        }
+    }
+}
+
+fn pin_path(dir: &Path, name: &VolumeRef) -> PathBuf {
+    dir.join(format!("{name}.disk").replace('/', "%"))
+}
+
+fn read_pin(path: &Path) -> Result<Option<DiskId>> {
+    let text = or_missing(std::fs::read_to_string(path).map(Some)).on_file("read", path)?;
+    let disk = text.map(|text| text.trim().parse::<DiskId>()).transpose();
+    disk.map_err(|why| HostError::InvalidState { path: path.to_owned(), why: why.to_string() })
+}

@@ -1,0 +1,157 @@
+//! The daemon's side of a tenure (`docs/internals/ownership.md`): begin, resume and release it.
+//!
+//! Invariants: the caller saves a tenure before it begins it, so the next daemon can resume or
+//! release whatever the MDS has granted. A resume takes a volume from nobody.
+
+use super::spec::{Protocol, Spec};
+use crate::error::{HostError, Result, VolumeStep};
+use crate::open::{look_up_disk, open_disk, read_disk};
+use crate::served::is_same_epoch;
+use ogee_client::{AttachOptions, Cluster, GuestDisk, OpenMode, TakeOverAt};
+use ogee_common::id::AttachEpoch;
+use ogee_common::name::VolumeRef;
+use ogee_common::owner::{DiskId, Owner};
+use ogee_common::rng;
+use ogee_os::error::ErrorKind;
+use ogee_proto::MdsErrorKind;
+use ogee_proto::mds::{MigrationState, TenureRequest};
+use serde::{Deserialize, Serialize};
+use std::num::NonZeroU64;
+
+/// How a new tenure gets its volume. See [`super::protocol::Attach`].
+#[derive(Debug, Clone, Default)]
+pub(crate) struct OpenRequest {
+    pub steal: bool,
+    pub owner: Option<Owner>,
+    pub boot: Option<AttachEpoch>,
+}
+
+/// The attaches for one guest process on this host.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub(crate) struct Tenure {
+    pub id: u64,
+    /// What a reconnecting hypervisor must bring: `id`, or the stamp of the socket's last tenure if
+    /// this one follows that without a gap (`served.rs`).
+    pub stamp: u64,
+    pub owner: Option<Owner>,
+    /// Whether it began as the destination of a migration.
+    pub incoming: bool,
+    /// Of the last attach that we know of, or 0.
+    pub epoch: AttachEpoch,
+    /// The volume's boot epoch, once the MDS has answered.
+    pub boot: Option<AttachEpoch>,
+}
+
+impl Tenure {
+    pub(super) fn new(owner: Option<Owner>, incoming: bool) -> Self {
+        let id = rng::nonzero_u64();
+        Self { id, stamp: id, owner, incoming, epoch: AttachEpoch(0), boot: None }
+    }
+
+    /// Whether it is a destination that is not known to have taken over.
+    pub(super) const fn awaits_guest(&self) -> bool {
+        self.incoming && self.epoch.0 == 0
+    }
+
+    fn options(&self, boot: Option<AttachEpoch>) -> AttachOptions {
+        let tenure = NonZeroU64::new(self.id);
+        AttachOptions { owner: self.owner.clone(), tenure, boot, last_epoch: self.epoch }
+    }
+
+    /// Opens the volume, or has the MDS record its migration.
+    pub(super) async fn begin(
+        &mut self,
+        cluster: &Cluster,
+        spec: &Spec,
+        name: &VolumeRef,
+        request: &OpenRequest,
+    ) -> Result<GuestDisk> {
+        let options = self.options(request.boot);
+        if !self.incoming {
+            let mode = OpenMode::ReadWrite { steal: request.steal };
+            let volume = open_disk(cluster, spec.disk, name, mode, &options).await?;
+            return Ok(spec.with_serial(volume).into());
+        }
+        let reader = read_disk(cluster, spec.disk, name).await?;
+        let begun = reader.begin_migration(&options).await;
+        let begun = begun.map_err(|e| HostError::open(VolumeStep::Migrate, name, e))?;
+        self.boot = Some(AttachEpoch(begun.boot_epoch));
+        // Opened again, because only the record keeps size and layer from changing.
+        self.standby(cluster, spec, name).await
+    }
+
+    /// A disk that has not attached yet.
+    pub(super) async fn standby(
+        &self,
+        cluster: &Cluster,
+        spec: &Spec,
+        name: &VolumeRef,
+    ) -> Result<GuestDisk> {
+        let reader = spec.with_serial(read_disk(cluster, spec.disk, name).await?);
+        let take_over_at = match spec.protocol {
+            Protocol::VhostUser => TakeOverAt::GuestStart,
+            Protocol::Nbd => TakeOverAt::FirstWrite,
+        };
+        Ok(GuestDisk::standby(reader, self.options(None), take_over_at).await)
+    }
+
+    /// Goes on where the last daemon has stopped. Returns `None` if the tenure has lost the volume.
+    pub(super) async fn resume(
+        &self,
+        cluster: &Cluster,
+        spec: &Spec,
+        name: &VolumeRef,
+    ) -> Result<Option<GuestDisk>> {
+        if self.awaits_guest() {
+            let request = TenureRequest { volume: spec.disk.volume.0, tenure: self.id };
+            let checked = cluster.mds().check_migration(request).await;
+            let state = checked.map_err(|e| HostError::mds(VolumeStep::Migrate, name, e))?.state();
+            if matches!(state, MigrationState::SourceAttached | MigrationState::SourceDetached) {
+                return self.standby(cluster, spec, name).await.map(Some);
+            }
+        }
+        let open = |mode, boot| async move {
+            match open_disk(cluster, spec.disk, name, mode, &self.options(boot)).await {
+                Err(error) if error.kind() == ErrorKind::Conflict => Ok(None),
+                opened => opened.map(|volume| Some(spec.with_serial(volume).into())),
+            }
+        };
+        if let Some(disk) = open(OpenMode::Resume, None).await? {
+            return Ok(Some(disk));
+        }
+        // A daemon that stops detaches the volumes that nobody uses. The boot epoch makes sure that
+        // no other client comes between this look and our open.
+        let found = look_up_disk(cluster, spec.disk, name).await?;
+        let is_untouched = self.epoch.0 != 0
+            && !found.attached
+            && found.migration.is_none()
+            && is_same_epoch(self.epoch, AttachEpoch(found.attach_epoch))
+            && found.boot_epoch <= self.epoch.0;
+        if !is_untouched {
+            return Ok(None);
+        }
+        open(OpenMode::ReadWrite { steal: false }, Some(AttachEpoch(found.boot_epoch))).await
+    }
+}
+
+/// A tenure that is not served any more, but may still have an attach or a migration at the MDS.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub(crate) struct Leftover {
+    pub disk: DiskId,
+    pub tenure: u64,
+}
+
+impl Leftover {
+    /// Safe to repeat. A volume that is deleted, or no longer assigned to this host, needs nothing.
+    pub(super) async fn release(self, cluster: &Cluster) -> Result<()> {
+        let request = TenureRequest { volume: self.disk.volume.0, tenure: self.tenure };
+        match cluster.mds().release_volume(request).await {
+            Err(error) if !matches!(error.kind, MdsErrorKind::NotFound | MdsErrorKind::Denied) => {
+                Err(HostError::mds(VolumeStep::Detach, &self.disk.selector(), error))
+            }
+            _ => Ok(()),
+        }
+    }
+}

@@ -1,0 +1,176 @@
+//! The processes that use a socket. The state file keeps them for the next daemon.
+//!
+//! Over NBD, QEMU reconnects only at its guest's next IO. So after a restart or a growth, a running
+//! VM may have no connection for hours. Invariant: a process uses the socket until it closes its
+//! last connection itself, or exits.
+
+use super::running::SocketStats;
+use crate::served::ServedRecord;
+use ogee_nbd::ClientObserver;
+use ogee_os::process;
+use ogee_vhost_blk::VhostBlkStats;
+use parking_lot::Mutex;
+use std::collections::BTreeMap;
+use std::time::Duration;
+use tokio::sync::Notify;
+
+const SETTLE_INTERVAL: Duration = Duration::from_millis(20);
+/// For the server to notice a connection that was closed just now.
+const SETTLE_POLLS_LIVE: u32 = 10;
+/// For the requests of a process that has exited.
+const SETTLE_POLLS_MAX: u32 = 250;
+
+/// The mark of all processes on other hosts or in other pid namespaces.
+fn unseen() -> String {
+    format!("unseen {}", process::this_boot())
+}
+
+#[derive(Debug, Default)]
+struct UserProcess {
+    /// From [`process::mark`] or [`unseen`]; `None` if it had exited when it was looked at.
+    mark: Option<String>,
+    /// Over NBD.
+    connections: usize,
+}
+
+impl UserProcess {
+    fn runs(&self) -> bool {
+        self.mark.as_deref().is_some_and(process::runs)
+    }
+
+    fn may_run(&self) -> bool {
+        self.runs() || self.mark == Some(unseen())
+    }
+}
+
+#[derive(Debug, Default)]
+pub(crate) struct SocketUsers {
+    /// By pid, which is 0 if we cannot see the process.
+    processes: Mutex<BTreeMap<u32, UserProcess>>,
+    /// For a mapping: this record exists as long as the kernel's device, which is the only user.
+    device: Option<ServedRecord>,
+    pub(super) changed: Notify,
+}
+
+impl SocketUsers {
+    /// From the [`SocketUsers::marks`] of the last daemon.
+    pub(super) fn new(marks: &[String], device: Option<ServedRecord>) -> Self {
+        let entry = |mark: &String| {
+            let user = UserProcess { mark: Some(mark.clone()), connections: 0 };
+            (process::pid_of(mark).unwrap_or(0), user)
+        };
+        Self { processes: Mutex::new(marks.iter().map(entry).collect()), device, ..Self::default() }
+    }
+
+    pub(super) fn marks(&self) -> Vec<String> {
+        self.processes.lock().values().filter_map(|user| user.mark.clone()).collect()
+    }
+
+    /// Notes a process. A vhost-user server counts its connections itself.
+    pub(super) fn add(&self, pid: u32, connections: usize) {
+        let mut processes = self.processes.lock();
+        processes.retain(|_, user| user.connections > 0 || user.may_run());
+        let user = processes.entry(pid).or_default();
+        user.connections += connections;
+        let mark = if pid == 0 { Some(unseen()) } else { process::mark(pid) };
+        if user.mark != mark {
+            user.mark = mark;
+            self.changed.notify_one();
+        }
+    }
+
+    /// Whether one is known to be there.
+    pub(super) fn any(&self) -> bool {
+        self.processes.lock().values().any(|user| user.connections > 0 || user.runs())
+    }
+
+    /// Whether one is there or may come back. `stats` are those of the socket's server, if it runs.
+    pub(crate) fn are_expected(&self, stats: Option<&SocketStats>) -> bool {
+        match (&self.device, stats.and_then(SocketStats::vhost_user)) {
+            (Some(record), _) => !matches!(record.read(), Ok(None)),
+            (None, Some(stats)) if stats.connections() > 0 => stats.is_connected(),
+            _ => self.processes.lock().values().any(|user| user.connections > 0 || user.may_run()),
+        }
+    }
+
+    /// Gives connections that are closing the time to end. One that outlives its process for long
+    /// was passed on to another.
+    pub(crate) async fn settle(&self, stats: Option<&SocketStats>) {
+        for poll in 0..SETTLE_POLLS_MAX {
+            let may_end = |user: &UserProcess| poll < SETTLE_POLLS_LIVE || !user.may_run();
+            let waits = match stats.and_then(SocketStats::vhost_user) {
+                Some(stats) => stats.is_connected() && self.processes.lock().values().all(may_end),
+                None => self.processes.lock().values().any(|it| it.connections > 0 && may_end(it)),
+            };
+            if !waits || self.device.is_some() {
+                return;
+            }
+            tokio::time::sleep(SETTLE_INTERVAL).await;
+        }
+    }
+
+    /// Notes each front end that connects. Never returns.
+    pub(super) async fn follow(&self, stats: &VhostBlkStats) {
+        let mut pids = stats.front_end_pid();
+        loop {
+            if let Some(pid) = *pids.borrow_and_update() {
+                self.add(pid, 0);
+            }
+            // The sender lives as long as `stats`.
+            let _ = pids.changed().await;
+        }
+    }
+
+    pub(super) fn forget(&self) {
+        self.processes.lock().clear();
+    }
+}
+
+impl ClientObserver for SocketUsers {
+    fn connected(&self, pid: Option<u32>) {
+        self.add(pid.unwrap_or(0), 1);
+    }
+
+    fn disconnected(&self, pid: Option<u32>, may_return: bool) {
+        let pid = pid.unwrap_or(0);
+        let mut processes = self.processes.lock();
+        let Some(user) = processes.get_mut(&pid) else { return };
+        user.connections -= 1;
+        if user.connections == 0 && !may_return {
+            processes.remove(&pid);
+            self.changed.notify_one();
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_connection_counts_even_if_its_process_has_exited() {
+        let mut child = std::process::Command::new("sleep").arg("600").spawn().unwrap();
+        let pid = Some(child.id());
+        let users = SocketUsers::default();
+        users.connected(pid);
+        let after_restart = SocketUsers::new(&users.marks(), None);
+        assert!(after_restart.any());
+        child.kill().unwrap();
+        child.wait().unwrap();
+        assert!(users.any() && !after_restart.any());
+        users.disconnected(pid, true);
+        assert!(!users.are_expected(None));
+    }
+
+    #[test]
+    fn a_remote_client_is_expected_until_it_closes_a_connection_itself() {
+        let users = SocketUsers::default();
+        users.connected(None);
+        users.disconnected(None, true);
+        let after_restart = SocketUsers::new(&users.marks(), None);
+        assert!(after_restart.are_expected(None));
+        after_restart.connected(None);
+        after_restart.disconnected(None, false);
+        assert!(!after_restart.are_expected(None));
+    }
+}
