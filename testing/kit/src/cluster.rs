@@ -63,7 +63,6 @@ pub struct Cluster {
     logs: LogCheck,
     sockets: u32,
     processes: AtomicU32,
-    ports: Vec<Port>,
     is_down: bool,
     reaper: Option<Reaper>,
 }
@@ -147,7 +146,6 @@ impl Cluster {
             logs: LogCheck::default(),
             sockets: 0,
             processes: AtomicU32::new(0),
-            ports: Vec::new(),
             is_down: false,
             reaper,
         })
@@ -173,10 +171,7 @@ impl Cluster {
 
     /// A free address that stays reserved for this cluster.
     pub fn reserve_addr(&mut self) -> Result<String> {
-        let port = Port::reserve()?;
-        let addr = port.addr.to_string();
-        self.ports.push(port);
-        Ok(addr)
+        Ok(Port::reserve()?.addr.to_string())
     }
 
     fn start_in(
