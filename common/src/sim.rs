@@ -44,6 +44,10 @@ pub enum InjectedBug {
     InstallDropsGoodPages,
     /// A leader trims the entries that a replica needs after the Raft snapshot that it installs.
     TrimDuringInstall,
+    /// The MDS does not hear clients through chunkservers.
+    IgnoreKeepAlives,
+    /// The MDS lets others have a volume during its migration.
+    IgnoreMigration,
 }
 
 /// The replica ids of a membership's voters. Only a joint membership uses the second set. Unused

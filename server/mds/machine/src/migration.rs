@@ -9,6 +9,7 @@ use super::namespace::VolumeSelector;
 use super::row::{MigrationRow, VolumeRow};
 use super::{CommandRefusal, Step, Tx, info, owners};
 use ogee_common::id::{AttachEpoch, VolumeId};
+use ogee_common::sim::{self, InjectedBug};
 
 /// Records a migration to `to`. It replaces the record of the tenure `replaces`, whose client is
 /// gone. Idempotent. Fails with `Attached` during another migration or for another owner, and with
@@ -65,6 +66,9 @@ pub(crate) fn note_host(tx: &mut Tx<'_>, id: VolumeId, tenure: u64, name: &str) 
 /// Fails with `Attached` during a migration.
 pub fn refuse(volume: &VolumeRow) -> Result<(), CommandRefusal> {
     let Some(record) = &volume.migration else { return Ok(()) };
+    if sim::injected(InjectedBug::IgnoreMigration) {
+        return Ok(());
+    }
     let guest = volume.owner.as_ref().map_or_else(|| "its guest".to_owned(), ToString::to_string);
     Err(CommandRefusal::Migrating { guest, to: record.description.clone() })
 }

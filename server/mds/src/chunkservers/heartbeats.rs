@@ -20,6 +20,7 @@ use crate::recovery::salvage::Salvages;
 use crate::volumes::taking::Takeovers;
 use ogee_common::id::{ChunkserverId, CopysetId, LayerId, ReplicaId};
 use ogee_common::limits::COPYSETS_PER_CHUNKSERVER_LIMIT;
+use ogee_common::sim::{self, InjectedBug};
 use ogee_mds_machine::command::Command;
 use ogee_mds_machine::refusal::CommandRefusal;
 use ogee_mds_machine::row::{
@@ -140,7 +141,9 @@ impl Heartbeats {
             clock_skew_ms: clock_skew_ms(r.unix_ms),
         };
         self.live.note_bad_rows(id, std::mem::take(&mut r.bad_rows));
-        self.takeovers.hear(r.clients.iter().copied().map(LifeSign::KeepAlive));
+        if !sim::injected(InjectedBug::IgnoreKeepAlives) {
+            self.takeovers.hear(r.clients.iter().copied().map(LifeSign::KeepAlive));
+        }
         self.live.heard(id, vitals);
         self.members.note_certificate(r.certificate);
         self.members.note_withdrawals(id, r.withdrawals_through);

@@ -8,6 +8,8 @@
 #[cfg(test)]
 mod access_tests;
 pub(crate) mod leader_tasks;
+#[cfg(test)]
+mod ownership_tests;
 pub(crate) mod rpc;
 #[cfg(test)]
 mod scale_tests;

@@ -77,6 +77,8 @@ pub(crate) enum Profile {
     Partial,
     /// Damage meets repairs, which must do no harm and must end (`healing/`).
     Healing,
+    /// Hypervisors compete for the volume of a VM (`ownership/`).
+    Ownership,
 }
 
 impl Profile {
@@ -88,6 +90,7 @@ impl Profile {
             Self::Failover => "failover",
             Self::Partial => "partial",
             Self::Healing => "healing",
+            Self::Ownership => "ownership",
             Self::Only(disaster) => {
                 ALL.iter().find(|(_, d)| *d == disaster).map_or("", |(name, _)| name)
             }
@@ -97,10 +100,17 @@ impl Profile {
     /// The profile of a name.
     pub(crate) fn parse(name: &str) -> Option<Self> {
         let only = ALL.iter().map(|(_, disaster)| Self::Only(*disaster));
-        [Self::Faults, Self::Disasters, Self::Failover, Self::Partial, Self::Healing]
-            .into_iter()
-            .chain(only)
-            .find(|profile| profile.name() == name)
+        [
+            Self::Faults,
+            Self::Disasters,
+            Self::Failover,
+            Self::Partial,
+            Self::Healing,
+            Self::Ownership,
+        ]
+        .into_iter()
+        .chain(only)
+        .find(|profile| profile.name() == name)
     }
 }
 
@@ -118,7 +128,9 @@ impl DisasterScript<'_> {
     /// A violation.
     pub(crate) fn run(&mut self, profile: Profile) -> Result<()> {
         let chosen = match profile {
-            Profile::Faults | Profile::Partial | Profile::Healing => return Ok(()),
+            Profile::Faults | Profile::Partial | Profile::Healing | Profile::Ownership => {
+                return Ok(());
+            }
             Profile::Failover => return self.failover(),
             Profile::Only(disaster) => vec![disaster],
             Profile::Disasters => {

@@ -12,6 +12,7 @@
 //! | `disasters.rs`, `operator.rs` | disks that come back old, empty or twice; replicas that move |
 //! | `partial.rs` | half-broken links and full disks; whether status tells the truth |
 //! | `healing/` | damage that meets repairs; whether healing harms, and whether it ends |
+//! | `ownership/` | a VM that migrates, is saved and is started twice; who gets its volume |
 //! | `invariants/` | what must hold |
 //! | `runs.rs` | many seeds, each in a process of its own; injected bugs; what CI runs |
 //!
@@ -26,6 +27,7 @@ mod hosts;
 mod invariants;
 mod net;
 mod operator;
+mod ownership;
 mod partial;
 mod race_clients;
 mod races;

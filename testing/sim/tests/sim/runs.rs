@@ -26,7 +26,7 @@ const SEEDS: u64 = 200;
 const FAULT_SEEDS: u64 = 10;
 const DISASTER_SEEDS: u64 = 3;
 /// The injected bugs: name, and the profile in which they are looked for.
-const BUGS: [(&str, InjectedBug, Profile); 15] = [
+const BUGS: [(&str, InjectedBug, Profile); 17] = [
     ("ack-before-flush", InjectedBug::AckBeforeFlush, Profile::Faults),
     ("skip-fence", InjectedBug::SkipFence, Profile::Faults),
     ("forget-row", InjectedBug::ForgetRow, Profile::Faults),
@@ -42,6 +42,8 @@ const BUGS: [(&str, InjectedBug, Profile); 15] = [
     ("stop-ignores-links", InjectedBug::StopIgnoresLinks, Profile::Partial),
     ("install-drops-good-pages", InjectedBug::InstallDropsGoodPages, Profile::Healing),
     ("trim-during-install", InjectedBug::TrimDuringInstall, Profile::Healing),
+    ("ignore-keep-alives", InjectedBug::IgnoreKeepAlives, Profile::Ownership),
+    ("ignore-migration", InjectedBug::IgnoreMigration, Profile::Ownership),
 ];
 
 /// Profile and bug of a world, from their names in any order; without a profile that of the
@@ -104,7 +106,7 @@ struct SeedRange {
     /// Inject this bug, and succeed once a seed finds it
     #[arg(long)]
     bug: Option<String>,
-    /// faults, disasters, failover, partial, healing, or the name of one disaster
+    /// faults, disasters, failover, partial, healing, ownership, or the name of one disaster
     #[arg(long)]
     profile: Option<String>,
 }
@@ -120,6 +122,7 @@ fn trials() -> Vec<Trial> {
         (Profile::Disasters, 4, DISASTER_SEEDS),
         (Profile::Partial, 3, FAULT_SEEDS),
         (Profile::Healing, 4, FAULT_SEEDS),
+        (Profile::Ownership, 2, FAULT_SEEDS),
     ] {
         let profile = profile.name();
         for from in (0..batches).map(|batch| 1 + batch * seeds) {

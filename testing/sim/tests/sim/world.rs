@@ -460,6 +460,9 @@ pub(crate) fn run(
     if profile == Profile::Healing {
         return crate::healing::run(root, faults, rng);
     }
+    if profile == Profile::Ownership {
+        return crate::ownership::run(root, faults, rng);
+    }
     let plan = plan_of(profile, &mut rng);
     let shared = Arc::new(SharedState {
         root: root.to_owned(),

@@ -73,7 +73,8 @@ fn a_volume_is_attached_by_its_number_whatever_has_its_name() {
         (number, "old", epoch.0 + 1)
     );
     assert_eq!(b.row("a"), other, "the one with the old name was not touched");
-    assert!(matches!(b.run(attach(number, Some(epoch))), Err(CommandRefusal::Attached { .. })));
+    let late = crate::bench::open(VolumeSelector::Number(number), 3, Some(epoch));
+    assert!(matches!(b.run(late), Err(CommandRefusal::Attached { .. })));
     assert!(matches!(b.run(attach(VolumeId(99), None)), Err(CommandRefusal::VolumeGone)));
 }
 

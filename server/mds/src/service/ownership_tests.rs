@@ -1,0 +1,220 @@
+//! The rules of `docs/internals/ownership.md`, on virtual time. No client here opens a stream, so
+//! each is silent from its attach on.
+
+use super::subjects::Subjects;
+use super::tests::service_on;
+use crate::call::error::{CallError, Result};
+use crate::memory::client_registry::LifeSign;
+use crate::memory::liveness::Vitals;
+use ogee_common::id::ChunkserverId;
+use ogee_mds_machine::bench::{Bench, GIB};
+use ogee_mds_machine::command::{Command, RollbackPart};
+use ogee_mds_machine::row::{Consistency, SnapshotRow, SnapshotState};
+use ogee_proto::MdsErrorKind::{self, Attached, Fenced, InUse, NotFound};
+use ogee_proto::mds::{self as m, AttachVolumeRequest as Request, MigrationState, OwnerKind};
+use ogee_proto::net::Network;
+use std::sync::Arc;
+use std::time::Duration;
+
+/// An MDS with the volume `a`, which has data and a snapshot `s`.
+struct Mds(Arc<Subjects>);
+
+fn tool(client: u64) -> Request {
+    Request { path: "a".into(), client, description: format!("hv{client}"), ..Default::default() }
+}
+
+fn owned(client: u64, kind: OwnerKind, id: &str) -> Request {
+    let owner = m::Owner { kind: kind.into(), id: id.into(), name: "web".into() };
+    Request { owner: Some(owner), ..tool(client) }
+}
+
+fn vm(client: u64) -> Request {
+    owned(client, OwnerKind::Vm, "ours")
+}
+
+#[track_caller]
+fn refusal<T: std::fmt::Debug>(outcome: Result<T>) -> MdsErrorKind {
+    outcome.expect_err("a refusal").kind()
+}
+
+impl Mds {
+    async fn attached_by(first: Request) -> Self {
+        let mut bench = Bench::with_pool(1);
+        bench.create("a", GIB).unwrap();
+        bench.snapshot("a", Some("s"), Consistency::Detached).unwrap();
+        bench.attach("a", 99);
+        bench.allocate("a", 0, 1).unwrap();
+        let mds = Self(service_on(bench, Network::new(None).unwrap()).0);
+        mds.release(99).await;
+        mds.attach(first).await.unwrap();
+        mds
+    }
+
+    async fn attach(&self, request: Request) -> Result<m::Volume> {
+        Ok(self.0.attaches.attach_volume(request).await?.volume.unwrap())
+    }
+
+    async fn release(&self, tenure: u64) {
+        self.0.attaches.release_volume(m::TenureRequest { volume: 1, tenure }).await.unwrap();
+    }
+
+    async fn begin(&self, to: Request) -> Result<m::Volume> {
+        let Request { client, description, tenure, owner, boot_epoch, .. } = to;
+        let request =
+            m::BeginMigrationRequest { volume: 1, client, description, tenure, owner, boot_epoch };
+        self.0.attaches.begin_migration(request).await
+    }
+
+    async fn check(&self, tenure: u64) -> MigrationState {
+        self.0
+            .attaches
+            .check_migration(m::TenureRequest { volume: 1, tenure })
+            .await
+            .unwrap()
+            .state()
+    }
+
+    async fn detach(&self, force: bool) -> Result<m::TakeVolumeReply> {
+        let request = m::TakeVolumeRequest { path: "a".into(), force, ..Default::default() };
+        self.0.takeovers.take_volume(None, request).await
+    }
+
+    async fn pass(&self, seconds: u64) {
+        tokio::time::advance(Duration::from_secs(seconds)).await;
+        (1..=3).for_each(|id| self.0.live.heard(ChunkserverId(id), Vitals::default()));
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn another_vm_gets_the_volume_only_after_a_hand_over() {
+    let mds = Mds::attached_by(vm(1)).await;
+    let copy = Request { steal: true, ..owned(2, OwnerKind::Vm, "theirs") };
+    let hand_over = || {
+        let request = m::HandOverVolumeRequest { path: "a".into(), ..Default::default() };
+        mds.0.attaches.hand_over_volume(None, request)
+    };
+    assert_eq!(refusal(mds.begin(copy.clone()).await), InUse);
+    assert_eq!(refusal(hand_over().await), Attached);
+    mds.release(1).await;
+    assert_eq!(mds.attach(tool(3)).await.unwrap().owner, vm(1).owner, "a tool only borrows");
+    mds.release(3).await;
+    let why = mds.attach(copy.clone()).await.unwrap_err().to_string();
+    assert!(why.contains("belongs to VM web (ours)"), "{why}");
+    hand_over().await.unwrap();
+    assert_eq!(mds.attach(copy.clone()).await.unwrap().owner, copy.owner);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_mapping_owns_its_volume_until_it_is_unmapped_or_robbed() {
+    let on = |client, host| owned(client, OwnerKind::Mapping, host);
+    let mds = Mds::attached_by(on(1, "here")).await;
+    mds.pass(5).await;
+    assert_eq!(refusal(mds.attach(on(2, "there")).await), Attached);
+    mds.attach(on(3, "here")).await.expect("after a reboot");
+    mds.attach(Request { steal: true, ..on(2, "there") }).await.unwrap();
+    mds.release(2).await;
+    mds.attach(vm(4)).await.unwrap();
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_vm_starts_elsewhere_when_nobody_has_heard_its_host_for_the_takeover_time() {
+    let mds = Mds::attached_by(vm(1)).await;
+    for _ in 0..3 {
+        mds.0.takeovers.hear([LifeSign::KeepAlive(1)]);
+        mds.pass(59).await;
+        assert_eq!(refusal(mds.attach(vm(2)).await), Attached);
+        assert_eq!(refusal(mds.detach(false).await), Attached);
+    }
+    tokio::time::advance(Duration::from_mins(1)).await;
+    assert!(matches!(mds.attach(vm(2)).await, Err(CallError::MaybeHeard { .. })));
+    mds.pass(0).await;
+    assert_eq!(refusal(mds.attach(tool(3)).await), Attached);
+    mds.attach(vm(2)).await.unwrap();
+    mds.release(2).await;
+    assert_eq!(refusal(mds.attach(Request { resume: true, ..vm(1) }).await), Fenced);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_migration_holds_the_volume_after_its_source_has_left() {
+    let mds = Mds::attached_by(vm(1)).await;
+    let boot = mds.begin(vm(2)).await.unwrap().boot_epoch;
+    assert_eq!(refusal(mds.begin(vm(3)).await), Attached);
+    mds.attach(Request { resume: true, ..vm(1) }).await.expect("the source's daemon restarts");
+    assert_eq!(refusal(mds.attach(Request { tenure: 7, ..vm(1) }).await), Attached);
+    mds.release(1).await;
+    mds.pass(59).await;
+    assert_eq!(mds.check(2).await, MigrationState::SourceDetached);
+    mds.pass(59).await;
+    assert_eq!(refusal(mds.attach(vm(1)).await), Attached);
+    assert_eq!(refusal(mds.detach(false).await), Attached);
+    let back = RollbackPart { path: "a".into(), snapshot: "s".into(), ends: None, keep_ms: None };
+    for command in [
+        Command::DeleteVolume { takes: true, path: "a".into() },
+        Command::RollbackVolumes { parts: vec![back] },
+        Command::ExtendVolume { path: "a".into(), size_bytes: 2 * GIB },
+        Command::HandOverVolume { path: "a".into(), to: None, only_if_free: false },
+    ] {
+        assert_eq!(refusal(mds.0.core.propose(command).await), Attached);
+    }
+    assert_eq!(refusal(mds.attach(Request { take_over: true, ..vm(3) }).await), Fenced);
+    for _answer_lost in 0..2 {
+        let volume = mds.attach(Request { take_over: true, ..vm(2) }).await.unwrap();
+        assert_eq!((volume.boot_epoch, volume.migration), (boot, None));
+    }
+    assert_eq!(mds.check(2).await, MigrationState::TakenOver);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_destination_never_follows_a_third_client() {
+    for way in ["cancel", "steal", "detach", "silence"] {
+        let mds = Mds::attached_by(vm(1)).await;
+        mds.begin(vm(2)).await.unwrap();
+        mds.release(1).await;
+        match way {
+            "cancel" => mds.release(2).await,
+            "detach" => drop(mds.detach(true).await.unwrap()),
+            "silence" => mds.pass(60).await,
+            _ => {}
+        }
+        mds.attach(Request { steal: way == "steal", ..vm(3) }).await.expect(way);
+        mds.release(3).await;
+        assert_eq!(mds.check(2).await, MigrationState::Over);
+        assert_eq!(refusal(mds.attach(Request { take_over: true, ..vm(2) }).await), Fenced);
+        assert_eq!(refusal(mds.begin(vm(2)).await), Fenced);
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_guest_of_an_earlier_boot_is_neither_restored_nor_migrated() {
+    let mds = Mds::attached_by(vm(1)).await;
+    let boot_epoch = Some(mds.attach(vm(1)).await.unwrap().boot_epoch);
+    let saved = |client| Request { boot_epoch, ..vm(client) };
+    mds.release(1).await;
+    for _answer_lost in 0..2 {
+        mds.attach(saved(2)).await.unwrap();
+    }
+    assert_eq!(refusal(mds.begin(saved(3)).await), Fenced);
+    mds.release(2).await;
+    assert_eq!(refusal(mds.attach(saved(2)).await), Fenced);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_disk_of_another_cluster_is_not_found() {
+    let mds = Mds::attached_by(vm(1)).await;
+    let cluster = mds.attach(vm(1)).await.unwrap().cluster;
+    mds.attach(Request { cluster: Some(cluster), ..vm(1) }).await.unwrap();
+    assert_eq!(refusal(mds.attach(Request { cluster: Some(!cluster), ..vm(1) }).await), NotFound);
+}
+
+#[test]
+fn a_snapshot_after_a_takeover_is_sealed_but_does_not_blame_the_client() {
+    let mut bench = Bench::with_pool(1);
+    bench.create("a", GIB).unwrap();
+    bench.attach("a", 1);
+    bench.allocate("a", 0, 1).unwrap();
+    bench.attach("a", 2);
+    let id = bench.snapshot("a", Some("s"), Consistency::Quiesced).unwrap().id;
+    let row: SnapshotRow = bench.read(|tx| Ok(tx.expect(&id)?));
+    assert!(matches!(row.state, SnapshotState::Sealing(_)));
+    assert_eq!(row.consistency, Consistency::Quiesced);
+}
