@@ -100,7 +100,7 @@ within() { # SECONDS HOST COMMAND: repeats it until it succeeds
 try_services() {
 	say "a disk for a virtual machine"
 	type_in 1 "systemctl enable --now ogee-host"
-	within 20 1 "ogee host attach vm1 --control /run/ogee/host.control"
+	within 20 1 "ogee host attach vm1 --socket /run/ogee/vm1.sock"
 	in_host 1 stat -c %U:%G:%a /run/ogee/vm1.sock | grep -x ogee-host:libvirt-qemu:660 ||
 		die "wrong permissions of the socket"
 	in_host 1 perl -MSocket -e 'socket S, AF_UNIX, SOCK_STREAM, 0;

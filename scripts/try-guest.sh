@@ -78,7 +78,7 @@ type_in "ogee export vm1 - | cmp - image"
 type_in "systemctl enable --now ogee-host ogee-mds ogee-console"
 # A unit that crashes again and again never counts as failed.
 sleep 15
-type_in "ogee host ls | grep vm1.sock || ogee host attach vm1"
+type_in "ogee host ls | grep vm1.sock || ogee host attach vm1 --socket /run/ogee/vm1.sock"
 type_in "stat -c %U:%G:%a /run/ogee/vm1.sock | grep -x ogee-host:libvirt-qemu:660"
 type_in "journalctl -b -u ogee-chunkserver@disk1 | grep ring=true"
 for unit in ogee-{mds,chunkserver@disk{1,2,3},vhost-blk,console}; do

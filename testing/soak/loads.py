@@ -44,7 +44,8 @@ class Guest:
 
     def __init__(self, host, load, cache):
         self.rounds = 0
-        host.run(f"ogee clone golden@v1 {load}; ogee host attach {load}")
+        host.run(f"ogee clone golden@v1 {load}")
+        host.run(f"ogee host attach {load} --socket /run/ogee/{load}.sock")
         # QEMU 9.2 renamed the option.
         usage = run("qemu-system-x86_64 -help")
         reconnect = "reconnect-ms=200" if "reconnect-ms" in usage else "reconnect=1"
@@ -74,7 +75,7 @@ class Volume:
     def __init__(self, host, name, content):
         self.host, self.name, self.content = host, name, bytearray(content)
         self.lock = threading.Lock()
-        host.run(f"ogee nbd attach {name}")
+        host.run(f"ogee nbd attach {name} --socket /run/ogee/{name}.nbd")
         self.nbd = nbd.NBD()
         self.nbd.connect_unix(str(host.path(f"/run/ogee/{name}.nbd")))
 

@@ -28,6 +28,8 @@ pub(crate) struct FakeVolume {
     pub(crate) ancestry: Vec<Ancestor>,
     pub(crate) salvaged_at: Vec<Ancestor>,
     pub(crate) client: u64,
+    /// The client that it migrates to, or 0.
+    pub(crate) destination: u64,
     pub(crate) backup: Option<BackupParent>,
 }
 
@@ -372,10 +374,13 @@ impl AttachService for Node {
                 return Err(refuse(MdsErrorKind::InvalidArgument));
             }
             if !r.read_only {
+                if r.take_over && v.destination == r.client {
+                    v.client = std::mem::take(&mut v.destination);
+                }
                 if v.client != 0 && v.client != r.client && !r.steal {
                     return Err(refuse(MdsErrorKind::Attached));
                 }
-                if r.resume && v.client != r.client {
+                if (r.resume || r.take_over) && v.client != r.client {
                     return Err(refuse(MdsErrorKind::Fenced));
                 }
                 v.client = r.client;
@@ -399,6 +404,29 @@ impl AttachService for Node {
                 ticket: Default::default(),
             };
             reply(inner, "attach_volume", grant)
+        })
+    }
+
+    fn begin_migration(&self, r: Request<BeginMigrationRequest>) -> Call<'_, Volume> {
+        Box::pin(async move {
+            let mut inner = self.enter("begin_migration")?;
+            let v = inner.volumes.get_mut("vol").expect("only this one migrates");
+            v.destination = r.into_inner().client;
+            Ok(Response::new(v.volume.clone()))
+        })
+    }
+
+    fn check_migration(&self, r: Request<TenureRequest>) -> Call<'_, CheckMigrationReply> {
+        Box::pin(async move {
+            let inner = self.enter("check_migration")?;
+            let v = &inner.volumes["vol"];
+            let state = match r.into_inner().tenure {
+                tenure if tenure == v.client => MigrationState::TakenOver,
+                tenure if tenure != v.destination => MigrationState::Over,
+                _ if v.client == 0 => MigrationState::SourceDetached,
+                _ => MigrationState::SourceAttached,
+            };
+            Ok(Response::new(CheckMigrationReply { state: state.into() }))
         })
     }
 

@@ -3,7 +3,8 @@
 
 use crate::{Fixture, pattern, within, write};
 use ogee_client::{
-    BlockDevice, Cluster, ClusterConfig, IoErrorKind, OpenError, OpenMode, StandbyVolume, Volume,
+    AttachOptions, BlockDevice, Cluster, ClusterConfig, GuestDisk, IoErrorKind, OpenError,
+    OpenMode, TakeOverAt, Volume,
 };
 use ogee_common::name::VolumeRef;
 use ogee_proto::MdsErrorKind;
@@ -26,8 +27,14 @@ async fn writer(cluster: &Cluster) -> Volume {
         .expect("the volume opens")
 }
 
-async fn standby(cluster: &Cluster) -> StandbyVolume {
-    within(StandbyVolume::prepare(cluster, &name(), Some("disk7"))).await.expect("prepared")
+async fn standby(cluster: &Cluster) -> GuestDisk {
+    let reader = Volume::open(cluster, &name(), OpenMode::ReadOnly).await.expect("it opens");
+    GuestDisk::standby(
+        reader.with_serial("disk7"),
+        AttachOptions::default(),
+        TakeOverAt::GuestStart,
+    )
+    .await
 }
 
 #[tokio::test(start_paused = true)]
@@ -55,9 +62,11 @@ async fn it_takes_nothing_until_it_is_attached_and_then_goes_on() {
     let late = within(BlockDevice::write(&old, 0, pattern(9, 512))).await.expect_err("left");
     assert_eq!(late.kind, IoErrorKind::Closed);
     assert!(f.mds.inner().detaches.is_empty(), "nothing is given back");
-    let attached = within(new.attach()).await.expect("the same client");
+    within(new.resume()).await.expect("the same client");
+    let attached = new.attached().expect("resumed");
     assert!(attached.attach_info().epoch.0 > epoch);
-    let again = within(new.attach()).await.expect("attached");
+    within(new.resume()).await.expect("attached");
+    let again = new.attached().expect("resumed");
     assert_eq!(again.attach_info(), attached.attach_info(), "once");
     assert_eq!(new.info().serial, "disk7");
     let data = within(queue.read(0, 1024)).await.expect("attached").to_vec();
@@ -81,7 +90,7 @@ async fn a_standby_waits_for_the_mds_and_never_steals() {
     let before = f.mds.calls("attach_volume");
     let waiting = tokio::spawn({
         let new = new.clone();
-        async move { new.attach().await.map(drop) }
+        async move { new.resume().await }
     });
     until_async("another attempt", || f.mds.calls("attach_volume") > before + 1).await;
     assert!(!waiting.is_finished());
@@ -94,7 +103,7 @@ async fn a_standby_waits_for_the_mds_and_never_steals() {
     let thief = Volume::open(&f.cluster, &name(), OpenMode::ReadWrite { steal: true })
         .await
         .expect("stolen");
-    let refused = within(next.attach()).await.expect_err("another client has it");
+    let refused = within(next.resume()).await.expect_err("another client has it");
     let OpenError::Attach { source, .. } = refused else { panic!("{refused:?}") };
     assert!(matches!(source.kind, MdsErrorKind::Attached | MdsErrorKind::Fenced), "{source:?}");
     write(&thief, 0, pattern(4, 512)).await;

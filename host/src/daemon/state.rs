@@ -251,6 +251,7 @@ mod tests {
     use super::*;
     use crate::daemon::spec::tests::spec;
     use ogee_common::id::{AttachEpoch, VolumeId};
+    use ogee_common::owner::{DiskId, Owner, OwnerKind};
     use std::os::unix::fs::PermissionsExt;
 
     const GOLDEN: &str = r#"{
@@ -258,17 +259,26 @@ mod tests {
   "version": 1,
   "volumes": [
     {
+      "disk": "00000000000000ab-7",
       "volume": "team/a",
       "socket": "/run/ogee/a.sock",
       "read_only": false,
       "queues": 2,
-      "attach": {
-        "volume_id": 7,
+      "name": "team/a",
+      "tenure": {
+        "id": 11,
+        "stamp": 10,
+        "owner": null,
+        "incoming": false,
         "epoch": 3,
-        "first": 2
-      }
+        "boot": 2
+      },
+      "users": [
+        "5 6 b"
+      ]
     },
     {
+      "disk": "00000000000000ab-8@2",
       "volume": "golden@v1",
       "socket": "/run/ogee/g.sock",
       "read_only": true,
@@ -276,17 +286,29 @@ mod tests {
       "serial": "SN1",
       "socket_mode": 432,
       "socket_group": 64055,
-      "attach": {
-        "volume_id": 8,
-        "epoch": 0,
-        "first": 0
-      }
+      "name": "golden@v1",
+      "guests": [
+        {
+          "owner": {
+            "kind": "vm",
+            "id": "u",
+            "name": "web"
+          },
+          "host_boot": "b"
+        }
+      ]
+    }
+  ],
+  "leftovers": [
+    {
+      "disk": "00000000000000ab-7",
+      "tenure": 9
     }
   ]
 }
 "#;
 
-    fn both() -> Vec<SavedAttachment> {
+    fn both() -> SavedState {
         let mode = Some(0o660);
         let group = Some(64_055);
         let golden = spec("golden@v1", "/run/ogee/g.sock");
@@ -297,30 +319,27 @@ mod tests {
             socket_group: group,
             ..golden
         };
-        let known = AttachHistory { volume_id: VolumeId(7), epoch: AttachEpoch(3), first: 2 };
-        vec![
-            SavedAttachment {
-                spec: spec("team/a", "/run/ogee/a.sock"),
-                attach: known,
-                guest: None,
-                clients: vec![],
-            },
-            SavedAttachment {
-                spec: golden,
-                attach: AttachHistory::unattached(VolumeId(8)),
-                guest: None,
-                clients: vec![],
-            },
-        ]
+        let mut writer = SavedAttachment::new(spec("team/a", "/run/ogee/a.sock"));
+        writer.tenure = Some(Tenure {
+            id: 11,
+            stamp: 10,
+            epoch: AttachEpoch(3),
+            boot: Some(AttachEpoch(2)),
+            ..Tenure::new(None, false)
+        });
+        writer.users.push("5 6 b".into());
+        let owner = Owner { kind: OwnerKind::Vm, id: "u".into(), name: "web".into() };
+        let mut reader = SavedAttachment::new(golden);
+        reader.guests.push(Guest { host_boot: "b".into(), ..Guest::now(owner) });
+        let leftovers = vec![Leftover { disk: writer.spec.disk, tenure: 9 }];
+        SavedState { volumes: vec![writer, reader], leftovers }
     }
 
     #[test]
     fn a_socket_and_a_writer_are_there_once() {
-        let writer = |volume, socket, id| SavedAttachment {
-            spec: spec(volume, socket),
-            attach: AttachHistory::unattached(VolumeId(id)),
-            guest: None,
-            clients: vec![],
+        let writer = |volume, socket, id| {
+            let disk = DiskId { cluster: 0xab, volume: VolumeId(id), snapshot: None };
+            SavedAttachment::new(Spec { disk, ..spec(volume, socket) })
         };
         let reader = |volume, socket, id| SavedAttachment {
             spec: Spec { read_only: true, ..spec(volume, socket) },
@@ -348,16 +367,16 @@ mod tests {
         let dir = tempfile::tempdir().expect("a folder");
         let path = dir.path().join("state");
         let (state, none) = StateFile::open(&path).expect("the first start");
-        assert_eq!(none, []);
+        assert_eq!(none, SavedState::default());
         state.save(both()).expect("saved");
         assert_eq!(std::fs::metadata(&path).expect("the file").permissions().mode() & 0o777, 0o600);
         assert_eq!(StateFile::open(&path).expect_err("it is in use").kind(), ErrorKind::Conflict);
         drop(state); // as a kill does
         let (state, found) = StateFile::open(&path).expect("the next start");
         assert_eq!(found, both());
-        state.save(vec![]).expect("saved");
+        state.save(SavedState::default()).expect("saved");
         drop(state);
-        assert_eq!(StateFile::open(&path).expect("once more").1, []);
+        assert_eq!(StateFile::open(&path).expect("once more").1, SavedState::default());
         let missing = dir.path().join("none/state");
         assert_eq!(StateFile::open(&missing).expect_err("no folder").kind(), ErrorKind::NotFound);
     }
@@ -367,20 +386,18 @@ mod tests {
         let dir = tempfile::tempdir().expect("a folder");
         let path = dir.path().join("state");
         let twice = GOLDEN.replace("/run/ogee/g.sock", "/run/ogee/a.sock");
-        let writers = GOLDEN
-            .replace("golden@v1", "team/a")
-            .replace("true", "false")
-            .replace("\"volume_id\": 8", "\"volume_id\": 7");
+        let writers =
+            GOLDEN.replace("golden@v1", "team/a").replace("true", "false").replace("8@2", "7");
         for (damaged, word) in [
             (String::new(), "EOF"),
             (GOLDEN[..GOLDEN.len() / 2].to_owned(), "EOF"),
             ("\0".repeat(4096), "expected"),
             (GOLDEN.replace("\"version\": 1", "\"version\": 2"), "version 2"),
-            (GOLDEN.replace("ogee-vhost", "other"), "format"),
+            (GOLDEN.replace("ogee-host", "other"), "format"),
             (GOLDEN.replace("\"queues\": 2", "\"queues\": 0"), "queues"),
             (GOLDEN.replace("\"queues\": 2", "\"colour\": 2"), "colour"),
             (GOLDEN.replace("\"epoch\": 3", "\"epoch\": 3, \"taste\": 1"), "taste"),
-            (GOLDEN.replace("\"volume_id\": 7,", ""), "volume_id"),
+            (GOLDEN.replace("ab-7", "ab"), "disk id"),
             (GOLDEN.replace("/run/ogee/a", "run/ogee/a"), "absolute"),
             (twice, "cannot both be attached"),
             (writers, "cannot both be attached"),

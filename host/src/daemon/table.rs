@@ -162,10 +162,10 @@ impl AttachmentTable {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::daemon::known::AttachHistory;
     use crate::daemon::spec::Spec;
     use crate::daemon::spec::tests::spec;
-    use ogee_common::id::AttachEpoch;
+    use crate::daemon::tenure::Tenure;
+    use ogee_common::id::VolumeId;
 
     /// An attachment whose volume id follows from its name.
     fn attachment(spec: Spec) -> Arc<Attachment> {
@@ -174,12 +174,13 @@ mod tests {
     }
 
     fn identified(spec: Spec, volume: u64) -> Arc<Attachment> {
-        let name = spec.check().expect("good");
-        let attach = AttachHistory::unattached(VolumeId(volume));
-        Arc::new(Attachment::new(
-            SavedAttachment { spec, attach, guest: None, clients: vec![] },
-            name,
-        ))
+        let saved = SavedAttachment::new(Spec { disk: disk(volume), ..spec });
+        let saved = SavedAttachment { tenure: Some(Tenure::new(None, false)), ..saved };
+        Arc::new(Attachment::new(saved, Arc::default()).expect("good"))
+    }
+
+    fn disk(volume: u64) -> DiskId {
+        DiskId { cluster: 1, volume: VolumeId(volume), snapshot: None }
     }
 
     fn kind(refused: Result<Arc<Attachment>, ControlRefusal>) -> ErrorKind {
@@ -207,30 +208,16 @@ mod tests {
             ErrorKind::Conflict,
             "its attach is not answered"
         );
-        assert!(table.kept().is_empty());
+        assert!(table.kept().volumes.is_empty());
         table.keep(&a, true);
         table.keep(&b, true);
         assert!(Arc::ptr_eq(&table.find(&volume("a"), None).expect("there"), &a));
         assert!(Arc::ptr_eq(&table.find(&volume("/team/b"), None).expect("there"), &b));
         assert!(Arc::ptr_eq(&table.find(&Which::Socket("/b".into()), None).expect("there"), &b));
         assert_eq!(kind(table.find(&volume("c"), None)), ErrorKind::NotFound);
-        let known = AttachHistory { volume_id: VolumeId(7), epoch: AttachEpoch(3), first: 2 };
-        b.learn(known);
-        let kept_a = SavedAttachment {
-            spec: spec("a", "/a"),
-            attach: a.known(),
-            guest: None,
-            clients: vec![],
-        };
-        let kept_b = SavedAttachment {
-            spec: spec("team/b", "/b"),
-            attach: known,
-            guest: None,
-            clients: vec![],
-        };
-        assert_eq!(table.kept(), [kept_a, kept_b.clone()]);
+        assert_eq!(table.kept().volumes, [a.kept(), b.kept()]);
         table.keep(&a, false);
-        assert_eq!(table.kept(), [kept_b]);
+        assert_eq!(table.kept().volumes, [b.kept()]);
         table.remove(&attachment(spec("a", "/a")));
         assert_eq!(table.all().len(), 2, "that was another one");
         table.remove(&a);
@@ -265,22 +252,22 @@ mod tests {
         table.add(&renamed).expect("room");
         table.keep(&renamed, true);
         let vm1 = Which::Volume("vm1".to_owned());
-        let refused = table.find(&vm1, Some(VolumeId(8))).err().expect("another volume");
+        let refused = table.find(&vm1, Some(disk(8))).err().expect("another volume");
         assert!(
             refused.kind == ErrorKind::NotFound && refused.message.contains("on /a"),
             "{}",
             refused.message
         );
-        assert!(table.find(&vm1, Some(VolumeId(7))).is_ok());
+        assert!(table.find(&vm1, Some(disk(7))).is_ok());
         assert!(table.find(&vm1, None).is_ok(), "nobody else has the name");
         assert!(
-            table.find(&Which::Volume("old".to_owned()), Some(VolumeId(7))).is_ok(),
+            table.find(&Which::Volume("old".to_owned()), Some(disk(7))).is_ok(),
             "its new name"
         );
         let next = identified(spec("vm1", "/b"), 8);
         table.add(&next).expect("another volume");
         table.keep(&next, true);
-        assert!(Arc::ptr_eq(&table.find(&vm1, Some(VolumeId(8))).expect("there"), &next));
+        assert!(Arc::ptr_eq(&table.find(&vm1, Some(disk(8))).expect("there"), &next));
     }
 
     #[test]
@@ -311,16 +298,15 @@ mod tests {
     }
 
     #[test]
-    fn pending_detaches_never_make_the_state_file_invalid() {
+    fn a_tenure_is_saved_as_a_leftover_before_and_after_it_is_kept() {
         let mut table = AttachmentTable::default();
-        let left = |volume: &str, socket: &str| attachment(spec(volume, socket)).kept();
-        for (volume, socket) in [("a", "/b"), ("b", "/a"), ("a", "/a")] {
-            table.leave(left(volume, socket));
-        }
-        assert_eq!(table.kept(), [left("a", "/a")]);
-        for i in 0..VHOST_VOLUMES_MAX {
-            table.leave(left(&format!("v{i}"), &format!("/{i}")));
-        }
-        assert_eq!(table.kept().len(), VHOST_VOLUMES_MAX);
+        let a = attachment(spec("a", "/a"));
+        let leftover = a.kept().leftover().expect("it has a tenure");
+        table.add(&a).expect("room");
+        assert_eq!(table.kept().leftovers, [leftover]);
+        table.keep(&a, true);
+        assert_eq!(table.kept().leftovers, []);
+        table.remove(&a);
+        assert_eq!(table.kept().leftovers, [leftover]);
     }
 }

@@ -128,7 +128,7 @@ impl HostDaemon {
         format!("--control={}/control", self.folder.display())
     }
 
-    /// The default socket of a volume.
+    /// The socket on which [`HostDaemon::nbd`] attaches a volume.
     pub fn socket(&self, volume: &str) -> PathBuf {
         self.folder.join(format!("{volume}.nbd"))
     }
@@ -136,8 +136,10 @@ impl HostDaemon {
     /// Runs `ogee nbd WORDS` for this daemon, which must succeed.
     pub fn nbd(&self, cluster: &Cluster, words: &str) -> Result<()> {
         let control = self.control();
-        let words: Vec<_> =
-            ["nbd"].into_iter().chain(words.split(' ')).chain([&*control]).collect();
+        let volume = words.strip_prefix("attach ").and_then(|rest| rest.split(' ').next());
+        let socket = volume.map(|volume| format!("--socket={}", self.socket(volume).display()));
+        let mut words: Vec<_> = ["nbd"].into_iter().chain(words.split(' ')).collect();
+        words.extend(socket.as_deref().into_iter().chain([&*control]));
         cluster.ok(&words).map(drop)
     }
 

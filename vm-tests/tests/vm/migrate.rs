@@ -24,7 +24,8 @@ pub(crate) fn cluster_with_guest(name: &str) -> Result<Cluster> {
     let cluster = Cluster::start(name, 3, 1)?;
     cluster.logs().expect("the volume was taken by another attach");
     cluster.logs().expect("the attach was ended by the MDS");
-    cluster.logs().expect("a guest has started here and the volume is not attached");
+    cluster.logs().expect("a guest waits for its volume");
+    cluster.logs().expect("the guest is not served");
     cluster.ok(&["image", "import", &image.raw.to_string_lossy(), "golden"])?;
     cluster.ok(&["clone", "golden", "vm1"])?;
     Ok(cluster)
@@ -114,7 +115,7 @@ fn failed_migrations_fall_back_and_a_source_that_comes_back_gets_nothing() -> Re
     source_daemon.kill();
     let stale = cluster.serve_with("vm1", &socket(&cluster, 0), &INCOMING)?;
     wait::for_value("the stopped source to be refused", || {
-        Ok(stale.output().contains("is not attached").then_some(()))
+        Ok(stale.output().contains("the guest is not served").then_some(()))
     })?;
     ensure!(!stale.output().contains("volume attached"), "a stopped source took the volume back");
     hammer.goes_on(&mut there).context("with the source's daemon back")?;

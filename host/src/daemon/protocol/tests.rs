@@ -15,13 +15,18 @@ fn usage(line: &[u8]) -> String {
 #[test]
 fn lines_are_these() {
     let attach = |steal| {
-        Request::Attach(Attach { spec: spec("team/a", "/run/ogee/a.sock"), steal, guest: None })
+        Request::Attach(Attach {
+            spec: spec("team/a", "/run/ogee/a.sock"),
+            steal,
+            owner: None,
+            boot: None,
+        })
     };
-    let detach = |of, force| Request::Detach(Detach { of, force, guest: None });
+    let detach = |of, force| Request::Detach(Detach { of, force, owner: None });
     let golden = [
         (
             attach(false),
-            r#"{"version":1,"request":{"attach":{"spec":{"volume":"team/a","socket":"/run/ogee/a.sock","read_only":false,"queues":2},"steal":false}}}"#,
+            r#"{"version":1,"request":{"attach":{"spec":{"disk":"00000000000000ab-7","volume":"team/a","socket":"/run/ogee/a.sock","read_only":false,"queues":2},"steal":false}}}"#,
         ),
         (
             detach(Which::Volume("a".to_owned()), false),
@@ -31,6 +36,7 @@ fn lines_are_these() {
             detach(Which::Socket("/s".into()), true),
             r#"{"version":1,"request":{"detach":{"of":{"socket":"/s"},"force":true}}}"#,
         ),
+        (Request::Resolve("a".to_owned()), r#"{"version":1,"request":{"resolve":"a"}}"#),
         (Request::List, r#"{"version":1,"request":"list"}"#),
         (Request::Stats, r#"{"version":1,"request":"stats"}"#),
     ];
@@ -39,8 +45,8 @@ fn lines_are_these() {
         assert_eq!(parse_request(line.as_bytes()).expect("read again"), request);
         assert_eq!(parse_request(format!("{line}\r\n").as_bytes()).expect("with its end"), request);
     }
-    let short = br#"{"version":1,"request":{"attach":{"spec":{"volume":"team/a","socket":"/s"}}}}"#;
-    let Request::Attach(Attach { spec, steal: false, guest: None }) =
+    let short = br#"{"version":1,"request":{"attach":{"spec":{"disk":"00000000000000ab-7","volume":"team/a","socket":"/s"}}}}"#;
+    let Request::Attach(Attach { spec, steal: false, owner: None, boot: None }) =
         parse_request(short).expect("defaults")
     else {
         panic!("an attach")
@@ -59,7 +65,9 @@ fn answers_are_these() {
     assert_eq!(refused.kind(), ErrorKind::Conflict);
     let listed = Listed {
         volume_id: 1,
-        guest: None,
+        disk: spec("a", "/s").disk,
+        owners: vec![],
+        boot: None,
         protocol: Protocol::Nbd,
         volume: "a".to_owned(),
         socket: "/s".into(),
@@ -145,7 +153,7 @@ proptest! {
 
     #[test]
     fn nor_are_damaged_lines(at in 0_usize..120, byte in any::<u8>()) {
-        let mut line = request_line(Request::Attach(Attach { spec: spec("team/a", "/run/a"), steal: true, guest: None })).expect("a line").into_bytes();
+        let mut line = request_line(Request::Attach(Attach { spec: spec("team/a", "/run/a"), steal: true, owner: None, boot: None })).expect("a line").into_bytes();
         let at = at % line.len();
         line[at] = byte;
         if let Ok(Request::Attach(attach)) = parse_request(&line) {

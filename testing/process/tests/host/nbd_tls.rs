@@ -147,7 +147,8 @@ fn libnbd_and_its_tools_under_tls() -> Result<()> {
         Ok((metric(&server.metrics()?, "ogee_nbd_requests_in_flight")? == 0).then_some(()))
     })?;
     metric(&page, "ogee_nbd_connections_open")?;
-    ensure!(metric(&page, "ogee_volume_ios_total{kind=\"write\"}")? > 0, "{page}");
+    let writes = r#"ogee_volume_ios_total{volume="rw",domain="",kind="write"}"#;
+    ensure!(metric(&page, writes)? > 0, "{page}");
     ensure!(!server.output().text().contains("WARN"), "{}", server.output().text());
     server.stop()?;
     cluster.shut_down()

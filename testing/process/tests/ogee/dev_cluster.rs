@@ -411,11 +411,12 @@ fn serve(cluster: &Cluster) {
     // The report leaves out a read that ends after the runtime.
     let reads = report["ios"].as_u64().expect("a count").max(1);
     assert!(
-        metric(&page, "ogee_volume_ios_total{volume=\"vms/vm2\",kind=\"read\"}") >= reads,
+        metric(&page, "ogee_volume_ios_total{volume=\"vms/vm2\",domain=\"\",kind=\"read\"}")
+            >= reads,
         "{report} {page}"
     );
     assert!(
-        metric(&page, "ogee_volume_io_bytes_total{volume=\"vms/vm2\",kind=\"read\"}")
+        metric(&page, "ogee_volume_io_bytes_total{volume=\"vms/vm2\",domain=\"\",kind=\"read\"}")
             >= reads * 4096,
         "{page}"
     );

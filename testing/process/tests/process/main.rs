@@ -14,6 +14,7 @@ mod failed_disk;
 mod flatten;
 mod full_cluster;
 mod group_snapshots;
+mod guest_disks;
 mod identities;
 mod index_damage;
 mod jobs;

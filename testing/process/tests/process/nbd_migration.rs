@@ -13,13 +13,13 @@ use std::path::Path;
 const PAGE: usize = 4096;
 
 /// An NBD connection that uses the first page of its export.
-struct Client {
+pub(crate) struct Client {
     stream: UnixStream,
     size_bytes: u64,
 }
 
 impl Client {
-    fn connect(socket: &Path) -> Result<Self> {
+    pub(crate) fn connect(socket: &Path) -> Result<Self> {
         let (stream, negotiated) = ogee_nbd::client::connect(socket, "", wait::WATCHDOG)?;
         stream.set_read_timeout(Some(wait::WATCHDOG))?;
         let mut client = Self { stream, size_bytes: negotiated.size_bytes };
@@ -36,14 +36,14 @@ impl Client {
         Ok(())
     }
 
-    fn read(&mut self) -> Result<u8> {
+    pub(crate) fn read(&mut self) -> Result<u8> {
         self.call(0, PAGE, &[])?;
         let mut page = [0; PAGE];
         self.stream.read_exact(&mut page)?;
         Ok(page[0])
     }
 
-    fn write(&mut self, byte: u8) -> Result<()> {
+    pub(crate) fn write(&mut self, byte: u8) -> Result<()> {
         self.call(1, PAGE, &[byte; PAGE])
     }
 
@@ -71,6 +71,13 @@ fn open(cluster: &Cluster, host: &HostDaemon, attach: &str) -> Result<Client> {
     Client::connect(&host.socket("vm"))
 }
 
+fn refuses_to_steal(cluster: &Cluster, host: &HostDaemon) -> Result<()> {
+    let socket = format!("--socket={}", host.socket("vm").display());
+    let refusal = cluster.refused(&["nbd", "attach", "vm", "--steal", &socket, &host.control()])?;
+    ensure!(refusal.contains("still uses"), "{refusal}");
+    Ok(())
+}
+
 fn close(cluster: &Cluster, host: &HostDaemon, client: Client) -> Result<()> {
     drop(client);
     host.wait_for(cluster, "connected", false)?;
@@ -93,7 +100,7 @@ fn only_a_write_takes_the_volume_and_the_source_never_gets_it_back() -> Result<(
     assert_eq!(waiting.read()?, 1);
     waiting.flush()?;
     b.nbd(&cluster, "attach vm")?;
-    cluster.refused(&["nbd", "attach", "vm", "--steal", &b.control()])?;
+    refuses_to_steal(&cluster, &b)?;
     close(&cluster, &b, waiting)?;
     a.nbd(&cluster, "attach vm")?;
     source.write(2)?;
@@ -124,8 +131,7 @@ fn only_a_write_takes_the_volume_and_the_source_never_gets_it_back() -> Result<(
     a.stop()?;
     a.revive(&cluster)?;
     assert_eq!(a.listed(&cluster)?["state"], "waiting");
-    let refusal = cluster.refused(&["nbd", "attach", "vm", "--steal", &a.control()])?;
-    ensure!(refusal.contains("still uses"), "{refusal}");
+    refuses_to_steal(&cluster, &a)?;
     a.nbd(&cluster, "detach vm --force")?;
     assert_eq!(open(&cluster, &a, "attach vm")?.read()?, 4);
     a.stop()?;
@@ -147,28 +153,32 @@ fn an_idle_guest_gets_its_volume_and_an_outdated_one_does_not() -> Result<()> {
     b.stop()?;
     b.revive(&cluster)?;
     assert_eq!(b.listed(&cluster)?["state"], "incoming");
-    let source = open(&cluster, &a, "attach vm --incoming")?;
-    a.wait_for(&cluster, "state", "serving")?;
+    let source = open(&cluster, &a, "attach vm --steal")?;
     let mut idle = open(&cluster, &b, "attach vm --incoming")?;
     close(&cluster, &a, source)?;
     b.wait_for(&cluster, "state", "serving")?;
 
-    // Of two destinations, only the first to write wins.
+    // There is one destination at a time, and a thief ends its right.
     let mut late = open(&cluster, &a, "attach vm --incoming")?;
+    let refusal = cluster.refused(&["nbd", "serve", "vm", "--incoming", "--listen=127.0.0.1:0"])?;
+    ensure!(refusal.contains("is migrating"), "{refusal}");
+    let thief = NbdServer::start(&cluster, "nbd-idle-d", &["vm", "--steal"])?;
     let third = NbdServer::start(&cluster, "nbd-idle-c", &["vm", "--incoming"])?;
     Client::connect(&cluster.path("nbd-idle-c.nbd"))?.write(5)?;
     late.assert_fenced();
     idle.assert_fenced();
 
-    // A leftover is replaced. A rollback outdates a destination too.
+    // A leftover is replaced. A forced detach outdates a destination too.
     drop(late);
     a.wait_for(&cluster, "connected", false)?;
     let mut late = open(&cluster, &a, "attach vm --incoming")?;
     assert_eq!(late.read()?, 5);
     cluster.ok(&["snapshot", "create", "vm@s"])?;
-    cluster.ok(&["rollback", "vm@s", "--detach"])?;
+    cluster.refused(&["rollback", "vm@s"])?;
+    cluster.ok(&["volume", "detach", "vm", "--force"])?;
     late.assert_fenced();
     drop((late, idle));
+    thief.stop()?;
     third.stop()?;
     a.stop()?;
     b.stop()?;
@@ -206,36 +216,5 @@ fn an_export_waits_for_its_client_through_growth_a_rename_and_a_restart() -> Res
     assert_eq!((client.size_bytes, client.read()?), (32 << 20, 2));
     drop(client);
     host.stop()?;
-    cluster.shut_down()
-}
-
-#[test]
-#[ignore = "system test"]
-fn the_libvirt_hook_gives_an_export_to_one_domain() -> Result<()> {
-    let cluster = cluster("nbd-hook")?;
-    let mut a = HostDaemon::start(&cluster, "nbd-hook-a")?;
-    let mut b = HostDaemon::start(&cluster, "nbd-hook-b")?;
-    let hook = |host: &HostDaemon, event: &str| -> Result<Option<i32>> {
-        let socket = host.socket("vm");
-        let source = format!("<source protocol='nbd'><host socket={socket:?}/></source>");
-        let xml = cluster.path("domain.xml");
-        std::fs::write(&xml, format!("<domain><disk type='network'>{source}</disk></domain>"))?;
-        let mut command = cluster.command(&["host", "libvirt-hook", &host.control()]);
-        Ok(command.args(event.split(' ')).stdin(std::fs::File::open(xml)?).output()?.status.code())
-    };
-    assert_eq!(hook(&a, "one prepare begin")?, Some(0));
-    assert_eq!(hook(&a, "two prepare begin")?, Some(4), "before the first has connected");
-    b.nbd(&cluster, "attach vm --incoming --guest one")?;
-    assert_eq!(hook(&b, "two prepare begin")?, Some(4), "it waits for another domain");
-    assert_eq!(hook(&b, "one prepare begin")?, Some(0));
-    assert_eq!(hook(&b, "one release end")?, Some(0));
-
-    cluster.ok(&["snapshot", "create", "vm@s"])?;
-    assert_eq!(hook(&a, "one release end")?, Some(0));
-    assert_eq!(hook(&a, "one restore begin")?, Some(0));
-    cluster.ok(&["rollback", "vm@s"])?;
-    assert_eq!(hook(&a, "one restore begin")?, Some(4), "its caches are outdated");
-    a.stop()?;
-    b.stop()?;
     cluster.shut_down()
 }

@@ -176,10 +176,7 @@ async fn a_refused_command_takes_no_volume_from_its_client() -> Result<()> {
         &writer,
         &[
             (&["nbd", "serve", "guest", "nobody", "--steal", "--socket", free], "no volume"),
-            (
-                &["nbd", "serve", "guest", "other@none", "--steal", "--socket", free],
-                "no such snapshot",
-            ),
+            (&["nbd", "serve", "guest", "other@none", "--steal", "--socket", free], "no snapshot"),
             (&["nbd", "serve", "guest", "guest", "--steal", "--socket", free], "twice"),
             (&["nbd", "serve", "guest", "--steal", "--socket", socket], "another process serves"),
             (&["nbd", "serve", "guest", "--steal", "--socket", file], "not a socket"),

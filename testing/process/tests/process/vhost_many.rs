@@ -13,10 +13,12 @@ use rand::rngs::SmallRng;
 use rand::{Rng, SeedableRng};
 use rustix::fs::SealFlags;
 use serde_json::{Value, json};
+use std::collections::HashMap;
 use std::io::{BufRead, BufReader, Write};
 use std::os::unix::fs::PermissionsExt;
 use std::os::unix::net::UnixStream;
 use std::path::{Path, PathBuf};
+use std::sync::Mutex;
 use std::sync::atomic::{AtomicU8, AtomicU64, Ordering};
 use std::thread::ScopedJoinHandle;
 use std::time::Duration;
@@ -49,13 +51,15 @@ pub(crate) struct HostDaemon<'a> {
     control: PathBuf,
     pub(crate) state: PathBuf,
     starts: u32,
+    /// What each name has meant at its last attach.
+    disks: Mutex<HashMap<String, String>>,
 }
 
 impl<'a> HostDaemon<'a> {
     pub(crate) fn new(cluster: &'a Cluster, name: &'static str) -> Self {
         let control = cluster.folder().join("many.control");
         let state = cluster.folder().join("many.state");
-        Self { cluster, name, control, state, starts: 0 }
+        Self { cluster, name, control, state, starts: 0, disks: Mutex::default() }
     }
 
     pub(crate) fn start(&mut self) -> Result<VhostBackend> {
@@ -67,17 +71,21 @@ impl<'a> HostDaemon<'a> {
     }
 
     pub(crate) fn socket(&self, volume: &str) -> PathBuf {
-        self.control.with_file_name(format!("{volume}.sock"))
+        self.control.with_file_name(format!("{}.sock", self.disks.lock().unwrap()[volume]))
     }
 
     /// The arguments of a command of the daemon.
     pub(crate) fn arguments<'b>(&'b self, arguments: &[&'b str]) -> Vec<&'b str> {
         let control = self.control.to_str().expect("a plain path");
-        [&["vhost-blk"][..], arguments, &["--control", control]].concat()
+        [&["host"][..], arguments, &["--control", control]].concat()
     }
 
     pub(crate) fn json(&self, arguments: &[&str]) -> Result<Value> {
-        self.cluster.json(&[&self.arguments(arguments)[..], &["--json"]].concat())
+        let answer = self.cluster.json(&[&self.arguments(arguments)[..], &["--json"]].concat())?;
+        if let (Some(volume), Some(disk)) = (answer["volume"].as_str(), answer["disk"].as_str()) {
+            self.disks.lock().unwrap().insert(volume.to_owned(), disk.to_owned());
+        }
+        Ok(answer)
     }
 
     /// Exit code and explanation of a command that must fail.
@@ -333,14 +341,14 @@ fn break_ring(socket: &Path) -> Result<()> {
 
 /// Invalid requests get an error, and later requests still work.
 fn hostile_lines(host: &HostDaemon<'_>) -> Result<()> {
-    let relative = r#"{"version":1,"request":{"attach":{"spec":{"volume":"v0","socket":"s"}}}}"#;
+    let relative = r#"{"version":1,"request":{"attach":{"spec":{"disk":"00000000000000ab-1","volume":"v0","socket":"s"}}}}"#;
     let lines: [Vec<u8>; 9] = [
         b"\n".to_vec(),
         b"attach v0\n".to_vec(),
         b"\0\xff\xfe\n".to_vec(),
         b"{\"version\":2,\"request\":\"list\"}\n".to_vec(),
         b"{\"version\":1,\"request\":\"reboot\"}\n".to_vec(),
-        b"{\"version\":1,\"request\":{\"attach\":{\"spec\":{\"volume\":\"../x\",\"socket\":\"/s\"}}}}\n".to_vec(),
+        b"{\"version\":1,\"request\":{\"attach\":{\"spec\":{\"disk\":\"00000000000000ab-1\",\"volume\":\"../x\",\"socket\":\"/s\"}}}}\n".to_vec(),
         format!("{relative}\n").into_bytes(),
         ["[".repeat(60_000), "\n".to_owned()].concat().into_bytes(),
         vec![b'x'; 1 << 20],
@@ -467,7 +475,7 @@ fn daemon_under_load(
     for number in 0..VOLUMES {
         let writes = metrics::value(
             &page,
-            &format!("ogee_volume_ios_total{{volume=\"v{number}\",kind=\"write\"}}"),
+            &format!("ogee_volume_ios_total{{volume=\"v{number}\",domain=\"\",kind=\"write\"}}"),
         );
         ensure!(writes.is_some_and(|writes| writes > 0), "v{number}: {page}");
         host.wait_listed(&format!("v{number}"), "connected", &json!(true))?;
@@ -477,10 +485,13 @@ fn daemon_under_load(
         "{page}"
     );
     ensure!(
-        metrics::value(&page, "ogee_vhost_connections_total{volume=\"v0\"}") == Some(1),
+        metrics::value(&page, "ogee_vhost_connections_total{volume=\"v0\",domain=\"\"}") == Some(1),
         "{page}"
     );
-    ensure!(metrics::value(&page, "ogee_vhost_front_ends{volume=\"v0\"}") == Some(1), "{page}");
+    ensure!(
+        metrics::value(&page, "ogee_vhost_front_ends{volume=\"v0\",domain=\"\"}") == Some(1),
+        "{page}"
+    );
     let stats = host.json(&["stats"])?;
     let writes = &stats[0]["kinds"][1];
     let timed: u64 = writes["latency_us_log2"]
@@ -550,7 +561,7 @@ fn daemon_under_load(
     let shown = (0..VOLUMES).filter_map(|number| {
         metrics::value(
             &page,
-            &format!("ogee_vhost_resubmitted_requests_total{{volume=\"v{number}\"}}"),
+            &format!("ogee_vhost_resubmitted_requests_total{{volume=\"v{number}\",domain=\"\"}}"),
         )
     });
     ensure!(shown.sum::<u64>() == again, "{page}");
@@ -708,7 +719,7 @@ fn under_a_renamed_guest(
     all_go_on(mailboxes)?;
     host.cluster.ok(&["volume", "rename", "vm1", "old"])?;
     let (code, said) = host.refused(&["attach", "old"])?;
-    ensure!(code == 4 && said.contains("vm1.sock"), "{code}: {said}");
+    ensure!(code == 4 && said.contains("attached already"), "{code}: {said}");
     host.cluster.ok(&["volume", "create", "vm1", "--size", "64M"])?;
     all_go_on(mailboxes)?;
 
@@ -723,17 +734,13 @@ fn under_a_renamed_guest(
     // Whoever types the old name means the new volume, and does nothing to the guest.
     let (code, said) = host.refused(&["detach", "vm1", "--force"])?;
     ensure!(code == 3 && said.contains("not attached here"), "{code}: {said}");
-    let (code, said) = host.refused(&["attach", "vm1"])?;
-    ensure!(code == 4 && said.contains("old on"), "the socket has that name still: {code}: {said}");
-    let other = host.control.with_file_name("vm1-new.sock");
-    host.json(&[
-        "attach",
-        "vm1",
-        "--queues",
-        "1",
-        "--socket",
-        other.to_str().context("a plain path")?,
-    ])?;
+    let taken = format!("--socket={}", host.socket("vm1").display());
+    let (code, said) = host.refused(&["attach", "vm1", &taken])?;
+    ensure!(code == 4 && said.contains("old on"), "{code}: {said}");
+    host.json(&["attach", "vm1", "--queues", "1", "--guest", "web"])?;
+    let other = host.socket("vm1");
+    let page = metrics(&daemon)?;
+    ensure!(page.contains(r#"ogee_vhost_front_ends{volume="vm1",domain="web"}"#), "{page}");
     ensure!(read_status(&other) == 0, "the new one is served beside it");
     all_go_on(mailboxes).context("beside the new volume")?;
     Ok(daemon)
@@ -742,52 +749,31 @@ fn under_a_renamed_guest(
 /// The volume is renamed, another one gets its name, and the daemon starts again with the old name.
 #[test]
 #[ignore = "system test"]
-fn a_daemon_with_one_volume_follows_it_as_long_as_its_guest_runs() -> Result<()> {
+fn a_daemon_with_one_volume_follows_it_until_it_has_detached_it() -> Result<()> {
     let mut cluster = Cluster::start("vhost-one-names", 3, 1)?;
     cluster.logs().expect("the guest is not served");
     cluster.ok(&["volume", "create", "vm1", "--size", "64M"])?;
     let socket = cluster.folder().join("vm1.sock");
-    let claim = cluster.folder().join("vm1.sock.client");
-    let noted = |pid: u32| {
-        let is_noted = || {
-            Ok(std::fs::read_to_string(&claim)?.contains(&format!("guest {pid} ")).then_some(()))
-        };
-        wait::for_value("the guest in the claim", is_noted)
-    };
     let is_attached = |cluster: &Cluster| -> Result<bool> {
         Ok(cluster.json(&["volume", "info", "vm1", "--json"])?["attached"] == true)
     };
     let daemon = cluster.serve_on("vm1", &socket)?;
     let guest = Guest::new();
     let inflight = Inflight::get(&mut connect(&socket, &guest), 1);
-    noted(std::process::id())?;
     cluster.ok(&["volume", "rename", "vm1", "old"])?;
     cluster.ok(&["volume", "create", "vm1", "--size", "64M"])?;
     daemon.kill();
-    for option in ["--steal", "--incoming"] {
-        let said = cluster.refused(&[
-            "vhost-blk",
-            "vm1",
-            option,
-            "--socket",
-            &socket.to_string_lossy(),
-        ])?;
-        ensure!(said.contains("is called old now"), "{said}");
-    }
+    let said =
+        cluster.refused(&["vhost-blk", "vm1", "--steal", "--socket", &socket.to_string_lossy()])?;
+    ensure!(said.contains("is called old now"), "{said}");
     let daemon = cluster.serve_on("vm1", &socket)?;
     ensure!(
         goes_on(&socket, &guest, &inflight) && !is_attached(&cluster)?,
         "the guest lost its volume"
     );
 
-    // Once the last front end has ended, the name counts.
-    let script =
-        "import socket, sys; s = socket.socket(socket.AF_UNIX); s.connect(sys.argv[1]); s.recv(1)";
-    let mut last =
-        std::process::Command::new("python3").args(["-c", script]).arg(&socket).spawn()?;
-    noted(last.id())?;
-    daemon.kill();
-    last.wait()?;
+    // Once a daemon has ended without a guest, the name counts.
+    daemon.stop()?;
     let daemon = cluster.serve_on("vm1", &socket)?;
     ensure!(is_attached(&cluster)?, "nobody waits for the old volume");
     ensure!(!goes_on(&socket, &guest, &inflight), "a guest went on with another volume");
@@ -830,10 +816,12 @@ fn a_waiting_guest_does_not_go_on_after_another_writer() -> Result<()> {
 
     // The same for a guest that came to a destination of migrations.
     host.json(&["detach", "vm1", "--force"])?;
+    let source = thief(&cluster, "vhost-many-waits-third", "vm1")?;
     host.json(&["attach", "vm1", "--incoming"])?;
+    ensure!(!goes_on(&socket, &guest, &after_reset), "an earlier guest is not the one that comes");
     let migrated = Inflight::get(&mut connect(&socket, &guest), 1);
     host.json(&["detach", "vm1", "--force"])?;
-    thief(&cluster, "vhost-many-waits-third", "vm1")?.stop()?;
+    source.stop()?;
     host.json(&["attach", "vm1"])?;
     ensure!(!goes_on(&socket, &guest, &migrated), "a migrated guest is not checked");
     daemon.stop()?;

@@ -60,13 +60,16 @@ fn a_guest_resumes_only_with_the_volume_as_it_left_it() -> Result<()> {
 
     // After these changes, the guest's caches no longer match the disk.
     let changes: [(&str, Change<'_>); 2] = [
-        ("a rollback", &|cluster| cluster.ok(&["rollback", "disk@clean"]).map(drop)),
-        ("another client", &|cluster| cluster.serve_on("disk", &elsewhere)?.stop().map(drop)),
+        ("a rollback", &|cluster| cluster.ok(&["rollback", "disk@clean", "--detach"]).map(drop)),
+        ("another client", &|cluster| {
+            cluster.serve_with("disk", &elsewhere, &["--steal"])?.stop().map(drop)
+        }),
     ];
     for (what, change) in changes {
         let front = connect(&socket, &guest);
         daemon.stop()?;
         drop(front);
+        ensure!(cluster.refused(&["rollback", "disk@clean"])?.contains("attached by"), "no hold");
         change(&mut cluster)?;
         for _ in 0..2 {
             daemon = cluster.serve_on("disk", &socket)?;
@@ -134,10 +137,13 @@ fn a_saved_or_suspended_guest_resumes_only_with_the_volume_as_it_left_it() -> Re
     for (what, change) in changes {
         daemon.stop()?;
         change(&mut cluster)?;
-        for options in [&[][..], &["--incoming"]] {
-            daemon = cluster.serve_with("disk", &socket, options)?;
+        let path = socket.to_string_lossy();
+        let said = cluster.refused(&["vhost-blk", "disk", "--socket", &path, "--incoming"])?;
+        ensure!(said.contains("none can migrate"), "{said}");
+        for _ in 0..2 {
+            daemon = cluster.serve_on("disk", &socket)?;
             for start in [Start::Restore, Start::Wake] {
-                ensure!(!is_served(&socket, start)?, "{start:?} after {what}, {options:?}");
+                ensure!(!is_served(&socket, start)?, "{start:?} after {what}");
             }
             daemon.stop()?;
         }

@@ -1,0 +1,387 @@
+//! A disk belongs to its VM, on any host. Two daemons stand for two hosts, and each case runs over
+//! vhost-user and over NBD, on a volume that is named after the command that attaches it.
+
+use crate::nbd_migration::Client;
+use anyhow::{Context, Result, ensure};
+use ogee_test_driver::{self as driver, Guest, Ring, VERSION_1, WRITE};
+use ogee_test_support::wait;
+use ogee_testkit::cluster::Cluster;
+use ogee_testkit::nbd::{HostDaemon, NbdServer, client};
+use serde_json::{Value, json};
+use std::io::{BufRead, BufReader, Write};
+use std::os::unix::net::UnixStream;
+use std::path::{Path, PathBuf};
+use vhost::vhost_user::Frontend;
+
+const COMMANDS: [&str; 2] = ["host", "nbd"];
+
+/// A hypervisor whose guest is paused until its first IO. The guest uses the first page.
+enum Vm {
+    Nbd(Client),
+    VhostUser { front: Frontend, memory: &'static Guest, ring: Option<Ring<'static>> },
+}
+
+impl Vm {
+    fn connect(socket: &Path) -> Result<Self> {
+        if socket.extension() == Some("nbd".as_ref()) {
+            return Client::connect(socket).map(Self::Nbd);
+        }
+        let memory = Box::leak(Box::new(Guest::new()));
+        let mut front = driver::connect(socket, memory, VERSION_1);
+        driver::config(&mut front, 0, 8)?;
+        Ok(Self::VhostUser { front, memory, ring: None })
+    }
+
+    /// Writes a byte if there is one, and returns what the page holds.
+    fn io(&mut self, write: Option<u8>) -> Result<u8> {
+        match self {
+            Self::Nbd(client) => {
+                write.map(|byte| client.write(byte)).transpose()?;
+                client.read()
+            }
+            Self::VhostUser { front, memory, ring } => {
+                let ring = ring.get_or_insert_with(|| Ring::start(front, memory, 0, VERSION_1));
+                let data = ring.data();
+                memory.put_bytes(data, &[write.unwrap_or(0xdd); 4096]);
+                let (kind, flags) = if write.is_some() { (1, 0) } else { (0, WRITE) };
+                ensure!(ring.call(kind, 0, &[(data, 4096, flags)], false).0 == 0, "an IO error");
+                Ok(memory.get(data))
+            }
+        }
+    }
+}
+
+struct Host<'a> {
+    cluster: &'a Cluster,
+    daemon: HostDaemon,
+    folder: PathBuf,
+    command: &'static str,
+}
+
+impl Host<'_> {
+    fn line(&self, words: &str) -> String {
+        format!("{} attach {words} {}", self.command, self.daemon.control())
+    }
+
+    /// Returns the socket.
+    fn attach(&self, words: &str) -> Result<PathBuf> {
+        let attached = self.cluster.json(&split(&self.line(words)))?;
+        Ok(attached["socket"].as_str().context("a socket")?.into())
+    }
+
+    fn start(&self, words: &str) -> Result<Vm> {
+        Vm::connect(&self.attach(words)?)
+    }
+
+    fn refuses(&self, words: &str, why: &str) -> Result<()> {
+        refuses(self.cluster, &self.line(words), why)
+    }
+
+    fn listed(&self) -> Result<Value> {
+        self.daemon.listed(self.cluster)
+    }
+
+    fn becomes(&self, state: &str) -> Result<()> {
+        self.daemon.wait_for(self.cluster, "state", state)
+    }
+
+    /// A request as the libvirt hook sends it.
+    fn ask(&self, request: &Value) -> Result<Value> {
+        let mut stream = UnixStream::connect(self.folder.join("control"))?;
+        writeln!(stream, "{}", json!({"version": 1, "request": request}))?;
+        let line = BufReader::new(stream).lines().next().context("a reply")??;
+        Ok(serde_json::from_str::<Value>(&line)?["reply"].clone())
+    }
+
+    /// The disk that another host has listed, as a domain's XML names it.
+    fn spec(&self, listed: &Value) -> Result<Value> {
+        let file = listed["socket"].as_str().and_then(|path| Path::new(path).file_name());
+        Ok(json!({
+            "disk": listed["disk"], "volume": listed["volume"], "protocol": listed["protocol"],
+            "socket": self.folder.join(file.context("a socket")?),
+        }))
+    }
+
+    /// Ends a VM and the only attachment.
+    fn end(&self, vm: Vm) -> Result<()> {
+        drop(vm);
+        let detach = json!({"of": {"socket": self.listed()?["socket"]}, "force": true});
+        assert_eq!(self.ask(&json!({"detach": detach}))?, "done");
+        Ok(())
+    }
+}
+
+fn split(line: &str) -> Vec<&str> {
+    line.split(' ').collect()
+}
+
+fn refuses(cluster: &Cluster, line: &str, why: &str) -> Result<()> {
+    let said = cluster.refused(&split(line))?;
+    ensure!(said.contains(why), "{line}: {said}");
+    Ok(())
+}
+
+fn start(name: &str) -> Result<Cluster> {
+    let cluster = Cluster::start(name, 1, 1)?;
+    cluster.logs().expect("volume is not served");
+    cluster.logs().expect("taken by another attach");
+    cluster.logs().expect("the attach was ended by the MDS");
+    for volume in COMMANDS {
+        cluster.ok(&["volume", "create", volume, "--size", "16M"])?;
+    }
+    Ok(cluster)
+}
+
+fn host<'a>(cluster: &'a Cluster, name: &str, command: &'static str) -> Result<Host<'a>> {
+    let name = format!("{name}-{command}");
+    let daemon = HostDaemon::start(cluster, &name)?;
+    Ok(Host { cluster, daemon, folder: cluster.path(&name), command })
+}
+
+fn on_two_hosts(
+    name: &str,
+    case: impl Fn(&Cluster, &mut Host<'_>, &mut Host<'_>, &str) -> Result<()>,
+) -> Result<()> {
+    let cluster = start(name)?;
+    for command in COMMANDS {
+        let mut a = host(&cluster, &format!("{name}-a"), command)?;
+        let mut b = host(&cluster, &format!("{name}-b"), command)?;
+        case(&cluster, &mut a, &mut b, command).context(command)?;
+        a.daemon.stop()?;
+        b.daemon.stop()?;
+    }
+    cluster.shut_down()
+}
+
+#[test]
+#[ignore = "system test"]
+fn a_guest_migrates_and_is_restored_on_its_own_volume_whatever_has_the_name() -> Result<()> {
+    on_two_hosts("gd-names", |cluster, a, b, volume| {
+        let mut source = a.start(&format!("{volume} --guest one"))?;
+        source.io(Some(7))?;
+        let listed = a.listed()?;
+        let renamed = format!("{volume}-old");
+        cluster.ok(&["volume", "rename", volume, &renamed])?;
+        cluster.ok(&["volume", "create", volume, "--size", "16M"])?;
+        assert_eq!(a.listed()?["volume"], renamed);
+        let boot = &listed["boot"];
+        let attach = |host: &Host<'_>, incoming: bool| {
+            let mut spec = host.spec(&listed)?;
+            spec["incoming"] = incoming.into();
+            host.ask(&json!({"attach": {"spec": spec, "owner": listed["owners"][0], "boot": boot}}))
+        };
+        let connect = |host: &Host<'_>| {
+            Vm::connect(host.listed()?["socket"].as_str().context("a socket")?.as_ref())
+        };
+        assert_eq!(attach(b, true)?, "done");
+        let mut arrived = connect(b)?;
+        a.end(source)?;
+        b.becomes("serving")?;
+        assert_eq!((arrived.io(None)?, &b.listed()?["boot"]), (7, boot));
+
+        // It is saved there. Only its boot epoch tells the first host that this is no stranger.
+        b.end(arrived)?;
+        assert_eq!(attach(a, true)?["error"]["kind"], "conflict", "no source");
+        let spec = a.spec(&listed)?;
+        let check = |boot| a.ask(&json!({"check-restore": {"spec": spec, "boot": boot}}));
+        assert_eq!(check(&Value::Null)?["error"]["kind"], "conflict");
+        assert_eq!(check(boot)?, "done");
+        assert_eq!(attach(a, false)?, "done");
+        a.end(connect(a)?)?;
+        assert_eq!(check(boot)?["error"]["kind"], "conflict", "restored twice");
+        assert_eq!(attach(b, false)?["error"]["kind"], "conflict");
+
+        let mut foreign = spec.clone();
+        foreign["disk"] = format!("{:016}-{}", 1, listed["volume_id"]).into();
+        assert_eq!(a.ask(&json!({"attach": {"spec": foreign}}))?["error"]["kind"], "not-found");
+        Ok(())
+    })
+}
+
+#[test]
+#[ignore = "system test"]
+fn a_paused_guest_holds_its_volume_at_every_moment_of_a_migration() -> Result<()> {
+    on_two_hosts("gd-paused", |cluster, a, b, volume| {
+        let words = format!("{volume} --guest one");
+        let mut source = a.start(&words)?;
+        source.io(Some(1))?;
+        let socket = b.attach(&format!("{words} --incoming"))?;
+        b.daemon.kill();
+        a.end(source)?;
+        a.refuses(&words, "is migrating")?;
+        refuses(cluster, &format!("volume rm {volume}"), "is migrating")?;
+        b.daemon.revive(cluster)?;
+        assert_eq!(b.listed()?["state"], "incoming");
+        let mut paused = Vm::connect(&socket)?;
+        b.becomes("serving")?;
+        a.refuses(&words, "VM one")?;
+        refuses(cluster, &format!("volume rm {volume}"), "VM one")?;
+        assert_eq!(paused.io(None)?, 1);
+        let said = cluster.ok(&["snapshot", "create", &format!("{volume}@s")])?;
+        ensure!(!said.contains("did not answer"), "{said}");
+
+        // A start after a failed migration must not get that migration's right.
+        a.attach(&format!("{words} --incoming"))?;
+        a.refuses(&words, "attached by")?;
+        assert_eq!(a.listed()?, Value::Null);
+        cluster.ok(&["volume", "resize", volume, "--size", "32M"])?;
+        b.daemon.wait_for(cluster, "size_bytes", 32 << 20)
+    })
+}
+
+#[test]
+#[ignore = "system test"]
+fn only_its_owner_gets_a_volume_but_all_may_share_a_snapshot() -> Result<()> {
+    on_two_hosts("gd-owner", |cluster, a, b, volume| {
+        let [original, copy] = ["one", "copy"].map(|name| format!("{volume} --guest {name}"));
+        a.end(a.start(&original)?)?;
+        b.refuses(&format!("{copy} --steal"), "belongs to VM one")?;
+        a.attach(&original)?;
+        let boot = a.listed()?["boot"].clone();
+        a.refuses(&copy, "VM one")?;
+        let mut vm = a.start(&original)?;
+        assert_ne!(a.listed()?["boot"], boot, "each start is an open");
+        b.refuses(&format!("{copy} --incoming"), "belongs to VM one")?;
+        cluster.ok(&["snapshot", "create", &format!("{volume}@empty")])?;
+        vm.io(Some(3))?;
+        cluster.ok(&["snapshot", "create", &format!("{volume}@s")])?;
+
+        let attach = |name| b.attach(&format!("{volume}@s --read-only --guest {name}"));
+        let socket = attach("x")?;
+        assert_eq!(attach("y")?, socket);
+        let stop = |id| b.ask(&json!({"detach": {"of": {"socket": socket}, "owner": id}}));
+        assert_eq!([stop("x")?, stop("stranger")?], ["done", "done"]);
+        assert_eq!(Vm::connect(&socket)?.io(None)?, 3);
+        if b.command == "nbd" {
+            let uri = format!("nbd+unix:///?socket={}", socket.display());
+            client("nbdinfo", &["--map=ogee:changed:empty", &uri])?;
+        }
+        b.daemon.wait_for(cluster, "connected", false)?;
+        assert_eq!(stop("y")?, "done");
+        assert_eq!(b.listed()?, Value::Null);
+        Ok(())
+    })
+}
+
+#[test]
+#[ignore = "system test"]
+fn a_stopped_daemon_holds_the_volume_and_a_fenced_guest_never_gets_it_back() -> Result<()> {
+    on_two_hosts("gd-hold", |cluster, a, b, volume| {
+        let words = format!("{volume} --guest one");
+        // Its QEMU has not even connected yet.
+        let socket = a.attach(&words)?;
+        a.daemon.stop()?;
+        b.refuses(&words, "VM one")?;
+        a.daemon.revive(cluster)?;
+        let mut old = Vm::connect(&socket)?;
+        old.io(Some(1))?;
+        a.daemon.stop()?;
+        b.attach(&format!("{words} --steal"))?;
+
+        // After a power cut the daemon is a new client, but the VM need not wait for the old one.
+        b.daemon.kill();
+        std::fs::remove_file(b.folder.join("control.client"))?;
+        let mut state: Value = serde_json::from_slice(&std::fs::read(b.folder.join("state"))?)?;
+        state["volumes"][0]["guests"][0]["host_boot"] = "earlier".into();
+        std::fs::write(b.folder.join("state"), state.to_string())?;
+        b.daemon.revive(cluster)?;
+        b.end(b.start(&words)?)?;
+
+        a.daemon.revive(cluster)?;
+        a.becomes("waiting")?;
+        assert_eq!(cluster.json(&["volume", "info", volume])?["attached"], false);
+        Ok(())
+    })
+}
+
+#[test]
+#[ignore = "system test"]
+fn no_migration_begins_to_a_host_that_reaches_no_chunkserver() -> Result<()> {
+    let mut cluster = start("gd-path")?;
+    let mut hosts = vec![];
+    for command in COMMANDS {
+        let a = host(&cluster, "gd-path-a", command)?;
+        a.start(command)?.io(Some(1))?;
+        hosts.push((a, host(&cluster, "gd-path-b", command)?));
+    }
+    cluster.kill("cs-1")?;
+    let attach =
+        |b: &Host<'_>| cluster.spawn(&split(&b.line(&format!("{} --incoming", b.command))));
+    for attempt in hosts.iter().map(|(_, b)| attach(b)).collect::<Vec<_>>() {
+        let (status, said) = attempt?.wait_exit()?;
+        ensure!(status.code() == Some(1) && said.contains("does not reach"), "{status}: {said}");
+    }
+    for (mut a, mut b) in hosts {
+        assert_eq!(b.listed()?, Value::Null);
+        a.daemon.stop()?;
+        b.daemon.stop()?;
+    }
+    cluster.revive()?;
+    cluster.shut_down()
+}
+
+#[test]
+#[ignore = "system test"]
+fn a_server_of_its_own_keeps_its_disk_and_gives_a_fenced_client_none() -> Result<()> {
+    let cluster = start("gd-serve")?;
+    let pins = format!("--pin-dir={}", cluster.folder().display());
+    let socket = cluster.path("gd-serve.nbd");
+    let serve = |words: &[&str]| NbdServer::start(&cluster, "gd-serve", words);
+    let refused = |words: &str, why| {
+        refuses(&cluster, &format!("nbd serve {words} --socket {}", socket.display()), why)
+    };
+    let server = serve(&["nbd", &pins])?;
+    let mut waiting = Client::connect(&socket)?;
+    waiting.write(5)?;
+    server.stop()?;
+    refuses(&cluster, "volume rm nbd", "attached by")?;
+    refused("host", "not what this socket has served")?;
+    cluster.ok(&["volume", "rename", "nbd", "old"])?;
+    cluster.ok(&["volume", "rename", "host", "nbd"])?;
+    let server = serve(&["nbd"])?;
+    let mut waiting = Client::connect(&socket)?;
+    assert_eq!(waiting.read()?, 5);
+    server.stop()?;
+    cluster.ok(&["volume", "detach", "old", "--force"])?;
+    refused("old --steal", "gd-serve.nbd.state")?;
+
+    // After a reboot only the pin is left. A mapping holds its volume without any connection.
+    std::fs::remove_file(cluster.path("gd-serve.nbd.state"))?;
+    let server = serve(&["nbd", &pins, "--mapped"])?;
+    assert_eq!(Client::connect(&socket)?.read()?, 5);
+    server.stop()?;
+    refuses(&cluster, "volume rm old", "the mapping on")?;
+    serve(&["nbd", "--mapped"])?.kill();
+    cluster.ok(&["volume", "detach", "old", "--force"])?;
+    refused("nbd --mapped", "unmap nbd --force")?;
+    std::fs::remove_file(cluster.path("gd-serve.nbd.served"))?;
+    cluster.ok(&["volume", "rm", "old"])?;
+    refused(&format!("nbd --mapped {pins}"), "nbd.disk")?;
+    cluster.shut_down()
+}
+
+/// The hook could not tell a daemon that was down.
+#[test]
+#[ignore = "system test"]
+fn a_domain_keeps_its_volume_until_its_qemu_has_ended() -> Result<()> {
+    let cluster = start("gd-qemu")?;
+    let mut a = host(&cluster, "gd-qemu", "host")?;
+    let socket = a.attach("host --guest one --guest-id AB-12")?;
+    let script = "import socket, sys; s = socket.socket(socket.AF_UNIX); s.connect(sys.argv[1]); \
+                  sys.stdin.read()";
+    let mut qemu = std::process::Command::new("python3");
+    qemu.args(["-c", script]).arg(socket).args(["-uuid", "ab-12"]);
+    let mut qemu = qemu.stdin(std::process::Stdio::piped()).spawn()?;
+    wait::for_value("its process in the state file", || {
+        Ok(std::fs::read_to_string(a.folder.join("state"))?.contains("\"process\"").then_some(()))
+    })?;
+    a.daemon.kill();
+    a.daemon.revive(&cluster)?;
+    a.refuses("host --guest one --guest-id ab-12", "still uses")?;
+    qemu.wait()?;
+    wait::for_value("the detach", || {
+        Ok((cluster.json(&["volume", "info", "host"])?["attached"] == false).then_some(()))
+    })?;
+    a.daemon.stop()?;
+    cluster.shut_down()
+}
