@@ -178,6 +178,17 @@ test-migration: deps programs ## 50 live migrations over NBD, with cancels and k
 test-csi: $(if $(OGEE_BINARY),,deps programs) ## the CSI plugin under Kubernetes and Nomad (root)
 	vm-tests/csi/platforms.sh "$(HOME)/.cache/ogee-csi" "$(or $(OGEE_BINARY),$(DEV_DIR)/ogee)"
 
+# OGEE_BINARY=path tests that binary, and nothing is compiled. RIG_ARGS=--help lists the cases.
+# make test-libvirt RIG_ARGS='renamed walk --protocol nbd --seed 7 --steps 50 --keep'
+test-libvirt: $(if $(OGEE_BINARY),,programs) ## two libvirt hosts: the usual mistakes, 200 random steps (root)
+	@.ci/install-deps.sh rig
+	$(SUDO) testing/libvirt/rig.py --ogee "$(or $(OGEE_BINARY),$(DEV_DIR)/ogee)" $(RIG_ARGS)
+
+test-microvm: $(if $(OGEE_BINARY),,programs) ## boot HYPERVISOR=path, Firecracker or Cloud Hypervisor, from a clone (root)
+	@test -x "$(HYPERVISOR)" || { echo "test-microvm: add HYPERVISOR=/path/to/firecracker" >&2; exit 2; }
+	@.ci/install-deps.sh rig
+	$(SUDO) testing/libvirt/microvm.py --ogee "$(or $(OGEE_BINARY),$(DEV_DIR)/ogee)" "$(HYPERVISOR)"
+
 test-rest: programs ## generated requests against the REST API and its OpenAPI file
 	scripts/schemathesis.sh "$(DEV_DIR)/ogee"
 

@@ -5,6 +5,7 @@
 #   .ci/install-deps.sh build   compilers
 #   .ci/install-deps.sh demo    also QEMU and the tools that make a guest image
 #   .ci/install-deps.sh soak    what `make soak` needs
+#   .ci/install-deps.sh rig     what `make test-libvirt` and `make test-microvm` need
 #   .ci/install-deps.sh         everything that `make test` needs
 #
 # When nothing is missing it touches neither the network nor apt's locks. It does not install Rust.
@@ -45,12 +46,15 @@ tests=(
 )
 soak=(debootstrap:debootstrap systemd-container:systemd-nspawn iproute2:ip nftables:nft
     procps:pgrep xfsprogs:mkfs.xfs python3-libnbd:nbdsh python3-matplotlib:)
+rig=(mmdebstrap:mmdebstrap systemd-container:systemd-nspawn iproute2:ip procps:pgrep gcc:gcc
+    libc6-dev: python3:python3)
 case ${1:-test} in
     build) needed=("${build[@]}") ;;
     demo) needed=("${build[@]}" "${demo[@]}") ;;
     soak) needed=("${demo[@]}" "${soak[@]}") ;;
+    rig) needed=("${demo[@]}" "${rig[@]}") ;;
     test) needed=("${build[@]}" "${demo[@]}" "${tests[@]}") ;;
-    *) die "unknown job $1; type build, demo, soak or test" ;;
+    *) die "unknown job $1; type build, demo, soak, rig or test" ;;
 esac
 
 command -v cargo >/dev/null || die "cargo is missing; install Rust 1.95 or later with rustup"

@@ -26,8 +26,9 @@ class Disk(LoopDisk):
 class Container:
     """A host on the bridge. It boots from `layers`, and has a disk for each of `file_systems`."""
 
-    def __init__(self, number, layers, file_systems):
-        self.name, self.ip = f"node-{number}", f"{SUBNET}.{number}"
+    def __init__(self, number, layers, file_systems, name=None, cgroup="ogee-soak", options=()):
+        self.name, self.ip = name or f"node-{number}", f"{SUBNET}.{number}"
+        self.cgroup, self.nspawn_options = f"{cgroup}-{self.name}", options
         self.disks = [Disk(self.name, f"disk{n + 1}", fs) for n, fs in enumerate(file_systems)]
         self.root = overlay(Path(self.name).absolute(), *layers)
         (self.root / "etc/hostname").write_text(f"{self.name}\n")
@@ -40,7 +41,8 @@ class Container:
         command = f"""systemd-nspawn --quiet --register=no --keep-unit --link-journal=no --boot
             --directory={self.root} --machine={self.name} --network-bridge=lan""".split()
         command += [f"--bind={disk.path}:/srv/{disk.name}" for disk in self.disks]
-        self.nspawn = Daemon(self.name, in_own_cgroup(self.name, command))
+        command += self.nspawn_options
+        self.nspawn = Daemon(self.name, in_own_cgroup(self.cgroup, command))
 
         def init():
             self.nspawn.check_running()
@@ -53,10 +55,13 @@ class Container:
     def path(self, inside):
         return Path(f"/proc/{self.pid}/root{inside}")
 
+    def command(self, line):
+        enter = f"nsenter --target {self.pid} --all env -i PATH=/usr/sbin:/usr/bin HOME=/root"
+        return [*enter.split(), "bash", "-ec", line]
+
     def attempt(self, line):
         """Runs a line of shell on this host, as root. It may fail."""
-        enter = f"nsenter --target {self.pid} --all env -i PATH=/usr/sbin:/usr/bin HOME=/root"
-        return capture([*enter.split(), "bash", "-ec", line])
+        return capture(self.command(line))
 
     def run(self, line):
         done = self.attempt(line)
@@ -77,7 +82,7 @@ class Container:
 def in_own_cgroup(name, command):
     """Containers in one cgroup would take each other's units for their own, and kill them."""
     roots = [Path("/sys/fs/cgroup", part) for part in ("", "unified", "systemd")]
-    groups = [root / f"ogee-soak-{name}" for root in roots if (root / "cgroup.procs").exists()]
+    groups = [root / name for root in roots if (root / "cgroup.procs").exists()]
     join = "".join(f"""[ ! -d {group} ] || find {group} -depth -type d -delete
         mkdir {group}; echo $$ >{group}/cgroup.procs\n""" for group in groups)
     return ["sh", "-ec", f'{join}exec "$@"', "sh", *command]
