@@ -101,7 +101,7 @@ fn unsafe_code_is_contained() {
         "cli/image/src/import/sandbox.rs",
         "server/disk/src/io.rs",
         "server/disk/src/cold_reads.rs",
-        "vhost-blk/src/handover/exchange.rs",
+        "vhost-blk/src/fd_slot.rs",
         // A handler for SIGBUS: docs/internals/guest-memory.md.
         "vhost-blk/src/memory_guard.rs",
         "vhost-blk/tests/it/independent_driver.rs",

@@ -5,13 +5,14 @@
 //! bounds the output buffer.
 
 use crate::execute::OpenExport;
-use crate::handshake::{Agreement, ExportInfo, Handshake, HandshakeError, Progress};
+use crate::freeze::{FreezeReceiver, FrozenClient};
+use crate::handshake::{ExportInfo, Handshake, HandshakeError, Progress};
 use crate::protection::TlsOffer;
 use crate::request::RequestError;
 use crate::server::{ClientObserver, NbdTls};
 use crate::stats::{Counters, Stage};
 use crate::stream::Stream;
-use crate::transmission::Transmission;
+use crate::transmission::{Transmission, TransmissionStart};
 use bytes::BytesMut;
 use ogee_client::BlockDevice;
 use std::io;
@@ -58,7 +59,7 @@ pub(crate) fn io_error(verb: &'static str) -> impl FnOnce(io::Error) -> Connecti
 /// State shared by the connections of one thread.
 #[derive(Debug)]
 pub(crate) struct WorkerContext {
-    /// Indexed by [`Agreement::export`].
+    /// Indexed by [`crate::Agreement::export`].
     pub(crate) exports: Vec<OpenExport>,
     /// Each export's name and description, and its size at startup.
     pub(crate) infos: Vec<ExportInfo>,
@@ -100,10 +101,16 @@ impl WorkerContext {
 }
 
 /// Serves one client until it disconnects, an error occurs, or the server stops.
-pub(crate) async fn serve(mut stream: Stream, thread: &WorkerContext, peer: &str) {
+pub(crate) async fn serve(
+    mut stream: Stream,
+    thread: &WorkerContext,
+    peer: &str,
+    resumed: Option<TransmissionStart>,
+    freezes: FreezeReceiver<FrozenClient>,
+) {
     tracing::debug!(target: "controlpath", peer, "NBD client connected");
     thread.counters.connected();
-    match run(&mut stream, thread, peer).await {
+    match run(&mut stream, thread, peer, resumed, freezes).await {
         Ok(()) => tracing::debug!(target: "controlpath", peer, "NBD client disconnected"),
         Err(error) => {
             let cause = std::error::Error::source(&error)
@@ -120,13 +127,23 @@ async fn run(
     stream: &mut Stream,
     thread: &WorkerContext,
     peer: &str,
+    resumed: Option<TransmissionStart>,
+    freezes: FreezeReceiver<FrozenClient>,
 ) -> Result<(), ConnectionError> {
-    let mut renewed = thread.renewed().await;
+    // A client never changes its device.
+    let mut renewed = if resumed.is_some() {
+        thread.exports.iter().map(|_| None).collect()
+    } else {
+        thread.renewed().await
+    };
     let infos = thread.infos_now(&renewed);
     let mut stop = thread.stop.clone();
     let limit = thread.handshake_timeout;
+    let start = async {
+        if resumed.is_some() { Ok(resumed) } else { shake_hands(stream, &infos, thread).await }
+    };
     let shaken = tokio::select! {
-        shaken = tokio::time::timeout(limit, shake_hands(stream, &infos, thread)) => {
+        shaken = tokio::time::timeout(limit, start) => {
             shaken.map_err(|_| ConnectionError::HandshakeTimeout { limit }).flatten()
         }
         // A dropped sender also means that the server has stopped.
@@ -136,7 +153,8 @@ async fn run(
         let is_tls = matches!(error, ConnectionError::Tls(_));
         thread.counters.failed(if is_tls { Stage::Tls } else { Stage::Handshake });
     })?;
-    let Some((agreed, input)) = shaken else { return Ok(()) };
+    let Some(start) = shaken else { return Ok(()) };
+    let agreed = start.agreed;
     let name = &infos[agreed.export].name;
     let tls = stream.is_tls();
     tracing::info!(target: "controlpath", peer, export = name, framing = ?agreed.framing, tls, "NBD client attached");
@@ -146,7 +164,7 @@ async fn run(
     let export = renewed.as_ref().unwrap_or(&thread.exports[agreed.export]);
     let backlogs = &export.succession.backlogs;
     let transmission =
-        Transmission::new(stream, agreed, input, &thread.counters, &thread.spare_shares, backlogs);
+        Transmission::new(stream, start, freezes, &thread.counters, &thread.spare_shares, backlogs);
     let mut sizes = export.device.resized();
     let mut is_closed_by_us = false;
     let close = async {
@@ -168,7 +186,7 @@ async fn shake_hands(
     stream: &mut Stream,
     infos: &[ExportInfo],
     thread: &WorkerContext,
-) -> Result<Option<(Agreement, BytesMut)>, ConnectionError> {
+) -> Result<Option<TransmissionStart>, ConnectionError> {
     let tls = thread.tls.as_ref();
     let offer = tls.map_or(TlsOffer::Absent, |tls| tls.mode.offer(stream.is_clear_tcp()));
     let mut handshake = Handshake::new(offer);
@@ -206,7 +224,7 @@ async fn shake_hands(
             }
             Progress::Transmission(agreed) => {
                 send(stream, &mut output).await?;
-                return Ok(Some((agreed, input)));
+                return Ok(Some(TransmissionStart { agreed, input, output: vec![] }));
             }
         }
     }

@@ -13,7 +13,7 @@ use ogee_client::{Extent, ExtentKind};
 const _: () = assert!(NBD_CHANGED_CONTEXTS_MAX < u64::BITS as usize);
 
 /// A set of contexts of one export.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default, serde::Serialize, serde::Deserialize)]
 pub struct Contexts(u64);
 
 impl Contexts {

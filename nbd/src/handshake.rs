@@ -47,7 +47,7 @@ pub struct ExportInfo {
 }
 
 /// Form of requests and replies after the handshake.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
 pub enum Framing {
     /// 32-bit requests, simple replies.
     Simple,
@@ -58,7 +58,7 @@ pub enum Framing {
 }
 
 /// The result of a successful handshake.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
 pub struct Agreement {
     /// Index of the export.
     pub export: usize,

@@ -13,6 +13,7 @@
 //! | `transmission.rs` | requests in, work in flight, replies out |
 //! | `flow.rs` | how many requests a connection takes |
 //! | `succession.rs` | a new connection waits for what dead clients left |
+//! | `freeze.rs` | upgrade without a reconnection |
 //! | `request.rs` | request decoding and validation (fuzzed) |
 //! | `execute.rs` | runs one request against the device |
 //! | `odd_range.rs` | unaligned ranges |
@@ -33,6 +34,7 @@ mod connection;
 mod context;
 mod execute;
 mod flow;
+mod freeze;
 mod handshake;
 pub mod kernel;
 pub mod limits;
@@ -51,6 +53,7 @@ mod transmission;
 pub mod wire;
 
 pub use context::{ContextExtents, Contexts, StatusExtent};
+pub use freeze::{Freezer, FrozenClient, FrozenServer};
 pub use handshake::{Agreement, ExportInfo, Framing, Handshake, HandshakeError, Progress};
 pub use listen::{ListenError, ListenOn};
 pub use protection::TlsOffer;

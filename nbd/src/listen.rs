@@ -8,6 +8,7 @@ use listenfd::ListenFd;
 use ogee_proto::unix_socket::{BoundSocket, ReservedSocket, SocketError};
 use std::io;
 use std::net::SocketAddr;
+use std::os::fd::{AsFd, OwnedFd};
 use std::path::PathBuf;
 use tokio::net::{TcpListener, UnixListener};
 
@@ -94,6 +95,22 @@ impl Listener {
             }
             ListenOn::Inherited => Self::inherited(),
         }
+    }
+
+    /// The socket, for another process.
+    pub(crate) fn duplicate(&self) -> io::Result<OwnedFd> {
+        match self {
+            Self::Unix { listener, .. } => listener.as_fd().try_clone_to_owned(),
+            Self::Tcp(_) => Err(io::Error::other("a TCP listener cannot be passed on")),
+        }
+    }
+
+    /// Continues with another process's [`Listener::duplicate`].
+    pub(crate) fn adopt(at: &ListenOn, socket: OwnedFd) -> io::Result<Self> {
+        // The clients go on even if somebody has removed the socket's file.
+        let path =
+            if let ListenOn::Unix { path, .. } = at { BoundSocket::adopt(path).ok() } else { None };
+        Ok(Self::Unix { listener: UnixListener::from_std(socket.into())?, _path: path })
     }
 
     fn inherited() -> Result<Vec<Self>, ListenError> {

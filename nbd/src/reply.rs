@@ -75,6 +75,17 @@ impl Replies {
         self.bytes + self.heads.len()
     }
 
+    /// A copy of the bytes not yet sent.
+    pub(crate) fn unsent(&self) -> Vec<u8> {
+        let parts = self.queue.iter().map(|part| &part[..]).chain([&self.heads[..]]);
+        parts.collect::<Vec<_>>().concat()
+    }
+
+    /// A queue that begins with what another one has left [`Replies::unsent`].
+    pub(crate) fn after(framing: Framing, unsent: &[u8]) -> Self {
+        Self { heads: unsent.into(), ..Self::new(framing) }
+    }
+
     /// Queues the reply to a request.
     pub fn push(&mut self, to: ReplyTo, outcome: RequestOutcome) {
         if self.heads.capacity() - self.heads.len() < HEAD_BYTES_MAX {

@@ -9,6 +9,7 @@
 use crate::connection::{WorkerContext, serve};
 use crate::execute::OpenExport;
 use crate::flow::SPARE_SHARES;
+use crate::freeze::{FreezeReceiver, FreezeSender, Freezer, FrozenClient, FrozenServer};
 use crate::handshake::ExportInfo;
 use crate::limits::{NBD_CHANGED_CONTEXTS_MAX, NBD_CONNECTIONS_DEFAULT, NBD_STRING_BYTES_MAX};
 use crate::listen::{ListenError, ListenOn, Listener};
@@ -17,6 +18,7 @@ use crate::stats::NbdStats;
 use crate::stream::Accepted;
 use crate::succession::Succession;
 use crate::threads::NbdThreads;
+use crate::transmission::TransmissionStart;
 use futures_util::StreamExt;
 use futures_util::future::BoxFuture;
 use futures_util::stream::FuturesUnordered;
@@ -28,7 +30,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::runtime::Handle;
-use tokio::sync::{OwnedSemaphorePermit, Semaphore, watch};
+use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, watch};
 use tokio_util::sync::CancellationToken;
 
 /// Exports of one NBD server: each costs a handle per thread, and all are named in one answer to
@@ -205,6 +207,9 @@ pub struct NbdListening {
     config: NbdConfig,
     listeners: Vec<Listener>,
     stats: NbdStats,
+    inherited: Vec<FrozenClient>,
+    freezer: Freezer,
+    freezes: FreezeReceiver<FrozenServer>,
 }
 
 impl NbdListening {
@@ -235,8 +240,27 @@ impl NbdListening {
         if listeners.is_empty() {
             return Err(ListenError::NothingInherited.into());
         }
+        Ok(Self::new(config, listeners, vec![]))
+    }
+
+    /// Takes the sockets and the clients of a frozen server that will never thaw. That server must
+    /// have had this configuration, and the same exports with the same data.
+    pub fn inherit(config: NbdConfig, frozen: FrozenServer) -> io::Result<Self> {
+        let sockets = config.listen.iter().zip(frozen.listeners);
+        let listeners =
+            sockets.map(|(at, socket)| Listener::adopt(at, socket)).collect::<io::Result<_>>()?;
+        Ok(Self::new(config, listeners, frozen.clients))
+    }
+
+    fn new(config: NbdConfig, listeners: Vec<Listener>, inherited: Vec<FrozenClient>) -> Self {
         let stats = NbdStats::new(config.threads);
-        Ok(Self { config, listeners, stats })
+        let (freezer, freezes) = mpsc::channel(1);
+        Self { config, listeners, stats, inherited, freezer: Freezer(freezer), freezes }
+    }
+
+    /// Freezes the server while it runs.
+    pub fn freezer(&self) -> Freezer {
+        self.freezer.clone()
     }
 
     /// The counters that the server will update.
@@ -246,7 +270,7 @@ impl NbdListening {
 
     /// Adds the exports, which must have the names passed to `open`, and checks their contexts.
     pub fn serve(self, exports: Vec<Export<impl BlockDevice>>) -> Result<NbdServer, ServeError> {
-        let Self { config, listeners, stats } = self;
+        let Self { config, listeners, stats, inherited, freezes, .. } = self;
         let hide_type = |Export { name, description, device, changed_since }| Export {
             name,
             description,
@@ -257,7 +281,7 @@ impl NbdListening {
         if let Some(export) = exports.iter().find(|export| !has_sound_contexts(export)) {
             return Err(ServeError::Contexts { export: export.name.clone() });
         }
-        Ok(NbdServer { exports, config, listeners, stats })
+        Ok(NbdServer { exports, config, listeners, stats, inherited, freezes })
     }
 }
 
@@ -268,6 +292,8 @@ pub struct NbdServer {
     config: NbdConfig,
     listeners: Vec<Listener>,
     stats: NbdStats,
+    inherited: Vec<FrozenClient>,
+    freezes: FreezeReceiver<FrozenServer>,
 }
 
 impl NbdServer {
@@ -310,7 +336,7 @@ impl NbdServer {
     }
 
     fn serve_until<'a>(
-        self,
+        mut self,
         threads: &'a NbdThreads,
         stop: BoxFuture<'a, ()>,
     ) -> BoxFuture<'a, Result<(), ServeError>> {
@@ -327,11 +353,7 @@ impl NbdServer {
                 workers.push(worker.await.map_err(ServeError::Thread)?);
             }
             let slots = Arc::new(Semaphore::new(self.config.connections_max));
-            let accepting = accept_all(&self.listeners, threads, &workers, &slots, &self.stats);
-            tokio::select! {
-                () = stop => {}
-                () = accepting => {}
-            }
+            self.accept_until(stop, threads, &workers, &slots).await;
             // From here on, the kernel refuses new clients.
             drop(self.listeners);
             stopping.send_replace(true);
@@ -347,6 +369,50 @@ impl NbdServer {
             drop(slots.acquire_many(all).await);
             Err(ServeError::NotDrained { connections, limit })
         })
+    }
+
+    /// Resumes the inherited clients, and accepts on every listener. A stop waits for a thaw.
+    async fn accept_until(
+        &mut self,
+        mut stop: BoxFuture<'_, ()>,
+        threads: &NbdThreads,
+        workers: &[ServerWorker],
+        slots: &Arc<Semaphore>,
+    ) {
+        let take = |client, peer: String, resumed| {
+            let Ok(slot) = slots.clone().try_acquire_owned() else {
+                self.stats.refused();
+                tracing::warn!(target: "controlpath", peer, "NBD client refused: all connections are in use");
+                return None;
+            };
+            Some(workers[threads.next_turn() % workers.len()].take(client, peer, resumed, slot))
+        };
+        let mut clients: Vec<FreezeSender<FrozenClient>> = vec![];
+        for FrozenClient { socket, agreed, input, output } in self.inherited.drain(..) {
+            let start = TransmissionStart { agreed, input: input[..].into(), output };
+            clients.extend(take(Accepted::Unix(socket.into()), "unix".to_owned(), Some(start)));
+        }
+        let accept = |listener| async move { (listener, Listener::accept(listener).await) };
+        let mut accepting: FuturesUnordered<_> = self.listeners.iter().map(accept).collect();
+        loop {
+            let (listener, accepted) = tokio::select! {
+                () = &mut stop => return,
+                Some(freeze) = self.freezes.recv() => {
+                    freeze.obey(&self.listeners, &clients).await;
+                    continue;
+                }
+                Some(next) = accepting.next() => next,
+            };
+            clients.retain(|client| !client.is_closed());
+            match accepted {
+                Ok((client, peer)) => clients.extend(take(client, peer, None)),
+                Err(error) => {
+                    tracing::warn!(target: "controlpath", %error, "accept failed");
+                    tokio::time::sleep(NBD_ACCEPT_PAUSE).await;
+                }
+            }
+            accepting.push(accept(listener));
+        }
     }
 
     fn thread(
@@ -397,36 +463,6 @@ fn has_sound_contexts(export: &Export) -> bool {
         && names.iter().all(is_sound)
 }
 
-/// Accepts on every listener, forever.
-async fn accept_all(
-    listeners: &[Listener],
-    threads: &NbdThreads,
-    workers: &[ServerWorker],
-    slots: &Arc<Semaphore>,
-    stats: &NbdStats,
-) {
-    let accept = |listener| async move { (listener, Listener::accept(listener).await) };
-    let mut accepting: FuturesUnordered<_> = listeners.iter().map(accept).collect();
-    while let Some((listener, accepted)) = accepting.next().await {
-        match accepted {
-            Ok((client, peer)) => match slots.clone().try_acquire_owned() {
-                Ok(slot) => {
-                    workers[threads.next_turn() % workers.len()].take(client, peer, slot);
-                }
-                Err(_) => {
-                    stats.refused();
-                    tracing::warn!(target: "controlpath", peer, "NBD client refused: all connections are in use");
-                }
-            },
-            Err(error) => {
-                tracing::warn!(target: "controlpath", %error, "accept failed");
-                tokio::time::sleep(NBD_ACCEPT_PAUSE).await;
-            }
-        }
-        accepting.push(accept(listener));
-    }
-}
-
 /// One server's part of a thread.
 #[derive(Debug)]
 struct ServerWorker {
@@ -451,14 +487,25 @@ impl ServerWorker {
     }
 
     /// Serves a client on this thread.
-    fn take(&self, client: Accepted, peer: String, slot: OwnedSemaphorePermit) {
+    fn take(
+        &self,
+        client: Accepted,
+        peer: String,
+        resumed: Option<TransmissionStart>,
+        slot: OwnedSemaphorePermit,
+    ) -> FreezeSender<FrozenClient> {
+        let (freezer, freezes) = mpsc::channel(1);
         let shared = self.shared.clone();
         // Its own token, so that threads do not share a lock.
         let cancel = self.cancel.child_token();
         self.runtime.spawn(async move {
             match client.register() {
                 Ok(stream) => {
-                    cancel.run_until_cancelled(Box::pin(serve(stream, &shared, &peer))).await;
+                    cancel
+                        .run_until_cancelled(Box::pin(serve(
+                            stream, &shared, &peer, resumed, freezes,
+                        )))
+                        .await;
                 }
                 Err(error) => {
                     tracing::warn!(target: "controlpath", peer, %error, "set up connection")
@@ -466,5 +513,6 @@ impl ServerWorker {
             }
             drop(slot);
         });
+        freezer
     }
 }

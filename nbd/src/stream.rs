@@ -11,7 +11,7 @@ use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::net::sockopt::set_socket_send_buffer_size_force;
 use socket2::{SockRef, TcpKeepalive};
 use std::io::{self, IoSlice};
-use std::os::fd::{AsFd, BorrowedFd};
+use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use std::pin::Pin;
 use std::task::{Context, Poll};
 use std::time::Duration;
@@ -86,6 +86,14 @@ impl Stream {
     pub(crate) fn peer_pid(&self) -> Option<u32> {
         let Socket::Right(unix) = self.socket()? else { return None };
         u32::try_from(unix.peer_cred().ok()?.pid()?).ok().filter(|pid| *pid != 0)
+    }
+
+    /// The socket, for another process.
+    pub(crate) fn duplicate(&self) -> io::Result<OwnedFd> {
+        match self {
+            Self::Clear(Socket::Right(unix)) => unix.as_fd().try_clone_to_owned(),
+            _ => Err(io::Error::other("a connection over TCP or TLS cannot be passed on")),
+        }
     }
 
     fn socket(&self) -> Option<&Socket> {

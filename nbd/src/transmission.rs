@@ -24,17 +24,19 @@ use crate::backlog::{Backlog, Backlogs};
 use crate::connection::{ConnectionError, io_error};
 use crate::execute::{OpenExport, RequestWork, execute, failed};
 use crate::flow::{FlowControl, Load, TICK};
+use crate::freeze::{FreezeReceiver, FreezeRequest, FrozenClient};
 use crate::handshake::Agreement;
 use crate::limits::NBD_READ_BYTES;
 use crate::reply::{Replies, ReplyTo, RequestOutcome};
 use crate::request::{Command, RequestHeader, check};
 use crate::stats::{Counters, RequestStart};
 use crate::stream::Stream;
-use crate::wire::Errno;
-use bytes::{Buf, BytesMut};
+use crate::wire::{EXTENDED_REQUEST_BYTES, Errno};
+use bytes::{Buf, Bytes, BytesMut};
 use futures_util::stream::{FuturesUnordered, StreamExt};
 use ogee_client::BlockDevice;
 use ogee_common::clock;
+use std::collections::BTreeMap;
 use std::future::poll_fn;
 use std::io;
 use std::pin::{Pin, pin};
@@ -43,7 +45,7 @@ use std::task::{Context, Poll};
 use tokio::io::{AsyncReadExt, AsyncWrite};
 use tokio::sync::Semaphore;
 use tokio::time::MissedTickBehavior;
-use tokio_util::sync::CancellationToken;
+use tokio_util::sync::{CancellationToken, WaitForCancellationFutureOwned};
 
 /// Maximum size of a read from an NBD socket, used during large writes so that few payloads span
 /// two buffers and need a copy. A buffer lives as long as any payload in it, so this and
@@ -61,6 +63,22 @@ struct RequestReceipt {
     taken: RequestStart,
     /// Its share of `Transmission::held`.
     held: usize,
+    /// Its key in `Transmission::unanswered`.
+    number: u64,
+}
+
+/// A request as it was received.
+struct RawRequest {
+    head: [u8; EXTENDED_REQUEST_BYTES],
+    payload: Bytes,
+}
+
+/// Where a transmission begins: after the handshake, or where a frozen one stood.
+#[derive(Debug)]
+pub(crate) struct TransmissionStart {
+    pub(crate) agreed: Agreement,
+    pub(crate) input: BytesMut,
+    pub(crate) output: Vec<u8>,
 }
 
 /// A request that has its slot in the write order but has not started.
@@ -68,7 +86,7 @@ type PendingRequest = (RequestReceipt, RequestWork);
 
 enum NextRequest {
     /// A valid request to execute.
-    Work(ReplyTo, RequestStart, RequestWork),
+    Work(RequestReceipt, RequestWork),
     /// The request was refused or closes the connection.
     Handled,
     /// This many more bytes are needed.
@@ -97,18 +115,23 @@ pub(crate) struct Transmission<'a> {
     counters: &'a Counters,
     /// The client sent DISC.
     disconnected: bool,
+    /// The requests in flight, oldest first.
+    unanswered: BTreeMap<u64, RawRequest>,
+    freezes: FreezeReceiver<FrozenClient>,
+    /// Set while the connection is frozen.
+    thaw: Option<Pin<Box<WaitForCancellationFutureOwned>>>,
 }
 
 impl<'a> Transmission<'a> {
-    /// `input` holds the bytes left over from the handshake.
     pub(crate) fn new(
         stream: &'a mut Stream,
-        agreed: Agreement,
-        input: BytesMut,
+        start: TransmissionStart,
+        freezes: FreezeReceiver<FrozenClient>,
         counters: &'a Counters,
         spare_shares: &'a Semaphore,
         backlogs: &'a Backlogs,
     ) -> Self {
+        let TransmissionStart { agreed, input, output } = start;
         Self {
             flow: FlowControl::new(spare_shares, stream.is_tcp()),
             backlog: Backlog::new(backlogs, stream.is_tcp()),
@@ -117,13 +140,16 @@ impl<'a> Transmission<'a> {
             agreed,
             input,
             buffer_bytes: NBD_READ_BYTES,
-            replies: Replies::new(agreed.framing),
+            replies: Replies::after(agreed.framing, &output),
             unflushed: false,
             is_mute: false,
             held: 0,
             closing: None,
             counters,
             disconnected: false,
+            unanswered: BTreeMap::new(),
+            freezes,
+            thaw: None,
         }
     }
 
@@ -145,12 +171,14 @@ impl<'a> Transmission<'a> {
         let mut fresh: Vec<PendingRequest> = vec![];
         poll_fn(|cx| {
             loop {
-                while let Poll::Ready(Some((RequestReceipt { to, taken, held }, outcome))) =
+                while let Poll::Ready(Some((RequestReceipt { to, taken, held, number }, outcome))) =
                     in_flight.poll_next_unpin(cx)
                 {
                     self.held -= held;
+                    self.unanswered.remove(&number);
                     self.finish(to, taken, outcome);
                 }
+                std::task::ready!(self.poll_thawed(cx));
                 if self.closing.is_none() && stopped.as_mut().poll(cx).is_ready() {
                     self.closing = Some(Ok(()));
                 }
@@ -159,10 +187,9 @@ impl<'a> Transmission<'a> {
                 let mut progress = self.poll_send(cx);
                 while self.takes_requests(in_flight.len() + fresh.len()) {
                     match self.next(export) {
-                        NextRequest::Work(to, taken, work) => {
-                            let held = work.bytes();
-                            self.held += held;
-                            fresh.push((RequestReceipt { to, taken, held }, work));
+                        NextRequest::Work(receipt, work) => {
+                            self.held += receipt.held;
+                            fresh.push((receipt, work));
                             progress = true;
                         }
                         NextRequest::Handled => progress = true,
@@ -210,6 +237,34 @@ impl<'a> Transmission<'a> {
         .await;
         drop(in_flight);
         self.closing.take().unwrap_or(Ok(()))
+    }
+
+    /// Pending while the connection is frozen. One that closes makes the freeze wait for its end.
+    fn poll_thawed(&mut self, cx: &mut Context<'_>) -> Poll<()> {
+        while self.closing.is_none() {
+            if let Some(thaw) = &mut self.thaw {
+                std::task::ready!(thaw.as_mut().poll(cx));
+                self.thaw = None;
+            }
+            let Poll::Ready(Some(FreezeRequest { reply, thaw })) = self.freezes.poll_recv(cx)
+            else {
+                break;
+            };
+            drop(reply.send(self.frozen()));
+            self.thaw = Some(Box::pin(thaw.cancelled_owned()));
+        }
+        Poll::Ready(())
+    }
+
+    fn frozen(&self) -> io::Result<FrozenClient> {
+        let socket = self.stream.duplicate()?;
+        let mut input = vec![];
+        for RawRequest { head, payload } in self.unanswered.values() {
+            input.extend_from_slice(&head[..RequestHeader::bytes(self.agreed.framing)]);
+            input.extend_from_slice(payload);
+        }
+        input.extend_from_slice(&self.input);
+        Ok(FrozenClient { socket, agreed: self.agreed, input, output: self.replies.unsent() })
     }
 
     fn poll_older(&mut self, cx: &mut Context<'_>, settled: Pin<&mut impl Future<Output = ()>>) {
@@ -301,7 +356,8 @@ impl<'a> Transmission<'a> {
             && self.stream.is_cut()
         {
             self.closing = Some(Err(ConnectionError::Cut { requests: fresh.len() }));
-            for (RequestReceipt { taken, held, .. }, _) in fresh.drain(..) {
+            for (RequestReceipt { taken, held, number, .. }, _) in fresh.drain(..) {
+                self.unanswered.remove(&number);
                 self.held -= held;
                 self.counters.end(taken, false, clock::now());
             }
@@ -333,7 +389,8 @@ impl<'a> Transmission<'a> {
         if self.input.len() < total {
             return NextRequest::Incomplete(total - self.input.len());
         }
-        self.input.advance(head_bytes);
+        let mut raw_head = [0; EXTENDED_REQUEST_BYTES];
+        self.input.copy_to_slice(&mut raw_head[..head_bytes]);
         let payload = self.input.split_to(head.payload_len).freeze();
         let to = ReplyTo { cookie: head.cookie, offset: head.offset };
         if head.offset.saturating_add(head.len) > self.agreed.size_bytes {
@@ -348,9 +405,13 @@ impl<'a> Transmission<'a> {
                 self.close(Ok(()));
             }
             Ok(command) => {
+                let number = self.unanswered.last_key_value().map_or(0, |(last, _)| last + 1);
+                self.unanswered
+                    .insert(number, RawRequest { head: raw_head, payload: payload.clone() });
                 let work =
                     RequestWork::new(command, payload, export, &self.backlog, self.stream.is_tcp());
-                return NextRequest::Work(to, take(), work);
+                let receipt = RequestReceipt { to, taken: take(), held: work.bytes(), number };
+                return NextRequest::Work(receipt, work);
             }
             Err(refusal) => {
                 tracing::debug!(target: "datapath", ?head, reason = refusal.reason, "request refused");

@@ -9,7 +9,7 @@
 //! | --- | --- |
 //! | GET_VRING_BASE, SET_VRING_ENABLE 0 | completed before the reply, with no timeout |
 //! | daemon stopped | completed before the connection closes; dropped after `drain_timeout` |
-//! | hand-over | completed if they finish quickly, else left to the new daemon (`handover.rs`) |
+//! | hand-over | completed if they finish quickly, else left to the new daemon (`freeze.rs`) |
 //! | front end disconnected | not answered; awaited for `drain_timeout`, then cancelled |
 //! | guest memory lost | not answered |
 //! | daemon killed | outcome unknown |
@@ -19,17 +19,17 @@
 //! used index. A request that completed before an older one may then run twice, and the older one
 //! may be skipped.
 
-use crate::HandOverTimeouts;
 use crate::budget::DeviceBudget;
 use crate::config_space::ConfigSpace;
+use crate::freeze::FreezeError;
 use crate::handler::refused;
 use crate::identity::{Identity, admit};
 use crate::inflight::QueueRecord;
 use crate::io_threads::{IoTask, IoThreads};
-use crate::limits::{VHOST_QUEUE_SIZE_MAX, VHOST_UPGRADE_WARM_UP};
+use crate::limits::VHOST_QUEUE_SIZE_MAX;
 use crate::memory_guard::MemoryGuard;
 use crate::queue_loop::{QueueLoop, TakenChain, Vring, started_kick};
-use crate::queue_mailbox::{QueueCommand, QueueMailbox};
+use crate::queue_mailbox::QueueMailbox;
 use crate::queue_phase::{PhaseEvent, QueuePhase};
 use crate::refusal::FrontEndRefusal;
 use crate::resubmit::recover;
@@ -45,7 +45,6 @@ use std::net::Shutdown;
 use std::os::unix::net::UnixStream;
 use std::path::PathBuf;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::mpsc::{SyncSender, sync_channel};
 use std::sync::{Arc, OnceLock, Weak};
 use std::time::Duration;
 use vhost::vhost_user;
@@ -54,21 +53,12 @@ use virtio_queue::QueueT;
 use vm_memory::{Bytes, GuestAddress, GuestAddressSpace, GuestMemoryAtomic, GuestMemoryMmap};
 
 /// How long a hand-over drains requests in flight; the new daemon resubmits the rest. This is
-/// longer than a write on a healthy cluster, and a fifth of the allowed pause.
+/// longer than a write on a healthy cluster.
 const VHOST_UPGRADE_DRAIN: Duration = Duration::from_millis(10);
 
 /// Offset of the first entry in a used ring.
 const USED_ENTRIES_AT: u64 = 4;
 const USED_ENTRY_BYTES: u64 = 8;
-
-/// Opens a handle's connections ahead of the first request.
-async fn warm_up(device: &AnyDevice, ready: SyncSender<()>) {
-    if tokio::time::timeout(VHOST_UPGRADE_WARM_UP, device.warm_up()).await.is_err() {
-        tracing::warn!(target: "controlpath", "not all connections are open at the take-over");
-    }
-    // The channel has room for every queue. The receiver may have stopped waiting.
-    let _ = ready.send(());
-}
 
 /// One virtqueue and its task.
 pub(crate) struct Queue {
@@ -101,9 +91,7 @@ impl Queue {
         }
         shut(&self.vring);
         self.phase.drain();
-        stats.set_draining(true);
-        let drained = self.phase.wait_drained();
-        stats.set_draining(false);
+        let drained = stats.while_draining(|| self.phase.wait_drained());
         if drained { Ok(()) } else { Err(GaveUp { index }) }
     }
 }
@@ -111,6 +99,8 @@ impl Queue {
 /// The device as one front end sees it.
 pub(crate) struct Backend {
     pub(crate) device: AnyDevice,
+    /// The front end's process, or 0 if we cannot see it.
+    pub(crate) pid: u32,
     pub(crate) config: ConfigSpace,
     /// See [`VhostBlkConfig::identity`].
     pub(crate) identity: Identity,
@@ -137,7 +127,7 @@ pub(crate) struct Backend {
 }
 
 /// The state behind [`Backend::arrival`] that a hand-over passes to the new daemon.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
 pub(crate) enum KnownArrival {
     /// No ring has run, and there is no sign of a new hypervisor.
     Unknown,
@@ -155,21 +145,13 @@ pub(crate) struct GaveUp {
     index: usize,
 }
 
-/// Why rings could not be stopped for a hand-over.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum FreezeError {
-    /// Requests did not complete in time, and the ring has no in-flight record.
-    InFlight,
-    /// A queue loop did not finish its turn in time.
-    Turning,
-}
-
 impl Backend {
     /// Creates a back end with idle queues and starts their tasks.
     pub(crate) fn start(
         device: AnyDevice,
         config: &VhostBlkConfig,
         stats: Arc<VhostBlkStats>,
+        pid: u32,
     ) -> io::Result<Arc<Self>> {
         let memory = GuestMemoryAtomic::new(GuestMemoryMmap::new());
         let queue = |_| {
@@ -199,6 +181,7 @@ impl Backend {
             has_begun: AtomicBool::new(false),
             arrival: OnceLock::new(),
             device,
+            pid,
             stats,
             budget: DeviceBudget::new(),
             threads: IoThreads::for_device()?,
@@ -215,14 +198,9 @@ impl Backend {
     /// The task of one queue.
     async fn serve_queue(self: Arc<Self>, index: usize) {
         let device = self.device.for_thread();
-        while let Some(command) = self.queues[index].summons.wait().await {
-            match command {
-                QueueCommand::Run => {
-                    if let Err(refusal) = self.run_queue(index, &device).await {
-                        self.report(&refusal);
-                    }
-                }
-                QueueCommand::WarmUp(ready) => warm_up(&device, ready).await,
+        while self.queues[index].summons.wait().await {
+            if let Err(refusal) = self.run_queue(index, &device).await {
+                self.report(&refusal);
             }
         }
     }
@@ -246,31 +224,25 @@ impl Backend {
         self.queues.iter().all(|queue| queue.phase.wait_idle(left()))
     }
 
-    /// Lets the tasks of the first `count` queues open their connections, and waits for them.
-    pub(crate) fn warm_up(&self, count: usize) {
-        let (sender, ready) = sync_channel(self.queues.len());
-        self.queues.iter().take(count).for_each(|queue| queue.summons.warm_up(sender.clone()));
-        drop(sender);
-        // Cannot hang: each task's warm-up has a timeout.
-        while ready.recv().is_ok() {}
+    /// Keeps all rings from taking requests, until [`Backend::thaw`].
+    pub(crate) fn pause(&self) {
+        self.queues.iter().for_each(|queue| queue.phase.pause());
     }
 
-    /// Pauses all rings for a hand-over. On success, nothing writes guest memory until
-    /// [`Backend::thaw`]. Unanswered requests stay in their ring's in-flight record and keep
-    /// running on the device. The caller must thaw the rings after an error too.
-    pub(crate) fn freeze(&self, timeouts: HandOverTimeouts) -> Result<(), FreezeError> {
-        self.queues.iter().for_each(|queue| queue.phase.pause());
+    /// Keeps the paused rings from writing guest memory. Unanswered requests stay in their ring's
+    /// in-flight record and keep running on the device.
+    pub(crate) fn hold(&self, limit: Duration) -> Result<(), FreezeError> {
         if self.wait_idle(VHOST_UPGRADE_DRAIN) {
             return Ok(());
         }
-        let deadline = clock::now() + timeouts.drain;
+        let deadline = clock::now() + limit;
         for queue in self.queues.iter().filter(|queue| !queue.recorded.load(Ordering::Acquire)) {
             if !queue.phase.wait_idle(deadline.saturating_duration_since(clock::now())) {
                 return Err(FreezeError::InFlight);
             }
         }
-        let still = |queue: &Queue| queue.phase.hold(timeouts.step);
-        if self.queues.iter().all(still) { Ok(()) } else { Err(FreezeError::Turning) }
+        let still = |queue: &Queue| queue.phase.hold(limit);
+        if self.queues.iter().all(still) { Ok(()) } else { Err(FreezeError::Busy) }
     }
 
     /// Resumes the rings after a failed hand-over.
@@ -440,6 +412,7 @@ impl Backend {
         let kick = kick.map_err(FrontEndRefusal::System)?;
         let _hang_up = HangUpIfMemoryLost(self);
         self.check_memory()?;
+        self.stats.rivals.lock().admit(self.pid, self.created_device.get() == Some(&true))?;
         if !self.is_admitted() {
             return Ok(());
         }

@@ -24,7 +24,7 @@ use vhost::vhost_user::message::{BackendReq, FrontendReq};
 /// A message header holds request, flags and body length, each 4 bytes in native byte order.
 const HEADER_BYTES: usize = 12;
 /// Message flags: version 1, no reply requested.
-const FLAGS: u32 = 1;
+pub(crate) const FLAGS: u32 = 1;
 const SEND_LIMIT: Duration = Duration::from_secs(1);
 
 /// The channel for our own requests, once the front end has given one.

@@ -1,18 +1,19 @@
 //! One front-end connection: its socket, its message handler and the protocol thread's loop.
 //!
-//! The server creates one per front end, and so does a hand-over (`handover/target.rs`).
-//! Invariants: a rejected message ends only this connection; the protocol thread can be parked
-//! between two messages (`parking.rs`).
+//! Invariants: a rejected message ends only this connection; the protocol thread consumes a message
+//! only while it holds [`Connection::is_open`].
 
 use crate::backend::Backend;
-use crate::channel::{Channel, peek_message};
+use crate::channel::{Channel, FLAGS, peek_message};
+use crate::fd_slot::FdSlot;
 use crate::handler::Handler;
-use crate::parking::{Parking, ProtocolStep};
+use crate::handler::state::{Files, FrontEndState};
 use crate::refusal::FrontEndRefusal;
-use std::io;
+use std::io::{self, Write};
 use std::os::unix::net::UnixStream;
-use std::sync::{Arc, Mutex};
-use vhost::vhost_user::BackendReqHandler;
+use std::sync::{Arc, Mutex, PoisonError};
+use vhost::vhost_user::message::FrontendReq;
+use vhost::vhost_user::{BackendReqHandler, Error};
 
 /// Reads messages and sends replies. It keeps the negotiated features in private fields.
 pub(crate) type Requests = BackendReqHandler<Mutex<Handler>>;
@@ -21,52 +22,94 @@ pub(crate) struct Connection {
     /// Used to poll the socket, and to close it from another thread.
     pub(crate) stream: Arc<UnixStream>,
     pub(crate) backend: Arc<Backend>,
-    /// Only the protocol thread uses this, unless it is parked.
-    pub(crate) handler: Arc<Mutex<Handler>>,
+    handler: Arc<Mutex<Handler>>,
     pub(crate) channel: Arc<Channel>,
-    pub(crate) parking: Parking,
-}
-
-/// Why the protocol thread stopped.
-pub(crate) enum ConnectionEnd {
-    /// The front end disconnected.
-    Closed,
-    Refused(FrontEndRefusal),
-    /// Another process took over the connection.
-    Left,
+    /// False after the last message. A freeze holds this lock, so new messages wait in the socket.
+    pub(crate) is_open: Arc<tokio::sync::Mutex<bool>>,
 }
 
 impl Connection {
-    /// Wraps a newly accepted socket.
-    pub(crate) fn new(stream: UnixStream, backend: Arc<Backend>) -> io::Result<(Self, Requests)> {
+    pub(crate) fn new(stream: UnixStream, backend: Arc<Backend>) -> Self {
         let handler = Arc::new(Mutex::new(Handler::new(Arc::clone(&backend))));
-        let requests = BackendReqHandler::from_stream(stream.try_clone()?, Arc::clone(&handler));
         let stream = backend.share_stream(stream);
-        let channel = Arc::default();
-        let parking = Parking::new()?;
-        Ok((Self { stream, backend, handler, channel, parking }, requests))
+        Self { stream, backend, handler, channel: Arc::default(), is_open: Arc::new(true.into()) }
     }
 
-    /// Handles the front end's messages until the connection closes or is handed over.
-    pub(crate) fn converse(&self, mut requests: Requests) -> ConnectionEnd {
+    /// Begins with a front end that has just connected.
+    pub(crate) fn begin(&self) -> Result<Requests, Error> {
+        let stream = self.stream.try_clone().map_err(Error::ReqHandlerError)?;
+        Ok(BackendReqHandler::from_stream(stream, Arc::clone(&self.handler)))
+    }
+
+    /// Continues where a frozen connection stood, and starts its rings.
+    pub(crate) fn resume(&self, state: &FrontEndState, files: &Files) -> Result<Requests, Error> {
+        let requests = renegotiate(&self.stream, &self.handler, state)?;
+        if let Some(channel) = state.channel {
+            self.channel.set(files.get(channel)?);
+        }
+        let mut handler = self.handler.lock().unwrap_or_else(PoisonError::into_inner);
+        let started = handler.adopt(state, files)?;
+        handler.start_rings(&started);
+        Ok(requests)
+    }
+
+    /// Exports a frozen connection.
+    pub(crate) fn state(&self, files: &mut Files) -> io::Result<FrontEndState> {
+        let stream = files.put(&self.stream)?;
+        let channel = self.channel.duplicate()?.map(|channel| files.put(channel)).transpose()?;
+        self.handler.lock().unwrap_or_else(PoisonError::into_inner).state(stream, channel, files)
+    }
+
+    /// Handles the front end's messages until it leaves or is refused.
+    pub(crate) fn converse(&self, mut requests: Requests) -> Option<FrontEndRefusal> {
         loop {
-            match self.parking.next(&self.stream) {
-                Ok(ProtocolStep::Message) => {}
-                Ok(ProtocolStep::Leave) => return ConnectionEnd::Left,
-                Err(error) => return ConnectionEnd::Refused(FrontEndRefusal::System(error)),
+            if self.backend.must_tell_size() {
+                self.channel.config_changed();
             }
             // If this fails, `handle_request` will hit the same error and report it.
             let (request, channel) = peek_message(&self.stream).unwrap_or_default();
+            let mut is_open = self.is_open.blocking_lock();
+            // It stays false after an error or a panic.
+            *is_open = false;
             if let Some(channel) = channel {
                 self.channel.set(channel);
             }
             if let Err(error) = requests.handle_request() {
-                let refusal = FrontEndRefusal::of_message(request, error);
-                return refusal.map_or(ConnectionEnd::Closed, ConnectionEnd::Refused);
+                return FrontEndRefusal::of_message(request, error);
             }
-            if self.backend.must_tell_size() {
-                self.channel.config_changed();
-            }
+            *is_open = true;
         }
     }
+}
+
+/// Builds the request handler for `stream`. The `vhost` crate keeps the negotiated features
+/// private, so this replays the negotiation on a socket pair and then swaps in `stream`.
+fn renegotiate(
+    stream: &UnixStream,
+    handler: &Arc<Mutex<Handler>>,
+    state: &FrontEndState,
+) -> Result<Requests, Error> {
+    let (ours, mut theirs) = UnixStream::pair().map_err(Error::ReqHandlerError)?;
+    let slot = FdSlot::of(&ours);
+    let mut requests = BackendReqHandler::from_stream(ours, Arc::clone(handler));
+    let mut say = |request: FrontendReq, value: Option<u64>| {
+        let mut message = Vec::new();
+        for word in [request as u32, FLAGS, if value.is_some() { 8 } else { 0 }] {
+            message.extend_from_slice(&word.to_ne_bytes());
+        }
+        message.extend(value.into_iter().flat_map(u64::to_ne_bytes));
+        theirs.write_all(&message).map_err(Error::ReqHandlerError)?;
+        requests.handle_request()
+    };
+    say(FrontendReq::GET_FEATURES, None)?;
+    // Skip features that were never set: setting them to 0 has side effects.
+    if state.features != 0 {
+        say(FrontendReq::SET_FEATURES, Some(state.features))?;
+    }
+    say(FrontendReq::GET_PROTOCOL_FEATURES, None)?;
+    if state.protocol_features != 0 {
+        say(FrontendReq::SET_PROTOCOL_FEATURES, Some(state.protocol_features))?;
+    }
+    slot.take(stream).map_err(Error::ReqHandlerError)?;
+    Ok(requests)
 }

@@ -20,7 +20,7 @@
 //!
 //! `queue_phase.rs` explains when a new log takes effect.
 
-use crate::handover::state::SharedMemory;
+use crate::handler::state::{Files, SharedMemory};
 use crate::memory_guard::cannot_fault;
 use std::fs::File;
 use std::io;
@@ -87,8 +87,8 @@ impl DirtyLog {
     }
 
     /// Returns the log's size, offset and file, for a hand-over.
-    pub(crate) fn export(&self) -> io::Result<Option<SharedMemory>> {
-        SharedMemory::of(&self.mapping)
+    pub(crate) fn export(&self, files: &mut Files) -> io::Result<SharedMemory> {
+        SharedMemory::of(&self.mapping, files)
     }
 
     /// Checks that the log has a bit for every page of guest memory.

@@ -11,7 +11,7 @@
 //! while rings run, and the change takes effect before the reply is sent. Not supported: packed
 //! rings, post-copy, device state, GPU and shared objects.
 
-mod taken;
+pub(crate) mod state;
 
 use crate::backend::{Backend, Queue};
 use crate::config_space::offered_features;

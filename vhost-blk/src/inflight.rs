@@ -39,7 +39,7 @@
 
 mod slots;
 
-use crate::handover::state::{InflightState, SharedMemory};
+use crate::handler::state::{Files, InflightState, SharedMemory};
 use crate::identity::{Identity, IdentityMismatch};
 use crate::limits::{VHOST_QUEUE_SIZE_MAX, VHOST_QUEUES_MAX};
 use crate::memory_guard::cannot_fault;
@@ -190,11 +190,9 @@ impl InflightArea {
     }
 
     /// Returns the memory's layout and file, for a hand-over.
-    pub(crate) fn export(&self) -> io::Result<Option<InflightState>> {
-        let num_queues = self.num_queues;
-        let queue_size = self.entries;
-        let memory = SharedMemory::of(&self.mapping)?;
-        Ok(memory.map(|memory| InflightState { memory, num_queues, queue_size }))
+    pub(crate) fn export(&self, files: &mut Files) -> io::Result<InflightState> {
+        let memory = SharedMemory::of(&self.mapping, files)?;
+        Ok(InflightState { memory, num_queues: self.num_queues, queue_size: self.entries })
     }
 
     /// Returns a queue's record, or `None` if the memory was created for fewer queues.

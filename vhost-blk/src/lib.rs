@@ -6,15 +6,15 @@
 //!
 //! | file | contents |
 //! | --- | --- |
-//! | `server.rs`, `stop.rs` | the socket, serving one front end at a time, shutdown |
-//! | `connection.rs`, `parking.rs` | the message loop, and pausing it for a hand-over |
+//! | `server.rs`, `rivals.rs`, `stop.rs` | the socket, who may connect, shutdown |
+//! | `connection.rs` | the message loop |
 //! | `channel.rs` | configuration change notifications |
 //! | `handler.rs` | handling of each front-end message |
 //! | `backend.rs` | device, queues and tasks of one front end; draining requests |
 //! | `queue_phase.rs`, `queue_mailbox.rs` | life cycle of a queue's loop (drawing) and task |
 //! | `queue_loop.rs` | one task per queue: take chains, run them, answer |
 //! | `io_threads.rs`, `budget.rs` | the threads and the memory that all devices share |
-//! | `handover.rs` and its folder, `handler/taken.rs` | upgrade without a reconnection (drawing) |
+//! | `freeze.rs`, `handler/state.rs`, `fd_slot.rs` | upgrade without a reconnection |
 //! | `identity.rs` | keeps a guest from resuming on different data |
 //! | `inflight.rs`, `resubmit.rs` | recording requests in flight, resubmitting them after a crash |
 //! | `request.rs` | parser of descriptor chains (fuzzed) |
@@ -42,9 +42,10 @@ mod channel;
 mod config_space;
 mod connection;
 mod dirty_log;
+mod fd_slot;
+mod freeze;
 mod guest_buffer;
 mod handler;
-mod handover;
 mod hypervisor;
 mod identity;
 mod inflight;
@@ -52,7 +53,6 @@ mod io_threads;
 mod libvirt;
 pub mod limits;
 mod memory_guard;
-mod parking;
 mod queue_loop;
 mod queue_mailbox;
 mod queue_phase;
@@ -60,22 +60,20 @@ mod refusal;
 mod reply;
 mod request;
 mod resubmit;
+mod rivals;
 mod server;
 mod stats;
 mod stop;
 
+pub use freeze::{FreezeError, Freezer, Frozen, ServerState, ThawGuard};
 pub use guest_buffer::{ReplyArea, Segment, Segments};
-pub use handover::state::StateError;
-pub use handover::target::{PreparedUpgrade, TakenOver, Upgrade};
-pub use handover::wire::WireError;
-pub use handover::{HandOverError, HandOverRefusal, HandOverTerms, HandOverTimeouts};
 pub use hypervisor::{QemuOptions, QemuReconnect, qemu_args};
 pub use identity::Identity;
 pub use libvirt::{LIBVIRT_MEMORY_BACKING, LibvirtDisk, LibvirtDomain, LibvirtError, VirtType};
 pub use ogee_proto::unix_socket::{SOCKET_PATH_BYTES_MAX, SocketError};
 pub use request::{ByteRange, ID_BYTES, Operation, Parsed, Request, RequestRefusal, Status, parse};
 pub use server::{
-    DISK_THREAD_NAME, NUM_QUEUES_DEFAULT, QUEUE_SIZE_DEFAULT, ServeEnd, ServeError, VhostBlkConfig,
+    DISK_THREAD_NAME, NUM_QUEUES_DEFAULT, QUEUE_SIZE_DEFAULT, ServeError, VhostBlkConfig,
     VhostBlkServer, VhostBlkSocket, serve,
 };
 pub use stats::{KindCounts, RequestKind, VhostBlkStats};

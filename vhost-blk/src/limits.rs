@@ -25,13 +25,4 @@ pub const VHOST_ZERO_SECTORS_MAX: u32 = (1 << 30) / SECTOR_BYTES;
 /// A vhost-user-blk daemon that stops, or whose front end is gone, waits this long for requests in
 /// flight. Then it cancels them.
 pub(crate) const VHOST_STOP_DRAIN: Duration = Duration::from_secs(5);
-/// How long a vhost-user-blk daemon waits for its successor to get ready. The guest keeps running.
-pub(crate) const VHOST_UPGRADE_PREPARE: Duration = Duration::from_secs(60);
-/// Timeout for a hand-over step (one reply, one loop iteration) that normally takes under 1 ms.
-pub(crate) const VHOST_UPGRADE_STEP: Duration = Duration::from_millis(100);
-/// How long the old daemon waits for the new one to accept the stopped rings before it resumes.
-pub(crate) const VHOST_UPGRADE_ACCEPT: Duration = Duration::from_secs(1);
-/// How long a new daemon spends opening connections before it takes over anyway.
-pub(crate) const VHOST_UPGRADE_WARM_UP: Duration = Duration::from_secs(5);
 const _: () = assert!(VHOST_QUEUE_BYTES_MAX >= IO_BYTES_MAX as usize);
-const _: () = assert!(VHOST_UPGRADE_WARM_UP.as_millis() < VHOST_UPGRADE_PREPARE.as_millis());

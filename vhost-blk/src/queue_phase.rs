@@ -26,7 +26,7 @@
 //! Invariants:
 //! - Once [`QueuePhase::wait_idle`] returns true, the loop does not touch guest memory until the
 //!   next `enter`. The same holds from a successful [`QueuePhase::hold`] to [`QueuePhase::thaw`].
-//! - `enter` fails between [`QueuePhase::pause`] and `thaw` (see `handover.rs`). It fails
+//! - `enter` fails between [`QueuePhase::pause`] and `thaw` (see `freeze.rs`). It fails
 //!   permanently once a stop or a disconnect has closed the queue.
 //! - Events that do not apply to a phase are ignored.
 //!

@@ -57,6 +57,8 @@ pub(crate) enum FrontEndRefusal {
     Changed,
     #[error("the change marker {} cannot be used", path.display())]
     Marker { path: PathBuf, source: io::Error },
+    #[error("another virtual machine has used the disk while this one was turned away")]
+    Displaced,
     #[error("broken virtqueue")]
     Ring(#[source] RingError),
     #[error("the hypervisor reads {size} bytes at {offset}, outside the configuration space")]
@@ -116,6 +118,7 @@ impl FrontEndRefusal {
             Self::System(_) | Self::Inflight(InflightError::Io { .. } | InflightError::Map(_)) => {
                 "check the daemon's limits for open files and memory"
             }
+            Self::Displaced => "give each virtual machine its own volume",
             Self::DirtyLog(_) => "do without live migration",
             Self::ConfigRead { .. }
             | Self::Kick(_)

@@ -1,40 +1,42 @@
-//! The server: listens on one socket and serves one front end at a time until it is stopped.
+//! The server: listens on one socket and serves each front end on a thread, until it is stopped.
 //!
-//! The next front end waits in the socket's backlog until the current one disconnects (the guest
-//! powers off, or QEMU restarts or reconnects). Invariants: the next front end is served only after
-//! all earlier requests have ended or are cancelled, so a stale write cannot overwrite a new one; a
-//! stop closes the connection only after requests in flight are answered or `drain_timeout`
-//! expires. Unanswered requests stay in the in-flight memory and are resubmitted when the front end
-//! reconnects. After a hand-over (`handover.rs`) the server exits without closing the connection or
-//! removing sockets.
+//! A read-only device has any number of front ends. A writable one has one, and turns others away.
+//! Invariants: its next front end is served only after all earlier requests have ended or are
+//! cancelled, so a stale write cannot overwrite a new one; a stop closes a connection only after
+//! requests in flight are answered or `drain_timeout` expires. Unanswered requests stay in the
+//! in-flight memory and are resubmitted when the front end reconnects.
 
-use crate::HandOverTimeouts;
 use crate::backend::Backend;
 use crate::channel::ResizeWatch;
-use crate::connection::{Connection, ConnectionEnd, Requests};
-use crate::handover::HandOverTerms;
-use crate::handover::acceptor::Acceptor;
-use crate::handover::source::hand_over;
+use crate::connection::{Connection, Requests};
+use crate::freeze::{Freezer, ServerState};
+use crate::handler::state::{Files, FrontEndState};
 use crate::identity::Identity;
 use crate::limits::{VHOST_CHAIN_DESCRIPTORS_MAX, VHOST_QUEUES_MAX, VHOST_STOP_DRAIN};
 use crate::queue_phase::PhaseEvent;
+use crate::refusal::FrontEndRefusal;
 use crate::stats::VhostBlkStats;
-use crate::stop::{StopHandle, new_event, wait_for_one};
+use crate::stop::StopHandle;
 use nix::sys::socket::getsockopt;
 use nix::sys::socket::sockopt::PeerCredentials;
 use ogee_client::{AnyDevice, BlockDevice};
+use ogee_common::clock;
 use ogee_proto::unix_socket::{BoundSocket, ReservedSocket, SocketError};
-use parking_lot::Mutex;
+use rustix::event::{PollFd, PollFlags, Timespec, poll};
+use rustix::io::retry_on_intr;
 use std::io;
 use std::io::ErrorKind::{ConnectionAborted, WouldBlock};
 use std::net::Shutdown;
-use std::os::fd::AsRawFd;
+use std::os::fd::OwnedFd;
 use std::os::unix::net::{UnixListener, UnixStream};
-use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
+use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::path::PathBuf;
-use std::sync::{Arc, PoisonError};
+use std::sync::mpsc::{Receiver, RecvTimeoutError, sync_channel};
+use std::sync::{Arc, Weak};
+use std::thread::Scope;
 use std::time::Duration;
-use vmm_sys_util::event::EventConsumer;
+use tokio::sync::{Mutex, OwnedMutexGuard};
+use vhost::vhost_user::Error;
 
 /// Default number of queues. It covers the vCPUs of a small VM, so `num-queues` can be omitted.
 pub const NUM_QUEUES_DEFAULT: u16 = 8;
@@ -42,6 +44,11 @@ pub const NUM_QUEUES_DEFAULT: u16 = 8;
 pub const QUEUE_SIZE_DEFAULT: u16 = 128;
 /// How long to wait at a time for loops that have given up their requests.
 const GONE_POLL: Duration = Duration::from_millis(50);
+/// Time for one of two connections to a writable socket to close, before the newer one is turned
+/// away. Either may be a probe, and the older one may belong to a hypervisor that is quitting.
+const RIVAL_GRACE: Duration = Duration::from_millis(250);
+/// Pause after a failed accept (no descriptors left).
+const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
 
 /// What to serve and where.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -59,8 +66,6 @@ pub struct VhostBlkConfig {
     pub socket_group: Option<u32>,
     /// How long a stop or a disconnect waits for requests in flight.
     pub drain_timeout: Duration,
-    /// How long a hand-over to another daemon may pause the guest.
-    pub hand_over_timeouts: HandOverTimeouts,
     /// Identifies the served data. A reconnecting guest that was served other data is refused.
     pub identity: Identity,
     /// While this file exists, only a guest that boots in a new hypervisor is served; the IO of
@@ -78,7 +83,6 @@ impl VhostBlkConfig {
             socket_mode: None,
             socket_group: None,
             drain_timeout: VHOST_STOP_DRAIN,
-            hand_over_timeouts: HandOverTimeouts::default(),
             identity: Identity::default(),
             change_marker: None,
         }
@@ -131,32 +135,6 @@ pub(crate) fn io_error(verb: &'static str) -> impl FnOnce(io::Error) -> ServeErr
     move |source| ServeError::Io { verb, source }
 }
 
-/// How serving ended.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum ServeEnd {
-    /// The server was stopped and removed its socket.
-    Stopped,
-    /// Another process took over the sockets, the front end and the device. The caller must not
-    /// detach the device.
-    HandedOver,
-}
-
-/// Why the server thread woke up.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum WakeReason {
-    Stop,
-    Other,
-    Successor,
-}
-
-/// A front-end connection taken over from another process.
-pub(crate) struct TakenConnection {
-    pub(crate) connection: Connection,
-    pub(crate) requests: Requests,
-    /// The rings that were running.
-    pub(crate) started: Vec<usize>,
-}
-
 /// A socket reserved before its device is open. All checks have passed, but no front end can
 /// connect yet.
 ///
@@ -165,7 +143,13 @@ pub(crate) struct TakenConnection {
 #[derive(Debug)]
 pub struct VhostBlkSocket {
     config: VhostBlkConfig,
-    socket: ReservedSocket,
+    origin: SocketOrigin,
+}
+
+#[derive(Debug)]
+enum SocketOrigin {
+    Reserved(ReservedSocket),
+    Inherited(ServerState, Files),
 }
 
 impl VhostBlkSocket {
@@ -174,37 +158,55 @@ impl VhostBlkSocket {
         config.validate()?;
         let socket = ReservedSocket::make(&config.socket)?
             .with_access(config.socket_mode, config.socket_group)?;
-        Ok(Self { config, socket })
+        Ok(Self { config, origin: SocketOrigin::Reserved(socket) })
+    }
+
+    /// The socket and the front ends of a [`crate::Frozen`] server that will never thaw.
+    pub fn inherit(config: VhostBlkConfig, state: ServerState, files: Vec<OwnedFd>) -> Self {
+        Self { config, origin: SocketOrigin::Inherited(state, Files(files)) }
+    }
+}
+
+/// Who is connected. Its lock is held to accept a front end, to stop, and during a freeze.
+pub(crate) struct Entrance {
+    pub(crate) listener: Weak<UnixListener>,
+    front_ends: Vec<FrontEnd>,
+}
+
+struct FrontEnd {
+    connection: Weak<Connection>,
+    /// Disconnects when its requests and its thread have ended.
+    ended: Receiver<()>,
+}
+
+impl Entrance {
+    pub(crate) fn connections(&self) -> Vec<Arc<Connection>> {
+        self.front_ends.iter().filter_map(|front_end| front_end.connection.upgrade()).collect()
     }
 }
 
 /// A bound socket and the device behind it.
 pub struct VhostBlkServer {
+    service: Service,
+    /// Nobody may freeze the server before it has resumed the inherited front ends.
+    entrance: OwnedMutexGuard<Entrance>,
+    inherited: Vec<FrontEndState>,
+    files: Files,
+}
+
+/// What the threads of a server share.
+struct Service {
     device: AnyDevice,
     config: VhostBlkConfig,
-    listener: UnixListener,
+    listener: Arc<UnixListener>,
+    entrance: Arc<Mutex<Entrance>>,
     stats: Arc<VhostBlkStats>,
     stop: StopHandle,
-    socket: Option<BoundSocket>,
-    acceptor: Option<Acceptor>,
-    taken: Option<TakenConnection>,
-    /// The back end of the connected front end.
-    current: Mutex<Option<Arc<Backend>>>,
+    _socket: Option<BoundSocket>,
 }
 
 /// The name of the threads that serve only one disk. A panic there ends its connection or server.
 pub const DISK_THREAD_NAME: &str = "vhost-blk";
-
-/// Stops the hand-over listener's thread, even if the server thread panics.
-struct EndOnDrop<'a>(Option<&'a Acceptor>);
-
-impl Drop for EndOnDrop<'_> {
-    fn drop(&mut self) {
-        if let Some(acceptor) = self.0 {
-            acceptor.end();
-        }
-    }
-}
 
 impl VhostBlkServer {
     /// Validates `config` and listens on the socket. Front ends can connect now, but get no reply
@@ -227,293 +229,254 @@ impl VhostBlkServer {
         identity: Identity,
         stop: StopHandle,
     ) -> Result<Self, ServeError> {
-        let VhostBlkSocket { config, socket } = socket;
+        let VhostBlkSocket { config, origin } = socket;
         let config = VhostBlkConfig { identity, ..config };
-        let (socket, listener) = socket.listen()?;
-        let mut server = Self::with_listener(AnyDevice::new(device), config, stop, listener)?;
-        server.socket = Some(socket);
-        Ok(server)
-    }
-
-    /// Creates a server on a socket that is already listening.
-    pub(crate) fn with_listener(
-        device: AnyDevice,
-        config: VhostBlkConfig,
-        stop: StopHandle,
-        listener: UnixListener,
-    ) -> Result<Self, ServeError> {
-        config.validate()?;
-        let stats = Arc::default();
-        let current = Mutex::new(None);
-        Ok(Self {
-            device,
-            config,
-            listener,
-            stats,
-            stop,
-            socket: None,
-            acceptor: None,
-            taken: None,
-            current,
-        })
-    }
-
-    /// Listens on `PATH.upgrade`, so that a daemon of the same user or of root can take over; see
-    /// `handover.rs`.
-    /// Fails if that socket cannot be bound. Its path is 8 bytes longer than the server's.
-    pub fn allow_upgrade(&mut self, terms: HandOverTerms) -> Result<(), ServeError> {
-        self.acceptor = Some(Acceptor::bind(&self.config, terms)?);
-        Ok(())
-    }
-
-    /// Adopts the old daemon's sockets and connection. Fails if the socket files are gone.
-    pub(crate) fn adopt(
-        &mut self,
-        stats: Arc<VhostBlkStats>,
-        upgrades: UnixListener,
-        terms: HandOverTerms,
-        taken: Option<TakenConnection>,
-    ) -> Result<(), ServeError> {
-        self.socket = Some(BoundSocket::adopt(&self.config.socket)?);
-        self.acceptor = Some(Acceptor::adopt(&self.config, terms, upgrades)?);
-        self.stats = stats;
-        self.taken = taken;
-        Ok(())
-    }
-
-    /// Drops the server but keeps the socket files, which belong to another daemon.
-    pub(crate) fn leave(self) {
-        self.socket.into_iter().for_each(BoundSocket::leave);
-        self.acceptor.into_iter().for_each(Acceptor::leave);
+        let stats = Arc::new(VhostBlkStats::default());
+        let mut inherited = vec![];
+        let mut files = Files::default();
+        let (socket, listener) = match origin {
+            SocketOrigin::Reserved(socket) => {
+                socket.listen().map(|(socket, listener)| (Some(socket), listener))?
+            }
+            SocketOrigin::Inherited(state, passed) => {
+                *stats.rivals.lock() = state.rivals;
+                inherited = state.front_ends;
+                files = passed;
+                let listener = files.get(state.listener).map_err(io::Error::other);
+                // The guests go on even if somebody has removed the socket's file.
+                (
+                    BoundSocket::adopt(&config.socket).ok(),
+                    listener.map_err(io_error("inherit socket"))?,
+                )
+            }
+        };
+        listener.set_nonblocking(true).map_err(io_error("prepare listening socket"))?;
+        let listener = Arc::new(listener);
+        let entrance = Entrance { listener: Arc::downgrade(&listener), front_ends: vec![] };
+        let entrance = Arc::new(Mutex::new(entrance));
+        let locked = Arc::clone(&entrance).try_lock_owned().expect("the lock is new");
+        // The socket must not look unused until the server runs.
+        inherited.iter().for_each(|_| stats.count_connection());
+        let device = AnyDevice::new(device);
+        let service = Service { device, config, listener, entrance, stats, stop, _socket: socket };
+        Ok(Self { service, entrance: locked, inherited, files })
     }
 
     /// The counters, readable while the server runs.
     pub fn stats(&self) -> Arc<VhostBlkStats> {
-        Arc::clone(&self.stats)
+        Arc::clone(&self.service.stats)
     }
 
-    /// Serves one front end at a time until a hand-over or a stop. A stop removes the socket.
-    /// Blocks, so do not call it from a tokio worker thread.
+    /// Freezes the server while it runs.
+    pub fn freezer(&self) -> Freezer {
+        Freezer { entrance: Arc::clone(&self.service.entrance), stats: self.stats() }
+    }
+
+    /// Serves until a stop, which removes the socket. Blocks, so do not call it from a tokio worker
+    /// thread.
     ///
     /// # Errors
     /// One of the server's own system calls failed. A misbehaving front end only loses its
     /// connection.
-    pub fn run(mut self) -> Result<ServeEnd, ServeError> {
-        self.listener.set_nonblocking(true).map_err(io_error("prepare listening socket"))?;
-        let taken = self.taken.take();
-        let server = &self;
-        let end = std::thread::scope(|scope| {
-            let acceptor = EndOnDrop(server.acceptor.as_ref());
-            if let Some(acceptor) = acceptor.0 {
-                scope.spawn(move || acceptor.run(|| server.queues_in_use()));
+    pub fn run(self) -> Result<(), ServeError> {
+        let Self { service, entrance, inherited, files } = self;
+        std::thread::scope(|scope| {
+            let _close = CloseAll(&service);
+            let mut entrance = entrance;
+            for state in inherited {
+                let resume = |connection: &Connection| connection.resume(&state, &files);
+                let started =
+                    files.get(state.stream).and_then(|stream| service.start(scope, stream, resume));
+                service.enter(&mut entrance, started);
             }
-            server.serve_all(taken)
-        })?;
-        if end == ServeEnd::HandedOver {
-            self.leave();
-        }
-        Ok(end)
+            drop((entrance, files));
+            service.accept_all(scope)
+        })
     }
+}
 
-    fn queues_in_use(&self) -> usize {
-        self.current.lock().as_ref().map_or(0, |backend| backend.rings_in_use())
-    }
-
-    fn serve_all(&self, taken: Option<TakenConnection>) -> Result<ServeEnd, ServeError> {
-        if let Some(TakenConnection { connection, requests, started }) = taken {
-            let handler = Arc::clone(&connection.handler);
-            handler.lock().unwrap_or_else(PoisonError::into_inner).start_rings(&started);
-            // The size may have changed during the hand-over.
-            if connection.backend.must_tell_size() {
-                connection.channel.config_changed();
-            }
-            if self.serve_connection(&connection, requests)? == ServeEnd::HandedOver {
-                return Ok(ServeEnd::HandedOver);
-            }
-        }
+impl Service {
+    fn accept_all<'s>(&'s self, scope: &'s Scope<'s, '_>) -> Result<(), ServeError> {
         loop {
-            match self.wait_or(&self.listener)? {
-                WakeReason::Stop => return Ok(ServeEnd::Stopped),
-                WakeReason::Successor if self.hand_over(None) => return Ok(ServeEnd::HandedOver),
-                WakeReason::Successor => continue,
-                WakeReason::Other => {}
+            let mut events = [
+                PollFd::new(self.stop.event(), PollFlags::IN),
+                PollFd::new(&self.listener, PollFlags::IN),
+            ];
+            retry_on_intr(|| poll(&mut events, None))
+                .map_err(|errno| io_error("wait for front ends")(errno.into()))?;
+            let mut entrance = self.entrance.blocking_lock();
+            if self.stop.is_stopped() {
+                return Ok(());
             }
-            let end = match self.listener.accept() {
-                Ok((stream, _)) => self.serve_front_end(stream)?,
+            match self.listener.accept() {
+                Ok((stream, _)) => {
+                    if self.device.info().read_only || self.make_room(&entrance, &stream) {
+                        self.stats.count_connection();
+                        self.enter(&mut entrance, self.start(scope, stream, Connection::begin));
+                    }
+                }
                 // The peer disconnected before the accept.
-                Err(e) if matches!(e.kind(), WouldBlock | ConnectionAborted) => continue,
-                Err(source) => return Err(ServeError::Io { verb: "accept front end", source }),
+                Err(e) if matches!(e.kind(), WouldBlock | ConnectionAborted) => {}
+                Err(error) => {
+                    self.stats.refusals.report(&FrontEndRefusal::System(error));
+                    std::thread::sleep(ACCEPT_PAUSE);
+                }
+            }
+        }
+    }
+
+    /// Waits for the end of a writable device's front end, if that is leaving. False if it stays.
+    fn make_room(&self, entrance: &Entrance, newcomer: &UnixStream) -> bool {
+        let Some(front_end) = entrance.front_ends.last() else { return true };
+        if let Some(holder) = front_end.connection.upgrade() {
+            let is_leaving = || {
+                any_closes(&[&holder.stream], Duration::ZERO)
+                    || holder.is_open.try_lock().is_ok_and(|is_open| !*is_open)
             };
-            if end == ServeEnd::HandedOver {
-                return Ok(end);
+            let both = [&holder.stream, newcomer];
+            if !is_leaving() && !any_closes(&both, RIVAL_GRACE) && is_exiting(holder.backend.pid) {
+                any_closes(&both, self.config.drain_timeout);
+            }
+            if !is_leaving() {
+                if !any_closes(&[newcomer], Duration::ZERO) {
+                    self.stats.rivals.lock().turn_away(peer_pid(newcomer), holder.backend.pid);
+                }
+                return false;
+            }
+            // It may have died while it waited for a ring to stop.
+            if front_end.ended.recv_timeout(self.config.drain_timeout)
+                == Err(RecvTimeoutError::Timeout)
+            {
+                holder.backend.close(PhaseEvent::GiveUp);
             }
         }
+        // Nothing is ever sent: the error is the signal.
+        let _ = front_end.ended.recv();
+        true
     }
 
-    /// Waits until the stop is asked for, `other` is readable, or a daemon is ready to take over.
-    fn wait_or(&self, other: &dyn AsRawFd) -> Result<WakeReason, ServeError> {
-        let mut wanted: Vec<&dyn AsRawFd> = vec![self.stop.event(), other];
-        wanted.extend(self.acceptor.as_ref().map(Acceptor::ready_event));
-        Ok(match wait_for_one(&wanted, None)? {
-            Some(1) => WakeReason::Other,
-            Some(2) => WakeReason::Successor,
-            _ => WakeReason::Stop,
-        })
-    }
-
-    /// Hands over to the successor that is ready, if any. Returns true on success.
-    fn hand_over(&self, connection: Option<&Connection>) -> bool {
-        let Some(acceptor) = &self.acceptor else { return false };
-        let successor = acceptor.successor();
-        successor.is_some_and(|successor| {
-            hand_over(acceptor, &successor, &self.listener, &self.device, connection)
-        })
-    }
-
-    fn serve_front_end(&self, stream: UnixStream) -> Result<ServeEnd, ServeError> {
-        let config = &self.config;
-        stream.set_nonblocking(false).map_err(io_error("prepare connection"))?;
-        let stats = Arc::clone(&self.stats);
-        let backend = Backend::start(self.device.clone(), config, stats);
-        let backend = backend.map_err(io_error("make queues"))?;
-        let made =
-            Connection::new(stream, Arc::clone(&backend)).map_err(io_error("prepare connection"));
-        match made {
-            Ok((connection, requests)) => self.serve_connection(&connection, requests),
+    fn enter(&self, entrance: &mut Entrance, started: Result<FrontEnd, Error>) {
+        entrance.front_ends.retain(|front_end| front_end.connection.strong_count() > 0);
+        match started {
+            Ok(front_end) => entrance.front_ends.push(front_end),
             Err(error) => {
-                backend.close(PhaseEvent::Discard);
-                backend.end_tasks();
-                Err(error)
+                if let Some(refusal) = FrontEndRefusal::of_message(0, error) {
+                    self.stats.refusals.report(&refusal);
+                }
+                self.stats.count_end_of_connection();
             }
         }
     }
 
-    fn serve_connection(
-        &self,
-        connection: &Connection,
-        requests: Requests,
-    ) -> Result<ServeEnd, ServeError> {
-        let backend = &connection.backend;
-        let _unwinding = EndOnPanic(backend);
-        *self.current.lock() = Some(Arc::clone(backend));
-        let served = self.watch(connection, requests);
-        if !matches!(served, Ok(ServeEnd::HandedOver)) {
-            self.leave_front_end(backend);
-            self.stats.set_draining(false);
-        }
-        backend.end_tasks();
-        *self.current.lock() = None;
-        self.stats.count_end_of_connection();
-        served
+    /// Starts the queues and the thread of a front end.
+    fn start<'s>(
+        &'s self,
+        scope: &'s Scope<'s, '_>,
+        stream: UnixStream,
+        begin: impl FnOnce(&Connection) -> Result<Requests, Error>,
+    ) -> Result<FrontEnd, Error> {
+        let pid = peer_pid(&stream);
+        self.stats.note_front_end(pid);
+        let backend =
+            Backend::start(self.device.clone(), &self.config, Arc::clone(&self.stats), pid);
+        let queues = EndQueues(backend.map_err(Error::ReqHandlerError)?);
+        let connection = Arc::new(Connection::new(stream, Arc::clone(&queues.0)));
+        let requests = begin(&connection)?;
+        let (running, ended) = sync_channel(0);
+        let front_end = FrontEnd { connection: Arc::downgrade(&connection), ended };
+        let span = tracing::Span::current();
+        let serve = move || {
+            let _span = span.enter();
+            // A panic ends only this connection, and the front end reconnects.
+            if catch_unwind(AssertUnwindSafe(|| self.serve(&connection, requests))).is_err() {
+                tracing::warn!(target: "controlpath", "protocol thread panicked");
+            }
+            drop(queues);
+            self.stats.count_end_of_connection();
+            drop(running);
+        };
+        let thread = std::thread::Builder::new().name(DISK_THREAD_NAME.to_owned());
+        thread.spawn_scoped(scope, serve).map_err(Error::ReqHandlerError)?;
+        Ok(front_end)
     }
 
-    /// Runs the connection until it ends. Closes it if the server is stopped.
-    fn watch(&self, connection: &Connection, requests: Requests) -> Result<ServeEnd, ServeError> {
-        self.stats.count_connection();
-        let peer = getsockopt(&connection.stream, PeerCredentials);
-        self.stats.note_front_end(peer.map_or(0, |peer| peer.pid().cast_unsigned()));
+    /// Runs a connection, and then waits for its requests, but only for the drain timeout. On a
+    /// full pool they would keep the volume in use, so that nobody could delete it.
+    fn serve(&self, connection: &Connection, requests: Requests) {
+        let backend = &connection.backend;
         // A refused front end may reconnect many times a second.
         if self.stats.refusal().is_none() {
             tracing::info!(target: "controlpath", socket = %self.config.socket.display(),
                 "front end connected");
         }
-        let (gone, notifier) = new_event().map_err(io_error("create connection event"))?;
         let channel = Arc::clone(&connection.channel);
-        let resizes = ResizeWatch::start(&connection.backend.threads, &self.device, channel);
-        let span = tracing::Span::current();
-        let (ended, waited) = std::thread::scope(|scope| {
-            let thread = std::thread::Builder::new().name(DISK_THREAD_NAME.to_owned());
-            let protocol = thread.spawn_scoped(scope, || {
-                let _span = span.enter();
-                // A panic must end the connection too, so that the front end reconnects.
-                let ended = catch_unwind(AssertUnwindSafe(|| connection.converse(requests)));
-                notifier.notify().map(|()| ended.unwrap_or_else(|panic| resume_unwind(panic)))
-            });
-            let protocol = protocol.expect("start the protocol thread");
-            let waited = self.wait_for_end(connection, &gone);
-            let ended = protocol.join();
-            resizes.end();
-            (ended, waited)
-        });
-        match ended {
+        let resizes = ResizeWatch::start(&backend.threads, &self.device, channel);
+        match connection.converse(requests) {
             // A stop makes the message in progress fail.
-            Ok(Ok(ConnectionEnd::Refused(refusal))) if !self.stop.is_stopped() => {
-                self.stats.refusals.report(&refusal);
-            }
-            Ok(Ok(ConnectionEnd::Closed | ConnectionEnd::Refused(_))) => {
-                tracing::info!(target: "controlpath", "front end disconnected")
-            }
-            // `hand_over` has already logged this.
-            Ok(Ok(ConnectionEnd::Left)) => {}
-            Ok(Err(error)) => {
-                tracing::warn!(target: "controlpath", %error, "end of connection not signalled")
-            }
-            Err(_) => tracing::warn!(target: "controlpath", "protocol thread panicked"),
+            Some(refusal) if !self.stop.is_stopped() => self.stats.refusals.report(&refusal),
+            _ => tracing::info!(target: "controlpath", "front end disconnected"),
         }
-        waited
-    }
-
-    /// Waits for a disconnect, a hand-over or a stop. A stop drains and closes the connection.
-    fn wait_for_end(
-        &self,
-        connection: &Connection,
-        gone: &EventConsumer,
-    ) -> Result<ServeEnd, ServeError> {
-        loop {
-            let woken = self.wait_or(gone);
-            match woken {
-                Ok(WakeReason::Other) => return Ok(ServeEnd::Stopped),
-                Ok(WakeReason::Successor) if self.hand_over(Some(connection)) => {
-                    return Ok(ServeEnd::HandedOver);
-                }
-                Ok(WakeReason::Successor) => continue,
-                Ok(WakeReason::Stop) | Err(_) => {}
-            }
-            self.drain(&connection.backend);
-            if let Err(error) = connection.stream.shutdown(Shutdown::Both) {
-                tracing::debug!(target: "controlpath", %error, "connection is already closed");
-            }
-            return woken.map(|_| ServeEnd::Stopped);
-        }
-    }
-
-    /// Completes requests in flight, and drops those that remain after the drain timeout.
-    fn drain(&self, backend: &Backend) {
-        backend.close(PhaseEvent::Drain);
-        if !backend.wait_idle(self.config.drain_timeout) {
-            tracing::warn!(target: "controlpath", timeout = ?self.config.drain_timeout,
-                "requests in flight left unanswered at stop");
-            backend.close(PhaseEvent::GiveUp);
-        }
-    }
-
-    /// Waits for a disconnected front end's requests to finish. Cancels them after the drain
-    /// timeout: on a full pool they would keep the volume in use, so that nobody could delete it.
-    fn leave_front_end(&self, backend: &Backend) {
         backend.close(PhaseEvent::Discard);
-        self.stats.set_draining(true);
-        if !self.stop.is_stopped() {
+        resizes.end();
+        if !self.stop.is_stopped() && self.stats.connections_open() == 1 {
             self.device.guest_left();
         }
-        if !backend.wait_idle(self.config.drain_timeout) {
-            backend.close(PhaseEvent::GiveUp);
-        }
-        // The loops never block, so they exit promptly.
-        while !backend.wait_idle(GONE_POLL) {}
+        self.stats.while_draining(|| backend.wait_idle(self.config.drain_timeout));
     }
 }
 
-/// Stops the queues if the server panics. In a process with other servers they would otherwise keep
-/// serving a ring that the front end passes to the next server.
-struct EndOnPanic<'a>(&'a Arc<Backend>);
+/// 0 if the peer's pid namespace is not visible.
+fn peer_pid(stream: &UnixStream) -> u32 {
+    getsockopt(stream, PeerCredentials).map_or(0, |peer| peer.pid().cast_unsigned())
+}
 
-impl Drop for EndOnPanic<'_> {
+/// A killed process frees its memory before it closes its sockets. With a large guest that takes
+/// seconds, during which its command line is empty.
+fn is_exiting(pid: u32) -> bool {
+    std::fs::read(format!("/proc/{pid}/cmdline")).is_ok_and(|line| line.is_empty())
+}
+
+/// Whether one of the peers hangs up within `limit`. Unread messages do not hide that.
+fn any_closes(streams: &[&UnixStream], limit: Duration) -> bool {
+    let mut events: Vec<_> = streams.iter().map(|s| PollFd::new(s, PollFlags::RDHUP)).collect();
+    let limit = Timespec::try_from(limit).ok();
+    retry_on_intr(|| poll(&mut events, limit.as_ref())).is_ok_and(|closed| closed > 0)
+}
+
+/// Completes the requests in flight, up to the drain timeout, and closes all connections.
+struct CloseAll<'a>(&'a Service);
+
+impl Drop for CloseAll<'_> {
     fn drop(&mut self) {
-        if std::thread::panicking() {
-            self.0.close(PhaseEvent::GiveUp);
-            while !self.0.wait_idle(GONE_POLL) {}
-            self.0.end_tasks();
+        let mut entrance = self.0.entrance.blocking_lock();
+        entrance.listener = Weak::new();
+        let connections = entrance.connections();
+        connections.iter().for_each(|connection| connection.backend.close(PhaseEvent::Drain));
+        let timeout = self.0.config.drain_timeout;
+        let began = clock::now();
+        for connection in connections {
+            if !connection.backend.wait_idle(timeout.saturating_sub(began.elapsed())) {
+                tracing::warn!(target: "controlpath", ?timeout,
+                    "requests in flight left unanswered at stop");
+                connection.backend.close(PhaseEvent::GiveUp);
+            }
+            if let Err(error) = connection.stream.shutdown(Shutdown::Both) {
+                tracing::debug!(target: "controlpath", %error, "connection is already closed");
+            }
         }
+    }
+}
+
+/// Stops the queues, even after a panic. They would otherwise keep serving a ring that the front
+/// end passes to its next connection.
+struct EndQueues(Arc<Backend>);
+
+impl Drop for EndQueues {
+    fn drop(&mut self) {
+        self.0.close(PhaseEvent::GiveUp);
+        // The loops never block, so they exit promptly.
+        while !self.0.wait_idle(GONE_POLL) {}
+        self.0.end_tasks();
     }
 }
 
@@ -522,6 +485,6 @@ pub fn serve(
     device: impl BlockDevice,
     config: VhostBlkConfig,
     stop: StopHandle,
-) -> Result<ServeEnd, ServeError> {
+) -> Result<(), ServeError> {
     VhostBlkServer::bind(device, config, stop)?.run()
 }

@@ -4,7 +4,9 @@
 //! together may be slightly out of sync. They persist across front ends for the server's lifetime.
 
 use crate::refusal::Refusals;
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use crate::rivals::Rivals;
+use parking_lot::Mutex;
+use std::sync::atomic::{AtomicU64, Ordering};
 use tokio::sync::watch;
 
 /// The request types that are counted separately.
@@ -76,17 +78,23 @@ pub struct KindCounts {
 pub struct VhostBlkStats {
     kinds: [KindCounters; RequestKind::ALL.len()],
     connections: AtomicU64,
-    connected: AtomicBool,
-    draining: AtomicBool,
+    connected: AtomicU64,
+    draining: AtomicU64,
     resubmitted: AtomicU64,
     pid: watch::Sender<Option<u32>>,
     pub(crate) refusals: Refusals,
+    pub(crate) rivals: Mutex<Rivals>,
 }
 
 impl VhostBlkStats {
     /// Why a front end was last refused, and the way out. `None` once a front end is served again.
     pub fn refusal(&self) -> Option<String> {
         self.refusals.last()
+    }
+
+    /// Says that a second front end was turned away, until the first one leaves.
+    pub fn turned_away(&self) -> Option<String> {
+        self.rivals.lock().notice.clone()
     }
 
     /// The pid of the most recent front end, or 0 if its pid namespace is not visible.
@@ -116,17 +124,25 @@ impl VhostBlkStats {
 
     /// Whether a front end is connected, or has disconnected with requests still in flight.
     pub fn is_connected(&self) -> bool {
+        self.connections_open() > 0
+    }
+
+    /// The number of such front ends.
+    pub fn connections_open(&self) -> u64 {
         self.connected.load(Ordering::Relaxed)
     }
 
     /// Whether the server waits for requests in flight because the front end stopped a ring or
     /// disconnected.
     pub fn is_draining(&self) -> bool {
-        self.draining.load(Ordering::Acquire)
+        self.draining.load(Ordering::Acquire) > 0
     }
 
-    pub(crate) fn set_draining(&self, draining: bool) {
-        self.draining.store(draining, Ordering::Release);
+    pub(crate) fn while_draining<T>(&self, wait: impl FnOnce() -> T) -> T {
+        self.draining.fetch_add(1, Ordering::Release);
+        let result = wait();
+        self.draining.fetch_sub(1, Ordering::Release);
+        result
     }
 
     /// The number of requests resubmitted after a crash or a hand-over.
@@ -152,10 +168,11 @@ impl VhostBlkStats {
 
     pub(crate) fn count_connection(&self) {
         self.connections.fetch_add(1, Ordering::Relaxed);
-        self.connected.store(true, Ordering::Relaxed);
+        self.connected.fetch_add(1, Ordering::Relaxed);
     }
 
     pub(crate) fn count_end_of_connection(&self) {
-        self.connected.store(false, Ordering::Relaxed);
+        self.rivals.lock().notice = None;
+        self.connected.fetch_sub(1, Ordering::Relaxed);
     }
 }

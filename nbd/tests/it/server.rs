@@ -11,8 +11,8 @@ use ogee_nbd::client::ClientError;
 use ogee_nbd::limits::NBD_CONNECTION_REQUESTS_MAX;
 use ogee_nbd::wire::transmission_flag;
 use ogee_nbd::{
-    CommandKind, CommandTotals, Export, ListenError, ListenOn, NbdConfig, NbdServer, NbdStats,
-    NbdTls, ServeError, Stage, TlsMode,
+    CommandKind, CommandTotals, Export, ListenError, ListenOn, NbdConfig, NbdListening, NbdServer,
+    NbdStats, NbdTls, ServeError, Stage, TlsMode,
 };
 use ogee_proto::net::ClientProof;
 use ogee_test_support::wait;
@@ -1208,4 +1208,57 @@ async fn what_is_done_is_counted() {
     assert!(Client { stream: Box::new(refused), form: Form::Simple }.closes().await);
     assert_eq!(running.stats.now().connections_refused, 1);
     running.end().await;
+}
+
+/// At the freeze, a write hangs, a reply is half sent and a request is half received.
+#[tokio::test]
+async fn a_frozen_connection_goes_on_after_a_thaw_or_in_another_server() {
+    fn run(
+        listening: NbdListening,
+        device: impl BlockDevice,
+    ) -> JoinHandle<Result<(), ServeError>> {
+        let export = Export {
+            name: String::new(),
+            description: String::new(),
+            device,
+            changed_since: vec![],
+        };
+        tokio::spawn(listening.serve(vec![export]).unwrap().run(std::future::pending()))
+    }
+    for (form, thaws) in [(Form::Simple, false), (Form::Extended, false), (Form::Simple, true)] {
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("s");
+        let config =
+            NbdConfig::new(vec![ListenOn::Unix { path: path.clone(), mode: None, group: None }]);
+        let memory = MemoryDevice::with_data(vec![7; SIZE], false);
+        let held = HeldDevice::new(memory.clone());
+        let listening = NbdListening::open(&[""], config.clone()).unwrap();
+        let freezer = listening.freezer();
+        let old = run(listening, held.clone());
+        let stream = Box::new(UnixStream::connect(&path).await.unwrap());
+        let mut client = Client::greeted_on(stream, form).await.go("").await;
+        client.send(1, READ, 0, (1 << 20, 3 << 20), &[]).await;
+        client.send(2, WRITE, 0, (4096, 1024), &[2; 1024]).await;
+        client.send(3, WRITE, 0, (4608, 512), &[3; 100]).await;
+        held.until_waiting(1).await;
+        let (frozen, guard) = freezer.freeze().await.unwrap().unwrap();
+        assert!(!frozen.clients[0].output.is_empty());
+        client.stream.write_all(&[3; 412]).await.unwrap();
+        if thaws {
+            held.permits.add_permits(1);
+        } else {
+            old.abort();
+            assert!(old.await.is_err());
+            run(NbdListening::inherit(config, frozen).unwrap(), memory);
+        }
+        drop(guard);
+        let replies = async {
+            assert!(client.reply(3 << 20).await == (1, 0, vec![7; 3 << 20]));
+            assert_eq!(client.reply(0).await, (2, 0, vec![]));
+            assert_eq!(client.reply(0).await, (3, 0, vec![]));
+            client.send(4, READ, 0, (4096, 1024), &[]).await;
+            assert_eq!(client.reply(1024).await, (4, 0, [[2; 512], [3; 512]].concat()));
+        };
+        wait::watched("the replies", replies).await;
+    }
 }
