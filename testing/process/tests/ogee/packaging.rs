@@ -8,8 +8,7 @@ use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 use std::process::{Command, Output};
 
-/// The unit with one volume, and the one with many; both stand in the folder of units.
-const UNITS: [&str; 2] = ["ogee-vhost-blk@.service", "ogee-host.service"];
+const HOST_UNIT: &str = "ogee-host.service";
 /// The units of a host of the cluster, with the configuration that each names.
 const DAEMONS: [(&str, &str); 3] = [
     ("ogee-mds.service", "mds.toml"),
@@ -47,35 +46,22 @@ fn read(path: impl AsRef<Path>) -> String {
 fn ogee_accepts_the_command_line_of_each_unit() {
     let root = tempfile::tempdir().expect("a folder");
     installed(root.path(), "debian");
-    for (unit, path) in UNITS.into_iter().zip(["/run/ogee/vm1.sock", "/run/ogee/host.control"]) {
-        ogee_takes(root.path(), &read(root.path().join(FOLDER).join(unit)), path);
-    }
+    let unit = read(root.path().join(FOLDER).join(HOST_UNIT));
+    let line = unit.lines().find_map(|line| line.strip_prefix("ExecStart=/usr/bin/ogee "));
+    let line = line.expect("an ExecStart of PREFIX");
+    let reload = format!("{line} --upgrade");
+    assert!(unit.contains(&format!(" sh /usr/bin/ogee {reload}\n")), "{unit}");
+    ogee_takes(root.path(), line);
+    ogee_takes(root.path(), &reload);
 }
 
-fn ogee_takes(root: &Path, unit: &str, path: &str) {
-    let mut line = unit
-        .lines()
-        .find_map(|line| line.strip_prefix("ExecStart=/usr/bin/ogee "))
-        .expect("an ExecStart of PREFIX")
-        .to_owned();
+fn ogee_takes(root: &Path, line: &str) {
     // As systemd would expand it, but for a group that is here and a folder that is not.
     let missing = root.join("missing");
-    if let Some(socket) =
-        unit.split_whitespace().find_map(|word| word.strip_prefix("OGEE_SOCKET=/run/ogee/%i"))
-    {
-        line = line.replace("${OGEE_SOCKET}", &format!("/run/ogee/%i{socket}"));
-    }
     let line = line
-        .replace("${OGEE_VOLUME}", "vm1")
         .replace("${OGEE_SOCKET_GROUP}", "root")
-        .replace("%i", "vm1");
-    let more = if line.contains(" serve ") {
-        "--control-group root --metrics 127.0.0.1:0"
-    } else {
-        "--queues 16 --metrics 127.0.0.1:0"
-    };
-    let line = line.replace("$OGEE_HOST_OPTIONS", more);
-    assert!(line.contains(path) && !line.contains('$') && !line.contains('%'), "{line}");
+        .replace("$OGEE_HOST_OPTIONS", "--control-group root --metrics 127.0.0.1:0");
+    assert!(line.contains("/run/ogee/host.control") && !line.contains(['$', '%']), "{line}");
     let line = line.replace("/run/ogee", missing.to_str().expect("UTF-8"));
     let mut ogee = Command::new(program());
     let done = ogee
@@ -137,7 +123,7 @@ fn libvirt_finds_a_hook_that_it_can_run() {
 fn systemd_accepts_the_units() {
     let daemons = DAEMONS.map(|(unit, _)| ("debian", unit));
     let served =
-        [("debian", UNITS[0]), ("debian", UNITS[1]), ("fedora", UNITS[0]), ("fedora", UNITS[1])];
+        [("debian", HOST_UNIT), ("fedora", HOST_UNIT)];
     for (distro, unit) in daemons.into_iter().chain(served) {
         let root = tempfile::tempdir().expect("a folder");
         installed(root.path(), distro);
@@ -163,7 +149,7 @@ fn systemd_accepts_the_units() {
             verify(&text.replace("Restart=", "Restart=sometimes-")).contains("sometimes"),
             "it reads the unit"
         );
-        if UNITS.contains(&unit) {
+        if unit == HOST_UNIT {
             let group = if distro == "fedora" { "qemu" } else { "libvirt-qemu" };
             let text = read(folder.join(format!("{unit}.d/{distro}.conf")));
             let said =
