@@ -82,7 +82,7 @@ pass_on! {
         -> IoFuture<'_, Vec<Extent>>;
     fn guest_starts(&self, arrival: Arrival);
     fn guest_left(&self);
-    fn warm_up(&self) -> BoxFuture<'_, ()>;
+    fn generation(&self) -> u64;
     fn may_leave(&self) -> bool;
     fn leave(&self);
     fn resized(&self) -> watch::Receiver<u64>;

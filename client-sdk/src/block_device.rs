@@ -246,10 +246,9 @@ pub trait BlockDevice: Clone + Send + Sync + 'static {
     /// Not called when the daemon itself exits.
     fn guest_left(&self) {}
 
-    /// Prepares this handle for its first IO, as far as possible without a write attach. Call it on
-    /// the runtime that will drive the handle. Sends no IO and never fails.
-    fn warm_up(&self) -> BoxFuture<'_, ()> {
-        Box::pin(async {})
+    /// Differs between a device and its [`BlockDevice::renewed`] one, also across processes.
+    fn generation(&self) -> u64 {
+        0
     }
 
     /// Whether [`BlockDevice::leave`] is allowed. False while an attach request is in flight,

@@ -380,8 +380,8 @@ impl BlockDevice for GuestDisk {
         self.set_guest(None);
     }
 
-    fn warm_up(&self) -> BoxFuture<'_, ()> {
-        self.first.warm_up()
+    fn generation(&self) -> u64 {
+        if self.standby.is_some() { 0 } else { self.first.generation() }
     }
 
     fn may_leave(&self) -> bool {

@@ -40,10 +40,6 @@ use ogee_proto::MdsErrorKind;
 use ogee_proto::mds::{DetachVolumeRequest, MarkFilledRequest};
 use std::sync::Arc;
 
-/// Maximum number of copysets to connect to before the first IO. This many leaders cover nearly
-/// every chunkserver of a cluster.
-const WARM_COPYSETS_MAX: usize = 1024;
-
 /// Why a volume could not be detached.
 #[derive(Debug, thiserror::Error)]
 #[error("detach volume")]
@@ -163,13 +159,9 @@ impl BlockDevice for Volume {
     }
 
     /// Finds the leaders of the copysets that the layout names and connects to them.
-    fn warm_up(&self) -> BoxFuture<'_, ()> {
-        Box::pin(async move {
-            for copyset in self.at.layout.copysets(WARM_COPYSETS_MAX) {
-                // The first IO retries an unreachable leader.
-                let _ = self.path().connection(copyset).await;
-            }
-        })
+    fn generation(&self) -> u64 {
+        let may_be_renewed = self.at.is_read_only() && self.at.info.name.snapshot.is_none();
+        if may_be_renewed { self.at.info.layer.0 } else { 0 }
     }
 
     /// Applies only to a live volume that is open read-only.

@@ -3,6 +3,7 @@
 //! Messages reach users through the control socket and the logs too, so they carry their advice.
 //! Invariant: following that advice word for word is safe.
 
+use crate::daemon::UpgradeError;
 use crate::mds_error::{advice, describe};
 use ogee_client::{MdsCallError, OpenError};
 use ogee_common::id::VolumeId;
@@ -14,7 +15,7 @@ use ogee_os::error::{ErrorKind, OsError, chain};
 use ogee_os::process::shell_words;
 use ogee_proto::net::TlsError;
 use ogee_proto::unix_socket::SocketError;
-use ogee_vhost_blk::{HandOverError, ServeError as VhostError, WireError};
+use ogee_vhost_blk::ServeError as VhostError;
 use std::error::Error;
 use std::io;
 use std::net::SocketAddr;
@@ -133,13 +134,7 @@ pub enum HostError {
 
     // Its upgrade.
     #[error("take over from the running daemon")]
-    HandOver(#[source] HandOverError),
-    #[error("{path} does not describe the running daemon's volume: it keeps serving")]
-    UpgradeWithoutState { path: PathBuf },
-    #[error("the running daemon did not hand over its socket lock")]
-    LockNotHandedOver,
-    #[error("attach {name}: stopped before the MDS answered")]
-    AttachStopped { name: VolumeRef },
+    Upgrade(#[from] UpgradeError),
 
     // The NBD server.
     #[error("NBD server")]
@@ -211,7 +206,7 @@ impl HostError {
             Self::VhostServer(error) => vhost_kind(error),
             Self::ControlSocket(error) => socket_kind(error),
             Self::AskDaemon { source, .. } => control_advice(source).0,
-            Self::HandOver(error) => hand_over_kind(error),
+            Self::Upgrade(_) => ErrorKind::NotTakenOver,
             Self::NbdServer(error) => nbd_kind(error),
             Self::Kernel(error) => kernel_advice(error).0,
             Self::Flush { source, .. } => ErrorKind::of_file(source),
@@ -221,7 +216,6 @@ impl HostError {
             | Self::InvalidState { .. }
             | Self::ServerPanicked
             | Self::ControlVersion { .. }
-            | Self::LockNotHandedOver
             | Self::SupervisorStopped
             | Self::NoPipe
             | Self::UnexpectedReply
@@ -248,11 +242,9 @@ impl HostError {
             | Self::Supervised
             | Self::DeviceInUse { .. }
             | Self::NoServer { .. } => ErrorKind::Conflict,
-            Self::DetachTimeout { .. }
-            | Self::ShuttingDown
-            | Self::DaemonTimeout { .. }
-            | Self::AttachStopped { .. } => ErrorKind::Unavailable,
-            Self::UpgradeWithoutState { .. } => ErrorKind::NotTakenOver,
+            Self::DetachTimeout { .. } | Self::ShuttingDown | Self::DaemonTimeout { .. } => {
+                ErrorKind::Unavailable
+            }
         }
     }
 
@@ -310,8 +302,6 @@ pub enum VolumeStep {
     OpenById(VolumeId),
     /// Preparing for a guest that will migrate here.
     Migrate,
-    /// Asking the MDS for it during an upgrade.
-    AttachForGuest,
     /// Detaching it.
     Detach,
 }
@@ -322,7 +312,6 @@ impl VolumeStep {
             Self::Open => format!("open {name}"),
             Self::OpenById(id) => format!("open volume {} ({name})", id.0),
             Self::Migrate => format!("migrate {name} here"),
-            Self::AttachForGuest => format!("attach {name} for the running daemon's guest"),
             Self::Detach => format!("detach {name}"),
         }
     }
@@ -375,19 +364,6 @@ fn vhost_kind(error: &VhostError) -> ErrorKind {
     match error {
         VhostError::NumQueues { .. } | VhostError::QueueSize { .. } => ErrorKind::Usage,
         VhostError::Socket(error) => socket_kind(error),
-        _ => ErrorKind::Failure,
-    }
-}
-
-fn hand_over_kind(error: &HandOverError) -> ErrorKind {
-    match error {
-        HandOverError::Refused(_)
-        | HandOverError::Version { .. }
-        | HandOverError::OtherUser { .. } => ErrorKind::NotTakenOver,
-        HandOverError::Wire(WireError::TimedOut { .. }) => ErrorKind::Unavailable,
-        HandOverError::Socket(SocketError::PathTooLong { .. }) | HandOverError::Serve(_) => {
-            ErrorKind::Usage
-        }
         _ => ErrorKind::Failure,
     }
 }

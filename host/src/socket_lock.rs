@@ -11,7 +11,7 @@
 //! Invariants: the client id is used only under the lock; foreign files are never modified; the
 //! file stays while a volume may be attached.
 
-use crate::error::{HostError, OnFile, OrFailure, Result};
+use crate::error::{HostError, OnFile, Result};
 use ogee_common::rng;
 use ogee_os::files::{beside, folder_of, try_lock};
 use rustix::fs::OFlags;
@@ -60,9 +60,9 @@ impl SocketLock {
         Self { path: beside(socket, ENDING), file, is_new: false, client }
     }
 
-    /// Duplicates the locked file's descriptor for a hand-over.
-    pub fn file(&self) -> Result<File> {
-        self.file.try_clone().or_failure("duplicate the lock")
+    /// The locked file, for a hand-over.
+    pub fn file(&self) -> &File {
+        &self.file
     }
 
     /// The client to attach as.
@@ -157,7 +157,11 @@ mod tests {
         let dir = tempfile::tempdir().expect("a folder");
         let socket = dir.path().join("s");
         let old = SocketLock::take(&socket).expect("nobody else");
-        let new = SocketLock::handed_over(&socket, old.file().expect("a descriptor"), old.client());
+        let new = SocketLock::handed_over(
+            &socket,
+            old.file().try_clone().expect("a descriptor"),
+            old.client(),
+        );
         drop(old);
         assert_eq!(SocketLock::take(&socket).expect_err("it is held").kind(), ErrorKind::Conflict);
         let client = new.client();

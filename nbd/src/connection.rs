@@ -14,7 +14,7 @@ use crate::stats::{Counters, Stage};
 use crate::stream::Stream;
 use crate::transmission::{Transmission, TransmissionStart};
 use bytes::BytesMut;
-use ogee_client::BlockDevice;
+use ogee_client::{AnyDevice, BlockDevice, LostDisk};
 use std::io;
 use std::sync::Arc;
 use std::time::Duration;
@@ -88,6 +88,18 @@ impl WorkerContext {
         futures_util::future::join_all(renewed).await
     }
 
+    /// Returns stand-ins for the exports that are no longer what an inherited client had.
+    fn lost_since(&self, generation: u64) -> Vec<Option<OpenExport>> {
+        let lost = |export: &OpenExport| OpenExport {
+            device: AnyDevice::new(LostDisk(export.device.info())),
+            ..export.clone()
+        };
+        self.exports
+            .iter()
+            .map(|it| (it.device.generation() != generation).then(|| lost(it)))
+            .collect()
+    }
+
     /// Returns the current export details, because volumes can grow.
     fn infos_now(&self, renewed: &[Option<OpenExport>]) -> Vec<ExportInfo> {
         let mut infos = self.infos.clone();
@@ -130,11 +142,9 @@ async fn run(
     resumed: Option<TransmissionStart>,
     freezes: FreezeReceiver<FrozenClient>,
 ) -> Result<(), ConnectionError> {
-    // A client never changes its device.
-    let mut renewed = if resumed.is_some() {
-        thread.exports.iter().map(|_| None).collect()
-    } else {
-        thread.renewed().await
+    let mut renewed = match resumed.as_ref().and_then(|start| start.generation) {
+        Some(generation) => thread.lost_since(generation),
+        None => thread.renewed().await,
     };
     let infos = thread.infos_now(&renewed);
     let mut stop = thread.stop.clone();
@@ -224,7 +234,12 @@ async fn shake_hands(
             }
             Progress::Transmission(agreed) => {
                 send(stream, &mut output).await?;
-                return Ok(Some(TransmissionStart { agreed, input, output: vec![] }));
+                return Ok(Some(TransmissionStart {
+                    agreed,
+                    input,
+                    output: vec![],
+                    generation: None,
+                }));
             }
         }
     }

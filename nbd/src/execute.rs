@@ -32,7 +32,7 @@ const NBD_STATUS_QUESTIONS_MAX: usize = 16;
 const NBD_ZERO_WRITES_PARALLEL: usize = 8;
 
 /// One server thread's view of an export.
-#[derive(Debug)]
+#[derive(Debug, Clone)]
 pub(crate) struct OpenExport {
     /// This thread's own handle.
     pub(crate) device: AnyDevice,

@@ -19,6 +19,8 @@ pub struct FrozenClient {
     pub socket: OwnedFd,
     /// The result of its handshake.
     pub agreed: Agreement,
+    /// Of its device. If the successor has another one, the client gets errors.
+    pub generation: u64,
     /// Its unanswered requests in their order, and then what was received but not parsed.
     pub input: Vec<u8>,
     /// The unsent bytes of its replies.

@@ -244,7 +244,7 @@ impl NbdListening {
     }
 
     /// Takes the sockets and the clients of a frozen server that will never thaw. That server must
-    /// have had this configuration, and the same exports with the same data.
+    /// have had this configuration, and the same exports.
     pub fn inherit(config: NbdConfig, frozen: FrozenServer) -> io::Result<Self> {
         let sockets = config.listen.iter().zip(frozen.listeners);
         let listeners =
@@ -388,8 +388,13 @@ impl NbdServer {
             Some(workers[threads.next_turn() % workers.len()].take(client, peer, resumed, slot))
         };
         let mut clients: Vec<FreezeSender<FrozenClient>> = vec![];
-        for FrozenClient { socket, agreed, input, output } in self.inherited.drain(..) {
-            let start = TransmissionStart { agreed, input: input[..].into(), output };
+        for FrozenClient { socket, agreed, generation, input, output } in self.inherited.drain(..) {
+            let start = TransmissionStart {
+                agreed,
+                input: input[..].into(),
+                output,
+                generation: Some(generation),
+            };
             clients.extend(take(Accepted::Unix(socket.into()), "unix".to_owned(), Some(start)));
         }
         let accept = |listener| async move { (listener, Listener::accept(listener).await) };

@@ -79,6 +79,8 @@ pub(crate) struct TransmissionStart {
     pub(crate) agreed: Agreement,
     pub(crate) input: BytesMut,
     pub(crate) output: Vec<u8>,
+    /// Of the device that a frozen one had.
+    pub(crate) generation: Option<u64>,
 }
 
 /// A request that has its slot in the write order but has not started.
@@ -131,7 +133,7 @@ impl<'a> Transmission<'a> {
         spare_shares: &'a Semaphore,
         backlogs: &'a Backlogs,
     ) -> Self {
-        let TransmissionStart { agreed, input, output } = start;
+        let TransmissionStart { agreed, input, output, .. } = start;
         Self {
             flow: FlowControl::new(spare_shares, stream.is_tcp()),
             backlog: Backlog::new(backlogs, stream.is_tcp()),
@@ -178,7 +180,7 @@ impl<'a> Transmission<'a> {
                     self.unanswered.remove(&number);
                     self.finish(to, taken, outcome);
                 }
-                std::task::ready!(self.poll_thawed(cx));
+                std::task::ready!(self.poll_thawed(cx, export));
                 if self.closing.is_none() && stopped.as_mut().poll(cx).is_ready() {
                     self.closing = Some(Ok(()));
                 }
@@ -240,7 +242,7 @@ impl<'a> Transmission<'a> {
     }
 
     /// Pending while the connection is frozen. One that closes makes the freeze wait for its end.
-    fn poll_thawed(&mut self, cx: &mut Context<'_>) -> Poll<()> {
+    fn poll_thawed(&mut self, cx: &mut Context<'_>, export: &OpenExport) -> Poll<()> {
         while self.closing.is_none() {
             if let Some(thaw) = &mut self.thaw {
                 std::task::ready!(thaw.as_mut().poll(cx));
@@ -250,13 +252,13 @@ impl<'a> Transmission<'a> {
             else {
                 break;
             };
-            drop(reply.send(self.frozen()));
+            drop(reply.send(self.frozen(export.device.generation())));
             self.thaw = Some(Box::pin(thaw.cancelled_owned()));
         }
         Poll::Ready(())
     }
 
-    fn frozen(&self) -> io::Result<FrozenClient> {
+    fn frozen(&self, generation: u64) -> io::Result<FrozenClient> {
         let socket = self.stream.duplicate()?;
         let mut input = vec![];
         for RawRequest { head, payload } in self.unanswered.values() {
@@ -264,7 +266,13 @@ impl<'a> Transmission<'a> {
             input.extend_from_slice(payload);
         }
         input.extend_from_slice(&self.input);
-        Ok(FrozenClient { socket, agreed: self.agreed, input, output: self.replies.unsent() })
+        Ok(FrozenClient {
+            socket,
+            agreed: self.agreed,
+            generation,
+            input,
+            output: self.replies.unsent(),
+        })
     }
 
     fn poll_older(&mut self, cx: &mut Context<'_>, settled: Pin<&mut impl Future<Output = ()>>) {

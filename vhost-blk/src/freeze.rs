@@ -40,9 +40,9 @@ pub struct ServerState {
 }
 
 impl ServerState {
-    /// The indices of the descriptors that are connections to front ends.
-    pub fn connections(&self) -> impl Iterator<Item = usize> {
-        self.front_ends.iter().map(|front_end| front_end.stream)
+    /// Whether any is connected.
+    pub fn has_front_ends(&self) -> bool {
+        !self.front_ends.is_empty()
     }
 }
 

@@ -16,7 +16,7 @@ use std::path::Path;
 const HALF: u64 = u32::MAX as u64;
 
 /// Identifies the data that a server offers to its guest.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
 pub struct Identity {
     /// The id of the layer that the guest uses, or 0. No other volume ever has this id, and a
     /// rollback starts a new layer.

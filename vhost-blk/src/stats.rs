@@ -7,7 +7,10 @@ use crate::refusal::Refusals;
 use crate::rivals::Rivals;
 use parking_lot::Mutex;
 use std::sync::atomic::{AtomicU64, Ordering};
-use tokio::sync::watch;
+use tokio::sync::Notify;
+
+/// Front ends that wait for [`VhostBlkStats::next_front_ends`]. Older ones are forgotten.
+const UNSEEN_PIDS_MAX: usize = 1024;
 
 /// The request types that are counted separately.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -81,7 +84,8 @@ pub struct VhostBlkStats {
     connected: AtomicU64,
     draining: AtomicU64,
     resubmitted: AtomicU64,
-    pid: watch::Sender<Option<u32>>,
+    pids: Mutex<Vec<u32>>,
+    has_pids: Notify,
     pub(crate) refusals: Refusals,
     pub(crate) rivals: Mutex<Rivals>,
 }
@@ -97,13 +101,18 @@ impl VhostBlkStats {
         self.rivals.lock().notice.clone()
     }
 
-    /// The pid of the most recent front end, or 0 if its pid namespace is not visible.
-    pub fn front_end_pid(&self) -> watch::Receiver<Option<u32>> {
-        self.pid.subscribe()
+    /// Waits for the pids of the front ends that have connected since the last call. A pid is 0 if
+    /// its namespace is not visible.
+    pub async fn next_front_ends(&self) -> Vec<u32> {
+        self.has_pids.notified().await;
+        std::mem::take(&mut *self.pids.lock())
     }
 
     pub(crate) fn note_front_end(&self, pid: u32) {
-        self.pid.send_replace(Some(pid));
+        let mut pids = self.pids.lock();
+        pids.insert(0, pid);
+        pids.truncate(UNSEEN_PIDS_MAX);
+        self.has_pids.notify_one();
     }
 
     /// Returns the current counts for `kind`.

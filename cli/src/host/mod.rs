@@ -136,6 +136,10 @@ pub(crate) struct ServeArgs {
     /// Serve per-volume Prometheus metrics (GET /metrics) on this address; off by default
     #[arg(long, value_name = "ADDR", value_parser = Address::parse_local)]
     metrics: Option<SocketAddr>,
+    /// Take over from the daemon on this control socket without disconnecting its guests; if there
+    /// is none, start normally
+    #[arg(long)]
+    upgrade: bool,
 }
 
 #[derive(Debug, Clone, Args)]

@@ -47,7 +47,15 @@ pub(super) async fn run(context: &Context, args: &ServeArgs) -> Result<()> {
     allow_many_files();
     let ServeArgs { control, control_group, state, socket_mode, socket_group, metrics, .. } =
         args.clone();
-    let config = ServeConfig { control, control_group, state, socket_mode, socket_group, metrics };
+    let config = ServeConfig {
+        control,
+        control_group,
+        state,
+        socket_mode,
+        socket_group,
+        metrics,
+        upgrade: args.upgrade,
+    };
     // One guest's QEMU must not pause all others. The IO threads are shared, so they do abort.
     ogee_os::panics::abort_on_panic_unless(|thread| thread.name() == Some(DISK_THREAD_NAME));
     Ok(serve::run(&ServeLauncher { context, args }, &config).await?)

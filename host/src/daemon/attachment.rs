@@ -12,6 +12,7 @@
 //! ```
 //!
 //! Serving turns to Waiting when the server exits by itself, after a failed system call or a panic.
+//! After an upgrade, inherited clients wait for the attach, or get errors if their volume is lost.
 //! Invariants: volumes do not affect each other, as their tasks share only the cluster connection
 //! and the state file; a volume is stolen only on the first attempt, and only on request; a
 //! restart only resumes (`tenure.rs`); a daemon that stops under a guest does not detach; waiters
@@ -25,6 +26,7 @@ use super::running::{DiskServer, ServedVolume, ServerThread, SocketStats, identi
 use super::spec::{Protocol, Spec};
 use super::state::SavedAttachment;
 use super::tenure::{OpenRequest, Tenure};
+use super::upgrade::{DiskFacts, FrozenSocket, SocketHolder};
 use super::users::SocketUsers;
 use crate::error::{HostError, Result};
 use crate::open::{close_volume, look_up_disk, read_disk};
@@ -38,7 +40,7 @@ use ogee_common::name::{VolumePath, VolumeRef};
 use ogee_nbd::Export;
 use ogee_os::error::ErrorKind;
 use ogee_proto::mds;
-use ogee_vhost_blk::ServeEnd;
+use ogee_vhost_blk::{Identity, VhostBlkConfig, VhostBlkSocket};
 use parking_lot::Mutex;
 use std::convert::Infallible;
 use std::sync::Arc;
@@ -61,8 +63,6 @@ pub(super) enum StartReason {
     Asked(OpenRequest),
     /// The volume is in the state file or was served before. Failures are retried indefinitely.
     Kept,
-    /// Another daemon handed the volume over, and its server is already running.
-    TakenOver(Box<ServedVolume>),
 }
 
 /// When a stopped volume will be served again.
@@ -81,8 +81,6 @@ pub(crate) enum AttachmentEnd {
     Released,
     /// This daemon detached nothing. The volume is left as it is, for the next one.
     Held,
-    /// Another daemon took over.
-    HandedOver,
     /// The volume may still be attached.
     Failed(ControlRefusal),
 }
@@ -90,8 +88,19 @@ pub(crate) enum AttachmentEnd {
 /// The attachment's state as other tasks see it.
 enum AttachmentView {
     Starting,
-    Serving { disk: Box<GuestDisk>, stats: SocketStats, since_unix_ms: u64 },
-    Waiting { reason: String },
+    Serving {
+        disk: Box<GuestDisk>,
+        stats: SocketStats,
+        since_unix_ms: u64,
+    },
+    Waiting {
+        reason: String,
+    },
+    /// Inherited clients get errors.
+    Lost {
+        stats: SocketStats,
+        reason: String,
+    },
     Leaving,
 }
 
@@ -108,6 +117,8 @@ pub(crate) struct Attachment {
     /// When a VM was last known to need it.
     pub(super) last_needed: Mutex<Instant>,
     users: Arc<SocketUsers>,
+    /// For an upgrade. It gets another holder only under a permit of [`DaemonContext::attaches`].
+    socket: Mutex<Option<(DiskFacts, SocketHolder)>>,
     view: Mutex<AttachmentView>,
     end: watch::Sender<Option<ResumeWhen>>,
     ended: watch::Sender<Option<AttachmentEnd>>,
@@ -139,6 +150,7 @@ impl Attachment {
             guests: Mutex::new(saved.guests),
             last_needed: Mutex::new(clock::now()),
             users,
+            socket: Mutex::default(),
             view: Mutex::new(AttachmentView::Starting),
             end: watch::Sender::new(None),
             ended: watch::Sender::new(None),
@@ -172,7 +184,9 @@ impl Attachment {
     /// Those of its server, while that runs.
     pub(super) fn stats(&self) -> Option<SocketStats> {
         match &*self.view.lock() {
-            AttachmentView::Serving { stats, .. } => Some(stats.clone()),
+            AttachmentView::Serving { stats, .. } | AttachmentView::Lost { stats, .. } => {
+                Some(stats.clone())
+            }
             _ => None,
         }
     }
@@ -203,15 +217,40 @@ impl Attachment {
         match self.stats() {
             Some(SocketStats::VhostUser(stats)) if stats.connections() > 0 => stats.is_connected(),
             // Its stamp keeps it from whatever the socket serves next.
-            None if self.spec.protocol == Protocol::VhostUser => false,
+            None if self.spec.protocol == Protocol::VhostUser => {
+                self.inherited().is_some_and(|(_, has_clients)| has_clients)
+            }
             _ => self.users.any(),
         }
     }
 
     /// The volume, while it is attached and served.
     pub(super) fn volume(&self) -> Option<Volume> {
+        self.disk()?.attached()
+    }
+
+    /// The disk, while it is served.
+    pub(super) fn disk(&self) -> Option<GuestDisk> {
         match &*self.view.lock() {
-            AttachmentView::Serving { disk, .. } => disk.attached(),
+            AttachmentView::Serving { disk, .. } => Some(GuestDisk::clone(disk)),
+            _ => None,
+        }
+    }
+
+    pub(super) fn socket_holder(&self) -> Option<(DiskFacts, SocketHolder)> {
+        self.socket.lock().clone()
+    }
+
+    /// Takes the last daemon's socket. Call this before the task starts.
+    pub(super) fn inherit(&self, socket: Option<(DiskFacts, FrozenSocket)>) {
+        *self.socket.lock() =
+            socket.map(|(facts, it)| (facts, SocketHolder::Inherited(Arc::new(it))));
+    }
+
+    /// Describes an inherited socket that is not served yet, and says whether it has clients.
+    fn inherited(&self) -> Option<(DiskFacts, bool)> {
+        match &*self.socket.lock() {
+            Some((facts, SocketHolder::Inherited(it))) => Some((facts.clone(), it.has_clients())),
             _ => None,
         }
     }
@@ -225,6 +264,7 @@ impl Attachment {
     ) {
         let report = EndGuard(&self);
         let ended = self.live(&context, begin, first).await;
+        *self.socket.lock() = None;
         self.ended.send_replace(Some(ended));
         drop(report);
     }
@@ -251,10 +291,21 @@ impl Attachment {
             // Do not cancel this: an attach that the MDS grants must be detached again.
             let started =
                 self.start(context, std::mem::replace(&mut begin, StartReason::Kept)).await;
+            let lost = match &started {
+                Ok(running) => {
+                    self.is_served(&running.disk, running.server.stats());
+                    None
+                }
+                Err(error) => {
+                    let is_final = matches!(error, HostError::GuestMustStop { .. })
+                        || error.kind() == ErrorKind::NotFound;
+                    Some(self.resume_if_lost(context, is_final))
+                }
+            };
+            let lost = OptionFuture::from(lost).await.flatten();
             drop(permit);
             match started {
                 Ok(running) => {
-                    self.is_served(&running.disk, running.server.stats());
                     report(Ok(()));
                     match self.serve(context, running, &mut end).await {
                         Ok(ended) => return ended,
@@ -264,7 +315,14 @@ impl Attachment {
                 Err(error) => {
                     let refusal = ControlRefusal::new(error.kind(), error.chain());
                     self.wait_because(&refusal);
+                    if let Some(server) = &lost {
+                        let reason = refusal.message.clone();
+                        *self.view.lock() = AttachmentView::Lost { stats: server.stats(), reason };
+                    }
                     report(Err(error));
+                    if let Some(server) = lost {
+                        serve_until_unused(server, &mut end).await;
+                    }
                     if !is_repeated {
                         return AttachmentEnd::Failed(refusal);
                     }
@@ -284,7 +342,6 @@ impl Attachment {
         let request = match begin {
             StartReason::Asked(request) => Some(request),
             StartReason::Kept => None,
-            StartReason::TakenOver(running) => return Ok(*running),
         };
         let advise = |error| match error {
             HostError::ChangedSinceServed { .. } | HostError::Deleted { .. } => {
@@ -292,11 +349,17 @@ impl Attachment {
             }
             _ => error,
         };
+        if let Some((facts, has_clients)) = self.inherited() {
+            return self.resume(context, facts, has_clients).await.map_err(advise);
+        }
         if self.spec.protocol == Protocol::Nbd {
-            let socket = NbdSocket::open(context, &self.spec, self.users.clone()).await?;
+            let socket = NbdSocket::open(context, &self.spec, self.users.clone(), None).await?;
             let export = self.export(context, request.as_ref()).await.map_err(advise)?;
             let disk = export.device.clone();
-            return Ok(ServedVolume { disk, server: DiskServer::Nbd(socket.serve(export)) });
+            let facts = DiskFacts::new(&disk, Identity::default(), &export.changed_since);
+            let server = DiskServer::Nbd(socket.serve(export, &self.name()));
+            *self.socket.lock() = Some((facts, server.holder()));
+            return Ok(ServedVolume { disk, server });
         }
         let socket = reserve(context, &self.spec).await?;
         self.find(context).await.map_err(advise)?;
@@ -308,8 +371,74 @@ impl Attachment {
             disk.first_attach().record(BOOT_PROFILE_RECORD_BYTES);
         }
         let identity = identity(&disk, self.tenure().as_ref());
-        let server = ServerThread::listen(context, socket, disk.clone(), identity, &self.name())?;
+        let server = ServerThread::listen(socket, disk.clone(), identity, &self.name())?;
+        *self.socket.lock() = Some((DiskFacts::new(&disk, identity, &[]), server.holder()));
         Ok(ServedVolume { disk, server })
+    }
+
+    /// Attaches the volume for an inherited socket.
+    async fn resume(
+        &self,
+        context: &DaemonContext,
+        old: DiskFacts,
+        has_clients: bool,
+    ) -> Result<ServedVolume> {
+        let disk = self.attach(context, None).await?;
+        // An NBD server checks this for each client.
+        if has_clients
+            && self.spec.protocol == Protocol::VhostUser
+            && disk.generation() != old.generation
+        {
+            return Err(HostError::ChangedSinceServed { name: self.name() });
+        }
+        let facts =
+            DiskFacts::new(&disk, identity(&disk, self.tenure().as_ref()), &old.changed_since());
+        Ok(ServedVolume { server: self.resume_server(context, disk.clone(), facts).await?, disk })
+    }
+
+    /// Lets the IO of inherited clients fail, if they will never get their volume back.
+    async fn resume_if_lost(&self, context: &DaemonContext, is_final: bool) -> Option<DiskServer> {
+        let (facts, _) = self.inherited()?;
+        if !is_final && !facts.is_fenced {
+            return None;
+        }
+        self.resume_server(context, facts.lost_disk(), facts).await.ok()
+    }
+
+    /// Serves the inherited socket. After a failure its clients must reconnect.
+    async fn resume_server(
+        &self,
+        context: &DaemonContext,
+        device: impl BlockDevice,
+        facts: DiskFacts,
+    ) -> Result<DiskServer> {
+        let Some((_, SocketHolder::Inherited(socket))) = self.socket.lock().take() else {
+            unreachable!("the caller has seen an inherited socket");
+        };
+        let name = self.name();
+        let server = match Arc::into_inner(socket).expect("our permit keeps upgrades out") {
+            FrozenSocket::VhostUser(state, files) => {
+                let change_marker = context.served_record(&self.spec).map(|record| record.marker);
+                let config = VhostBlkConfig { change_marker, ..self.spec.config() };
+                let socket = VhostBlkSocket::inherit(config, state, files);
+                ServerThread::listen(socket, device, facts.identity, &name)?
+            }
+            FrozenSocket::Nbd(frozen) => {
+                let socket = NbdSocket::open(context, &self.spec, self.users.clone(), Some(frozen));
+                let export = nbd_export::with_contexts(device, &name, facts.changed_since());
+                DiskServer::Nbd(socket.await?.serve(export, &name))
+            }
+        };
+        *self.socket.lock() = Some((facts, server.holder()));
+        Ok(server)
+    }
+
+    /// Saves the result of an attach. Inherited guests do not wait for that: their tenure is saved
+    /// already, and `note_changes` saves the rest.
+    async fn save_attach(&self, context: &DaemonContext) {
+        if self.inherited().is_none() {
+            context.store.save_or_warn().await;
+        }
     }
 
     /// Attaches the volume for an NBD server.
@@ -320,7 +449,7 @@ impl Attachment {
     ) -> Result<Export<GuestDisk>> {
         self.find(context).await?;
         let snapshots = self.snapshots(context).await?;
-        Ok(nbd_export::export(self.attach(context, request).await?, &snapshots))
+        Ok(nbd_export::export(&self.attach(context, request).await?, &snapshots))
     }
 
     /// Looks up the volume, and learns its name.
@@ -368,7 +497,7 @@ impl Attachment {
             let name = self.name();
             if self.spec.read_only {
                 let volume = read_disk(&context.cluster, self.spec.disk, &name).await?;
-                context.store.save_or_warn().await;
+                self.save_attach(context).await;
                 return Ok(self.spec.with_serial(volume).into());
             }
             if let Some(tenure) = self.tenure() {
@@ -426,7 +555,7 @@ impl Attachment {
         tenure.boot.get_or_insert(info.boot);
         *self.tenure.lock() = Some(tenure);
         self.note_attach(context, info);
-        context.store.save_or_warn().await;
+        self.save_attach(context).await;
         Ok(())
     }
 
@@ -504,15 +633,10 @@ impl Attachment {
         };
         *self.view.lock() = AttachmentView::Leaving;
         let until = *end.borrow();
-        // A signal during a take-over stops the server directly.
-        let was_requested = until.is_some() || server.is_stopped();
         // A server that has exited has closed its connections itself.
         let was_used = self.users.are_expected((!has_exited).then_some(&stats));
         let served = server.end().await.map_err(ControlRefusal::from);
-        if served == Ok(ServeEnd::HandedOver) {
-            return Ok(AttachmentEnd::HandedOver);
-        }
-        if !was_requested {
+        if until.is_none() {
             disk.leave();
             served?;
             let why = "its server stopped unexpectedly";
@@ -523,7 +647,7 @@ impl Attachment {
         let is_needed = was_used || awaits_guest || !self.guests().iter().all(Guest::is_gone);
         let ended = self.close(context, &disk, is_needed && until != Some(ResumeWhen::Asked)).await;
         tracing::info!(target: "controlpath", volume = %self.name(), "volume is no longer served");
-        Ok(served.map_or_else(AttachmentEnd::Failed, |_| ended))
+        Ok(served.map_or_else(AttachmentEnd::Failed, |()| ended))
     }
 
     /// Ends the use of a disk whose server has stopped. With `holds` the MDS is not told, so that
@@ -605,6 +729,10 @@ impl Attachment {
         match &*self.view.lock() {
             AttachmentView::Starting => {}
             AttachmentView::Leaving => listed.state = Phase::Leaving,
+            AttachmentView::Lost { reason, .. } => {
+                listed.state = Phase::Fenced;
+                listed.reason = Some(reason.clone());
+            }
             AttachmentView::Waiting { reason } => {
                 listed.state = Phase::Waiting;
                 listed.reason = Some(reason.clone());
@@ -615,7 +743,7 @@ impl Attachment {
                     _ if disk.is_fenced() => (Phase::Fenced, Some(FENCED.to_owned())),
                     Some(reason) => (Phase::Refused, Some(reason)),
                     None if is_incoming => (Phase::Incoming, None),
-                    None => (Phase::Serving, None),
+                    None => (Phase::Serving, stats.vhost_user().and_then(|it| it.turned_away())),
                 };
                 listed.since_unix_ms = *since_unix_ms;
                 listed.size_bytes = disk.info().size_bytes;
@@ -652,6 +780,15 @@ impl Attachment {
             kinds: kinds.into(),
         })
     }
+}
+
+/// Runs the server of a lost disk until its clients have left, or the attachment ends.
+async fn serve_until_unused(server: DiskServer, end: &mut watch::Receiver<Option<ResumeWhen>>) {
+    while tokio::time::timeout(VHOST_REATTACH_PAUSE, end.wait_for(Option::is_some)).await.is_err()
+        && server.stats().connections_open() > 0
+    {}
+    // Its clients have nothing to lose.
+    drop(server.end().await);
 }
 
 fn refusal(disk: &GuestDisk, stats: &SocketStats) -> Option<String> {

@@ -14,14 +14,18 @@ use crate::error::{HostError, OnFile, Result};
 use crate::limits::VHOST_CONTROL_LINE_BYTES_MAX;
 use ogee_os::error::ErrorKind;
 use ogee_proto::unix_socket::BoundSocket;
+use rustix::net::{RecvFlags, recv};
+use std::convert::Infallible;
 use std::fs::Permissions;
 use std::io::{self, Write};
+use std::os::fd::{AsFd, OwnedFd};
 use std::os::unix::fs::{PermissionsExt, lchown};
 use std::path::Path;
-use std::sync::Arc;
+use std::sync::{Arc, Weak};
 use std::time::Duration;
-use tokio::io::{AsyncBufRead, AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader};
+use tokio::io::{AsyncBufRead, AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader, Interest};
 use tokio::net::{UnixListener, UnixStream};
+use tokio::sync::{RwLock, RwLockWriteGuard};
 use tokio::task::JoinSet;
 use tokio::time::timeout;
 
@@ -35,7 +39,14 @@ const VHOST_CONTROL_ACCEPT_PAUSE: Duration = Duration::from_millis(100);
 /// A bound control socket, removed when dropped.
 pub(super) struct ControlSocket {
     listener: UnixListener,
-    _socket: BoundSocket,
+    _socket: Option<BoundSocket>,
+    /// Connections that have no task yet.
+    unserved: Vec<UnixStream>,
+    tasks: JoinSet<()>,
+    /// A duplicate of each task's connection.
+    served: Vec<Weak<OwnedFd>>,
+    /// Each request holds it for reading, from its first byte to its reply.
+    gate: Arc<RwLock<()>>,
 }
 
 /// The result of reading one line.
@@ -61,16 +72,62 @@ impl ControlSocket {
         let listener =
             listener.set_nonblocking(true).and_then(|()| UnixListener::from_std(listener));
         let listener = listener.on_file("listen on", path)?;
-        Ok(Self { listener, _socket: socket })
+        Ok(Self::new(listener, Some(socket), vec![]))
     }
 
-    /// Serves requests. Dropping the future closes all connections.
-    pub(super) async fn serve(self, daemon: Arc<Daemon>) {
-        let mut connections = JoinSet::new();
+    fn new(listener: UnixListener, socket: Option<BoundSocket>, unserved: Vec<UnixStream>) -> Self {
+        Self {
+            listener,
+            _socket: socket,
+            unserved,
+            tasks: JoinSet::new(),
+            served: vec![],
+            gate: Arc::default(),
+        }
+    }
+
+    /// Waits for the requests in progress. Further ones stay unread until the guard is dropped.
+    pub(super) async fn pause(&self) -> RwLockWriteGuard<'_, ()> {
+        self.gate.write().await
+    }
+
+    /// The connections of a paused socket, and last its listener.
+    pub(super) fn files(&self) -> io::Result<Vec<OwnedFd>> {
+        let served: Vec<_> = self.served.iter().filter_map(Weak::upgrade).collect();
+        let all = served.iter().map(AsFd::as_fd).chain(self.unserved.iter().map(AsFd::as_fd));
+        all.chain([self.listener.as_fd()]).map(|file| file.try_clone_to_owned()).collect()
+    }
+
+    /// Takes another daemon's [`ControlSocket::files`], if it has any, but not yet the path.
+    pub(super) fn inherit(mut files: Vec<OwnedFd>) -> io::Result<Option<Self>> {
+        let Some(listener) = files.pop() else { return Ok(None) };
+        let streams = files.into_iter().map(|file| UnixStream::from_std(file.into()));
+        let streams = streams.collect::<io::Result<_>>()?;
+        Ok(Some(Self::new(UnixListener::from_std(listener.into())?, None, streams)))
+    }
+
+    /// Makes an inherited socket remove its path when dropped.
+    pub(super) fn owning(self, path: &Path) -> Self {
+        Self { _socket: BoundSocket::adopt(path).ok(), ..self }
+    }
+
+    /// Accepts connections and starts their tasks. Cancellation-safe.
+    pub(super) async fn serve(&mut self, daemon: &Arc<Daemon>) -> Infallible {
         loop {
+            self.served.retain(|file| file.strong_count() > 0);
+            for stream in self.unserved.drain(..) {
+                // Without a free descriptor, an upgrade closes this connection.
+                let copy = stream.as_fd().try_clone_to_owned().ok().map(Arc::new);
+                self.served.extend(copy.as_ref().map(Arc::downgrade));
+                let conversation = converse(stream, Arc::clone(daemon), Arc::clone(&self.gate));
+                self.tasks.spawn(async move {
+                    conversation.await;
+                    drop(copy);
+                });
+            }
             let accepted = tokio::select! {
                 accepted = self.listener.accept() => accepted,
-                Some(ended) = connections.join_next() => {
+                Some(ended) = self.tasks.join_next() => {
                     if ended.is_err() {
                         tracing::error!(target: "controlpath", "a control connection's task panicked");
                     }
@@ -78,8 +135,8 @@ impl ControlSocket {
                 }
             };
             match accepted {
-                Ok((stream, _)) if connections.len() < VHOST_CONTROL_CONNECTIONS_MAX => {
-                    connections.spawn(converse(stream, Arc::clone(&daemon)));
+                Ok((stream, _)) if self.tasks.len() < VHOST_CONTROL_CONNECTIONS_MAX => {
+                    self.unserved.push(stream);
                 }
                 Ok((stream, _)) => turn_away(stream),
                 Err(error) => {
@@ -103,10 +160,21 @@ fn turn_away(stream: UnixStream) {
 }
 
 /// Serves the requests of one connection.
-async fn converse(stream: UnixStream, daemon: Arc<Daemon>) {
+async fn converse(stream: UnixStream, daemon: Arc<Daemon>, gate: Arc<RwLock<()>>) {
     let (read, mut write) = stream.into_split();
     let mut read = BufReader::new(read);
+    let mut turn = None;
     loop {
+        if read.buffer().is_empty() {
+            drop(turn.take());
+            let stream: &UnixStream = read.get_ref().as_ref();
+            let peek = || Ok(recv(stream, &mut [0; 1], RecvFlags::PEEK)?);
+            if timeout(VHOST_CONTROL_IDLE, stream.async_io(Interest::READABLE, peek)).await.is_err()
+            {
+                return tracing::debug!(target: "controlpath", "idle control connection closed");
+            }
+            turn = Some(gate.read().await);
+        }
         let Ok(line) = timeout(VHOST_CONTROL_IDLE, next_line(&mut read)).await else {
             return tracing::debug!(target: "controlpath", "idle control connection closed");
         };

@@ -28,7 +28,7 @@ use std::num::NonZeroU64;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-pub(super) fn state_path(socket: &Path) -> PathBuf {
+fn state_path(socket: &Path) -> PathBuf {
     beside(socket, ".state")
 }
 
@@ -43,7 +43,7 @@ pub(crate) struct WantedVolumes<'a> {
 /// The files beside the socket. A daemon without a UNIX socket has none.
 #[derive(Default)]
 pub(crate) struct SocketFiles {
-    pub(super) lock: Option<Arc<SocketLock>>,
+    pub(super) lock: Option<SocketLock>,
     state: Option<PathBuf>,
     saved: SavedState,
     is_mapping: bool,
@@ -57,12 +57,20 @@ impl SocketFiles {
         lock: SocketLock,
         device: Option<ServedRecord>,
     ) -> Result<Self> {
+        Ok(Self::new(socket, lock, SavedState::read(&state_path(socket))?, device))
+    }
+
+    pub(super) fn new(
+        socket: &Path,
+        lock: SocketLock,
+        saved: SavedState,
+        device: Option<ServedRecord>,
+    ) -> Self {
         let state = state_path(socket);
-        let saved = SavedState::read(&state)?;
         let is_mapping = device.is_some();
         let marks = saved.volumes.first().map_or(&[][..], |first| &first.users);
         let users = Arc::new(SocketUsers::new(marks, device));
-        Ok(Self { lock: Some(Arc::new(lock)), state: Some(state), saved, is_mapping, users })
+        Self { lock: Some(lock), state: Some(state), saved, is_mapping, users }
     }
 
     pub(crate) fn client(&self) -> Option<NonZeroU64> {

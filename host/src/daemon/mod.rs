@@ -16,7 +16,7 @@
 //! | `state.rs` | saving state for the next daemon; the state file |
 //! | `control.rs`, `protocol.rs`, `spec.rs` | the control socket and its protocol |
 //! | `metrics.rs` | `/metrics` |
-//! | `take_over.rs` | upgrade without a reconnection |
+//! | `upgrade.rs`, `systemd.rs` | upgrade without a reconnection; messages to systemd |
 //!
 //! The MDS sees the process as one client. Invariants: a failure of one volume does not affect the
 //! others. Volumes are tracked by id, never by name.
@@ -34,10 +34,13 @@ pub mod serve;
 pub mod single;
 pub mod spec;
 mod state;
+mod systemd;
 mod table;
-mod take_over;
 pub(crate) mod tenure;
+mod upgrade;
 mod users;
+
+pub use upgrade::UpgradeError;
 
 use crate::error::Result;
 use ogee_client::Cluster;

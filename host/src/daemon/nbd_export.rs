@@ -7,8 +7,12 @@ use super::users::SocketUsers;
 use crate::error::{HostError, OrFailure, Result};
 use ogee_client::{BlockDevice, GuestDisk, SnapshotPosition, Volume};
 use ogee_common::id::{LayerId, VolumeSeq};
+use ogee_common::name::VolumeRef;
 use ogee_nbd::limits::NBD_CHANGED_CONTEXTS_MAX;
-use ogee_nbd::{Export, ListenOn, NbdConfig, NbdListening, NbdStats, NbdThreads, ServeError};
+use ogee_nbd::{
+    Export, Freezer, FrozenServer, ListenOn, NbdConfig, NbdListening, NbdStats, NbdThreads,
+    ServeError,
+};
 use ogee_proto::mds::Snapshot;
 use std::sync::Arc;
 use tokio::sync::{OnceCell, oneshot};
@@ -19,14 +23,19 @@ use tracing::Instrument;
 static THREADS: OnceCell<NbdThreads> = OnceCell::const_new();
 
 /// An export with the empty name, under which a client finds it again after a rename.
-pub(super) fn export(device: GuestDisk, snapshots: &[Snapshot]) -> Export<GuestDisk> {
+pub(super) fn export(device: &GuestDisk, snapshots: &[Snapshot]) -> Export<GuestDisk> {
     let volume = device.first_attach();
-    Export {
-        name: String::new(),
-        description: format!("Ogee {} {}", volume.attach_info().name, device.info().serial),
-        changed_since: changed_since(volume, snapshots),
-        device,
-    }
+    with_contexts(device.clone(), &volume.attach_info().name, changed_since(volume, snapshots))
+}
+
+/// Like [`export`], with these `ogee:changed:` contexts.
+pub(super) fn with_contexts<D: BlockDevice>(
+    device: D,
+    volume: &VolumeRef,
+    changed_since: Vec<(String, SnapshotPosition)>,
+) -> Export<D> {
+    let description = format!("Ogee {volume} {}", device.info().serial);
+    Export { name: String::new(), description, changed_since, device }
 }
 
 /// The snapshots that the export can be compared with, newest first, with their context names.
@@ -52,6 +61,7 @@ impl NbdSocket {
         context: &DaemonContext,
         spec: &Spec,
         users: Arc<SocketUsers>,
+        inherited: Option<FrozenServer>,
     ) -> Result<Self> {
         let mut config =
             NbdConfig { close_on_growth: true, observer: Some(users), ..NbdConfig::new(vec![]) };
@@ -60,13 +70,18 @@ impl NbdSocket {
         let open = move |spec: Spec| {
             let Spec { socket: path, socket_mode: mode, socket_group: group, .. } = spec;
             config.listen.push(ListenOn::Unix { path, mode, group });
-            NbdListening::open(&[""], config).map_err(HostError::from)
+            match inherited {
+                Some(frozen) => {
+                    NbdListening::inherit(config, frozen).or_failure("inherit the socket")
+                }
+                None => NbdListening::open(&[""], config).map_err(HostError::from),
+            }
         };
         Ok(Self { listening: with_socket(context, spec, open).await?, threads })
     }
 
-    pub(super) fn serve(self, export: Export<GuestDisk>) -> NbdExport {
-        let volume = export.device.first_attach().attach_info().name.to_string();
+    pub(super) fn serve(self, export: Export<impl BlockDevice>, volume: &VolumeRef) -> NbdExport {
+        let freezer = self.listening.freezer();
         let stats = self.listening.stats();
         let (stop, stopped) = oneshot::channel();
         let serving = async move {
@@ -74,13 +89,14 @@ impl NbdSocket {
             self.listening.serve(vec![export])?.run_on(self.threads, stopped).await
         };
         let span = tracing::info_span!(target: "controlpath", "nbd", %volume);
-        NbdExport { stats, stop, task: tokio::spawn(serving.instrument(span)) }
+        NbdExport { stats, freezer, stop, task: tokio::spawn(serving.instrument(span)) }
     }
 }
 
 /// The running server of an export.
 pub(super) struct NbdExport {
     pub(super) stats: NbdStats,
+    pub(super) freezer: Freezer,
     stop: oneshot::Sender<()>,
     task: JoinHandle<Result<(), ServeError>>,
 }

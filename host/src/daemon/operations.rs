@@ -14,6 +14,7 @@ use super::spec::{Protocol, Spec};
 use super::state::{PersistentTable, SavedAttachment, SavedState};
 use super::table::AttachmentTable;
 use super::tenure::OpenRequest;
+use super::upgrade::InheritedSockets;
 use super::users::SocketUsers;
 use crate::error::{HostError, OnFile, Result};
 use crate::open::{look_up_disk, resolve};
@@ -37,7 +38,7 @@ use tokio::sync::{OwnedMutexGuard, Semaphore, oneshot};
 /// How long a listing waits for the volumes' current names.
 const NAMES_TIMEOUT: Duration = Duration::from_secs(1);
 /// Concurrent attaches per `ogee host serve`, so that startup does not flood the MDS.
-const VHOST_ATTACHES_PARALLEL: usize = 16;
+pub(super) const VHOST_ATTACHES_PARALLEL: usize = 16;
 
 /// How the daemon is told what to serve.
 pub(crate) enum DaemonMode {
@@ -125,17 +126,26 @@ impl Daemon {
 
     /// Starts attaching the state file's volumes. Call this before serving requests. A failed
     /// attach is retried until the volume is detached.
-    pub(super) fn resume(&self, state: SavedState) -> Vec<FirstAttempt> {
+    pub(super) fn resume(
+        &self,
+        state: SavedState,
+        mut sockets: InheritedSockets,
+    ) -> Vec<FirstAttempt> {
         let mut added = vec![];
         self.table().leftovers = state.leftovers;
         for kept in state.volumes {
-            if !kept.guests.is_empty() && kept.guests.iter().all(Guest::is_gone) {
+            let inherited = sockets.remove(&kept.spec.socket);
+            if inherited.is_none()
+                && !kept.guests.is_empty()
+                && kept.guests.iter().all(Guest::is_gone)
+            {
                 self.table().leftovers.extend(kept.leftover());
                 continue;
             }
             match self.add(kept) {
                 Ok(attachment) => {
                     self.table().keep(&attachment, true);
+                    attachment.inherit(inherited);
                     added.push(attachment);
                 }
                 // Limits and conflicts were already checked when the file was read.
@@ -144,6 +154,8 @@ impl Daemon {
                 }
             }
         }
+        // Those whose guests wait come first.
+        added.sort_by_cached_key(|attachment| !attachment.is_connected());
         // Start only once all are in the table, because the first attach rewrites the state file.
         added.iter().map(|attachment| self.begin(attachment, StartReason::Kept)).collect()
     }

@@ -9,14 +9,15 @@ use super::nbd_export::NbdExport;
 use super::operations::{DaemonContext, DaemonMode};
 use super::spec::Spec;
 use super::tenure::Tenure;
+use super::upgrade::SocketHolder;
 use crate::error::{HostError, OrFailure, Result};
 use crate::served::VolumeVersion;
-use ogee_client::GuestDisk;
+use ogee_client::{BlockDevice, GuestDisk};
 use ogee_common::name::VolumeRef;
 use ogee_nbd::NbdStats;
 use ogee_os::logging;
 use ogee_vhost_blk::{
-    DISK_THREAD_NAME, Identity, ServeEnd, ServeError, StopHandle, VhostBlkConfig, VhostBlkServer,
+    DISK_THREAD_NAME, Freezer, Identity, ServeError, StopHandle, VhostBlkConfig, VhostBlkServer,
     VhostBlkSocket, VhostBlkStats,
 };
 use std::sync::Arc;
@@ -75,8 +76,11 @@ impl DiskServer {
         }
     }
 
-    pub(super) fn is_stopped(&self) -> bool {
-        matches!(self, Self::VhostUser(server) if server.is_stopped())
+    pub(super) fn holder(&self) -> SocketHolder {
+        match self {
+            Self::VhostUser(server) => SocketHolder::VhostUser(server.freezer.clone()),
+            Self::Nbd(export) => SocketHolder::Nbd(export.freezer.clone()),
+        }
     }
 
     pub(super) async fn ended(&mut self) {
@@ -86,10 +90,10 @@ impl DiskServer {
         }
     }
 
-    pub(super) async fn end(self) -> Result<ServeEnd> {
+    pub(super) async fn end(self) -> Result<()> {
         match self {
             Self::VhostUser(server) => server.end().await,
-            Self::Nbd(export) => export.end().await.map(|()| ServeEnd::Stopped),
+            Self::Nbd(export) => export.end().await,
         }
     }
 }
@@ -115,7 +119,7 @@ impl SocketStats {
 
     pub(super) fn connections_open(&self) -> u64 {
         match self {
-            Self::VhostUser(stats) => stats.is_connected().into(),
+            Self::VhostUser(stats) => stats.connections_open(),
             Self::Nbd(stats) => stats.now().connections_open,
         }
     }
@@ -132,39 +136,28 @@ impl SocketStats {
 /// The thread of a socket's server.
 pub(super) struct ServerThread {
     pub(super) stats: Arc<VhostBlkStats>,
+    freezer: Freezer,
     stop: StopHandle,
     /// The thread drops the sender when it ends.
     runs: watch::Receiver<()>,
-    thread: JoinHandle<Result<ServeEnd, ServeError>>,
+    thread: JoinHandle<Result<(), ServeError>>,
 }
 
 impl ServerThread {
     /// Listens on a reserved socket and serves `device` there.
     pub(super) fn listen(
-        context: &DaemonContext,
         socket: VhostBlkSocket,
-        device: GuestDisk,
+        device: impl BlockDevice,
         identity: Identity,
-        name: &VolumeRef,
+        volume: &VolumeRef,
     ) -> Result<DiskServer> {
         let stop = StopHandle::new().map_err(HostError::VhostServer)?;
-        let mut server = VhostBlkServer::on(socket, device, identity, stop.clone())
+        let server = VhostBlkServer::on(socket, device, identity, stop.clone())
             .map_err(HostError::VhostServer)?;
-        if let Some(single) = context.single()
-            && let Err(error) = server.allow_upgrade(single.terms()?)
-        {
-            logging::start_for_daemon();
-            tracing::warn!(target: "controlpath", error = HostError::VhostServer(error).chain(),
-                "this daemon can be restarted, but not upgraded under its guest");
-        }
-        Self::spawn(server, stop, &name.to_string()).map(DiskServer::VhostUser)
-    }
-
-    /// Runs a server that is already listening. `stop` must be that server's handle.
-    pub(super) fn spawn(server: VhostBlkServer, stop: StopHandle, volume: &str) -> Result<Self> {
         // Start logging only now, so that an earlier error prints as a single line.
         logging::start_for_daemon();
         let stats = server.stats();
+        let freezer = server.freezer();
         let (running, runs) = watch::channel(());
         let span = tracing::info_span!(target: "controlpath", "vhost", %volume);
         let thread =
@@ -173,12 +166,7 @@ impl ServerThread {
                 server.run()
             });
         let thread = thread.or_failure("start the server's thread")?;
-        Ok(Self { stats, stop, runs, thread })
-    }
-
-    /// Whether a stop was requested.
-    pub(super) fn is_stopped(&self) -> bool {
-        self.stop.is_stopped()
+        Ok(DiskServer::VhostUser(Self { stats, freezer, stop, runs, thread }))
     }
 
     /// Waits for the thread to exit. Cancellation-safe.
@@ -188,7 +176,7 @@ impl ServerThread {
 
     /// Stops the server, which drains requests (up to the drain timeout) and removes the socket.
     /// Returns the server's result, even if it had already exited.
-    pub(super) async fn end(mut self) -> Result<ServeEnd> {
+    pub(super) async fn end(mut self) -> Result<()> {
         self.stop.stop();
         self.ended().await;
         let ended = self.thread.join().map_err(|_| HostError::ServerPanicked)?;

@@ -6,14 +6,18 @@
 //! needs stays attached for the next daemon. A second signal exits immediately, which loses no
 //! acknowledged write.
 
-use super::Launcher;
 use super::control::ControlSocket;
 use super::operations::{Daemon, DaemonMode};
 use super::state::{PersistentTable, SavedState, StateFile};
+use super::upgrade::{
+    self, CONTROL_DELAY_MAX, Incumbent, Inheritance, InheritedSockets, UpgradeSocket,
+};
+use super::{Launcher, systemd};
 use crate::error::{HostError, Result};
 use crate::socket_lock::SocketLock;
 use crate::volume_metrics::serve_metrics;
-use futures_util::future::LocalBoxFuture;
+use futures_util::FutureExt;
+use futures_util::future::{LocalBoxFuture, join_all};
 use ogee_metrics::MetricsServer;
 use ogee_os::files::beside;
 use ogee_os::logging;
@@ -40,6 +44,27 @@ pub struct ServeConfig {
     pub socket_group: Option<u32>,
     /// Where to answer `GET /metrics`.
     pub metrics: Option<SocketAddr>,
+    /// Take over from the daemon on the control socket, if there is one.
+    pub upgrade: bool,
+}
+
+impl ServeConfig {
+    /// What an upgrade cannot change.
+    fn subject(&self) -> String {
+        let state = self.state.as_ref().and_then(|path| std::path::absolute(path).ok());
+        let state = state.map(|path| format!(" --state {}", path.display()));
+        let group = self.control_group.map(|group| format!(" --control-group {group}"));
+        format!("ogee host serve{}{}", state.unwrap_or_default(), group.unwrap_or_default())
+    }
+
+    fn mode(&self) -> DaemonMode {
+        DaemonMode::Control {
+            path: std::path::absolute(&self.control).unwrap_or_else(|_| self.control.clone()),
+            socket_mode: self.socket_mode,
+            socket_group: self.socket_group,
+            records: self.state.as_ref().map(|state| beside(state, ".sockets")),
+        }
+    }
 }
 
 /// Runs `ogee host serve`. Fails if the control socket or metrics address cannot be bound, the
@@ -53,34 +78,44 @@ pub fn run<'a>(
 
 async fn serve(launcher: &dyn Launcher, config: &ServeConfig) -> Result<()> {
     let mut signals = StopSignals::listen()?;
-    let socket_lock = SocketLock::take(&config.control)?;
-    let PreparedDaemon { daemon, control, metrics, volumes } =
-        prepare(launcher, config, socket_lock.client())
-            .inspect_err(|_| socket_lock.not_attached())?;
-    logging::start_for_daemon();
-    let begun = daemon.resume(volumes);
-    let accepting = tokio::spawn(control.serve(Arc::clone(&daemon)));
-    let missing = tokio::spawn(Arc::clone(&daemon).miss_guests());
-    let tried = async {
-        for first in begun {
-            // The attachment logs and reports its own result.
-            let _ = first.await;
+    let subject = config.subject();
+    let inheritance = if config.upgrade {
+        upgrade::take_over(launcher, &config.control, &subject, config.metrics, &mut signals)
+            .await?
+    } else {
+        None
+    };
+    let is_upgrade = inheritance.is_some();
+    let (prepared, socket_lock) = match inheritance {
+        Some(inheritance) => inherit(config, inheritance),
+        None => {
+            let lock = SocketLock::take(&config.control)?;
+            (prepare(launcher, config, lock.client()).inspect_err(|_| lock.not_attached())?, lock)
         }
     };
-    let served = tokio::select! {
-        () = tried => {
-            let said = launcher.ready(daemon.list(), metrics.as_ref().map(MetricsServer::addr));
-            if said.is_ok() {
-                signals.wait().await;
-            }
-            said
+    let PreparedDaemon { daemon, control, upgrades, metrics, volumes, sockets } = prepared;
+    // Each attachment logs and reports its own result.
+    let tried = join_all(daemon.resume(volumes, sockets)).map(drop).shared();
+    let missing = tokio::spawn(Arc::clone(&daemon).miss_guests());
+    let metrics_addr = metrics.as_ref().map(MetricsServer::addr);
+    let incumbent = Incumbent { daemon: &daemon, subject, lock: &socket_lock, metrics, upgrades };
+    let requests = async {
+        if is_upgrade {
+            // A request that meets a starting volume would be refused.
+            let _ = tokio::time::timeout(CONTROL_DELAY_MAX, tried.clone()).await;
+        } else {
+            systemd::notify("READY=1");
         }
+        Box::pin(incumbent.serve(control)).await
+    };
+    let ready = tried.clone().map(|()| launcher.ready(daemon.list(), metrics_addr));
+    // The control socket closes first, so that no reply reports a volume that is about to detach.
+    let served = tokio::select! {
+        never = requests => match never {},
+        Err(error) = ready => Err(error),
         () = signals.wait() => Ok(()),
     };
-    // Close the control socket first, so that no reply reports a volume that is about to detach.
     missing.abort();
-    accepting.abort();
-    let _ = accepting.await;
     let ended = tokio::select! {
         ended = daemon.end() => ended,
         () = signals.wait() => Err(HostError::SecondSignal { effect: "volumes stay attached" }),
@@ -95,9 +130,25 @@ async fn serve(launcher: &dyn Launcher, config: &ServeConfig) -> Result<()> {
 
 struct PreparedDaemon {
     daemon: Arc<Daemon>,
-    control: ControlSocket,
+    control: Option<ControlSocket>,
+    upgrades: Option<UpgradeSocket>,
     metrics: Option<MetricsServer>,
     volumes: SavedState,
+    sockets: InheritedSockets,
+}
+
+fn inherit(config: &ServeConfig, from: Inheritance) -> (PreparedDaemon, SocketLock) {
+    let state = config.state.clone().map(|path| StateFile::handed_over(path, from.state_lock));
+    let daemon = Daemon::new(config.mode(), from.cluster, PersistentTable::new(state));
+    let prepared = PreparedDaemon {
+        control: from.control.map(|control| control.owning(&config.control)),
+        upgrades: Some(from.upgrades),
+        metrics: upgrade::resume_metrics(from.metrics, &daemon),
+        volumes: from.state,
+        sockets: from.sockets,
+        daemon,
+    };
+    (prepared, from.lock)
 }
 
 fn prepare(launcher: &dyn Launcher, config: &ServeConfig, client: u64) -> Result<PreparedDaemon> {
@@ -111,13 +162,10 @@ fn prepare(launcher: &dyn Launcher, config: &ServeConfig, client: u64) -> Result
         None => (None, SavedState::default()),
     };
     let cluster = launcher.connect(NonZeroU64::new(client))?;
-    let mode = DaemonMode::Control {
-        path: std::path::absolute(&config.control).unwrap_or_else(|_| config.control.clone()),
-        socket_mode: config.socket_mode,
-        socket_group: config.socket_group,
-        records: config.state.as_ref().map(|state| beside(state, ".sockets")),
-    };
-    let daemon = Daemon::new(mode, cluster, PersistentTable::new(state));
+    let daemon = Daemon::new(config.mode(), cluster, PersistentTable::new(state));
     let metrics = config.metrics.map(|addr| serve_metrics(addr, daemon.clone())).transpose()?;
-    Ok(PreparedDaemon { daemon, control, metrics, volumes })
+    logging::start_for_daemon();
+    let upgrades = UpgradeSocket::bind(&config.control);
+    let sockets = InheritedSockets::new();
+    Ok(PreparedDaemon { daemon, control: Some(control), upgrades, metrics, volumes, sockets })
 }

@@ -4,32 +4,23 @@
 //! exits immediately, which loses no acknowledged write. After a hand-over, the daemon exits
 //! without detaching.
 
-use super::attachment::{AttachmentEnd, ResumeWhen, StartReason};
+use super::Launcher;
+use super::attachment::{Attachment, AttachmentEnd, ResumeWhen, StartReason};
 use super::dedicated::{SocketFiles, WantedVolumes};
 use super::operations::{Daemon, DaemonMode};
 use super::spec::Spec;
-use super::state::SavedAttachment;
 use super::tenure::OpenRequest;
-use super::{Launcher, take_over};
+use super::upgrade::{self, Incumbent, Inheritance, UpgradeSocket};
 use crate::error::{HostError, Result};
 use crate::socket_lock::SocketLock;
 use crate::volume_metrics::serve_metrics;
 use futures_util::future::LocalBoxFuture;
-use ogee_client::{Cluster, Volume};
-use ogee_common::id::VolumeId;
+use ogee_client::Volume;
 use ogee_metrics::MetricsServer;
-use ogee_os::error::ErrorKind;
 use ogee_os::signals::StopSignals;
-use ogee_vhost_blk::HandOverTerms;
-use std::convert::Infallible;
 use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::sync::Arc;
-use std::time::Duration;
-
-/// Retry delay for the metrics address, which the old daemon holds until it exits after an upgrade.
-const METRICS_PAUSE: Duration = Duration::from_millis(100);
-const METRICS_ATTEMPTS: u32 = 300;
 
 /// Options of `ogee vhost-blk VOLUME`.
 #[derive(Debug, Clone)]
@@ -50,35 +41,33 @@ pub struct SingleConfig {
 
 /// State that only a single-volume daemon has.
 pub(crate) struct SingleVolumeState {
-    socket_lock: Arc<SocketLock>,
-    volume: VolumeId,
-    /// See [`HandOverTerms::subject`].
-    subject: String,
     pub(super) records_reads: bool,
 }
 
-impl SingleVolumeState {
-    /// Returns the terms to offer a successor.
-    pub(super) fn terms(&self) -> Result<HandOverTerms> {
-        Ok(HandOverTerms {
-            subject: self.subject.clone(),
-            client: self.socket_lock.client(),
-            volume: self.volume.0,
-            socket_lock: Some(self.socket_lock.file()?),
-        })
+impl SingleConfig {
+    /// What an upgrade cannot change.
+    fn subject(&self) -> String {
+        let Spec { volume, queues, read_only, serial, .. } = &self.spec;
+        let mode = if *read_only { " --read-only" } else { "" };
+        let serial = serial.as_ref().map_or(String::new(), |serial| format!(" --serial {serial}"));
+        format!("ogee vhost-blk {volume} --queues {queues}{mode}{serial}")
+    }
+
+    fn mode(&self) -> DaemonMode {
+        DaemonMode::Single(SingleVolumeState { records_reads: self.records_reads })
     }
 }
 
-/// A locked socket whose volume is known.
-pub(super) struct LockedSocket {
-    pub(super) files: SocketFiles,
-    pub(super) cluster: Cluster,
-    pub(super) saved: SavedAttachment,
-    pub(super) begin: StartReason,
+struct StartedDaemon {
+    files: SocketFiles,
+    daemon: Arc<Daemon>,
+    attachment: Arc<Attachment>,
+    metrics: Option<MetricsServer>,
+    upgrades: Option<UpgradeSocket>,
 }
 
 /// Serves one volume until a signal arrives or another daemon takes over. Returns the volume if it
-/// was attached at startup and not handed over.
+/// was attached at startup.
 pub fn run<'a>(
     launcher: &'a dyn Launcher,
     config: &'a SingleConfig,
@@ -88,36 +77,26 @@ pub fn run<'a>(
 
 async fn serve(launcher: &dyn Launcher, config: &SingleConfig) -> Result<Option<Volume>> {
     let mut signals = StopSignals::listen()?;
-    let spec = &config.spec;
-    let upgrade = if config.upgrade { take_over::ask(spec, &mut signals).await? } else { None };
-    let late_metrics = config.metrics.filter(|_| upgrade.is_some());
-    let LockedSocket { files, cluster, saved, begin } = match upgrade {
-        Some(upgrade) => take_over::run(launcher, spec, upgrade, &mut signals).await?,
-        None => lock_socket(launcher, config).await?,
+    let subject = config.subject();
+    let inheritance = if config.upgrade {
+        let socket = &config.spec.socket;
+        upgrade::take_over(launcher, socket, &subject, config.metrics, &mut signals).await?
+    } else {
+        None
     };
-    let single = SingleVolumeState {
-        socket_lock: files.lock.clone().expect("this daemon has a socket"),
-        volume: saved.spec.disk.volume,
-        subject: take_over::subject(spec),
-        records_reads: config.records_reads,
+    let StartedDaemon { files, daemon, attachment, metrics, upgrades } = match inheritance {
+        Some(inheritance) => inherit(config, inheritance).await?,
+        None => start(launcher, config).await?,
     };
-    let (daemon, attachments) = files.daemon(DaemonMode::Single(single), cluster, vec![saved])?;
-    let attachment = &attachments[0];
-    // The attach comes last: it may take the volume from a guest elsewhere.
-    let start = async {
-        let addr = config.metrics.filter(|_| late_metrics.is_none());
-        let metrics = addr.map(|addr| serve_metrics(addr, daemon.clone())).transpose()?;
-        daemon.start(attachment, begin).await.map(|()| metrics)
-    };
-    let metrics = start.await.inspect_err(|_| files.not_started())?;
     let volume = attachment.volume();
-    let said =
-        launcher.ready(daemon.list(), metrics.as_ref().map(MetricsServer::addr).or(late_metrics));
+    let said = launcher.ready(daemon.list(), metrics.as_ref().map(MetricsServer::addr));
     if said.is_ok() {
+        let lock = files.lock.as_ref().expect("this daemon has a socket");
+        let incumbent = Incumbent { daemon: &daemon, subject, lock, metrics, upgrades };
         tokio::select! {
             _ = attachment.wait_ended() => {}
             () = signals.wait() => {}
-            never = metrics_when_free(late_metrics, &daemon) => match never {},
+            never = Box::pin(incumbent.serve(None)) => match never {},
         }
     }
     attachment.end(ResumeWhen::NextDaemon);
@@ -131,35 +110,41 @@ async fn serve(launcher: &dyn Launcher, config: &SingleConfig) -> Result<Option<
     match ended {
         AttachmentEnd::Released => files.remove(),
         AttachmentEnd::Held => {}
-        AttachmentEnd::HandedOver => return said.map(|()| None),
         AttachmentEnd::Failed(refusal) => return Err(refusal.into()),
     }
     said.map(|()| volume)
 }
 
-async fn lock_socket(launcher: &dyn Launcher, config: &SingleConfig) -> Result<LockedSocket> {
+async fn start(launcher: &dyn Launcher, config: &SingleConfig) -> Result<StartedDaemon> {
     let SingleConfig { spec, steal, pin_dir, .. } = config.clone();
     let files = SocketFiles::open(&spec.socket, SocketLock::take(&spec.socket)?, None)?;
     let wanted = WantedVolumes { specs: vec![spec], steal, pin_dir: pin_dir.as_deref() };
     let cluster = launcher.connect(files.client()).inspect_err(|_| files.not_started())?;
-    let mut chosen = files.choose(&cluster, &wanted).await.inspect_err(|_| files.not_started())?;
+    let chosen = files.choose(&cluster, &wanted).await.inspect_err(|_| files.not_started())?;
     let begin = StartReason::Asked(OpenRequest { steal, ..OpenRequest::default() });
-    Ok(LockedSocket { files, cluster, saved: chosen.remove(0), begin })
+    let (daemon, mut attachments) = files.daemon(config.mode(), cluster, chosen)?;
+    let attachment = attachments.remove(0);
+    // The attach comes last: it may take the volume from a guest elsewhere.
+    let start = async {
+        let metrics = config.metrics.map(|addr| serve_metrics(addr, daemon.clone())).transpose()?;
+        daemon.start(&attachment, begin).await.map(|()| metrics)
+    };
+    let metrics = start.await.inspect_err(|_| files.not_started())?;
+    let upgrades = UpgradeSocket::bind(&config.spec.socket);
+    Ok(StartedDaemon { files, daemon, attachment, metrics, upgrades })
 }
 
-/// Serves metrics as soon as the address is free, until dropped.
-async fn metrics_when_free(addr: Option<SocketAddr>, daemon: &Arc<Daemon>) -> Infallible {
-    let mut attempts = METRICS_ATTEMPTS;
-    let _server = loop {
-        match addr.map(|addr| serve_metrics(addr, daemon.clone())).transpose() {
-            Ok(server) => break server,
-            Err(error) if error.kind() == ErrorKind::Conflict && attempts > 0 => attempts -= 1,
-            Err(error) => {
-                tracing::warn!(target: "controlpath", error = error.chain(), "no metrics after the upgrade");
-                break None;
-            }
-        }
-        tokio::time::sleep(METRICS_PAUSE).await;
-    };
-    std::future::pending().await
+async fn inherit(config: &SingleConfig, mut from: Inheritance) -> Result<StartedDaemon> {
+    let socket = &config.spec.socket;
+    // The old daemon's path may be relative to another folder.
+    from.state.volumes.iter_mut().for_each(|saved| saved.spec.socket.clone_from(socket));
+    let files = SocketFiles::new(socket, from.lock, from.state.clone(), None);
+    let (daemon, mut attachments) =
+        files.daemon(config.mode(), from.cluster, from.state.volumes)?;
+    let attachment = attachments.remove(0);
+    attachment.inherit(from.sockets.into_values().next());
+    let metrics = upgrade::resume_metrics(from.metrics, &daemon);
+    // The attachment logs a failure, and tries again.
+    drop(daemon.start(&attachment, StartReason::Kept).await);
+    Ok(StartedDaemon { files, daemon, attachment, metrics, upgrades: Some(from.upgrades) })
 }

@@ -41,7 +41,7 @@ struct StateFileContents {
 }
 
 /// What a daemon leaves to the next one.
-#[derive(Debug, Clone, Default, PartialEq, Eq)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct SavedState {
     pub volumes: Vec<SavedAttachment>,
     pub leftovers: Vec<Leftover>,
@@ -103,7 +103,7 @@ impl SavedAttachment {
 pub(crate) struct StateFile {
     path: PathBuf,
     /// Holds the lock.
-    _lock: Option<File>,
+    lock: Option<File>,
 }
 
 impl StateFile {
@@ -120,12 +120,17 @@ impl StateFile {
         let state = SavedState::read(path)?;
         check(&state.volumes)
             .map_err(|why| HostError::InvalidState { path: path.to_owned(), why })?;
-        Ok((Self { path: path.to_owned(), _lock: Some(lock) }, state))
+        Ok((Self { path: path.to_owned(), lock: Some(lock) }, state))
     }
 
     /// A file that the lock of a socket guards.
     pub(super) fn unlocked(path: PathBuf) -> Self {
-        Self { path, _lock: None }
+        Self { path, lock: None }
+    }
+
+    /// A file whose lock came from the last daemon.
+    pub(super) fn handed_over(path: PathBuf, lock: Option<File>) -> Self {
+        Self { path, lock }
     }
 
     /// Durably replaces the contents. Blocks. After an error, the file has either the old or the
@@ -207,6 +212,11 @@ impl PersistentTable {
 
     pub(super) fn table(&self) -> MutexGuard<'_, AttachmentTable> {
         self.table.lock()
+    }
+
+    /// The state file's lock, for a hand-over.
+    pub(super) fn lock_file(&self) -> Option<&File> {
+        self.record.as_ref()?.file.lock.as_ref()
     }
 
     /// Waits for a write in progress, and lets no other begin.

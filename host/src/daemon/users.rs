@@ -111,13 +111,8 @@ impl SocketUsers {
 
     /// Notes each front end that connects. Never returns.
     pub(super) async fn follow(&self, stats: &VhostBlkStats) {
-        let mut pids = stats.front_end_pid();
         loop {
-            if let Some(pid) = *pids.borrow_and_update() {
-                self.add(pid, 0);
-            }
-            // The sender lives as long as `stats`.
-            let _ = pids.changed().await;
+            stats.next_front_ends().await.into_iter().for_each(|pid| self.add(pid, 0));
         }
     }
 

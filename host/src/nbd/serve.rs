@@ -333,7 +333,7 @@ impl Exports<'_> {
             match attachment.close(context, disk, holds).await {
                 AttachmentEnd::Failed(refusal) => result = result.and(Err(refusal.into())),
                 AttachmentEnd::Released => attachment.forget_tenure(context).await,
-                AttachmentEnd::Held | AttachmentEnd::HandedOver => {}
+                AttachmentEnd::Held => {}
             }
         }
         self.daemon.stop_saving();

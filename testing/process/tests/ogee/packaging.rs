@@ -122,8 +122,7 @@ fn libvirt_finds_a_hook_that_it_can_run() {
 #[ignore = "needs systemd"]
 fn systemd_accepts_the_units() {
     let daemons = DAEMONS.map(|(unit, _)| ("debian", unit));
-    let served =
-        [("debian", HOST_UNIT), ("fedora", HOST_UNIT)];
+    let served = [("debian", HOST_UNIT), ("fedora", HOST_UNIT)];
     for (distro, unit) in daemons.into_iter().chain(served) {
         let root = tempfile::tempdir().expect("a folder");
         installed(root.path(), distro);

@@ -15,6 +15,7 @@ mod flatten;
 mod full_cluster;
 mod group_snapshots;
 mod guest_disks;
+mod host_upgrade;
 mod identities;
 mod index_damage;
 mod jobs;

@@ -13,14 +13,14 @@ use rand::rngs::SmallRng;
 use rand::{Rng, SeedableRng};
 use std::io::{Read, Write};
 use std::os::unix::net::UnixStream;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 use vhost::vhost_user::Frontend;
 use vhost::vhost_user::message::VhostUserProtocolFeatures;
 
 const POLL_INTERVAL: Duration = Duration::from_micros(200);
-const FEATURES: u64 = VERSION_1 | EVENT_IDX;
+pub const FEATURES: u64 = VERSION_1 | EVENT_IDX;
 const IN: u32 = 0;
 const OUT: u32 = 1;
 const PAGE: u64 = 4096;
@@ -28,7 +28,7 @@ const PAGE: u64 = 4096;
 const DEPTH: u16 = 16;
 /// Pages of a queue's part of the volume; few, so that they are written again soon.
 const PAGES: u64 = 48;
-const QUEUES: u16 = 2;
+pub const QUEUES: u16 = 2;
 
 fn rounds(variable: &str, default: u32) -> u32 {
     std::env::var(variable).ok().and_then(|n| n.parse().ok()).unwrap_or(default).max(1)
@@ -191,7 +191,7 @@ fn pump(queues: &mut [Recorder<'_>], rng: &mut SmallRng) -> Result<u64> {
     Ok(answered)
 }
 
-fn connect(socket: &Path, guest: &Guest) -> Frontend {
+pub fn connect(socket: &Path, guest: &Guest) -> Frontend {
     driver::connect_with(socket, guest, FEATURES, VhostUserProtocolFeatures::INFLIGHT_SHMFD)
 }
 
@@ -251,7 +251,7 @@ fn every_request_is_completed_exactly_once_across_kills_of_the_daemon() -> Resul
 
 /// Load from a thread of its own, while the test starts and stops daemons.
 #[derive(Default)]
-struct Load {
+pub struct Load {
     end: AtomicBool,
     answered: [AtomicU64; QUEUES as usize],
 }
@@ -268,7 +268,7 @@ impl Load {
     }
 
     /// Waits for some more answers on every queue.
-    fn goes_on(&self) -> Result<()> {
+    pub fn goes_on(&self) -> Result<()> {
         self.answered.iter().try_for_each(|answered| {
             wait::for_count("more answers", answered.load(Ordering::SeqCst) + 50, || {
                 ensure!(!self.end.load(Ordering::SeqCst), "the load has failed");
@@ -289,7 +289,7 @@ impl Drop for EndOnDrop<'_> {
 
 /// Recorders under load on two rings, while `meanwhile` does something to the daemons; then
 /// everything is answered and read.
-fn under_load(
+pub fn under_load(
     front: &mut Frontend,
     guest: &Guest,
     rng: &mut SmallRng,
@@ -341,31 +341,19 @@ fn every_request_is_completed_exactly_once_across_upgrades_without_a_reconnectio
     cluster.shut_down()
 }
 
-/// The version of the hand-over protocol.
-const VERSION: u16 = 2;
-
-/// A frame of the hand-over protocol: `vhost-blk/src/handover/wire.rs`.
-fn frame(version: u16, kind: u16, body: &[u8]) -> Result<Vec<u8>> {
-    let len = u32::try_from(body.len())?;
-    Ok([
-        b"OGUP",
-        &version.to_le_bytes()[..],
-        &kind.to_le_bytes(),
-        &len.to_le_bytes(),
-        &[0; 4],
-        body,
-    ]
-    .concat())
-}
-
-/// What the daemon answers to a successor: kind and first byte of the body.
-fn answer(stream: &mut UnixStream) -> Result<(u16, u8)> {
+/// Plays a successor up to the worst time for its death: the daemon on `socket` is frozen, and sends
+/// its connections. See `host/src/daemon/upgrade.rs`.
+pub fn freeze_daemon(socket: &Path) -> Result<UnixStream> {
+    let mut stream = UnixStream::connect(format!("{}.upgrade", socket.display()))?;
     stream.set_read_timeout(Some(WATCHDOG))?;
-    let mut header = [0; 16];
-    stream.read_exact(&mut header)?;
-    let mut body = vec![0; usize::from(u16::from_le_bytes([header[8], header[9]]))];
-    stream.read_exact(&mut body)?;
-    Ok((u16::from_le_bytes([header[6], header[7]]), body.first().copied().unwrap_or_default()))
+    stream.write_all(b"R")?;
+    for start in ["1", r#"{"subject""#, r#"{"Ok""#] {
+        let mut len = [0; 8];
+        stream.read_exact(&mut len)?;
+        let text = std::io::read_to_string((&stream).take(u64::from_be_bytes(len)))?;
+        ensure!(text.starts_with(start), "{text}");
+    }
+    Ok(stream)
 }
 
 #[test]
@@ -373,31 +361,16 @@ fn answer(stream: &mut UnixStream) -> Result<(u16, u8)> {
 fn an_upgrade_that_fails_leaves_the_old_daemon_serving() -> Result<()> {
     let mut rng = SmallRng::seed_from_u64(0x0_6f0);
     let mut cluster = Cluster::start("vhost-upgrade-fails", 3, 1)?;
-    cluster.logs().expect("refused a hand-over");
-    cluster.logs().expect("get ready");
-    cluster.logs().expect("hand-over failed");
+    cluster.logs().expect("the upgrade failed");
     for name in ["disk", "other"] {
         cluster.ok(&["volume", "create", name, "--size", "1G"])?;
     }
     let socket = cluster.folder().join("disk.sock");
-    let listener = PathBuf::from(format!("{}.upgrade", socket.display()));
     let guest = Guest::new();
     let mut backend = cluster.serve_on("disk", &socket)?;
     let mut front = connect(&socket, &guest);
     let _inflight = Inflight::get(&mut front, QUEUES);
     under_load(&mut front, &guest, &mut rng, |load| {
-        let hello = [&8_u16.to_le_bytes()[..], &128_u16.to_le_bytes(), b"disk read-write"].concat();
-        let send = |bytes: &[u8]| -> Result<UnixStream> {
-            let mut stream = UnixStream::connect(&listener)?;
-            stream.write_all(bytes)?;
-            Ok(stream)
-        };
-        // Another version, another volume, another shape: refused, in one line and with an exit
-        // code.
-        ensure!(
-            answer(&mut send(&frame(VERSION + 1, 1, &hello)?)?)? == (2, 1),
-            "another version is refused"
-        );
         let path = socket.to_string_lossy();
         let refused = [
             (
@@ -408,7 +381,7 @@ fn an_upgrade_that_fails_leaves_the_old_daemon_serving() -> Result<()> {
             (
                 vec!["vhost-blk", "disk", "--socket", &path, "--upgrade", "--queues", "3"],
                 7,
-                "number of queues",
+                "--queues 8",
             ),
             (vec!["vhost-blk", "disk", "--socket", &path], 4, "another process serves this socket"),
         ];
@@ -416,29 +389,10 @@ fn an_upgrade_that_fails_leaves_the_old_daemon_serving() -> Result<()> {
             let done = cluster.ogee(&args)?;
             ensure!(done.code == code && done.stderr.contains(words), "{args:?}: {done:?}");
         }
-        // A successor that has been accepted keeps others out. It dies at the worst time: the rings
-        // have stopped, and it has received their state.
-        let accepted = || {
-            wait::for_value("the previous successor to be forgotten", || {
-                let mut stream = send(&frame(VERSION, 1, &hello)?)?;
-                match answer(&mut stream)? {
-                    (3, _) => Ok(Some(stream)),
-                    (2, 2) => Ok(None),
-                    other => anyhow::bail!("{other:?} is neither welcome nor busy"),
-                }
-            })
-        };
         for _ in 0..5 {
-            let mut dying = accepted()?;
-            let error = cluster.refused(&["vhost-blk", "disk", "--socket", &path, "--upgrade"])?;
-            ensure!(error.contains("another daemon is taking over"), "{error}");
-            dying.write_all(&frame(VERSION, 4, &[])?)?;
-            ensure!(answer(&mut dying)?.0 == 5, "state");
-            drop(dying);
+            drop(freeze_daemon(&socket)?);
             load.goes_on()?;
         }
-        // One that dies while it prepares, and one that does not fail.
-        drop(accepted()?);
         let next = cluster.serve_with("disk", &socket, &["--upgrade"])?;
         std::mem::replace(&mut backend, next).handed_over()?;
         load.goes_on()

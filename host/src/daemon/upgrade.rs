@@ -1,0 +1,426 @@
+//! The live upgrade: a restart in which the new daemon inherits all connections (ADR 0015).
+//!
+//! ```text
+//!  new                       SOCKET.upgrade                    old
+//!   │◄── the version; Offer: client id, disks ──────────────────┤ serves
+//!   │ looks the disks up                                        │
+//!   ├─── READY ────────────────────────────────────────────────►│ finishes control requests,
+//!   │◄── Estate, locks, sockets; or the reason for a refusal ───┤ freezes all servers
+//!   ├─── ACCEPTED ─────────────────────────────────────────────►│ stops its IO for good
+//!   │◄── GO ────────────────────────────────────────────────────┤ exits with 0
+//!   │ resumes each tenure, and then its connections             ╵
+//! ```
+//!
+//! Invariants: before `GO`, the new daemon touches no connection, file or volume. Before `ACCEPTED`,
+//! any failure thaws the old daemon. After it, nothing does.
+
+mod socket;
+mod wire;
+
+pub(super) use socket::{DiskFacts, FrozenSocket, SocketHolder};
+
+use super::attachment::Attachment;
+use super::control::ControlSocket;
+use super::operations::{Daemon, VHOST_ATTACHES_PARALLEL};
+use super::spec::Spec;
+use super::state::SavedState;
+use super::{Launcher, systemd};
+use crate::error::{HostError, Result};
+use crate::open::look_up_disk;
+use crate::socket_lock::SocketLock;
+use crate::volume_metrics::serve_metrics;
+use futures_util::future::{OptionFuture, try_join_all};
+use ogee_client::{BlockDevice, Cluster};
+use ogee_metrics::MetricsServer;
+use ogee_os::error::ErrorKind;
+use ogee_os::files::beside;
+use ogee_os::logging;
+use ogee_os::signals::StopSignals;
+use ogee_proto::unix_socket::BoundSocket;
+use serde::{Deserialize, Serialize};
+use socket::ThawGuard;
+use std::collections::HashMap;
+use std::convert::Infallible;
+use std::fs::File;
+use std::io;
+use std::net::{SocketAddr, TcpListener};
+use std::num::NonZeroU64;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tokio::net::{UnixListener, UnixStream};
+use wire::Wire;
+
+/// A release must read what the release before it sends. A new optional field needs no new version.
+const VERSION: u32 = 1;
+const ENDING: &str = ".upgrade";
+const READY: u8 = b'R';
+const ACCEPTED: u8 = b'A';
+const GO: u8 = b'G';
+
+/// For the other daemon, while the guests are served.
+const PREPARE_LIMIT: Duration = Duration::from_secs(60);
+/// How long each daemon delays control requests. Their clients wait three times as long.
+pub(super) const CONTROL_DELAY_MAX: Duration = Duration::from_secs(20);
+/// For each step during which the guests wait.
+const FROZEN_LIMIT: Duration = Duration::from_secs(5);
+const POLL_INTERVAL: Duration = Duration::from_millis(20);
+
+/// Why an upgrade failed.
+#[derive(Debug, thiserror::Error)]
+#[allow(missing_docs, reason = "the messages describe the variants")]
+pub enum UpgradeError {
+    #[error(
+        "it speaks version {theirs} of the upgrade, and this program {VERSION}; restart it instead"
+    )]
+    Version { theirs: u32 },
+    #[error("it serves something else, or with other options ({theirs}); use those")]
+    OtherSubject { theirs: String },
+    #[error(
+        "the other daemon belongs to user {uid}; run as that user, or type: systemctl reload ogee-host"
+    )]
+    OtherUser { uid: u32 },
+    #[error("it keeps serving: {reason}; try again later")]
+    Refused { reason: String },
+    #[error("stopped by a signal")]
+    Stopped,
+    #[error("waited in vain for {what}")]
+    TimedOut { what: &'static str },
+    #[error("listen for metrics on {addr}")]
+    Metrics { addr: SocketAddr, source: io::Error },
+    #[error("{socket}")]
+    Socket { socket: PathBuf, source: Box<UpgradeError> },
+    #[error(transparent)]
+    Freeze(#[from] ogee_vhost_blk::FreezeError),
+    #[error("pass the connections on")]
+    Io(#[from] io::Error),
+}
+
+/// What the new daemon checks while the old one serves.
+#[derive(Serialize, Deserialize)]
+struct Offer {
+    /// The options that must not change.
+    subject: String,
+    client: u64,
+    metrics: Option<SocketAddr>,
+    /// The disks that work now, and so must work afterwards.
+    disks: Vec<Spec>,
+}
+
+/// What the old daemon leaves. The descriptors follow.
+#[derive(Serialize, Deserialize)]
+struct Estate {
+    state: SavedState,
+    sockets: Vec<(PathBuf, DiskFacts)>,
+}
+
+async fn within<T>(
+    limit: Duration,
+    what: &'static str,
+    work: impl Future<Output = T>,
+) -> Result<T, UpgradeError> {
+    tokio::time::timeout(limit, work).await.map_err(|_| UpgradeError::TimedOut { what })
+}
+
+async fn expect(wire: &mut Wire, byte: u8) -> io::Result<()> {
+    if wire.0.read_u8().await? == byte { Ok(()) } else { Err(io::ErrorKind::InvalidData.into()) }
+}
+
+/// It expires on an overloaded machine, so tests set their own.
+fn frozen_limit() -> Duration {
+    match std::env::var("OGEE_TEST_HAND_OVER_SECONDS") {
+        Ok(seconds) if ogee_common::TEST_HOOKS => {
+            Duration::from_secs(seconds.parse().expect("the test sets a number"))
+        }
+        _ => FROZEN_LIMIT,
+    }
+}
+
+/// The socket on which a daemon waits for the next one.
+pub(super) struct UpgradeSocket {
+    listener: UnixListener,
+    _path: Option<BoundSocket>,
+}
+
+impl UpgradeSocket {
+    /// Listens beside `socket`. Only warns if it cannot, as with a path that is too long.
+    pub(super) fn bind(socket: &Path) -> Option<Self> {
+        let bound = BoundSocket::bind(&beside(socket, ENDING), Some(0o600));
+        let listening = bound.map_err(io::Error::other).and_then(|(path, listener)| {
+            listener.set_nonblocking(true)?;
+            Ok(Self { listener: UnixListener::from_std(listener)?, _path: Some(path) })
+        });
+        if let Err(error) = &listening {
+            tracing::warn!(target: "controlpath", %error,
+                "this daemon can be restarted, but not upgraded under its guests");
+        }
+        listening.ok()
+    }
+}
+
+/// The running daemon, and all that it passes on.
+pub(super) struct Incumbent<'a> {
+    pub daemon: &'a Arc<Daemon>,
+    pub subject: String,
+    pub lock: &'a SocketLock,
+    pub metrics: Option<MetricsServer>,
+    pub upgrades: Option<UpgradeSocket>,
+}
+
+impl Incumbent<'_> {
+    /// Serves the control socket and successors, until dropped. An upgrade ends the process.
+    pub(super) async fn serve(mut self, mut control: Option<ControlSocket>) -> Infallible {
+        loop {
+            let requests = OptionFuture::from(control.as_mut().map(|it| it.serve(self.daemon)));
+            let successor = tokio::select! {
+                Some(never) = requests => match never {},
+                successor = self.ready_successor() => successor,
+            };
+            let Err(error) = async { self.hand_over(successor?, control.as_ref()).await }.await;
+            tracing::warn!(target: "controlpath", error = chain(&error),
+                "the upgrade failed; this daemon keeps serving");
+            tokio::time::sleep(POLL_INTERVAL).await;
+        }
+    }
+
+    /// Further successors wait in the backlog, perhaps for the next daemon.
+    async fn ready_successor(&self) -> Result<Wire, UpgradeError> {
+        let Some(upgrades) = &self.upgrades else { return std::future::pending().await };
+        let mut wire = Wire::new(upgrades.listener.accept().await?.0)?;
+        let all = self.daemon.attachments();
+        let working = all.iter().filter(|it| it.disk().is_some_and(|disk| !disk.is_fenced()));
+        let offer = Offer {
+            subject: self.subject.clone(),
+            client: self.lock.client(),
+            metrics: self.metrics.as_ref().map(MetricsServer::addr),
+            disks: working
+                .map(|it| Spec { volume: it.name().to_string(), ..it.spec.clone() })
+                .collect(),
+        };
+        let prepared = async {
+            wire.send(&VERSION).await?;
+            wire.send(&offer).await?;
+            expect(&mut wire, READY).await
+        };
+        within(PREPARE_LIMIT, "the new daemon", prepared).await??;
+        Ok(wire)
+    }
+
+    async fn hand_over(
+        &mut self,
+        mut wire: Wire,
+        control: Option<&ControlSocket>,
+    ) -> Result<Infallible, UpgradeError> {
+        let context = &self.daemon.context;
+        let quiet = async {
+            let requests = OptionFuture::from(control.map(ControlSocket::pause)).await;
+            // With all permits taken, no volume is attached and no server starts.
+            let all = u32::try_from(VHOST_ATTACHES_PARALLEL).expect("a small number");
+            (requests, context.attaches.acquire_many(all).await)
+        };
+        let frozen = async {
+            let quiet = within(CONTROL_DELAY_MAX, "an attach or a detach", quiet).await?;
+            let mut kept = self.daemon.attachments();
+            kept.retain(|attachment| context.store.table().is_kept(attachment));
+            let frozen = try_join_all(kept.iter().map(|it| freeze(it))).await?;
+            Ok((quiet, frozen))
+        };
+        let (_quiet, frozen) = match frozen.await {
+            Ok(frozen) => frozen,
+            Err(error) => {
+                drop(wire.send(&Err::<Estate, _>(chain(&error))).await);
+                return Err(error);
+            }
+        };
+        let frozen: Vec<_> = frozen.into_iter().flatten().collect();
+        let sockets = frozen.iter().map(|it| (it.path.clone(), it.facts.clone())).collect();
+        let estate = Estate { state: context.store.table().kept(), sockets };
+        let pid = wire.0.peer_cred()?.pid().unwrap_or(0);
+        let accepted = async {
+            wire.send(&Ok::<_, String>(estate)).await?;
+            wire.send_files(&[self.lock.file()]).await?;
+            wire.send_files(context.store.lock_file().as_slice()).await?;
+            wire.send_files(self.upgrades.as_ref().map(|it| &it.listener).as_slice()).await?;
+            wire.send_files(&control.map_or(Ok(vec![]), ControlSocket::files)?).await?;
+            for volume in &frozen {
+                volume.socket.send(&mut wire).await?;
+            }
+            expect(&mut wire, ACCEPTED).await
+        };
+        within(frozen_limit(), "the new daemon", accepted).await??;
+        // No await and no return from here on: either could thaw the servers.
+        self.daemon.attachments().iter().filter_map(|it| it.disk()).for_each(|disk| disk.leave());
+        self.daemon.stop_saving();
+        self.metrics = None;
+        if let Err(error) = rustix::io::write(&wire.0, &[GO]) {
+            tracing::error!(target: "controlpath", %error, "the new daemon has died; start another");
+            std::process::exit(1);
+        }
+        systemd::notify(&format!("MAINPID={pid}"));
+        tracing::info!(target: "controlpath", pid, "handed over to another daemon");
+        std::process::exit(0)
+    }
+}
+
+struct FrozenVolume {
+    path: PathBuf,
+    facts: DiskFacts,
+    socket: Arc<FrozenSocket>,
+    _guard: ThawGuard,
+}
+
+async fn freeze(attachment: &Attachment) -> Result<Option<FrozenVolume>, UpgradeError> {
+    let Some((mut facts, holder)) = attachment.socket_holder() else { return Ok(None) };
+    let path = attachment.spec.socket.clone();
+    let named = |error| UpgradeError::Socket { socket: path.clone(), source: Box::new(error) };
+    let frozen = holder.freeze(frozen_limit()).await.map_err(named)?;
+    if let Some(disk) = attachment.disk() {
+        facts.size_bytes = disk.info().size_bytes;
+        facts.is_fenced = disk.is_fenced();
+        // A request that the MDS granted late would fence the new daemon.
+        let answered = async {
+            while !disk.may_leave() {
+                tokio::time::sleep(POLL_INTERVAL).await;
+            }
+        };
+        within(frozen_limit(), "the end of a migration", answered).await.map_err(named)?;
+    }
+    Ok(frozen.map(|(socket, _guard)| FrozenVolume { path, facts, socket, _guard }))
+}
+
+fn chain(error: &UpgradeError) -> String {
+    let causes = std::iter::successors(Some(error as &dyn std::error::Error), |&e| e.source());
+    causes.map(ToString::to_string).collect::<Vec<_>>().join(": ")
+}
+
+/// By their paths.
+pub(super) type InheritedSockets = HashMap<PathBuf, (DiskFacts, FrozenSocket)>;
+
+/// What the new daemon has got. The old one has stopped, so from here on no error may be fatal.
+pub(super) struct Inheritance {
+    pub cluster: Cluster,
+    pub state: SavedState,
+    pub lock: SocketLock,
+    pub state_lock: Option<File>,
+    pub upgrades: UpgradeSocket,
+    pub control: Option<ControlSocket>,
+    pub sockets: InheritedSockets,
+    /// For [`resume_metrics`].
+    pub metrics: Option<SocketAddr>,
+}
+
+/// Takes over from the daemon on `socket`. Returns `None` if there is no daemon.
+pub(super) async fn take_over(
+    launcher: &dyn Launcher,
+    socket: &Path,
+    subject: &str,
+    metrics: Option<SocketAddr>,
+    signals: &mut StopSignals,
+) -> Result<Option<Inheritance>> {
+    use io::ErrorKind::{ConnectionRefused, InvalidInput, NotFound};
+    let path = beside(socket, ENDING);
+    let mut wire = match UnixStream::connect(&path).await {
+        Err(e) if matches!(e.kind(), NotFound | ConnectionRefused | InvalidInput) => {
+            return Ok(None);
+        }
+        Err(e) => return Err(HostError::file("connect to", &path, e)),
+        Ok(stream) => Wire::new(stream)?,
+    };
+    let prepared = async {
+        let offer = receive_offer(&mut wire, subject, metrics).await?;
+        let cluster = launcher.connect(NonZeroU64::new(offer.client))?;
+        for some in offer.disks.chunks(VHOST_ATTACHES_PARALLEL) {
+            try_join_all(some.iter().map(|spec| check_disk(&cluster, spec))).await?;
+        }
+        Ok::<_, HostError>(receive_estate(&mut wire, socket, &offer, cluster).await?)
+    };
+    let mut inheritance = tokio::select! {
+        biased;
+        () = signals.wait() => return Err(UpgradeError::Stopped.into()),
+        prepared = within(PREPARE_LIMIT, "the running daemon or the MDS", Box::pin(prepared)) => prepared??,
+    };
+    wire.0.write_u8(ACCEPTED).await.map_err(UpgradeError::Io)?;
+    let go = within(PREPARE_LIMIT, "the running daemon", expect(&mut wire, GO));
+    go.await?.map_err(UpgradeError::Io)?;
+    logging::start_for_daemon();
+    inheritance.upgrades._path = BoundSocket::adopt(&path).ok();
+    Ok(Some(inheritance))
+}
+
+/// Checks the offer, and replaces its metrics address with the one to use.
+async fn receive_offer(
+    wire: &mut Wire,
+    subject: &str,
+    metrics: Option<SocketAddr>,
+) -> Result<Offer, UpgradeError> {
+    let theirs = wire.receive().await?;
+    if theirs != VERSION {
+        return Err(UpgradeError::Version { theirs });
+    }
+    let offer: Offer = wire.receive().await?;
+    if offer.subject != subject {
+        return Err(UpgradeError::OtherSubject { theirs: offer.subject });
+    }
+    let metrics = match (metrics, offer.metrics) {
+        (Some(new), Some(old)) if [0, old.port()].contains(&new.port()) => {
+            Some(SocketAddr::new(new.ip(), old.port()))
+        }
+        (Some(addr), _) => {
+            TcpListener::bind(addr).map_err(|source| UpgradeError::Metrics { addr, source })?;
+            Some(addr)
+        }
+        (None, _) => None,
+    };
+    Ok(Offer { metrics, ..offer })
+}
+
+/// Fails if the MDS is down, belongs to another cluster, or does not accept our certificate.
+async fn check_disk(cluster: &Cluster, spec: &Spec) -> Result<()> {
+    match look_up_disk(cluster, spec.disk, &spec.name()?).await {
+        // A reader does not keep its volume from being deleted.
+        Err(e @ HostError::Mds { .. }) if spec.read_only && e.kind() == ErrorKind::NotFound => {
+            Ok(())
+        }
+        found => found.map(drop),
+    }
+}
+
+async fn receive_estate(
+    wire: &mut Wire,
+    socket: &Path,
+    offer: &Offer,
+    cluster: Cluster,
+) -> Result<Inheritance, UpgradeError> {
+    wire.0.write_u8(READY).await?;
+    let estate: Result<Estate, String> = wire.receive().await?;
+    let Estate { state, sockets } = estate.map_err(|reason| UpgradeError::Refused { reason })?;
+    let mut inheritance = Inheritance {
+        cluster,
+        state,
+        lock: SocketLock::handed_over(socket, wire.file().await?, offer.client),
+        state_lock: wire.files().await?.pop().map(File::from),
+        upgrades: UpgradeSocket {
+            listener: UnixListener::from_std(wire.file().await?)?,
+            _path: None,
+        },
+        control: ControlSocket::inherit(wire.files().await?)?,
+        sockets: HashMap::new(),
+        metrics: offer.metrics,
+    };
+    for (path, facts) in sockets {
+        inheritance.sockets.insert(path, (facts, FrozenSocket::receive(wire).await?));
+    }
+    Ok(inheritance)
+}
+
+/// Serves metrics on the port that the old daemon has just closed.
+pub(super) fn resume_metrics(
+    addr: Option<SocketAddr>,
+    daemon: &Arc<Daemon>,
+) -> Option<MetricsServer> {
+    let warn = |error: &HostError| {
+        tracing::warn!(target: "controlpath", error = error.chain(), "no metrics after the upgrade");
+    };
+    serve_metrics(addr?, daemon.clone()).inspect_err(warn).ok()
+}

@@ -1,0 +1,269 @@
+//! `ogee host serve --upgrade` under clients of both protocols, none of which ever reconnects.
+
+use crate::vhost_killed::{FEATURES, QUEUES, connect, freeze_daemon, under_load};
+use anyhow::{Context, Result, ensure};
+use ogee_test_driver::{Guest, Inflight, Ring, WRITE};
+use ogee_test_support::wait::{self, WATCHDOG};
+use ogee_testkit::cluster::Cluster;
+use ogee_testkit::vhost::VhostBackend;
+use rand::SeedableRng;
+use rand::rngs::SmallRng;
+use serde_json::Value;
+use std::io::{BufRead, BufReader, Read, Write};
+use std::os::unix::net::UnixStream;
+use std::path::{Path, PathBuf};
+use std::sync::atomic::{AtomicU32, Ordering};
+use std::sync::mpsc::TryRecvError;
+use vhost::vhost_user::Frontend;
+
+const PAGE: u32 = 4096;
+const DEPTH: u32 = 16;
+
+struct Host<'a> {
+    cluster: &'a Cluster,
+    name: &'a str,
+    options: &'a [&'a str],
+    starts: AtomicU32,
+}
+
+impl<'a> Host<'a> {
+    fn new(cluster: &'a Cluster, name: &'a str, options: &'a [&'a str]) -> Self {
+        Self { cluster, name, options, starts: AtomicU32::new(0) }
+    }
+
+    fn path(&self, file: &str) -> PathBuf {
+        self.cluster.path(&format!("{}.{file}", self.name))
+    }
+
+    fn control(&self) -> String {
+        format!("--control={}", self.path("control").display())
+    }
+
+    fn start(&self) -> Result<VhostBackend> {
+        let log = format!("{}-{}", self.name, self.starts.fetch_add(1, Ordering::Relaxed));
+        let control = self.control();
+        let words = [&["host", "serve", "--upgrade", &control], self.options].concat();
+        self.cluster.start_server(&log, &self.path("control"), &words)
+    }
+
+    fn upgrade(&self, daemon: &mut VhostBackend) -> Result<()> {
+        std::mem::replace(daemon, self.start()?).handed_over()
+    }
+
+    /// Runs a command for a socket, and returns its path.
+    fn on(&self, socket: &str, line: &str) -> Result<PathBuf> {
+        let path = self.path(socket);
+        let more = [self.control(), format!("--socket={}", path.display())];
+        let words: Vec<_> = line.split(' ').chain(more.iter().map(String::as_str)).collect();
+        self.cluster.ok(&words).map(|_| path)
+    }
+
+    fn listed(&self, socket: &str) -> Result<Value> {
+        let all = self.cluster.json(&["host", "ls", "--json", &self.control()])?;
+        let is_it = |it: &&Value| it["socket"].as_str() == self.path(socket).to_str();
+        all.as_array().context("a list")?.iter().find(is_it).cloned().context("not listed")
+    }
+}
+
+/// Uses the first `DEPTH` pages, all at once.
+struct NbdClient(UnixStream);
+
+impl NbdClient {
+    fn connect(socket: &Path) -> Result<Self> {
+        let (stream, _) = ogee_nbd::client::connect(socket, "", WATCHDOG)?;
+        stream.set_read_timeout(Some(WATCHDOG))?;
+        Ok(Self(stream))
+    }
+
+    fn contents(page: u32, version: u32) -> Vec<u8> {
+        [version, version * page].map(u32::to_le_bytes).concat().repeat(PAGE as usize / 8)
+    }
+
+    fn submit(&mut self, writes: Option<u32>) -> Result<()> {
+        for page in 0..DEPTH {
+            let head = [0x2560_9513, writes.is_some().into(), 0, page, 0, page * PAGE, PAGE];
+            self.0.write_all(head.map(u32::to_be_bytes).as_flattened())?;
+            self.0.write_all(&writes.map_or(vec![], |version| Self::contents(page, version)))?;
+        }
+        Ok(())
+    }
+
+    fn reap(&mut self, reads: Option<u32>) -> Result<()> {
+        let mut answered = [false; DEPTH as usize];
+        for _ in 0..DEPTH {
+            let mut reply = [0; 16];
+            self.0.read_exact(&mut reply)?;
+            ensure!(reply[4..8] == [0; 4], "errno {}", reply[7]);
+            let page = reply[15];
+            ensure!(!std::mem::replace(&mut answered[usize::from(page)], true), "answered twice");
+            if let Some(version) = reads {
+                let mut data = vec![0; PAGE as usize];
+                self.0.read_exact(&mut data)?;
+                ensure!(data == Self::contents(page.into(), version), "page {page} is wrong");
+            }
+        }
+        Ok(())
+    }
+
+    fn read(&mut self, version: u32) -> Result<()> {
+        self.submit(None)?;
+        self.reap(Some(version))
+    }
+
+    fn write(&mut self, version: u32) -> Result<()> {
+        self.submit(Some(version))?;
+        self.reap(None)?;
+        self.read(version)
+    }
+}
+
+struct Vm<'a> {
+    guest: &'a Guest,
+    ring: Ring<'a>,
+    _connection: (Frontend, Inflight),
+}
+
+impl<'a> Vm<'a> {
+    fn boot(guest: &'a Guest, socket: &Path) -> Self {
+        let mut front = connect(socket, guest);
+        let inflight = Inflight::get(&mut front, 1);
+        let ring = Ring::start(&mut front, guest, 0, FEATURES);
+        Self { guest, ring, _connection: (front, inflight) }
+    }
+
+    /// The disk's first byte, or `None` after an IO error.
+    fn read(&mut self) -> Option<u8> {
+        let data = self.ring.data();
+        let (status, _) = self.ring.call(0, 0, &[(data, 512, WRITE)], false);
+        (status == 0).then(|| self.guest.get(data))
+    }
+}
+
+fn cluster(name: &str, volumes: &[&str]) -> Result<Cluster> {
+    let cluster = Cluster::start(name, 3, 1)?;
+    for volume in volumes {
+        cluster.ok(&["volume", "create", volume, "--size", "16M"])?;
+    }
+    Ok(cluster)
+}
+
+#[test]
+#[ignore = "system test"]
+fn guests_and_control_requests_notice_neither_upgrades_nor_their_failures() -> Result<()> {
+    let mut cluster = cluster("host-upgrade", &["vhost", "nbd", "hooked"])?;
+    cluster.logs().expect("the upgrade failed");
+    let metrics = cluster.reserve_addr()?;
+    let state = format!("--state={}", cluster.path("state").display());
+    let options = [&state, "--metrics", &metrics];
+    let host = Host::new(&cluster, "up-load", &options);
+    let mut daemon = host.start()?;
+    let mut nbd = NbdClient::connect(&host.on("n", "nbd attach nbd")?)?;
+    let guest = Guest::new();
+    let mut front = connect(&host.on("v", "host attach vhost")?, &guest);
+    let _inflight = Inflight::get(&mut front, QUEUES);
+    let mut version = 0;
+    under_load(&mut front, &guest, &mut SmallRng::seed_from_u64(1), |load| {
+        for _ in 0..5 {
+            let mut idle = UnixStream::connect(host.path("control"))?;
+            std::thread::scope(|scope| {
+                let hook = scope.spawn(|| {
+                    host.on("h", "host attach hooked")?;
+                    host.on("h", "host detach")
+                });
+                let (running, ended) = std::sync::mpsc::channel::<()>();
+                let writer = scope.spawn(|| {
+                    let ended = ended;
+                    while ended.try_recv() == Err(TryRecvError::Empty) {
+                        version += 1;
+                        nbd.write(version)?;
+                    }
+                    anyhow::Ok(())
+                });
+                drop(freeze_daemon(&host.path("control"))?);
+                host.upgrade(&mut daemon)?;
+                drop(running);
+                writer.join().expect("no panic").and(hook.join().expect("no panic"))
+            })?;
+            idle.write_all(b"{}\n")?;
+            ensure!(BufReader::new(idle).read_line(&mut String::new())? > 0);
+            load.goes_on()?;
+        }
+        Ok(())
+    })?;
+    ensure!(ogee_testkit::metrics::scrape(&metrics)?.contains("vhost"));
+    let control = host.control();
+    ensure!(cluster.refused(&["host", "serve", "--upgrade", &control])?.contains("--state"));
+    let other = format!("{control}2");
+    ensure!(cluster.ogee(&["host", "serve", &other, &state])?.code == 4, "the lock has passed on");
+
+    // The old daemon dies in the middle, and its successor too.
+    let successor = freeze_daemon(&host.path("control"))?;
+    daemon.kill();
+    drop((successor, front));
+    assert_eq!(nbd.0.read(&mut [0])?, 0);
+    let daemon = host.start()?;
+    NbdClient::connect(&host.path("n"))?.read(version)?;
+    daemon.stop()?;
+    ensure!(!host.path("control.upgrade").exists());
+    cluster.shut_down()
+}
+
+#[test]
+#[ignore = "system test"]
+fn shared_incoming_fenced_and_rolled_back_disks_stay_what_they_are() -> Result<()> {
+    let cluster = cluster("host-upgrade-kinds", &["image", "moves", "v", "n"])?;
+    for line in
+        ["the volume was taken", "the attach was ended", "volume is not served", "turned away"]
+    {
+        cluster.logs().expect(line);
+    }
+    let host = Host::new(&cluster, "up-kinds", &[]);
+    let other = Host::new(&cluster, "up-other", &[]);
+    let mut daemon = host.start()?;
+    let _other = other.start()?;
+    let guests = [(); 4].map(|()| Guest::new());
+
+    let mut writer = NbdClient::connect(&other.on("w", "nbd attach image")?)?;
+    writer.write(1)?;
+    cluster.ok(&["snapshot", "create", "image@one"])?;
+    writer.write(2)?;
+    other.on("w", "nbd detach --force")?;
+    let shared = host.on("s", "host attach image@one --read-only")?;
+    let mut readers = [Vm::boot(&guests[0], &shared), Vm::boot(&guests[1], &shared)];
+    let mut outdated_vm = Vm::boot(&guests[2], &host.on("o", "host attach image --read-only")?);
+    let mut outdated = NbdClient::connect(&host.on("r", "nbd attach image --read-only")?)?;
+    cluster.ok(&["rollback", "image@one", "--yes"])?;
+    let mut renewed = NbdClient::connect(&host.path("r"))?;
+
+    let mut source = NbdClient::connect(&other.on("m", "nbd attach moves")?)?;
+    let mut incoming = NbdClient::connect(&host.on("m", "nbd attach moves --incoming")?)?;
+
+    let mut fenced_vm = Vm::boot(&guests[3], &host.on("v", "host attach v")?);
+    assert_eq!(UnixStream::connect(host.path("v"))?.read(&mut [0])?, 0);
+    ensure!(host.listed("v")?["reason"].to_string().contains("second hypervisor"));
+    let mut fenced = NbdClient::connect(&host.on("n", "nbd attach n")?)?;
+    other.on("v", "nbd attach v --steal")?;
+    let mut thief = NbdClient::connect(&other.on("n", "nbd attach n --steal")?)?;
+
+    for version in 1..=2 {
+        host.upgrade(&mut daemon)?;
+        assert_eq!(readers.each_mut().map(Vm::read), [Some(1); 2]);
+        assert_eq!([outdated_vm.read(), fenced_vm.read()], [None; 2]);
+        assert_eq!(host.listed("v")?["state"], "fenced");
+        renewed.read(1)?;
+        thief.write(version)?;
+        source.write(version)?;
+        incoming.read(version)?;
+    }
+    incoming.write(3)?;
+    for failed in [fenced.write(9), source.write(9), outdated.read(2)] {
+        assert_eq!(failed.expect_err("it has lost its disk").to_string(), "errno 108");
+    }
+    drop(outdated_vm);
+    wait::for_value(
+        "the new data",
+        || Ok((host.listed("o")?["state"] == "serving").then_some(())),
+    )?;
+    daemon.kill();
+    cluster.shut_down()
+}
