@@ -3,7 +3,7 @@
 use crate::connect::GlobalArgs;
 use crate::daemon::chunkserver::ChunkserverArgs;
 use crate::{
-    Result, access, backup, checksum, cluster, console, daemon, dev, export, host, image,
+    Result, access, backup, checksum, cluster, console, daemon, dev, domain, export, host, image,
     import_diff, libvirt, manual, mds, nbd, scrub, setup, snapshot, task, tenant, tls, trash,
     verify, volume, why,
 };
@@ -136,6 +136,9 @@ pub(crate) enum Command {
     /// Manage snapclone's background backups and restores: list, show, watch, cancel
     #[command(subcommand)]
     Task(task::TaskCommand),
+    /// Create, clone, snapshot, roll back, remove and list libvirt's virtual machines
+    #[command(subcommand, after_help = domain::HELP)]
+    Vm(domain::VmCommand),
     /// The daemon that serves all disks of this host, over vhost-user or NBD
     #[command(subcommand)]
     Host(Box<host::HostCommand>),
@@ -188,7 +191,10 @@ pub(crate) enum Parsed {
 /// Parses the arguments, starting with the program name. An error is an `ErrorKind::Usage` with
 /// one sentence that names the bad argument.
 pub(crate) fn parse(arguments: impl IntoIterator<Item: Into<OsString> + Clone>) -> Result<Parsed> {
-    let matches = with_aliases(Cli::command()).try_get_matches_from(arguments);
+    let top = with_aliases(Cli::command());
+    let arguments = arguments.into_iter().map(Into::into).collect();
+    let arguments = domain::create::separate_options(&top, arguments);
+    let matches = top.try_get_matches_from(arguments);
     let error = match matches.and_then(|matches| Cli::from_arg_matches(&matches)) {
         Ok(cli) => return Ok(Parsed::Run(Box::new(cli))),
         Err(error) => error,

@@ -10,7 +10,7 @@
 //! | `pool.rs` | `pool` |
 //! | `mds` | `mds ls`, `rm`, `backup`, `recover` |
 //! | `volume.rs`, `snapshot.rs` | `volume`; `snapshot`, `clone`, `rollback` |
-//! | `domain/` | `snapshot domain`; calling `virsh` |
+//! | `domain/` | `vm`; calling `virsh` |
 //! | `trash.rs` | `trash` |
 //! | `image.rs`, `export.rs`, `import_diff.rs`, `checksum.rs` | `image import`, `export`, `import-diff`, `checksum` |
 //! | `backup/` | `backup`, `restore` |
@@ -114,16 +114,18 @@ fn parse_and_act(arguments: Vec<OsString>) -> Result<()> {
     };
     let context = Context { out: Output { json: cli.global.json }, global: cli.global };
     match cli.command {
-        Command::LibvirtXml(args) => libvirt::run(&context, &args),
         Command::Tls(command) => tls::run(&context, command),
         Command::Manual(args) => manual::run(&context, &args),
         Command::Mds(args) if args.command.is_none() => mds::run_daemon(&args),
         Command::Chunkserver(args) => daemon::chunkserver::run(&context, &args),
         Command::Snapclone(args) => daemon::run_snapclone(&args, context.global.tls_dir),
-        // These two must not wait for the cluster, not even to renew a certificate.
+        // These must not wait for the cluster, not even to renew a certificate.
         Command::Nbd(nbd::NbdCommand::AtShutdown(args)) => args.run(),
-        Command::Snapshot(snapshot::SnapshotCommand::FreezeGuard(args)) => {
+        Command::Vm(domain::VmCommand::FreezeGuard(args)) => {
             two_threads()?.block_on(domain::freeze::run_guard(&args))
+        }
+        Command::Host(command) if command.is_for_libvirt() => {
+            two_threads()?.block_on(Box::pin(host::run(&context, *command)))
         }
         command => {
             logging::start_for_command();
@@ -164,6 +166,8 @@ async fn act_as_client(context: Context, command: Command) -> Result<()> {
         Command::Restore(args) => Box::pin(backup::run_restore(c, args)).await,
         Command::Task(command) => task::run(c, command).await,
         Command::Host(command) => Box::pin(host::run(c, *command)).await,
+        Command::Vm(command) => Box::pin(domain::run(c, command)).await,
+        Command::LibvirtXml(args) => libvirt::run(c, &args).await,
         Command::VhostBlk(args) => Box::pin(host::single::run(c, &args)).await,
         Command::Nbd(command) => nbd::run(c, command).await,
         Command::Csi(command) => csi::run(c, command).await,

@@ -1,14 +1,21 @@
-//! `ogee libvirt-xml`: prints the libvirt XML for a volume that `ogee vhost-blk` serves.
+//! `ogee libvirt-xml`: prints the libvirt XML for a volume.
 //!
-//! It contacts neither the cluster nor the socket, so it works before the volume or its daemon
-//! exists. `ogee-host` generates the XML; this file has the arguments, defaults and three
+//! It asks the cluster for the volume's disk id, which names the socket. With `--socket`, it needs
+//! no cluster. [`ogee_vhost_blk`] generates the XML; this file has the arguments, defaults and three
 //! output modes.
 
 use crate::{Context, Result};
 use clap::{Args, ValueEnum};
 use ogee_cli_support::fail::{self, OnFile, OrError};
-use ogee_common::name::VolumeRef;
+use ogee_cli_support::lookup::{snapshots, stat};
+use ogee_client::MdsClient;
+use ogee_common::id::VolumeSnapshotId;
+use ogee_common::limits::SECTOR_BYTES;
+use ogee_common::name::{VolumeRef, parse_id};
+use ogee_common::owner::DiskId;
 use ogee_common::size::parse_bytes;
+use ogee_host::daemon::spec::Protocol;
+use ogee_proto::mds;
 use ogee_vhost_blk::limits::VHOST_QUEUES_MAX;
 use ogee_vhost_blk::{
     LIBVIRT_MEMORY_BACKING, LibvirtDisk, LibvirtDomain, LibvirtError, NUM_QUEUES_DEFAULT,
@@ -27,18 +34,22 @@ Examples:
   ogee libvirt-xml vm1                                    # what to add to a domain, and where
   ogee libvirt-xml vm1 --domain --memory 4G --vcpus 4 >vm1.xml && virsh define vm1.xml
   ogee libvirt-xml data1 --device --target vdb             # a running machine: ogee host plug
-  ogee libvirt-xml team/db                                # on /run/ogee/team/db.sock
+  ogee libvirt-xml team/db --device --nbd
 
+The socket is named by the volume's id, so a rename changes nothing; `ogee vm ls` shows the names.
 Nothing is served by this: the host's daemon does that when the domain starts (docs/guide/libvirt.md).";
 
 #[derive(Debug, Clone, Args)]
 pub(crate) struct LibvirtXmlArgs {
-    /// The volume, or a snapshot that is served with --read-only
+    /// The volume, or a snapshot, which is read-only
     #[arg(value_name = "VOLUME[@SNAPSHOT]", value_parser = VolumeRef::parse)]
     volume: VolumeRef,
-    /// The socket of its `ogee vhost-blk` [default: /run/ogee/VOLUME.sock]
+    /// A socket that you serve yourself [default: /run/ogee/DISK-ID.sock]
     #[arg(long, value_name = "PATH")]
     socket: Option<PathBuf>,
+    /// Use NBD instead of vhost-user
+    #[arg(long, conflicts_with = "queues")]
+    nbd: bool,
     /// Number of queues: ideally one per guest CPU, at most as many as the daemon offers
     #[arg(long, value_name = "N", default_value_t = NUM_QUEUES_DEFAULT, value_parser = clap::value_parser!(u16).range(1..=i64::from(VHOST_QUEUES_MAX)))]
     queues: u16,
@@ -96,11 +107,33 @@ struct LibvirtXmlView {
     domain_xml: Option<String>,
 }
 
-pub(crate) fn run(context: &Context, args: &LibvirtXmlArgs) -> Result<()> {
-    let socket = match &args.socket {
+pub(crate) const fn protocol(nbd: bool) -> Protocol {
+    if nbd { Protocol::Nbd } else { Protocol::VhostUser }
+}
+
+/// What has this name now, and its volume.
+pub(crate) async fn find_disk(mds: &MdsClient, name: &VolumeRef) -> Result<(DiskId, mds::Volume)> {
+    let volume = stat(mds, &name.path).await?;
+    if volume.directory {
+        return Err(fail::usage(format!("{0} is a folder; see: ogee volume ls {0}", name.path)));
+    }
+    let mut disk = volume.disk();
+    if let Some(wanted) = &name.snapshot {
+        let all = snapshots(mds, &disk.selector().path).await?;
+        let found = all.iter().find(|it| it.name == *wanted || Some(it.id) == parse_id(wanted));
+        let missing = format!("{name} does not exist; see: ogee snapshot ls {}", name.path);
+        disk.snapshot = Some(VolumeSnapshotId(found.ok_or_else(|| fail::not_found(missing))?.id));
+    }
+    Ok((disk, volume))
+}
+
+pub(crate) async fn run(context: &Context, args: &LibvirtXmlArgs) -> Result<()> {
+    let (socket, sector_bytes) = if let Some(path) = &args.socket {
         // libvirt has a different working directory.
-        Some(path) => std::path::absolute(path).on_file("find", path)?,
-        None => Path::new(SOCKET_FOLDER).join(format!("{}.sock", args.volume)),
+        (std::path::absolute(path).on_file("find", path)?, SECTOR_BYTES)
+    } else {
+        let (disk, volume) = find_disk(&*context.mds()?, &args.volume).await?;
+        (protocol(args.nbd).socket(Path::new(SOCKET_FOLDER), disk), volume.sector_bytes)
     };
     let len = socket.as_os_str().len();
     if len > SOCKET_PATH_BYTES_MAX {
@@ -108,7 +141,10 @@ pub(crate) fn run(context: &Context, args: &LibvirtXmlArgs) -> Result<()> {
             format!("socket path too long: {len} bytes, the maximum is {SOCKET_PATH_BYTES_MAX}");
         return Err(fail::usage(format!("{}: {text}", socket.display())));
     }
-    let disk = disk(args, &socket).or_usage("libvirt XML")?;
+    let mut disk = disk(args, &socket).or_usage("libvirt XML")?;
+    if args.nbd {
+        disk = disk.over_nbd(args.volume.snapshot.is_some(), sector_bytes);
+    }
     let printed = LibvirtXmlView {
         volume: args.volume.to_string(),
         memory_backing_xml: LIBVIRT_MEMORY_BACKING,
@@ -118,7 +154,7 @@ pub(crate) fn run(context: &Context, args: &LibvirtXmlArgs) -> Result<()> {
     };
     context.out.result(&printed, |v| match &v.domain_xml {
         Some(domain) => domain.clone(),
-        None if args.device => v.disk_xml.clone(),
+        None if args.device || args.nbd => v.disk_xml.clone(),
         // Keep names out of XML comments, where `--` is not allowed.
         None => format!(
             "<!-- into <domain>: memory that the daemon can map -->\n{}<!-- into <devices> -->\n{}",

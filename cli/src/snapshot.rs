@@ -1,7 +1,6 @@
 //! `ogee snapshot`, `ogee clone` and `ogee rollback`: one metadata transaction each, whatever the
 //! size.
 
-use crate::domain;
 use crate::labels::{self, LabelArgs};
 use crate::names::{self, SnapshotRef};
 use crate::output::{counted, date, elapsed_ms, joined, or_dash, table};
@@ -36,12 +35,6 @@ pub(crate) enum SnapshotCommand {
         #[arg(long)]
         exist_ok: bool,
     },
-    /// Snapshot all volumes of a libvirt domain, while its guest agent freezes the file systems
-    #[command(after_help = domain::snapshot::EXAMPLES)]
-    Domain(domain::snapshot::DomainSnapshotArgs),
-    /// Keep a guest frozen until standard input ends; for `snapshot domain`
-    #[command(hide = true)]
-    FreezeGuard(domain::freeze::GuardArgs),
     /// List the snapshots of a volume, or of all volumes
     #[command(after_help = "Example:\n  ogee snapshot ls tenant-a/web/disk0")]
     Ls {
@@ -169,8 +162,6 @@ pub(crate) async fn run(context: &Context, command: SnapshotCommand) -> Result<(
                 out.result(&timed, |t| created(several, t))
             }
         },
-        SnapshotCommand::Domain(args) => domain::snapshot::run(context, &args).await,
-        SnapshotCommand::FreezeGuard(args) => domain::freeze::run_guard(&args).await,
         SnapshotCommand::Ls { volume, label } => {
             let mut all = match &volume {
                 Some(volume) => client.snapshots(volume.as_str()).await?,
@@ -228,14 +219,23 @@ pub(crate) async fn clone_volume(context: &Context, args: CloneArgs) -> Result<(
 
 /// For several volumes, the JSON is an array.
 pub(crate) async fn rollback(context: &Context, args: RollbackArgs) -> Result<()> {
+    let options = RollbackOptions::new().force(args.detach).whole_group(args.group);
+    roll_back_together(context, &args.snapshots, &options, args.group).await
+}
+
+pub(crate) async fn roll_back_together(
+    context: &Context,
+    snapshots: &[SnapshotRef],
+    options: &RollbackOptions,
+    always_array: bool,
+) -> Result<()> {
     let client = context.connected_client().await?;
     let mut named = vec![];
-    for snapshot in &args.snapshots {
+    for snapshot in snapshots {
         named.push((client.volume(snapshot.volume.as_str()).await?, snapshot.name.as_str()));
     }
-    let options = RollbackOptions::new().force(args.detach).whole_group(args.group);
     let start = clock::now();
-    let all = client.rollback(&selectors(&args.snapshots), &options).await?;
+    let all = client.rollback(&selectors(snapshots), options).await?;
     let elapsed_ms = elapsed_ms(start);
     let mut lines = vec![];
     let mut kept = vec![];
@@ -264,7 +264,7 @@ pub(crate) async fn rollback(context: &Context, args: RollbackArgs) -> Result<()
         lines.push(format!("to undo this: {restores} && ogee rollback {}", kept.join(" ")));
     }
     match &views[..] {
-        [one] if !args.group => context.out.result(one, |_| lines.join("\n")),
+        [one] if !always_array => context.out.result(one, |_| lines.join("\n")),
         _ => context.out.result(&views, |_| lines.join("\n")),
     }
 }

@@ -1,4 +1,4 @@
-//! What `ogee libvirt-xml` prints. No cluster is needed.
+//! What `ogee libvirt-xml` prints for a given socket. That needs no cluster.
 //!
 //! Cargo builds a binary only for the tests of its own package. So this file also makes it build
 //! the `ogee` that all other system tests run.
@@ -18,7 +18,8 @@ fn ogee() -> Command {
 }
 
 fn xml(args: &[&str]) -> Output {
-    ogee().arg("libvirt-xml").args(args).output().expect("ogee runs")
+    let socket = (!args.contains(&"--socket")).then_some("--socket=/run/ogee/vm1.sock");
+    ogee().arg("libvirt-xml").args(args).args(socket).output().expect("ogee runs")
 }
 
 fn printed(args: &[&str]) -> String {
@@ -59,6 +60,11 @@ fn libvirt_xml_is_printed_without_a_cluster() {
         assert!(second.contains(part), "{part}: {second}");
     }
 
+    let nbd = printed(&["a@s", "--nbd"]);
+    for part in ["protocol='nbd'", "<reconnect delay='86400'/>", "<readonly/>"] {
+        assert!(nbd.contains(part), "{part}: {nbd}");
+    }
+
     let domain = printed(&[
         "golden@v1",
         "--domain",
@@ -70,12 +76,7 @@ fn libvirt_xml_is_printed_without_a_cluster() {
         "qemu",
     ]);
     assert!(domain.starts_with("<domain type='qemu'>\n  <name>golden-v1</name>\n"), "{domain}");
-    for part in [
-        "<memory unit='KiB'>524288</memory>",
-        "<vcpu>4</vcpu>",
-        "<boot order='1'/>",
-        "/run/ogee/golden@v1.sock",
-    ] {
+    for part in ["<memory unit='KiB'>524288</memory>", "<vcpu>4</vcpu>", "<boot order='1'/>"] {
         assert!(domain.contains(part), "{part}: {domain}");
     }
     let json: Value = serde_json::from_str(&printed(&["vm1", "--json"])).expect("JSON");
@@ -96,10 +97,6 @@ fn hostile_names_are_escaped_or_refused_in_one_line() {
     assert!(
         printed(&["a", "--device", "--socket", "s"]).contains("path='/"),
         "libvirt has another working directory"
-    );
-    assert!(
-        printed(&["team/db", "--device"]).contains("path='/run/ogee/team/db.sock'"),
-        "as the hook reads it"
     );
 
     for (args, word) in [

@@ -33,6 +33,10 @@ VIRSH = ["virsh", "--quiet", "--connect", "qemu:///system"]
 CONTROL = "/run/ogee/host.control"
 
 
+def ogee(*words):
+    return [OGEE, "--mds", mds(), "--tls-dir", f"{INSIDE}/cluster/tls/admin", *words]
+
+
 def set_up(chroot):
     """Puts Ogee, its hook and libvirt's settings into the chroot."""
     chroot.ready(PACKAGES)
@@ -56,8 +60,7 @@ def start(row, chroot, images):
     chroot.ready([package])
     row.versions = chroot.version(package)
     clone(row.name, "amd64", images)
-    serve = ["env", f"OGEE_MDS={mds()}", OGEE, "host", "serve"]
-    serve += ["--tls-dir", f"{INSIDE}/cluster/tls/admin"]
+    serve = ogee("host", "serve")
     serve += ["--control", CONTROL, "--socket-mode", "660", "--socket-group", "libvirt-qemu"]
     libvirtd = ["libvirtd", "-f", f"{INSIDE}/libvirtd.conf", "-p", f"{INSIDE}/libvirtd.pid"]
     with volumes.served(row, chroot.run_dir, chroot.command(serve)), \
@@ -73,7 +76,8 @@ def install(row, chroot):
     """Makes and starts the domain by virt-install, with the options that the guide prints."""
     guide = (ROOT / "docs/guide/libvirt.md").read_text()
     options = re.search("```\n(--memorybacking.*?)```", guide, re.DOTALL)[1]
-    options = options.replace("\\\n", "").replace("vm1", row.name)
+    socket = re.search("/run/ogee/[^']+", chroot.run(ogee("libvirt-xml", row.name)).stdout)[0]
+    options = options.replace("\\\n", "").replace("SOCKET", socket)
     options += f" --name {row.name} --memory 512 --import --osinfo linux2020 --virt-type qemu"
     options += " --vcpus 1 --cpu qemu64 --network none --graphics none --noautoconsole"
     options += f" --serial file,path={INSIDE}/{row.name}.console"
@@ -82,7 +86,7 @@ def install(row, chroot):
 
 def define(row, chroot):
     """Makes and starts the domain as `ogee libvirt-xml` prints it."""
-    xml = [OGEE, "libvirt-xml", row.name, "--domain", "--memory", "512M", "--virt-type", "qemu"]
+    xml = ogee("libvirt-xml", row.name, "--domain", "--memory", "512M", "--virt-type", "qemu")
     # The other rows run all CPUs in one thread of TCG, which libvirt cannot ask for. With two
     # threads of QEMU 10.0.13 on a busy host, a guest's first CPU once lost its timer while booting.
     said = chroot.run([*xml, "--vcpus", "1"]).stdout
@@ -111,7 +115,7 @@ def machine(row, chroot):
         chroot.run([*VIRSH, "reset", row.name])
         guest.expect(2, end)
         cli.text(["volume", "create", f"{row.name}-data", "--size", "64M"])
-        chroot.run([OGEE, "host", "plug", f"{row.name}-data", "--guest", row.name])
+        chroot.run(ogee("host", "plug", f"{row.name}-data", "--guest", row.name))
     finally:
         chroot.run([*VIRSH, "destroy", row.name], check=False)
         chroot.run([*VIRSH, "undefine", row.name], check=False)

@@ -69,7 +69,10 @@ pub use freeze::{FreezeError, Freezer, Frozen, ServerState, ThawGuard};
 pub use guest_buffer::{ReplyArea, Segment, Segments};
 pub use hypervisor::{QemuOptions, QemuReconnect, qemu_args};
 pub use identity::Identity;
-pub use libvirt::{LIBVIRT_MEMORY_BACKING, LibvirtDisk, LibvirtDomain, LibvirtError, VirtType};
+pub use libvirt::{
+    LIBVIRT_MEMORY_BACKING, LIBVIRT_NBD_RECONNECT_SECONDS, LibvirtDisk, LibvirtDomain,
+    LibvirtError, VirtType,
+};
 pub use ogee_proto::unix_socket::{SOCKET_PATH_BYTES_MAX, SocketError};
 pub use request::{ByteRange, ID_BYTES, Operation, Parsed, Request, RequestRefusal, Status, parse};
 pub use server::{

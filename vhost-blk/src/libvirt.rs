@@ -12,6 +12,8 @@ use std::path::{Path, PathBuf};
 /// The element that lets the daemon map the domain's memory. The disk requires it.
 pub const LIBVIRT_MEMORY_BACKING: &str =
     "<memoryBacking>\n  <source type='memfd'/>\n  <access mode='shared'/>\n</memoryBacking>\n";
+/// How long QEMU holds a guest's IO back while an NBD server is away.
+pub const LIBVIRT_NBD_RECONNECT_SECONDS: u32 = 86_400;
 /// PCI Express ports per domain: one for the disk, one for the balloon, the rest for hot-plugging.
 const ROOT_PORTS: usize = 8;
 /// Letters after `vd` in a target name. libvirt goes up to `vdzzz`.
@@ -49,6 +51,14 @@ pub struct LibvirtDisk {
     queues: u16,
     target: String,
     boot_order: Option<u16>,
+    nbd: Option<NbdSettings>,
+}
+
+/// What QEMU does not take from an NBD server.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+struct NbdSettings {
+    read_only: bool,
+    sector_bytes: u32,
 }
 
 impl LibvirtDisk {
@@ -58,7 +68,7 @@ impl LibvirtDisk {
         let text = socket.to_str().filter(|text| text.chars().all(is_xml));
         let socket =
             text.ok_or_else(|| LibvirtError::SocketPath { path: socket.to_owned() })?.to_owned();
-        Ok(Self { socket, queues, target: "vda".to_owned(), boot_order: None })
+        Ok(Self { socket, queues, target: "vda".to_owned(), boot_order: None, nbd: None })
     }
 
     /// Sets the target, `vda` to `vdzzz`, which must be unique in the domain. The guest may name
@@ -80,10 +90,32 @@ impl LibvirtDisk {
         Self { boot_order: Some(order), ..self }
     }
 
+    /// Makes it an NBD disk.
+    #[must_use]
+    pub fn over_nbd(self, read_only: bool, sector_bytes: u32) -> Self {
+        Self { nbd: Some(NbdSettings { read_only, sector_bytes }), ..self }
+    }
+
     /// Returns the XML for `virsh attach-device`.
     pub fn xml(&self) -> String {
-        let Self { socket, queues, target, boot_order } = self;
+        let Self { socket, queues, target, boot_order, nbd } = self;
         let boot = boot_order.map_or(String::new(), |order| format!("  <boot order='{order}'/>\n"));
+        if let Some(NbdSettings { read_only, sector_bytes }) = *nbd {
+            let read_only = if read_only { "  <readonly/>\n" } else { "" };
+            return format!(
+                "<disk type='network' device='disk' snapshot='no'>\n  \
+                   <driver name='qemu' type='raw' discard='unmap'/>\n  \
+                   <source protocol='nbd'>\n    \
+                     <host transport='unix' socket='{}'/>\n    \
+                     <reconnect delay='{LIBVIRT_NBD_RECONNECT_SECONDS}'/>\n  \
+                   </source>\n  \
+                   <blockio logical_block_size='{sector_bytes}' \
+                            physical_block_size='{sector_bytes}'/>\n  \
+                   <target dev='{target}' bus='virtio'/>\n\
+                 {read_only}{boot}</disk>\n",
+                escaped(socket)
+            );
+        }
         format!(
             "<disk type='vhostuser' device='disk' snapshot='no'>\n  \
                <driver name='qemu' type='raw' queues='{queues}'/>\n  \

@@ -67,8 +67,8 @@ impl Libvirt {
         find("virsh")?;
         let qemu = find("qemu-system-x86_64")?;
         let scratch = Reaper::of_daemons(&paths::scratch_folder()?, &std::fs::canonicalize(qemu)?)?;
-        // libvirtd's user must be able to reach the sockets in this folder.
-        std::fs::set_permissions(scratch.path(), PermissionsExt::from_mode(0o755))?;
+        // libvirtd's user must be able to reach the sockets in this folder, and its hook writes here.
+        std::fs::set_permissions(scratch.path(), PermissionsExt::from_mode(0o1777))?;
         let home = scratch.path().join("home");
         std::fs::create_dir_all(home.join("libvirt"))?;
         // sudo forbids core files, and libvirt 11 starts no guest if it cannot raise that limit.
@@ -240,25 +240,21 @@ impl Libvirt {
     /// Migrates a running domain to `to` and returns its shell there. The disk and console paths
     /// move to the destination's folder.
     pub fn migrate(&self, name: &str, to: &Self) -> Result<Shell> {
+        self.migrate_by("--live", name, to)?;
+        self.virsh(&["undefine", name])?;
+        to.shell(name)
+    }
+
+    /// The migration alone. `way` is `--live` or `--offline`.
+    pub fn migrate_by(&self, way: &str, name: &str, to: &Self) -> Result<()> {
         let from = self.folder().display().to_string();
         let there = to.folder().display().to_string();
         let xml = self.virsh(&["dumpxml", "--migratable", name])?.replace(&from, &there);
         let file = self.file("migrate.xml", &xml)?;
         let uri = to.uri();
         let stream = format!("unix://{}", to.home().join("migration").display());
-        self.virsh(&[
-            "migrate",
-            "--live",
-            "--p2p",
-            "--persistent",
-            "--undefinesource",
-            "--xml",
-            &file,
-            name,
-            &uri,
-            &stream,
-        ])?;
-        to.shell(name)
+        self.virsh(&["migrate", way, "--p2p", "--persistent", "--xml", &file, name, &uri, &stream])
+            .map(drop)
     }
 
     /// Connects to the shell of a running guest.

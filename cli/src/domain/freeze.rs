@@ -10,7 +10,7 @@
 //! - A freeze has *held* only if the command released it before the thaw began, and the thaw found
 //!   as many file systems frozen as the freeze had left.
 
-use super::virsh;
+use super::tools::virsh;
 use crate::Result;
 use crate::error::CliError;
 use crate::output::print_line;
@@ -66,7 +66,7 @@ impl FrozenGuest {
     /// Waits up to `seconds` for the freeze, which then lasts for at most as long.
     pub(super) async fn freeze(uuid: &str, seconds: u64) -> Result<Self> {
         let mut command = Command::new(program());
-        command.args(["snapshot", "freeze-guard", uuid, &seconds.to_string()]);
+        command.args(["vm", "freeze-guard", uuid, &seconds.to_string()]);
         command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::null());
         let mut guard = command.spawn().or_failure("start the process that thaws")?;
         let stdout = guard.stdout.take().ok_or(fail::failure("no pipe to the new process"))?;

@@ -1,67 +1,102 @@
-//! Works with libvirt's domains, through `virsh` and their XML.
+//! `ogee vm`: commands for all disks of a libvirt domain. libvirt stays the manager.
 //!
 //! | file | what |
 //! | --- | --- |
-//! | `snapshot.rs` | `ogee snapshot domain` |
-//! | `freeze.rs` | the process that freezes a guest and always thaws it |
+//! | `xml.rs`, `tools.rs` | a domain's XML; running `virsh` and its relatives |
+//! | `volumes.rs` | which volumes are a domain's own; `rollback`, `rm` |
+//! | `create.rs`, `clone.rs` | `create`, `clone` |
+//! | `draft.rs`, `seed.rs` | undoing a VM that is half made; cloud-init's disk |
+//! | `snapshot.rs`, `freeze.rs` | `snapshot`; the process that freezes a guest and always thaws it |
+//! | `list.rs` | `ls` |
 
+mod clone;
+pub(crate) mod create;
+mod draft;
 pub(crate) mod freeze;
-pub(crate) mod snapshot;
+mod list;
+mod seed;
+mod snapshot;
+pub(crate) mod tools;
+pub(crate) mod volumes;
+pub(crate) mod xml;
 
-use crate::Result;
-use ogee_cli_support::fail::{self, OrError};
-use ogee_host::daemon::spec::Protocol;
-use roxmltree::Node;
-use std::io::Write as _;
-use std::path::{Path, PathBuf};
-use std::process::{Command, Stdio};
+use crate::host::ControlArgs;
+use crate::{Context, Result, names};
+use clap::{Args, Subcommand};
+use ogee_cli_support::fail::ErrorContext;
 
-/// Runs virsh with this standard input, and returns what it printed.
-pub(crate) fn virsh(words: &[&str], input: &str) -> Result<String> {
-    let action = "run virsh";
-    let mut command = Command::new("virsh");
-    command.args(words).env("LC_ALL", "C");
-    command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped());
-    let mut child = command.spawn().or_failure(action)?;
-    // Ignore write errors: if virsh does not read, it has failed and reports why.
-    drop(child.stdin.take().map(|mut stdin| stdin.write_all(input.as_bytes())));
-    let done = child.wait_with_output().or_failure(action)?;
-    if !done.status.success() {
-        let said = String::from_utf8_lossy(&done.stderr).replace("error: ", "");
-        return Err(fail::failure(format!("virsh: {}", said.trim().replace('\n', ": "))));
+pub(crate) const HELP: &str = "\
+Type these on a hypervisor, as root. A host's certificate may only attach, so add --tls-dir with an operator's.
+They run virsh, which finds libvirt by LIBVIRT_DEFAULT_URI. Start, stop and migrate VMs with virsh.";
+
+#[derive(Debug, Subcommand)]
+pub(crate) enum VmCommand {
+    /// Clone an image, make a VM around it with virt-install, and start it
+    #[command(after_help = create::EXAMPLES)]
+    Create(create::CreateArgs),
+    /// Copy a VM with virt-clone, and give the copy clones of its volumes
+    #[command(after_help = "Example:\n  ogee vm clone web1 web2 && virsh start web2")]
+    Clone {
+        #[command(flatten)]
+        vm: VmArgs,
+        /// The name of the new VM and of its first volume
+        #[arg(value_parser = names::plain)]
+        new: String,
+    },
+    /// Snapshot all volumes of a VM, while its guest agent freezes the file systems
+    #[command(after_help = snapshot::EXAMPLES)]
+    Snapshot(snapshot::VmSnapshotArgs),
+    /// Roll all volumes of a stopped VM back, together
+    #[command(after_help = "Example:\n  ogee vm rollback web1 before-upgrade")]
+    Rollback {
+        #[command(flatten)]
+        vm: VmArgs,
+        /// The name of the snapshot on each volume
+        #[arg(value_parser = names::plain)]
+        snapshot: String,
+    },
+    /// Undefine a stopped VM, and move its own volumes and their snapshots to the trash
+    #[command(after_help = "Example:\n  ogee vm rm web1")]
+    Rm(VmArgs),
+    /// List the VMs of all hosts, where they run, and their volumes
+    #[command(after_help = "Example:\n  ogee vm ls --json")]
+    Ls(ControlArgs),
+    /// Keep a guest frozen until standard input ends; for `vm snapshot`
+    #[command(hide = true)]
+    FreezeGuard(freeze::GuardArgs),
+}
+
+#[derive(Debug, Clone, Args)]
+pub(crate) struct VmArgs {
+    /// The libvirt domain
+    pub name: String,
+    #[command(flatten)]
+    pub control: ControlArgs,
+}
+
+impl VmArgs {
+    pub(crate) fn domain(&self) -> Result<xml::Domain> {
+        xml::Domain::load(&self.name, &self.control.folder()?)
     }
-    Ok(String::from_utf8_lossy(&done.stdout).into_owned())
 }
 
-/// The first child element with this name.
-pub(crate) fn child<'a, 'x>(node: Node<'a, 'x>, name: &str) -> Option<Node<'a, 'x>> {
-    node.children().find(|child| child.has_tag_name(name))
-}
-
-/// The UNIX socket behind a disk.
-#[derive(Debug)]
-pub(crate) struct DiskSocket {
-    pub path: PathBuf,
-    pub protocol: Protocol,
-}
-
-impl DiskSocket {
-    /// Reads a `<disk>` element. Neither a backing store nor the target of a copy counts.
-    pub(crate) fn of(disk: Node<'_, '_>) -> Option<Self> {
-        let source = child(disk, "source")?;
-        let (path, protocol) = match (disk.attribute("type")?, source.attribute("protocol")) {
-            ("vhostuser", _) => (source.attribute("path")?, Protocol::VhostUser),
-            ("network", Some("nbd")) => {
-                (child(source, "host")?.attribute("socket")?, Protocol::Nbd)
-            }
-            _ => return None,
-        };
-        Some(Self { path: path.into(), protocol })
-    }
-
-    /// The volume that a domain gets at its start, if the socket is in the daemon's `folder`.
-    pub(crate) fn volume(&self, folder: &Path) -> Option<&str> {
-        let file = self.path.strip_prefix(folder).ok()?.to_str()?;
-        file.strip_suffix(self.protocol.extension())?.strip_suffix('.')
+pub(crate) async fn run(context: &Context, command: VmCommand) -> Result<()> {
+    match command {
+        VmCommand::Create(args) => {
+            create::run(context, &args).await.context(format!("create VM {}", args.name))
+        }
+        VmCommand::Clone { vm, new } => {
+            clone::run(context, &vm, &new).await.context(format!("clone VM {}", vm.name))
+        }
+        VmCommand::Snapshot(args) => snapshot::run(context, &args).await,
+        VmCommand::Rollback { vm, snapshot } => {
+            let done = volumes::roll_back(context, &vm, &snapshot).await;
+            done.context(format!("roll VM {} back", vm.name))
+        }
+        VmCommand::Rm(vm) => {
+            volumes::remove(context, &vm).await.context(format!("remove VM {}", vm.name))
+        }
+        VmCommand::Ls(control) => list::run(context, &control).await.context("list VMs"),
+        VmCommand::FreezeGuard(args) => freeze::run_guard(&args).await,
     }
 }

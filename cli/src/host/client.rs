@@ -131,8 +131,13 @@ pub(crate) async fn detach(context: &Context, args: DetachArgs) -> Result<()> {
 }
 
 pub(super) async fn list(context: &Context, args: &ControlArgs) -> Result<()> {
-    match ask(&args.control, Request::List).await.context("list volumes")? {
-        Reply::List(volumes) => context.out.result(&volumes, |volumes| list_table(volumes)),
+    let volumes = served(&args.control).await.context("list volumes")?;
+    context.out.result(&volumes, |volumes| list_table(volumes))
+}
+
+pub(crate) async fn served(control: &Path) -> Result<Vec<Listed>> {
+    match ask(control, Request::List).await? {
+        Reply::List(volumes) => Ok(volumes),
         _ => Err(not_asked_for()),
     }
 }

@@ -1,176 +1,240 @@
 //! `ogee host libvirt-hook`: attaches a VM's volumes at start and detaches them at stop.
 //!
-//! libvirt runs the hook synchronously with the VM's name and the event, and passes the XML on
-//! standard input. It would treat any standard output as replacement XML. Invariants: a VM without
-//! Ogee volumes is never blocked, even if the daemon is down; a VM whose disk cannot be served does
-//! not start, and libvirt shows the reason; the disks of running VMs are never touched.
+//! libvirt runs the hook synchronously with the event, and passes the domain's XML on standard
+//! input. `docs/internals/libvirt.md` has the events and the argument.
+//!
+//! Invariants: a VM without Ogee volumes is never refused. A VM whose disk cannot be served does
+//! not start, and libvirt shows the reason. A guest that brings its memory gets only the boot that
+//! it had. The hook never waits for libvirt, which would deadlock.
 
-use super::{HookArgs, client};
+mod arrival;
+pub(super) mod autostart;
+pub(super) mod boot_record;
+
+use super::ControlArgs;
+use super::client::served;
 use crate::Result;
-use crate::domain::{DiskSocket, child};
+use crate::domain::xml::{Domain, with_arrival};
 use crate::error::{CliError, ErrorKind};
-use ogee_cli_support::fail::{ErrorContext, OrError};
-use ogee_common::owner::{Owner, OwnerKind};
+use crate::output::print_line;
+use arrival::{Arrival, ArrivalNotes};
+use clap::Args;
+use ogee_cli_support::fail::{self, ErrorContext, OrError};
 use ogee_host::control_client::ask;
-use ogee_host::daemon::protocol::{
-    Attach, CheckRestore, Detach, Listed, Phase, Reply, Request, Which,
-};
-use ogee_host::daemon::spec::{Protocol, Spec};
-use ogee_os::process::shell_words;
-use ogee_vhost_blk::limits::VHOST_QUEUES_MAX;
+use ogee_host::daemon::protocol::{Attach, CheckRestore, Detach, Request, Which};
+use ogee_host::daemon::spec::Spec;
+use ogee_os::process::{ProcessHandle, program};
 use std::io::Read as _;
 use std::os::unix::net::UnixStream;
+use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
+use std::process::{Command, Stdio};
 
 /// A VM's XML is normally a few KiB.
 const XML_BYTES_MAX: u64 = 16 << 20;
 
-/// The events of libvirt that concern us.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum HookEvent {
-    /// On the destination of a migration, before `Prepare`.
-    Migrate,
-    /// `virsh restore`, or `virsh start` after `managedsave`; before `Prepare`.
-    Restore,
-    Prepare,
-    Release,
+/// Arguments of `libvirt-hook`: those of libvirt's hook for QEMU.
+#[derive(Debug, Clone, Args)]
+pub(crate) struct HookArgs {
+    #[command(flatten)]
+    control: ControlArgs,
+    /// The libvirt that runs the hook
+    #[arg(long, value_name = "URI", default_value = "qemu:///system")]
+    connect: String,
+    /// Where that libvirt keeps its domains
+    #[arg(long, value_name = "DIR", default_value = "/etc/libvirt/qemu")]
+    domains: PathBuf,
+    /// The virtual machine's name
+    guest: String,
+    /// The event: prepare, start, stopped, release ...
+    operation: String,
+    /// More arguments from libvirt; ignored
+    extra: Vec<String>,
 }
 
-/// Fails if a volume cannot be attached, or has changed under a saved VM. The VM then stays off.
+/// One call of the hook.
+struct Hook<'a> {
+    args: &'a HookArgs,
+    control: &'a Path,
+    folder: &'a Path,
+    domain: &'a Domain,
+    notes: ArrivalNotes<'a>,
+}
+
 pub(super) async fn run(args: &HookArgs) -> Result<()> {
-    let event = match (args.operation.as_str(), args.phase.as_str()) {
-        ("migrate", "begin") => HookEvent::Migrate,
-        ("restore", "begin") => HookEvent::Restore,
-        ("prepare", "begin") => HookEvent::Prepare,
-        ("release", "end") => HookEvent::Release,
-        _ => return Ok(()),
-    };
+    if !["migrate", "restore", "prepare", "started", "release"].contains(&&*args.operation) {
+        return Ok(());
+    }
     let mut xml = String::new();
     let read = std::io::stdin().take(XML_BYTES_MAX).read_to_string(&mut xml);
-    read.or_usage("read the machine's XML from standard input")?;
-    let control = client::absolute(&args.control.control)?;
-    let is_expected =
-        |it: Listed| it.state == Phase::Incoming && it.owners.iter().any(|o| o.id == args.guest);
-    for mut disk in disks(&xml, control.parent().unwrap_or(Path::new("/")))? {
-        disk.incoming = event == HookEvent::Migrate && !disk.read_only;
-        let action = format!("{} of {}", disk.socket.display(), args.guest);
-        match event {
-            // An incoming NBD export gives the volume to any QEMU that writes, also to one that
-            // boots after a failed migration. So only the operator makes one.
-            HookEvent::Migrate if disk.protocol == Protocol::Nbd => {}
-            HookEvent::Prepare if served(&control, &disk.socket).await.is_some_and(is_expected) => {
-            }
-            HookEvent::Migrate | HookEvent::Prepare => {
-                attach(&control, disk, &args.guest).await.context(action)?;
-            }
-            HookEvent::Restore => {
-                check_restore(&control, disk, &args.guest).await.context(action)?
-            }
-            HookEvent::Release => {
-                if let Err(error) = detach(&control, disk.socket, &args.guest).await {
-                    // Only log: the VM is gone anyway, and the daemon detects that by itself.
-                    eprintln!("ogee: {action}: {}", error.chain());
-                }
-            }
-        }
-    }
-    Ok(())
-}
-
-async fn check_restore(control: &Path, spec: Spec, domain: &str) -> Result<()> {
-    match ask(control, Request::CheckRestore(CheckRestore { spec, boot: None })).await {
-        Err(error) if error.kind() == ErrorKind::Conflict => {
-            let boot = shell_words(&["virsh", "start", domain, "--force-boot"].map(str::to_owned));
-            Err(CliError::from(error)
-                .with_advice(&format!("boot it without its saved memory: {boot}")))
-        }
-        // `Prepare` reports other errors, and the socket's daemon checks the guest again.
-        _ => Ok(()),
+    read.or_usage(format!("read the XML of {} from standard input", args.guest))?;
+    let folder = &args.control.folder()?;
+    let domain = &Domain::parse(&xml, folder)?;
+    let notes = ArrivalNotes { folder, domain };
+    let hook = Hook { args, control: &args.control.control, folder, domain, notes };
+    let announce = |how| print_line(&with_arrival(&xml, &hook.notes.announce(how)?)?);
+    match args.operation.as_str() {
+        "prepare" => hook.prepare().await,
+        "release" => hook.release().await,
+        _ if domain.writable().next().is_none() => Ok(()),
+        // These two refuse nothing. No `release` would follow, and libvirt 11.3 would delete a
+        // managed save: findings/libvirt-refused-restore-deletes-save.sh.
+        "migrate" => announce(Arrival::Migration),
+        "restore" => announce(Arrival::Restore),
+        _ => hook.started(),
     }
 }
 
-async fn attach(control: &Path, spec: Spec, domain: &str) -> Result<()> {
-    let socket = spec.socket.clone();
-    let owner = Owner { kind: OwnerKind::Vm, id: domain.to_owned(), name: domain.to_owned() };
-    let request = Request::Attach(Attach { spec, steal: false, owner: Some(owner), boot: None });
-    match ask(control, request).await {
-        Ok(_) => Ok(()),
-        // A dedicated daemon (ogee-vhost-blk@.service) serves this socket.
-        Err(_)
-            if served(control, &socket).await.is_none() && UnixStream::connect(&socket).is_ok() =>
-        {
-            Ok(())
+impl Hook<'_> {
+    /// libvirt sends `release` after any failure, which frees the disks that were attached.
+    async fn prepare(&self) -> Result<()> {
+        self.refuse_named_sockets().await?;
+        let arrival = self.notes.arrival(&self.args.domains)?;
+        if arrival == Some(Arrival::Migration) {
+            autostart::cancel(self)?;
+            return self.attach_all(arrival).await;
         }
-        Err(error) => Err(error.into()),
+        autostart::now_or_later(self, self.attach_all(arrival)).await?;
+        if self.domain.writable().next().is_some() {
+            self.in_background(&["record-boot", &self.domain.uuid])?;
+        }
+        Ok(())
+    }
+
+    /// A name can pass to another volume, so only an operator may serve one on such a socket.
+    async fn refuse_named_sockets(&self) -> Result<()> {
+        for disk in self.domain.disks.iter().filter(|disk| disk.spec.is_none()) {
+            let Some(socket) = &disk.socket else { continue };
+            let Ok(file) = socket.strip_prefix(self.folder) else { continue };
+            let all = served(self.control).await.unwrap_or_default();
+            if all.iter().any(|it| it.socket == *socket) || UnixStream::connect(socket).is_ok() {
+                continue;
+            }
+            let nbd = if file.extension() == Some("nbd".as_ref()) { " --nbd" } else { "" };
+            return Err(fail::usage(format!(
+                "{} names no disk id, and nothing serves it; with `virsh edit {}`, replace it by \
+                 the socket that this prints: ogee libvirt-xml {} --device{nbd}",
+                socket.display(),
+                self.domain.quoted(),
+                file.with_extension("").display()
+            )));
+        }
+        Ok(())
+    }
+
+    async fn attach_all(&self, arrival: Option<Arrival>) -> Result<()> {
+        let mut requests = vec![];
+        for (target, spec) in self.domain.specs() {
+            let request = self.request(spec, arrival).context(target)?;
+            // A stale save must not use up the boot epochs of its other disks.
+            if arrival == Some(Arrival::Restore) && !spec.read_only {
+                let check = CheckRestore { spec: spec.clone(), boot: request.boot };
+                self.order(target, Request::CheckRestore(check)).await?;
+            }
+            requests.push((target, request));
+        }
+        for (target, request) in requests {
+            let spec = request.spec.clone();
+            self.order(target, Request::Attach(request)).await?;
+            if arrival == Some(Arrival::Restore) && !spec.read_only {
+                let epochs = boot_record::current(self.control, &self.domain.uuid).await?;
+                self.notes.note_unused_boot(spec.disk, &epochs)?;
+            }
+        }
+        Ok(())
+    }
+
+    fn request(&self, spec: &Spec, arrival: Option<Arrival>) -> Result<Attach> {
+        let name = self.domain.quoted();
+        let arrival = arrival.filter(|_| !spec.read_only);
+        let boot = match (arrival, self.domain.boot_epochs.get(&spec.disk)) {
+            (None, _) => None,
+            (Some(Arrival::Migration), Some(had)) => Some(*had),
+            (Some(Arrival::Restore), Some(had)) => Some(self.notes.boot_after(spec.disk, *had)),
+            (Some(arrival), None) => {
+                let advice = if arrival == Arrival::Migration {
+                    format!("type on the source: ogee host record-boot {name}")
+                } else {
+                    format!("boot it without its saved memory: virsh start {name} --force-boot")
+                };
+                return Err(fail::conflict(format!(
+                    "the domain's <metadata> does not say which state of the volume this guest \
+                     knows; if you give --xml, keep that element; otherwise {advice}"
+                )));
+            }
+        };
+        let spec = Spec { incoming: arrival == Some(Arrival::Migration), ..spec.clone() };
+        Ok(Attach { spec, steal: false, owner: Some(self.domain.owner()), boot })
+    }
+
+    /// Sends a request, and adds the way out that libvirt offers to its refusal.
+    async fn order(&self, target: &str, request: Request) -> Result<()> {
+        let is_check = matches!(request, Request::CheckRestore(_));
+        let Err(error) = ask(self.control, request).await else { return Ok(()) };
+        let kind = if autostart::is_outage(&error) { ErrorKind::Unavailable } else { error.kind() };
+        let mut text = format!("{target}: {}", error.chain());
+        let name = self.domain.quoted();
+        if is_check && kind == ErrorKind::Conflict {
+            text += &format!("; boot it without its saved memory: virsh start {name} --force-boot");
+        } else if text.contains("use a clone of it") {
+            text += &format!(
+                "; if this domain is a copy by virt-clone: virsh undefine --nvram {name} && \
+                 ogee vm clone ORIGINAL {name}"
+            );
+        }
+        Err(CliError::new(kind, text))
+    }
+
+    /// A guest that brings its memory has not run yet, and a failure here still stops it.
+    fn started(&self) -> Result<()> {
+        self.notes.use_boots()?;
+        let was_announced = self.notes.forget_arrival()?;
+        let loads_memory = |words: &[&[u8]]| {
+            words.windows(2).any(|pair| pair == [b"-uuid", self.domain.uuid.as_bytes()])
+                && words.contains(&b"-incoming".as_slice())
+        };
+        // `virsh snapshot-revert` sends no `restore`.
+        if !was_announced && ProcessHandle::search(loads_memory).is_some() {
+            return Err(fail::conflict(format!(
+                "libvirt's snapshots do not hold Ogee's disks, and this older memory would damage \
+                 them; boot the VM instead: virsh start {}",
+                self.domain.quoted()
+            )));
+        }
+        Ok(())
+    }
+
+    /// Also frees disks that were unplugged. libvirt only logs a failure, and a daemon that is
+    /// down notices later that the VM is gone.
+    async fn release(&self) -> Result<()> {
+        let uuid = &self.domain.uuid;
+        let mut done = self.notes.forget_arrival().map(drop);
+        for listed in served(self.control).await? {
+            if listed.owners.iter().any(|owner| owner.id == *uuid) {
+                let of = Which::Socket(listed.socket);
+                let detach =
+                    Request::Detach(Detach { of, force: false, owner: Some(uuid.clone()) });
+                done = done.and(self.order(&listed.volume, detach).await);
+            }
+        }
+        done
+    }
+
+    /// Runs a command of `ogee host` that calls libvirt. libvirt would wait for our pipes.
+    fn in_background(&self, words: &[&str]) -> Result<()> {
+        let mut command = Command::new(program());
+        command.arg("host").args(words).arg("--control").arg(self.control);
+        command.env("LIBVIRT_DEFAULT_URI", &self.args.connect).process_group(0);
+        command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::null());
+        command.spawn().map(drop).or_failure("start a background process")
     }
 }
 
-/// The daemon's volume on this socket, if it has one.
-async fn served(control: &Path, socket: &Path) -> Option<Listed> {
-    let Ok(Reply::List(all)) = ask(control, Request::List).await else { return None };
-    all.into_iter().find(|listed| listed.socket == socket)
-}
-
-async fn detach(control: &Path, socket: PathBuf, domain: &str) -> Result<()> {
-    let request =
-        Detach { of: Which::Socket(socket), force: false, owner: Some(domain.to_owned()) };
-    ask(control, Request::Detach(request)).await?;
-    Ok(())
-}
-
-/// The VM's disks whose sockets are in `folder`, where each socket is named after its volume.
-fn disks(xml: &str, folder: &Path) -> Result<Vec<Spec>> {
-    let document = roxmltree::Document::parse(xml).or_usage("the machine's XML")?;
-    // QEMU uses one queue per vCPU unless the disk sets a count.
-    let cpus = document.root_element().children().find(|node| node.has_tag_name("vcpu"));
-    let cpus = cpus.and_then(|node| node.text()?.trim().parse().ok()).unwrap_or(1);
-    let disk = |disk: roxmltree::Node<'_, '_>| {
-        let socket = DiskSocket::of(disk)?;
-        let volume = socket.volume(folder)?.to_owned();
-        let queues =
-            child(disk, "driver").and_then(|driver| driver.attribute("queues")?.parse().ok());
-        let queues =
-            queues.unwrap_or(cpus).clamp(ogee_vhost_blk::NUM_QUEUES_DEFAULT, VHOST_QUEUES_MAX);
-        let read_only = volume.contains('@') || child(disk, "readonly").is_some();
-        let spec = Spec {
-            read_only,
-            protocol: socket.protocol,
-            ..Spec::new(volume.parse().ok()?, socket.path)
-        };
-        Some(if spec.protocol == Protocol::Nbd { spec } else { Spec { queues, ..spec } })
-    };
-    let all = document.descendants().filter(|node| node.has_tag_name("disk"));
-    Ok(all.filter_map(disk).collect())
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn the_disks_of_the_folder_are_found_with_their_volumes() {
-        let xml = "<domain type='kvm' id='3'><name>m</name><devices>
-            <disk type='file' device='disk'><source file='/run/ogee/a.sock'/></disk>
-            <disk type='vhostuser' device='disk'><driver name='qemu' queues='12'/><source type='unix' path='/run/ogee/00000000000000ab-1.sock'/></disk>
-            <disk type='vhostuser'><source type='unix' path='/run/ogee/00000000000000ab-2@1.sock'><reconnect enabled='yes'/></source></disk>
-            <disk type='vhostuser'><source type='unix' path='/run/others/00000000000000ab-1.sock'/></disk>
-            <interface type='vhostuser'><source type='unix' path='/run/ogee/net.sock'/></interface></devices></domain>";
-        let found = disks(xml, Path::new("/run/ogee")).expect("good");
-        let queues = ogee_vhost_blk::NUM_QUEUES_DEFAULT;
-        let spec = |volume: &str, socket: &str| Spec::new(volume.parse().unwrap(), socket.into());
-        let first = Spec {
-            queues: 12.max(queues),
-            ..spec("00000000000000ab-1", "/run/ogee/00000000000000ab-1.sock")
-        };
-        let second = Spec {
-            queues,
-            read_only: true,
-            ..spec("00000000000000ab-2@1", "/run/ogee/00000000000000ab-2@1.sock")
-        };
-        assert_eq!(found, [first, second]);
-        let large = xml.replace("<devices>", "<vcpu>16</vcpu><devices>");
-        let found = disks(&large, Path::new("/run/ogee")).expect("good");
-        assert_eq!((found[0].queues, found[1].queues), (12, 16));
-        assert!(disks("<domain>", Path::new("/")).is_err());
+/// Returns whether the file was there.
+fn remove(path: &Path) -> Result<bool> {
+    match std::fs::remove_file(path) {
+        Ok(()) => Ok(true),
+        Err(error) if error.kind() == std::io::ErrorKind::NotFound => Ok(false),
+        Err(error) => Err(CliError::file("remove", path, error)),
     }
 }

@@ -54,7 +54,7 @@ const HOOK_HELP: &str = "\
 Set-up, once per host (`make install-units` does it): a file in /etc/libvirt/hooks/qemu.d with
   exec ogee host libvirt-hook --control /run/ogee/host.control \"$@\"
 
-A disk whose socket lies beside the control socket is served: /run/ogee/team/db.sock is the volume team/db. See docs/guide/libvirt.md";
+A disk whose socket lies beside the control socket is served, if it is named as by `ogee libvirt-xml`. See docs/guide/libvirt.md";
 
 const DETACH_EXAMPLES: &str = "\
 Examples:
@@ -87,22 +87,22 @@ pub(crate) enum HostCommand {
     Stats(ControlArgs),
     /// Run by libvirt to attach a virtual machine's volumes at start and detach them at stop
     #[command(after_help = HOOK_HELP)]
-    LibvirtHook(HookArgs),
+    LibvirtHook(hook::HookArgs),
+    /// Note in a running libvirt domain which state of its volumes the guest knows
+    #[command(
+        after_help = "Example:\n  ogee host record-boot vm1\n\nThe hook and `plug` do this by themselves."
+    )]
+    RecordBoot(crate::domain::VmArgs),
+    /// Start a domain when the storage is back; for `libvirt-hook`
+    #[command(hide = true)]
+    StartLater(hook::autostart::StartLaterArgs),
 }
 
-/// Arguments of `libvirt-hook`: those of libvirt's hook for QEMU.
-#[derive(Debug, Clone, Args)]
-pub(crate) struct HookArgs {
-    #[command(flatten)]
-    control: ControlArgs,
-    /// The virtual machine's name
-    guest: String,
-    /// The event: prepare, start, stopped, release ...
-    operation: String,
-    /// begin or end
-    phase: String,
-    /// Extra argument from libvirt; ignored
-    extra: Option<String>,
+impl HostCommand {
+    /// Whether it runs on libvirt's behalf, and talks only to the daemon.
+    pub(crate) const fn is_for_libvirt(&self) -> bool {
+        matches!(self, Self::LibvirtHook(_) | Self::RecordBoot(_) | Self::StartLater(_))
+    }
 }
 
 #[derive(Debug, Clone, Args)]
@@ -110,6 +110,13 @@ pub(crate) struct ControlArgs {
     /// The daemon's control socket
     #[arg(long, value_name = "PATH", default_value = "/run/ogee/host.control")]
     pub control: PathBuf,
+}
+
+impl ControlArgs {
+    /// Where the daemon's sockets are.
+    pub(crate) fn folder(&self) -> Result<PathBuf> {
+        Ok(ogee_os::files::folder_of(&client::absolute(&self.control)?).to_owned())
+    }
 }
 
 #[derive(Debug, Clone, Args)]
@@ -249,5 +256,7 @@ pub(crate) async fn run(context: &Context, command: HostCommand) -> Result<()> {
         HostCommand::Ls(args) => client::list(context, &args).await,
         HostCommand::Stats(args) => client::stats(context, &args).await,
         HostCommand::LibvirtHook(args) => hook::run(&args).await,
+        HostCommand::RecordBoot(vm) => hook::boot_record::run(context, &vm).await,
+        HostCommand::StartLater(args) => hook::autostart::start_later(&args).await,
     }
 }

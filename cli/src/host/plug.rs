@@ -4,20 +4,20 @@
 //! libvirt rejects the disk, the volume is detached again.
 
 use super::ControlArgs;
-use super::client::spec_of;
-use crate::Result;
-use crate::connect::{Context, open_for_reading};
-use crate::domain::virsh;
-use crate::open::close_volume;
+use super::hook::boot_record;
+use crate::domain::tools::virsh;
+use crate::domain::volumes::{claim, refuse_foreign};
+use crate::domain::xml::Domain;
+use crate::error::ErrorKind;
+use crate::libvirt::{find_disk, protocol};
+use crate::{Context, Result};
 use clap::Args;
 use ogee_cli_support::fail::{self, ErrorContext, OrError};
 use ogee_common::name::VolumeRef;
-use ogee_common::owner::{Owner, OwnerKind};
 use ogee_host::control_client::ask;
 use ogee_host::daemon::protocol::{Attach, Detach, Request, Which};
-use ogee_host::daemon::spec::{Protocol, Spec};
+use ogee_host::daemon::spec::Spec;
 use ogee_vhost_blk::LibvirtDisk;
-use std::path::Path;
 
 pub(super) const EXAMPLES: &str = "\
 Example:
@@ -39,93 +39,77 @@ pub(crate) struct PlugArgs {
     /// The disk's name in the machine; by default the first free one of vda, vdb ...
     #[arg(long, value_name = "NAME")]
     target: Option<String>,
+    /// Use NBD instead of vhost-user
+    #[arg(long)]
+    nbd: bool,
+    /// Only serve it to the machine, and print its XML for virsh blockcopy or attach-device
+    #[arg(long)]
+    serve_only: bool,
     #[command(flatten)]
     control: ControlArgs,
 }
 
 pub(super) async fn run(context: &Context, args: &PlugArgs) -> Result<()> {
-    let volume = args.volume.to_string();
-    let guest = &args.guest;
-    let target = plug(context, args).await.context(format!("add {volume} to {guest}"))?;
-    let plugged = serde_json::json!({"volume": volume, "guest": guest, "target": target});
-    context.out.result(&plugged, |_| format!("{volume} is {target} of {guest}"))
+    plug(context, args).await.context(format!("add {} to {}", args.volume, args.guest))
 }
 
-async fn plug(context: &Context, args: &PlugArgs) -> Result<String> {
+async fn plug(context: &Context, args: &PlugArgs) -> Result<()> {
     let control = &args.control.control;
-    let spec = spec_of(&args.control, &args.volume, None, Protocol::VhostUser).await?;
-    let socket = spec.socket.clone();
-    let machine = DomainInfo::read(&virsh(&["dumpxml", "--domain", &args.guest], "")?, &socket)?;
-    let target = args.target.clone().or(machine.free_target);
-    let target = target.ok_or_else(|| fail::usage("vda to vdz are taken; use --target"))?;
-    let read_only = args.volume.snapshot.is_some();
-    let spec = Spec { read_only, ..spec };
-    let disk = LibvirtDisk::new(&socket, spec.queues).and_then(|disk| disk.with_target(&target));
-    let disk = disk.or_usage("describe the disk")?;
-    if machine.runs {
-        let owner =
-            Some(Owner { kind: OwnerKind::Vm, id: machine.name.clone(), name: machine.name });
+    let folder = args.control.folder()?;
+    let domain = Domain::load(&args.guest, &folder)?;
+    let mds = context.mds()?;
+    let (disk, volume) = find_disk(&mds, &args.volume).await?;
+    if domain.specs().any(|(_, spec)| spec.disk == disk) {
+        return Err(fail::conflict("the machine already has this disk"));
+    }
+    let target = free_target(&domain, args.target.as_deref())?;
+    let read_only = disk.snapshot.is_some();
+    let protocol = protocol(args.nbd);
+    let socket = protocol.socket(&folder, disk);
+    let spec = Spec { read_only, protocol, ..Spec::new(disk, socket.clone()) };
+    let device = LibvirtDisk::new(&socket, spec.queues).and_then(|it| it.with_target(&target));
+    let device = device.or_usage("describe the disk")?;
+    let xml = if args.nbd { device.over_nbd(read_only, volume.sector_bytes) } else { device }.xml();
+    let add = || {
+        let words = ["attach-device", &domain.uuid, "--file", "/dev/stdin", "--persistent"];
+        if args.serve_only { Ok(()) } else { virsh(&words, &xml).map(drop) }
+    };
+
+    if domain.is_active {
+        let owner = Some(domain.owner());
         ask(control, Request::Attach(Attach { spec, steal: false, owner, boot: None })).await?;
-    } else {
-        // Check that the volume exists: a wrong name would keep the VM from starting.
-        close_volume(&open_for_reading(context, &args.volume).await?.1).await?;
-    }
-    let words = ["attach-device", "--domain", &args.guest, "--file", "/dev/stdin", "--persistent"];
-    let added = virsh(&words, &disk.xml());
-    if added.is_err() && machine.runs {
-        // Do not force: QEMU may have the disk. The daemon later detaches unused volumes anyway.
-        let detach = Detach { of: Which::Socket(socket), force: false, owner: None };
-        let _ = ask(control, Request::Detach(detach)).await;
-    }
-    added.map(|_| target)
-}
-
-/// The relevant parts of a domain's XML.
-#[derive(Debug, PartialEq, Eq)]
-struct DomainInfo {
-    /// The name that the hook receives; `--guest` may also be an id or a UUID.
-    name: String,
-    runs: bool,
-    free_target: Option<String>,
-}
-
-impl DomainInfo {
-    /// Fails if the VM already uses `socket`: QEMU would hang on a second connection.
-    fn read(xml: &str, socket: &Path) -> Result<Self> {
-        let document = roxmltree::Document::parse(xml).or_failure("the machine's XML")?;
-        let domain = document.root_element();
-        let has = |tag, attribute, value: &str| {
-            domain
-                .descendants()
-                .any(|node| node.has_tag_name(tag) && node.attribute(attribute) == Some(value))
-        };
-        if has("source", "path", &socket.to_string_lossy()) {
-            return Err(fail::conflict("the machine already has this disk"));
+        if let Err(error) = boot_record::record(control, &domain.uuid).await.and_then(|_| add()) {
+            // Do not force: QEMU may have the disk. The daemon later detaches unused volumes anyway.
+            let detach = Detach { of: Which::Socket(socket), force: false, owner: None };
+            let _ = ask(control, Request::Detach(detach)).await;
+            return Err(error);
         }
-        let name =
-            domain.children().find(|node| node.has_tag_name("name")).and_then(|node| node.text());
-        let name = name.unwrap_or_default().to_owned();
-        let free_target =
-            ('a'..='z').map(|c| format!("vd{c}")).find(|dev| !has("target", "dev", dev));
-        Ok(Self { name, runs: domain.has_attribute("id"), free_target })
+    } else if read_only {
+        add()?;
+    } else {
+        refuse_foreign(&volume, &domain)?;
+        add()?;
+        match claim(&mds, disk, domain.owner()).await {
+            Err(error) if error.kind() != ErrorKind::Denied => context.out.warn(&error.chain()),
+            // A host may not do that. The next start does.
+            _ => {}
+        }
     }
+    let PlugArgs { volume, guest, .. } = args;
+    let plugged = serde_json::json!({
+        "volume": volume.to_string(), "disk": disk, "guest": guest, "target": target,
+        "disk_xml": xml,
+    });
+    let text = if args.serve_only { xml } else { format!("{volume} is {target} of {guest}") };
+    context.out.result(&plugged, |_| text)
 }
 
-#[cfg(test)]
-mod tests {
-    use super::*;
-    use crate::error::ErrorKind;
-
-    #[test]
-    fn a_disk_gets_the_first_free_name_and_is_never_added_twice() {
-        let xml = "<domain id='3'><name>m</name><devices><disk><target dev='vdc'/></disk>
-            <disk><source path='/a.sock'/><target dev='vda'/></disk></devices></domain>";
-        let read =
-            |xml: &str, socket| DomainInfo::read(xml, Path::new(socket)).map_err(|e| e.kind());
-        let machine =
-            |runs| Ok(DomainInfo { name: "m".into(), runs, free_target: Some("vdb".into()) });
-        assert_eq!(read(xml, "/b.sock"), machine(true));
-        assert_eq!(read(&xml.replace(" id='3'", ""), "/b.sock"), machine(false));
-        assert_eq!(read(xml, "/a.sock"), Err(ErrorKind::Conflict));
-    }
+fn free_target(domain: &Domain, wanted: Option<&str>) -> Result<String> {
+    let is_free = |name: &str| domain.disks.iter().all(|disk| disk.target != name);
+    let found = match wanted {
+        Some(name) => is_free(name).then(|| name.to_owned()),
+        None => ('a'..='z').map(|letter| format!("vd{letter}")).find(|name| is_free(name)),
+    };
+    let taken = wanted.unwrap_or("vda to vdz");
+    found.ok_or_else(|| fail::conflict(format!("the machine has {taken}; give another --target")))
 }

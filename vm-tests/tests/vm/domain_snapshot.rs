@@ -1,5 +1,5 @@
 //! Real libvirt and a real guest agent, in a secure cluster. A running guest's disk moves into Ogee
-//! by the commands of the guide. Then `ogee snapshot domain` meets faults, and must always thaw.
+//! by the commands of the guide. Then `ogee vm snapshot` meets faults, and must always thaw.
 
 use crate::host_daemon::hook;
 use anyhow::{Context, Result, ensure};
@@ -29,9 +29,9 @@ impl Host<'_> {
     fn script(&self, script: &str) -> Command {
         let folder = self.libvirt.folder().display().to_string();
         let script = script
-            .replace("nbd attach", "nbd attach --control /run/ogee/host.control")
-            .replace("snapshot domain", "snapshot domain --control /run/ogee/host.control")
-            .replace("libvirt-xml data1", "libvirt-xml data1 --socket /run/ogee/data1.sock")
+            .replace("host plug", "host plug --control /run/ogee/host.control")
+            .replace("vm snapshot", "vm snapshot --control /run/ogee/host.control")
+            .replace(">vhost.xml", "| sed 's,/run/oge[e],/run/ogee,' >vhost.xml")
             .replace("/run/ogee", &folder);
         let script = format!("cd; PATH={folder}:$PATH; {script}");
         let mut command = self.libvirt.client(Path::new("sh"), &["-ec", &script]);
@@ -46,7 +46,7 @@ impl Host<'_> {
     }
 
     fn snapshot(&self, arguments: &str) -> Result<Process> {
-        let mut command = self.script(&format!("exec ogee snapshot domain vm1 {arguments}"));
+        let mut command = self.script(&format!("exec ogee vm snapshot vm1 {arguments}"));
         Process::spawn(&mut command, &self.cluster.path(&format!("{arguments}.log")))
     }
 
@@ -102,9 +102,8 @@ fn define(cluster: &Cluster, libvirt: &Libvirt) -> Result<()> {
     prepare.args(["-ec", script, concat!(env!("CARGO_MANIFEST_DIR"), "/scripts/mkagent.sh")]);
     prepare.arg(cluster.join("operator anna")?).current_dir(libvirt.folder());
     run(prepare, "make the agent's disk")?;
-    let socket = format!("--socket={folder}/boot.sock");
-    let xml =
-        cluster.ok(&[&["libvirt-xml", "boot", "--name=vm1", &socket], &DOMAIN[..]].concat())?;
+    let xml = cluster.ok(&[&["libvirt-xml", "boot", "--name=vm1"], &DOMAIN[..]].concat())?;
+    let xml = xml.replace("/run/ogee", &folder.to_string());
     let devices = format!(
         "<disk type='file'><driver type='qcow2'/><source file='{folder}/agent.qcow2'/>
            <target dev='vdb' bus='virtio'/></disk>
@@ -133,7 +132,7 @@ fn a_disk_moves_in_and_snapshots_of_its_domain_always_thaw_the_guest() -> Result
     let guest = libvirt.start_domain("vm1")?;
     let mut host = Host { cluster: &cluster, libvirt: &libvirt, guest };
     exits(host.snapshot(&format!("no-agent {PATIENT}"))?, 1, "--no-freeze")?;
-    exits(host.snapshot("no-agent --no-freeze")?, 0, "vdb is not on a socket of Ogee")?;
+    exits(host.snapshot("no-agent --no-freeze")?, 0, "vdb is not a disk of Ogee")?;
     host.guest.run_ok("mkdir /agent && mount /dev/vdb /agent")?;
     host.guest.spawn("/agent/start")?;
     host.ends_thawed()?;
@@ -156,10 +155,30 @@ fn a_disk_moves_in_and_snapshots_of_its_domain_always_thaw_the_guest() -> Result
     libvirt.destroy("vm1")?;
     let mut guest = libvirt.start_domain("vm1")?;
     assert_eq!(guest.run_ok("mkdir /agent && mount /dev/vdb /agent && cat /agent/note")?, "last");
-    libvirt.destroy("vm1")?;
+    rolls_back_and_removes_only_its_own(&host)?;
     daemon.stop()?;
     libvirt.stop()?;
     cluster.shut_down()
+}
+
+fn rolls_back_and_removes_only_its_own(host: &Host<'_>) -> Result<()> {
+    let Host { cluster, libvirt, .. } = *host;
+    let vm = |words: &str| {
+        let line = format!("exec ogee vm {words} --control /run/ogee/host.control");
+        Process::spawn(&mut host.script(&line), &cluster.path("vm.log"))
+    };
+    exits(vm("rm vm1")?, 4, "stop it first")?;
+    libvirt.virsh(&["managedsave", "vm1"])?;
+    exits(vm("rollback vm1 good")?, 4, "virsh managedsave-remove vm1")?;
+    libvirt.virsh(&["managedsave-remove", "vm1"])?;
+    let copy = "virsh dumpxml vm1 | sed '/<uuid>/d; s/>vm1</>copy</' | virsh define /dev/stdin";
+    run(host.script(copy), "copy the domain")?;
+    exits(vm("rollback copy good")?, 4, "boot belongs to VM vm1")?;
+    exits(vm("rm copy")?, 0, "kept data1, which belongs to VM vm1")?;
+    exits(vm("rollback vm1 no-agent")?, 3, "data1@no-agent does not exist")?;
+    exits(vm("rollback vm1 good")?, 0, "rolled data1 back")?;
+    exits(vm("rm vm1 --json")?, 0, r#""deleted":["boot","data1"]"#)?;
+    exits(vm("ls")?, 0, "0 VMs")
 }
 
 fn moves_under_writes(host: &mut Host<'_>) -> Result<()> {

@@ -47,11 +47,8 @@ impl Host<'_> {
 
     /// The disk of a domain, as `ogee libvirt-xml` prints it.
     fn xml(&self, volume: &str, arguments: &[&str]) -> Result<String> {
-        let socket = self.libvirt.folder().join(format!("{volume}.sock"));
-        let socket = socket.to_str().context("a plain path")?;
-        self.cluster
-            .ok(&[&["libvirt-xml", volume, "--socket", socket, "--queues", "2"], arguments]
-                .concat())
+        let xml = self.cluster.ok(&[&["libvirt-xml", volume, "--queues", "2"], arguments].concat());
+        Ok(xml?.replace("/run/ogee", &self.libvirt.folder().display().to_string()))
     }
 
     fn plug(&self, arguments: &[&str]) -> Result<String> {
@@ -92,7 +89,25 @@ pub(crate) fn hook(folder: &Path) -> String {
     let status = copy.arg(binary().expect("a built ogee")).arg(folder).status();
     assert!(status.expect("the script runs").success());
     let script = HOOK.replace("/run/ogee", &folder.display().to_string());
+    let state = folder.join("home/libvirt").display().to_string();
+    let uri = format!("qemu+unix:///session?socket={state}/libvirt-sock");
+    let script = script.replace(" -- ", &format!(" --connect '{uri}' --domains {state}/qemu -- "));
     script.replace("/usr/local/bin/ogee", &program.display().to_string())
+}
+
+/// An autostart domain is refused at once, and started later. Returns the first daemon.
+fn starts_when_the_daemon_is_up(host: &mut Host<'_>) -> Result<VhostBackend> {
+    let libvirt = host.libvirt;
+    libvirt.virsh(&["autostart", "one"])?;
+    let refused = libvirt.virsh(&["start", "one"]).err().context("started without its disk")?;
+    ensure!(format!("{refused:#}").contains("starts by itself"), "{refused:#}");
+    let daemon = host.daemon()?;
+    wait::for_value("the late start", || {
+        Ok(libvirt.virsh(&["domstate", "one"])?.contains("running").then_some(()))
+    })?;
+    libvirt.virsh(&["autostart", "--disable", "one"])?;
+    libvirt.destroy("one")?;
+    Ok(daemon)
 }
 
 /// Simulates a crash of the host. Returns the next daemon, which must detach the domain's volumes.
@@ -111,7 +126,7 @@ fn host_crashes(host: &mut Host<'_>, daemon: VhostBackend) -> Result<VhostBacken
     host.wait_detached("vm1")?;
     host.wait_detached("team/data")?;
     wait::for_value("an empty state file", || {
-        Ok((!std::fs::read_to_string(&state)?.contains("vm1")).then_some(()))
+        Ok((!std::fs::read_to_string(&state)?.contains(".sock")).then_some(()))
     })?;
     Ok(daemon)
 }
@@ -125,11 +140,8 @@ fn saved_over_a_rollback(host: &mut Host<'_>, daemon: VhostBackend) -> Result<Vh
     daemon.stop()?;
     host.cluster.ok(&["rollback", "vm1@good"])?;
     let daemon = host.daemon()?;
-    // libvirt 11.3 starts nothing either, but reports success and only logs the hook's refusal.
-    let refusal = match libvirt.virsh(&["start", "other"]) {
-        Err(error) => format!("{error:#}"),
-        Ok(_) => std::fs::read_to_string(libvirt.folder().join("home/libvirtd.log"))?,
-    };
+    let refusal = libvirt.virsh(&["start", "other"]).err().context("restored over a rollback")?;
+    let refusal = format!("{refusal:#}");
     ensure!(refusal.contains("virsh start other --force-boot"), "{refusal}");
     let state = libvirt.virsh(&["domstate", "other"])?;
     ensure!(state.trim() == "shut off", "restored over a rollback: {state}");
@@ -157,7 +169,7 @@ fn starting_a_domain_is_enough() -> Result<()> {
     let refused =
         libvirt.virsh(&["start", "one"]).err().context("a machine started without its disk")?;
     ensure!(format!("{refused:#}").contains("is it running?"), "{refused:#}");
-    let daemon = host.daemon()?;
+    let daemon = starts_when_the_daemon_is_up(&mut host)?;
     ensure!(host.plug(&["team/typo"]).is_err(), "a disk without a volume");
     host.plug(&["team/data"])?;
     let mut guest = libvirt.start_domain("one")?;
@@ -169,10 +181,7 @@ fn starting_a_domain_is_enough() -> Result<()> {
 
     // The disk has one machine, whatever else starts and ends meanwhile.
     let refused = libvirt.virsh(&["start", "other"]).err().context("two machines with one disk")?;
-    ensure!(
-        format!("{refused:#}").contains("is the disk of the virtual machine one"),
-        "{refused:#}"
-    );
+    ensure!(format!("{refused:#}").contains("VM one"), "{refused:#}");
     guest.run_ok("echo one >/dev/vdb && sync")?;
     daemon.kill();
     let daemon = host.daemon()?;
@@ -203,6 +212,9 @@ fn starting_a_domain_is_enough() -> Result<()> {
 
     let daemon = host_crashes(&mut host, daemon)?;
 
+    let refused = libvirt.virsh(&["start", "other"]).err().context("it got another's disk")?;
+    ensure!(format!("{refused:#}").contains("ogee vm clone"), "{refused:#}");
+    cluster.ok(&["volume", "hand-over", "vm1", "--to-nobody"])?;
     let mut guest = libvirt.start_domain("other")?;
     ensure!(guest.run_ok("cat /mnt/note")? == "more", "the disk is not as it was left");
     drop(guest);
@@ -243,6 +255,11 @@ fn a_machine_migrates_with_its_disk() -> Result<()> {
         .virsh(&["start", "twin"])
         .err()
         .context("a disk was taken from a machine that runs")?;
+    ensure!(format!("{refused:#}").contains("belongs to VM vm1"), "{refused:#}");
+
+    // Nor does the same machine, although libvirt has just announced its migration.
+    here.migrate_by("--offline", "vm1", &there)?;
+    let refused = there.virsh(&["start", "vm1"]).err().context("a boot passed for a migration")?;
     ensure!(format!("{refused:#}").contains("attached"), "{refused:#}");
 
     let mut guest = here.migrate("vm1", &there)?;

@@ -19,6 +19,7 @@ mod host_upgrade;
 mod identities;
 mod index_damage;
 mod jobs;
+mod libvirt_hook;
 mod life_cycle;
 mod lost_disk;
 mod lost_majority;

@@ -1,0 +1,73 @@
+//! `ogee vm clone`: virt-clone, with clones in the place of the volumes.
+//!
+//! Invariants: the clones show one instant, also of a running guest. The new domain never names a
+//! writable socket of the old one, not even for a moment.
+
+use super::draft::DraftVm;
+use super::tools::{random_uuid, virsh};
+use super::xml::Domain;
+use super::{VmArgs, seed, volumes};
+use crate::{Context, Result};
+use ogee_cli_support::fail::{self, OnFile, OrError};
+use ogee_proto::mds;
+use ogee_sdk::{CloneOptions, DeleteOptions, Selector};
+
+pub(super) async fn run(context: &Context, vm: &VmArgs, new: &str) -> Result<()> {
+    let folder = vm.control.folder()?;
+    let xml = virsh(&["dumpxml", "--inactive", "--security-info", "--domain", &vm.name], "")?;
+    let domain = Domain::parse(&xml, &folder)?;
+    let sources = volumes::of(&*context.mds()?, &domain).await?;
+    let runs = sources.iter().any(|it| volumes::user_of(it).is_some()) || vm.domain()?.is_active;
+    if let Some(disk) = domain.other_disks().find(|disk| runs || disk.socket.is_some()) {
+        let advice = if disk.socket.is_some() { "detach it first" } else { "stop the VM first" };
+        return Err(fail::conflict(format!("{} is not a disk of Ogee; {advice}", disk.target)));
+    }
+
+    let mut draft = DraftVm::new(context, new, random_uuid()?, folder)?;
+    let name = format!("clone-{}", draft.owner.id);
+    let wanted = sources.iter().map(|volume| Selector::from(format!("id:{}@{name}", volume.id)));
+    let wanted = Vec::from_iter(wanted);
+    let snapshots = draft.client.create_snapshot_group(&wanted).await?;
+    let made = make(&mut draft, &domain, xml, sources.iter().zip(&wanted)).await;
+    for snapshot in &snapshots {
+        // An operator may not delete for good.
+        let for_good = DeleteOptions::new().permanently(true);
+        if draft.client.delete_snapshot(snapshot, &for_good).await.is_err()
+            && draft.client.delete_snapshot(snapshot, &DeleteOptions::new()).await.is_err()
+        {
+            let volume = &snapshot.volume;
+            context.out.warn(&format!("a snapshot is left: ogee snapshot rm {volume}@{name}"));
+        }
+    }
+    if runs && made.is_ok() {
+        context.out.warn("the VM runs, so the copy has what a power cut would leave");
+    }
+    draft.finish(context, made.map(|()| false)).await
+}
+
+async fn make(
+    draft: &mut DraftVm,
+    domain: &Domain,
+    mut xml: String,
+    sources: impl Iterator<Item = (&mds::Volume, &Selector)>,
+) -> Result<()> {
+    for (index, ((target, _), (source, snapshot))) in domain.writable().zip(sources).enumerate() {
+        // The folder decides the tenant.
+        let folder = source.path.trim_end_matches(|c| c != '/');
+        let new = &draft.owner.name;
+        let path = match (index, target) {
+            (0, _) => format!("{folder}{new}"),
+            (_, seed::TARGET) => format!("{folder}{new}-seed"),
+            _ => format!("{folder}{new}-{target}"),
+        };
+        let made = draft.client.clone_volume(snapshot, &path, &CloneOptions::new()).await;
+        let clone = draft.add(made, &source.hosts).await?;
+        xml = xml.replace(&format!("/{}.", source.disk()), &format!("/{}.", clone.disk()));
+    }
+    let file = tempfile::NamedTempFile::new().or_failure("make a temporary file")?;
+    std::fs::write(&file, seed::with_serial(&xml, &draft.owner)).on_file("write", file.path())?;
+    let path = file.path().to_string_lossy();
+    let mut options = vec!["--original-xml", &path, "--auto-clone"];
+    options.extend(domain.specs().flat_map(|(target, _)| ["--skip-copy", target]));
+    draft.define("virt-clone", &options).await.map(drop)
+}

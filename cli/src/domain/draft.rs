@@ -1,0 +1,136 @@
+//! A VM that `vm create` or `vm clone` is still making.
+//!
+//! Invariants: a failure, SIGINT or SIGTERM removes all that was made, or the error says what is
+//! left. It removes nothing else: volumes go by id, and the domain by a UUID that was unused. A
+//! signal never cancels a call of the MDS or of virsh, whose outcome would then be unknown.
+
+use super::tools::{virsh, virtinst};
+use super::volumes::{claim, undefine};
+use super::xml::Domain;
+use crate::error::{CliError, ErrorKind};
+use crate::output::joined;
+use crate::{Context, Result};
+use futures_util::FutureExt;
+use ogee_cli_support::fail::{self, ErrorContext};
+use ogee_cli_support::work::unless_stopped;
+use ogee_client::Cluster;
+use ogee_common::clock;
+use ogee_common::name::id_text;
+use ogee_common::owner::{Owner, OwnerKind};
+use ogee_os::signals::StopSignals;
+use ogee_proto::mds;
+use ogee_sdk::{Client, DeleteOptions, VolumeInfo};
+use std::path::PathBuf;
+use std::time::{Duration, UNIX_EPOCH};
+
+pub(super) struct DraftVm {
+    pub owner: Owner,
+    /// Of the daemon's sockets.
+    pub folder: PathBuf,
+    pub cluster: Cluster,
+    pub client: Client,
+    volumes: Vec<VolumeInfo>,
+    signals: StopSignals,
+    began_unix_ms: u64,
+}
+
+impl DraftVm {
+    pub(super) fn new(context: &Context, name: &str, id: String, folder: PathBuf) -> Result<Self> {
+        for (column, wanted) in [("--name", name), ("--uuid", &id)] {
+            if virsh(&["list", "--all", column], "")?.lines().any(|line| line.trim() == wanted) {
+                return Err(fail::conflict(format!("the domain {wanted} exists; choose another")));
+            }
+        }
+        let cluster = context.cluster()?;
+        Ok(Self {
+            owner: Owner { kind: OwnerKind::Vm, id, name: name.to_owned() },
+            folder,
+            client: Client::from_engine(cluster.clone()),
+            cluster,
+            volumes: vec![],
+            signals: StopSignals::listen()?,
+            began_unix_ms: clock::unix_ms(),
+        })
+    }
+
+    /// Takes the outcome of the call that made a volume. Makes it the VM's, on these hosts.
+    pub(super) async fn add(
+        &mut self,
+        made: Result<VolumeInfo, ogee_sdk::Error>,
+        hosts: &[String],
+    ) -> Result<mds::Volume> {
+        let made = made.map_err(CliError::from).map_err(|error| match error.kind() {
+            ErrorKind::Unavailable => error.followed_by("it may still appear in: ogee volume ls"),
+            _ => error,
+        })?;
+        self.volumes.push(made.clone());
+        let mds = self.cluster.mds();
+        let found = mds.stat_volume(mds::StatVolumeRequest { path: id_text(made.id) }).await;
+        let volume = found.context(&made.path)?;
+        claim(mds, volume.disk(), self.owner.clone()).await?;
+        if !hosts.is_empty() {
+            self.client.assign_volume(&made, hosts, &[]).await?;
+        }
+        Ok(volume)
+    }
+
+    /// Has virt-install or virt-clone define the domain.
+    pub(super) async fn define(&mut self, program: &str, options: &[&str]) -> Result<Domain> {
+        let Owner { id, name, .. } = &self.owner;
+        let words = [options, &["--name", name, "--uuid", id]].concat();
+        unless_stopped(&mut self.signals, virtinst(program, &words)).await?;
+        Domain::load(id, &self.folder).context(format!("after {program}"))
+    }
+
+    /// Prints the new VM, or removes it. `made` says whether it was started.
+    pub(super) async fn finish(mut self, context: &Context, made: Result<bool>) -> Result<()> {
+        let made = self.signals.wait().now_or_never().map_or(made, |()| Err(fail::interrupted()));
+        let started = match made {
+            Ok(started) => started,
+            Err(error) => return Err(self.undo(error).await),
+        };
+        let Owner { id, name, .. } = &self.owner;
+        let volumes = Vec::from_iter(self.volumes.iter().map(|volume| &volume.path));
+        let next = if started { "it runs: virsh console" } else { "it is off: virsh start" };
+        let text = format!("created VM {name} on {}\n{next} {name}", joined(&volumes, ", "));
+        let result =
+            serde_json::json!({"name": name, "uuid": id, "volumes": volumes, "started": started});
+        context.out.result(&result, |_| text)
+    }
+
+    async fn undo(&self, error: CliError) -> CliError {
+        let mut left = vec![];
+        if self.remove_domain().is_err_and(|error| error.kind() != ErrorKind::NotFound) {
+            left.push(format!("virsh destroy {0}; virsh undefine --nvram {0}", self.owner.id));
+        }
+        for volume in &self.volumes {
+            // An operator may not delete for good.
+            let options = DeleteOptions::new().force(true);
+            if self.client.delete_volume(volume, &options.clone().permanently(true)).await.is_err()
+                && self.client.delete_volume(volume, &options).await.is_err()
+            {
+                left.push(format!("ogee volume rm {}", id_text(volume.id)));
+            }
+        }
+        if left.is_empty() {
+            return error;
+        }
+        error.followed_by(&format!("to remove what is left: {}", left.join("; ")))
+    }
+
+    /// Also removes the image files that the tool has made for it.
+    fn remove_domain(&self) -> Result<()> {
+        let domain = Domain::load(&self.owner.id, &self.folder)?;
+        if domain.is_active {
+            virsh(&["destroy", &domain.uuid], "")?;
+        }
+        undefine(&domain.uuid)?;
+        let began = UNIX_EPOCH + Duration::from_millis(self.began_unix_ms);
+        for file in domain.other_disks().filter_map(|disk| disk.file.as_ref()) {
+            if file.metadata().and_then(|it| it.created()).is_ok_and(|born| born > began) {
+                virsh(&["vol-delete", "--vol", &file.to_string_lossy()], "")?;
+            }
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,175 @@
+//! Which volumes are a domain's own, and the commands that rest on that: `vm rollback`, `vm rm`.
+//!
+//! Invariant: a socket in a domain's XML proves nothing. The XML may be a copy, and the guest may
+//! run on another host. Only the MDS knows whose a volume is, and whether it is in use.
+
+use super::VmArgs;
+use super::tools::virsh;
+use super::xml::Domain;
+use crate::error::ErrorKind;
+use crate::names::SnapshotRef;
+use crate::trash::how_to_restore;
+use crate::{Context, Result, snapshot};
+use ogee_cli_support::fail::{self, ErrorContext};
+use ogee_cli_support::lookup::stat;
+use ogee_client::MdsClient;
+use ogee_common::owner::{DiskId, Owner};
+use ogee_proto::mds;
+use ogee_sdk::{DeleteOptions, RollbackOptions, Selector};
+
+/// Fails for a disk of another cluster, in which the same number means another volume.
+pub(crate) async fn look_up(mds: &MdsClient, disk: DiskId) -> Result<mds::Volume> {
+    let volume = stat(mds, &disk.selector().path).await?;
+    if volume.cluster != disk.cluster {
+        return Err(fail::usage(format!("{disk} is in another cluster; name that with --mds")));
+    }
+    Ok(volume)
+}
+
+pub(super) fn owner_of(volume: &mds::Volume) -> Option<Owner> {
+    volume.owner.as_ref().and_then(mds::Owner::parsed)
+}
+
+pub(crate) fn refuse_foreign(volume: &mds::Volume, domain: &Domain) -> Result<()> {
+    match owner_of(volume).filter(|owner| !owner.is(&domain.owner())) {
+        Some(owner) => {
+            Err(fail::conflict(format!("{} belongs to {owner}; see: ogee vm ls", volume.path)))
+        }
+        None => Ok(()),
+    }
+}
+
+/// Gives a volume its first owner.
+pub(crate) async fn claim(mds: &MdsClient, disk: DiskId, owner: Owner) -> Result<()> {
+    let path = disk.selector().to_string();
+    let request = mds::HandOverVolumeRequest { path, to: Some(owner.into()), only_if_free: true };
+    mds.hand_over_volume(request).await.map(drop).context("record the volume's owner")
+}
+
+/// The volumes of [`Domain::writable`], in its order. Fails if one has another owner.
+pub(super) async fn of(mds: &MdsClient, domain: &Domain) -> Result<Vec<mds::Volume>> {
+    let mut volumes = vec![];
+    for (target, spec) in domain.writable() {
+        let volume = look_up(mds, spec.disk).await.context(target)?;
+        refuse_foreign(&volume, domain)?;
+        volumes.push(volume);
+    }
+    if volumes.is_empty() {
+        return Err(fail::not_found("it has no writable disk of Ogee; see: ogee vm ls"));
+    }
+    Ok(volumes)
+}
+
+/// The client that has the volume, or that is about to get it.
+pub(super) fn user_of(volume: &mds::Volume) -> Option<&str> {
+    let destination = volume.migration.as_ref().map(|migration| migration.to.as_str());
+    volume.attached.then_some(volume.attached_by.as_str()).or(destination)
+}
+
+fn refuse_in_use(volume: &mds::Volume) -> Result<()> {
+    let Some(user) = user_of(volume) else { return Ok(()) };
+    Err(fail::conflict(format!(
+        "{0} is in use by {user}; stop the VM there, or if that host is dead: \
+         ogee volume detach {0}",
+        volume.path
+    )))
+}
+
+fn stopped(vm: &VmArgs) -> Result<Domain> {
+    let domain = vm.domain()?;
+    if domain.is_active {
+        return Err(fail::conflict(format!("stop it first: virsh shutdown {}", domain.quoted())));
+    }
+    Ok(domain)
+}
+
+pub(super) async fn roll_back(context: &Context, vm: &VmArgs, name: &str) -> Result<()> {
+    let domain = stopped(vm)?;
+    let volumes = of(&*context.mds()?, &domain).await?;
+    let client = context.client()?;
+    let mut snapshots = vec![];
+    for volume in &volumes {
+        refuse_in_use(volume)?;
+        // Its name may be in the XML of any number of domains.
+        if volume.owner.is_none() {
+            return Err(fail::conflict(format!(
+                "{0} has no owner; if it is this VM's: \
+                 ogee volume hand-over {0} --to-vm {1} --name {2}",
+                volume.path,
+                domain.uuid,
+                domain.quoted()
+            )));
+        }
+        if !client.snapshots(Selector::volume_id(volume.id)).await?.iter().any(|s| s.name == name) {
+            let text = format!("{0}@{name} does not exist; see: ogee snapshot ls {0}", volume.path);
+            return Err(fail::not_found(text));
+        }
+        snapshots.push(SnapshotRef { volume: volume.disk().selector().path, name: name.into() });
+    }
+    if virsh(&["list", "--all", "--with-managed-save", "--uuid"], "")?.contains(&domain.uuid) {
+        return Err(fail::conflict(format!(
+            "its saved memory would not fit the older disks; to discard that memory: \
+             virsh managedsave-remove {}",
+            domain.quoted()
+        )));
+    }
+    snapshot::roll_back_together(context, &snapshots, &RollbackOptions::new(), true).await?;
+    for disk in domain.other_disks() {
+        context.out.warn(&format!("{} is not a disk of Ogee, and stays as it is", disk.target));
+    }
+    Ok(())
+}
+
+/// The domain goes last, so that the command can be repeated after a failure.
+pub(super) async fn remove(context: &Context, vm: &VmArgs) -> Result<()> {
+    let domain = stopped(vm)?;
+    if domain.specs().next().is_none() {
+        return Err(fail::not_found("it has no disk of Ogee; remove it with virsh undefine"));
+    }
+    let mds = context.mds()?;
+    let mut own = std::collections::BTreeMap::new();
+    let mut kept = vec![];
+    for (target, spec) in domain.writable() {
+        let volume = match look_up(&mds, spec.disk).await {
+            Err(error) if error.kind() == ErrorKind::NotFound => {
+                context.out.warn(&format!("this cluster has no volume for {target}"));
+                continue;
+            }
+            found => found?,
+        };
+        match owner_of(&volume) {
+            Some(owner) if owner.is(&domain.owner()) => {
+                refuse_in_use(&volume)?;
+                own.insert(volume.id, volume.path);
+            }
+            Some(owner) => kept.push((volume.path, format!("belongs to {owner}"))),
+            None => kept.push((volume.path, "has no owner".to_owned())),
+        }
+    }
+    for disk in domain.other_disks() {
+        let name = disk.file.as_ref().map_or(disk.target.clone(), |it| it.display().to_string());
+        kept.push((name, "is not a disk of Ogee".to_owned()));
+    }
+
+    let client = context.client()?;
+    let options = DeleteOptions::new().with_snapshots(true);
+    let mut lines = vec![format!("removed VM {} from this host", domain.name)];
+    for (id, path) in &own {
+        let deleted = client.delete_volume(Selector::volume_id(*id), &options).await?;
+        lines.push(how_to_restore(path, deleted.until_unix_ms));
+    }
+    undefine(&domain.uuid).context("its volumes are deleted, but the domain is left")?;
+    lines.extend(kept.iter().map(|(name, why)| format!("kept {name}, which {why}")));
+    let result = serde_json::json!({
+        "name": domain.name,
+        "uuid": domain.uuid,
+        "deleted": Vec::from_iter(own.values()),
+        "kept": Vec::from_iter(kept.iter().map(|(name, _)| name)),
+    });
+    context.out.result(&result, |_| lines.join("\n"))
+}
+
+pub(super) fn undefine(uuid: &str) -> Result<()> {
+    let with = ["--nvram", "--managed-save", "--snapshots-metadata", "--checkpoints-metadata"];
+    virsh(&[&["undefine", uuid], &with[..]].concat(), "").map(drop)
+}

@@ -1,0 +1,43 @@
+//! `ogee host record-boot`: writes a running guest's boot epochs into its live domain.
+//!
+//! libvirt then carries them with the guest's memory, to another host or into a saved file.
+//! Invariant: they come from this host's daemon, never from the MDS. A guest that has lost its
+//! volume must not learn its successor's epoch.
+
+use crate::domain::VmArgs;
+use crate::domain::tools::{uuid, virsh};
+use crate::domain::xml::{BOOT_NAMESPACE, BootEpochs, boot_element};
+use crate::host::client::served;
+use crate::output::counted;
+use crate::{Context, Result};
+use std::path::Path;
+
+pub(in crate::host) async fn run(context: &Context, vm: &VmArgs) -> Result<()> {
+    // For the hook, we want to be first in libvirt's queue when the start ends.
+    let uuid = uuid(&vm.name).or_else(|_| vm.domain().map(|domain| domain.uuid))?;
+    let epochs = record(&vm.control.control, &uuid).await?;
+    context.out.result(&epochs, |all| format!("recorded {}", counted(all.len(), "disk")))
+}
+
+/// Repeats until nothing has changed meanwhile, so the last of two callers writes the truth.
+pub(in crate::host) async fn record(control: &Path, uuid: &str) -> Result<BootEpochs> {
+    let mut written = None;
+    loop {
+        let epochs = current(control, uuid).await?;
+        if written.as_ref() == Some(&epochs) {
+            return Ok(epochs);
+        }
+        let set = format!("--set={}", boot_element(&epochs));
+        match virsh(&["metadata", uuid, BOOT_NAMESPACE, "--live", "--key=ogee", &set], "") {
+            // libvirt waits only 30 s for the start to end.
+            Err(error) if error.chain().contains("cannot acquire state change lock") => {}
+            done => written = Some(done.map(|_| epochs)?),
+        }
+    }
+}
+
+pub(super) async fn current(control: &Path, uuid: &str) -> Result<BootEpochs> {
+    let mut all = served(control).await?;
+    all.retain(|it| !it.read_only && it.owners.iter().any(|owner| owner.id == uuid));
+    Ok(all.into_iter().filter_map(|it| Some((it.disk, it.boot?))).collect())
+}

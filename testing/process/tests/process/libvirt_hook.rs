@@ -1,0 +1,128 @@
+//! The hook and two hosts' daemons, with libvirt's events in orders that are hard to provoke.
+
+use anyhow::{Context, Result, ensure};
+use ogee_testkit::cluster::Cluster;
+use std::path::PathBuf;
+
+const UUID: &str = "0e4f6a52-1c1d-4b0e-9d57-3f1b6c8a9e21";
+
+struct Host<'a> {
+    cluster: &'a Cluster,
+    folder: PathBuf,
+}
+
+impl Host<'_> {
+    fn control(&self) -> String {
+        format!("--control={}/control", self.folder.display())
+    }
+
+    /// Returns the filtered XML.
+    fn event(&self, event: &str, xml: &str) -> Result<String> {
+        let input = self.folder.join("input");
+        std::fs::write(&input, xml.replace("/run/ogee", &self.folder.to_string_lossy()))?;
+        let mut command = self.cluster.command(&["host", "libvirt-hook", &self.control()]);
+        command.args(["--connect=test:///default", "--domains"]).arg(&self.folder);
+        let done = command.args(["one", event]).stdin(std::fs::File::open(input)?).output()?;
+        ensure!(done.status.success(), "{event}: {}", String::from_utf8_lossy(&done.stderr));
+        Ok(String::from_utf8(done.stdout)?)
+    }
+
+    fn refuses(&self, xml: &str, why: &str) -> Result<()> {
+        let refusal = self.event("prepare", xml).err().context(format!("not refused: {why}"))?;
+        ensure!(refusal.to_string().contains(why), "expected {why:?}: {refusal}");
+        self.event("release", xml).map(drop)
+    }
+
+    /// Starts the domain, and returns its XML as `record-boot` would leave it.
+    fn start(&self, xml: &str) -> Result<String> {
+        self.event("prepare", xml)?;
+        self.event("started", xml)?;
+        let served = self.served()?;
+        let disks =
+            served.iter().map(|it| format!("<disk id={} epoch='{}'/>", it["disk"], it["boot"]));
+        let boot = format!("<boot xmlns='urn:ogee:boot'>{}</boot>", disks.collect::<String>());
+        Ok(xml.replace("<metadata/>", &format!("<metadata>{boot}</metadata>")))
+    }
+
+    fn served(&self) -> Result<Vec<serde_json::Value>> {
+        Ok(serde_json::from_value(self.cluster.json(&["host", "ls", &self.control()])?)?)
+    }
+}
+
+fn domain(disks: &str) -> String {
+    format!(
+        "<domain><name>one</name><uuid>{UUID}</uuid><metadata/><devices>{disks}</devices></domain>"
+    )
+}
+
+#[test]
+#[ignore = "system test"]
+fn a_guest_gets_its_disks_only_in_the_state_that_it_knows() -> Result<()> {
+    let cluster = Cluster::start("libvirt-hook", 3, 1)?;
+    let [a, b] = ["a", "b"].map(|name| Host { cluster: &cluster, folder: cluster.path(name) });
+    let mut daemons = vec![];
+    for (name, host) in [("libvirt-hook-a", &a), ("libvirt-hook-b", &b)] {
+        std::fs::create_dir(&host.folder)?;
+        let serve = ["host", "serve", &host.control()];
+        daemons.push(cluster.start_server(name, &host.folder.join("control"), &serve)?);
+    }
+    let mut disks = String::new();
+    for (volume, kind) in [("first", "--nbd"), ("second", "--target=vdb")] {
+        cluster.ok(&["volume", "create", volume, "--size", "1M"])?;
+        disks += &cluster.ok(&["libvirt-xml", volume, "--device", kind])?;
+    }
+    let xml = domain(&disks);
+
+    let named = "<disk type='vhostuser'><source path='/run/ogee/first.sock'/></disk>";
+    a.refuses(&domain(named), "ogee libvirt-xml first --device")?;
+    a.refuses(&xml.replace(".sock", "0.sock"), "vdb")?;
+    ensure!(a.served()?.is_empty(), "the first disk stays attached");
+    let running = a.start(&xml)?;
+    let copy = xml.replace("0e4f6a52", "00000000");
+    a.refuses(&copy, "ogee vm clone")?;
+    b.refuses(&copy, "ogee vm clone")?;
+    ensure!(a.served()?.len() == 2, "the copy's end has freed the original's disks");
+
+    no_boot_passes_for_a_migration(&b, &xml, &running)?;
+    a.event("release", &domain(""))?;
+    ensure!(a.served()?.is_empty(), "unplugged disks stay attached");
+    a_save_is_restored_once(&a, &b, &xml, &running)?;
+
+    a.start(&xml)?;
+    b.refuses(&b.event("migrate", &running)?, "caches would damage it")?;
+    a.event("release", &xml)?;
+    for daemon in daemons {
+        daemon.stop()?;
+    }
+    cluster.shut_down()
+}
+
+fn no_boot_passes_for_a_migration(to: &Host<'_>, defined: &str, running: &str) -> Result<()> {
+    to.event("migrate", running)?;
+    to.refuses(defined, "attached")?;
+    to.refuses(running, "attached")?;
+
+    let offline = to.event("migrate", running)?;
+    std::fs::write(to.folder.join("one.xml"), &offline)?;
+    to.refuses(&offline, "attached")?;
+
+    let aborted = to.event("migrate", running)?;
+    to.event("prepare", &aborted)?;
+    to.event("release", &aborted)?;
+    to.refuses(&aborted, "attached")?;
+    to.refuses(&to.event("migrate", defined)?, "ogee host record-boot one")
+}
+
+fn a_save_is_restored_once(a: &Host<'_>, b: &Host<'_>, defined: &str, saved: &str) -> Result<()> {
+    a.refuses(&a.event("restore", defined)?, "--force-boot")?;
+    // QEMU fails twice.
+    for _ in 0..2 {
+        let xml = b.event("restore", saved)?;
+        b.event("prepare", &xml)?;
+        b.event("release", &xml)?;
+    }
+    b.start(&b.event("restore", saved)?)?;
+    b.event("release", saved)?;
+    a.refuses(&a.event("restore", saved)?, "--force-boot")?;
+    b.refuses(&b.event("restore", saved)?, "--force-boot")
+}
