@@ -59,6 +59,9 @@ pub(crate) enum AccessCommand {
     /// List who has joined, and the days that their certificates have left
     #[command(after_help = "Example:\n  ogee access ls --json")]
     Ls,
+    /// Manage groups of hypervisors, to which volumes can be assigned
+    #[command(subcommand, after_help = GROUP_EXAMPLES)]
+    Group(GroupCommand),
     /// Lock a name out for good, and close its connections; guests there lose their disks
     #[command(after_help = "Example:\n  ogee access revoke hv1")]
     Revoke {
@@ -76,6 +79,42 @@ pub(crate) enum AccessCommand {
     Renew,
 }
 
+const GROUP_EXAMPLES: &str = "\
+Examples:
+  ogee access group add kvm hv1 hv2
+  ogee volume assign vm1 group:kvm
+
+The group `all` is built in. It has every host that has joined without --tenant or --all-volumes.";
+
+#[derive(Debug, Clone, Subcommand)]
+pub(crate) enum GroupCommand {
+    /// Let hosts attach all volumes of a group; the first host creates the group
+    #[command(after_help = "Example:\n  ogee access group add kvm hv1 hv2")]
+    Add(GroupArgs),
+    /// Remove hosts that use none of the group's volumes
+    #[command(after_help = "Example:\n  ogee access group rm kvm hv1")]
+    Rm(GroupArgs),
+    /// List the groups and their hosts
+    #[command(after_help = "Example:\n  ogee access group ls")]
+    Ls,
+}
+
+#[derive(Debug, Clone, Args)]
+pub(crate) struct GroupArgs {
+    /// The group
+    #[arg(value_parser = names::group)]
+    group: String,
+    /// The names under which they have joined; see: ogee access ls
+    #[arg(value_name = "HOST", required = true, value_parser = names::plain)]
+    hosts: Vec<String>,
+}
+
+#[derive(Debug, Serialize)]
+struct GroupView {
+    name: String,
+    hosts: Vec<String>,
+}
+
 #[derive(Debug, Clone, Args)]
 pub(crate) struct InviteArgs {
     /// storage, admin, service, operator, host or viewer
@@ -89,6 +128,9 @@ pub(crate) struct InviteArgs {
     /// Let a host attach every volume, not only those that are assigned to it
     #[arg(long, conflicts_with = "tenant")]
     all_volumes: bool,
+    /// Add a host to this group; may be repeated
+    #[arg(long, value_parser = names::group, conflicts_with_all = ["tenant", "all_volumes"])]
+    group: Vec<String>,
 }
 
 #[derive(Debug, Serialize)]
@@ -147,6 +189,13 @@ pub(crate) async fn run(context: &Context, command: AccessCommand) -> Result<()>
             join(context, &invitation(&token)?, out, &root).await
         }
         AccessCommand::Ls => list(context).await,
+        AccessCommand::Group(GroupCommand::Add(to)) => {
+            change_group(context, &to.group, to.hosts, vec![]).await
+        }
+        AccessCommand::Group(GroupCommand::Rm(from)) => {
+            change_group(context, &from.group, vec![], from.hosts).await
+        }
+        AccessCommand::Group(GroupCommand::Ls) => list_groups(context).await,
         AccessCommand::Revoke { name, unlisted } => {
             let request = m::RevokeRequest { name: name.clone(), even_if_unknown: unlisted };
             let done = context.mds()?.revoke(request).await.context(format!("revoke {name}"))?;
@@ -156,6 +205,34 @@ pub(crate) async fn run(context: &Context, command: AccessCommand) -> Result<()>
         }
         AccessCommand::Renew => renew_all(context).await,
     }
+}
+
+async fn change_group(
+    context: &Context,
+    group: &str,
+    add: Vec<String>,
+    remove: Vec<String>,
+) -> Result<()> {
+    let text = match &remove[..] {
+        [] => format!("added {} to group {group}", add.join(", ")),
+        hosts => format!("removed {} from group {group}", hosts.join(", ")),
+    };
+    let request = m::ChangeHostGroupRequest { group: group.to_owned(), add, remove };
+    let done = context.mds()?.change_host_group(request).await;
+    let unconfirmed = done.context(format!("change group {group}"))?.unconfirmed;
+    warn_unconfirmed(context.out, &unconfirmed);
+    context.out.result(&json!({"group": group, "unconfirmed": unconfirmed}), |_| text)
+}
+
+async fn list_groups(context: &Context) -> Result<()> {
+    let groups = context.mds()?.list_host_groups().await.context("list the groups")?.groups;
+    let view = |m::HostGroup { name, hosts }| GroupView { name, hosts };
+    context.out.result(&Vec::from_iter(groups.into_iter().map(view)), |all| {
+        table(all)
+            .column("NAME", |it| it.name.clone())
+            .column("HOSTS", |it| it.hosts.join(", "))
+            .counted("group")
+    })
 }
 
 async fn invite(context: &Context, args: InviteArgs) -> Result<()> {
@@ -168,7 +245,12 @@ async fn invite(context: &Context, args: InviteArgs) -> Result<()> {
     let name = name.ok_or_else(|| fail::usage("give it a name: ogee access invite ROLE NAME"))?;
     let principal = Principal::new(args.role, &name, scope).or_usage("invite")?.to_string();
     let action = format!("invite {principal}");
-    let token = context.mds()?.invite(m::InviteRequest { principal }).await.context(action)?.token;
+    let token = context
+        .mds()?
+        .invite(m::InviteRequest { principal, groups: args.group })
+        .await
+        .context(action)?
+        .token;
     let text =
         format!("type this there, once and within an hour:\n{}", how_to_join(args.role, &token));
     context.out.result(&json!({"token": token}), |_| text)

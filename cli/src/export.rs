@@ -92,6 +92,8 @@ async fn export(context: &Context, args: ExportArgs) -> Result<()> {
         Some(_) => context.by_name(base).await?.snapshot,
         None => None,
     };
+    // It may be an id, and the name may pass on while a pipe waits for its reader.
+    let given = args.source.clone();
     let args = ExportRequest {
         source: context.by_name(args.source).await?,
         target: args.target,
@@ -104,7 +106,7 @@ async fn export(context: &Context, args: ExportArgs) -> Result<()> {
     let mut signals = StopSignals::listen()?;
     let target = export::find_target(&args, &mut signals).await?;
     let is_stdout = target.is_stdout();
-    let (cluster, volume) = open_for_reading(context, &args.source).await?;
+    let (cluster, volume) = open_for_reading(context, &given).await?;
     let size_bytes = volume.info().size_bytes;
     let start = clock::now();
     let progress = Progress::new("export", size_bytes, context.out.json);

@@ -112,7 +112,6 @@ async fn import(context: &Context, args: ImportArgs) -> Result<()> {
         size_bytes,
         pool: &args.pool,
         sector_bytes,
-        limits: None,
     };
     for warning in warnings(&image)? {
         context.out.warn(&warning);

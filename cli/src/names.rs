@@ -1,6 +1,7 @@
 //! Clap parsers for names.
 
 use ogee_common::name::{NameError, VolumePath, VolumeRef};
+use ogee_proto::access::GROUP_PREFIX;
 
 /// A snapshot, written `volume@snapshot`.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -46,4 +47,14 @@ pub(crate) fn folder(text: &str) -> Result<String, NameError> {
 pub(crate) fn label(text: &str) -> Result<(String, String), &'static str> {
     let (key, value) = text.split_once('=').ok_or("write a label as key=value")?;
     Ok((key.to_owned(), value.to_owned()))
+}
+
+/// Parses a group of hosts, with or without `group:`.
+pub(crate) fn group(text: &str) -> Result<String, NameError> {
+    plain(text.strip_prefix(GROUP_PREFIX).unwrap_or(text))
+}
+
+/// Parses a host's name, or `group:NAME`.
+pub(crate) fn host_or_group(text: &str) -> Result<String, NameError> {
+    group(text).map(|_| text.to_owned())
 }

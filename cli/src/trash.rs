@@ -140,7 +140,7 @@ pub(crate) async fn run(context: &Context, command: TrashCommand) -> Result<()> 
 }
 
 /// Sets a volume's trash retention time; `None` selects the cluster default.
-pub(crate) async fn keep(mds: &MdsClient, volume: &VolumePath, hours: Option<u32>) -> Result<()> {
+async fn keep(mds: &MdsClient, volume: &VolumePath, hours: Option<u32>) -> Result<()> {
     let done = mds.set_trash_time(m::SetTrashTimeRequest { path: volume.to_string(), hours }).await;
     done.map(drop).context(format!("set the trash time of {volume}"))
 }

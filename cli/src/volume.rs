@@ -7,14 +7,14 @@ use crate::qos::{self, LimitArgs, SetArgs};
 use crate::trash::how_to_restore;
 use crate::volume_space::{InfoArgs, info};
 use crate::{Context, Result, names, task};
-use clap::{Args, Subcommand};
+use clap::{ArgGroup, Args, Subcommand};
 use ogee_cli_support::fail;
 use ogee_cli_support::lookup::stat;
 use ogee_common::limits::{PAGE_BYTES, SECTOR_BYTES, VOLUME_BYTES_MAX, VOLUME_BYTES_MIN};
 use ogee_common::name::VolumePath;
 use ogee_common::size::{ByteLen, parse_bytes};
 use ogee_sdk::{
-    Client, CreateOptions, DeleteOptions, ErrorKind, ListOptions, Selector, VolumeInfo,
+    Client, CreateOptions, DeleteOptions, ErrorKind, ListOptions, Owner, Selector, VolumeInfo,
 };
 use serde::Serialize;
 use std::time::Duration;
@@ -60,18 +60,26 @@ pub(crate) enum VolumeCommand {
     Rm(RmArgs),
     /// Take a volume from a client that is gone, so that this client can never write to it again
     #[command(after_help = "Example:\n  ogee volume detach tenant-a/web/disk0\n\n\
-        A client is gone if it is dead or cut off from the MDS. A guest that still runs there, or\n\
-        waits for its daemon to restart, loses its disk.")]
+        A client is gone once the cluster has not heard it for 5 s, or for a minute if it serves a\n\
+        VM or a claim. A guest that still runs there loses its disk. The volume keeps its owner.")]
     Detach {
         /// The volume
         #[arg(value_parser = VolumePath::parse)]
         volume: VolumePath,
-        /// Also take it from a client that is connected
+        /// Also take it from a client that is not gone, and cancel a migration
         #[arg(long)]
         force: bool,
     },
+    /// Give a detached volume to another VM, or to whichever attaches it next
+    #[command(after_help = "Examples:\n  ogee volume hand-over web1 --to-nobody\n  \
+        ogee volume hand-over web1 --to-vm 7b1f6c0e-52a4-4d0b-9c3e-0a8d2f5e6b71 --name web2\n\n\
+        Remove the disk from its former VM first: that VM may otherwise take it again, or fail to\n\
+        start.")]
+    HandOver(HandOverArgs),
     /// Let hosts attach a volume; a live migration needs both
-    #[command(after_help = "Example:\n  ogee volume assign vm1 hv1 hv2")]
+    #[command(
+        after_help = "Examples:\n  ogee volume assign vm1 hv1 hv2\n  ogee volume assign vm1 group:all"
+    )]
     Assign(HostArgs),
     /// Take that right away from hosts that do not have the volume attached
     #[command(after_help = "Example:\n  ogee volume unassign vm1 hv1")]
@@ -158,9 +166,35 @@ pub(crate) struct HostArgs {
     /// The volume
     #[arg(value_parser = VolumePath::parse)]
     volume: VolumePath,
-    /// The names under which they have joined; see: ogee access ls
-    #[arg(value_name = "HOST", required = true, value_parser = names::plain)]
+    /// The names under which they have joined, or group:GROUP; see: ogee access group ls
+    #[arg(value_name = "HOST", required = true, value_parser = names::host_or_group)]
     hosts: Vec<String>,
+}
+
+#[derive(Debug, Clone, Args)]
+#[command(group = ArgGroup::new("to").args(["to_vm", "to_nobody"]).required(true))]
+pub(crate) struct HandOverArgs {
+    /// The volume
+    #[arg(value_parser = VolumePath::parse)]
+    volume: VolumePath,
+    /// The new owner; see: virsh domuuid DOMAIN
+    #[arg(long, value_name = "UUID", value_parser = vm_uuid)]
+    to_vm: Option<String>,
+    /// What to call that VM until it starts [default: its UUID]
+    #[arg(long, conflicts_with = "to_nobody")]
+    name: Option<String>,
+    /// Leave it without an owner
+    #[arg(long)]
+    to_nobody: bool,
+}
+
+/// Parses a UUID, and writes it as libvirt does.
+fn vm_uuid(text: &str) -> Result<String, &'static str> {
+    let digits = text.replace('-', "").to_ascii_lowercase();
+    if digits.len() != 32 || !digits.bytes().all(|digit| digit.is_ascii_hexdigit()) {
+        return Err("this is not a UUID; see: virsh domuuid DOMAIN");
+    }
+    Ok([0..8, 8..12, 12..16, 16..20, 20..32].map(|part| &digits[part]).join("-"))
 }
 
 #[derive(Debug, Clone, Args)]
@@ -287,6 +321,7 @@ pub(crate) async fn run(context: &Context, command: VolumeCommand) -> Result<()>
         VolumeCommand::Info(args) => info(context, &client, &args).await,
         VolumeCommand::Assign(to) => assign(&client, out, &to.volume, &to.hosts, &[]).await,
         VolumeCommand::Unassign(from) => assign(&client, out, &from.volume, &[], &from.hosts).await,
+        VolumeCommand::HandOver(args) => hand_over(&client, out, &args).await,
         VolumeCommand::Rm(args) => remove(&client, out, args).await,
         VolumeCommand::Detach { volume, force } => {
             detach(&client, out, volume.as_str(), force).await
@@ -298,7 +333,7 @@ pub(crate) async fn run(context: &Context, command: VolumeCommand) -> Result<()>
                 NewSize::More(more) => old.size_bytes + more,
             };
             let size = size.next_multiple_of(old.sector_bytes.into());
-            let new = client.resize_volume(volume.as_str(), size).await?;
+            let new = client.resize_volume(&old, size).await?;
             out.result(&new, |v| format!("{} has {}", v.path, ByteLen(v.size_bytes)))
         }
         VolumeCommand::Set(args) => out.result(&qos::set(&client, &args).await?, |v| {
@@ -320,7 +355,7 @@ pub(crate) async fn run(context: &Context, command: VolumeCommand) -> Result<()>
         }
         VolumeCommand::Rename { volume, new_name } => out
             .result(&client.rename_volume(volume.as_str(), new_name.as_str()).await?, |v| {
-                format!("{volume} is now {}, also in its backup schedule if it has one", v.path)
+                format!("{volume} is now {}", v.path)
             }),
     }
 }
@@ -355,7 +390,17 @@ async fn assign(
     crate::access::warn_unconfirmed(out, &done.unconfirmed);
     out.result(&done, |_| match remove {
         [] => format!("{} may attach {volume}", add.join(", ")),
-        hosts => format!("{} may no longer attach {volume}", hosts.join(", ")),
+        // A host may still reach it through a group.
+        hosts => format!("{volume} is no longer assigned to {}", hosts.join(", ")),
+    })
+}
+
+async fn hand_over(client: &Client, out: Output, args: &HandOverArgs) -> Result<()> {
+    let to = args.to_vm.as_ref().map(|id| Owner::vm(id, args.name.as_ref().unwrap_or(id)));
+    let volume = client.hand_over(args.volume.as_str(), to.as_ref()).await?;
+    out.result(&volume, |v| match &v.owner {
+        Some(owner) => format!("{} belongs to {owner}", v.path),
+        None => format!("{} has no owner; the next VM or claim that attaches it gets it", v.path),
     })
 }
 
@@ -375,6 +420,10 @@ async fn remove(client: &Client, out: Output, args: RmArgs) -> Result<()> {
     }
     let path = before.as_ref().map_or(args.volume.as_str(), |v| &v.path);
     let mut text = how_to_restore(path, done.until_unix_ms);
+    let owner = before.as_ref().and_then(|volume| volume.owner.as_ref());
+    if let Some(owner) = owner {
+        text += &format!("\nit was a disk of {owner}");
+    }
     if let Some(volume) = before.as_ref().filter(|v| v.snapshots > 0 && !args.with_snapshots) {
         let id = Selector::from(volume);
         text += &format!("\nkept {}: ogee snapshot ls {id}", counted(volume.snapshots, "snapshot"));
@@ -382,15 +431,14 @@ async fn remove(client: &Client, out: Output, args: RmArgs) -> Result<()> {
     if args.with_snapshots && !args.now {
         text += "\nits snapshots are separate items in the trash: ogee trash ls";
     }
-    let result = serde_json::json!({"deleted": path, "until_unix_ms": done.until_unix_ms, "unfenced": done.unfenced});
+    let result = serde_json::json!({"deleted": path, "owner": owner, "until_unix_ms": done.until_unix_ms, "unfenced": done.unfenced});
     out.result(&result, |_| text)
 }
 
 async fn detach(client: &Client, out: Output, path: &str, force: bool) -> Result<()> {
-    const CONNECTED: &str = "it is connected: stop that client first; with --force, a guest that \
-                             runs there loses its disk";
+    const FORCE: &str = "with --force, a guest that runs there loses its disk";
     let client = client.detach_volume(path, force).await.map_err(|e| match e.kind() {
-        ErrorKind::Attached => CliError::from(e).with_advice(CONNECTED),
+        ErrorKind::Attached => CliError::from(e).with_advice(FORCE),
         _ => e.into(),
     })?;
     out.result(&serde_json::json!({"detached": path, "client": client}), |_| match &client {
@@ -431,7 +479,8 @@ async fn flatten(client: &Client, out: Output, args: &FlattenArgs) -> Result<()>
 }
 
 fn listing(volumes: &[Entry]) -> String {
-    let mut table = Table::new(&["NAME", "SIZE", "SNAPSHOTS", "ATTACHED", "PARENT", "CREATED"]);
+    let mut table =
+        Table::new(&["NAME", "SIZE", "SNAPSHOTS", "ATTACHED", "OWNER", "PARENT", "CREATED"]);
     for entry in volumes {
         let v = match &entry.content {
             EntryContent::Volume(volume) => volume,
@@ -441,6 +490,7 @@ fn listing(volumes: &[Entry]) -> String {
             }
         };
         let attached = match (v.attached, v.client_gone) {
+            _ if v.migration.is_some() => "migrating",
             (false, _) => "no",
             (true, false) => "yes",
             (true, true) => "gone",
@@ -450,6 +500,7 @@ fn listing(volumes: &[Entry]) -> String {
             ByteLen(v.size_bytes).to_string(),
             v.snapshots.to_string(),
             attached.to_owned(),
+            v.owner.as_ref().map(|it| format!("{}:{}", it.kind, it.name)).unwrap_or_default(),
             v.parent.clone(),
             date(v.created_unix_ms),
         ]);
@@ -478,6 +529,7 @@ pub(crate) fn describe(v: &VolumeInfo) -> String {
     fields(&[
         ("name", v.path.clone()),
         ("id", v.id.to_string()),
+        ("disk id", v.disk_id.clone()),
         ("size", format!("{} ({} bytes)", ByteLen(v.size_bytes), v.size_bytes)),
         ("sector size", format!("{} bytes", v.sector_bytes)),
         ("pool", v.pool.clone()),
@@ -492,7 +544,9 @@ pub(crate) fn describe(v: &VolumeInfo) -> String {
         ("flatten", flatten),
         ("backup", backup),
         ("segments", format!("{} placed (1 GiB each)", v.allocated_segments)),
+        ("owner", or_dash(v.owner.as_ref())),
         ("attached", attached),
+        ("migrating to", or_dash(v.migration.as_ref().map(|migration| &migration.to))),
         ("attach epoch", v.attach_epoch.to_string()),
     ])
 }

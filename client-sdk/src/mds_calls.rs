@@ -186,6 +186,8 @@ rpcs! {
     pub rollback_volume(m::RollbackVolumeRequest) -> m::Volume;
     /// Rolls several volumes back: all of them or none. Fails like [`MdsClient::rollback_volume`].
     pub rollback_volumes(m::RollbackVolumesRequest) -> m::RollbackVolumesReply;
+    /// Gives a volume the content of another, which is used up. Fails like a rollback.
+    pub replace_content(m::ReplaceContentRequest) -> m::RolledBack;
     /// Sets and removes labels of a volume or snapshot.
     /// Errors: `not-found`, `invalid-argument`, `limit`, `unavailable`.
     pub set_labels(m::SetLabelsRequest) -> m::Empty;
@@ -259,6 +261,8 @@ rpcs! {
     pub renew_certificate() -> m::Issued;
     /// Who has a certificate, and who is revoked.
     pub list_members() -> m::MemberList;
+    /// The groups of hosts.
+    pub list_host_groups() -> m::HostGroupList;
     /// The tenants that the caller may see.
     pub list_tenants() -> m::TenantList;
 }
@@ -273,4 +277,6 @@ rpcs! {
     pub revoke(m::RevokeRequest) -> m::Withdrawn;
     /// Changes a volume's hosts. Errors: `attached` if one that is removed writes to it.
     pub assign_volume(m::AssignVolumeRequest) -> m::Withdrawn;
+    /// Changes a group's hosts. Errors: `attached` if one would lose a volume that it uses.
+    pub change_host_group(m::ChangeHostGroupRequest) -> m::Withdrawn;
 }

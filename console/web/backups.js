@@ -33,12 +33,12 @@ export const BackupActions = ({ volume: { id, path } }) => html`
   <//>`;
 
 const scheduleRow = (s) => [
-  s.volume, html`<b>${s.volume}</b><small>to ${s.repository}</small>`,
+  s.id, html`<b>${s.volume}</b><small>to ${s.repository}</small>`,
   s.every_seconds % 3600 ? `${s.every_seconds} s` : `${s.every_seconds / 3600} h`,
   s.failing ? html`<${Tag} tone="bad">failing<//>` : s.last_state || "–", date(s.next_due_unix_ms),
   html`
     <${Action} needs="admin" label="End" title="End the schedule of ${s.volume}" danger
-      send=${() => ["DELETE", schedulePath(s.volume)]}><p>Its backups stay.</p><//>`,
+      send=${() => ["DELETE", schedulePath(s.id)]}><p>Its backups stay.</p><//>`,
 ];
 
 function Repository({ name }) {

@@ -31,6 +31,11 @@ function below(volume, clones, snapshots) {
   })).concat(groups.get("") ?? []);
 }
 
+/** A disk id must be whole: those of a cluster all begin alike. */
+const matches = ({ path, owner, disk_id: disk }, text) => text === disk
+  || [path, owner?.name].some((name) => name?.toLowerCase().includes(text))
+  || (text.length >= 8 && owner?.id.toLowerCase().startsWith(text));
+
 /**
  * The rows to show; those of snapshots have a `name`. `snapshots` has the lists loaded so far, by
  * volume id. A search puts all matching volumes on the top level.
@@ -45,6 +50,6 @@ export function visibleRows(nodes, snapshots, opened, search) {
     rows.push(row);
     if (open) add(name ? clones : below(volume, clones, snapshots[volume.id]?.list), row);
   });
-  add([...nodes.values()].filter((n) => (text ? n.key.toLowerCase().includes(text) : !n.above)));
+  add([...nodes.values()].filter((n) => (text ? matches(n.volume, text) : !n.above)));
   return rows;
 }

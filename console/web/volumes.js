@@ -61,11 +61,15 @@ function SetLimits({ volume: { id, path, limits } }) {
     <//>`;
 }
 
+const ownerName = ({ kind, name }) =>
+  `${{ vm: "VM", mapping: "mapping on" }[kind] ?? kind} ${name}`;
+
 /** Green only if the list of volumes that are `hit` is current, and does not have this one. */
 function health(volume, hit) {
   const trouble = hit?.get(volume.path);
   if (trouble) return html`<${Tag} tone=${outageTone(trouble)}>${trouble.effect}<//>`;
   if (volume.client_gone) return html`<${Tag} tone="warn">client gone<//>`;
+  if (volume.migration) return html`<${Tag}>migrating<//>`;
   return volume.attached && html`<${Tag} tone=${hit && "good"}>attached<//>`;
 }
 
@@ -83,9 +87,11 @@ function VolumeDetail({ volume: v, hit, reveal }) {
         Labels: Object.entries(v.labels).map((pair) => pair.join("=")).join(", "),
         Limits: Object.entries(v.limits).map(limit).join(", "),
         Created: date(v.created_unix_ms), "Attached by": v.attached ? v.attached_by : "no client",
+        Owner: v.owner && `${ownerName(v.owner)} (${v.owner.id})`, "Migrating to": v.migration?.to,
+        "Assigned to": v.hosts.join(", "), "Disk id": v.disk_id,
       }} />
       ${v.client_gone && html`<p class="note warn">Its client is gone: dead, or cut off from the
-        MDS. If no guest runs there: <code>ogee volume detach ${v.path}</code></p>`}
+        cluster. If no guest runs there: <code>ogee volume detach id:${v.id}</code></p>`}
       <div class="buttons">
         <${Action} label="Snapshot" title="Snapshot ${v.path}"
           send=${(fields) => ["POST", `${path}/snapshots`, fields]}
@@ -106,6 +112,7 @@ function VolumeDetail({ volume: v, hit, reveal }) {
           <//>`}
         <${Action} label="Delete" title="Delete ${v.path}" danger send=${remove}>
           <p>${TRASH} ${v.tenant && html`<b>It belongs to ${v.tenant}.</b>`}</p>
+          ${v.owner && html`<p><b>It is a disk of ${ownerName(v.owner)}.</b></p>`}
           ${v.snapshots > 0 && html`
             <${Check} name="all" label="Delete its ${counted(v.snapshots, "snapshot")} too" />`}
         <//>
@@ -150,6 +157,7 @@ function drawRow({ volume, name, snapshot, gone, clones }, hit) {
   return html`
     <span class="name ${name ? "snapshot" : ""}">${name ? `@${name}` : volume.path}</span>
     ${!name && health(volume, hit)}
+    ${!name && volume.owner && html`<${Tag}>${ownerName(volume.owner)}<//>`}
     ${gone && html`<${Tag}>gone<//>`}
     <small class="counts">${counts.filter(([n]) => n).map((c) => counted(...c)).join(", ")}</small>
     <small class="size">${size && bytes(size)}</small>`;
@@ -190,8 +198,8 @@ export function Volumes() {
     <${Live} polls=${[volumes, outage]}><div class="columns volumes">
       <${Card} title="Volumes" aside="${found}${counted(nodes.size, "volume")}">
         <div class="buttons">
-          <input type="search" aria-label="Search volumes" placeholder="Search" value=${search}
-            onInput=${(event) => setSearch(event.target.value)} />
+          <input type="search" aria-label="Search volumes" placeholder="Name, owner or disk id"
+            value=${search} onInput=${(event) => setSearch(event.target.value)} />
           <${Action} label="Create" title="Create a volume" primary
             then=${(made) => reveal(made.path)} send=${({ volume, size, pool }) =>
               ["POST", "volumes", { path: volume, size_bytes: parseBytes(size), pool }]}>

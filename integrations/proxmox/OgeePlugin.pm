@@ -6,6 +6,7 @@
 # - An export that a process of this node uses is never ended.
 # - A forgotten export on another node does not keep a VM from its disks.
 # - A volume is taken from another node only by a live migration, or if `check_ownership` agrees.
+# - A volume belongs to the VM in its name. Every export that writes says so.
 package PVE::Storage::Custom::OgeePlugin;
 
 use v5.36;
@@ -100,6 +101,7 @@ sub parse_volname ($class, $volname) {
 }
 
 my sub owner_of ($volname) { (__PACKAGE__->parse_volname($volname))[2] }
+my sub owner_id ($volname) { 'proxmox-' . owner_of($volname) }
 my sub is_base ($volname) { (__PACKAGE__->parse_volname($volname))[5] }
 my sub folder ($scfg) { checked($scfg->{'ogee-folder'}) }
 my sub pool ($scfg) { checked($scfg->{'ogee-pool'} // 'default') }
@@ -145,6 +147,9 @@ my sub vms_of ($storeid, $volname) {
     return @vms;
 }
 
+# The forgotten export of a cancelled migration holds a volume too.
+my sub has_client ($volume) { $volume->{attached} || $volume->{migration} }
+
 # Dies unless this node may take the volume from its client. Proxmox runs a VM only on the node that
 # has its configuration, and moves that only after it has stopped the VM or fenced its node. So if
 # all VMs of the volume are here, the client is a forgotten export or a dead node.
@@ -152,7 +157,8 @@ my sub check_ownership ($storeid, $volname, $volume) {
     # Without a quorum, our copy of the configurations may be old.
     PVE::Cluster::check_cfs_quorum();
     my @vms = vms_of($storeid, $volname);
-    my $problem = "$volume->{path} is attached by $volume->{attached_by}";
+    my $client = $volume->{attached_by} || $volume->{migration}{to};
+    my $problem = "$volume->{path} is attached by $client";
     my $other = first { $_->{node} ne PVE::INotify::nodename() } @vms;
     die "$problem, and belongs to VM $other->{vmid} on node $other->{node}\n" if $other;
     die "$problem, and belongs to no VM; do this on that host\n" if !@vms;
@@ -210,16 +216,22 @@ my sub end_dead_exports (%options) {
     }
 }
 
-# Leaves the volume without a client on any node, or dies. Returns false if it does not exist.
-my sub detach_everywhere ($storeid, $scfg, $volname) {
+# Leaves the volume without a client on any node, or dies. Returns its `id:N`, which cannot pass to
+# another volume before the next step.
+my sub detach_everywhere ($storeid, $scfg, $volname, %options) {
     poll(CLOSE_SECONDS, sub { end_export(socket_of($scfg, $volname)) })
         or die "$storeid:$volname is in use on this node\n";
-    my $volume = look_up($scfg, $volname, undef, allow => [NOT_FOUND]) or return 0;
-    if ($volume->{attached}) {
+    my $volume = look_up($scfg, $volname, undef, %options) or return undef;
+    my $id = "id:$volume->{id}";
+    my $owner = $volume->{owner};
+    die "$volume->{path} belongs to $owner->{kind} $owner->{name}; if that needs it no more: "
+        . "ogee volume hand-over $id --to-nobody\n"
+        if $owner && $owner->{kind} ne 'mapping' && $owner->{id} ne owner_id($volname);
+    if (has_client($volume)) {
         check_ownership($storeid, $volname, $volume);
-        ogee([qw(volume detach --force), "id:$volume->{id}"]);
+        ogee([qw(volume detach --force), $id]);
     }
-    return 1;
+    return $id;
 }
 
 # The storage
@@ -318,38 +330,45 @@ sub volume_size_info ($class, $scfg, $storeid, $volname, $timeout = undef, @) {
     return ($volume->{size_bytes}, 'raw', $volume->{data_bytes} // 0, undef, $ctime);
 }
 
+# The disk ids of the volumes that this process has made as the destination of a migration.
+my %is_mirror_target;
+
 sub alloc_image ($class, $storeid, $scfg, $vmid, $format, $name, $kib, @) {
     die "Ogee stores raw disks, not $format\n" if $format ne 'raw';
     $name ||= $class->find_free_diskname($storeid, $scfg, $vmid);
     die "the name '$name' must begin with vm-$vmid-\n" if $name !~ /\Avm-\Q$vmid\E-/;
     # The size stays exact, also if it ends in half a KiB: QEMU mirrors only between equal sizes.
     my $bytes = checked(sprintf('%.0f', $kib * 1024));
-    ogee([qw(volume create), ogee_name($scfg, $name), '--size', $bytes, '--pool', pool($scfg)]);
+    my @options = ('--size', $bytes, '--pool', pool($scfg));
+    my $volume = ogee([qw(volume create), ogee_name($scfg, $name), @options]);
+    $is_mirror_target{$volume->{disk_id}} = 1 if $ENV{PVE_MIGRATED_FROM};
     return $name;
 }
 
 sub free_image ($class, $storeid, $scfg, $volname, @) {
-    ogee([qw(volume rm --with-snapshots), ogee_name($scfg, $volname)])
-        if detach_everywhere($storeid, $scfg, $volname);
+    my $id = detach_everywhere($storeid, $scfg, $volname, allow => [NOT_FOUND]);
+    ogee([qw(volume rm --with-snapshots), $id]) if $id;
     return undef;
 }
 
 sub rename_volume ($class, $scfg, $storeid, $volname, $vmid, $new_name = undef, @) {
     $new_name ||= $class->find_free_diskname($storeid, $scfg, $vmid);
-    my @names = map { ogee_name($scfg, $_) } $volname, $new_name;
-    detach_everywhere($storeid, $scfg, $volname);
-    ogee([qw(volume rename), @names]);
+    my $new_path = ogee_name($scfg, $new_name);
+    my $id = detach_everywhere($storeid, $scfg, $volname);
+    # In this order, an interrupted call leaves a disk that the VM in its name can activate.
+    ogee([qw(volume hand-over --to-nobody), $id]);
+    ogee([qw(volume rename), $id, $new_path]);
     return "$storeid:$new_name";
 }
 
 sub create_base ($class, $storeid, $scfg, $volname, @) {
     die "$storeid:$volname is a template's disk already\n" if is_base($volname);
     my $base = $volname =~ s/\Avm-/base-/r;
-    detach_everywhere($storeid, $scfg, $volname);
+    my $id = detach_everywhere($storeid, $scfg, $volname);
     # An interrupted call may have left the snapshot, and the VM may have run since.
-    $class->volume_snapshot_delete($scfg, $storeid, $volname, BASE_SNAPSHOT);
-    $class->volume_snapshot($scfg, $storeid, $volname, BASE_SNAPSHOT);
-    ogee([qw(volume rename), ogee_name($scfg, $volname), ogee_name($scfg, $base)]);
+    ogee([qw(snapshot rm), "$id\@" . BASE_SNAPSHOT], allow => [NOT_FOUND]);
+    ogee([qw(snapshot create), "$id\@" . BASE_SNAPSHOT]);
+    ogee([qw(volume rename), $id, ogee_name($scfg, $base)]);
     return $base;
 }
 
@@ -426,8 +445,8 @@ sub volume_rollback_is_possible ($class, $scfg, $storeid, $volname, $snap, @) {
 }
 
 sub volume_snapshot_rollback ($class, $scfg, $storeid, $volname, $snap, @) {
-    detach_everywhere($storeid, $scfg, $volname);
-    ogee(['rollback', ogee_name($scfg, $volname, $snap)]);
+    my $id = detach_everywhere($storeid, $scfg, $volname);
+    ogee(['rollback', "$id\@" . checked($snap)]);
     return undef;
 }
 
@@ -456,13 +475,25 @@ sub activate_volume ($class, $storeid, $scfg, $volname, $snap = undef, @) {
     # The daemon keeps an export that is still good, and replaces one that is not.
     my @attach = (qw(nbd attach), ogee_name($scfg, $volname, $snap));
     push @attach, '--socket', $socket, qw(--socket-mode 600);
-    # With --guest, an export ends after five idle minutes. That does not suit the others: a restore
-    # activates all disks at once, and may reach the last after hours.
-    if ($snap || $is_incoming) {
-        daemon([@attach, '--guest', owner_of($volname), $snap ? '--read-only' : '--incoming']);
-    } elsif (!daemon(\@attach, allow => [CONFLICT])) {
+    push @attach, '--guest', owner_of($volname), '--guest-id', owner_id($volname);
+    return daemon([@attach, '--read-only']) && 1 if $snap;
+    if ($is_incoming) {
         my $volume = look_up($scfg, $volname);
-        if ($volume->{attached}) {
+        if (!$is_mirror_target{$volume->{disk_id}}) {
+            return daemon([@attach, '--incoming']) && 1 if has_client($volume);
+            # The guest does not use this volume, even if its own disk once had this name. Without
+            # an export, a QEMU that needs one fails, and the guest stays at the source.
+            end_export($socket) or die "$storeid:$volname is in use on this node\n";
+            warn "$storeid:$volname is not in use at the source, and stays inactive\n";
+            return 1;
+        }
+    }
+    # The exports above end after five idle minutes. That does not suit this one: a restore
+    # activates all disks at once, and may reach the last after hours.
+    push @attach, '--until-detached';
+    if (!daemon(\@attach, allow => [CONFLICT])) {
+        my $volume = look_up($scfg, $volname);
+        if (has_client($volume)) {
             check_ownership($storeid, $volname, $volume);
             push @attach, '--steal';
         }

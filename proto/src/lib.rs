@@ -117,9 +117,9 @@ impl MdsErrorKind {
 #[must_use]
 pub fn attached_text(path: &str, by: &str, is_gone: bool) -> String {
     let advice = if is_gone {
-        ", which is gone (dead, or cut off from the MDS); if no guest runs there"
+        ", which is gone (dead, or cut off from the cluster); if no guest runs there"
     } else {
-        "; stop that client first, or if it has crashed"
+        "; shut its guest down or stop that client first, or if it has crashed"
     };
     format!("attached by {by}{advice}: ogee volume detach {path}")
 }

@@ -52,7 +52,7 @@ impl Work {
         }
     }
 
-    /// Like [`Self::sources`], for a rename.
+    /// Like [`Self::sources`], to change them.
     pub fn sources_mut(&mut self) -> &mut [String] {
         match self {
             Self::Backup(task) => slice::from_mut(&mut task.volume),

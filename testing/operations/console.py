@@ -126,6 +126,7 @@ def the_api_checks_roles(user):
         ("DELETE", "volumes/x?permanently=true", [401, 403, 403, 404]),
         ("DELETE", "volumes/x/snapshots/s?permanently=true", [401, 403, 403, 404]),
         ("DELETE", "trash/volume/999", [401, 403, 403, 204]),
+        ("POST", "volumes/x/hand-over", [401, 403, 400, 400]),
         ("POST", "volumes/x/detach", [401, 403, 404, 404]),
         ("PATCH", "cluster/chunkservers/1", [401, 403, 403, 200]),
         ("PATCH", "cluster/rebalance", [401, 403, 403, 200]),

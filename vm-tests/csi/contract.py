@@ -12,7 +12,7 @@ from harness.cluster import mds
 from harness.commands import run, succeeds
 from harness.daemons import Daemon
 from harness.waiting import say, wait_for
-from nodes import BLOCK, EXT4, MIGRATING, XFS, Node, Plugin, join, main, refused, same
+from nodes import BLOCK, EXT4, MIGRATING, XFS, Node, Plugin, by_id, join, main, refused, same
 
 controller = None
 
@@ -102,7 +102,7 @@ class Use:
 def volumes_and_snapshots():
     c = controller
     volume = create("../größe @1", 8, parameters={"iops": "500"})
-    same(ogee(f"volume info {volume}")["limits"]["iops"]["rate"], 500)
+    same(ogee(f"volume info {by_id(volume)}")["limits"]["iops"]["rate"], 500)
     refused("ALREADY_EXISTS", create, "../größe @1", 9, parameters={"iops": "500"})
     refused("ALREADY_EXISTS", create, "../größe @1", 8)
     refused("INVALID_ARGUMENT", create, "", 8)
@@ -111,7 +111,7 @@ def volumes_and_snapshots():
     refused("INVALID_ARGUMENT", create, "bad", 8, parameters={"colour": "red"})
     refused("RESOURCE_EXHAUSTED", create, "bad", 1 << 20)
     refused("OUT_OF_RANGE", c.CreateVolume, name="bad", capabilities=[XFS], range={"max": MIB})
-    refused("NOT_FOUND", create, "bad", 8, source={"snapshot": {"id": "id:99@id:99"}})
+    refused("NOT_FOUND", create, "bad", 8, source={"snapshot": {"id": f"{volume}@99"}})
     refused("NOT_FOUND", c.ControllerPublishVolume, volume=volume, node="no", capability=BLOCK)
     assert c.ValidateVolumeCapabilities(volume=volume, capabilities=[EXT4]).HasField("confirmed")
     assert not c.ValidateVolumeCapabilities(volume=volume, capabilities=[{}]).HasField("confirmed")
@@ -119,7 +119,7 @@ def volumes_and_snapshots():
     same(c.ControllerExpandVolume(volume=volume, range={"min": 1}).bytes, 8 * MIB)
 
     clone = create("clone", 8, source={"volume": {"id": volume}}, parameters={"iops": "600"})
-    same(ogee(f"volume info {clone}")["limits"]["iops"]["rate"], 600)
+    same(ogee(f"volume info {by_id(clone)}")["limits"]["iops"]["rate"], 600)
     snapshots = [twice(c.CreateSnapshot, volume=volume, name=name).snapshot for name in "aä"]
     assert abs(snapshots[0].created.seconds - time.time()) < 86400
     refused("ALREADY_EXISTS", c.CreateSnapshot, volume=clone, name="a")
@@ -138,14 +138,24 @@ def volumes_and_snapshots():
         same(c.ListSnapshots(id=snapshot.id).entries[0].snapshot, snapshot)
         twice(c.DeleteSnapshot, id=snapshot.id)
     same(create("restored", 8, source=source), restored)
-    foreign = ogee("volume create foreign --size 1M")["id"]
-    for one in restored, "k8s/clone", "id:999", f"id:{foreign}":
+    foreign = ogee("volume create foreign --size 1M")["disk_id"]
+    for one in restored, "k8s/clone", by_id(clone), f"{clone}999", foreign:
         twice(c.DeleteVolume, id=one)
     ogee("volume info foreign")
     same([one.volume.id for one in c.ListVolumes().entries], [clone])
     same(len(c.ListSnapshots().entries), 0)
 
     join("host", "stolen")
+    refused("FAILED_PRECONDITION", c.DeleteVolume, id="0" * 16 + clone[16:])
+    same(ogee("volume info k8s/clone")["owner"], {"kind": "claim", "id": "clone", "name": "clone"})
+    publish = {"volume": clone, "node": "stolen", "capability": BLOCK}
+    ogee(f"volume hand-over k8s/clone --to-vm {'1' * 32} --name web")
+    assert "VM web" in refused("FAILED_PRECONDITION", c.ControllerPublishVolume, **publish)
+    refused("FAILED_PRECONDITION", c.DeleteVolume, id=clone)
+    ogee("volume hand-over k8s/clone --to-nobody")
+    ogee("volume assign k8s/clone group:all")
+    assert "a group" in refused("FAILED_PRECONDITION", c.ControllerPublishVolume, **publish)
+    ogee("volume unassign k8s/clone group:all")
     c.ControllerPublishVolume(volume=clone, node="stolen", capability=BLOCK)
     same(list(c.ListVolumes().entries[0].published.nodes), ["stolen"])
     refused("FAILED_PRECONDITION", c.DeleteVolume, id=clone)
@@ -155,18 +165,18 @@ def volumes_and_snapshots():
 
 
 def first_bytes(volume):
-    return run(f"ogee export {volume} - | head -c 8 | tr -cd '[:print:]'")
+    return run(f"ogee export {by_id(volume)} - | head -c 8 | tr -cd '[:print:]'")
 
 
 def an_interrupted_format_starts_again_and_a_larger_clone_mounts_beside_its_source(n1, _):
     use = Use(n1, create("xfs", 2048, EXT4), EXT4)
     # The format is far from its end when we see the marker.
-    ogee(f"volume set {use.volume} --write-iops 1")
+    ogee(f"volume set {by_id(use.volume)} --write-iops 1")
     refused("DEADLINE_EXCEEDED", use.stage, timeout=1)
     wait_for("the marker", lambda: first_bytes(use.volume) == "ogee csi", pause=0.25)
     refused("ABORTED", use.unstage)
     kill(n1, n1.pid)
-    ogee(f"volume set {use.volume} --write-iops none")
+    ogee(f"volume set {by_id(use.volume)} --write-iops none")
     start_plugin(n1)
     use = Use(n1, use.volume, XFS).up()
     use.write("source")
@@ -175,13 +185,13 @@ def an_interrupted_format_starts_again_and_a_larger_clone_mounts_beside_its_sour
     assert use.mib() < 2048 and clone.mib() > 2900
     use.down()
     clone.down()
-    run(f"ogee export {clone.volume} xfs.raw && xfs_repair -n xfs.raw")
+    run(f"ogee export {by_id(clone.volume)} xfs.raw && xfs_repair -n xfs.raw")
 
 
 def one_byte_of_data_prevents_a_format(n1, _):
     run("truncate -s 20M byte.raw && printf x >>byte.raw && truncate -s 32M byte.raw")
     ogee("image import byte.raw k8s/byte --format raw")
-    use = Use(n1, f"id:{ogee('volume info k8s/byte')['id']}", EXT4)
+    use = Use(n1, ogee("volume info k8s/byte")["disk_id"], EXT4)
     assert "holds data" in refused("UNAVAILABLE", use.stage)
     refused("FAILED_PRECONDITION", use.publish)
     use.down()
@@ -204,7 +214,7 @@ def data_that_cannot_be_read_prevents_a_format(n1, _):
         places += wait_for("the data is in the block file", find_all)
     for blocks, at in places:
         os.pwrite(blocks, bytes(len(page)), at)
-    use = Use(n1, f"id:{ogee('volume info k8s/rot')['id']}", EXT4)
+    use = Use(n1, ogee("volume info k8s/rot")["disk_id"], EXT4)
     assert "checksum" in (why := refused("UNAVAILABLE", use.stage)), why
     use.down()
     assert not succeeds("ogee checksum k8s/rot"), "the damaged data was overwritten"
@@ -249,7 +259,7 @@ def a_file_system_outlives_the_plugin_and_leaves_a_node_that_is_cut_off(n1, n2):
     old.unpublish()
     same(back.up().read(), "second")
     twice(back.down)
-    run(f"ogee export {old.volume} ext4.raw && e2fsck -fn ext4.raw")
+    run(f"ogee export {by_id(old.volume)} ext4.raw && e2fsck -fn ext4.raw")
 
 
 def a_block_volume_migrates(n1, n2):
@@ -261,8 +271,10 @@ def a_block_volume_migrates(n1, n2):
     cancelled = Use(n2, source.volume, MIGRATING).up()
     same(cancelled.read(), "one")
     cancelled.down()
+    assert not ogee("volume info k8s/vm")["migration"]
     target = Use(n2, source.volume, MIGRATING).up()
     refused("FAILED_PRECONDITION", controller.ControllerPublishVolume, node="n3", **source.fields)
+    assert ogee("volume info k8s/vm")["migration"]
     source.write("two")
     same(target.read(), "two")
     target.write("three")
@@ -285,7 +297,7 @@ def the_plugin_repairs_mappings_without_being_called(n1, n2):
     source.down()
 
     # No server will ever serve this device again, although the volume is still published here.
-    ogee(f"volume detach {target.volume} --force")
+    ogee(f"volume detach {by_id(target.volume)} --force")
     kill(n2, n2.mappings()[0]["server_pid"])
     assert not n2.succeeds(target.write_command("late"))
     other = Use(n2, create("other", 8), BLOCK).up()
@@ -299,7 +311,7 @@ def a_machine_starts_elsewhere_once_its_dead_node_is_fenced(n1, n2):
     dead = Use(n2, create("vm2", 8, MIGRATING), MIGRATING).up()
     dead.write("last")
     n2.cut_power()
-    wait_for("the MDS notices", lambda: ogee(f"volume info {dead.volume}")["client_gone"])
+    wait_for("the MDS notices", lambda: ogee(f"volume info {by_id(dead.volume)}")["client_gone"])
     new = Use(n1, dead.volume, MIGRATING)
     assert "does not answer" in refused("UNAVAILABLE", new.stage)
     dead.evict()

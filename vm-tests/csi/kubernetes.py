@@ -20,7 +20,7 @@ from harness.cluster import mds
 from harness.commands import run, succeeds
 from harness.daemons import Daemon
 from harness.waiting import say, wait_for
-from nodes import BLOCK, EXT4, HERE, Node, Plugin, join, main, same
+from nodes import BLOCK, EXT4, HERE, Node, Plugin, by_id, join, main, same
 
 # Appends the next number to a file and to a device, and then reports it.
 WRITER = """
@@ -275,7 +275,7 @@ def scenario(n1, n2):
     third.goes_on()
     run("kubectl delete pod third")
     wait_for("the volumes are free", lambda: not get("volumeattachments")["items"], pause=2)
-    run(f"ogee export {files} files.raw && e2fsck -fn files.raw")
+    run(f"ogee export {by_id(files)} files.raw && e2fsck -fn files.raw")
     same(run("debugfs -R 'cat log' files.raw").split()[:third.written()],
          [str(n + 1) for n in range(third.written())])
     for volume in files, raw:

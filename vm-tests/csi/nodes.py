@@ -34,6 +34,11 @@ def same(found, wanted):
     assert found == wanted, f"found {found!r}, wanted {wanted!r}"
 
 
+def by_id(handle):
+    """What `ogee` calls the volume with this handle."""
+    return "id:" + handle.split("-")[1]
+
+
 def join(role, name, options=""):
     token = ogee(f"access invite {role} {name} {options}")["token"]
     return ogee(f"access join {token} --out tls/{name}")["dir"]

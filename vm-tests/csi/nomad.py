@@ -29,7 +29,7 @@ def create(name, mib, source=""):
     volume = ogee(f"volume info k8s/{name}")
     known = json.loads(run(f"nomad volume status -type csi -json {name}"))
     same([volume["size_bytes"], known["Capacity"]], [mib * MIB] * 2)
-    same(known["ExternalID"], f"id:{volume['id']}")
+    same(known["ExternalID"], volume["disk_id"])
     same(volume["limits"]["iops"]["rate"], 700)
     return volume
 
@@ -67,15 +67,15 @@ def test():
     wait_for("the plugin", lambda: succeeds(healthy), pause=1)
 
     say("Nomad creates, grows, snapshots, restores, clones, lists and deletes")
-    volume = create("data", 32)["id"]
-    same(create("data", 64)["id"], volume)
+    volume = create("data", 32)["disk_id"]
+    same(create("data", 64)["disk_id"], volume)
     run("nomad volume snapshot create data monday")
     listed = json.loads(run("nomad operator api '/v1/volumes/snapshot?plugin_id=ogee'"))
     [snapshot] = listed["Snapshots"]
     same([snapshot[key] for key in ("ExternalSourceVolumeID", "SizeBytes", "IsReady")],
-         [f"id:{volume}", 64 * MIB, True])
+         [volume, 64 * MIB, True])
     same(create("restored", 96, f'snapshot_id = "{snapshot["ID"]}"')["parent"], "k8s/data@monday")
-    same(create("cloned", 64, f'clone_id = "id:{volume}"')["parent"], "k8s/data")
+    same(create("cloned", 64, f'clone_id = "{volume}"')["parent"], "k8s/data")
     listed = json.loads(run("nomad operator api '/v1/volumes/external?plugin_id=ogee'"))
     same(sorted(one["CapacityBytes"] // MIB for one in listed["Volumes"]), [64, 64, 96])
     for name in "data", "restored", "cloned":

@@ -196,6 +196,7 @@ subtest 'disks are allocated, listed, given to another VM and freed' => sub {
     fill('vm-100-disk-0', 1);
     is($plugin->rename_volume($scfg, 's', 'vm-100-disk-0', 101), 's:vm-101-disk-0', 'reassigned');
     is(ord content('vm-101-disk-0'), 1, 'with its data');
+    is(info('vm-101-disk-0')->{owner}{id}, 'proxmox-101', 'and its new owner');
     is_deeply(listed(100), ['s:vm-100-disk-1'], 'listed by VM');
     is_deeply(listed(undef, ['s:vm-101-disk-0']), ['s:vm-101-disk-0'], 'listed by name');
     on('b');
@@ -324,6 +325,21 @@ subtest 'a VM migrates live, after two cancelled attempts' => sub {
     stop(140, $disk);
     place(140, 'a');
     is(ord content($disk), 5, 'and it migrates back offline');
+};
+
+subtest 'a VM gets no stranger that has the name of its disk' => sub {
+    place(145, 'a');
+    my $disk = fill(alloc(145), 1);
+    admin(qw(volume rename pve/vm-145-disk-0 pve/vm-146-disk-0));
+    is(alloc(145), $disk, 'the name is used again');
+    place(146, 'b');
+    refused(sub { activate('vm-146-disk-0') }, qr/VM 145/, 'a rename gives no disk away');
+    refused(sub { free('vm-146-disk-0') }, qr/vm 145/, 'or lets another VM free it');
+    local $ENV{PVE_MIGRATED_FROM} = 'a';
+    activate($disk);
+    like(shift @warnings, qr/stays inactive/, 'a migration does not arrive on the new volume');
+    is_deeply([exports('b', $disk)], [], 'which has no export');
+    is(ord content(fill(alloc(145), 2)), 2, 'but it can copy a local disk into one');
 };
 
 subtest 'cloud-init disks are rewritten, whichever node was left with them' => sub {

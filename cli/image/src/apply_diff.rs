@@ -16,7 +16,7 @@ use crate::sdk_error::io_failed;
 use bytes::Bytes;
 use futures_util::{StreamExt, stream::FuturesUnordered};
 use ogee_cli_support::fail::{self, ErrorContext, OnFile, OrError};
-use ogee_cli_support::lookup::{find_snapshot, open_to_write, position_of};
+use ogee_cli_support::lookup::{FoundVolume, find_snapshot, open_to_write, position_of, stat};
 use ogee_cli_support::progress::Progress;
 use ogee_cli_support::work::{blocking, unless_stopped};
 use ogee_client::{BlockDevice, Cluster, ExtentKind, ExtentWalk, SnapshotPosition, Volume};
@@ -73,12 +73,14 @@ impl Difference {
         quiet: bool,
     ) -> Result<u64> {
         let header = self.header.clone();
+        let volume = &find(cluster, volume, &header).await?;
         let since = check(cluster, volume, &header).await?;
         if rollback {
             roll_back(cluster, volume, &header).await?;
         }
-        let device = open_to_write(cluster, volume).await?;
-        let fits = unless_stopped(signals, check_content(cluster, &device, since, &header)).await;
+        let device = open_to_write(cluster, &volume.id).await?;
+        let fits =
+            unless_stopped(signals, check_content(cluster, volume, &device, since, &header)).await;
         if let Err(e) = fits {
             // Nothing was written, so no rollback is needed.
             release(&device).await;
@@ -117,20 +119,23 @@ fn open(path: &Path) -> Result<Difference> {
     Ok(Difference { header, reader })
 }
 
+async fn find(cluster: &Cluster, volume: &VolumePath, header: &DiffHeader) -> Result<FoundVolume> {
+    match stat(cluster.mds(), volume).await {
+        Err(e) if e.kind() == ErrorKind::NotFound && header.from.is_none() => {
+            let size = header.size_bytes;
+            Err(e.followed_by(&format!("create it: ogee volume create {volume} --size {size}")))
+        }
+        found => Ok((&found?).into()),
+    }
+}
+
 /// Checks that the start snapshot exists and the end snapshot does not. Returns the start position.
 async fn check(
     cluster: &Cluster,
-    volume: &VolumePath,
+    volume: &FoundVolume,
     header: &DiffHeader,
 ) -> Result<Option<SnapshotPosition>> {
-    let known = find_snapshot(cluster, volume, header.to.as_deref().unwrap_or_default()).await;
-    let known = known.map_err(|e| match (e.kind(), &header.from) {
-        (ErrorKind::NotFound, None) => {
-            let size = header.size_bytes;
-            e.followed_by(&format!("create it: ogee volume create {volume} --size {size}"))
-        }
-        _ => e,
-    });
+    let known = find_snapshot(cluster, &volume.id, header.to.as_deref().unwrap_or_default()).await;
     if let (Some(_), Some(to)) = (known?, &header.to) {
         return Err(fail::conflict(format!(
             "{volume}@{to} exists. If `ogee checksum {volume}@{to}` prints what it prints for this \
@@ -139,7 +144,7 @@ async fn check(
         )));
     }
     let Some(from) = &header.from else { return Ok(None) };
-    let snapshot = find_snapshot(cluster, volume, from).await?.ok_or_else(|| {
+    let snapshot = find_snapshot(cluster, &volume.id, from).await?.ok_or_else(|| {
         fail::not_found(format!(
             "the diff starts from the snapshot {from}, which {volume} does not have; \
             first apply the one that ends there"
@@ -148,13 +153,13 @@ async fn check(
     Ok(Some(position_of(&snapshot)))
 }
 
-async fn roll_back(cluster: &Cluster, volume: &VolumePath, header: &DiffHeader) -> Result<()> {
+async fn roll_back(cluster: &Cluster, volume: &FoundVolume, header: &DiffHeader) -> Result<()> {
     let Some(snapshot) = header.from.clone() else {
         let text = "the diff starts from an empty disk, so there is nothing to roll back to; \
             apply it to a new volume";
         return Err(fail::usage(text));
     };
-    let path = volume.to_string();
+    let path = volume.id.to_string();
     let action = format!("roll back to {volume}@{snapshot}");
     let request = m::RollbackVolumeRequest { path, snapshot, detach: false };
     cluster.mds().rollback_volume(request).await.map(drop).context(&action)
@@ -164,11 +169,11 @@ async fn roll_back(cluster: &Cluster, volume: &VolumePath, header: &DiffHeader) 
 /// other writers out.
 async fn check_content(
     cluster: &Cluster,
+    volume: &FoundVolume,
     device: &Volume,
     since: Option<SnapshotPosition>,
     header: &DiffHeader,
 ) -> Result<()> {
-    let volume = &device.attach_info().name.path;
     let size = device.info().size_bytes;
     let conflict = |text| Err(fail::conflict(text));
     if since.is_some_and(|since| device.attach_info().is_salvaged(since)) {
@@ -244,9 +249,9 @@ async fn write_difference(
     Ok(data_bytes)
 }
 
-async fn take_snapshot(cluster: &Cluster, volume: &VolumePath, name: Option<&str>) -> Result<()> {
+async fn take_snapshot(cluster: &Cluster, volume: &FoundVolume, name: Option<&str>) -> Result<()> {
     let Some(name) = name else { return Ok(()) };
-    let request = m::CreateSnapshotRequest { path: volume.to_string(), name: name.to_owned() };
+    let request = m::CreateSnapshotRequest { path: volume.id.to_string(), name: name.to_owned() };
     let made = cluster.mds().create_snapshot(request).await;
     made.map(drop).context(format!("create snapshot {volume}@{name}"))
 }
@@ -326,7 +331,7 @@ async fn write<D: BlockDevice>(device: &D, change: DiffChange) -> Result<u64> {
 /// Rolls back if possible, and returns `why` with a note on the volume's state.
 async fn undo(
     cluster: &Cluster,
-    volume: &VolumePath,
+    volume: &FoundVolume,
     header: &DiffHeader,
     why: CliError,
 ) -> CliError {
@@ -338,7 +343,7 @@ async fn undo(
 }
 
 /// Adds advice for a volume that was not rolled back.
-fn left_there(volume: &VolumePath, header: &DiffHeader, why: CliError) -> CliError {
+fn left_there(volume: &FoundVolume, header: &DiffHeader, why: CliError) -> CliError {
     let advice = match header.from {
         Some(_) => "the diff is partly applied; repeat this with --rollback".to_owned(),
         None => format!(

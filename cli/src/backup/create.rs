@@ -12,9 +12,9 @@ use crate::sdk_error::call_failed;
 use crate::{Result, task};
 use clap::Args;
 use ogee_cli_support::fail::{self, ErrorContext};
-use ogee_cli_support::lookup::find_snapshot;
+use ogee_cli_support::lookup::{by_id, snapshots, stat};
 use ogee_client::{BlockDevice, Cluster, OpenMode};
-use ogee_common::name::VolumeRef;
+use ogee_common::name::{VolumeRef, id_text, parse_id};
 use ogee_common::size::{ByteLen, parse_bytes};
 use ogee_common::{clock, rng};
 use ogee_os::signals::StopSignals;
@@ -61,10 +61,7 @@ struct CreatedBackup {
 }
 
 /// A failed copy leaves no backup of that volume.
-pub(crate) async fn run(context: &Context, mut args: CreateArgs) -> Result<()> {
-    for source in &mut args.sources {
-        *source = context.by_name(source.clone()).await?;
-    }
+pub(crate) async fn run(context: &Context, args: CreateArgs) -> Result<()> {
     let action = format!("back up {}", joined(&args.sources, ", "));
     create(context, args).await.context(action)
 }
@@ -80,9 +77,9 @@ async fn create(context: &Context, args: CreateArgs) -> Result<()> {
     let throttle = Throttle::new(args.throttle.unwrap_or(0));
     let copy_all = async {
         let mut reports = vec![];
-        for name in &names {
+        for (name, given) in names.iter().zip(&args.sources) {
             let copied = copy(context, &cluster, &repo, name, (&args, &throttle)).await;
-            reports.push(if names.len() > 1 { copied.context(name.to_string()) } else { copied }?);
+            reports.push(if names.len() > 1 { copied.context(given.to_string()) } else { copied }?);
         }
         Ok(reports)
     };
@@ -92,7 +89,7 @@ async fn create(context: &Context, args: CreateArgs) -> Result<()> {
     };
     // By id, because a volume may have been renamed or deleted meanwhile.
     for m::Snapshot { volume, name: snapshot, .. } in taken {
-        let path = ogee_common::name::id_text(volume);
+        let path = id_text(volume);
         let name = format!("{path}@{snapshot}");
         let request = m::DeleteSnapshotRequest { path, name: snapshot };
         let gone = match cluster.mds().delete_snapshot(request.clone()).await {
@@ -126,16 +123,15 @@ impl CreatedBackup {
 }
 
 /// Checks that the sources exist, then submits the backup as a snapclone task.
-async fn leave(context: &Context, cluster: &Cluster, args: CreateArgs) -> Result<()> {
+async fn leave(context: &Context, cluster: &Cluster, mut args: CreateArgs) -> Result<()> {
+    for source in &mut args.sources {
+        *source = context.by_name(source.clone()).await?;
+    }
     let repository = args.repo.name(context)?;
     for source in &args.sources {
-        let volume = source.path.to_string();
-        let request = m::ListSnapshotsRequest { path: volume.clone() };
-        let list = cluster.mds().list_snapshots(request).await.context("look up the volume")?;
-        let is_missing = |name: &&String| list.snapshots.iter().all(|s| s.name != **name);
-        if let Some(name) = source.snapshot.as_ref().filter(is_missing) {
-            let text = format!("snapshot {name:?} of volume {volume:?} not found");
-            return Err(fail::not_found(text));
+        match source.snapshot {
+            Some(_) => drop(find(cluster, source).await?),
+            None => drop(stat(cluster.mds(), &source.path).await?),
         }
     }
     let throttle = args.throttle.unwrap_or(0);
@@ -162,11 +158,18 @@ async fn leave(context: &Context, cluster: &Cluster, args: CreateArgs) -> Result
 }
 
 /// Snapshots, at one consistency point, all sources that name no snapshot. Returns all snapshots to
-/// copy, and the temporary ones among them.
+/// copy, by id, and the temporary ones among them.
 async fn snapshots_of(
     cluster: &Cluster,
     sources: &[VolumeRef],
 ) -> Result<(Vec<VolumeRef>, Vec<m::Snapshot>)> {
+    let mut existing = vec![];
+    for source in sources {
+        existing.push(match source.snapshot {
+            Some(_) => Some(find(cluster, source).await?),
+            None => None,
+        });
+    }
     let name = format!("backup-{:016x}", rng::nonzero_u64());
     let named =
         |source: &VolumeRef| VolumeRef { path: source.path.clone(), snapshot: Some(name.clone()) };
@@ -184,10 +187,21 @@ async fn snapshots_of(
         }
     };
     let made = made.context(format!("create snapshot {}", joined(&taken, ", ")))?;
-    let all = sources
-        .iter()
-        .map(|source| if source.snapshot.is_some() { source.clone() } else { named(source) });
+    let mut new = made.iter();
+    let all = existing.iter().filter_map(|found| found.as_ref().or_else(|| new.next()));
+    let all = all.map(|one| VolumeRef { path: by_id(one.volume), snapshot: Some(id_text(one.id)) });
     Ok((all.collect(), made))
+}
+
+/// Looks up a snapshot, by name or by id.
+async fn find(cluster: &Cluster, wanted: &VolumeRef) -> Result<m::Snapshot> {
+    let name = wanted.snapshot.as_deref().unwrap_or_default();
+    let volume = wanted.path.as_str();
+    let all = snapshots(cluster.mds(), &wanted.path).await?;
+    let found = all.into_iter().find(|one| one.name == name || Some(one.id) == parse_id(name));
+    found.ok_or_else(|| {
+        fail::not_found(format!("there is no snapshot {name:?} of volume {volume:?}"))
+    })
 }
 
 async fn copy(
@@ -199,15 +213,14 @@ async fn copy(
 ) -> Result<CreatedBackup> {
     let start = clock::now();
     let status = cluster.mds().cluster_status().await.context("get the cluster status")?;
-    let snapshot = name.snapshot.clone().unwrap_or_default();
-    let found = find_snapshot(cluster, &name.path, &snapshot).await?;
+    let found = find(cluster, name).await?;
     let volume = open_volume(cluster, name, OpenMode::ReadOnly).await?;
     let source = Source {
         cluster: hex::encode(&status.cluster),
         volume_id: volume.attach_info().volume.0,
-        volume: name.path.to_string(),
-        snapshot,
-        snapshot_unix_ms: found.map_or(0, |s| s.created_unix_ms),
+        volume: found.volume_path,
+        snapshot: found.name,
+        snapshot_unix_ms: found.created_unix_ms,
         positions: volume.positions(),
         full: args.full,
     };

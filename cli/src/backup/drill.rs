@@ -201,7 +201,6 @@ async fn try_out(
         ),
         pool: &args.pool,
         sector_bytes: args.sector_size.unwrap_or(index.sector_bytes),
-        limits: None,
     };
     create_on(cluster, &spec, parent_of(index, repository).map_err(repo_failed)?).await?;
     // A concurrent `backup rm` may have checked for dependent volumes before ours existed. If so,

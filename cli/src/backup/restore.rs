@@ -2,23 +2,23 @@
 //!
 //! The volume is named `VOLUME.restoring` until all data is verified and flushed. With `--lazy` it
 //! is renamed once it references the backup and no removal of that backup is in progress.
-//! `--replace` keeps the old volume under another name, so the rollback can be undone.
+//! `--replace` then gives that content to the existing volume, in one step like a rollback.
 
 use super::repo_args::{RepoArgs, open_configured, repo_failed, transfer_failed};
 use crate::output::{Progress, elapsed_seconds};
 use crate::volume::sector_size;
 use crate::{Context, Result, names, task};
 use clap::Args;
-use ogee_cli_support::fail::{self, ErrorContext};
-use ogee_cli_support::lookup::whole;
+use ogee_cli_support::fail::{self, ErrorContext, OrError};
+use ogee_cli_support::lookup::{FoundVolume, whole};
 use ogee_cli_support::staging::{
-    ReplacedVolume, VolumeSpec, create, create_on, delete_on_error, fill_with, refuse_taken,
-    rename, replace_volume, volume_bytes_for,
+    VolumeSpec, create, create_on, delete_on_error, fill_with, refuse_taken, rename,
+    volume_bytes_for,
 };
 use ogee_cli_support::work::unless_stopped;
 use ogee_client::{Cluster, Volume};
 use ogee_common::clock;
-use ogee_common::name::VolumePath;
+use ogee_common::name::{VolumePath, id_text};
 use ogee_common::size::{ByteLen, parse_bytes};
 use ogee_host::open::look_up;
 use ogee_os::signals::StopSignals;
@@ -39,7 +39,7 @@ pub(crate) struct RestoreArgs {
     /// The new volume; missing folders are created
     #[arg(value_parser = VolumePath::parse)]
     volume: VolumePath,
-    /// The pool of chunkservers that holds it [default: default, or that of the replaced volume]
+    /// The pool of chunkservers that holds it [default: default]
     #[arg(long, value_parser = names::plain)]
     pool: Option<String>,
     /// Logical sector size, 512 or 4096; cannot be changed later [default: that of the backup]
@@ -59,9 +59,9 @@ pub(crate) struct RestoreArgs {
     /// Run in the background as a snapclone task; --repo names a repository in its configuration
     #[arg(long)]
     detach: bool,
-    /// Roll a volume back: the new one inherits its name, hosts, pool, limits and trash time. The
-    /// old one must not be in use; it is kept with its snapshots as VOLUME.replaced-TIME
-    #[arg(long, conflicts_with_all = ["detach", "sector_size"])]
+    /// Roll an existing volume back to the backup. It must not be in use. It keeps its id,
+    /// snapshots, owner, hosts and schedules, and its former content goes to the trash
+    #[arg(long, conflicts_with_all = ["detach", "sector_size", "pool"])]
     replace: bool,
     #[command(flatten)]
     repo: RepoArgs,
@@ -79,27 +79,34 @@ struct RestoreView {
     replaced: Option<ReplacedVolume>,
 }
 
+#[derive(Debug, Serialize)]
+struct ReplacedVolume {
+    /// The snapshot in the trash that holds the former content.
+    undo: Option<String>,
+    size_bytes_before: u64,
+}
+
 /// Settings of the new volume, from the arguments, the backup or the volume it replaces.
 struct VolumeSettings {
+    path: VolumePath,
     pool: String,
     sector_bytes: u32,
-    limits: Option<m::VolumeLimits>,
+    replaces: Option<m::Volume>,
 }
 
 impl VolumeSettings {
-    fn spec<'a>(&'a self, path: &'a VolumePath, index: &Index) -> VolumeSpec<'a> {
+    fn spec(&self, index: &Index) -> VolumeSpec<'_> {
         VolumeSpec {
-            path,
+            path: &self.path,
             suffix: SUFFIX,
             size_bytes: volume_bytes_for(index.size_bytes, self.sector_bytes),
             pool: &self.pool,
             sector_bytes: self.sector_bytes,
-            limits: self.limits,
         }
     }
 }
 
-/// Checks the target name before copying gigabytes. The final rename is the authoritative check.
+/// Checks the target name before copying gigabytes. The last step is the authoritative check.
 async fn look_first(
     cluster: &Cluster,
     args: &RestoreArgs,
@@ -108,57 +115,73 @@ async fn look_first(
     if !args.replace {
         refuse_taken(cluster, &args.volume).await?;
         return Ok(VolumeSettings {
+            path: args.volume.clone(),
             pool: args.pool.as_deref().unwrap_or(DEFAULT_POOL).to_owned(),
             sector_bytes: args.sector_size.unwrap_or(index.sector_bytes),
-            limits: None,
+            replaces: None,
         });
     }
     let old = look_up(cluster, &whole(&args.volume)).await?;
+    if let Some(m::Migration { to, .. }) = &old.migration {
+        let text = format!("the guest of {} is migrating to {to}; shut it down first", old.path);
+        return Err(fail::conflict(text).with_reason(MdsErrorKind::Attached.as_str()));
+    }
     if old.attached {
-        let why = ogee_proto::attached_text(&old.path, &old.attached_by, old.client_gone);
+        let by = match old.owner.as_ref().and_then(m::Owner::parsed) {
+            Some(owner) => format!("{} and belongs to {owner}", old.attached_by),
+            None => old.attached_by,
+        };
+        let why = ogee_proto::attached_text(&old.path, &by, old.client_gone);
         let text = format!("{} is {why}", args.volume);
         return Err(fail::conflict(text).with_reason(MdsErrorKind::Attached.as_str()));
     }
-    let list = cluster.mds().list_pools().await.context("list pools")?;
+    if old.sector_bytes != index.sector_bytes {
+        return Err(fail::usage(format!(
+            "the backup has sectors of {} bytes, and the volume of {}; restore it under a new \
+             name, without --replace",
+            index.sector_bytes, old.sector_bytes
+        )));
+    }
     Ok(VolumeSettings {
-        pool: inherited_pool(args.pool.as_deref(), old.pool, &list.pools).to_owned(),
-        sector_bytes: index.sector_bytes,
-        limits: old.limits,
+        path: VolumePath::parse(&old.path).or_failure(old.path.clone())?,
+        pool: old.pool_name.clone(),
+        sector_bytes: old.sector_bytes,
+        replaces: Some(old),
     })
 }
 
-/// The pool of a volume that replaces one in the pool with the id `old`.
-fn inherited_pool<'a>(wanted: Option<&'a str>, old: u32, pools: &'a [m::Pool]) -> &'a str {
-    let old = pools.iter().find(|pool| pool.id == old).map(|pool| pool.name.as_str());
-    wanted.or(old).unwrap_or(DEFAULT_POOL)
-}
-
-/// Gives the volume its final name. Returns the replaced volume, if any.
-async fn name_it(
+/// Gives the staged volume its final name, or its content to the volume that it is for. Returns the
+/// path that has the content now.
+async fn put_in_place(
     cluster: &Cluster,
-    temporary: &VolumePath,
-    args: &RestoreArgs,
-) -> Result<Option<ReplacedVolume>> {
-    if args.replace {
-        let old = look_up(cluster, &whole(&args.volume)).await?;
-        if old.trash_hours.is_some() {
-            crate::trash::keep(cluster.mds(), temporary, old.trash_hours).await?;
-        }
-        if !old.labels.is_empty() {
-            let client = ogee_sdk::Client::from_engine(cluster.clone());
-            client.set_labels(temporary.as_str(), &old.labels, &[]).await?;
-        }
-        if !old.hosts.is_empty() {
-            let client = ogee_sdk::Client::from_engine(cluster.clone());
-            client.assign_volume(temporary.as_str(), &old.hosts, &[]).await?;
-        }
-        return replace_volume(cluster, temporary, &args.volume).await.map(Some);
-    }
-    rename(cluster, temporary, &args.volume).await.map(|()| None)
+    staged: &FoundVolume,
+    settings: &VolumeSettings,
+    index: &Index,
+) -> Result<(String, Option<ReplacedVolume>)> {
+    let Some(old) = &settings.replaces else {
+        rename(cluster, staged, &settings.path).await?;
+        return Ok((settings.path.to_string(), None));
+    };
+    let request = m::ReplaceContentRequest {
+        path: id_text(old.id),
+        source: staged.id.to_string(),
+        name: format!("backup-{}", index.id),
+    };
+    let done = cluster.mds().replace_content(request).await.context("replace its content")?;
+    let replaced = ReplacedVolume { undo: done.undo, size_bytes_before: old.size_bytes };
+    Ok((done.volume.unwrap_or_default().path, Some(replaced)))
 }
 
-fn and_replaced(replaced: Option<&ReplacedVolume>) -> String {
-    replaced.map(ToString::to_string).unwrap_or_default()
+fn how_to_undo(path: &str, replaced: Option<&ReplacedVolume>) -> String {
+    match replaced.map(|replaced| &replaced.undo) {
+        None => String::new(),
+        Some(None) => "\nthe trash does not keep its former content".to_owned(),
+        Some(Some(undo)) => {
+            format!(
+                "\nto undo this: ogee trash restore {path}@{undo} && ogee rollback {path}@{undo}"
+            )
+        }
+    }
 }
 
 /// A failure leaves at most a `.restoring` volume, which the error mentions.
@@ -168,7 +191,9 @@ pub(crate) async fn run(context: &Context, args: RestoreArgs) -> Result<()> {
 }
 
 async fn act(context: &Context, mut args: RestoreArgs) -> Result<()> {
-    args.volume = context.by_name(whole(&args.volume)).await?.path;
+    if !args.replace {
+        args.volume = context.by_name(whole(&args.volume)).await?.path;
+    }
     if args.detach {
         return leave(context, args).await;
     }
@@ -180,7 +205,7 @@ async fn act(context: &Context, mut args: RestoreArgs) -> Result<()> {
     let cluster = context.copying_cluster()?;
     let traits = look_first(&cluster, &args, &index).await?;
     let start = clock::now();
-    let spec = traits.spec(&args.volume, &index);
+    let spec = traits.spec(&index);
     let temporary = create(&cluster, &spec).await?;
     let throttle = Throttle::new(args.throttle.unwrap_or(0));
     let progress = Progress::new("restore", index.size_bytes, context.out.json);
@@ -191,10 +216,10 @@ async fn act(context: &Context, mut args: RestoreArgs) -> Result<()> {
     let filled = unless_stopped(&mut signals, fill_with(&cluster, &temporary, copy)).await;
     progress.finish();
     let report = delete_on_error(&cluster, &temporary, filled).await?;
-    let named = name_it(&cluster, &temporary, &args).await;
-    let replaced = delete_on_error(&cluster, &temporary, named).await?;
+    let named = put_in_place(&cluster, &temporary, &traits, &index).await;
+    let (path, replaced) = delete_on_error(&cluster, &temporary, named).await?;
     let report = RestoreView {
-        volume: args.volume.to_string(),
+        volume: path,
         backup: index.id,
         size_bytes: spec.size_bytes,
         read_bytes: report.read_bytes,
@@ -204,7 +229,7 @@ async fn act(context: &Context, mut args: RestoreArgs) -> Result<()> {
     context.out.result(&report, |r @ RestoreView { backup, volume, seconds, .. }| {
         let size = ByteLen(r.size_bytes);
         let read = ByteLen(r.read_bytes);
-        let rest = and_replaced(r.replaced.as_ref());
+        let rest = how_to_undo(&r.volume, r.replaced.as_ref());
         format!("restored {backup} as {volume}: {size}, {read} read, {seconds:.1} s{rest}")
     })
 }
@@ -228,20 +253,20 @@ async fn lazily(context: &Context, args: RestoreArgs) -> Result<()> {
     let index = repo.find(&args.backup).await.map_err(repo_failed)?;
     let cluster = context.cluster()?;
     let traits = look_first(&cluster, &args, &index).await?;
-    let spec = traits.spec(&args.volume, &index);
+    let spec = traits.spec(&index);
     let parent = parent_of(&index, &name).map_err(repo_failed)?;
-    let (temporary, volume) = create_on(&cluster, &spec, parent).await?;
+    let volume = create_on(&cluster, &spec, parent).await?;
+    let temporary = FoundVolume::from(&volume);
     let kept = keep_backup(context, &cluster, &repo, index.backup_id()).await;
     delete_on_error(&cluster, &temporary, kept).await?;
-    let named = name_it(&cluster, &temporary, &args).await;
-    let replaced = delete_on_error(&cluster, &temporary, named).await?;
-    let path = args.volume.to_string();
+    let named = put_in_place(&cluster, &temporary, &traits, &index).await;
+    let (path, replaced) = delete_on_error(&cluster, &temporary, named).await?;
     let throttle = args.throttle.unwrap_or(0);
     let task = match volume.backup.as_ref().filter(|_| !args.no_hydrate) {
         Some(parent) => task::leave_hydrate(cluster.mds(), &path, parent, throttle).await,
         None => Ok(0),
     };
-    let advice = format!("the volume was created; to fill it: ogee volume hydrate {path}");
+    let advice = format!("the volume is usable; to fill it: ogee volume hydrate {path}");
     let task = task.map_err(|e| e.with_advice(&advice))?;
     let backup = index.id;
     let size_bytes = spec.size_bytes;
@@ -249,7 +274,7 @@ async fn lazily(context: &Context, args: RestoreArgs) -> Result<()> {
     context.out.result(&report, |r| {
         let who = if task == 0 { "nobody".to_owned() } else { format!("task {task}") };
         let size = ByteLen(r.size_bytes);
-        let before = and_replaced(r.replaced.as_ref());
+        let before = how_to_undo(&r.volume, r.replaced.as_ref());
         format!("{} depends on backup {}: {size}; {who} fills it{before}", r.volume, r.backup)
     })
 }
@@ -289,17 +314,4 @@ async fn leave(context: &Context, args: RestoreArgs) -> Result<()> {
         throttle: args.throttle.unwrap_or(0),
     });
     task::leave(context, &work, repository).await
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn a_replacement_stays_in_the_pool_unless_the_user_names_another() {
-        let pool = |id, name: &str| m::Pool { id, name: name.to_owned(), ..Default::default() };
-        let pools = [pool(1, "default"), pool(2, "fast")];
-        assert_eq!(inherited_pool(None, 2, &pools), "fast");
-        assert_eq!(inherited_pool(Some("default"), 2, &pools), "default");
-    }
 }

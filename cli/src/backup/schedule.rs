@@ -1,13 +1,13 @@
 //! `ogee backup schedule`: periodic backups.
 
 use crate::connect::{Context, Mds};
-use crate::output::{counted, date, table};
+use crate::output::{counted, date, joined, table};
 use crate::{Result, names};
 use clap::{ArgGroup, Args, Subcommand};
 use ogee_cli_support::duration;
 use ogee_cli_support::fail::{self, ErrorContext};
-use ogee_cli_support::lookup::whole;
-use ogee_common::name::VolumePath;
+use ogee_cli_support::lookup::stat;
+use ogee_common::name::{VolumePath, id_text};
 use ogee_common::size::parse_bytes;
 use ogee_proto::Work;
 use ogee_proto::mds::{self as m, BackupTask, GroupTask, Keep};
@@ -103,7 +103,6 @@ pub(crate) async fn run(context: &Context, command: ScheduleCommand) -> Result<(
         ScheduleCommand::Set(args) => set(context, &mds, args).await,
         ScheduleCommand::Ls => ls(context, &mds).await,
         ScheduleCommand::Rm { name } => {
-            let name = context.by_name(whole(&name)).await?;
             let gone =
                 mds.delete_schedule(m::DeleteScheduleRequest { name: name.to_string() }).await;
             gone.context(format!("remove the schedule of {name}"))?;
@@ -115,16 +114,14 @@ pub(crate) async fn run(context: &Context, command: ScheduleCommand) -> Result<(
 }
 
 async fn set(context: &Context, mds: &Mds, args: SetArgs) -> Result<()> {
-    let mut volumes = vec![];
+    let action = format!("schedule backups of {}", joined(&args.volumes, ", "));
+    let mut found: Vec<m::Volume> = vec![];
     for path in &args.volumes {
-        volumes.push(context.by_name(whole(path)).await?.to_string());
-    }
-    let action = format!("schedule backups of {}", volumes.join(", "));
-    for (i, path) in volumes.iter().enumerate() {
-        if volumes[..i].contains(path) {
+        let volume = stat(mds, path).await.context(&action)?;
+        if found.iter().any(|other| other.id == volume.id) {
             return Err(fail::usage(format!("{action}: {path} is named twice")));
         }
-        mds.stat_volume(m::StatVolumeRequest { path: path.clone() }).await.context(&action)?;
+        found.push(volume);
     }
     let keep = Keep {
         last: args.keep_last,
@@ -140,20 +137,21 @@ async fn set(context: &Context, mds: &Mds, args: SetArgs) -> Result<()> {
     let throttle = args.throttle.unwrap_or(0);
     let full = false;
     let keep = Some(keep);
-    let (name, work) = match (args.group, volumes.as_slice()) {
+    let (name, work) = match (args.group, found.as_slice()) {
         (Some(group), _) => {
+            let volumes = found.iter().map(|volume| id_text(volume.id)).collect();
             (group.clone(), Work::Group(GroupTask { volumes, group, throttle, full, keep }))
         }
         (None, [one]) => {
             let task = BackupTask {
-                volume: one.clone(),
+                volume: id_text(one.id),
                 snapshot: None,
                 reserved_snapshot: false,
                 throttle,
                 full,
                 keep,
             };
-            (one.clone(), Work::Backup(task))
+            (one.path.clone(), Work::Backup(task))
         }
         (None, _) => {
             let why = "a schedule of several volumes requires --group NAME";

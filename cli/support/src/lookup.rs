@@ -5,8 +5,36 @@ use crate::fail::ErrorContext;
 use crate::open::open_volume;
 use ogee_client::{Cluster, MdsClient, OpenMode, SnapshotPosition, Volume};
 use ogee_common::id::{LayerId, VolumeSeq};
-use ogee_common::name::{VolumePath, VolumeRef};
+use ogee_common::name::{VolumePath, VolumeRef, id_text};
 use ogee_proto::mds as m;
+use std::fmt;
+
+/// A volume for a command with several steps. It prints as its name, but calls use its id, because
+/// the name may pass to another volume meanwhile.
+#[derive(Debug, Clone)]
+pub struct FoundVolume {
+    /// `id:N`.
+    pub id: VolumePath,
+    /// Its path when it was found.
+    pub name: String,
+}
+
+impl From<&m::Volume> for FoundVolume {
+    fn from(volume: &m::Volume) -> Self {
+        Self { id: by_id(volume.id), name: volume.path.clone() }
+    }
+}
+
+impl fmt::Display for FoundVolume {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        self.name.fmt(f)
+    }
+}
+
+/// `id:N`, for an id that came from the MDS.
+pub fn by_id(volume: u64) -> VolumePath {
+    VolumePath::parse(&id_text(volume)).expect("an id is a path")
+}
 
 /// Looks up a volume.
 pub async fn stat(mds: &MdsClient, path: &VolumePath) -> Result<m::Volume, CliError> {

@@ -13,8 +13,8 @@ pub async fn open_volume(cluster: &Cluster, name: &VolumeRef, mode: OpenMode) ->
 
 /// Grows an attached volume to at least `size_bytes` and waits until this client sees the new size.
 pub async fn grow_volume(cluster: &Cluster, volume: &Volume, size_bytes: u64) -> Result<()> {
-    let path = volume.attach_info().name.path.to_string();
-    let action = format!("grow {path}");
+    let path = ogee_common::name::id_text(volume.attach_info().volume.0);
+    let action = "grow the volume".to_owned();
     let grown = cluster.mds().extend_volume(mds::ExtendVolumeRequest { path, size_bytes }).await;
     grown.context(&action)?;
     volume.resized().wait_for(|size| *size >= size_bytes).await.map(drop).or_failure(action)

@@ -6,17 +6,12 @@
 
 use crate::error::{CliError, ErrorKind};
 use crate::fail::{self, ErrorContext, OrError};
-use crate::lookup::open_to_write;
+use crate::lookup::{FoundVolume, open_to_write, stat};
 use crate::open::close_volume;
 use crate::sdk_error::call_failed;
 use ogee_client::{Cluster, MdsCallError, Volume};
-use ogee_common::clock;
-use ogee_common::id::VolumeId;
 use ogee_common::name::VolumePath;
-use ogee_host::open::release;
 use ogee_proto::{MdsErrorKind, mds as m};
-use serde::Serialize;
-use std::fmt;
 
 /// Describes the volume to create.
 #[derive(Debug)]
@@ -31,8 +26,6 @@ pub struct VolumeSpec<'a> {
     pub pool: &'a str,
     /// Logical sector size.
     pub sector_bytes: u32,
-    /// IO rate limits.
-    pub limits: Option<m::VolumeLimits>,
 }
 
 /// Fails early if the name is taken, before gigabytes are copied. The final rename is the
@@ -51,11 +44,10 @@ pub async fn refuse_taken(cluster: &Cluster, path: &VolumePath) -> Result<(), Cl
 }
 
 /// Creates the volume under its temporary name.
-pub async fn create(cluster: &Cluster, spec: &VolumeSpec<'_>) -> Result<VolumePath, CliError> {
+pub async fn create(cluster: &Cluster, spec: &VolumeSpec<'_>) -> Result<FoundVolume, CliError> {
     let (path, request) = spec.request()?;
     let made = cluster.mds().create_volume(request).await;
-    made.map_err(|e| not_created(&path, &e))?;
-    Ok(path)
+    Ok((&made.map_err(|e| not_created(&path, &e))?).into())
 }
 
 /// Creates the volume under its temporary name, with a backup as its parent.
@@ -63,11 +55,11 @@ pub async fn create_on(
     cluster: &Cluster,
     spec: &VolumeSpec<'_>,
     backup: m::BackupParent,
-) -> Result<(VolumePath, m::Volume), CliError> {
+) -> Result<m::Volume, CliError> {
     let (path, request) = spec.request()?;
     let request = m::CreateLazyVolumeRequest { volume: Some(request), backup: Some(backup) };
     let made = cluster.mds().create_lazy_volume(request).await;
-    Ok((path.clone(), made.map_err(|e| not_created(&path, &e))?))
+    made.map_err(|e| not_created(&path, &e))
 }
 
 fn not_created(path: &VolumePath, error: &MdsCallError) -> CliError {
@@ -92,7 +84,6 @@ impl VolumeSpec<'_> {
             create_parents: true,
             pool: self.pool.to_owned(),
             sector_bytes: self.sector_bytes,
-            limits: self.limits,
             ..Default::default()
         };
         Ok((path, request))
@@ -100,78 +91,37 @@ impl VolumeSpec<'_> {
 }
 
 /// Renames a volume. Fails if the new name is taken.
-pub async fn rename(cluster: &Cluster, from: &VolumePath, to: &VolumePath) -> Result<(), CliError> {
-    let path = from.to_string();
+pub async fn rename(
+    cluster: &Cluster,
+    from: &FoundVolume,
+    to: &VolumePath,
+) -> Result<(), CliError> {
+    let path = from.id.to_string();
     let new_path = to.to_string();
     let request = m::RenameVolumeRequest { path, new_path, ..Default::default() };
     cluster.mds().rename_volume(request).await.map(drop).context(format!("rename {from} to {to}"))
 }
 
-/// Describes a volume that another one replaced.
-#[derive(Debug, Serialize)]
-pub struct ReplacedVolume {
-    /// The old volume's new name.
-    replaced: String,
-    /// The serial number that guests see now.
-    serial: String,
-    /// The one that they saw before.
-    serial_before: String,
-}
-
-impl fmt::Display for ReplacedVolume {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Self { replaced, serial, serial_before } = self;
-        write!(
-            f,
-            "\nthe previous volume is now {replaced}\nguests see another serial number, {serial}; those that find the disk by the old one need --serial {serial_before}"
-        )
-    }
-}
-
-/// Renames `from` to `to`, and keeps the old `to` as `NAME.replaced-TIME`. Attaches the old volume
-/// meanwhile, so that no client can open it under its old name.
-///
-/// # Errors
-/// The old volume is in use, or the MDS does not answer. Both volumes then keep their names, unless
-/// the error says otherwise.
-pub async fn replace_volume(
-    cluster: &Cluster,
-    from: &VolumePath,
-    to: &VolumePath,
-) -> Result<ReplacedVolume, CliError> {
-    let old_name = format!("{to}.replaced-{}", clock::unix_ms() / 1000);
-    let old_name = VolumePath::parse(&old_name).or_usage(old_name.clone())?;
-    let new = crate::lookup::stat(cluster.mds(), from).await?;
-    let held = open_to_write(cluster, to).await?;
-    let moved = match rename(cluster, to, &old_name).await {
-        Ok(()) => rename(cluster, from, to).await,
-        refused => refused,
-    };
-    // A rename whose reply was lost may have succeeded, so try to undo after either failure.
-    let done = match moved {
-        Ok(()) => Ok(()),
-        Err(e) => match rename(cluster, &old_name, to).await {
-            Err(back) if back.kind() != ErrorKind::NotFound => {
-                Err(e.with_advice(&format!("the previous {to} is now named {old_name}")))
-            }
-            _ => Err(e),
-        },
-    };
-    release(&held).await;
-    done?;
-    let [serial, serial_before] =
-        [VolumeId(new.id), held.attach_info().volume].map(ogee_client::serial);
-    Ok(ReplacedVolume { replaced: old_name.to_string(), serial, serial_before })
-}
-
 /// Deletes the incomplete volume if `step` has failed. Adds cleanup advice if that fails too.
 pub async fn delete_on_error<T>(
     cluster: &Cluster,
-    path: &VolumePath,
+    path: &FoundVolume,
     step: Result<T, CliError>,
 ) -> Result<T, CliError> {
     if step.is_ok() {
         return step;
+    }
+    let advice = format!("if the staging volume is left, delete it: ogee volume rm {path} --force");
+    // The last step may have succeeded although its answer was lost. So the deletion goes by the
+    // temporary name, and only while that is still this volume's.
+    match stat(cluster.mds(), &path.id).await {
+        Ok(found) if found.path == path.name => {}
+        Ok(found) => {
+            let advice = format!("the new volume is now named {}", found.path);
+            return step.map_err(|why| why.with_advice(&advice));
+        }
+        Err(error) if error.kind() == ErrorKind::NotFound => return step,
+        Err(_) => return step.map_err(|why| why.with_advice(&advice)),
     }
     // An interrupted copy may still have the volume attached.
     let request = m::DeleteVolumeRequest { path: path.to_string() };
@@ -183,17 +133,16 @@ pub async fn delete_on_error<T>(
     {
         return step;
     }
-    let advice = format!("the staging volume is left; delete it: ogee volume rm {path} --force");
     step.map_err(|why| why.with_advice(&advice))
 }
 
 /// Attaches the volume, runs `copy` and detaches. An error of `copy` takes precedence.
 pub async fn fill_with<T>(
     cluster: &Cluster,
-    path: &VolumePath,
+    staged: &FoundVolume,
     copy: impl AsyncFnOnce(&Volume) -> Result<T, CliError>,
 ) -> Result<T, CliError> {
-    let volume = open_to_write(cluster, path).await?;
+    let volume = open_to_write(cluster, &staged.id).await?;
     let copied = match Box::pin(copy(&volume)).await {
         Ok(copied) => volume.mark_filled().await.context("complete the volume").map(|()| copied),
         failed => failed,

@@ -68,15 +68,22 @@ class _Info:
 
 @dataclass(frozen=True)
 class VolumeInfo(_Info):
-    """A volume at the time of the call. `parent` is what a clone shares data with, or empty."""
+    """A volume at the time of the call. `parent` is what a clone shares data with, or empty.
+
+    An `owner` has a "kind" ("vm", "claim" or "mapping"), an "id" and a "name". A `migration` has
+    its destination in "to".
+    """
 
     id: int
+    disk_id: str
     path: str
     size_bytes: int
     sector_bytes: int
     pool: str
     tenant: str
     hosts: list[str]
+    owner: dict[str, str] | None
+    migration: dict[str, Any] | None
     labels: dict[str, str]
     limits: dict[str, dict[str, int]]
     created_unix_ms: int
@@ -96,6 +103,7 @@ class SnapshotInfo(_Info):
     """A snapshot. If it has outlived its volume, `deleted_volume` is that one's last path."""
 
     id: int
+    disk_id: str
     name: str
     volume: str
     volume_id: int

@@ -275,7 +275,7 @@ impl Client {
         self.mds()?.extend_volume(request).await.context(action).map(VolumeInfo::of)
     }
 
-    /// Renames a volume, also in its backup schedule. Open handles are not affected.
+    /// Renames a volume. Open handles, tasks and schedules are not affected.
     ///
     /// # Errors
     /// [`ErrorKind::AlreadyExists`].
@@ -286,12 +286,8 @@ impl Client {
     ) -> Result<VolumeInfo> {
         let path = volume.into().volume()?;
         let action = format!("rename volume {path}");
-        let request = m::RenameVolumeRequest {
-            path,
-            new_path: new_path.to_owned(),
-            create_parents: true,
-            with_schedules: true,
-        };
+        let request =
+            m::RenameVolumeRequest { path, new_path: new_path.to_owned(), create_parents: true };
         self.mds()?.rename_volume(request).await.context(action).map(VolumeInfo::of)
     }
 

@@ -1,7 +1,11 @@
 //! What calls return. As JSON, these types are also the answers of the REST API and of
 //! `ogee --json`. No IO.
 
+use crate::{Migration, Owner};
+use ogee_common::id::{VolumeId, VolumeSnapshotId};
+use ogee_common::owner::DiskId;
 use ogee_common::size::ByteLen;
+use ogee_proto::access::GROUP_PREFIX;
 use ogee_proto::mds as m;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
@@ -26,6 +30,8 @@ fn unless_empty<T: Default + PartialEq>(value: T) -> Option<T> {
 pub struct VolumeInfo {
     /// Survives renames and rollbacks, and is never used again.
     pub id: u64,
+    /// Its cluster and its id, as in the names of sockets: `3f9a1c2e77b04d15-12`.
+    pub disk_id: String,
     /// Its name with its folders, such as `team/db`.
     pub path: String,
     /// Its size, in whole sectors.
@@ -36,8 +42,12 @@ pub struct VolumeInfo {
     pub pool: String,
     /// Its tenant; empty if it has none.
     pub tenant: String,
-    /// The hosts to which it is assigned.
+    /// The hosts to which it is assigned, and `group:NAME` for groups.
     pub hosts: Vec<String>,
+    /// The VM, claim or mapping that it belongs to.
+    pub owner: Option<Owner>,
+    /// The live migration of its guest.
+    pub migration: Option<Migration>,
     /// Its labels.
     pub labels: BTreeMap<String, String>,
     /// Its rate limits.
@@ -59,7 +69,7 @@ pub struct VolumeInfo {
     pub attached: bool,
     /// That client's host, program and process id.
     pub attached_by: String,
-    /// Whether that client is dead, or cut off from the metadata service.
+    /// Whether that client is dead, or cut off from the cluster.
     pub client_gone: bool,
     /// Completed parts of a running flatten. Listings leave it 0.
     pub flatten_done: u32,
@@ -82,7 +92,13 @@ pub struct VolumeInfo {
 }
 
 impl VolumeInfo {
+    /// The groups among its `hosts`, as `group:NAME`.
+    pub fn groups(&self) -> impl Iterator<Item = &String> {
+        self.hosts.iter().filter(|name| name.starts_with(GROUP_PREFIX))
+    }
+
     pub(crate) fn of(v: m::Volume) -> Self {
+        let disk_id = v.disk().to_string();
         let backup = v.backup.map(|b| (format!("{:016x}", b.backup), b.repository));
         let (backup, backup_repository) = backup.unwrap_or_default();
         Self {
@@ -92,6 +108,11 @@ impl VolumeInfo {
             sector_bytes: v.sector_bytes,
             tenant: v.tenant,
             hosts: v.hosts,
+            disk_id,
+            owner: v.owner.map(Owner::of),
+            migration: v
+                .migration
+                .map(|m::Migration { to, from_epoch }| Migration { to, from_epoch }),
             labels: v.labels,
             created_unix_ms: v.created_unix_ms,
             snapshots: v.snapshots,
@@ -136,6 +157,8 @@ pub struct VolumePage {
 pub struct SnapshotInfo {
     /// Later snapshots have higher ids. An id is never used again.
     pub id: u64,
+    /// Its cluster, its volume and its id: `3f9a1c2e77b04d15-12@7`.
+    pub disk_id: String,
     /// Its name, unique within its volume.
     pub name: String,
     /// The path of its volume, or `id:N` if that is deleted.
@@ -170,8 +193,11 @@ pub struct SnapshotInfo {
 
 impl SnapshotInfo {
     pub(crate) fn of(s: m::Snapshot) -> Self {
+        let snapshot = Some(VolumeSnapshotId(s.id));
+        let disk = DiskId { cluster: s.cluster, volume: VolumeId(s.volume), snapshot };
         Self {
             id: s.id,
+            disk_id: disk.to_string(),
             name: s.name,
             size_bytes: s.size_bytes,
             labels: s.labels,

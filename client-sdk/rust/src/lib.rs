@@ -24,6 +24,7 @@ mod cursor;
 mod error;
 mod info;
 mod options;
+mod owner;
 mod selector;
 mod tenants;
 mod volume;
@@ -38,6 +39,7 @@ pub use info::{
 pub use options::{
     Access, CloneOptions, Config, CreateOptions, DeleteOptions, ListOptions, RollbackOptions,
 };
+pub use owner::{Migration, Owner};
 pub use selector::Selector;
 pub use tenants::{Assigned, Quota, TenantInfo};
 pub use volume::{Extents, Volume};

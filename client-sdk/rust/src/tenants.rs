@@ -80,7 +80,8 @@ impl Client {
         done.context(format!("remove tenant {name}")).map(drop)
     }
 
-    /// Changes which hosts may attach a volume, up to 64. Safe to repeat.
+    /// Changes which hosts may attach a volume, up to 64. `group:NAME` stands for the hosts of a
+    /// group. Safe to repeat.
     ///
     /// # Errors
     /// [`crate::ErrorKind::NotFound`] if no host has joined under one of the names;
@@ -105,8 +106,15 @@ impl Client {
     ///
     /// # Errors
     /// Those of [`Client::assign_volume`] and [`Client::detach_volume`].
+    /// [`crate::ErrorKind::InUse`] if it is assigned to a group, which might let the host in again.
     pub async fn evict_host(&self, volume: impl Into<Selector>, host: &str) -> Result<Assigned> {
-        let volume = volume.into();
+        let found = self.volume(volume).await?;
+        if let Some(group) = found.groups().next() {
+            let path = &found.path;
+            let text = format!("a group may keep {host} in: ogee volume unassign {path} {group}");
+            return Err(crate::Error::new(crate::ErrorKind::InUse, text));
+        }
+        let volume = Selector::from(&found);
         let host = [host.to_owned()];
         match self.assign_volume(&volume, &[], &host).await {
             Err(error) if error.kind() == crate::ErrorKind::Attached => {

@@ -21,6 +21,7 @@ use utoipa::{Modify, OpenApi};
         volumes::list_volumes, volumes::create_volume, volumes::create_clone, volumes::get_volume,
         volumes::delete_volume, volumes::resize_volume, volumes::rename_volume, volumes::set_limits,
         volumes::label_volume, volumes::detach_volume, volumes::flatten_volume,
+        volumes::hand_over_volume,
         volumes::stop_flatten, volumes::list_trash, volumes::restore_from_trash,
         volumes::purge_from_trash, volumes::list_pools, snapshots::create_snapshot,
         snapshots::create_snapshot_group, snapshots::list_snapshots, snapshots::list_all_snapshots,

@@ -42,6 +42,7 @@ pub(crate) fn router(api: Arc<Api>) -> Router {
         .route("/v1/volumes/{volume}/limits", patch(volumes::set_limits))
         .route("/v1/volumes/{volume}/labels", patch(volumes::label_volume))
         .route("/v1/volumes/{volume}/detach", post(volumes::detach_volume))
+        .route("/v1/volumes/{volume}/hand-over", post(volumes::hand_over_volume))
         .route(
             "/v1/volumes/{volume}/flatten",
             post(volumes::flatten_volume).delete(volumes::stop_flatten),

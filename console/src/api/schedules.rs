@@ -1,4 +1,4 @@
-//! Routes for backup schedules, one per volume path. The MDS decides when a task is due.
+//! Routes for backup schedules, one per volume. The MDS decides when a task is due.
 
 use super::Shared;
 use super::input::{Body, Filter, Parted, after, cursor, page_limit, volume_path};
@@ -41,7 +41,7 @@ pub(super) struct NewSchedule {
 
 /// Creates or replaces a volume's backup schedule.
 #[utoipa::path(put, operation_id = "put_schedule", path = "/v1/schedules/{volume}", tag = "schedules", request_body = NewSchedule,
-    params(("volume" = String, Path, description = "the volume's path, its slashes as %2F")),
+    params(("volume" = String, Path, description = "its path with %2F for slashes, or id:N")),
     responses((status = 200, description = "as it is now", body = ScheduleView)))]
 pub(super) async fn put(
     api: Shared,
@@ -62,9 +62,9 @@ pub(super) async fn put(
     let Some(every_ms) = new.every_seconds.checked_mul(1000) else {
         return Err(Problem::invalid("every_seconds must be between 10 seconds and 366 days"));
     };
-    let volume = api.client.volume(volume).await?.path;
+    let volume = api.client.volume(volume).await?;
     let work = Work::Backup(BackupTask {
-        volume: volume.clone(),
+        volume: ogee_common::name::id_text(volume.id),
         snapshot: None,
         reserved_snapshot: false,
         throttle: new.throttle,
@@ -72,7 +72,7 @@ pub(super) async fn put(
         keep: Some(keep),
     });
     let request = m::SetScheduleRequest {
-        name: volume,
+        name: volume.path,
         work: Some(work.into()),
         repository: new.repository,
         every_ms,
@@ -101,16 +101,13 @@ pub(super) async fn list(
 
 /// Deletes a schedule. Its backups and tasks remain.
 #[utoipa::path(delete, operation_id = "delete_schedule", path = "/v1/schedules/{volume}", tag = "schedules",
-    params(("volume" = String, Path, description = "the volume's path, its slashes as %2F")),
+    params(("volume" = String, Path, description = "its path with %2F for slashes, or id:N")),
     responses((status = 204, description = "ended")))]
 pub(super) async fn delete(
     api: Shared,
     Parted(volume): Parted<String>,
 ) -> Result<StatusCode, Problem> {
-    let name = match ogee_common::name::parse_id(&volume) {
-        Some(_) => api.client.volume(volume).await?.path,
-        None => volume_path("volume", &volume)?,
-    };
+    let name = volume_path("volume", &volume)?;
     api.mds
         .delete_schedule(m::DeleteScheduleRequest { name })
         .await

@@ -273,6 +273,29 @@ pub(super) async fn detach_volume(
     Ok(StatusCode::NO_CONTENT)
 }
 
+/// Whom to hand a volume over to.
+#[derive(Debug, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+pub(super) struct NewOwner {
+    /// A VM or a claim. With null, the next one that attaches the volume gets it.
+    #[serde(deserialize_with = "Option::deserialize")]
+    #[schema(required)]
+    to: Option<ogee_sdk::Owner>,
+}
+
+/// Gives a detached volume another owner, or none.
+#[utoipa::path(post, path = "/v1/volumes/{volume}/hand-over", tag = "volumes",
+    params(("volume" = String, Path, description = "its path with %2F for slashes, or id:N")),
+    request_body = NewOwner,
+    responses((status = 200, description = "as it is now", body = VolumeInfo)))]
+pub(super) async fn hand_over_volume(
+    api: Shared,
+    Parted(volume): Parted<String>,
+    Body(new): Body<NewOwner>,
+) -> Answer<VolumeInfo> {
+    Ok(Json::ok(api.client.hand_over(volume, new.to.as_ref()).await?))
+}
+
 /// Starts to make a clone independent. GET the volume to see the progress.
 #[utoipa::path(post, path = "/v1/volumes/{volume}/flatten", tag = "volumes",
     params(("volume" = String, Path, description = "its path with %2F for slashes, or id:N")),

@@ -13,7 +13,7 @@ use super::find::{check_user, is_of};
 use super::ids::CurveId;
 use super::params::{Code, Params, Result, file_of, path_of};
 use super::{Curve, Reply, snapshots};
-use ogee_common::name::check_name;
+use ogee_common::name::{check_name, id_text};
 use ogee_proto::{MdsErrorKind, mds as m};
 use serde_json::{Value, json};
 
@@ -121,8 +121,8 @@ impl Curve {
             None => source.path.clone(),
         };
         let request = m::CloneVolumeRequest {
-            path: source.path,
-            source_snapshot: snapshot.map(|snapshot| snapshot.name).unwrap_or_default(),
+            path: id_text(source.id),
+            source_snapshot: snapshot.map(|snapshot| id_text(snapshot.id)).unwrap_or_default(),
             new_path: new_path.clone(),
             create_parents: true,
             ..Default::default()
@@ -136,7 +136,6 @@ impl Curve {
             }
             Err(e) => return Err(Code::of("clone", &e)),
         };
-        self.paths.put(&volume);
         if !lazy && volume.depth > 0 {
             self.flatten_volume(&volume).await?;
         }
@@ -154,7 +153,7 @@ impl Curve {
     }
 
     async fn flatten_volume(&self, volume: &m::Volume) -> Result<()> {
-        let request = m::FlattenVolumeRequest { path: volume.path.clone(), cancel: false };
+        let request = m::FlattenVolumeRequest { path: id_text(volume.id), cancel: false };
         self.mds.flatten_volume(request).await.map(drop).map_err(|e| Code::of("flatten", &e))
     }
 
@@ -171,7 +170,11 @@ impl Curve {
         if there.id != volume.id || !snapshot.ready {
             return Err(Code::InvalidSnapshot);
         }
-        let request = m::RollbackVolumeRequest { path, snapshot: snapshot.name, detach: false };
+        let request = m::RollbackVolumeRequest {
+            path: id_text(volume.id),
+            snapshot: id_text(snapshot.id),
+            detach: false,
+        };
         self.mds.rollback_volume(request).await.map_err(|e| Code::of("roll back", &e))?;
         let id = CurveId::Recover { volume: volume.id, snapshot: snapshot.id, lazy };
         Ok(json!({"UUID": id.to_string()}))

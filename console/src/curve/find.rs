@@ -1,44 +1,20 @@
-//! Resolves UUIDs and users to volumes. A UUID holds a volume id, but the MDS looks up by path.
-//!
-//! Invariant: a cached path is only a hint, and the volume found there is checked against the id. A
-//! cache miss lists all volumes. Listing a user's snapshots costs one call per volume with
+//! Resolves UUIDs and users to volumes. Listing a user's snapshots costs one call per volume with
 //! snapshots.
+//!
+//! Invariant: once a request has found and checked a volume, it changes that volume only by id.
 
 use super::Curve;
 use super::params::{Code, Result, path_of};
 use futures_util::{StreamExt, TryStreamExt, stream};
 use ogee_client::MdsCallError;
+use ogee_common::name::id_text;
 use ogee_proto::{MdsErrorKind, mds as m};
-use parking_lot::Mutex;
-use std::collections::HashMap;
-
-/// Volume paths that a snapclone caches by id for the Curve API.
-const CURVE_PATHS_MAX: usize = 4096;
 
 /// Concurrent MDS calls per request.
 const CALLS_PARALLEL: usize = 8;
 
 /// A snapshot and its volume.
 pub(super) type Located = (m::Volume, m::Snapshot);
-
-/// A cache of paths by volume id.
-#[derive(Debug, Default)]
-pub(super) struct Paths(Mutex<HashMap<u64, String>>);
-
-impl Paths {
-    fn get(&self, volume: u64) -> Option<String> {
-        self.0.lock().get(&volume).cloned()
-    }
-
-    /// Caches a volume's path. Clears the cache first if it is full.
-    pub(super) fn put(&self, volume: &m::Volume) {
-        let mut paths = self.0.lock();
-        if paths.len() >= CURVE_PATHS_MAX {
-            paths.clear();
-        }
-        paths.insert(volume.id, volume.path.clone());
-    }
-}
 
 /// Whether `user` may see and change the volume. Anyone may if it has no tenant.
 pub(super) fn is_of(volume: &m::Volume, user: &str) -> bool {
@@ -64,32 +40,14 @@ impl Curve {
 
     pub(super) async fn volume_at(&self, path: &str) -> Result<Option<m::Volume>> {
         match self.mds.stat_volume(m::StatVolumeRequest { path: path.to_owned() }).await {
-            Ok(volume) => {
-                self.paths.put(&volume);
-                Ok(Some(volume))
-            }
+            Ok(volume) => Ok(Some(volume)),
             Err(e) if is_missing(&e) => Ok(None),
             Err(e) => Err(Code::of("look up a volume", &e)),
         }
     }
 
     pub(super) async fn volume(&self, id: u64) -> Result<Option<m::Volume>> {
-        if let Some(path) = self.paths.get(id)
-            && let Some(volume) = self.volume_at(&path).await?.filter(|v| v.id == id)
-        {
-            return Ok(Some(volume));
-        }
-        let mut start_after = String::new();
-        loop {
-            let page = self.page(start_after).await?;
-            if let Some(found) = page.volumes.iter().find(|v| v.id == id && !v.directory) {
-                return Ok(self.volume_at(&found.path).await?.filter(|v| v.id == id));
-            }
-            match page.volumes.last() {
-                Some(last) if page.more => start_after = last.path.clone(),
-                _ => return Ok(None),
-            }
-        }
+        self.volume_at(&id_text(id)).await
     }
 
     async fn page(&self, start_after: String) -> Result<m::ListVolumesReply> {
@@ -135,7 +93,7 @@ impl Curve {
             Err(e) if is_missing(&e) => return Ok(None),
             Err(e) => return Err(Code::of("look up a volume", &e)),
         };
-        let found = self.snapshots_of(&volume.path).await?.into_iter().find(|s| s.id == id);
+        let found = self.snapshots_of(&id_text(volume.id)).await?.into_iter().find(|s| s.id == id);
         Ok(found.map(|s| (volume, s)))
     }
 
@@ -146,7 +104,7 @@ impl Curve {
     ) -> Result<Vec<Located>> {
         volumes.retain(|v| v.snapshots > 0);
         let with = volumes.into_iter().map(|volume| async move {
-            let list = self.snapshots_of(&volume.path).await?;
+            let list = self.snapshots_of(&id_text(volume.id)).await?;
             Ok::<_, Code>(list.into_iter().map(|s| (volume.clone(), s)).collect::<Vec<_>>())
         });
         let lists: Vec<Vec<_>> = stream::iter(with).buffered(CALLS_PARALLEL).try_collect().await?;
@@ -160,8 +118,7 @@ impl Curve {
             if volume.depth == 0 {
                 return Ok(Some(volume));
             }
-            let found = self.volume_at(&volume.path).await?;
-            Ok::<_, Code>(found.filter(|v| v.id == volume.id))
+            self.volume(volume.id).await
         });
         let found: Vec<Option<_>> =
             stream::iter(each).buffered(CALLS_PARALLEL).try_collect().await?;

@@ -25,7 +25,6 @@ use axum::extract::{Query, Request, State};
 use axum::http::{StatusCode, header};
 use axum::response::{IntoResponse, Response};
 use axum::routing::get;
-use find::Paths;
 use futures_util::future::BoxFuture;
 use ogee_client::MdsClient;
 use ogee_common::rng;
@@ -42,7 +41,6 @@ type Reply = Result<Value>;
 #[derive(Debug)]
 pub(super) struct Curve {
     mds: MdsClient,
-    paths: Paths,
     metrics: Arc<ServiceMetrics>,
 }
 
@@ -64,7 +62,7 @@ const ACTIONS: [(&str, Action); 12] = [
 ];
 
 pub(super) fn router(mds: MdsClient, metrics: Arc<ServiceMetrics>) -> Router {
-    let curve = Arc::new(Curve { mds, paths: Paths::default(), metrics });
+    let curve = Arc::new(Curve { mds, metrics });
     Router::new()
         .route("/SnapshotCloneService", get(serve))
         .fallback(|| async { (StatusCode::NOT_FOUND, "the only page is /SnapshotCloneService\n") })

@@ -5,7 +5,7 @@ use super::find::{Located, check_user, is_of};
 use super::ids::CurveId;
 use super::params::{Code, Params, Result, file_of, path_of};
 use super::{Curve, Reply};
-use ogee_common::name::check_name;
+use ogee_common::name::{check_name, id_text};
 use ogee_proto::{MdsErrorKind, mds as m};
 use serde_json::{Value, json};
 
@@ -78,7 +78,7 @@ impl Curve {
         let path = path_of(file).ok_or(Code::NoFile)?;
         let volume = self.volume_at(&path).await?.ok_or(Code::NoFile)?;
         check_user(&volume, user)?;
-        let request = m::CreateSnapshotRequest { path, name: name.to_owned() };
+        let request = m::CreateSnapshotRequest { path: id_text(volume.id), name: name.to_owned() };
         let made = self.mds.create_snapshot(request).await;
         let snapshot = made.map_err(|e| match e.kind {
             MdsErrorKind::AlreadyExists => Code::TaskExists,
@@ -101,7 +101,8 @@ impl Curve {
     }
 
     async fn remove(&self, snapshot: m::Snapshot) -> Reply {
-        let request = m::DeleteSnapshotRequest { path: snapshot.volume_path, name: snapshot.name };
+        let request =
+            m::DeleteSnapshotRequest { path: id_text(snapshot.volume), name: id_text(snapshot.id) };
         match self.mds.trash_snapshot(request).await {
             Err(e) if e.kind != MdsErrorKind::NotFound => Err(Code::of("delete a snapshot", &e)),
             _ => Ok(json!({})),

@@ -3,13 +3,14 @@
 //! Invariant: once an unpublish has succeeded, the MDS refuses that node, whatever the node does.
 
 use crate::call::{Changes, Reply, Result, status, visible};
+use crate::handles::{find_snapshot, find_volume};
 use crate::request::{self, AccessType, Parameters, SizeRange, page_limit, required, signed};
 use crate::wire::controller_server::Controller;
 use crate::wire::{self as w, Empty};
-use ogee_common::name::id_text;
+use ogee_common::limits::NAME_BYTES_MAX;
 use ogee_sdk::{
-    Client, CloneOptions, CreateOptions, DeleteOptions, Labels, Limits, ListOptions, Selector,
-    SnapshotInfo, VolumeInfo,
+    Client, CloneOptions, CreateOptions, DeleteOptions, Labels, Limits, ListOptions, Owner,
+    Selector, SnapshotInfo, VolumeInfo,
 };
 use std::sync::Arc;
 use tonic::{Request, Response, Status};
@@ -28,23 +29,9 @@ impl ControllerService {
         Self { client, folder, changes: Changes::default() }
     }
 
-    async fn find_volume(&self, id: &str) -> Result<Option<VolumeInfo>> {
-        if !request::is_volume_id(id)? {
-            return Ok(None);
-        }
-        visible(&self.client, || self.client.volume(id)).await
-    }
-
     async fn volume(&self, id: &str) -> Result<VolumeInfo> {
-        let missing = || Status::not_found(format!("no volume has the id {id:?} (written id:12)"));
-        self.find_volume(id).await?.ok_or_else(missing)
-    }
-
-    async fn find_snapshot(&self, id: &str) -> Result<Option<SnapshotInfo>> {
-        if !request::is_snapshot_id(id)? {
-            return Ok(None);
-        }
-        visible(&self.client, || self.client.snapshot(id)).await
+        let missing = || Status::not_found(format!("no volume has the disk id {id:?}"));
+        find_volume(&self.client, id).await?.ok_or_else(missing)
     }
 
     fn is_in_folder(&self, path: &str) -> bool {
@@ -59,16 +46,19 @@ impl ControllerService {
         Ok(all)
     }
 
-    async fn source_bytes(&self, source: &w::Source, id: &str) -> Result<u64> {
+    /// The source of a clone, and its size.
+    async fn source(&self, source: &w::Source, id: &str) -> Result<(Selector, u64)> {
         if source.snapshot.is_none() {
-            return Ok(self.volume(id).await?.size_bytes);
+            return self.volume(id).await.map(|found| ((&found).into(), found.size_bytes));
         }
         let missing = || Status::not_found(format!("no snapshot has the id {id:?}"));
-        Ok(self.find_snapshot(id).await?.ok_or_else(missing)?.size_bytes)
+        let found = find_snapshot(&self.client, id).await?.ok_or_else(missing)?;
+        Ok(((&found).into(), found.size_bytes))
     }
 
     async fn create(self: Arc<Self>, r: w::NewVolume) -> Result<w::OneVolume> {
-        let path = format!("{}/{}", self.folder, request::name(&r.name)?);
+        let name = request::name(&r.name)?;
+        let path = format!("{}/{name}", self.folder);
         let floor = AccessType::of_all(&r.capabilities)?.iter().map(AccessType::bytes_min).max();
         let floor = floor.ok_or_else(no_capabilities)?;
         let range = SizeRange::of(r.range)?;
@@ -89,17 +79,20 @@ impl ControllerService {
             }
             found
         } else if let Some(source) = &source {
-            let size = range.at_least(self.source_bytes(source, source_id).await?)?;
+            let (source, source_bytes) = self.source(source, source_id).await?;
+            let size = range.at_least(source_bytes)?;
             let options = CloneOptions::new().size_bytes(size).labels(labels);
-            self.client.clone_volume(source_id, &path, &options).await.map_err(status)?
+            self.client.clone_volume(source, &path, &options).await.map_err(status)?
         } else {
             let size = range.for_empty(floor)?;
             let options =
                 CreateOptions::new().pool(pool.unwrap_or_default()).limits(limits).labels(labels);
             self.client.create_volume(&path, size, &options).await.map_err(status)?
         };
+        // After a final error the caller would forget the volume, which exists by now.
+        let owned = self.client.ensure_owner(&volume, &claim(&name, &volume)).await;
+        owned.map_err(|error| Status::unavailable(error.to_string()))?;
         if source.is_some() && limits != Limits::default() {
-            // After a final error the caller would forget the clone, which exists by now.
             let set = self.client.set_limits(&volume, limits).await;
             set.map_err(|error| Status::unavailable(error.to_string()))?;
         }
@@ -107,9 +100,13 @@ impl ControllerService {
     }
 
     async fn delete(self: Arc<Self>, id: String) -> Result<Empty> {
-        if let Some(volume) = self.find_volume(&id).await? {
+        if let Some(volume) = find_volume(&self.client, &id).await? {
             if !volume.hosts.is_empty() {
                 return Err(still_published(&volume));
+            }
+            if let Some(owner) = volume.owner.as_ref().filter(|owner| !owner.is_claim()) {
+                let text = format!("{} belongs to {owner} now, so it stays", volume.path);
+                return Err(Status::failed_precondition(text));
             }
             self.client.delete_volume(&volume, &DeleteOptions::new()).await.map_err(status)?;
         }
@@ -120,20 +117,29 @@ impl ControllerService {
         required("node id", &r.node)?;
         let others_max = usize::from(AccessType::of(r.capability.as_ref())?.migrates());
         let volume = self.volume(&r.volume).await?;
+        if let Some(group) = volume.groups().next() {
+            let path = &volume.path;
+            let text = format!("a group prevents failover: ogee volume unassign {path} {group}");
+            return Err(Status::failed_precondition(text));
+        }
         if volume.hosts.iter().filter(|host| **host != r.node).count() > others_max {
             return Err(still_published(&volume));
+        }
+        if !volume.owner.as_ref().is_some_and(Owner::is_claim) {
+            // It was made by hand, and CSI tells us no name for it but its handle.
+            self.client.ensure_owner(&volume, &claim(&r.volume, &volume)).await.map_err(status)?;
         }
         self.client.assign_volume(&volume, &[r.node], &[]).await.map_err(status)?;
         Ok(Empty {})
     }
 
     async fn unpublish(self: Arc<Self>, r: w::Unassign) -> Result<Empty> {
-        let hosts = self.find_volume(&r.volume).await?.map(|volume| volume.hosts);
-        for host in hosts.unwrap_or_default() {
-            if r.node.is_empty() || r.node == host {
+        let Some(volume) = find_volume(&self.client, &r.volume).await? else { return Ok(Empty {}) };
+        for host in &volume.hosts {
+            if r.node.is_empty() || r.node == *host {
                 // A chunkserver that is down must not hold up a failover. The next writer's attach
                 // fences the old one without it.
-                self.client.evict_host(&r.volume, &host).await.map_err(status)?;
+                self.client.evict_host(&volume, host).await.map_err(status)?;
             }
         }
         Ok(Empty {})
@@ -153,7 +159,7 @@ impl ControllerService {
         required("volume id", &r.volume)?;
         // A CSI name is unique among the snapshots of all volumes.
         let snapshot = match self.snapshots(0).await?.into_iter().find(|one| one.name == name) {
-            Some(found) if id_text(found.volume_id) == r.volume => found,
+            Some(found) if volume_handle(&found) == r.volume => found,
             Some(SnapshotInfo { volume, .. }) => {
                 return Err(Status::already_exists(format!("{name} is a snapshot of {volume}")));
             }
@@ -166,11 +172,24 @@ impl ControllerService {
     }
 
     async fn trash_snapshot(self: Arc<Self>, id: String) -> Result<Empty> {
-        if let Some(snapshot) = self.find_snapshot(&id).await? {
+        if let Some(snapshot) = find_snapshot(&self.client, &id).await? {
             self.client.delete_snapshot(&snapshot, &DeleteOptions::new()).await.map_err(status)?;
         }
         Ok(Empty {})
     }
+}
+
+/// The owner of a volume. People know it as `NAMESPACE/NAME`, if Kubernetes has told us those.
+fn claim(id: &str, volume: &VolumeInfo) -> Owner {
+    let name = match ["csi/pvc/namespace", "csi/pvc/name"].map(|key| volume.labels.get(key)) {
+        [Some(namespace), Some(name)] => format!("{namespace}/{name}"),
+        _ => id.to_owned(),
+    };
+    Owner::claim(id, &name[..name.floor_char_boundary(NAME_BYTES_MAX)])
+}
+
+fn volume_handle(snapshot: &SnapshotInfo) -> &str {
+    snapshot.disk_id.split_once('@').map_or("", |(volume, _)| volume)
 }
 
 fn no_capabilities() -> Status {
@@ -187,7 +206,7 @@ fn still_published(volume: &VolumeInfo) -> Status {
 }
 
 fn volume_message(volume: &VolumeInfo) -> w::Volume {
-    w::Volume { bytes: signed(volume.size_bytes), id: id_text(volume.id), source: None }
+    w::Volume { bytes: signed(volume.size_bytes), id: volume.disk_id.clone(), source: None }
 }
 
 fn snapshot_message(snapshot: &SnapshotInfo) -> w::OneSnapshot {
@@ -196,8 +215,8 @@ fn snapshot_message(snapshot: &SnapshotInfo) -> w::OneSnapshot {
         w::Time { seconds: signed(time.as_secs()), nanos: time.subsec_nanos().cast_signed() };
     let snapshot = w::Snapshot {
         bytes: signed(snapshot.size_bytes),
-        id: Selector::from(snapshot).to_string(),
-        volume: id_text(snapshot.volume_id),
+        id: snapshot.disk_id.clone(),
+        volume: volume_handle(snapshot).to_owned(),
         created: Some(time),
         ready: snapshot.ready,
     };
@@ -299,9 +318,9 @@ impl Controller for ControllerService {
         let mut all = if id.is_empty() {
             self.snapshots(after).await?
         } else {
-            Vec::from_iter(self.find_snapshot(&id).await?)
+            Vec::from_iter(find_snapshot(&self.client, &id).await?)
         };
-        all.retain(|one| volume.is_empty() || id_text(one.volume_id) == volume);
+        all.retain(|one| volume.is_empty() || volume_handle(one) == volume);
         let token = if all.len() > limit { all[limit - 1].id.to_string() } else { String::new() };
         let entries = all.iter().take(limit).map(snapshot_message).collect();
         Ok(Response::new(w::SnapshotPage { entries, token }))

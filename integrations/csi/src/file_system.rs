@@ -12,7 +12,7 @@
 //! are its only writer from that check to the last write.
 
 use crate::call::{OrInternal, Result, blocking, execute, status};
-use ogee_sdk::{Access, Client, Volume};
+use ogee_sdk::{Access, Client, Volume, VolumeInfo};
 use rustix::fs::{SeekFrom, seek};
 use rustix::io::Errno;
 use std::fs::File;
@@ -81,8 +81,18 @@ impl FileSystem {
     }
 
     /// Formats a volume that holds no data, and leaves any other as it is.
-    pub(crate) async fn format_if_blank(self, client: &Client, id: &str) -> Result<()> {
-        let volume = client.open(id, Access::Write).await.map_err(status)?;
+    pub(crate) async fn format_if_blank(self, client: &Client, info: &VolumeInfo) -> Result<()> {
+        // After a crash of this node, only a mapping for the claim can take the volume again.
+        if info.attached {
+            let reader = client.open(info, Access::Read).await.map_err(status)?;
+            let mut page = vec![0; PAGE];
+            let read = reader.read_at(&mut page, 0).await;
+            read.and(reader.close().await).map_err(status)?;
+            if Self::recognise(&page).is_some() {
+                return Ok(());
+            }
+        }
+        let volume = client.open(info, Access::Write).await.map_err(status)?;
         let done = match is_blank(&volume).await {
             Ok(true) => self.format(&volume).await,
             other => other.map(drop).map_err(status),

@@ -17,6 +17,7 @@
 mod call;
 mod controller;
 mod file_system;
+mod handles;
 mod mappings;
 mod mounts;
 mod node;

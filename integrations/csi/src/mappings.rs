@@ -4,11 +4,13 @@
 //! Invariants: we never steal a volume. We unmap by force only when the device has lost its volume
 //! for good, so that its unwritten data has nowhere to go.
 
-use crate::call::{OrInternal, Result, blocking, execute, visible};
+use crate::call::{OrInternal, Result, blocking, execute};
 use crate::file_system::PAGE;
+use crate::handles::find_volume;
 use crate::mounts;
 use ogee_common::name::parse_id;
-use ogee_sdk::Client;
+use ogee_common::owner::DiskId;
+use ogee_sdk::{Client, Owner};
 use rustix::fs::{Mode, OFlags};
 use serde::Deserialize;
 use std::collections::HashSet;
@@ -36,7 +38,10 @@ pub struct MapCommand {
 /// A line of `ogee nbd ls`.
 #[derive(Deserialize)]
 struct Mapping {
+    /// See [`name_of`].
     volume: String,
+    /// The handle; `None` while the mapping starts.
+    disk: Option<String>,
     device: PathBuf,
     state: String,
 }
@@ -44,7 +49,7 @@ struct Mapping {
 enum Repair {
     /// IO might wait forever, and with it the pod's end and the unmount. This makes it fail.
     Disconnect,
-    StartSupervisor,
+    StartSupervisor(Option<Owner>),
 }
 
 pub(crate) struct Mappings {
@@ -75,7 +80,21 @@ impl Mappings {
     }
 
     async fn find(&self, volume: &str) -> Result<Option<Mapping>> {
-        Ok(self.list().await?.into_iter().find(|mapping| mapping.volume == volume))
+        let name = name_of(volume);
+        let found = self.list().await?.into_iter().find(|mapping| mapping.volume == name);
+        if let Some(Mapping { disk: Some(disk), device, .. }) = &found
+            && disk != volume
+        {
+            let text = format!("{} is {disk}, of another cluster than {volume}", device.display());
+            return Err(Status::failed_precondition(text));
+        }
+        Ok(found)
+    }
+
+    /// Like [`device_of`], but fails if that device is of another cluster. The kernel cannot tell.
+    pub(crate) async fn device(&self, volume: &str) -> Result<Option<PathBuf>> {
+        let Some(device) = device_of(volume)? else { return Ok(None) };
+        self.find(volume).await.map(|_| Some(device))
     }
 
     /// The device of a volume, after any repair that it needs.
@@ -88,7 +107,7 @@ impl Mappings {
         }
     }
 
-    pub(crate) async fn map(&self, volume: &str, incoming: bool) -> Result<PathBuf> {
+    pub(crate) async fn map(&self, volume: &str, claim: &Owner, incoming: bool) -> Result<PathBuf> {
         let _deciding = self.deciding.lock().await;
         // A pod may still have the node of a disconnected device. It must not reach this volume.
         let mounts = mounts::all()?;
@@ -97,11 +116,24 @@ impl Mappings {
                 !attribute(device, "pid").exists() && mounts.iter().all(|m| m.device != *device)
             });
         let device = device.ok_or_else(|| Status::resource_exhausted("no NBD device is free"))?;
-        let option = format!("--device={}", device.display());
-        let mut arguments = vec!["map", volume, &option];
+        self.map_on(&device, volume, Some(claim), incoming).await.map(|()| device)
+    }
+
+    async fn map_on(
+        &self,
+        device: &Path,
+        volume: &str,
+        claim: Option<&Owner>,
+        incoming: bool,
+    ) -> Result<()> {
+        let mut values = vec![name_of(volume), format!("--device={}", device.display())];
+        if let Some(Owner { id, name, .. }) = claim {
+            values.extend([format!("--claim={id}"), format!("--claim-name={name}")]);
+        }
+        let mut arguments = vec!["map"];
+        arguments.extend(values.iter().map(String::as_str));
         arguments.extend(incoming.then_some("--incoming"));
-        self.nbd(&arguments).await?;
-        Ok(device)
+        self.nbd(&arguments).await.map(drop)
     }
 
     /// Flushes the device and detaches the volume. Fails while the device is in use.
@@ -112,27 +144,29 @@ impl Mappings {
             tracing::warn!(target: "controlpath", volume, %error, "cached writes have failed");
         }
         self.deciding.lock().await.insert(volume.to_owned());
-        let done = self.nbd(&["unmap", volume]).await;
+        let done = self.nbd(&["unmap", &name_of(volume)]).await;
         self.deciding.lock().await.remove(volume);
         done.map(drop)
     }
 
     async fn diagnose(&self, mapping: &Mapping) -> Result<Option<Repair>> {
-        if matches!(mapping.state.as_str(), "gone" | "outdated")
-            || visible(&self.client, || self.client.volume(&mapping.volume)).await?.is_none()
-        {
+        if matches!(mapping.state.as_str(), "gone" | "outdated") {
             return Ok(Some(Repair::Disconnect));
         }
-        Ok((mapping.state == "unattended").then_some(Repair::StartSupervisor))
+        let Some(disk) = &mapping.disk else { return Ok(None) };
+        let Some(volume) = find_volume(&self.client, disk).await? else {
+            return Ok(Some(Repair::Disconnect));
+        };
+        let claim = volume.owner.filter(Owner::is_claim);
+        Ok((mapping.state == "unattended").then_some(Repair::StartSupervisor(claim)))
     }
 
     /// Returns the device, unless it is no longer mapped.
     async fn repair(&self, seen: Mapping) -> Result<Option<PathBuf>> {
-        if self.diagnose(&seen).await?.is_none() {
+        let (Some(_), Some(volume)) = (self.diagnose(&seen).await?, seen.disk.as_deref()) else {
             return Ok(Some(seen.device));
-        }
+        };
         let unmapping = self.deciding.lock().await;
-        let volume = seen.volume.as_str();
         // It may have been mapped anew since we looked.
         let Some(mapping) = self.find(volume).await? else { return Ok(None) };
         let is_unmapping = unmapping.contains(volume);
@@ -141,12 +175,11 @@ impl Mappings {
             _ if is_unmapping && matches!(mapping.state.as_str(), "unattended" | "gone") => {}
             Some(Repair::Disconnect) => {
                 tracing::warn!(target: "controlpath", volume, "this node has lost the volume");
-                return self.nbd(&["unmap", volume, "--force"]).await.map(|_| None);
+                return self.nbd(&["unmap", &name_of(volume), "--force"]).await.map(|_| None);
             }
-            Some(Repair::StartSupervisor) => {
+            Some(Repair::StartSupervisor(claim)) => {
                 tracing::info!(target: "controlpath", volume, "the mapping gets a new supervisor");
-                let option = format!("--device={}", mapping.device.display());
-                self.nbd(&["map", volume, &option]).await?;
+                self.map_on(&mapping.device, volume, claim.as_ref(), false).await?;
             }
             None => {}
         }
@@ -165,6 +198,11 @@ impl Mappings {
             tokio::time::sleep(WATCH_INTERVAL).await;
         }
     }
+}
+
+/// What `ogee nbd` and the kernel call a handle: `id:N`. Empty if the text is no handle.
+fn name_of(volume: &str) -> String {
+    volume.parse().map(|disk: DiskId| disk.selector().to_string()).unwrap_or_default()
 }
 
 fn is_ours(device: &Path) -> bool {
@@ -186,7 +224,7 @@ fn attribute(device: &Path, name: &str) -> PathBuf {
 /// Whether the kernel knows this device as the mapping of this volume.
 pub(crate) fn is_device_of(device: &Path, volume: &str) -> bool {
     let backend = std::fs::read_to_string(attribute(device, "backend")).unwrap_or_default();
-    backend.trim_end().strip_prefix("ogee:") == Some(volume)
+    backend.trim_end().strip_prefix("ogee:") == Some(&name_of(volume))
 }
 
 pub(crate) fn size_bytes(device: &Path) -> Result<u64> {

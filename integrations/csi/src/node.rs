@@ -4,11 +4,12 @@
 //! Invariant: a pod gets a device only if it has just answered a read. One that has lost its volume
 //! never does, so its old caches reach no new pod when the volume comes back to this node.
 
-use crate::call::{Changes, OrInternal, Reply, Result, blocking, visible};
+use crate::call::{Changes, OrInternal, Reply, Result, blocking};
 use crate::file_system::{FileSystem, is_marker};
+use crate::handles::find_volume;
 use crate::mappings::{MapCommand, Mappings, device_of, first_page, is_device_of, size_bytes};
 use crate::mounts::{self, Mount};
-use crate::request::{AccessType, SizeRange, is_volume_id, required, signed};
+use crate::request::{AccessType, SizeRange, required, signed};
 use crate::wire::node_server::Node;
 use crate::wire::{self as w, Empty};
 use ogee_sdk::{Client, VolumeInfo};
@@ -38,12 +39,9 @@ impl NodeService {
     }
 
     async fn volume(&self, id: &str) -> Result<VolumeInfo> {
-        if is_volume_id(id)?
-            && let Some(volume) = visible(&self.client, || self.client.volume(id)).await?
-        {
-            return Ok(volume);
-        }
-        Err(Status::not_found(format!("no volume {id:?} is published to {}", self.name)))
+        let missing =
+            || Status::not_found(format!("no volume {id:?} is published to {}", self.name));
+        find_volume(&self.client, id).await?.ok_or_else(missing)
     }
 
     async fn stage(self: Arc<Self>, r: w::Stage) -> Result<Empty> {
@@ -65,7 +63,10 @@ impl NodeService {
         access: &AccessType,
         staging: &Path,
     ) -> Result<()> {
-        let device = match device_of(id)? {
+        let claim = volume.owner.as_ref().filter(|owner| owner.is_claim());
+        let unclaimed = || Status::failed_precondition(format!("{id} is no claim's any more"));
+        let claim = claim.ok_or_else(unclaimed)?;
+        let device = match self.mappings.device(id).await? {
             Some(device) if first_page(&device).await.is_ok() => device,
             stale => {
                 if let Some(stale) = stale {
@@ -83,7 +84,7 @@ impl NodeService {
                 if let AccessType::Mount { file_system, .. } = access
                     && volume.backup.is_empty()
                 {
-                    file_system.unwrap_or_default().format_if_blank(&self.client, id).await?;
+                    file_system.unwrap_or_default().format_if_blank(&self.client, volume).await?;
                 }
                 let incoming = access.migrates() && volume.attached && volume.hosts.len() > 1;
                 if incoming && volume.client_gone {
@@ -91,7 +92,7 @@ impl NodeService {
                     let text = format!("{id} is still published to a node that does not answer");
                     return Err(Status::failed_precondition(text));
                 }
-                self.mappings.map(id, incoming).await?
+                self.mappings.map(id, claim, incoming).await?
             }
         };
         let page = first_page(&device).await?;

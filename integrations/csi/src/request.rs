@@ -4,7 +4,8 @@ use crate::call::Result;
 use crate::file_system::FileSystem;
 use crate::wire::{Capability, Mode, Range};
 use ogee_common::limits::VOLUME_BYTES_MAX;
-use ogee_common::name::{check_name, parse_id};
+use ogee_common::name::check_name;
+use ogee_common::owner::DiskId;
 use ogee_sdk::{Labels, Limits, RateLimit};
 use sha2::{Digest, Sha256};
 use std::collections::BTreeMap;
@@ -21,14 +22,13 @@ pub(crate) fn required<'a>(what: &str, text: &'a str) -> Result<&'a str> {
     Ok(text)
 }
 
-/// Whether this is a volume's id. A name would not do, because it may pass to another volume.
-pub(crate) fn is_volume_id(text: &str) -> Result<bool> {
-    Ok(parse_id(required("volume id", text)?).is_some())
+/// The volume that a handle names. A name would not do, because it may pass to another volume.
+pub(crate) fn volume_id(text: &str) -> Result<Option<DiskId>> {
+    Ok(required("volume id", text)?.parse().ok().filter(|disk: &DiskId| disk.snapshot.is_none()))
 }
 
-pub(crate) fn is_snapshot_id(text: &str) -> Result<bool> {
-    let parts = required("snapshot id", text)?.split_once('@');
-    Ok(parts.is_some_and(|(volume, snapshot)| parse_id(volume).and(parse_id(snapshot)).is_some()))
+pub(crate) fn snapshot_id(text: &str) -> Result<Option<DiskId>> {
+    Ok(required("snapshot id", text)?.parse().ok().filter(|disk: &DiskId| disk.snapshot.is_some()))
 }
 
 /// Our name for a CSI name, which may be any text. Different names stay different.

@@ -28,3 +28,6 @@ pub use ticket::{
 pub fn random_secret() -> [u8; 16] {
     ring::rand::generate(&ring::rand::SystemRandom::new()).expect("Linux has getrandom").expose()
 }
+
+/// Begins the name of a group among the hosts of a volume: `group:rack1`.
+pub const GROUP_PREFIX: &str = "group:";

@@ -106,7 +106,7 @@ async fn export(
     source: &str,
     repo: &Repository,
 ) -> Result<Index> {
-    let name = snapshot(job, task, source).await?;
+    let mut name = snapshot(job, task, source).await?;
     failpoint::hit("backup-snapshot");
     let mds = job.cluster.mds();
     let cluster = identity(job).await?;
@@ -116,6 +116,10 @@ async fn export(
         list.map_err(|e| TaskFailure::call(&format!("list snapshots of {}", task.volume), &e))?;
     let snapshot = name.snapshot.clone().unwrap_or_default();
     let taken = list.snapshots.iter().find(|s| s.name == snapshot).map_or(0, |s| s.created_unix_ms);
+    if job.source_snapshot != 0 {
+        // Another snapshot may have the name by now.
+        name.snapshot = Some(id_text(job.source_snapshot));
+    }
     let opened = Volume::open(job.cluster, &name, OpenMode::ReadOnly).await;
     let volume =
         opened.map_err(|e| TaskFailure::open(&format!("open {}@{snapshot}", task.volume), e))?;

@@ -240,6 +240,7 @@ impl Daemon {
             lease: &lease,
             work: &work,
             sources: &task.sources,
+            source_snapshot: task.source_snapshot,
             slot,
         };
         let outcome = Box::pin(job.outcome(stop)).await;
@@ -315,6 +316,8 @@ pub(super) struct Job<'a> {
     work: &'a Work,
     /// The ids of [`Work::sources`]; 0 for a volume that did not exist.
     pub(super) sources: &'a [u64],
+    /// The id of the snapshot that the work names, or 0.
+    pub(super) source_snapshot: u64,
     /// Counts against the configured number of tasks.
     slot: Mutex<Option<OwnedSemaphorePermit>>,
 }

@@ -10,6 +10,9 @@
 //! Invariants: the volume gets its final name only once its data is complete. The attach epoch
 //! fences an earlier owner, which would write the same content anyway because backups are
 //! immutable.
+//!
+//! Each step checks the id of the volume under the temporary name, but then uses that name. By id,
+//! an earlier owner that wakes up could take the finished volume from its guest.
 
 use super::backup::volume_path;
 use super::daemon::Job;
@@ -46,11 +49,13 @@ pub(super) async fn make(job: &Job<'_>, task: &RestoreTask) -> Result<Value> {
     fill(job, &temporary, (&repo, &index), &Throttle::new(task.throttle)).await?;
     failpoint::hit("restore-filled");
     job.lease.check().await?;
+    if stat(job, &temporary).await?.is_some_and(|found| !is_ours(job, &found)) {
+        return Err(name_is_taken(&temporary));
+    }
     let request = m::RenameVolumeRequest {
         path: temporary.to_string(),
         new_path: task.volume.clone(),
         create_parents: false,
-        with_schedules: false,
     };
     if let Err(e) = job.cluster.mds().rename_volume(request).await {
         // An earlier owner may have been faster.
@@ -68,7 +73,7 @@ pub(super) async fn undo(job: &Job<'_>, task: &RestoreTask) -> Result<Option<Val
         return Ok(Some(done));
     }
     let Ok(temporary) = temporary(job, task) else { return Ok(None) };
-    if stat(job, &temporary).await?.is_none() {
+    if !stat(job, &temporary).await?.is_some_and(|found| may_be_ours(job, &found)) {
         return Ok(None);
     }
     job.lease.check().await?;
@@ -95,6 +100,16 @@ fn is_ours(job: &Job<'_>, volume: &m::Volume) -> bool {
     job.lease.noted().volume == Some(volume.id)
 }
 
+/// An owner that died before its note has left a volume that nobody has used.
+fn may_be_ours(job: &Job<'_>, volume: &m::Volume) -> bool {
+    let is_used = volume.allocated_segments > 0 || volume.attached || volume.owner.is_some();
+    is_ours(job, volume) || !is_used
+}
+
+fn name_is_taken(temporary: &VolumePath) -> TaskFailure {
+    TaskFailure::Final(format!("another volume has the name {temporary}; repeat the restore"))
+}
+
 fn result(job: &Job<'_>, volume: &m::Volume) -> Value {
     json!({"volume": volume.path, "backup": job.lease.noted().backup.unwrap_or_default(), "size_bytes": volume.size_bytes})
 }
@@ -118,7 +133,8 @@ async fn create(
     };
     let size_bytes = index.size_bytes.next_multiple_of(sector_bytes.max(1).into());
     let id = match stat(job, temporary).await? {
-        Some(volume) => volume.id,
+        Some(volume) if may_be_ours(job, &volume) => volume.id,
+        Some(_) => return Err(name_is_taken(temporary)),
         None => {
             job.lease.check().await?;
             let request = m::CreateVolumeRequest {

@@ -170,6 +170,8 @@ impl From<m::ServiceTask> for TaskView {
 #[derive(Debug, Serialize, ToSchema)]
 #[schema(as = Schedule)]
 pub struct ScheduleView {
+    /// `id:N` of the volume, or the group's name. It selects this schedule even after a rename.
+    pub id: String,
     /// The volume's path, or the group's name.
     pub volume: String,
     /// The volumes to back up. A group's volumes share one consistency point.
@@ -213,6 +215,7 @@ impl From<m::Schedule> for ScheduleView {
         };
         let keep = keep.unwrap_or_default();
         Self {
+            id: s.id,
             volume: s.name,
             volumes,
             repository: s.repository,

@@ -12,7 +12,7 @@ use crate::copy_out::{copy_changes, copy_out};
 use crate::rbd_diff::DiffHeader;
 use clap::ValueEnum;
 use ogee_cli_support::fail;
-use ogee_cli_support::lookup::{find_snapshot, position_of};
+use ogee_cli_support::lookup::{by_id, find_snapshot, position_of};
 use ogee_cli_support::progress::Progress;
 use ogee_cli_support::work::{blocking, unless_stopped};
 use ogee_client::{BlockDevice, Cluster, Volume};
@@ -187,7 +187,8 @@ async fn write_difference(
     let mut since = None;
     if let Some(name) = &args.since {
         let missing = || fail::not_found(format!("snapshot {path}@{name} not found"));
-        since = Some(position_of(&find_snapshot(cluster, path, name).await?.ok_or_else(missing)?));
+        let id = by_id(volume.attach_info().volume.0);
+        since = Some(position_of(&find_snapshot(cluster, &id, name).await?.ok_or_else(missing)?));
     }
     let sink = DiffSink::new(file, shown(&args.target), &header)?;
     let sink = copy_changes(volume, since, sink, progress).await?;

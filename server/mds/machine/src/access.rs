@@ -6,7 +6,8 @@
 use super::row::{Counter, SnapshotState, VersionRow, VolumeRow};
 use super::tenants::{self, Amounts};
 use super::{
-    CommandOutcome, CommandRefusal, Step, Tx, backups, info, namespace, recovery, snapshots,
+    CommandOutcome, CommandRefusal, Step, Tx, backups, host_groups, info, namespace, recovery,
+    snapshots,
 };
 use crate::limits::HOSTS_PER_VOLUME_MAX;
 use ogee_common::id::VolumeId;
@@ -20,10 +21,23 @@ const INVITATION_KEPT_MS: u64 = 7 * 24 * 3_600_000;
 
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct VolumeAccessRow {
-    /// The names of the hosts to which it is assigned.
+    /// The names of the hosts to which it is assigned, and `group:NAME` for groups.
     pub hosts: BTreeSet<String>,
     /// The name that last got a ticket to write.
     pub writer: Option<String>,
+}
+
+impl VolumeAccessRow {
+    /// Whether the volume is assigned to this host, or to one of its groups.
+    pub(crate) fn admits(&self, tx: &Tx<'_>, host: &str) -> Step<bool> {
+        Ok(self.hosts.contains(host) || !self.hosts.is_disjoint(&host_groups::names_for(tx, host)?))
+    }
+
+    /// The host that has the volume attached, and the destination of its migration.
+    pub(crate) fn users<'a>(&'a self, volume: &'a VolumeRow) -> impl Iterator<Item = &'a String> {
+        let writer = self.writer.iter().filter(|_| volume.attached.is_some());
+        writer.chain(volume.migration.iter().flat_map(|record| &record.host))
+    }
 }
 
 /// Marks a snapshot that every tenant may read and clone.
@@ -63,6 +77,7 @@ pub enum AccessCommand {
     Share { path: String, name: String, shared: bool },
     SetTenant { name: String, quota: Amounts<Option<u64>> },
     RemoveTenant { name: String },
+    ChangeGroup { group: String, add: Vec<String>, remove: Vec<String> },
 }
 
 pub fn run(tx: &mut Tx<'_>, command: &AccessCommand, now_unix_ms: u64) -> Step {
@@ -76,6 +91,9 @@ pub fn run(tx: &mut Tx<'_>, command: &AccessCommand, now_unix_ms: u64) -> Step {
         AccessCommand::Share { path, name, shared } => return share(tx, path, name, *shared),
         AccessCommand::SetTenant { name, quota } => tenants::set(tx, name, *quota)?,
         AccessCommand::RemoveTenant { name } => tenants::remove(tx, name)?,
+        AccessCommand::ChangeGroup { group, add, remove } => {
+            host_groups::change(tx, group, add, remove)?
+        }
     }
     Ok(CommandOutcome::Done)
 }
@@ -112,7 +130,7 @@ pub fn reaches(tx: &Tx<'_>, who: &Principal, volume: VolumeId) -> Step<bool> {
     Ok(match &who.scope {
         Scope::All => true,
         Scope::Tenant(own) => tenants::of(tx, &row()?)?.as_ref() == Some(own),
-        Scope::Assigned => row().and_then(|_| of(tx, volume))?.hosts.contains(&who.name),
+        Scope::Assigned => row().and_then(|_| of(tx, volume))?.admits(tx, &who.name)?,
     })
 }
 
@@ -125,11 +143,14 @@ pub fn out_of_scope(who: &Principal) -> CommandRefusal {
     CommandRefusal::denied(who, &why)
 }
 
-/// Completes an attach. Names and assignments may have changed since the call was checked.
+/// Fails with `Denied`. Names and assignments may have changed since the call was checked.
+pub(crate) fn require_reach(tx: &Tx<'_>, who: &Principal, volume: VolumeId) -> Step<()> {
+    if reaches(tx, who, volume)? { Ok(()) } else { Err(out_of_scope(who).into()) }
+}
+
+/// Completes an attach.
 pub(crate) fn note_writer(tx: &mut Tx<'_>, volume: VolumeId, who: &Principal) -> Step<()> {
-    if !reaches(tx, who, volume)? {
-        return Err(out_of_scope(who).into());
-    }
+    require_reach(tx, who, volume)?;
     tx.put(&volume, &VolumeAccessRow { writer: Some(who.name.clone()), ..of(tx, volume)? });
     Ok(())
 }
@@ -137,19 +158,24 @@ pub(crate) fn note_writer(tx: &mut Tx<'_>, volume: VolumeId, who: &Principal) ->
 fn assign(tx: &mut Tx<'_>, path: &str, add: &[String], remove: &[String]) -> Step<()> {
     let (id, volume) = namespace::volume_even_if_deleted(tx, path)?;
     let mut row = of(tx, id)?;
-    for host in remove.iter().filter(|host| row.hosts.remove(*host)) {
-        // A slip must not take the disk from a running guest.
-        if let Some(attached) =
-            volume.attached.clone().filter(|_| row.writer.as_ref() == Some(host))
-        {
-            return Err(attached.refusal().into());
+    let mut removed = BTreeSet::new();
+    for name in remove.iter().filter(|name| row.hosts.remove(*name)) {
+        removed.extend(host_groups::hosts_in(tx, name)?.unwrap_or_default());
+    }
+    row.hosts.extend(add.iter().cloned());
+    for host in &removed {
+        if row.admits(tx, host)? {
+            continue;
         }
-        if volume.migration.as_ref().is_some_and(|record| record.host.as_ref() == Some(host)) {
+        // A slip must not take the disk from a running guest.
+        if row.users(&volume).any(|user| user == host) {
             super::migration::refuse(&volume)?;
+            if let Some(attached) = volume.attached.clone() {
+                return Err(attached.refusal().into());
+            }
         }
         withdraw(tx, host, false)?;
     }
-    row.hosts.extend(add.iter().cloned());
     if row.hosts.len() > HOSTS_PER_VOLUME_MAX {
         return Err(CommandRefusal::TooManyHosts.into());
     }

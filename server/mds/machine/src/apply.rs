@@ -13,8 +13,8 @@ use super::snapshots::NewSnapshot;
 use super::tx::{RowError, Tx};
 use super::{
     Halt, Step, access, attach, backups, clones, deletion, events, flatten, groups, identity,
-    level, migration, moves, namespace, nodes, options, owners, pools, recovery, salvage,
-    schedules, service_tasks, snapshots, taking, tasks, tenants, topology, trash, version,
+    level, migration, moves, namespace, nodes, options, owners, pools, recovery, replacement,
+    salvage, schedules, service_tasks, snapshots, taking, tasks, tenants, topology, trash, version,
 };
 use ogee_common::id::PoolId;
 use ogee_common::name::Labels;
@@ -54,6 +54,7 @@ fn run_and_account(tx: &mut Tx<'_>, envelope: &Envelope) -> Step {
     if let (Command::BeginMigration { volume, to, .. }, Some(caller)) =
         (&envelope.command, &envelope.caller)
     {
+        access::require_reach(tx, caller, *volume)?;
         migration::note_host(tx, *volume, to.tenure, &caller.name)?;
     }
     match envelope.command {
@@ -117,13 +118,8 @@ fn run(tx: &mut Tx<'_>, command: &Command, now_unix_ms: u64) -> Step {
             options::set_labels(tx, path, snapshot.as_deref(), set, remove)
         }
         Command::DeleteVolume { takes, path } => deletion::delete(tx, path, *takes, None),
-        Command::RenameVolume { path, new_path, create_parents, with_schedules } => {
-            let old_path = namespace::path_of(tx, &namespace::volume(tx, path)?.1)?;
-            let done = namespace::rename(tx, path, new_path, *create_parents)?;
-            if *with_schedules {
-                schedules::follow(tx, &old_path, new_path)?;
-            }
-            Ok(done)
+        Command::RenameVolume { path, new_path, create_parents } => {
+            namespace::rename(tx, path, new_path, *create_parents)
         }
         Command::ExtendVolume { path, size_bytes } => namespace::extend(tx, path, *size_bytes),
         &Command::CreateSnapshot { volume, ref name, expected, consistency } => {
@@ -142,6 +138,7 @@ fn run(tx: &mut Tx<'_>, command: &Command, now_unix_ms: u64) -> Step {
             clones::clone_volume(tx, *snapshot, new, *size_bytes)
         }
         Command::RollbackVolumes { parts } => clones::rollback_all(tx, parts, now_unix_ms),
+        Command::ReplaceContent(wanted) => replacement::replace(tx, wanted, now_unix_ms),
         Command::AttachVolume { volume, applicant, way } => {
             attach::attach(tx, volume.find(tx)?, applicant, *way)
         }

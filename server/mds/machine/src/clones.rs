@@ -53,7 +53,8 @@ pub fn clone_volume(
 pub(crate) fn rollback_all(tx: &mut Tx<'_>, parts: &[RollbackPart], now_unix_ms: u64) -> Step {
     let mut done = vec![];
     for RollbackPart { path, snapshot, ends, keep_ms } in parts {
-        let keep = |keep_ms| trash::keep_head(tx, path, snapshot, now_unix_ms, keep_ms);
+        let to = snapshots::named(tx, namespace::volume(tx, path)?.0, path, snapshot)?.1.name;
+        let keep = |keep_ms| trash::keep_head(tx, path, &to, now_unix_ms, keep_ms);
         let undo = keep_ms.map(keep).transpose()?.flatten();
         rollback(tx, path, snapshot, *ends)?;
         let (id, row) = namespace::volume(tx, path)?;
@@ -75,6 +76,11 @@ pub fn rollback(tx: &mut Tx<'_>, path: &str, name: &str, ends: Option<AttachEpoc
     volume.outdate_guests();
     let old = rebase_head(tx, (volume_id, volume), &snapshot)?;
     let has_writer = ends.is_some() || taking::is_unfenced(tx, volume_id)?;
+    leave_head(tx, old, has_writer)
+}
+
+/// Has every copyset refuse the clients of a former head, and frees what no snapshot needs of it.
+pub(crate) fn leave_head(tx: &mut Tx<'_>, old: LayerId, has_writer: bool) -> Step<()> {
     if has_writer {
         layers::fence_head(tx, old)?;
     }

@@ -101,8 +101,8 @@ pub enum Command {
     },
     /// Deletes a volume or an empty folder. With `takes`, even an attached volume.
     DeleteVolume { takes: bool, path: String },
-    /// Moves a volume. Without `with_schedules`, its schedules stay with the old name.
-    RenameVolume { path: String, new_path: String, create_parents: bool, with_schedules: bool },
+    /// Moves a volume.
+    RenameVolume { path: String, new_path: String, create_parents: bool },
     /// Grows a volume.
     ExtendVolume { path: String, size_bytes: u64 },
     /// Creates a snapshot. Without a name it is a hidden snapshot for a clone.
@@ -238,6 +238,8 @@ pub enum Command {
     },
     /// See [`super::owners::hand_over`].
     HandOverVolume { path: String, to: Option<Owner>, only_if_free: bool },
+    /// See [`super::replacement`].
+    ReplaceContent(super::replacement::Replacement),
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -318,6 +320,8 @@ pub struct SnapshotInfo {
     pub labels: Labels,
     /// The last path of its volume, if that is deleted.
     pub deleted_volume: Option<String>,
+    /// As in a disk id.
+    pub cluster: u64,
 }
 
 /// What a client needs to use an attached volume.

@@ -89,7 +89,8 @@ pub(crate) fn forget_if_unused(tx: &mut Tx<'_>, id: VolumeId) -> Step<()> {
     forget(tx, id)
 }
 
-fn forget(tx: &mut Tx<'_>, id: VolumeId) -> Step<()> {
+/// Removes a volume's own rows, but neither its name nor its layers.
+pub(crate) fn forget(tx: &mut Tx<'_>, id: VolumeId) -> Step<()> {
     tx.delete::<VolumeRow>(&id);
     tx.delete::<VolumeOptionsRow>(&id);
     tx.clear::<super::access::VolumeAccessRow>(&id)?;

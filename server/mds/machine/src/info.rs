@@ -69,15 +69,17 @@ fn volume_at(
         snapshots: row.snapshots,
         epoch: row.epoch,
         boot: row.boot,
-        cluster: tx
-            .get::<super::row::ClusterRow>(&())?
-            .map_or(0, |row| cluster_prefix(row.cluster)),
+        cluster: cluster(tx)?,
         owner: row.owner.clone().or_else(|| row.attached.as_ref()?.owner.clone()),
         migration: row.migration.as_ref().map(|record| (record.from, record.description.clone())),
         attached_by: row.attached.as_ref().map(|a| a.description.clone()),
         depth: depth(tx, &layer, depths)?,
         pool: row.pool,
     })
+}
+
+fn cluster(tx: &Tx<'_>) -> Step<u64> {
+    Ok(tx.get::<super::row::ClusterRow>(&())?.map_or(0, |row| cluster_prefix(row.cluster)))
 }
 
 /// The snapshot of another volume that this one reads through: its present name, and its ids.
@@ -118,6 +120,7 @@ pub fn snapshot(tx: &Tx<'_>, id: VolumeSnapshotId, row: &SnapshotRow) -> Step<Sn
         group_size: grouped.map_or(0, |row| row.size),
         labels: row.labels.clone(),
         deleted_volume: volume.is_deleted().then_some(volume.name),
+        cluster: cluster(tx)?,
     })
 }
 
@@ -174,8 +177,9 @@ pub fn list(tx: &Tx<'_>, listing: &Listing<'_>) -> Step<(Vec<ListingEntry>, bool
 /// All volumes that are assigned to a host, oldest first.
 pub fn assigned(tx: &Tx<'_>, host: &str) -> Step<Vec<ListingEntry>> {
     let mut found = vec![];
+    let names = super::host_groups::names_for(tx, host)?;
     for (id, access) in tx.all::<super::access::VolumeAccessRow>()? {
-        if access.hosts.contains(host)
+        if !access.hosts.is_disjoint(&names)
             && let Some(row) = tx.get::<VolumeRow>(&id)?.filter(|row| !row.is_deleted())
         {
             found.push(ListingEntry::Volume(Box::new(volume(tx, id, &row)?), options::of(tx, id)?));

@@ -56,6 +56,7 @@ pub const fn needed(command: &Command) -> u32 {
         | C::ReapSnapshot { .. }
         | C::CloneVolume { .. }
         | C::RollbackVolumes { .. }
+        | C::ReplaceContent(_)
         | C::SetLabels { .. }
         | C::Access(_)
         | C::AttachVolume { .. }

@@ -49,6 +49,7 @@ pub mod flatten;
 #[doc(hidden)]
 pub mod fuzzing;
 pub mod groups;
+pub mod host_groups;
 pub mod identity;
 pub mod info;
 pub mod key;
@@ -64,6 +65,7 @@ pub mod owners;
 pub mod pools;
 pub mod recovery;
 pub mod refusal;
+pub mod replacement;
 pub mod resident;
 pub mod row;
 pub mod salvage;

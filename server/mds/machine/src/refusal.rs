@@ -97,7 +97,7 @@ pub enum CommandRefusal {
     NoSuchTenant(String),
     #[error("nobody has joined as {0}; see: ogee access ls")]
     NoSuchMember(String),
-    #[error("a volume has at most {HOSTS_PER_VOLUME_MAX} hosts; see: ogee access invite --help")]
+    #[error("a volume has at most {HOSTS_PER_VOLUME_MAX} hosts; see: ogee access group --help")]
     TooManyHosts,
     #[error(
         "{depth} layers would lie under it, at most {ANCESTRY_DEPTH_MAX} are allowed; the cluster is flattening one of them by itself: try again in a few minutes"
@@ -144,7 +144,7 @@ pub enum CommandRefusal {
     ServiceTaskTaken(ServiceTaskId),
     #[error("nobody wished {0} to be cancelled")]
     ServiceTaskNotCancelled(ServiceTaskId),
-    #[error("there is no schedule {name:?}")]
+    #[error("there is no schedule {name:?}; see: ogee backup schedule ls")]
     NoSuchSchedule { name: String },
     #[error("there are {SCHEDULES_MAX} schedules already")]
     TooManySchedules,
@@ -206,6 +206,15 @@ pub enum CommandRefusal {
     NotAttached,
     #[error("the disk belongs to cluster {wanted:016x}, and this is cluster {found:016x}")]
     OtherCluster { wanted: u64, found: u64 },
+    #[error("the new content in {path:?} {why}")]
+    UnfitContent { path: String, why: String },
+    #[error("there is no group {0:?}; see: ogee access group ls")]
+    NoSuchGroup(String),
+    #[error(
+        "a guest on {host} uses {path}, or migrates there with it; move or stop that guest first, \
+         or if the host is dead: ogee volume detach {path}"
+    )]
+    HostInUse { host: String, path: String },
 }
 
 /// Joins names, and marks that there are `more`.
@@ -238,6 +247,7 @@ impl CommandRefusal {
             | Self::OtherCluster { .. }
             | Self::NoSuchTenant(_)
             | Self::NoSuchMember(_)
+            | Self::NoSuchGroup(_)
             | Self::NoPool => Kind::NotFound,
             Self::PathTaken { .. }
             | Self::SnapshotTaken { .. }
@@ -245,6 +255,7 @@ impl CommandRefusal {
             | Self::ServiceTaskKeyTaken(_) => Kind::AlreadyExists,
             Self::PoolNotNamed
             | Self::IdAsName
+            | Self::UnfitContent { .. }
             | Self::LeavesTenant(_)
             | Self::FewerCopysets { .. }
             | Self::NotAFolder { .. }
@@ -259,7 +270,9 @@ impl CommandRefusal {
             | Self::NotOutdated
             | Self::DeclaredLost(_)
             | Self::ForeignCopyset(_) => Kind::InvalidArgument,
-            Self::Attached { .. } | Self::Migrating { .. } => Kind::Attached,
+            Self::Attached { .. } | Self::Migrating { .. } | Self::HostInUse { .. } => {
+                Kind::Attached
+            }
             Self::Fenced { .. }
             | Self::NoMigrationSource
             | Self::StaleGuest

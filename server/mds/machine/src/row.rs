@@ -15,6 +15,7 @@ pub use service_tasks::{
 
 use super::access::{MemberRow, SharedRow, UsedInvitationRow, VolumeAccessRow, WithdrawalRow};
 use super::events::{EventRow, OpenProblemsRow};
+use super::host_groups::HostGroupsRow;
 use super::key::KeyPart;
 use super::tenants::TenantRow;
 use crate::refusal::CommandRefusal;
@@ -119,6 +120,7 @@ tables! {
     MemberRow = 93 "members" key String,
     UsedInvitationRow = 94 "used invitations" key String,
     WithdrawalRow = 95 "withdrawals" key String,
+    HostGroupsRow = 96 "groups of hosts" key String,
 }
 
 /// How far the log is applied. Written in the batch of every entry.

@@ -8,16 +8,17 @@
 //! - Several missed due times (no leader, no snapclone) result in one task.
 //! - A last due time more than one interval ahead came from a fast clock and is ignored.
 //!
-//! A schedule names its volumes by path, and each of its tasks binds them to ids. So the backups go
-//! on when a restored volume takes the place of the original.
+//! A schedule knows its volumes by id. Its key is `id:N` for one volume, or its group's name.
 
 use super::row::{ScheduleRow, ServiceTaskRow, ServiceTaskState};
 use super::service_tasks;
-use super::{CommandOutcome, CommandRefusal, Step, Tx};
+use super::{CommandOutcome, CommandRefusal, Step, Tx, namespace, unless_refused};
 use crate::limits::SCHEDULES_MAX;
 use ogee_common::id::ServiceTaskId;
+use ogee_common::name::parse_id;
 use ogee_proto::Work;
 use serde::{Deserialize, Serialize};
+use std::collections::BTreeMap;
 
 /// Commands on schedules. Add new variants at the end.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -34,8 +35,10 @@ pub enum ScheduleCommand {
 pub fn run(tx: &mut Tx<'_>, command: &ScheduleCommand, now_unix_ms: u64) -> Step {
     match command {
         ScheduleCommand::Set { name, work, repository, every_ms } => {
+            let sources = service_tasks::sources_of(tx, work)?;
             let row = ScheduleRow {
-                work: work.clone(),
+                work: service_tasks::present_work(tx, work, &sources)?,
+                sources,
                 repository: repository.clone(),
                 every_ms: *every_ms,
                 last_due_unix_ms: before(*every_ms, now_unix_ms),
@@ -53,8 +56,14 @@ pub fn run(tx: &mut Tx<'_>, command: &ScheduleCommand, now_unix_ms: u64) -> Step
             if let Some(row) = tx.get::<ScheduleRow>(name)?
                 && due(tx, &row, now_unix_ms)? == Some(*due_unix_ms)
             {
-                let last_task =
-                    service_tasks::create(tx, &row.work, &row.repository, None, now_unix_ms)?;
+                let last_task = service_tasks::create(
+                    tx,
+                    &row.work,
+                    row.sources.clone(),
+                    &row.repository,
+                    None,
+                    now_unix_ms,
+                )?;
                 tx.put(name, &ScheduleRow { last_due_unix_ms: *due_unix_ms, last_task, ..row });
             }
         }
@@ -62,24 +71,23 @@ pub fn run(tx: &mut Tx<'_>, command: &ScheduleCommand, now_unix_ms: u64) -> Step
     Ok(CommandOutcome::Done)
 }
 
-/// Updates a volume's schedules after a rename.
-pub fn follow(tx: &mut Tx<'_>, path: &str, new_path: &str) -> Step<()> {
-    for (name, mut row) in tx.scan::<ScheduleRow>(&(), None, SCHEDULES_MAX)? {
-        let mut is_changed = false;
-        for source in row.work.sources_mut().iter_mut().filter(|source| *source == path) {
-            new_path.clone_into(source);
-            is_changed = true;
+/// All schedules with their keys, by what people call them now. A volume's schedule has that
+/// volume's path, or `id:N` if the path could mean another volume or a group.
+pub fn by_name(tx: &Tx<'_>) -> Step<BTreeMap<String, (String, ScheduleRow)>> {
+    let mut all = BTreeMap::new();
+    for (key, row) in tx.all::<ScheduleRow>()? {
+        let mut name = key.clone();
+        if let Some(own) = parse_id(&key)
+            && let [path] = service_tasks::present_work(tx, &row.work, &row.sources)?.sources()
+            && unless_refused(namespace::volume(tx, path))?.is_none_or(|(id, _)| id.0 == own)
+            && !tx.has::<ScheduleRow>(path)?
+            && !all.contains_key(path)
+        {
+            name.clone_from(path);
         }
-        if is_changed {
-            // A single volume's schedule is named after the volume. Rename it too, unless another
-            // schedule, such as a group's, has the new name.
-            let is_free = !tx.has::<ScheduleRow>(&new_path.to_owned())?;
-            let new_name = if name == path && is_free { new_path.to_owned() } else { name.clone() };
-            tx.delete::<ScheduleRow>(&name);
-            tx.put(&new_name, &row);
-        }
+        all.insert(name, (key, row));
     }
-    Ok(())
+    Ok(all)
 }
 
 /// The due time that needs a task now, if any.
@@ -104,7 +112,9 @@ pub fn is_failing(
 ) -> bool {
     let is_overdue = before(row.every_ms, now_unix_ms) > row.last_due_unix_ms;
     let mut own = tasks.iter().rev().filter(|(id, task)| {
-        let is_same_work = task.repository == row.repository && task.work == row.work;
+        let is_same_work = task.repository == row.repository
+            && task.work == row.work
+            && task.sources == row.sources;
         *id == row.last_task || (*id < row.last_task && is_same_work)
     });
     let verdict = own.find_map(|(id, task)| match task.state {

@@ -14,13 +14,15 @@
 //! alive. A wrong decision wastes work but is safe.
 
 use super::row::{
-    Counter, EndedServiceTaskRow, OpenServiceTaskRow, ServiceTaskKeyRow, ServiceTaskRow,
-    ServiceTaskState as State,
+    Counter, EndedServiceTaskRow, LayerRow, OpenServiceTaskRow, ServiceTaskKeyRow, ServiceTaskRow,
+    ServiceTaskState as State, VolumeRow,
 };
-use super::{CommandOutcome, CommandRefusal, Step, Tx, namespace, unless_refused};
+use super::{CommandOutcome, CommandRefusal, Step, Tx, namespace, snapshots, unless_refused};
 use crate::limits::{SERVICE_TASKS_KEPT_MAX, SERVICE_TASKS_OPEN_MAX};
-use ogee_common::id::{ServiceTaskId, VolumeId};
+use ogee_common::id::{LayerId, ServiceTaskId, VolumeId};
+use ogee_common::name::id_text;
 use ogee_proto::Work;
+use ogee_proto::mds::BackupTask;
 use serde::{Deserialize, Serialize};
 
 /// A daemon's claim to own a task.
@@ -67,7 +69,7 @@ pub enum ServiceTaskCommand {
 pub fn run(tx: &mut Tx<'_>, command: &ServiceTaskCommand, now_unix_ms: u64) -> Step {
     let task = match command {
         ServiceTaskCommand::Create { work, repository, key } => {
-            create(tx, work, repository, *key, now_unix_ms)?
+            create(tx, work, sources_of(tx, work)?, repository, *key, now_unix_ms)?
         }
         ServiceTaskCommand::Cancel { task } => cancel(tx, *task, now_unix_ms)?,
         &ServiceTaskCommand::Take { task, owner, fence } => {
@@ -107,11 +109,42 @@ pub fn open(tx: &Tx<'_>) -> Step<Vec<(ServiceTaskId, ServiceTaskRow)>> {
     ids.into_iter().map(|(id, OpenServiceTaskRow)| Ok((id, tx.expect(&id)?))).collect()
 }
 
+/// The volumes that are at [`Work::sources`] now. A missing one is 0, which fails the task.
+pub(crate) fn sources_of(tx: &Tx<'_>, work: &Work) -> Step<Vec<VolumeId>> {
+    let mut sources = vec![];
+    for path in work.sources() {
+        let found = unless_refused(namespace::volume_even_if_deleted(tx, path))?;
+        sources.push(found.map_or(VolumeId(0), |(id, _)| id));
+    }
+    Ok(sources)
+}
+
+/// The work with the paths that its volumes have now. That of a deleted volume stays as it is.
+pub fn present_work(tx: &Tx<'_>, work: &Work, sources: &[VolumeId]) -> Step<Work> {
+    let update = |path: &mut String, volume: &VolumeId| -> Step<()> {
+        if let Some(row) = tx.get::<VolumeRow>(volume)?.filter(|row| !row.is_deleted()) {
+            *path = namespace::path_of(tx, &row)?;
+        }
+        Ok(())
+    };
+    let mut work = work.clone();
+    for (path, volume) in work.sources_mut().iter_mut().zip(sources) {
+        update(path, volume)?;
+    }
+    if let Work::Hydrate(task) = &mut work
+        && let Some(layer) = tx.get::<LayerRow>(&LayerId(task.layer))?
+    {
+        update(&mut task.volume, &layer.volume)?;
+    }
+    Ok(work)
+}
+
 /// Creates a task, or returns the existing one if `key` is known. Fails with `AlreadyExists` (the
 /// key of another task), or with `Limit`.
 pub fn create(
     tx: &mut Tx<'_>,
     work: &Work,
+    sources: Vec<VolumeId>,
     repository: &str,
     key: Option<[u8; 16]>,
     now_unix_ms: u64,
@@ -130,16 +163,17 @@ pub fn create(
         return Err(CommandRefusal::TooManyServiceTasks.into());
     }
     let task = ServiceTaskId(tx.next_id(Counter::ServiceTask)?);
-    let mut sources = vec![];
-    for path in work.sources() {
-        // A missing volume fails the task, and so its schedule, which the operator then sees.
-        let found = unless_refused(namespace::volume_even_if_deleted(tx, path))?;
-        sources.push(found.map_or(VolumeId(0), |(id, _)| id));
-    }
+    let source_snapshot = match (work, &sources[..]) {
+        (Work::Backup(BackupTask { snapshot: Some(name), .. }), [volume]) => {
+            unless_refused(snapshots::find(tx, &id_text(volume.0), name))?.map(|(id, _)| id)
+        }
+        _ => None,
+    };
     let row = ServiceTaskRow {
         work: work.clone(),
         repository: repository.to_owned(),
         sources,
+        source_snapshot,
         state: State::Queued,
         owner: 0,
         fence: 0,

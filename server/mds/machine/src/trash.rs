@@ -211,7 +211,6 @@ pub(crate) fn keep_head(
     keep_ms: u64,
 ) -> Step<Option<String>> {
     let (volume, row) = namespace::volume(tx, path)?;
-    let to = snapshots::named(tx, volume, path, to)?.1.name;
     let layer: LayerRow = tx.expect(&row.layer)?;
     if layer.snapshots.max(row.snapshots) >= SNAPSHOTS_PER_VOLUME_MAX {
         return Ok(None);
@@ -228,7 +227,7 @@ pub(crate) fn keep_head(
     let CommandOutcome::Snapshot(kept) = made else { return Ok(None) };
     // The id makes the name unique, and the cut keeps it a valid one.
     let name = format!("before-{to:.200}-{}", kept.id.0);
-    let why = DeletedWhy::RolledBack { to };
+    let why = DeletedWhy::RolledBack { to: to.to_owned() };
     tx.put(&kept.id, &DeletedSnapshotRow { name: name.clone(), why, retention });
     snapshots::put(tx, kept.id, &tx.expect(&kept.id)?)?;
     Ok(Some(name))

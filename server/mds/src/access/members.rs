@@ -15,7 +15,8 @@ use ogee_mds_machine::limits::HOSTS_PER_VOLUME_MAX;
 use ogee_mds_machine::refusal::CommandRefusal;
 use ogee_mds_machine::row::{ChunkserverRow, Counter};
 use ogee_mds_machine::tenants::TenantRow;
-use ogee_proto::access::{Certificate, Holder, Invitation, Principal, Role, Scope};
+use ogee_mds_machine::{host_groups, namespace};
+use ogee_proto::access::{Certificate, GROUP_PREFIX, Holder, Invitation, Principal, Role, Scope};
 use ogee_proto::mds::{self, CertificateLife};
 use parking_lot::Mutex;
 use std::collections::{BTreeMap, HashMap};
@@ -29,6 +30,8 @@ const CONFIRM_TIMEOUT: Duration = Duration::from_secs(2);
 const CONFIRM_POLL: Duration = Duration::from_millis(50);
 /// Processes with open volumes under one name. A host may run one for each volume.
 const CLIENTS_PER_NAME_MAX: usize = 512;
+/// Hosts that one call adds to a group or removes from it. This bounds the command's size.
+const HOSTS_PER_CALL_MAX: usize = 512;
 /// An uncompressed point of P-256.
 const PUBLIC_KEY_BYTES: usize = 65;
 
@@ -46,6 +49,13 @@ fn tenant_message((name, TenantRow { quota, used }): (String, TenantRow)) -> mds
     let quota = Some(mds::Quota { bytes, volumes, snapshots });
     let [bytes, volumes, snapshots] = used;
     mds::Tenant { name, quota, bytes, volumes, snapshots }
+}
+
+/// A group whose hosts an admin chooses.
+fn group_name(text: &str) -> Result<String> {
+    let why = "`all` is built in, and has every host that has joined; choose another name";
+    names::require(text != host_groups::ALL, "group", why)?;
+    names::name("group", text)
 }
 
 /// Manages who may use the cluster.
@@ -121,6 +131,10 @@ impl Members {
     pub(crate) async fn invite(&self, r: mds::InviteRequest) -> Result<mds::InviteReply> {
         let bad = |_| CallError::Argument { what: "principal", wanted: "ROLE:NAME[@TENANT]" };
         let who: Principal = r.principal.parse().map_err(bad)?;
+        let may_have_groups = r.groups.is_empty() || who.scope == Scope::Assigned;
+        names::require(may_have_groups, "group", "only hosts with assigned volumes have groups")?;
+        names::at_most(HOSTS_PER_VOLUME_MAX, "groups", r.groups.len())?;
+        let groups = r.groups.iter().map(|group| group_name(group)).collect::<Result<Vec<_>>>()?;
         self.lead_to_admit(&who).await?;
         if self.core.read(|tx| access::is_revoked(tx, &who.name))? {
             return Err(CommandRefusal::denied(
@@ -132,7 +146,13 @@ impl Members {
         if let Some(tenant) = who.tenant().map(str::to_owned) {
             self.core.row::<TenantRow>(&tenant)?.ok_or(CommandRefusal::NoSuchTenant(tenant))?;
         }
-        let invitation = Invitation::new(&*self.core.authority()?, who, self.core.nodes.addrs());
+        let authority = self.core.authority()?;
+        for group in groups {
+            let add = vec![who.name.clone()];
+            self.change_access(None, AccessCommand::ChangeGroup { group, add, remove: vec![] })
+                .await?;
+        }
+        let invitation = Invitation::new(&authority, who, self.core.nodes.addrs());
         Ok(mds::InviteReply {
             token: invitation.map_err(|e| CallError::Issue(e.into()))?.to_token(),
         })
@@ -254,22 +274,76 @@ impl Members {
         let path = names::path("path", &path)?;
         names::at_most(HOSTS_PER_VOLUME_MAX, "hosts", add.len().max(remove.len()))?;
         self.core.lead().await?;
-        let members = self.members()?;
-        for name in add.iter().chain(&remove) {
-            let host = Principal {
-                role: Role::Host,
-                name: names::name("host", name)?,
-                scope: Scope::Assigned,
-            };
-            if !members.contains_key(&host) {
-                return Err(CommandRefusal::NoSuchMember(host.to_string()).into());
-            }
-        }
+        // A group that has lost its last host may still be assigned.
+        let assigned =
+            self.core.read(|tx| access::of(tx, namespace::volume_even_if_deleted(tx, &path)?.0))?;
+        self.require_known(
+            add.iter().chain(&remove).filter(|name| !assigned.hosts.contains(*name)),
+        )?;
         let withdraws = !remove.is_empty();
         let done =
             self.change_access(id, AccessCommand::Assign { path: path.clone(), add, remove }).await;
         done.map_err(|error| self.takeovers.blame_client(&path, error))?;
         if withdraws { self.wait_for_chunkservers().await } else { Ok(mds::Withdrawn::default()) }
+    }
+
+    /// Fails with `NotFound` unless each name is a host or `group:NAME`. A typo must not look like
+    /// success.
+    fn require_known<'a>(&self, given: impl Iterator<Item = &'a String>) -> Result<()> {
+        let members = self.members()?;
+        for name in given {
+            if let Some(group) = name.strip_prefix(GROUP_PREFIX) {
+                let group = names::name("group", group)?;
+                let hosts = self.core.read(|tx| host_groups::hosts_in(tx, name))?;
+                hosts.ok_or(CommandRefusal::NoSuchGroup(group))?;
+            } else {
+                let host = host_groups::host(&names::name("host", name)?);
+                members.get(&host).ok_or_else(|| CommandRefusal::NoSuchMember(host.to_string()))?;
+            }
+        }
+        Ok(())
+    }
+
+    pub(crate) async fn change_host_group(
+        &self,
+        id: RequestId,
+        r: mds::ChangeHostGroupRequest,
+    ) -> Result<mds::Withdrawn> {
+        let mds::ChangeHostGroupRequest { group, add, remove } = r;
+        let group = group_name(&group)?;
+        names::at_most(HOSTS_PER_CALL_MAX, "hosts", add.len() + remove.len())?;
+        for host in add.iter().chain(&remove) {
+            names::name("host", host)?;
+        }
+        self.core.lead().await?;
+        let withdraws = !remove.is_empty();
+        if self.core.answered(id)?.is_none() {
+            let present = self.core.read(host_groups::all)?.remove(&group).unwrap_or_default();
+            if withdraws && present.is_empty() {
+                return Err(CommandRefusal::NoSuchGroup(group).into());
+            }
+            // A host that was invited into the group may never have joined.
+            self.require_known(add.iter().chain(&remove).filter(|host| !present.contains(host)))?;
+            self.change_access(id, AccessCommand::ChangeGroup { group, add, remove }).await?;
+        }
+        if withdraws { self.wait_for_chunkservers().await } else { Ok(mds::Withdrawn::default()) }
+    }
+
+    pub(crate) async fn list_host_groups(&self) -> Result<mds::HostGroupList> {
+        self.core.lead().await?;
+        self.core.read(|tx| {
+            let mut groups = vec![];
+            for (name, all) in host_groups::all(tx)? {
+                let mut hosts = vec![];
+                for host in all {
+                    if !access::is_revoked(tx, &host)? {
+                        hosts.push(host);
+                    }
+                }
+                groups.push(mds::HostGroup { name, hosts });
+            }
+            Ok(mds::HostGroupList { groups })
+        })
     }
 
     pub(crate) async fn share_snapshot(

@@ -15,8 +15,8 @@ use ogee_mds_machine::refusal::CommandRefusal;
 use ogee_mds_machine::row::{LayerRow, LayerSnapshotRow, SnapshotNameRow, SnapshotRow};
 use ogee_mds_machine::tenants::TenantRow;
 use ogee_mds_machine::tx::Tx;
-use ogee_mds_machine::{Step, namespace, service_tasks, snapshots, unless_refused};
-use ogee_proto::access::{Principal, Role, Scope};
+use ogee_mds_machine::{Step, host_groups, namespace, service_tasks, snapshots, unless_refused};
+use ogee_proto::access::{GROUP_PREFIX, Principal, Role, Scope};
 use ogee_proto::{Work, mds};
 
 /// Checks what a request names. Each method fails with `Denied`, or with `NotFound` for an id.
@@ -75,6 +75,17 @@ impl ScopeCheck<'_> {
 
     pub(crate) fn paths<'p>(&self, paths: impl IntoIterator<Item = &'p String>) -> Result<()> {
         paths.into_iter().try_for_each(|path| self.path(path))
+    }
+
+    /// `group:all` is not for a tenant. It has the hosts of other tenants too, and its removal
+    /// makes every guest of the cluster fetch a new ticket.
+    pub(crate) fn assignment(&self, r: &mds::AssignVolumeRequest) -> Result<()> {
+        let is_all = |name: &String| name.strip_prefix(GROUP_PREFIX) == Some(host_groups::ALL);
+        if self.who.scope != Scope::All && r.add.iter().chain(&r.remove).any(is_all) {
+            let why = "may not use group:all; ask an admin for the name of your hosts' group";
+            return Err(CommandRefusal::denied(self.who, why).into());
+        }
+        self.path(&r.path)
     }
 
     pub(crate) fn id(&self, volume: u64) -> Result<()> {
@@ -187,7 +198,7 @@ impl ScopeCheck<'_> {
     pub(crate) fn task(&self, id: u64) -> Result<()> {
         self.require(|tx| {
             let row = service_tasks::find(tx, ServiceTaskId(id))?;
-            Ok(is_task_of(self.who, &row.work))
+            Ok(is_task_of(self.who, &service_tasks::present_work(tx, &row.work, &row.sources)?))
         })
     }
 

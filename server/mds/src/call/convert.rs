@@ -80,6 +80,7 @@ pub(crate) fn snapshot(s: SnapshotInfo) -> mds::Snapshot {
         clones: s.clones,
         group_size: s.group_size,
         shared: s.shared,
+        cluster: s.cluster,
         labels: s.labels,
         deleted_volume: s.deleted_volume.unwrap_or_default(),
         consistency: consistency.into(),

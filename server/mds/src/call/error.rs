@@ -166,6 +166,12 @@ pub(crate) enum CallError {
     /// The command needs the volume detached.
     #[error("{}", ogee_proto::attached_text(path, by, *is_gone))]
     Attached { path: String, by: String, is_gone: bool },
+    /// A detach without force has met a client that lives.
+    #[error("attached by {by}; it is connected: shut its guest down or stop that client first")]
+    Connected { by: String },
+    /// A detach without force has met a migration whose destination is not gone.
+    #[error("its guest is migrating to {to}; wait until that has ended, or that host is gone")]
+    DestinationLives { to: String },
     /// The client of an owner is silent, but not gone yet.
     #[error(
         "attached by {by}, which has been silent for {silent_s} s and may still run the guest; \
@@ -254,7 +260,10 @@ impl CallError {
             Self::NoSuchQuiesce | Self::NoSuchNode { .. } | Self::NoSuchOrphan { .. } => {
                 MdsErrorKind::NotFound
             }
-            Self::Attached { .. } | Self::Held { .. } => MdsErrorKind::Attached,
+            Self::Attached { .. }
+            | Self::Held { .. }
+            | Self::Connected { .. }
+            | Self::DestinationLives { .. } => MdsErrorKind::Attached,
             Self::RivalDisk(_) => MdsErrorKind::WrongCluster,
             Self::MaybeHeard { .. } => MdsErrorKind::Unavailable,
             Self::Unreachable { .. }

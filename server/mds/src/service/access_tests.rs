@@ -128,6 +128,7 @@ samples! { s;
     PurgeTrashRequest { volume: s.volume }
     RecoverTrashRequest { volume: s.volume }
     RenameVolumeRequest { path: s.path.clone(), new_path: s.new_path() }
+    ReplaceContentRequest { path: s.path.clone(), source: "own/new".into() }
     RollbackVolumeRequest { path: s.path.clone(), snapshot: "s".into() }
     RollbackVolumesRequest { members: vec![About::about(s)] }
     SampleIoRequest { path: s.path.clone() }
@@ -143,6 +144,7 @@ samples! { s;
     UpgradeClusterRequest { finalize: true }
     WatchAttachRequest { volume: s.volume, epoch: 1 }
     // These name no volume.
+    ChangeHostGroupRequest {}
     CheckStopRequest {} ClientReport {} ClientSample {} CompleteBackupParentRequest {}
     CopyMetadataRequest {} CopyPiece {} CreatePoolRequest {} DeclareLostRequest {}
     DeleteScheduleRequest {} Deletion {} Empty {} EndServiceTaskRequest {} FinishRecoveryRequest {}
@@ -368,6 +370,12 @@ async fn both_ends_of_a_request_must_be_within_reach() {
             m::AttachVolumeRequest { path: path.into(), volume, client: 1, ..Default::default() };
         assert!(is_denied(&s.attach_volume(from(who, attach)).await));
     }
+    let theft = m::ReplaceContentRequest {
+        path: "own/v".into(),
+        source: "foreign/v".into(),
+        name: "x".into(),
+    };
+    assert!(is_denied(&s.replace_content(from(who, theft)).await));
     let recover =
         m::RecoverTrashRequest { volume: 2, name: "foreign/new".into(), ..Default::default() };
     assert!(is_denied(&s.recover_trash(from(who, recover)).await));
@@ -430,6 +438,26 @@ async fn a_tenant_has_no_task_that_reaches_further_than_itself() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_tenant_may_use_a_group_that_an_invitation_has_made_but_not_all_hosts() {
+    let s = service();
+    let assign = async |name: &str| {
+        let r =
+            m::AssignVolumeRequest { path: "own/v".into(), add: vec![name.into()], remove: vec![] };
+        s.assign_volume(from("operator:x@own", r)).await.map(drop).map_err(|e| e.code())
+    };
+    let invite = async |principal: &str, group: &str| {
+        let r = m::InviteRequest { principal: principal.into(), groups: vec![group.into()] };
+        s.invite(from("admin:ann", r)).await.is_ok()
+    };
+    assert!(!invite("host:y@foreign", "g").await && !invite("host:y", "all").await);
+    assert_eq!(assign("group:all").await, Err(Code::PermissionDenied));
+    assert_eq!(assign("group:g").await, Err(Code::NotFound));
+    assert!(invite("host:y", "g").await);
+    assert_eq!(assign("group:g").await, Ok(()));
+    s.stat_volume(from("host:y", m::StatVolumeRequest { path: "own/v".into() })).await.unwrap();
+}
+
+#[tokio::test(start_paused = true)]
 async fn an_invitation_gives_one_key_a_certificate() {
     let s = service();
     let join = async |key| {
@@ -458,7 +486,11 @@ async fn a_revoked_name_is_refused_in_every_role_and_for_good() {
         assert!(is_denied(&s.list_pools(from(caller, m::Empty {})).await), "{caller}");
     }
     assert!(is_denied(
-        &s.invite(from("admin:ann", m::InviteRequest { principal: "host:x".into() })).await
+        &s.invite(from(
+            "admin:ann",
+            m::InviteRequest { principal: "host:x".into(), groups: vec![] }
+        ))
+        .await
     ));
 }
 
@@ -551,7 +583,6 @@ fn no_way_of_growing_gets_past_a_quota() {
         path: path.into(),
         new_path: new_path.into(),
         create_parents: true,
-        with_schedules: false,
     };
     let is_over = |refusal| matches!(refusal, Some(CommandRefusal::OverQuota { .. }));
     b.create("outside", GIB).unwrap();

@@ -283,6 +283,8 @@ calls! {
             Some(|c, r| c.path(&r.path));
         once snapshots.rollback_volumes(RollbackVolumesRequest) -> RollbackVolumesReply: MANAGE,
             Some(|c, r| c.paths(r.members.iter().map(|member| &member.path)));
+        once snapshots.replace_content(ReplaceContentRequest) -> RolledBack: MANAGE,
+            Some(|c, r| c.paths([&r.path, &r.source]));
         plain volumes.flatten_volume(FlattenVolumeRequest) -> Volume: MANAGE,
             Some(|c, r| c.path(&r.path));
         once trash.trash_volume(TrashVolumeRequest) -> Trashed: MANAGE,
@@ -311,7 +313,9 @@ calls! {
         // The handler checks the volume of the old ticket.
         plain tickets.get_ticket(GetTicketRequest) -> SealedTicket: ATTACH, None;
         once members.assign_volume(AssignVolumeRequest) -> Withdrawn: MANAGE,
-            Some(|c, r| c.path(&r.path));
+            Some(|c, r| c.assignment(r));
+        once members.change_host_group(ChangeHostGroupRequest) -> Withdrawn: ADMIN_IN_PERSON, None;
+        bare members.list_host_groups(Empty) -> HostGroupList: LOOK, Some(|c, _| c.all_volumes());
         plain members.share_snapshot(ShareSnapshotRequest) -> Snapshot: MANAGE,
             Some(|c, r| c.path(&r.path));
         plain members.set_tenant(SetTenantRequest) -> Tenant: ADMIN, None;

@@ -17,6 +17,7 @@ use ogee_common::limits::SNAPSHOT_GROUP_VOLUMES_MAX;
 use ogee_common::name::id_text;
 use ogee_mds_machine::command::{Command, CommandOutcome, RollbackPart, SnapshotInfo, VolumeInfo};
 use ogee_mds_machine::refusal::CommandRefusal;
+use ogee_mds_machine::replacement::Replacement;
 use ogee_mds_machine::row::{SnapshotRow, SnapshotState, UnsettledRow, VolumeRow};
 use ogee_mds_machine::tx::Tx;
 use ogee_mds_machine::{Step, groups, info, layers, snapshots};
@@ -197,20 +198,48 @@ impl Snapshots {
                 Some(outcome) => outcome,
                 None => this.commit_rollback(id, &r.members).await?,
             };
-            let CommandOutcome::RolledBack(done) = outcome else {
-                return Err(CallError::OTHER_OUTCOME);
-            };
-            for (info, _) in &done {
-                this.clients.ended(info.id, info.epoch);
-            }
-            let mut members = vec![];
-            for (info, undo) in done {
-                this.wait_fenced(&info).await?;
-                members.push(mds::RolledBack { volume: Some(this.volumes.described(info)?), undo });
-            }
-            Ok(mds::RollbackVolumesReply { members })
+            Ok(mds::RollbackVolumesReply { members: this.finish_rollback(outcome).await? })
         })
         .await
+    }
+
+    pub(crate) async fn replace_content(
+        &self,
+        id: RequestId,
+        r: mds::ReplaceContentRequest,
+    ) -> Result<mds::RolledBack> {
+        let path = names::path("path", &r.path)?;
+        let source = names::path("source", &r.source)?;
+        let name = names::snapshot(&r.name)?;
+        self.core.lead().await?;
+        let outcome = match self.core.answered(id)? {
+            Some(outcome) => outcome,
+            None => {
+                let volume = self.core.volume_at(&path)?;
+                let source = self.core.volume_at(&source)?;
+                let _op_guard = self.ops.wait(volume).await;
+                let keep_ms = self.trash.trash_keeps_ms(&id_text(volume.0))?;
+                let wanted = Replacement { volume, source, name, keep_ms };
+                let done = self.core.propose_once(id, Command::ReplaceContent(wanted)).await;
+                done.map_err(|error| self.takeovers.blame_client(&path, error))?
+            }
+        };
+        self.finish_rollback(outcome).await?.pop().ok_or(CallError::OTHER_OUTCOME)
+    }
+
+    async fn finish_rollback(&self, outcome: CommandOutcome) -> Result<Vec<mds::RolledBack>> {
+        let CommandOutcome::RolledBack(done) = outcome else {
+            return Err(CallError::OTHER_OUTCOME);
+        };
+        for (info, _) in &done {
+            self.clients.ended(info.id, info.epoch);
+        }
+        let mut members = vec![];
+        for (info, undo) in done {
+            self.wait_fenced(&info).await?;
+            members.push(mds::RolledBack { volume: Some(self.volumes.described(info)?), undo });
+        }
+        Ok(members)
     }
 
     async fn commit_rollback(

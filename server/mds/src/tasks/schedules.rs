@@ -10,14 +10,19 @@ use crate::call::names;
 use crate::core::Core;
 use crate::limits::SERVICE_TASKS_LISTED_MAX;
 use crate::memory::leases::Leases;
+use crate::snapshots::calls::refuse_twice;
 use ogee_common::clock;
 use ogee_common::id::ServiceTaskId;
+use ogee_common::name::id_text;
+use ogee_mds_machine::Step;
 use ogee_mds_machine::command::Command;
 use ogee_mds_machine::info::page;
 use ogee_mds_machine::limits::{SCHEDULES_MAX, SERVICE_TASKS_KEPT_MAX};
 use ogee_mds_machine::refusal::CommandRefusal;
 use ogee_mds_machine::row::{ScheduleRow, ServiceTaskRow, ServiceTaskState};
 use ogee_mds_machine::schedules::{self, ScheduleCommand};
+use ogee_mds_machine::service_tasks::present_work;
+use ogee_mds_machine::tx::Tx;
 use ogee_proto::Work;
 use ogee_proto::mds::{self, Empty};
 use std::collections::HashMap;
@@ -39,21 +44,24 @@ pub(crate) struct BackupAge {
 
 /// Converts a schedule to its message. It shows the last task, if that is still kept.
 fn shown(
+    tx: &Tx<'_>,
     name: String,
+    id: String,
     row: ScheduleRow,
     tasks: &[(ServiceTaskId, ServiceTaskRow)],
     leases: &Leases,
-) -> mds::Schedule {
+) -> Step<mds::Schedule> {
     let has_lapsed = |task, fence| leases.has_lapsed(task, fence);
     let failing = schedules::is_failing(&row, tasks, has_lapsed, clock::unix_ms());
     let last = tasks.iter().find(|(id, _)| *id == row.last_task);
     let (last_state, last_result) = last
         .map(|(_, task)| (Some(task.state.to_wire().into()), task.result.clone()))
         .unwrap_or_default();
-    mds::Schedule {
+    Ok(mds::Schedule {
+        id,
         waits_for: leases.waits_for(&row.repository).unwrap_or_default(),
         name,
-        work: Some(row.work.into()),
+        work: Some(present_work(tx, &row.work, &row.sources)?.into()),
         repository: row.repository,
         every_ms: row.every_ms,
         last_due_unix_ms: row.last_due_unix_ms,
@@ -62,7 +70,7 @@ fn shown(
         last_state,
         last_result,
         failing,
-    }
+    })
 }
 
 /// Creates service tasks at intervals.
@@ -73,21 +81,22 @@ pub(crate) struct Schedules {
 
 impl Schedules {
     pub(crate) fn backup_ages(&self) -> Result<Vec<BackupAge>> {
-        let (schedules, mut tasks) = self.core.read(|tx| {
-            let schedules = tx.scan::<ScheduleRow>(&(), None, SCHEDULES_MAX)?;
-            Ok((schedules, tx.all::<ServiceTaskRow>()?))
-        })?;
+        let (schedules, mut tasks) =
+            self.core.read(|tx| Ok((schedules::by_name(tx)?, tx.all::<ServiceTaskRow>()?)))?;
         tasks.retain(|(_, task)| !task.state.is_open());
         let oldest = tasks.iter().map(|(_, task)| task.ended_unix_ms).min();
         let forgotten_until = oldest.filter(|_| tasks.len() >= SERVICE_TASKS_KEPT_MAX).unwrap_or(0);
         tasks.retain(|(_, task)| task.state == ServiceTaskState::Done);
-        // In the order of ids, so the newest wins. The id finds it after a rename, too.
+        // In the order of ids, so the newest wins. The id finds it after a change, too.
         let by_id: HashMap<_, _> = tasks.iter().map(|(id, task)| (*id, task)).collect();
-        let by_work: HashMap<_, _> =
-            tasks.iter().map(|(_, task)| ((&task.repository, &task.work), task)).collect();
-        let age = |(schedule, row): &(String, ScheduleRow)| {
+        let by_work: HashMap<_, _> = tasks
+            .iter()
+            .map(|(_, task)| ((&task.repository, &task.work, &task.sources), task))
+            .collect();
+        let age = |(schedule, (_, row)): (&String, &(String, ScheduleRow))| {
             let task = by_id.get(&row.last_task).copied();
-            let task = task.or_else(|| by_work.get(&(&row.repository, &row.work)).copied());
+            let task =
+                task.or_else(|| by_work.get(&(&row.repository, &row.work, &row.sources)).copied());
             let at = task.map_or(row.created_unix_ms.max(forgotten_until), |t| t.ended_unix_ms);
             BackupAge {
                 schedule: schedule.clone(),
@@ -127,31 +136,39 @@ impl Schedules {
     }
 
     pub(crate) async fn set_schedule(&self, r: mds::SetScheduleRequest) -> Result<mds::Schedule> {
-        let name = names::path("name", &r.name)?;
-        let work = work(r.work)?;
+        let mut name = names::path("name", &r.name)?;
+        let mut work = work(r.work)?;
         let repository = names::name("repository", &r.repository)?;
         let range = SCHEDULE_EVERY_MIN.as_millis()..=SCHEDULE_EVERY_MAX.as_millis();
         let every_ms = r.every_ms;
         names::require(range.contains(&every_ms.into()), "interval", "10 seconds to 366 days")?;
         self.core.lead().await?;
+        let volumes = work.sources().iter().map(|path| self.core.volume_at(path));
+        let volumes = volumes.collect::<Result<Vec<_>>>()?;
+        refuse_twice(volumes.iter().copied().zip(work.sources()))?;
+        for (path, volume) in work.sources_mut().iter_mut().zip(volumes) {
+            *path = id_text(volume.0);
+        }
         // A volume and a group may have the same name.
-        let is_free = self
-            .core
-            .row::<ScheduleRow>(&name)?
-            .is_none_or(|known| known.work.kind() == work.kind());
+        let known = self.core.read(schedules::by_name)?.remove(&name);
+        let is_free = known.is_none_or(|(_, known)| known.work.kind() == work.kind());
         let why = "a schedule of another kind has it (a volume's, or a group's); remove that first";
         names::require(is_free, "name", why)?;
+        match &work {
+            Work::Backup(task) => name.clone_from(&task.volume),
+            _ => name = names::name("name", &name)?,
+        }
         let command = ScheduleCommand::Set { name: name.clone(), work, repository, every_ms };
         self.core.propose(Command::Schedule(command)).await?;
-        self.core.read(|tx| match tx.get(&name)? {
-            Some(row) => Ok(shown(name, row, &tx.all::<ServiceTaskRow>()?, &self.leases)),
-            // Another call may have deleted the schedule meanwhile.
-            None => Err(CommandRefusal::NoSuchSchedule { name }.into()),
-        })
+        // Another call may have deleted the schedule meanwhile.
+        let found = self.schedules()?.into_iter().find(|schedule| schedule.id == name);
+        Ok(found.ok_or(CommandRefusal::NoSuchSchedule { name })?)
     }
 
     pub(crate) async fn delete_schedule(&self, r: mds::DeleteScheduleRequest) -> Result<Empty> {
         let name = names::path("name", &r.name)?;
+        self.core.lead().await?;
+        let name = self.core.read(schedules::by_name)?.remove(&name).map_or(name, |(key, _)| key);
         self.core.propose(Command::Schedule(ScheduleCommand::Delete { name })).await?;
         Ok(Empty {})
     }
@@ -161,8 +178,8 @@ impl Schedules {
         r: mds::ListSchedulesRequest,
     ) -> Result<mds::ScheduleList> {
         self.core.lead().await?;
-        let after = Some(r.start_after).filter(|after| !after.is_empty());
-        let mut rows = self.schedules(after.as_ref(), SCHEDULES_MAX)?;
+        let mut rows = self.schedules()?;
+        rows.retain(|schedule| schedule.name > r.start_after);
         let caller = Caller::current();
         rows.retain(|schedule| {
             Work::from_wire(schedule.work.clone()).is_some_and(|work| caller.sees_task(&work))
@@ -173,14 +190,24 @@ impl Schedules {
 
     /// Number of schedules that need the operator's attention.
     pub(crate) fn schedules_failing(&self) -> Result<usize> {
-        Ok(self.schedules(None, SCHEDULES_MAX)?.iter().filter(|schedule| schedule.failing).count())
+        let has_lapsed = |task, fence| self.leases.has_lapsed(task, fence);
+        self.core.read(|tx| {
+            let mut rows = tx.all::<ScheduleRow>()?;
+            let tasks = if rows.is_empty() { vec![] } else { tx.all::<ServiceTaskRow>()? };
+            rows.retain(|(_, row)| {
+                schedules::is_failing(row, &tasks, has_lapsed, clock::unix_ms())
+            });
+            Ok(rows.len())
+        })
     }
 
-    fn schedules(&self, after: Option<&String>, limit: usize) -> Result<Vec<mds::Schedule>> {
+    fn schedules(&self) -> Result<Vec<mds::Schedule>> {
         self.core.read(|tx| {
-            let rows = tx.scan::<ScheduleRow>(&(), after, limit)?;
+            let rows = schedules::by_name(tx)?;
             let tasks = if rows.is_empty() { vec![] } else { tx.all::<ServiceTaskRow>()? };
-            Ok(rows.into_iter().map(|(name, row)| shown(name, row, &tasks, &self.leases)).collect())
+            rows.into_iter()
+                .map(|(name, (id, row))| shown(tx, name, id, row, &tasks, &self.leases))
+                .collect()
         })
     }
 }

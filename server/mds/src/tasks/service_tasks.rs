@@ -70,16 +70,18 @@ pub(crate) struct ServiceTasks {
 
 impl ServiceTasks {
     /// Converts a task to its message, with the owner's latest progress.
-    fn shown(&self, (id, row): (ServiceTaskId, ServiceTaskRow)) -> mds::ServiceTask {
+    fn shown(&self, (id, row): (ServiceTaskId, ServiceTaskRow)) -> Result<mds::ServiceTask> {
         let noted = TaskProgress { done: row.done, total: row.total };
         let far = if row.state.is_open() { self.leases.far(id, row.fence) } else { None };
         let far = far.unwrap_or(noted);
         let is_queued = row.state == ServiceTaskState::Queued;
         let waits_for = is_queued.then(|| self.leases.waits_for(&row.repository)).flatten();
-        mds::ServiceTask {
+        let work = self.present_work(&row)?;
+        Ok(mds::ServiceTask {
+            source_snapshot: row.source_snapshot.map_or(0, |id| id.0),
             waits_for: waits_for.unwrap_or_default(),
             id: id.0,
-            work: Some(row.work.into()),
+            work: Some(work.into()),
             repository: row.repository,
             sources: row.sources.iter().map(|volume| volume.0).collect(),
             state: row.state.to_wire().into(),
@@ -92,7 +94,11 @@ impl ServiceTasks {
             created_unix_ms: row.created_unix_ms,
             started_unix_ms: row.started_unix_ms,
             ended_unix_ms: row.ended_unix_ms,
-        }
+        })
+    }
+
+    fn present_work(&self, row: &ServiceTaskRow) -> Result<Work> {
+        self.core.read(|tx| service_tasks::present_work(tx, &row.work, &row.sources))
     }
 
     async fn change(&self, command: ServiceTaskCommand) -> Result<(ServiceTaskId, ServiceTaskRow)> {
@@ -110,7 +116,7 @@ impl ServiceTasks {
         let work = work(r.work)?;
         let repository = names::name("repository", &r.repository)?;
         let command = ServiceTaskCommand::Create { work, repository, key };
-        Ok(self.shown(self.change(command).await?))
+        self.shown(self.change(command).await?)
     }
 
     pub(crate) async fn stat_service_task(
@@ -120,7 +126,7 @@ impl ServiceTasks {
         let id = task_id(r.id)?;
         self.core.lead().await?;
         let row = self.core.read(|tx| service_tasks::find(tx, id))?;
-        Ok(self.shown((id, row)))
+        self.shown((id, row))
     }
 
     pub(crate) async fn list_service_tasks(
@@ -135,7 +141,7 @@ impl ServiceTasks {
         let caller = Caller::current();
         // The number of tasks is bounded.
         let scanned = if caller.limited().is_some() { usize::MAX } else { limit + 1 };
-        let mut tasks = self.core.read(|tx| {
+        let rows = self.core.read(|tx| {
             let after = ServiceTaskId(r.start_after);
             if !r.open {
                 return Ok(tx.scan::<ServiceTaskRow>(&(), Some(&after), scanned)?);
@@ -143,9 +149,14 @@ impl ServiceTasks {
             let ids = tx.scan::<OpenServiceTaskRow>(&(), Some(&after), scanned)?;
             ids.into_iter().map(|(id, _)| Ok((id, tx.expect(&id)?))).collect()
         })?;
-        tasks.retain(|(_, row)| caller.sees_task(&row.work));
+        let mut tasks = vec![];
+        for (id, row) in rows {
+            if caller.sees_task(&self.present_work(&row)?) {
+                tasks.push(self.shown((id, row))?);
+            }
+        }
         let (tasks, more) = page(tasks, limit);
-        Ok(mds::ServiceTaskList { tasks: tasks.into_iter().map(|t| self.shown(t)).collect(), more })
+        Ok(mds::ServiceTaskList { tasks, more })
     }
 
     pub(crate) async fn cancel_service_task(
@@ -153,7 +164,7 @@ impl ServiceTasks {
         r: mds::ServiceTaskRequest,
     ) -> Result<mds::ServiceTask> {
         let task = task_id(r.id)?;
-        Ok(self.shown(self.change(ServiceTaskCommand::Cancel { task }).await?))
+        self.shown(self.change(ServiceTaskCommand::Cancel { task }).await?)
     }
 
     pub(crate) async fn take_service_task(
@@ -181,7 +192,7 @@ impl ServiceTasks {
                     let noted = TaskProgress { done: row.done, total: row.total };
                     self.leases.heard(task, row.fence, noted);
                     tracing::info!(target: "controlpath", task = task.0, kind = row.work.kind().as_str(), owner, fence = row.fence, "task taken");
-                    return Ok(mds::TakeServiceTaskReply { task: Some(self.shown((task, row))) });
+                    return Ok(mds::TakeServiceTaskReply { task: Some(self.shown((task, row))?) });
                 }
                 Err(e) if e.is_refusal(lost_race) => {}
                 Err(e) => return Err(e),
@@ -198,7 +209,7 @@ impl ServiceTasks {
         self.core.lead().await?;
         let row = self.core.read(|tx| service_tasks::held(tx, holder))?;
         self.leases.heard(holder.task, holder.fence, TaskProgress { done: r.done, total: r.total });
-        Ok(self.shown((holder.task, row)))
+        self.shown((holder.task, row))
     }
 
     pub(crate) async fn note_service_task(
@@ -210,7 +221,7 @@ impl ServiceTasks {
         let command = ServiceTaskCommand::Note { holder, note, done: r.done, total: r.total };
         let task = self.change(command).await?;
         self.leases.heard(holder.task, holder.fence, TaskProgress { done: r.done, total: r.total });
-        Ok(self.shown(task))
+        self.shown(task)
     }
 
     pub(crate) async fn end_service_task(
@@ -232,6 +243,6 @@ impl ServiceTasks {
         };
         let task = self.change(ServiceTaskCommand::End { holder, end, result }).await?;
         tracing::info!(target: "controlpath", task = holder.task.0, owner = holder.owner, end = asked.as_str(), "task ended");
-        Ok(self.shown(task))
+        self.shown(task)
     }
 }

@@ -128,8 +128,7 @@ impl Volumes {
         let path = names::path("path", &r.path)?;
         let new_path = names::path("new path", &r.new_path)?;
         let create_parents = r.create_parents;
-        let with_schedules = r.with_schedules;
-        let command = Command::RenameVolume { path, new_path, create_parents, with_schedules };
+        let command = Command::RenameVolume { path, new_path, create_parents };
         self.described(self.core.change_volume(id, command).await?)
     }
 

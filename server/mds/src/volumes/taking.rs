@@ -23,6 +23,16 @@ use std::time::Duration;
 /// How long a call waits until all copysets refuse a client: ten heartbeats.
 const FENCE_TIMEOUT: Duration = Duration::from_secs(5);
 
+/// Other commands advise a detach. So a refused detach needs its own advice.
+fn refused_detach(error: CallError) -> CallError {
+    let CallError::Refused(refusal) = error else { return error };
+    match *refusal {
+        CommandRefusal::Attached { by, .. } => CallError::Connected { by },
+        CommandRefusal::Migrating { to, .. } => CallError::DestinationLives { to },
+        other => other.into(),
+    }
+}
+
 /// Takes volumes from their clients.
 pub(crate) struct Takeovers {
     pub(crate) core: Arc<Core>,
@@ -88,9 +98,9 @@ impl Takeovers {
                     }
                     return Ok(mds::TakeVolumeReply::default());
                 }
-                let ends = self.may_end(volume, &row, r.force)?;
+                let ends = self.may_end(volume, &row, r.force).map_err(refused_detach)?;
                 if is_destination && ends.is_none() && cancels.is_none() {
-                    migration::refuse(&row)?;
+                    migration::refuse(&row).map_err(|refusal| refused_detach(refusal.into()))?;
                 }
                 self.core.change_volume(id, Command::TakeVolume { volume, ends, cancels }).await?
             }

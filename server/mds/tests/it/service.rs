@@ -276,7 +276,6 @@ fn volumes_are_found_listed_renamed_and_grown() {
             path: "a".into(),
             new_path: "g/a".into(),
             create_parents: true,
-            with_schedules: true,
         };
         c.rename_volume(rename).await.expect("rename");
         assert_eq!(refused(c.stat_volume(stat("a")).await).0, MdsErrorKind::NotFound);

@@ -65,7 +65,6 @@ fn a_renamed_volume_is_followed_by_its_number() {
             path: "a".into(),
             new_path: "old".into(),
             create_parents: false,
-            with_schedules: false,
         };
         c.rename_volume(rename).await.expect("rename");
         c.create_volume(create("a", 1 << 30)).await.expect("another one");

@@ -338,20 +338,19 @@ fn at_one_moment(cluster: &Cluster, repo: &str) {
     assert!(refused.contains("named twice"), "{refused}");
 }
 
-/// A backup takes the place of a volume, which stays as it was under another name.
+/// A backup becomes the content of a volume, which stays itself. The trash can undo that.
 fn rolled_back(cluster: &Cluster, repo: &str, sums: &[(&str, String)]) {
     let [(one, first), (_, newest)] = sums else { panic!("two backups") };
     cluster.fails(&["restore", one, "nobody", "--replace", "--repo", repo], 3);
     cluster.answer(&["volume", "set", "copy1", "--iops", "5000"]);
-    let limits = cluster.answer(&["volume", "info", "copy1"])["limits"].clone();
+    let before = cluster.answer(&["volume", "info", "copy1"]);
     let report = cluster.answer(&["restore", one, "copy1", "--replace", "--repo", repo]);
-    let before = report["replaced"].as_str().expect("a name");
-    assert!(
-        report["serial"].is_string() && report["serial"] != report["serial_before"],
-        "{report}"
-    );
-    assert_eq!((&cluster.sha256("copy1"), &cluster.sha256(before)), (first, newest));
-    assert_eq!(cluster.answer(&["volume", "info", "copy1"])["limits"], limits);
+    let after = cluster.answer(&["volume", "info", "copy1"]);
+    assert_eq!([&after["id"], &after["limits"]], [&before["id"], &before["limits"]]);
+    assert_eq!(&cluster.sha256("copy1"), first);
+    let undo = format!("copy1@{}", report["undo"].as_str().expect("a name"));
+    cluster.answer(&["trash", "restore", &undo]);
+    assert_eq!(&cluster.sha256(&undo), newest);
     cluster.fails(&["volume", "info", "copy1.restoring"], 3);
 }
 

@@ -45,17 +45,51 @@ fn a_queued_backup_never_takes_the_name_of_another_volume() {
     cluster.answer(&["snapshot", "create", "web@old"]);
     let of_renamed = cluster.queue(&["backup", "create", "db"]);
     let of_deleted = cluster.queue(&["backup", "create", "web@old"]);
+    create("log");
+    cluster.answer(&["snapshot", "create", "log@s"]);
+    let of_retaken = cluster.queue(&["backup", "create", "log@s"]);
+    cluster.answer(&["snapshot", "rm", "log@s"]);
+    cluster.answer(&["snapshot", "create", "log@s"]);
     cluster.answer(&["volume", "rename", "db", "db-old"]);
     cluster.answer(&["volume", "rm", "web"]);
     create("db");
     create("web");
 
     let snapclone = cluster.snapclone();
-    let states = [of_renamed, of_deleted].map(|task| cluster.ended(&task)["state"].clone());
+    let states =
+        [&of_renamed, &of_deleted, &of_retaken].map(|task| cluster.ended(task)["state"].clone());
     let names: Vec<_> = cluster.backups().iter().map(|backup| backup["volume"].clone()).collect();
     assert_eq!(names, ["db-old"]);
-    assert_eq!(states, ["done", "failed"]);
+    assert_eq!(states, ["done", "failed", "failed"]);
+    assert_eq!(cluster.ended(&of_renamed)["arguments"]["volume"], "db-old");
     drop(snapclone);
+    cluster.shut_down().expect("a clean shutdown");
+}
+
+#[test]
+#[ignore = "system test"]
+fn a_schedule_and_an_owner_stay_with_their_volume_through_a_restore() {
+    let cluster = support::start("in-place", 1);
+    let ogee = |line: &str| cluster.answer(&line.split(' ').collect::<Vec<_>>());
+    let repo = cluster.repo_url();
+    ogee(&format!("backup init --repo {repo}"));
+    let id = ogee("volume create db --size 1M")["id"].clone();
+    ogee("backup schedule set db --repo main --every 366d --keep-last 1");
+    ogee("volume rm db");
+    std::fs::write(cluster.path("disk.raw"), noise(2 << 20, 1)).expect("written");
+    ogee("image import disk.raw db --format raw");
+    assert_eq!(ogee("backup schedule ls")[0]["volume"], format!("id:{id}"));
+    cluster.fails(&["backup", "schedule", "rm", "db"], 3);
+
+    ogee("volume rename db good");
+    ogee("trash restore db");
+    ogee("volume hand-over db --to-vm 7B1F6C0E52A44D0B9C3E0A8D2F5E6B71 --name web");
+    ogee(&format!("backup create good --repo {repo}"));
+    ogee(&format!("restore good db --replace --repo {repo}"));
+    assert_eq!(cluster.sha256("db"), cluster.sha256("good"));
+    assert_eq!(ogee("volume rename db orders")["id"], id);
+    ogee("backup schedule rm orders");
+    assert_eq!(ogee("volume rm orders")["owner"]["id"], "7b1f6c0e-52a4-4d0b-9c3e-0a8d2f5e6b71");
     cluster.shut_down().expect("a clean shutdown");
 }
 
@@ -69,12 +103,13 @@ fn every_restore_keeps_the_sector_size(cluster: &Cluster) {
     in_repo(&["restore", "wide", "plain"]);
     in_repo(&["restore", "wide", "narrow", "--sector-size", "512"]);
     assert_eq!(sector("narrow"), 512);
-    in_repo(&["restore", "wide", "narrow", "--replace"]);
+    cluster.fails(&["restore", "wide", "narrow", "--replace", "--repo", &url], 2);
+    in_repo(&["restore", "wide", "plain", "--replace"]);
     let lazily = ["--lazy", "--no-hydrate", "--repo", "main", "--repo-config", "snapclone.toml"];
     cluster.answer(&[&["restore", "wide", "lazy"][..], &lazily].concat());
     let _snapclone = cluster.snapclone();
     cluster.answer(&["task", "watch", &cluster.queue(&["restore", "wide", "by-task"])]);
-    for volume in ["plain", "narrow", "lazy", "by-task"] {
+    for volume in ["plain", "lazy", "by-task"] {
         assert_eq!(sector(volume), 4096, "{volume}");
     }
 }

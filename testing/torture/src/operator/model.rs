@@ -158,14 +158,6 @@ impl Model {
             .collect()
     }
 
-    /// The path of a volume that the cluster has and the model lacks.
-    pub(super) async fn unknown_path(&self, sdk: &Sdk) -> Result<Option<String>> {
-        let request = m::ListVolumesRequest { recursive: true, limit: 1000, ..Default::default() };
-        let list = sdk.mds().list_volumes(request).await.context("list volumes")?;
-        let mut paths = list.volumes.into_iter().filter(|v| !v.directory).map(|v| v.path);
-        Ok(paths.find(|path| self.named(path).is_none()))
-    }
-
     /// Compares the lists of volumes and snapshots.
     pub(super) async fn compare_names(&self, sdk: &Sdk) -> Result<()> {
         let request = m::ListVolumesRequest { recursive: true, limit: 1000, ..Default::default() };

@@ -166,8 +166,7 @@ impl Operator {
         arguments.push("--json".to_owned());
         let (done, answer) = self.ogee(&arguments)?;
         let answered: u32 = self.report.commands.values().map(|count| count.0 + count.1).sum();
-        // `restore` finds out by itself, as the name that it adds is not known in advance.
-        let loses_reply = kind != "restore" && (answered + 1).is_multiple_of(LOSE_REPLY_EVERY);
+        let loses_reply = (answered + 1).is_multiple_of(LOSE_REPLY_EVERY);
         let count = self.report.commands.entry(kind).or_default();
         let done = match done {
             Some(done) => {
@@ -717,26 +716,10 @@ impl Operator {
         };
         let option = if replaces { "--replace".into() } else { format!("--pool {}", content.pool) };
         let text = format!("restore {backup} {path} --repo {} {option}", self.repository());
-        let done = self.command("restore", &text, expected(can), |_| ()).await?;
-        if !can {
-            return Ok(());
-        }
-        let renamed = if let Some(answer) = done.filter(|answer| !answer.is_null()) {
-            answer["replaced"].as_str().map(str::to_owned)
-        } else {
-            // The reply was lost. A restore adds one name: `path`, or that of the replaced volume.
-            let Some(added) = self.model.unknown_path(&self.sdk).await? else { return Ok(()) };
-            Some(added)
+        let effect = |model: &mut Model| match old {
+            Some(number) => model.volumes.entry(number).or_default().now = content.clone(),
+            None => model.add(&path, content.clone()),
         };
-        if let (Some(disk), Some(renamed)) =
-            (old.and_then(|number| self.model.volumes.get_mut(&number)), renamed)
-        {
-            disk.path = renamed;
-        }
-        let labels =
-            old.and_then(|number| self.model.volumes.get(&number)).map(|disk| disk.labels.clone());
-        self.model.add(&path, content);
-        self.model.volumes.entry(self.model.next).or_default().labels = labels.unwrap_or_default();
-        Ok(())
+        self.command("restore", &text, expected(can), effect).await.map(drop)
     }
 }

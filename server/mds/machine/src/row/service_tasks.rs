@@ -1,7 +1,7 @@
 //! Rows of service tasks. See [`crate::service_tasks`]; invariants and format as in
 //! [`super`].
 
-use ogee_common::id::{ServiceTaskId, VolumeId};
+use ogee_common::id::{ServiceTaskId, VolumeId, VolumeSnapshotId};
 use ogee_proto::{Work, mds};
 use serde::{Deserialize, Serialize};
 
@@ -58,6 +58,8 @@ pub struct ServiceTaskRow {
     pub repository: String,
     /// The volumes at [`Work::sources`] when the task was created; 0 where there was none.
     pub sources: Vec<VolumeId>,
+    /// Likewise the snapshot that the work names.
+    pub source_snapshot: Option<VolumeSnapshotId>,
     pub state: ServiceTaskState,
     /// The instance that took the task last; 0 if never taken or released.
     pub owner: u64,
@@ -95,7 +97,10 @@ pub struct ServiceTaskKeyRow(pub ServiceTaskId);
 /// A template for periodic service tasks. See [`crate::schedules`].
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ScheduleRow {
+    /// Its paths may be out of date.
     pub work: Work,
+    /// The volumes at [`Work::sources`] when the schedule was set.
+    pub sources: Vec<VolumeId>,
     pub repository: String,
     /// The interval. Due times are its multiples since 1970.
     pub every_ms: u64,

@@ -130,13 +130,8 @@ fn the_row_goes_with_the_layer() {
     volume(lazy_with(&mut b, "a", backup(GIB), placements)).expect("create");
     let snapshot = b.snapshot("a", None, Consistency::Detached).expect("snapshot");
     b.clone_of(&snapshot, "c").expect("clone");
-    b.run(Command::RenameVolume {
-        path: "a".into(),
-        new_path: "z".into(),
-        create_parents: false,
-        with_schedules: false,
-    })
-    .expect("rename");
+    b.run(Command::RenameVolume { path: "a".into(), new_path: "z".into(), create_parents: false })
+        .expect("rename");
     assert_eq!(b.read(|tx| backups::list(tx, LayerId(0), 9))[0].2.as_deref(), Some("z"));
     b.delete("c").expect("delete");
     assert_eq!(b.count(BACKUPS_TABLE), 1, "its own volume needs it");
@@ -227,4 +222,17 @@ fn a_whole_salvage_after_the_last_pass_keeps_a_restore_open() {
         );
     }
     b.run(Command::CompleteBackup { layer, salvages: 2 }).expect("after another pass");
+}
+
+#[test]
+fn a_volume_that_gets_a_lazy_restore_needs_the_backup_and_its_older_snapshots_do_not() {
+    let mut b = Bench::with_pool(3);
+    b.create("a", GIB).expect("create");
+    b.snapshot("a", Some("s"), Consistency::Detached).expect("snapshot");
+    let layer = lazy(&mut b, "new");
+    super::replacement::replace(&mut b, "a", "new").expect("replace");
+    assert_eq!(below(&b, "a"), Some(layer));
+    assert_eq!(b.read(|tx| backups::list(tx, LayerId(0), 9))[0].2.as_deref(), Some("a"));
+    b.rollback("a", "s").expect("rollback");
+    assert_eq!((below(&b, "a"), b.count(BACKUPS_TABLE)), (None, 0));
 }

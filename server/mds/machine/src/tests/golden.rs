@@ -288,6 +288,7 @@ fn service_task_rows(l: &mut Lines) {
         work: backup_of("x"),
         repository: "main".into(),
         sources: vec![VolumeId(3)],
+        source_snapshot: Some(VolumeSnapshotId(8)),
         state,
         owner: 77,
         fence: 2,
@@ -312,6 +313,7 @@ fn service_task_rows(l: &mut Lines) {
     l.row(&[7; 16], &ServiceTaskKeyRow(ServiceTaskId(4)));
     let schedule = ScheduleRow {
         work: backup_of("x"),
+        sources: vec![VolumeId(3)],
         repository: "main".into(),
         every_ms: 1000,
         last_due_unix_ms: 1001,
@@ -365,12 +367,7 @@ fn commands() -> Vec<Command> {
             labels: Default::default(),
         },
         Command::DeleteVolume { path: path.clone(), takes: false },
-        Command::RenameVolume {
-            path: path.clone(),
-            new_path: "b".into(),
-            create_parents: false,
-            with_schedules: false,
-        },
+        Command::RenameVolume { path: path.clone(), new_path: "b".into(), create_parents: false },
         Command::ExtendVolume { path: path.clone(), size_bytes: 2 << 30 },
         Command::CreateSnapshot {
             volume,
@@ -416,6 +413,12 @@ fn commands() -> Vec<Command> {
         Command::ReleaseVolume { volume, tenure: 5 },
         Command::BeginMigration { volume, to: applicant(), boot: Some(epoch), replaces: Some(6) },
         Command::HandOverVolume { path, to: applicant().owner, only_if_free: true },
+        Command::ReplaceContent(crate::replacement::Replacement {
+            volume,
+            source: VolumeId(9),
+            name: "b".into(),
+            keep_ms: Some(300),
+        }),
         Command::DetachVolume { volume, epoch, unclean: false },
         Command::TakeVolume { volume, ends: Some(epoch), cancels: Some(6) },
         Command::AllocateSegment {
@@ -626,9 +629,10 @@ fn access_rows(l: &mut Lines) {
     l.row(&name(), &MemberRow { issued_unix_s: 1, expires_unix_s: 300 });
     l.row(&name(), &UsedInvitationRow { public_key: vec![4], used_unix_ms: 300 });
     l.row(&name(), &WithdrawalRow { revision: 300, revoked: true });
+    l.row(&name(), &crate::host_groups::HostGroupsRow([name()].into()));
 }
 
-fn access_commands() -> [AccessCommand; 7] {
+fn access_commands() -> [AccessCommand; 8] {
     use AccessCommand as C;
     let name = || String::from("a");
     [
@@ -642,6 +646,7 @@ fn access_commands() -> [AccessCommand; 7] {
         C::Share { path: name(), name: name(), shared: true },
         C::SetTenant { name: name(), quota: [Some(300), None, Some(2)] },
         C::RemoveTenant { name: name() },
+        C::ChangeGroup { group: name(), add: vec![name()], remove: vec![] },
     ]
 }
 

@@ -37,7 +37,6 @@ fn a_parent_follows_its_source_and_never_names_a_stranger() {
         path: "id:1".into(),
         new_path: "old".into(),
         create_parents: false,
-        with_schedules: true,
     };
     b.run(rename.clone()).expect("renamed");
     b.run(rename).expect("repeated");

@@ -73,13 +73,8 @@ fn sectors_are_inherited_and_limits_are_not() {
     b.clone_of(&snapshot, "c").expect("clone");
     assert_eq!(of(&b, "c"), VolumeOptionsRow { sector_bytes: 4096, limits: VolumeLimits::NONE });
     b.rollback("a", "s").expect("rollback");
-    b.run(Command::RenameVolume {
-        path: "a".into(),
-        new_path: "z".into(),
-        create_parents: false,
-        with_schedules: false,
-    })
-    .expect("rename");
+    b.run(Command::RenameVolume { path: "a".into(), new_path: "z".into(), create_parents: false })
+        .expect("rename");
     assert_eq!(of(&b, "z"), VolumeOptionsRow { sector_bytes: 4096, limits });
     b.delete("c").expect("delete");
     assert_eq!(b.count(OPTIONS_TABLE), 1);

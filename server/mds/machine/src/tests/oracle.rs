@@ -664,12 +664,8 @@ impl World {
                 let path = PATHS[a].into();
                 let new_path = PATHS[b].into();
                 let possible = self.find(PATHS[a]).is_some() && self.find(PATHS[b]).is_none();
-                let renamed = self.bench.run(Command::RenameVolume {
-                    path,
-                    new_path,
-                    create_parents: true,
-                    with_schedules: false,
-                });
+                let renamed =
+                    self.bench.run(Command::RenameVolume { path, new_path, create_parents: true });
                 assert_eq!(renamed.is_ok(), possible);
             }
             Op::Snapshot { volume, name, quiesces } => {

@@ -10,7 +10,7 @@ use crate::service_tasks::{ServiceTaskCommand, ServiceTaskHolder, TaskEnd};
 use ogee_common::id::{ServiceTaskId, VolumeId};
 use ogee_proto::MdsErrorKind as Kind;
 use ogee_proto::Work;
-use ogee_proto::mds::{GcTask, GroupTask};
+use ogee_proto::mds::GroupTask;
 use proptest::prelude::*;
 use std::collections::BTreeSet;
 
@@ -98,100 +98,39 @@ fn a_schedule_fails_until_a_task_succeeds_and_while_nobody_works_on_it() {
     assert!(!is_failing(&bench, 3 * EVERY));
 }
 
-/// Before, each backup after a renaming failed.
 #[test]
-fn schedules_follow_their_volume() {
+fn a_schedule_keeps_its_volumes_whoever_has_their_names() {
     let mut bench = Bench::with_pool(1);
-    for path in ["a", "b"] {
-        bench.create(path, GIB).expect("create");
+    let [a, b] = ["a", "b"].map(|path| bench.create(path, GIB).expect("create").id);
+    let group = GroupTask { volumes: vec!["b".into(), "a".into()], ..GroupTask::default() };
+    for (name, work) in [("id:1", backup_of("id:1")), ("g", Work::Group(group))] {
+        let set = ScheduleCommand::Set {
+            name: name.into(),
+            work,
+            repository: "main".into(),
+            every_ms: EVERY,
+        };
+        at(&mut bench, 1, set).expect("set");
     }
-    let set = |bench: &mut Bench, name: &str, work: Work| {
-        let name = name.into();
-        let repository = "main".into();
-        at(bench, 1, ScheduleCommand::Set { name, work, repository, every_ms: EVERY })
-            .expect("set");
-    };
-    let group_with = |path: &str| {
-        let volumes = vec!["b".into(), path.into()];
-        Work::Group(GroupTask { group: "a".into(), volumes, ..GroupTask::default() })
-    };
-    let gc = Work::Gc(GcTask::default());
-    set(&mut bench, "a", backup_of("a"));
-    set(&mut bench, "both", group_with("a"));
-    set(&mut bench, "odd", gc.clone());
-    let all = |bench: &Bench| -> Vec<(String, Work)> {
-        let rows = bench.read(|tx| Ok(tx.scan::<ScheduleRow>(&(), None, 10)?));
-        rows.into_iter().map(|(name, row)| (name, row.work)).collect()
-    };
-    let before = all(&bench);
-    let path = "a".to_owned();
-    let new_path = "f/new".to_owned();
-    // Something else may take its place: `ogee restore --replace` does.
-    bench
-        .run(Command::RenameVolume {
-            path: path.clone(),
-            new_path: "renamed".into(),
-            create_parents: true,
-            with_schedules: false,
-        })
-        .expect("rename");
-    bench
-        .run(Command::RenameVolume {
-            path: "renamed".into(),
-            new_path: path.clone(),
-            create_parents: true,
-            with_schedules: false,
-        })
-        .expect("rename");
-    assert_eq!(all(&bench), before);
-    bench
-        .run(Command::RenameVolume { path, new_path, create_parents: true, with_schedules: true })
-        .expect("rename");
-    let expected = [("both", group_with("f/new")), ("f/new", backup_of("f/new")), ("odd", gc)];
-    assert_eq!(all(&bench), expected.map(|(name, work)| (name.to_owned(), work)));
-    // One that has the new name is not lost.
-    let path = "f/new".to_owned();
-    let new_path = "odd".to_owned();
-    bench
-        .run(Command::RenameVolume { path, new_path, create_parents: true, with_schedules: true })
-        .expect("rename");
-    let names: Vec<_> = all(&bench).into_iter().map(|(name, _)| name).collect();
-    assert_eq!(names, ["both", "f/new", "odd"]);
-    assert_eq!(all(&bench)[1].1, backup_of("odd"));
-}
-
-#[test]
-fn a_reused_name_gets_no_task_of_the_old_volume_and_its_schedule_only_as_a_replacement() {
-    for with_schedules in [true, false] {
-        let mut bench = Bench::with_pool(1);
-        let old = bench.create("a", GIB).expect("create").id;
-        set(&mut bench, 1, EVERY);
-        run(&mut bench, EVERY, EVERY);
+    let names = |bench: &Bench| Vec::from_iter(bench.read(schedules::by_name).into_keys());
+    for (new_path, shown) in [("f/new", ["f/new", "g"]), ("g", ["g", "id:1"]), ("a", ["a", "g"])] {
         let rename = Command::RenameVolume {
-            path: "a".into(),
-            new_path: "b".into(),
-            create_parents: false,
-            with_schedules,
+            path: "id:1".into(),
+            new_path: new_path.into(),
+            create_parents: true,
         };
         bench.run(rename).expect("rename");
-        let new = bench.create("a", GIB).expect("create").id;
-        assert_eq!(sources(&bench, 1), [old]);
-        end_all(&mut bench);
-        let (name, next) = if with_schedules { ("b", old) } else { ("a", new) };
-        let run = ScheduleCommand::Run { name: name.into(), due_unix_ms: 2 * EVERY };
-        at(&mut bench, 2 * EVERY, run).expect("run");
-        assert_eq!(sources(&bench, 2), [next]);
+        assert_eq!(names(&bench), shown);
     }
-}
-
-#[test]
-fn the_schedule_of_a_deleted_volume_makes_tasks_without_a_source() {
-    let mut bench = Bench::with_pool(1);
-    bench.create("a", GIB).expect("create");
-    set(&mut bench, 1, EVERY);
     bench.delete("a").expect("delete");
-    run(&mut bench, EVERY, EVERY);
-    assert_eq!(sources(&bench, 1), [VolumeId(0)]);
+    assert_eq!(names(&bench), ["a", "g"]);
+    bench.create("a", GIB).expect("create");
+    assert_eq!(names(&bench), ["g", "id:1"]);
+    for name in ["id:1", "g"] {
+        let run = ScheduleCommand::Run { name: name.into(), due_unix_ms: EVERY };
+        at(&mut bench, EVERY, run).expect("run");
+    }
+    assert_eq!([sources(&bench, 1), sources(&bench, 2)], [vec![a], vec![b, a]]);
 }
 
 #[test]

@@ -58,7 +58,6 @@ fn a_volume_is_attached_by_its_number_whatever_has_its_name() {
         path: "a".into(),
         new_path: "old".into(),
         create_parents: false,
-        with_schedules: false,
     })
     .expect("rename");
     b.create("a", GIB).expect("another one");

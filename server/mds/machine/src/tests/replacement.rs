@@ -1,0 +1,117 @@
+//! A volume gets the content of another one, and stays itself.
+
+use crate::access::AccessCommand;
+use crate::bench::{Bench, GIB, create_pool, register, registration, tool, volume};
+use crate::command::{Command, Registration, VolumeInfo};
+use crate::refusal::CommandRefusal;
+use crate::replacement::Replacement;
+use crate::row::{Consistency, DeletedSnapshotRow, LayerRow, VolumeOptionsRow, VolumeRow};
+use crate::tenants::TenantRow;
+use crate::trash::TrashCommand;
+use crate::{attach, taking};
+use ogee_common::id::ChunkserverId;
+use ogee_common::owner::{Owner, OwnerKind};
+use ogee_proto::MdsErrorKind as Kind;
+
+pub(super) fn replace(
+    b: &mut Bench,
+    path: &str,
+    source: &str,
+) -> Result<VolumeInfo, CommandRefusal> {
+    let wanted = Replacement {
+        volume: b.row(path).0,
+        source: b.row(source).0,
+        name: "backup".into(),
+        keep_ms: Some(1000),
+    };
+    volume(b.run(Command::ReplaceContent(wanted)))
+}
+
+fn detach(b: &mut Bench, path: &str) {
+    let (volume, row) = b.row(path);
+    b.run(Command::DetachVolume { volume, epoch: row.epoch, unclean: false }).unwrap();
+}
+
+fn assign(b: &mut Bench, path: &str) {
+    let assign = AccessCommand::Assign { path: path.into(), add: vec!["h".into()], remove: vec![] };
+    b.run(Command::Access(assign)).unwrap();
+}
+
+fn own(b: &mut Bench, path: &str) -> VolumeInfo {
+    let to = Some(Owner { kind: OwnerKind::Vm, id: "1".into(), name: "web".into() });
+    volume(b.run(Command::HandOverVolume { path: path.into(), to, only_if_free: true })).unwrap()
+}
+
+fn with_tenant() -> Bench {
+    let mut b = Bench::with_pool(1);
+    b.run(Command::Access(AccessCommand::SetTenant { name: "t".into(), quota: [None; 3] }))
+        .unwrap();
+    b
+}
+
+#[test]
+fn only_the_content_changes_and_the_trash_can_undo_that() {
+    let mut b = with_tenant();
+    b.create("t/a", 2 * GIB).unwrap();
+    assign(&mut b, "t/a");
+    let before = own(&mut b, "t/a");
+    let source = b.create("t/new", GIB).unwrap();
+    b.attach("t/new", 1);
+    let filler = b.attach("t/new", 1);
+    b.allocate("t/new", 0, 1).unwrap();
+    detach(&mut b, "t/new");
+
+    let after = replace(&mut b, "t/a", "t/new").unwrap();
+    assert_eq!((after.id, after.owner, after.hosts), (before.id, before.owner, before.hosts));
+    assert_eq!((after.layer, after.size_bytes), (source.layer, GIB));
+    assert!(after.boot > before.boot && after.epoch > filler);
+    assert!(b.read(|tx| taking::is_unfenced(tx, after.id)), "the filler is being fenced");
+    assert!(!b.read(|tx| Ok(tx.has::<VolumeRow>(&source.id)?)));
+    assert_eq!(b.read(|tx| Ok(tx.expect::<LayerRow>(&after.layer)?.volume)), after.id);
+    assert_eq!(b.read(|tx| Ok(tx.expect::<TenantRow>(&"t".to_owned())?.used)), [GIB, 1, 1]);
+
+    let (snapshot, kept) = b.read(|tx| Ok(tx.all::<DeletedSnapshotRow>()?)).remove(0);
+    b.run(Command::Trash(TrashCommand::RecoverSnapshot { snapshot, name: String::new() })).unwrap();
+    assert_eq!(b.rollback("t/a", &kept.name).unwrap().size_bytes, 2 * GIB);
+    let grant = b.read(|tx| attach::read_only(tx, "t/a", None));
+    assert_eq!(grant.ancestry, [(before.layer, before.seq)]);
+}
+
+#[test]
+fn a_volume_in_use_and_a_source_that_does_not_fit_are_refused() {
+    let mut b = with_tenant();
+    for path in ["a", "good", "attached", "owned", "assigned", "parent", "t/foreign"] {
+        b.create(path, GIB).unwrap();
+    }
+    b.attach("attached", 1);
+    own(&mut b, "owned");
+    assign(&mut b, "assigned");
+    let hidden = b.snapshot("parent", None, Consistency::Detached).unwrap();
+    b.clone_of(&hidden, "clone").unwrap();
+    for n in 4..=6 {
+        b.run(register(Registration { pool: "q".into(), ..registration(n) })).unwrap();
+    }
+    b.run(create_pool("q", vec![(4..=6).map(ChunkserverId).collect()])).unwrap();
+    for (path, pool, sector_bytes) in [("far", "q", 512), ("wide", "p", 4096)] {
+        b.run(Command::CreateVolume {
+            path: path.into(),
+            size_bytes: GIB,
+            create_parents: false,
+            pool: pool.into(),
+            options: VolumeOptionsRow { sector_bytes, ..Default::default() },
+            labels: Default::default(),
+        })
+        .unwrap();
+    }
+    let refusal = |b: &mut Bench, source| replace(b, "a", source).unwrap_err().kind();
+    for bad in ["a", "attached", "owned", "assigned", "parent", "clone", "t/foreign", "far", "wide"]
+    {
+        assert_eq!(refusal(&mut b, bad), Kind::InvalidArgument, "{bad}");
+    }
+    b.attach("a", 1);
+    assert_eq!(refusal(&mut b, "good"), Kind::Attached);
+    let volume = b.row("a").0;
+    b.run(Command::BeginMigration { volume, to: tool(2), boot: None, replaces: None }).unwrap();
+    detach(&mut b, "a");
+    assert_eq!(refusal(&mut b, "good"), Kind::Attached);
+}
