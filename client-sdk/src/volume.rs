@@ -158,7 +158,6 @@ impl BlockDevice for Volume {
         })
     }
 
-    /// Finds the leaders of the copysets that the layout names and connects to them.
     fn generation(&self) -> u64 {
         let may_be_renewed = self.at.is_read_only() && self.at.info.name.snapshot.is_none();
         if may_be_renewed { self.at.info.layer.0 } else { 0 }

@@ -116,7 +116,7 @@ pub(crate) fn separate_options(top: &clap::Command, arguments: Vec<OsString>) ->
             let needs_value = option.get_action().takes_values() && !text.contains('=');
             ours.extend(words.next_if(|_| needs_value));
         } else if path.next().is_some_and(|expected| expected != text) {
-            return arguments.clone();
+            return arguments;
         } else if text == "--" {
             theirs.extend(words.by_ref());
         } else if !text.starts_with('-') || ["-h", "--help", "--version"].contains(&&*text) {

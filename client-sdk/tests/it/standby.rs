@@ -47,7 +47,6 @@ async fn it_takes_nothing_until_it_is_attached_and_then_goes_on() {
     let epoch = f.mds.inner().volumes["vol"].volume.attach_epoch;
     let new = standby(&new_process).await;
     let queue = new.for_thread();
-    within(queue.warm_up()).await;
     assert_eq!(f.mds.inner().volumes["vol"].volume.attach_epoch, epoch, "nothing is attached");
     let info = new.info();
     assert_eq!(

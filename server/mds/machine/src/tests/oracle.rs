@@ -772,6 +772,7 @@ impl World {
 
 fn info_of(row: &SnapshotRow) -> crate::command::SnapshotInfo {
     crate::command::SnapshotInfo {
+        cluster: 0,
         id: VolumeSnapshotId(0),
         name: row.name.clone(),
         volume: row.volume,

@@ -356,13 +356,13 @@ impl OwnershipScript<'_> {
     }
 
     /// Begins a new tenure for a guest.
-    fn apply(&mut self, host: Host, stage: &Stage, mut guest: Guest) {
+    fn apply(&mut self, host: Host, stage: Stage, mut guest: Guest) {
         guest.options.tenure = Some(self.rng.random());
-        *self.guest(host) = Guest { stage: stage.clone(), ..guest };
+        *self.guest(host) = Guest { stage, ..guest };
     }
 
     fn admitted(&mut self, host: Host, stage: Stage, guest: Guest) -> Result<()> {
-        self.apply(host, &stage, guest);
+        self.apply(host, stage, guest);
         if self.rng.random_bool(0.3) {
             self.note("answer lost", host);
             self.hosts.net.hold(MDS, host);
@@ -377,8 +377,8 @@ impl OwnershipScript<'_> {
     }
 
     fn refused(&mut self, host: Host, stage: Stage, guest: Guest, what: &str) -> Result<()> {
-        self.apply(host, &stage, guest);
-        self.until(host, what, |guest| guest.stage != stage)?;
+        self.apply(host, stage.clone(), guest);
+        self.until(host, what, move |guest| guest.stage != stage)?;
         ensure!(matches!(self.guest(host).stage, Stage::Refused(_)), "{what} was not refused");
         self.destroy(host)
     }
