@@ -17,7 +17,7 @@ root=$work/root
 from=integrations/proxmox
 
 install -D -m 644 -t "$root/usr/share/perl5/PVE/Storage/Custom" $from/OgeePlugin.pm
-for unit in vhost-blk mds chunkserver@; do
+for unit in host mds chunkserver@; do
 	install -D -m 644 -t "$root/usr/lib/systemd/system/ogee-$unit.service.d" $from/proxmox.conf
 done
 install -d "$root/usr/share/doc"

@@ -107,6 +107,14 @@ try_services() {
 		connect S, pack_sockaddr_un $ARGV[0] or die $!; sleep' /run/ogee/vm1.sock &
 	local guest=$! list="ogee host ls --control /run/ogee/host.control"
 	within 20 1 "$list --json | grep '\"connected\":true'"
+	# Twice, because the second time a reload has started the running daemon.
+	local old main="systemctl show --value -p MainPID ogee-host"
+	for _ in 1 2; do
+		old=$(in_host 1 $main)
+		type_in 1 "dpkg -i ${package##*/}"
+		[ "$(in_host 1 $main)" != "$old" ] || die "the package did not upgrade ogee-host"
+		type_in 1 "$list --json | grep '\"connected\":true'"
+	done
 	! in_host 1 apt-get -y remove ogee >"$dir/remove.log" 2>&1 ||
 		die "the package went from under a machine"
 	grep '^ogee:' "$dir/remove.log"

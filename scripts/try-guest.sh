@@ -81,7 +81,7 @@ sleep 15
 type_in "ogee host ls | grep vm1.sock || ogee host attach vm1 --socket /run/ogee/vm1.sock"
 type_in "stat -c %U:%G:%a /run/ogee/vm1.sock | grep -x ogee-host:libvirt-qemu:660"
 type_in "journalctl -b -u ogee-chunkserver@disk1 | grep ring=true"
-for unit in ogee-{mds,chunkserver@disk{1,2,3},vhost-blk,console}; do
+for unit in ogee-{mds,chunkserver@disk{1,2,3},host,console}; do
 	type_in "systemctl is-active $unit && systemctl show -P NRestarts $unit | grep -x 0"
 done
 [ -z "$(systemctl list-units --failed --plain --no-legend | grep ogee)" ] || fail "a unit failed"

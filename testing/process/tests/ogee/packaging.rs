@@ -51,6 +51,7 @@ fn ogee_accepts_the_command_line_of_each_unit() {
     let line = line.expect("an ExecStart of PREFIX");
     let reload = format!("{line} --upgrade");
     assert!(unit.contains(&format!(" sh /usr/bin/ogee {reload}\n")), "{unit}");
+    assert!(unit.contains("\nNotifyAccess=exec\n"), "a second reload needs it");
     ogee_takes(root.path(), line);
     ogee_takes(root.path(), &reload);
 }
