@@ -6,12 +6,13 @@ in: otherwise a refusal for one disk would hide that the other was not refused.
 
 import re
 import time
+import uuid
 from pathlib import Path
 
 import images
 from harness.commands import run
 from harness.waiting import wait_for
-from hosts import AS_OPERATOR
+from hosts import AS_OPERATOR, METRICS
 from vms import BLANK, MEMORY_MIB, Vm, new_volume
 
 # By name: a function of the rig and a list of protocols, and whether one call takes them all.
@@ -40,10 +41,10 @@ def check_all(vms):
         vm.check()
 
 
-def plug(vm):
+def plug(vm, options=""):
     volume = new_volume(vm.rig)
     vm.contents["vdb"] = BLANK
-    vm.host.run(f"ogee host plug {volume} --guest {vm.name}")
+    vm.host.run(f"ogee host plug {volume} --guest {vm.name} {options}")
     vm.check()
     return volume
 
@@ -83,7 +84,7 @@ def guest_notices(rig, _protocols):
 def ordinary(rig, protocol):
     """Migrations of all kinds, with a second disk that was plugged in."""
     vm = running(rig, protocol)
-    second = plug(vm)
+    second = plug(vm, vm.nbd_option)
     vm.migrate()
     vm.migrate("--p2p")
     # QEMU may refuse post-copy. The guest must be well either way.
@@ -97,6 +98,9 @@ def ordinary(rig, protocol):
         vm.elsewhere.run(f"kill -9 $(cat /run/libvirt/qemu/{vm.name}.pid)")
     vm.cannot_start(vm.elsewhere)
     rig.storage.run(f"ogee volume resize {second} --size 48M")
+    if protocol == "nbd":
+        # QEMU learns the size when it reconnects, but does not tell its guest.
+        vm.host.wait_until(f"virsh blockresize {vm.name} vdb 48M")
     wait_for("the guest to see the new size", lambda: vm.check() or vm.latest["vdb"].mib == 48)
     with vm.migrating(succeeds=True):
         vm.host.restart_daemon()
@@ -278,6 +282,41 @@ def saved(rig, protocol):
     vm.start(rig.hv1)
 
 
+@case
+def odd_starts(rig, protocol):
+    """Boots that look like arrivals, an arrival that fails late, and a restart of libvirt."""
+    vm = running(rig, protocol)
+    rig.hv1.run(vm.migration(rig.hv2, "--persistent").replace("--live", "--offline"))
+    vm.cannot_start(rig.hv2)
+    vm.migrate()
+    rig.hv2.run(f"systemctl restart libvirtd; virsh dumpxml {vm.name} >/share/live.xml")
+    rig.hv1.refuses("virsh create /share/live.xml")
+    vm.check()
+    # QEMU fails after the hook has attached. The saved guest has not run, so it still fits.
+    file = vm.save()
+    rig.hv1.run(f"head -c 1M {file} >/share/cut.saved")
+    assert rig.hv1.attempt("virsh restore /share/cut.saved").returncode != 0
+    vm.restore(file, rig.hv1)
+    # A managed save is outdated by a boot on the other host.
+    rig.hv1.run(f"virsh managedsave {vm.name}")
+    vm.has_stopped()
+    vm.start(rig.hv2).destroy()
+    assert "--force-boot" in vm.cannot_start(rig.hv1)
+    rig.hv1.run(f"virsh start {vm.name} --force-boot")
+    vm.booted_on(rig.hv1)
+
+
+@case
+def stolen(rig, protocol):
+    """--steal takes a volume from a guest that runs, but not for another VM."""
+    vm = running(rig, protocol)
+    rig.hv2.refuses(f"ogee host attach {vm.volume} --steal --guest x --guest-id {uuid.uuid4()}")
+    vm.check()
+    vm.steal()
+    vm.wait_for_errors(rig.hv1)
+    rig.hv1.upgrade_daemon()
+
+
 @long_case
 def zombie(rig, protocols):
     """A host that was cut off comes back after a takeover. Its guests are fenced for good."""
@@ -313,6 +352,21 @@ def death(rig, protocols):
 
 
 @case
+def death_in_migration(rig, protocol):
+    """First the destination dies while memory is copied, and then the source."""
+    vm = running(rig, protocol)
+    with vm.migrating(succeeds=False):
+        rig.hv2.power_off()
+        vm.check()
+        rig.hv2.make_ready()
+    with vm.copying_memory():
+        began = time.monotonic()
+        rig.hv1.power_off()
+    rig.hv2.attempt(f"virsh destroy {vm.name}")
+    vm.take_over(rig.hv2, began)
+
+
+@case
 def upgrade(rig, protocol):
     """A live upgrade needs no hypervisor that reconnects, and does not disturb a migration."""
     vm = Vm(rig, protocol).define()
@@ -327,11 +381,11 @@ def upgrade(rig, protocol):
     rig.hv2.upgrade_daemon()
     vm.cannot_start(rig.hv1)
     vm.resume()
+    assert f'domain="{vm.name}"' in rig.hv2.run(f"busybox wget -qO- http://{METRICS}/metrics")
 
 
 def create_line(vm, image, options, for_virt_install):
-    nbd = "--nbd" if vm.protocol == "nbd" else ""
-    return (f"{AS_OPERATOR} vm create {vm.name} --from {image} {nbd} {options} "
+    return (f"{AS_OPERATOR} vm create {vm.name} --from {image} {vm.nbd_option} {options} "
             f"-- {VIRT_INSTALL} {for_virt_install}")
 
 

@@ -22,8 +22,10 @@ NUMBERS = {"node1": 1, "hv1": 11, "hv2": 12}
 LINKS = {"mds": "dport 7000", "chunkservers": "dport 7100-7199", "storage": ""}
 # A hypervisor's own certificate may only attach.
 AS_OPERATOR = "ogee --tls-dir /share/operator"
+METRICS = "127.0.0.1:9200"
 
 FILES = {
+    "etc/ogee/host.conf": [f"OGEE_HOST_OPTIONS=--metrics {METRICS}"],
     "etc/hosts": ["127.0.0.1 localhost", *(f"{SUBNET}.{n} {name}" for name, n in NUMBERS.items())],
     "etc/libvirt/qemu.conf": ['security_driver="none"', "remember_owner=0", "namespaces=[]",
                               "cgroup_controllers=[]", "max_core=0", 'stdio_handler="file"'],

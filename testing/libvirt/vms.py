@@ -86,10 +86,14 @@ class Vm:
     def read_only(self):
         return "@" in (self.volume or "")
 
+    @property
+    def nbd_option(self):
+        return "--nbd" if self.protocol == "nbd" else ""
+
     def domain_xml(self):
-        nbd = "--nbd" if self.protocol == "nbd" else ""
-        return self.rig.hv1.run(f"ogee libvirt-xml {self.volume} {nbd} --domain --name {self.name} "
-                                f"--memory {MEMORY_MIB}M --vcpus 1 --virt-type qemu")
+        return self.rig.hv1.run(
+            f"ogee libvirt-xml {self.volume} {self.nbd_option} --domain --name {self.name} "
+            f"--memory {MEMORY_MIB}M --vcpus 1 --virt-type qemu")
 
     def define(self):
         """Defines it on both hosts, as a migration with --persistent would leave it."""
@@ -202,6 +206,15 @@ class Vm:
         self.host, self.paused = host, False
         self.check()
 
+    def steal(self):
+        """Starts it on the other host at once, and leaves the old guest where it is."""
+        host = self.elsewhere
+        self.has_stopped()
+        self.fenced.add(self.boot)
+        host.run(f"""ogee host attach {self.volume} --steal --guest {self.name} \
+            --guest-id {self.uuid}; ogee host detach {self.volume}""")
+        self.start(host)
+
     def take_over(self, host, silent_since):
         """Starts it without a flag, although its old host has not given the volume back."""
         self.has_stopped()
@@ -234,8 +247,8 @@ class Vm:
         return self.host.refuses(self.migration(self.elsewhere))
 
     @contextlib.contextmanager
-    def migrating(self, succeeds):
-        """Runs the block while memory is copied. If `succeeds` is None, either end is right."""
+    def copying_memory(self):
+        """Begins a slow migration, and yields its virsh."""
         line = self.migration(self.elsewhere, "--bandwidth 1")
         with Daemon("migration", self.host.command(line)) as virsh:
             def copies():
@@ -244,10 +257,16 @@ class Vm:
                 return "Memory processed" in job.stdout
 
             wait_for("the migration to begin", copies)
+            yield virsh
+
+    @contextlib.contextmanager
+    def migrating(self, succeeds):
+        """Runs the block while memory is copied. If `succeeds` is None, either end is right."""
+        with self.copying_memory() as virsh:
             yield
             self.host.attempt(f"virsh migrate-setspeed {self.name} 10000")
             moved = virsh.wait(TIMEOUT_SECONDS) == 0
-        assert succeeds in (None, moved), f"{line}: exit code {virsh.returncode}: {virsh.said()}"
+        assert succeeds in (None, moved), f"migration: exit code {virsh.returncode}: {virsh.said()}"
         self.host = self.elsewhere if moved else self.host
         self.check()
 

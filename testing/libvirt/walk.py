@@ -16,8 +16,8 @@ from vms import Vm, new_name
 WHILE_ACTIVE = dict(migrate=16, abort_migration=4, migrate_to_cut_host=1, pause_or_resume=10,
                     save=7, destroy=3, start_twice=6, start_impostor=3, restore_stale=3, rename=5,
                     snapshot=4, clone=3, roll_back=3, remove=2, cut_link=5, kill_daemon=5,
-                    restart_daemon=3, upgrade_daemon=6, kill_server=2, force_detach=2,
-                    isolate_host=1, power_off=2)
+                    restart_daemon=3, upgrade_daemon=6, kill_server=2, force_detach=1, steal=1,
+                    disturb_migration=4, isolate_host=1, power_off=2)
 WHILE_OFF = dict(start=10, roll_back=5, restore_stale=3, start_impostor=2, rename=2, snapshot=1,
                  clone=1, kill_daemon=1, upgrade_daemon=1)
 
@@ -139,6 +139,11 @@ class Walk:
         vm.start(self.rig.other(old))
         self.end_zombie(vm, old)
 
+    def steal(self, vm):
+        old = vm.host
+        vm.steal()
+        self.end_zombie(vm, old)
+
     # Mistakes
 
     def start_twice(self, vm):
@@ -175,6 +180,13 @@ class Walk:
 
     def upgrade_daemon(self, vm):
         (vm.host or self.any_host()).upgrade_daemon()
+
+    def disturb_migration(self, vm):
+        faults = [self.kill_daemon, self.upgrade_daemon, self.kill_server, self.rename,
+                  lambda vm: vm.elsewhere.upgrade_daemon()]
+        with vm.migrating(succeeds=True):
+            self.random.choice(faults)(vm)
+            vm.check()
 
     def kill_server(self, _vm):
         storage = self.rig.storage
