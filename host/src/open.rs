@@ -5,7 +5,7 @@ use futures_util::future::BoxFuture;
 use ogee_client::{AttachOptions, Cluster, OpenError, OpenMode, Volume};
 use ogee_common::id::VolumeId;
 use ogee_common::name::{VolumeRef, parse_id};
-use ogee_common::owner::DiskId;
+use ogee_common::owner::{DiskId, Owner};
 use ogee_proto::{MdsErrorKind, mds};
 use std::time::Duration;
 
@@ -85,7 +85,15 @@ pub(crate) async fn open_disk(
     mode: OpenMode,
     options: &AttachOptions,
 ) -> Result<Volume> {
-    opened(name, Volume::open_disk(cluster, disk, name, mode, options).await)
+    match opened(name, Volume::open_disk(cluster, disk, name, mode, options).await) {
+        // A VM or a claim is started by its manager, which has neither --incoming nor --steal.
+        Err(HostError::AttachedElsewhere { name, error })
+            if options.owner.as_ref().is_some_and(Owner::is_lasting) =>
+        {
+            Err(HostError::Mds { step: VolumeStep::Open, name, error })
+        }
+        outcome => outcome,
+    }
 }
 
 /// Opens a disk read-only.

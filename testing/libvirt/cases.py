@@ -192,7 +192,8 @@ def taken(rig, protocol):
     """A second start, while the first host's daemon is stopped."""
     vm = running(rig, protocol)
     rig.hv1.run("systemctl stop ogee-host")
-    vm.cannot_start(rig.hv2)
+    reason = vm.cannot_start(rig.hv2)
+    assert "hv1" in reason and "--incoming" not in reason, reason
     rig.storage.refuses(f"ogee volume rm {vm.volume}")
     rig.hv1.make_ready()
 
