@@ -37,7 +37,9 @@ class Walk:
             weights = dict(WHILE_ACTIVE if vm.host else WHILE_OFF)
             weights["restore"] = 20 * (vm in self.saved)
             weights["restore_stale"] *= vm in self.stale
-            [step] = self.random.choices(list(weights), list(weights.values()))
+            # So that a short walk also takes the rare steps.
+            odds = [weight * (1 if taken[step] else 10) for step, weight in weights.items()]
+            [step] = self.random.choices(list(weights), odds)
             say(f"step {number}: {step}; {vm.name} is {self.state(vm)}")
             getattr(self, step)(vm)
             taken[step] += 1
