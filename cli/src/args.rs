@@ -32,7 +32,7 @@ Exit codes:
   4  conflict: it exists, is attached, or is in use
   5  unavailable: the cluster does not answer or has no leader
   6  no space, or a limit is reached
-  7  vhost-blk --upgrade was refused: the running daemon keeps serving
+  7  --upgrade was refused: the running daemon keeps serving
   8  status --exit-code: no guest is known to wait, but some are at risk
   9  status --exit-code: IO of some guests is stalled
   10  denied: the certificate is refused, or its role or tenant does not allow this

@@ -109,6 +109,7 @@ async fn serve(launcher: &dyn Launcher, config: &ServeConfig) -> Result<()> {
         Box::pin(incumbent.serve(control)).await
     };
     let ready = tried.clone().map(|()| launcher.ready(daemon.list(), metrics_addr));
+    let ready = ready.map(|said| upgrade::unless_inherited(is_upgrade, said));
     // The control socket closes first, so that no reply reports a volume that is about to detach.
     let served = tokio::select! {
         never = requests => match never {},

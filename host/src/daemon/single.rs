@@ -84,12 +84,14 @@ async fn serve(launcher: &dyn Launcher, config: &SingleConfig) -> Result<Option<
     } else {
         None
     };
+    let is_upgrade = inheritance.is_some();
     let StartedDaemon { files, daemon, attachment, metrics, upgrades } = match inheritance {
         Some(inheritance) => inherit(config, inheritance).await?,
         None => start(launcher, config).await?,
     };
     let volume = attachment.volume();
     let said = launcher.ready(daemon.list(), metrics.as_ref().map(MetricsServer::addr));
+    let said = upgrade::unless_inherited(is_upgrade, said);
     if said.is_ok() {
         let lock = files.lock.as_ref().expect("this daemon has a socket");
         let incumbent = Incumbent { daemon: &daemon, subject, lock, metrics, upgrades };

@@ -3,7 +3,7 @@
 //! ```text
 //!  new                       SOCKET.upgrade                    old
 //!   │◄── the version; Offer: client id, disks ──────────────────┤ serves
-//!   │ looks the disks up                                        │
+//!   │ opens the disks read-only                                 │
 //!   ├─── READY ────────────────────────────────────────────────►│ finishes control requests,
 //!   │◄── Estate, locks, sockets; or the reason for a refusal ───┤ freezes all servers
 //!   ├─── ACCEPTED ─────────────────────────────────────────────►│ stops its IO for good
@@ -11,8 +11,8 @@
 //!   │ resumes each tenure, and then its connections             ╵
 //! ```
 //!
-//! Invariants: before `GO`, the new daemon touches no connection, file or volume. Before `ACCEPTED`,
-//! any failure thaws the old daemon. After it, nothing does.
+//! Invariants: before `GO`, the new daemon touches no connection, file or volume. Any failure
+//! thaws the old daemon, until that has stopped its IO. Afterwards nothing does.
 
 mod socket;
 mod wire;
@@ -26,10 +26,10 @@ use super::spec::Spec;
 use super::state::SavedState;
 use super::{Launcher, systemd};
 use crate::error::{HostError, Result};
-use crate::open::look_up_disk;
+use crate::open::read_disk;
 use crate::socket_lock::SocketLock;
 use crate::volume_metrics::serve_metrics;
-use futures_util::future::{OptionFuture, try_join_all};
+use futures_util::future::{OptionFuture, join_all, try_join_all};
 use ogee_client::{BlockDevice, Cluster};
 use ogee_metrics::MetricsServer;
 use ogee_os::error::ErrorKind;
@@ -72,7 +72,8 @@ const POLL_INTERVAL: Duration = Duration::from_millis(20);
 #[allow(missing_docs, reason = "the messages describe the variants")]
 pub enum UpgradeError {
     #[error(
-        "it speaks version {theirs} of the upgrade, and this program {VERSION}; restart it instead"
+        "it speaks version {theirs} of the upgrade, and this program {VERSION}; migrate or stop \
+         its guests, then restart it"
     )]
     Version { theirs: u32 },
     #[error("it serves something else, or with other options ({theirs}); use those")]
@@ -81,6 +82,10 @@ pub enum UpgradeError {
         "the other daemon belongs to user {uid}; run as that user, or type: systemctl reload ogee-host"
     )]
     OtherUser { uid: u32 },
+    #[error("systemd runs it; type: systemctl reload ogee-host")]
+    OutsideUnit,
+    #[error("the other daemon has ended or given up; see its log")]
+    Closed,
     #[error("it keeps serving: {reason}; try again later")]
     Refused { reason: String },
     #[error("stopped by a signal")]
@@ -94,7 +99,17 @@ pub enum UpgradeError {
     #[error(transparent)]
     Freeze(#[from] ogee_vhost_blk::FreezeError),
     #[error("pass the connections on")]
-    Io(#[from] io::Error),
+    Io(#[source] io::Error),
+}
+
+impl From<io::Error> for UpgradeError {
+    fn from(error: io::Error) -> Self {
+        use io::ErrorKind::{BrokenPipe, ConnectionReset, UnexpectedEof};
+        match error.kind() {
+            BrokenPipe | ConnectionReset | UnexpectedEof => Self::Closed,
+            _ => Self::Io(error),
+        }
+    }
 }
 
 /// What the new daemon checks while the old one serves.
@@ -102,6 +117,8 @@ pub enum UpgradeError {
 struct Offer {
     /// The options that must not change.
     subject: String,
+    /// If so, systemd would not know a successor that somebody starts by hand.
+    is_in_unit: bool,
     client: u64,
     metrics: Option<SocketAddr>,
     /// The disks that work now, and so must work afterwards.
@@ -188,17 +205,14 @@ impl Incumbent<'_> {
     async fn ready_successor(&self) -> Result<Wire, UpgradeError> {
         let Some(upgrades) = &self.upgrades else { return std::future::pending().await };
         let mut wire = Wire::new(upgrades.listener.accept().await?.0)?;
-        let all = self.daemon.attachments();
-        let working = all.iter().filter(|it| it.disk().is_some_and(|disk| !disk.is_fenced()));
-        let offer = Offer {
-            subject: self.subject.clone(),
-            client: self.lock.client(),
-            metrics: self.metrics.as_ref().map(MetricsServer::addr),
-            disks: working
-                .map(|it| Spec { volume: it.name().to_string(), ..it.spec.clone() })
-                .collect(),
-        };
         let prepared = async {
+            let offer = Offer {
+                subject: self.subject.clone(),
+                is_in_unit: systemd::is_in_unit(),
+                client: self.lock.client(),
+                metrics: self.metrics.as_ref().map(MetricsServer::addr),
+                disks: working_disks(self.daemon).await,
+            };
             wire.send(&VERSION).await?;
             wire.send(&offer).await?;
             expect(&mut wire, READY).await
@@ -249,18 +263,40 @@ impl Incumbent<'_> {
             expect(&mut wire, ACCEPTED).await
         };
         within(frozen_limit(), "the new daemon", accepted).await??;
+        let disks: Vec<_> = self.daemon.attachments().iter().filter_map(|it| it.disk()).collect();
+        // A take-over that the MDS granted late would fence the new daemon. A frozen destination
+        // may still begin one, so this check comes last.
+        let answered = async {
+            while !disks.iter().all(BlockDevice::may_leave) {
+                tokio::time::sleep(POLL_INTERVAL).await;
+            }
+        };
+        within(frozen_limit(), "the end of a migration", answered).await?;
         // No await and no return from here on: either could thaw the servers.
-        self.daemon.attachments().iter().filter_map(|it| it.disk()).for_each(|disk| disk.leave());
+        disks.iter().for_each(BlockDevice::leave);
         self.daemon.stop_saving();
         self.metrics = None;
+        systemd::notify(&format!("MAINPID={pid}"));
         if let Err(error) = rustix::io::write(&wire.0, &[GO]) {
             tracing::error!(target: "controlpath", %error, "the new daemon has died; start another");
             std::process::exit(1);
         }
-        systemd::notify(&format!("MAINPID={pid}"));
         tracing::info!(target: "controlpath", pid, "handed over to another daemon");
         std::process::exit(0)
     }
+}
+
+/// A reader does not keep its disk from being deleted. Only the old daemon can tell that from a
+/// successor that has the wrong cluster or certificate.
+async fn working_disks(daemon: &Daemon) -> Vec<Spec> {
+    let working = daemon.attachments().into_iter().map(|it| async move {
+        let spec = Spec { volume: it.name().to_string(), ..it.spec.clone() };
+        let is_missing = |error: HostError| error.kind() == ErrorKind::NotFound;
+        let is_deleted = spec.read_only
+            && check_disk(&daemon.context.cluster, &spec).await.is_err_and(is_missing);
+        (!is_deleted && !it.disk()?.is_fenced()).then_some(spec)
+    });
+    join_all(working).await.into_iter().flatten().collect()
 }
 
 struct FrozenVolume {
@@ -278,13 +314,6 @@ async fn freeze(attachment: &Attachment) -> Result<Option<FrozenVolume>, Upgrade
     if let Some(disk) = attachment.disk() {
         facts.size_bytes = disk.info().size_bytes;
         facts.is_fenced = disk.is_fenced();
-        // A request that the MDS granted late would fence the new daemon.
-        let answered = async {
-            while !disk.may_leave() {
-                tokio::time::sleep(POLL_INTERVAL).await;
-            }
-        };
-        within(frozen_limit(), "the end of a migration", answered).await.map_err(named)?;
     }
     Ok(frozen.map(|(socket, _guard)| FrozenVolume { path, facts, socket, _guard }))
 }
@@ -340,9 +369,9 @@ pub(super) async fn take_over(
         () = signals.wait() => return Err(UpgradeError::Stopped.into()),
         prepared = within(PREPARE_LIMIT, "the running daemon or the MDS", Box::pin(prepared)) => prepared??,
     };
-    wire.0.write_u8(ACCEPTED).await.map_err(UpgradeError::Io)?;
-    let go = within(PREPARE_LIMIT, "the running daemon", expect(&mut wire, GO));
-    go.await?.map_err(UpgradeError::Io)?;
+    wire.0.write_u8(ACCEPTED).await.map_err(UpgradeError::from)?;
+    // No timeout: the old daemon may have stopped for good, and then the guests have only us.
+    expect(&mut wire, GO).await.map_err(UpgradeError::from)?;
     logging::start_for_daemon();
     inheritance.upgrades._path = BoundSocket::adopt(&path).ok();
     Ok(Some(inheritance))
@@ -362,8 +391,13 @@ async fn receive_offer(
     if offer.subject != subject {
         return Err(UpgradeError::OtherSubject { theirs: offer.subject });
     }
+    if offer.is_in_unit && !systemd::is_in_unit() {
+        return Err(UpgradeError::OutsideUnit);
+    }
     let metrics = match (metrics, offer.metrics) {
         (Some(new), Some(old)) if [0, old.port()].contains(&new.port()) => {
+            let failed = |source| UpgradeError::Metrics { addr: new, source };
+            TcpListener::bind((new.ip(), 0)).map_err(failed)?;
             Some(SocketAddr::new(new.ip(), old.port()))
         }
         (Some(addr), _) => {
@@ -375,15 +409,10 @@ async fn receive_offer(
     Ok(Offer { metrics, ..offer })
 }
 
-/// Fails if the MDS is down, belongs to another cluster, or does not accept our certificate.
+/// Fails if the MDS is down, belongs to another cluster or does not accept our certificate, or if
+/// we lack the repository of a lazily restored disk.
 async fn check_disk(cluster: &Cluster, spec: &Spec) -> Result<()> {
-    match look_up_disk(cluster, spec.disk, &spec.name()?).await {
-        // A reader does not keep its volume from being deleted.
-        Err(e @ HostError::Mds { .. }) if spec.read_only && e.kind() == ErrorKind::NotFound => {
-            Ok(())
-        }
-        found => found.map(drop),
-    }
+    read_disk(cluster, spec.disk, &spec.name()?).await.map(drop)
 }
 
 async fn receive_estate(
@@ -414,6 +443,15 @@ async fn receive_estate(
     Ok(inheritance)
 }
 
+/// Passes on a failure to say `ready`, unless the daemon has inherited guests.
+pub(super) fn unless_inherited(is_upgrade: bool, said: Result<()>) -> Result<()> {
+    if is_upgrade && let Err(error) = &said {
+        tracing::warn!(target: "controlpath", error = error.chain(), "failed to report the upgrade");
+        return Ok(());
+    }
+    said
+}
+
 /// Serves metrics on the port that the old daemon has just closed.
 pub(super) fn resume_metrics(
     addr: Option<SocketAddr>,
@@ -423,4 +461,23 @@ pub(super) fn resume_metrics(
         tracing::warn!(target: "controlpath", error = error.chain(), "no metrics after the upgrade");
     };
     serve_metrics(addr?, daemon.clone()).inspect_err(warn).ok()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// After the first release, this file must not change.
+    #[test]
+    fn the_messages_of_version_1_are_understood() {
+        let text = include_str!("upgrade/version-1.json");
+        let (version, offer, estate, heads): (
+            u32,
+            Offer,
+            Result<Estate, String>,
+            Vec<socket::SocketHead>,
+        ) = serde_json::from_str(text).unwrap();
+        assert_eq!(version, VERSION);
+        assert_eq!([offer.disks.len(), estate.unwrap().sockets.len(), heads.len()], [2; 3]);
+    }
 }

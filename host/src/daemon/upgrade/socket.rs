@@ -102,7 +102,7 @@ impl SocketHolder {
 }
 
 #[derive(Serialize, Deserialize)]
-enum SocketHead {
+pub(super) enum SocketHead {
     VhostUser(ServerState),
     /// Each client's agreement and generation.
     Nbd(Vec<(Agreement, u64)>),

@@ -5,12 +5,12 @@ use anyhow::{Context, Result, ensure};
 use ogee_test_driver::{Guest, Inflight, Ring, WRITE};
 use ogee_test_support::wait::{self, WATCHDOG};
 use ogee_testkit::cluster::Cluster;
-use ogee_testkit::vhost::VhostBackend;
+use ogee_testkit::vhost::{Readiness, VhostBackend};
 use rand::SeedableRng;
 use rand::rngs::SmallRng;
 use serde_json::Value;
 use std::io::{BufRead, BufReader, Read, Write};
-use std::os::unix::net::UnixStream;
+use std::os::unix::net::{UnixDatagram, UnixListener, UnixStream};
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::sync::mpsc::TryRecvError;
@@ -44,6 +44,18 @@ impl<'a> Host<'a> {
         let control = self.control();
         let words = [&["host", "serve", "--upgrade", &control], self.options].concat();
         self.cluster.start_server(&log, &self.path("control"), &words)
+    }
+
+    /// Starts a successor with these options, and returns why it has failed.
+    fn refused(&self, options: &[&str]) -> Result<String> {
+        let control = self.control();
+        let next =
+            self.cluster.spawn(&[&["host", "serve", "--upgrade", &control], options].concat())?;
+        let has_line = |said: &String| said.ends_with('\n');
+        let said = wait::for_value("its first line", || Ok(Some(next.output()?).filter(has_line)))?;
+        ensure!(said.starts_with("ogee:"), "it took over with {options:?}: {said}");
+        ensure!(!next.wait_exit()?.0.success());
+        Ok(said)
     }
 
     fn upgrade(&self, daemon: &mut VhostBackend) -> Result<()> {
@@ -265,5 +277,125 @@ fn shared_incoming_fenced_and_rolled_back_disks_stay_what_they_are() -> Result<(
         || Ok((host.listed("o")?["state"] == "serving").then_some(())),
     )?;
     daemon.kill();
+    cluster.shut_down()
+}
+
+#[test]
+#[ignore = "system test"]
+fn a_successor_that_could_not_serve_does_not_take_over() -> Result<()> {
+    let mut cluster = cluster("host-upgrade-unfit", &["disk"])?;
+    for line in ["the upgrade failed", "volume is not served"] {
+        cluster.logs().expect(line);
+    }
+    std::fs::create_dir(cluster.path("repo"))?;
+    let url = format!("file://{}", cluster.path("repo").display());
+    std::fs::write(cluster.path("r.toml"), format!("[[repository]]\nname = 'r'\nurl = {url:?}"))?;
+    let repos = format!("--repo-config={}", cluster.path("r.toml").display());
+    let metrics = cluster.reserve_addr()?;
+    let options = [&repos, "--metrics", &metrics];
+    let host = Host::new(&cluster, "up-unfit", &options);
+    let mut daemon = host.start()?;
+    NbdClient::connect(&host.on("d", "nbd attach disk")?)?.write(1)?;
+    host.on("d", "nbd detach --force")?;
+    for line in ["backup init", "backup create disk", "restore disk lazy --lazy --no-hydrate"] {
+        cluster.ok(&line.split(' ').chain(["--repo=r", &repos]).collect::<Vec<_>>())?;
+    }
+    let mut lazy = NbdClient::connect(&host.on("l", "nbd attach lazy")?)?;
+    ensure!(host.refused(&[])?.contains("--repo-config"));
+    ensure!(host.refused(&[&repos, "--metrics=192.0.2.1:0"])?.contains("metrics"));
+
+    // A disk that no daemon could open does not stand in the way.
+    cluster.ok(&["volume", "create", "gone", "--size", "16M"])?;
+    host.on("g", "nbd attach gone --read-only")?;
+    cluster.ok(&["volume", "rm", "gone"])?;
+    host.upgrade(&mut daemon)?;
+    lazy.read(1)?;
+    daemon.kill();
+
+    let stranger = Host::new(&cluster, "up-stranger", &[]);
+    let listener = UnixListener::bind(stranger.path("control.upgrade"))?;
+    for (says, reason) in [(&b"\0\0\0\0\0\0\0\x019"[..], "version 9"), (b"", "see its log")] {
+        let listener = listener.try_clone()?;
+        let old = std::thread::spawn(move || listener.accept()?.0.write_all(says));
+        ensure!(stranger.refused(&[])?.contains(reason));
+        old.join().expect("no panic")?;
+    }
+    cluster.shut_down()
+}
+
+#[test]
+#[ignore = "system test"]
+fn systemd_learns_of_each_successor_even_if_that_cannot_print() -> Result<()> {
+    let cluster = cluster("host-upgrade-unit", &["n"])?;
+    let host = Host::new(&cluster, "up-unit", &[]);
+    let systemd = UnixDatagram::bind(host.path("notify"))?;
+    systemd.set_read_timeout(Some(WATCHDOG))?;
+    let heard = || {
+        let mut message = [0; 64];
+        let len = systemd.recv(&mut message)?;
+        anyhow::Ok(String::from_utf8_lossy(&message[..len]).into_owned())
+    };
+    let start = |name, output| {
+        let script = format!("exec $0 host serve --upgrade {} >{output}", host.control());
+        VhostBackend::start(name, Path::new("sh"), &host.path("control"), Readiness::Socket, |sh| {
+            sh.args(["-c", &script]).arg(cluster.program());
+            sh.envs(cluster.environment()).env("NOTIFY_SOCKET", host.path("notify"));
+            sh.env("OGEE_TEST_HAND_OVER_SECONDS", WATCHDOG.as_secs().to_string());
+        })
+    };
+    let old = start("up-unit-old", "/dev/null")?;
+    assert_eq!(heard()?, "READY=1");
+    let mut client = NbdClient::connect(&host.on("n", "nbd attach n")?)?;
+    let new = start("up-unit-new", "/dev/full")?;
+    assert_eq!(heard()?, format!("MAINPID={}", new.pid()));
+    old.handed_over()?;
+    client.write(1)?;
+    ensure!(host.refused(&[])?.contains("systemctl reload ogee-host"));
+    client.write(2)?;
+    new.stop()?;
+    cluster.shut_down()
+}
+
+#[test]
+#[ignore = "system test"]
+fn stuck_requests_outlast_two_successors_at_once_and_a_stop_takes_none_along() -> Result<()> {
+    let cluster = cluster("host-upgrade-stuck", &["n", "v"])?;
+    let host = Host::new(&cluster, "up-stuck", &[]);
+    let old = host.start()?;
+    let mut nbd = NbdClient::connect(&host.on("n", "nbd attach n")?)?;
+    nbd.write(1)?;
+    let guest = Guest::new();
+    let mut vm = Vm::boot(&guest, &host.on("v", "host attach v")?);
+    cluster.logs().begin_faults()?;
+    let majority = ["cs-1", "cs-2"];
+    majority.iter().try_for_each(|daemon| cluster.pause(daemon))?;
+    nbd.submit(Some(2))?;
+    let data = vm.ring.data();
+    guest.put_bytes(data, &[7; 512]);
+    let (status, _) = vm.ring.submit(1, 0, &[(data, 512, 0)], false);
+    vm.ring.kick_if_wanted();
+
+    let [mut first, mut last] = std::thread::scope(|scope| {
+        let other = scope.spawn(|| host.start());
+        anyhow::Ok([host.start()?, other.join().expect("no panic")?])
+    })?;
+    old.handed_over()?;
+    let has_left = |daemon: &VhostBackend| daemon.output().contains("handed over");
+    wait::until("the second hand-over", || has_left(&first) || has_left(&last));
+    if has_left(&last) {
+        std::mem::swap(&mut first, &mut last);
+    }
+    first.handed_over()?;
+    majority.iter().try_for_each(|daemon| cluster.resume(daemon))?;
+    nbd.reap(None)?;
+    nbd.read(2)?;
+    vm.ring.wait_used();
+    assert_eq!((guest.get::<u8>(status), vm.ring.used_idx()), (0, 1));
+    guest.put_bytes(data, &[0; 512]);
+    assert_eq!(vm.read(), Some(7));
+
+    let mut successor = freeze_daemon(&host.path("control"))?;
+    last.stop()?;
+    ensure!(successor.write_all(b"A").is_err() && !host.path("v").exists());
     cluster.shut_down()
 }
