@@ -154,8 +154,8 @@ pub enum CommandRefusal {
     Hydrating { repository: String, backup: u64 },
     #[error(
         "it has a backing backup in repository {repository:?}, and this client cannot read backups: \
-         add --repo-config FILE; if a daemon serves the volume, shut down those of its guests that \
-         cannot reconnect (QEMU can, with reconnect-ms), and restart it with that option"
+         add --repo-config FILE; for ogee-host, add it to OGEE_HOST_OPTIONS in \
+         /etc/ogee/host.conf and type: systemctl reload ogee-host"
     )]
     NeedsBackup { repository: String },
     #[error(

@@ -5,9 +5,11 @@ use anyhow::{Context, Result, ensure};
 use ogee_test_driver::{Guest, Inflight, Ring, WRITE};
 use ogee_test_support::wait::{self, WATCHDOG};
 use ogee_testkit::cluster::Cluster;
+use ogee_testkit::process::Process;
 use ogee_testkit::vhost::{Readiness, VhostBackend};
 use rand::SeedableRng;
 use rand::rngs::SmallRng;
+use rustix::process::Signal;
 use serde_json::Value;
 use std::io::{BufRead, BufReader, Read, Write};
 use std::os::unix::net::{UnixDatagram, UnixListener, UnixStream};
@@ -244,7 +246,7 @@ fn shared_incoming_fenced_and_rolled_back_disks_stay_what_they_are() -> Result<(
     let mut readers = [Vm::boot(&guests[0], &shared), Vm::boot(&guests[1], &shared)];
     let mut outdated_vm = Vm::boot(&guests[2], &host.on("o", "host attach image --read-only")?);
     let mut outdated = NbdClient::connect(&host.on("r", "nbd attach image --read-only")?)?;
-    cluster.ok(&["rollback", "image@one", "--yes"])?;
+    cluster.ok(&["rollback", "image@one"])?;
     let mut renewed = NbdClient::connect(&host.path("r"))?;
 
     let mut source = NbdClient::connect(&other.on("m", "nbd attach moves")?)?;
@@ -375,17 +377,18 @@ fn stuck_requests_outlast_two_successors_at_once_and_a_stop_takes_none_along() -
     let (status, _) = vm.ring.submit(1, 0, &[(data, 512, 0)], false);
     vm.ring.kick_if_wanted();
 
-    let [mut first, mut last] = std::thread::scope(|scope| {
-        let other = scope.spawn(|| host.start());
-        anyhow::Ok([host.start()?, other.join().expect("no panic")?])
-    })?;
+    let words = ["host", "serve", "--upgrade", &host.control()];
+    let patience = WATCHDOG.as_secs().to_string();
+    let spawn = || cluster.spawn_with(&words, &[("OGEE_TEST_HAND_OVER_SECONDS", &patience)]);
+    let mut first = spawn()?;
+    let mut last = spawn()?;
     old.handed_over()?;
-    let has_left = |daemon: &VhostBackend| daemon.output().contains("handed over");
+    let has_left = |daemon: &Process| daemon.output().is_ok_and(|it| it.contains("handed over"));
     wait::until("the second hand-over", || has_left(&first) || has_left(&last));
     if has_left(&last) {
         std::mem::swap(&mut first, &mut last);
     }
-    first.handed_over()?;
+    ensure!(first.wait_exit()?.0.success());
     majority.iter().try_for_each(|daemon| cluster.resume(daemon))?;
     nbd.reap(None)?;
     nbd.read(2)?;
@@ -395,7 +398,8 @@ fn stuck_requests_outlast_two_successors_at_once_and_a_stop_takes_none_along() -
     assert_eq!(vm.read(), Some(7));
 
     let mut successor = freeze_daemon(&host.path("control"))?;
-    last.stop()?;
+    last.signal(Signal::TERM)?;
+    ensure!(last.wait_exit()?.0.success());
     ensure!(successor.write_all(b"A").is_err() && !host.path("v").exists());
     cluster.shut_down()
 }
