@@ -38,7 +38,8 @@ pub struct AttachOptions {
     /// For a guest with caches: the [`AttachInfo::boot`] that it had. The MDS refuses (`fenced`) an
     /// open or a migration if anything else may have changed the volume since.
     pub boot: Option<AttachEpoch>,
-    /// The tenure's last known epoch, or 0. A resume needs it only after a recovery of the metadata.
+    /// The tenure's last known epoch, or 0. By it the MDS knows a late request, and after a
+    /// recovery the tenure. A resume then also restores the volume's boot epoch from `boot`.
     pub last_epoch: AttachEpoch,
 }
 

@@ -16,7 +16,7 @@ use ogee_proto::data::{KeepAliveHeader, Opcode};
 use parking_lot::Mutex;
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
-use std::sync::Weak;
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 /// Keep-alives begin when the MDS has not answered for this long. It waits for at least 5 s.
@@ -32,6 +32,8 @@ pub(crate) struct MdsContact(Mutex<ContactState>);
 #[derive(Debug, Default)]
 struct ContactState {
     answered: Option<Instant>,
+    /// Since when each attach without a stream has waited for one.
+    unwatched: Vec<Weak<Instant>>,
     cluster: [u8; 16],
     /// From grants. An empty volume has no copyset that would name any.
     chunkservers: BTreeMap<ChunkserverId, SocketAddr>,
@@ -49,8 +51,19 @@ impl MdsContact {
         state.chunkservers.extend(chunkservers.iter().map(|one| (one.chunkserver, one.addr)));
     }
 
+    /// Hold the result while an attach has no stream. An MDS that is busy or has just started
+    /// answers reports, but only a stream or a keep-alive keeps a volume.
+    pub(crate) fn await_stream(&self) -> Arc<Instant> {
+        let since = Arc::new(clock::now());
+        self.0.lock().unwatched.push(Arc::downgrade(&since));
+        since
+    }
+
     fn is_lost(&self) -> bool {
-        self.0.lock().answered.is_some_and(|at| at.elapsed() >= CUT_OFF_AFTER)
+        let mut state = self.0.lock();
+        state.unwatched.retain(|since| since.strong_count() > 0);
+        let waits = state.unwatched.iter().filter_map(|since| Some(*since.upgrade()?));
+        waits.chain(state.answered).any(|at| at.elapsed() >= CUT_OFF_AFTER)
     }
 }
 
@@ -71,7 +84,9 @@ pub(crate) async fn keep_alive(weak: Weak<ClusterState>) {
             let identity = cluster.contact.0.lock().cluster;
             ClientSession::new(identity, cluster.config.network.clone(), Workload::Guest)
         });
-        add_listeners(&cluster, &mut listeners);
+        if listeners.len() < LISTENERS_MAX {
+            add_listeners(&cluster, &mut listeners);
+        }
         let client = cluster.client;
         drop(cluster);
         let sent = listeners.into_iter().map(|to| send(session, client, to));

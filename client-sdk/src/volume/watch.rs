@@ -86,9 +86,14 @@ struct AttachWatcher {
 impl AttachWatcher {
     async fn run(mut self) {
         let mut backoff = Backoff::new(RETRY_BACKOFF_MIN, RETRY_BACKOFF_MAX);
+        let mut waiting = None;
         loop {
+            if waiting.is_none() {
+                waiting = self.at.upgrade().map(|at| at.cluster.contact.await_stream());
+            }
             match self.mds.watch_attach(self.request.clone()).await {
                 Ok(stream) => {
+                    waiting = None;
                     backoff = Backoff::new(RETRY_BACKOFF_MIN, RETRY_BACKOFF_MAX);
                     if self.follow(stream).await.is_break() {
                         return;

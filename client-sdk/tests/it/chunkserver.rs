@@ -102,6 +102,7 @@ pub(crate) struct State {
     generations: HashMap<(u64, u32), u64>,
     /// A fault: what older connections hold back is not dropped.
     pub(crate) ignores_generations: bool,
+    pub(crate) keep_alives: usize,
     /// Never forgotten, so that what a connection holds back outlives its socket.
     connections: Vec<Arc<Conn>>,
     /// By chunkserver. Each task owns the sockets that it has accepted.
@@ -313,6 +314,10 @@ impl Conn {
     fn handle(self: &Arc<Self>, frame: Frame, responder: Responder) {
         let reaction = {
             let mut state = self.all.state();
+            if frame.header.opcode == Opcode::KeepAlive {
+                state.keep_alives += 1;
+                return responder.status(Status::Ok);
+            }
             let (copyset, seq, term) = summary(&frame);
             let chunkserver = self.chunkserver;
             let opcode = frame.header.opcode;

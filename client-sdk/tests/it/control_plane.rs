@@ -152,3 +152,20 @@ async fn a_dropped_volume_ends_its_stream() {
     })
     .await;
 }
+
+#[tokio::test(start_paused = true)]
+async fn a_client_without_its_stream_sends_keep_alives_even_if_its_reports_are_answered() {
+    let f = Fixture::new().await;
+    let volume = f.open_watched().await;
+    write(&volume, 0, pattern(1, 4096)).await;
+    let sent_in_four_seconds = async || {
+        tokio::time::sleep(std::time::Duration::from_secs(4)).await;
+        std::mem::take(&mut f.data.state().keep_alives)
+    };
+    assert_eq!(sent_in_four_seconds().await, 0);
+    f.mds.go_away();
+    assert_ne!(sent_in_four_seconds().await, 0);
+    f.mds.come_back();
+    sent_in_four_seconds().await;
+    assert_eq!(sent_in_four_seconds().await, 0);
+}
