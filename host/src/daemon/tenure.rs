@@ -117,7 +117,7 @@ impl Tenure {
                 opened => opened.map(|volume| Some(spec.with_serial(volume).into())),
             }
         };
-        if let Some(disk) = open(OpenMode::Resume, None).await? {
+        if let Some(disk) = open(OpenMode::Resume, self.boot).await? {
             return Ok(Some(disk));
         }
         // A daemon that stops detaches the volumes that nobody uses. The boot epoch makes sure that

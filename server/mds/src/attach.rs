@@ -85,7 +85,7 @@ impl Attaches {
             self.check_reads_backups(row.layer)?;
         }
         let applicant = applicant(r.client, &r.description, r.tenure, r.owner.as_ref())?;
-        let _pending = self.clients.begin_attach(applicant.client);
+        let _pending = self.clients.begin_attach(applicant.tenure);
         let mut attempts = ATTEMPTS;
         loop {
             let way = self.way(&which, &applicant, &r)?;
@@ -125,14 +125,23 @@ impl Attaches {
         applicant: &Applicant,
         r: &mds::AttachVolumeRequest,
     ) -> Result<AttachWay> {
+        let boot = r.boot_epoch.map(AttachEpoch);
+        let (volume, row) = self.core.read(|tx| which.find(tx))?;
+        // The tenure uses a grant that this request does not know, so this may be a late copy. A new
+        // epoch would fence the guest. A daemon that has restarted retries until the stream ends.
+        if let Some(own) = row.attach_of(applicant.tenure)
+            && r.tenure != 0
+            && r.last_epoch < own.epoch.0
+            && self.clients.is_connected(volume, own.epoch)
+        {
+            return Err(CommandRefusal::MaybeAttached { by: own.holder() }.into());
+        }
         if r.take_over {
             return Ok(AttachWay::TakeOver);
         }
         if r.resume {
-            return Ok(AttachWay::Resume { last: AttachEpoch(r.last_epoch) });
+            return Ok(AttachWay::Resume { last: AttachEpoch(r.last_epoch), boot });
         }
-        let boot = r.boot_epoch.map(AttachEpoch);
-        let (volume, row) = self.core.read(|tx| which.find(tx))?;
         if row.attach_of(applicant.tenure).is_some() {
             return Ok(AttachWay::Open { ends: None, cancels: None, boot });
         }
@@ -146,8 +155,14 @@ impl Attaches {
         if let Some(other) = row.attached.clone().filter(|a| !r.steal && !a.passes_to(owner)) {
             return Err(other.refusal().into());
         }
-        let is_own = row.attached.as_ref().is_some_and(|a| a.client == applicant.client);
-        let ends = self.takeovers.may_end(volume, &row, r.steal || is_own)?;
+        let own = row.attached.as_ref().filter(|a| a.client == applicant.client);
+        if let Some(own) = own.filter(|own| !r.steal && self.takeovers.is_served(volume, own)) {
+            return Err(CommandRefusal::MaybeAttached { by: own.holder() }.into());
+        }
+        let ends = self.takeovers.may_end(volume, &row, r.steal || own.is_some())?;
+        if !r.steal && (own.is_none() || cancels.is_some()) {
+            self.takeovers.require_hearing(&row)?;
+        }
         Ok(AttachWay::Open { ends, cancels, boot })
     }
 
@@ -161,12 +176,15 @@ impl Attaches {
         }
     }
 
-    /// A few chunkservers of a pool that are up. Their ids lie far apart, so their hosts differ.
+    /// A few chunkservers of a pool that are up, if any are. Their ids lie far apart, so their
+    /// hosts differ.
     fn some_chunkservers(&self, pool: &str) -> Result<Vec<mds::ChunkserverAddr>> {
         let addresses = self.core.shared.addresses()?;
         let all = addresses.by_pool.get(pool).map_or(&[][..], |peers| &peers.list);
         let parts = all.chunks(all.len().div_ceil(CHUNKSERVERS_PER_GRANT).max(1));
-        let chosen = parts.filter_map(|part| part.iter().find(|(id, _)| self.live.is_up(*id)));
+        let is_any_up = all.iter().any(|(id, _)| self.live.is_up(*id));
+        let chosen =
+            parts.filter_map(|part| part.iter().find(|(id, _)| !is_any_up || self.live.is_up(*id)));
         Ok(chosen
             .map(|(id, addr)| mds::ChunkserverAddr { chunkserver: id.0, addr: addr.clone() })
             .collect())
@@ -201,6 +219,9 @@ impl Attaches {
             self.core.read(|tx| VolumeSelector::Number(VolumeId(r.volume)).find(tx))?;
         self.takeovers.hear([LifeSign::Destination(to.tenure)]);
         let replaces = self.takeovers.may_cancel(&row, false);
+        if replaces.is_some() {
+            self.takeovers.require_hearing(&row)?;
+        }
         let boot = r.boot_epoch.map(AttachEpoch);
         let command = Command::BeginMigration { volume, to, boot, replaces };
         self.described(self.core.change_volume(None, command).await?)
@@ -277,7 +298,8 @@ impl Attaches {
         // The attach or the leadership may have ended since the check. The retry finds out which.
         let stream = self.clients.watch(volume, epoch, || self.core.current(volume));
         let stream = stream.ok_or(CallError::Raft(ogee_raft::RaftError::Unknown))?;
-        self.clients.note_build(volume, r.build.filter(|b| names::description(&b.version).is_ok()));
+        let build = r.build.filter(|b| names::description(&b.version).is_ok());
+        self.clients.note_client(volume, r.client, build);
         Ok(stream)
     }
 

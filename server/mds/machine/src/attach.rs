@@ -43,9 +43,10 @@ pub enum AttachWay {
         /// Only if this is still the volume's boot epoch.
         boot: Option<AttachEpoch>,
     },
-    /// The tenure's last epoch identifies it if a recovery has lost its id.
+    /// The fields replace what a recovery has lost. The tenure's last epoch then identifies it.
     Resume {
         last: AttachEpoch,
+        boot: Option<AttachEpoch>,
     },
     TakeOver,
 }
@@ -61,7 +62,10 @@ pub fn attach(
 ) -> Step {
     let Applicant { client, description, tenure, mut owner } = applicant.clone();
     let epoch = AttachEpoch(volume.epoch.0 + 1);
-    owners::admit(id, &volume, owner.as_ref())?;
+    // A recovery may have lost a hand-over. The client that it has found knows better.
+    if !(matches!(way, AttachWay::Resume { .. }) && volume.attach_of(0).is_some()) {
+        owners::admit(id, &volume, owner.as_ref())?;
+    }
     match volume.attach_of(tenure) {
         Some(own) => owner = owner.or_else(|| own.owner.clone()),
         None => begin_tenure(&mut volume, tenure, way, epoch)?,
@@ -108,7 +112,10 @@ fn begin_tenure(
             volume.boot = epoch;
             attached.as_ref().is_none_or(|other| Some(other.epoch) == ends)
         }
-        AttachWay::Resume { last } => volume.attach_of(0).is_some_and(|found| found.epoch <= last),
+        AttachWay::Resume { last, boot } => {
+            volume.boot = boot.filter(|boot| *boot <= last).unwrap_or(volume.boot);
+            volume.attach_of(0).is_some_and(|found| found.epoch <= last)
+        }
         AttachWay::TakeOver => volume.migration.take_if(|record| record.tenure == tenure).is_some(),
     };
     if is_allowed {

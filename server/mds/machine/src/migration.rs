@@ -37,8 +37,11 @@ pub fn begin(
     if volume.owner.is_some() && (source.owner.is_none() || to.owner.is_none()) {
         return Err(source.refusal().into());
     }
+    let is_boot_lost = volume.boot == VolumeRow::UNKNOWN_BOOT;
     match boot {
-        Some(boot) if volume.boot == VolumeRow::UNKNOWN_BOOT => volume.boot = boot,
+        // Any earlier boot may be that of a guest that was fenced.
+        Some(boot) if boot == source.epoch && is_boot_lost => volume.boot = boot,
+        Some(_) if is_boot_lost => return Err(CommandRefusal::UnknownBoot.into()),
         Some(boot) if boot != volume.boot => return Err(CommandRefusal::StaleGuest.into()),
         _ => {}
     }

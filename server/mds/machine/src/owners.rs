@@ -1,6 +1,7 @@
 //! The VM or claim that a volume belongs to.
 //!
-//! Invariant: once a volume has such an owner, only [`hand_over`] gives it another.
+//! Invariant: once a volume has such an owner, only [`hand_over`] gives it another. A resume
+//! repeats a hand-over that a recovery has lost.
 
 use super::row::VolumeRow;
 use super::{CommandRefusal, Step, Tx, info, migration, namespace};

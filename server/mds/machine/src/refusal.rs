@@ -191,7 +191,7 @@ pub enum CommandRefusal {
     )]
     Owned { owner: Owner, volume: u64 },
     #[error(
-        "{guest} is migrating to {to}; wait until that has ended, or if both hosts have died: \
+        "{guest} is migrating to {to}; wait until that has ended, or if the guest runs nowhere: \
          ogee volume detach VOLUME"
     )]
     Migrating { guest: String, to: String },
@@ -215,6 +215,11 @@ pub enum CommandRefusal {
          or if the host is dead: ogee volume detach {path}"
     )]
     HostInUse { host: String, path: String },
+    #[error(
+        "the recovered metadata does not say which guest has the volume; on the guest's host, \
+         run: systemctl reload ogee-host"
+    )]
+    UnknownBoot,
 }
 
 /// Joins names, and marks that there are `more`.
@@ -276,6 +281,7 @@ impl CommandRefusal {
             Self::Fenced { .. }
             | Self::NoMigrationSource
             | Self::StaleGuest
+            | Self::UnknownBoot
             | Self::NotAttached
             | Self::ServiceTaskFenced { .. } => Kind::Fenced,
             Self::PoolInUse { .. }

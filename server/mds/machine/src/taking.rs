@@ -35,7 +35,8 @@ pub(crate) fn end_attach(tx: &mut Tx<'_>, row: &mut VolumeRow) -> Step<()> {
 }
 
 /// Ends the attach `ends` and the migration to the tenure `cancels`. Returns the volume's previous
-/// state. Fails with `NotFound`, or with `Attached` if another attach holds the volume.
+/// state. Fails with `NotFound`, or with `Attached` if another attach holds the volume. Without
+/// `ends`, the source of the cancelled migration keeps it.
 pub fn take(
     tx: &mut Tx<'_>,
     id: VolumeId,
@@ -43,12 +44,14 @@ pub fn take(
     cancels: Option<u64>,
 ) -> Step {
     let (id, mut row) = namespace::VolumeSelector::Number(id).find(tx)?;
-    if let Some(other) = row.attached.clone().filter(|a| Some(a.epoch) != ends) {
-        return Err(other.refusal().into());
-    }
     let before = info::volume(tx, id, &row)?;
-    row.migration.take_if(|record| Some(record.tenure) == cancels);
-    end_attach(tx, &mut row)?;
+    let cancelled = row.migration.take_if(|record| Some(record.tenure) == cancels);
+    if ends.is_some() || cancelled.is_none() {
+        if let Some(other) = row.attached.clone().filter(|a| Some(a.epoch) != ends) {
+            return Err(other.refusal().into());
+        }
+        end_attach(tx, &mut row)?;
+    }
     tx.put(&id, &row);
     Ok(CommandOutcome::Volume(Box::new(before)))
 }

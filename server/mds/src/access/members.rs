@@ -281,6 +281,9 @@ impl Members {
             add.iter().chain(&remove).filter(|name| !assigned.hosts.contains(*name)),
         )?;
         let withdraws = !remove.is_empty();
+        if withdraws {
+            self.takeovers.cancel_dead_migration(&path).await?;
+        }
         let done =
             self.change_access(id, AccessCommand::Assign { path: path.clone(), add, remove }).await;
         done.map_err(|error| self.takeovers.blame_client(&path, error))?;
@@ -324,7 +327,14 @@ impl Members {
             }
             // A host that was invited into the group may never have joined.
             self.require_known(add.iter().chain(&remove).filter(|host| !present.contains(host)))?;
-            self.change_access(id, AccessCommand::ChangeGroup { group, add, remove }).await?;
+            let command = AccessCommand::ChangeGroup { group, add, remove };
+            while let Err(error) = self.change_access(id, command.clone()).await {
+                let CallError::Refused(refusal) = &error else { return Err(error) };
+                let CommandRefusal::HostInUse { path, .. } = &**refusal else { return Err(error) };
+                if !self.takeovers.cancel_dead_migration(path).await? {
+                    return Err(error);
+                }
+            }
         }
         if withdraws { self.wait_for_chunkservers().await } else { Ok(mds::Withdrawn::default()) }
     }

@@ -179,7 +179,10 @@ pub(crate) enum CallError {
     )]
     Held { by: String, silent_s: u64, left_s: u64 },
     /// Chunkservers that the MDS does not hear may still hear the client.
-    #[error("attached by {by}, which may live behind chunkservers that are cut off: ogee status")]
+    #[error(
+        "held by {by}, which may live behind chunkservers that the MDS does not hear; try again \
+         when they are back: ogee status"
+    )]
     MaybeHeard { by: String },
     #[error("read metadata")]
     Rows(#[source] Box<RowError>),

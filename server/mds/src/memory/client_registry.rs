@@ -45,13 +45,14 @@ struct AttachSession {
     /// When the client was last known to be alive.
     seen: Instant,
     quiesce: Option<PendingQuiesce>,
-    /// `None` until the client has opened a stream.
+    /// Both are `None` until the client has opened a stream.
+    client: Option<u64>,
     build: Option<Build>,
 }
 
 impl AttachSession {
     fn new(epoch: AttachEpoch) -> Self {
-        Self { epoch, stream: None, seen: clock::now(), quiesce: None, build: None }
+        Self { epoch, stream: None, seen: clock::now(), quiesce: None, client: None, build: None }
     }
 
     fn is_open(&self) -> bool {
@@ -100,20 +101,20 @@ pub(crate) struct ClientRegistry {
     opened: Notify,
     /// Addresses of the MDS nodes, included in every state event.
     nodes: Mutex<Vec<String>>,
-    /// The client of each [`PendingAttach`].
+    /// The tenure of each [`PendingAttach`].
     attaching: Mutex<Vec<u64>>,
 }
 
 /// Covers the time in which the rows may show an attach that has no session yet.
 pub(crate) struct PendingAttach<'r> {
     registry: &'r ClientRegistry,
-    client: u64,
+    tenure: u64,
 }
 
 impl Drop for PendingAttach<'_> {
     fn drop(&mut self) {
         let mut attaching = self.registry.attaching.lock();
-        if let Some(at) = attaching.iter().position(|client| *client == self.client) {
+        if let Some(at) = attaching.iter().position(|tenure| *tenure == self.tenure) {
             attaching.swap_remove(at);
         }
     }
@@ -187,13 +188,13 @@ impl ClientRegistry {
     }
 
     /// Hold the result from before an attach is proposed until [`Self::attached`].
-    pub(crate) fn begin_attach(&self, client: u64) -> PendingAttach<'_> {
-        self.attaching.lock().push(client);
-        PendingAttach { registry: self, client }
+    pub(crate) fn begin_attach(&self, tenure: u64) -> PendingAttach<'_> {
+        self.attaching.lock().push(tenure);
+        PendingAttach { registry: self, tenure }
     }
 
-    pub(crate) fn is_attaching(&self, client: u64) -> bool {
-        self.attaching.lock().contains(&client)
+    pub(crate) fn is_attaching(&self, tenure: u64) -> bool {
+        self.attaching.lock().contains(&tenure)
     }
 
     /// Records a new attach and tells the volume's previous client that it is detached.
@@ -365,10 +366,16 @@ impl ClientRegistry {
         state.sessions.iter().filter(|(_, s)| s.is_open()).map(|(volume, _)| *volume).collect()
     }
 
-    pub(crate) fn note_build(&self, volume: VolumeId, build: Option<Build>) {
+    pub(crate) fn note_client(&self, volume: VolumeId, client: u64, build: Option<Build>) {
         if let Some(session) = self.state.lock().sessions.get_mut(&volume) {
+            session.client = Some(client);
             session.build = build;
         }
+    }
+
+    /// The client that has last watched the volume.
+    pub(crate) fn client(&self, volume: VolumeId) -> Option<u64> {
+        self.state.lock().sessions.get(&volume)?.client
     }
 
     pub(crate) fn build(&self, volume: VolumeId) -> Option<Build> {

@@ -1,16 +1,18 @@
-//! The rules of `docs/internals/ownership.md`, on virtual time. No client here opens a stream, so
-//! each is silent from its attach on.
+//! The rules of `docs/internals/ownership.md`, on virtual time. A client that opens no stream is
+//! silent from its attach on.
 
 use super::subjects::Subjects;
 use super::tests::service_on;
 use crate::call::error::{CallError, Result};
-use crate::memory::client_registry::LifeSign;
+use crate::memory::client_registry::{EventStream, LifeSign};
 use crate::memory::liveness::Vitals;
-use ogee_common::id::ChunkserverId;
+use ogee_common::id::{AttachEpoch, ChunkserverId};
+use ogee_disk::meta::{Durability, MetaStore};
 use ogee_mds_machine::bench::{Bench, GIB};
 use ogee_mds_machine::command::{Command, RollbackPart};
-use ogee_mds_machine::row::{Consistency, SnapshotRow, SnapshotState};
-use ogee_proto::MdsErrorKind::{self, Attached, Fenced, InUse, NotFound};
+use ogee_mds_machine::row::{AttachRow, Consistency, SnapshotRow, SnapshotState, VolumeRow};
+use ogee_mds_machine::tx::Tx;
+use ogee_proto::MdsErrorKind::{self, Attached, Fenced, InUse, NotFound, Unavailable};
 use ogee_proto::mds::{self as m, AttachVolumeRequest as Request, MigrationState, OwnerKind};
 use ogee_proto::net::Network;
 use std::sync::Arc;
@@ -44,10 +46,39 @@ impl Mds {
         bench.snapshot("a", Some("s"), Consistency::Detached).unwrap();
         bench.attach("a", 99);
         bench.allocate("a", 0, 1).unwrap();
-        let mds = Self(service_on(bench, Network::new(None).unwrap()).0);
+        let mds = Self::on(bench);
         mds.release(99).await;
         mds.attach(first).await.unwrap();
         mds
+    }
+
+    fn on(bench: Bench) -> Self {
+        Self(service_on(bench, Network::new(None).unwrap()).0)
+    }
+
+    /// After a recovery that has found an attach with epoch 7. Its copy says that `vm` is the owner.
+    fn recovered() -> Self {
+        let mut bench = Bench::with_pool(1);
+        bench.create("a", GIB).unwrap();
+        let (id, row) = bench.row("a");
+        let owner = vm(1).owner.unwrap().parsed();
+        let epoch = AttachEpoch(7);
+        let attached = Some(AttachRow {
+            epoch,
+            client: 0,
+            description: String::new(),
+            tenure: 0,
+            owner: owner.clone(),
+        });
+        let mut tx = Tx::new(&*bench.store);
+        tx.put(&id, &VolumeRow { epoch, boot: VolumeRow::UNKNOWN_BOOT, attached, owner, ..row });
+        bench.store.write(tx.into_batch(), Durability::Synced).unwrap();
+        Self::on(bench)
+    }
+
+    async fn watch(&self, client: u64, epoch: u64) -> EventStream {
+        let request = m::WatchAttachRequest { volume: 1, epoch, client, build: None };
+        self.0.attaches.watch_attach(request).await.unwrap()
     }
 
     async fn attach(&self, request: Request) -> Result<m::Volume> {
@@ -80,8 +111,10 @@ impl Mds {
     }
 
     async fn pass(&self, seconds: u64) {
-        tokio::time::advance(Duration::from_secs(seconds)).await;
-        (1..=3).for_each(|id| self.0.live.heard(ChunkserverId(id), Vitals::default()));
+        for _ in 0..seconds {
+            tokio::time::advance(Duration::from_secs(1)).await;
+            (1..=3).for_each(|id| self.0.live.heard(ChunkserverId(id), Vitals::default()));
+        }
     }
 }
 
@@ -127,7 +160,7 @@ async fn a_vm_starts_elsewhere_when_nobody_has_heard_its_host_for_the_takeover_t
     }
     tokio::time::advance(Duration::from_mins(1)).await;
     assert!(matches!(mds.attach(vm(2)).await, Err(CallError::MaybeHeard { .. })));
-    mds.pass(0).await;
+    mds.pass(6).await;
     assert_eq!(refusal(mds.attach(tool(3)).await), Attached);
     mds.attach(vm(2)).await.unwrap();
     mds.release(2).await;
@@ -204,6 +237,113 @@ async fn a_disk_of_another_cluster_is_not_found() {
     let cluster = mds.attach(vm(1)).await.unwrap().cluster;
     mds.attach(Request { cluster: Some(cluster), ..vm(1) }).await.unwrap();
     assert_eq!(refusal(mds.attach(Request { cluster: Some(!cluster), ..vm(1) }).await), NotFound);
+}
+
+#[tokio::test(start_paused = true)]
+async fn an_mds_that_was_cut_off_gives_clients_time_to_be_heard() {
+    let mds = Mds::attached_by(vm(1)).await;
+    tokio::time::advance(Duration::from_mins(2)).await;
+    mds.pass(1).await;
+    assert_eq!(refusal(mds.attach(vm(2)).await), Unavailable);
+}
+
+#[tokio::test(start_paused = true)]
+async fn an_mds_that_is_cut_off_cancels_no_migration() {
+    let mds = Mds::attached_by(vm(1)).await;
+    mds.begin(vm(2)).await.unwrap();
+    tokio::time::advance(Duration::from_mins(2)).await;
+    assert_eq!(refusal(mds.begin(vm(3)).await), Unavailable);
+    mds.release(1).await;
+    assert_eq!(refusal(mds.attach(vm(3)).await), Unavailable);
+    assert_eq!(refusal(mds.detach(false).await), Unavailable);
+    mds.attach(Request { take_over: true, ..vm(2) }).await.unwrap();
+}
+
+#[tokio::test(start_paused = true)]
+async fn an_mds_that_is_cut_off_gives_away_no_empty_volume_and_that_of_no_tool() {
+    for client in [vm, tool] {
+        let mut bench = Bench::with_pool(1);
+        bench.create("a", GIB).unwrap();
+        let mds = Mds::on(bench);
+        mds.attach(client(1)).await.unwrap();
+        tokio::time::advance(Duration::from_mins(2)).await;
+        assert_eq!(refusal(mds.attach(client(2)).await), Unavailable);
+        let reader = mds.0.attaches.attach_volume(Request { read_only: true, ..tool(3) }).await;
+        assert_eq!(reader.unwrap().chunkservers.len(), 3, "a destination must check something");
+        mds.pass(6).await;
+        mds.attach(client(2)).await.unwrap();
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_late_request_of_an_earlier_tenure_robs_no_guest_of_the_same_host() {
+    let mds = Mds::attached_by(Request { tenure: 8, ..vm(1) }).await;
+    let other = || mds.attach(Request { tenure: 7, ..vm(1) });
+    assert_eq!(refusal(other().await), Unavailable);
+    let stream = mds.watch(1, 2).await;
+    mds.pass(5).await;
+    assert_eq!(refusal(other().await), Unavailable);
+    drop(stream);
+    mds.pass(5).await;
+    other().await.expect("a host does not wait the takeover time for itself");
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_late_copy_of_a_granted_request_does_not_fence_its_own_guest() {
+    let open = Request { tenure: 8, ..vm(1) };
+    let mds = Mds::attached_by(open.clone()).await;
+    let _first = mds.watch(1, 2).await;
+    assert_eq!(refusal(mds.attach(open.clone()).await), Unavailable);
+    let resume = Request { resume: true, last_epoch: 2, ..open };
+    mds.attach(resume.clone()).await.expect("an upgrade waits for nothing");
+    let second = mds.watch(1, 3).await;
+    assert_eq!(refusal(mds.attach(resume.clone()).await), Unavailable);
+    drop(second);
+    mds.attach(resume).await.expect("the daemon died before it saved its epoch");
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_dead_destination_does_not_keep_a_running_guest_from_growing() {
+    let mds = Mds::attached_by(vm(1)).await;
+    let _stream = mds.watch(1, 2).await;
+    mds.begin(vm(2)).await.unwrap();
+    let request = m::ExtendVolumeRequest { path: "a".into(), size_bytes: 2 * GIB };
+    let grow = || mds.0.volumes.extend_volume(None, request.clone());
+    mds.pass(59).await;
+    assert_eq!(refusal(grow().await), Attached);
+    mds.pass(1).await;
+    let volume = grow().await.unwrap();
+    assert_eq!((volume.attached, volume.attach_epoch, volume.migration), (true, 2, None));
+}
+
+#[tokio::test(start_paused = true)]
+async fn after_a_recovery_only_the_guest_that_has_the_volume_migrates() {
+    let mds = Mds::recovered();
+    let of_boot = |boot, client| Request { boot_epoch: Some(boot), ..vm(client) };
+    for stale in [3, u64::MAX] {
+        assert_eq!(refusal(mds.begin(of_boot(stale, 2)).await), Fenced);
+    }
+    mds.attach(Request { resume: true, last_epoch: 7, ..of_boot(5, 1) }).await.unwrap();
+    assert_eq!(refusal(mds.begin(of_boot(3, 2)).await), Fenced);
+    mds.begin(of_boot(5, 2)).await.unwrap();
+    Mds::recovered().begin(of_boot(7, 2)).await.expect("it has booted with that attach");
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_recovery_that_has_lost_a_hand_over_lets_the_new_owner_resume() {
+    let mds = Mds::recovered();
+    let resume = Request { resume: true, last_epoch: 7, ..owned(2, OwnerKind::Vm, "theirs") };
+    mds.attach(Request { last_epoch: 6, ..resume.clone() }).await.unwrap_err();
+    assert_eq!(mds.attach(resume.clone()).await.unwrap().owner, resume.owner);
+}
+
+#[tokio::test(start_paused = true)]
+async fn keep_alives_count_for_an_attach_that_a_recovery_has_found() {
+    let mds = Mds::recovered();
+    drop(mds.watch(1, 7).await);
+    mds.pass(60).await;
+    mds.0.takeovers.hear([LifeSign::KeepAlive(1)]);
+    assert_eq!(refusal(mds.attach(vm(2)).await), Attached);
 }
 
 #[test]

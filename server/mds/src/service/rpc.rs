@@ -351,7 +351,7 @@ calls! {
         plain attaches.release_volume(TenureRequest) -> Empty: ATTACH, Some(|c, r| c.id(r.volume));
         plain attaches.begin_migration(BeginMigrationRequest) -> Volume: ATTACH,
             Some(|c, r| c.id(r.volume));
-        plain attaches.check_migration(TenureRequest) -> CheckMigrationReply: USE,
+        plain attaches.check_migration(TenureRequest) -> CheckMigrationReply: REPORT,
             Some(|c, r| c.id(r.volume));
         once attaches.hand_over_volume(HandOverVolumeRequest) -> Volume: MANAGE,
             Some(|c, r| c.path(&r.path));

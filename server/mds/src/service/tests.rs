@@ -158,6 +158,7 @@ async fn of_two_attaches_at_once_only_one_is_granted() {
     let (first, second) = tokio::join!(attach(1), attach(2));
     assert!(first.is_ok() && second.is_err(), "{first:?}, {second:?}");
     tokio::time::advance(crate::memory::client_registry::ATTACH_GRACE).await;
+    (1..=3).for_each(|id| subjects.live.heard(ChunkserverId(id), Vitals::default()));
     attach(2).await.expect("the first client never opened its stream");
 }
 

@@ -200,6 +200,7 @@ impl Volumes {
         r: mds::ExtendVolumeRequest,
     ) -> Result<mds::Volume> {
         let path = names::path("path", &r.path)?;
+        self.takeovers.cancel_dead_migration(&path).await?;
         self.change_and_tell(id, Command::ExtendVolume { path, size_bytes: r.size_bytes }).await
     }
 

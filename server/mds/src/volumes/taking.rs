@@ -15,7 +15,7 @@ use ogee_mds_machine::command::{Command, VolumeInfo};
 use ogee_mds_machine::refusal::CommandRefusal;
 use ogee_mds_machine::row::{AttachRow, CopysetRow, VolumeRow};
 use ogee_mds_machine::tx::Tx;
-use ogee_mds_machine::{access, layers, migration, namespace, taking};
+use ogee_mds_machine::{access, layers, migration, namespace, taking, unless_refused};
 use ogee_proto::mds;
 use std::sync::Arc;
 use std::time::Duration;
@@ -102,6 +102,9 @@ impl Takeovers {
                 if is_destination && ends.is_none() && cancels.is_none() {
                     migration::refuse(&row).map_err(|refusal| refused_detach(refusal.into()))?;
                 }
+                if !r.force && row.owner.is_some() {
+                    self.require_hearing(&row)?;
+                }
                 self.core.change_volume(id, Command::TakeVolume { volume, ends, cancels }).await?
             }
         };
@@ -114,10 +117,15 @@ impl Takeovers {
     }
 
     fn silence(&self, volume: VolumeId, attached: &AttachRow) -> Duration {
-        if self.clients.is_attaching(attached.client) {
+        if self.clients.is_attaching(attached.tenure) {
             return Duration::ZERO;
         }
-        let unheard = self.clients.unheard(LifeSign::KeepAlive(attached.client));
+        // A recovery does not know the client, but its stream has named it.
+        let client = match attached.client {
+            0 => self.clients.client(volume).unwrap_or(0),
+            known => known,
+        };
+        let unheard = self.clients.unheard(LifeSign::KeepAlive(client));
         unheard.min(self.clients.without_stream(volume, attached.epoch))
     }
 
@@ -159,9 +167,6 @@ impl Takeovers {
         let left = self.takeover_time(attached.owner.as_ref()).saturating_sub(silence);
         let is_held = attached.owner.as_ref().is_some_and(Owner::is_lasting);
         if left.is_zero() {
-            if is_held && !self.hears_copysets_of(row)? {
-                return Err(CallError::MaybeHeard { by });
-            }
             Ok(Some(attached.epoch))
         } else if self.clients.is_connected(volume, attached.epoch) {
             Err(attached.clone().refusal().into())
@@ -174,18 +179,57 @@ impl Takeovers {
         }
     }
 
-    /// Whether this leader hears most replicas of each copyset. If not, it may be the one that is
-    /// cut off, while the guest writes on.
-    fn hears_copysets_of(&self, row: &VolumeRow) -> Result<bool> {
-        self.core.read(|tx| {
-            for id in layers::copysets(tx, row.layer, &tx.expect(&row.layer)?)? {
-                let replicas = tx.expect::<CopysetRow>(&id)?.replicas;
-                let heard = replicas.iter().filter(|one| self.live.is_up(one.chunkserver)).count();
-                if 2 * heard <= replicas.len() {
+    /// Whether a client may still use its attach, although it asks for another tenure. That request
+    /// may be an old one.
+    pub(crate) fn is_served(&self, volume: VolumeId, attached: &AttachRow) -> bool {
+        let is_held = attached.owner.as_ref().is_some_and(Owner::is_lasting);
+        self.clients.is_attaching(attached.tenure)
+            || self.clients.is_connected(volume, attached.epoch)
+            || (is_held && self.clients.is_alive(volume, attached.epoch))
+    }
+
+    /// Cancels a migration whose destination is gone, if the guest is still at its source. Returns
+    /// whether it did. No timer calls this, because the destination may return.
+    pub(crate) async fn cancel_dead_migration(&self, path: &str) -> Result<bool> {
+        self.core.lead().await?;
+        let found = self.core.read(|tx| Ok(unless_refused(namespace::volume(tx, path))?))?;
+        let Some((volume, row)) = found else { return Ok(false) };
+        let cancels = self.may_cancel(&row, false);
+        let is_connected = |source: &AttachRow| self.clients.is_connected(volume, source.epoch);
+        if cancels.is_none() || !row.attached.as_ref().is_some_and(is_connected) {
+            return Ok(false);
+        }
+        self.require_hearing(&row)?;
+        self.core.propose(Command::TakeVolume { volume, ends: None, cancels }).await.map(|_| true)
+    }
+
+    /// Fails if the silence of the volume's clients proves nothing. Unless this leader hears most
+    /// replicas of each copyset, it may be the one that is cut off, while the guest writes on.
+    pub(crate) fn require_hearing(&self, row: &VolumeRow) -> Result<()> {
+        let destination = row.migration.as_ref().map(|record| record.description.clone());
+        let Some(by) = destination.or_else(|| row.attached.as_ref().map(AttachRow::holder)) else {
+            return Ok(());
+        };
+        // When a network returns, chunkservers may be back before the guest's host is.
+        let heard =
+            self.live.steady(if row.owner.is_some() { ATTACH_GRACE } else { Duration::ZERO });
+        let is_heard = |CopysetRow { replicas, .. }: &CopysetRow| {
+            2 * replicas.iter().filter(|one| heard.contains(&one.chunkserver)).count()
+                > replicas.len()
+        };
+        let hears = self.core.read(|tx| {
+            let used = layers::copysets(tx, row.layer, &tx.expect(&row.layer)?)?;
+            if used.is_empty() {
+                let all = tx.all::<CopysetRow>()?;
+                return Ok(all.iter().any(|(_, one)| one.pool == row.pool && is_heard(one)));
+            }
+            for id in used {
+                if !is_heard(&tx.expect(&id)?) {
                     return Ok(false);
                 }
             }
             Ok(true)
-        })
+        })?;
+        if hears { Ok(()) } else { Err(CallError::MaybeHeard { by }) }
     }
 }

@@ -408,7 +408,7 @@ fn commands() -> Vec<Command> {
         Command::AttachVolume {
             volume: VolumeSelector::Path(path.clone()),
             applicant: applicant(),
-            way: AttachWay::Resume { last: epoch },
+            way: AttachWay::Resume { last: epoch, boot: Some(epoch) },
         },
         Command::ReleaseVolume { volume, tenure: 5 },
         Command::BeginMigration { volume, to: applicant(), boot: Some(epoch), replaces: Some(6) },
