@@ -127,7 +127,7 @@ impl Attaches {
     ) -> Result<AttachWay> {
         let boot = r.boot_epoch.map(AttachEpoch);
         let (volume, row) = self.core.read(|tx| which.find(tx))?;
-        // The tenure uses a grant that this request does not know, so this may be a late copy. A new
+        // The tenure uses a grant that this request does not know, so it may be a late copy. A new
         // epoch would fence the guest. A daemon that has restarted retries until the stream ends.
         if let Some(own) = row.attach_of(applicant.tenure)
             && r.tenure != 0

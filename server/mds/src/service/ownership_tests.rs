@@ -56,7 +56,7 @@ impl Mds {
         Self(service_on(bench, Network::new(None).unwrap()).0)
     }
 
-    /// After a recovery that has found an attach with epoch 7. Its copy says that `vm` is the owner.
+    /// After a recovery that has found an attach with epoch 7. In its copy, `vm` is the owner.
     fn recovered() -> Self {
         let mut bench = Bench::with_pool(1);
         bench.create("a", GIB).unwrap();
