@@ -330,8 +330,16 @@ sub volume_size_info ($class, $scfg, $storeid, $volname, $timeout = undef, @) {
     return ($volume->{size_bytes}, 'raw', $volume->{data_bytes} // 0, undef, $ctime);
 }
 
-# The disk ids of the volumes that this process has made as the destination of a migration.
-my %is_mirror_target;
+# A live migration from local storage makes new volumes at its destination. It mirrors disks into
+# those that the VM's start allocates, before that sets PVE_MIGRATED_FROM. This has their sockets
+# and disk ids.
+my %made_here;
+
+# Another process imports the TPM's state and the cloud-init disk, and leaves this file. The next
+# attach of the volume, on whatever node, outdates it.
+my sub import_marker ($volume) {
+    return private_dir() . "/imported-$volume->{disk_id}-$volume->{attach_epoch}";
+}
 
 sub alloc_image ($class, $storeid, $scfg, $vmid, $format, $name, $kib, @) {
     die "Ogee stores raw disks, not $format\n" if $format ne 'raw';
@@ -341,7 +349,7 @@ sub alloc_image ($class, $storeid, $scfg, $vmid, $format, $name, $kib, @) {
     my $bytes = checked(sprintf('%.0f', $kib * 1024));
     my @options = ('--size', $bytes, '--pool', pool($scfg));
     my $volume = ogee([qw(volume create), ogee_name($scfg, $name), @options]);
-    $is_mirror_target{$volume->{disk_id}} = 1 if $ENV{PVE_MIGRATED_FROM};
+    $made_here{socket_of($scfg, $name)} = $volume->{disk_id};
     return $name;
 }
 
@@ -479,7 +487,8 @@ sub activate_volume ($class, $storeid, $scfg, $volname, $snap = undef, @) {
     return daemon([@attach, '--read-only']) && 1 if $snap;
     if ($is_incoming) {
         my $volume = look_up($scfg, $volname);
-        if (!$is_mirror_target{$volume->{disk_id}}) {
+        $made_here{$socket} = $volume->{disk_id} if unlink import_marker($volume);
+        if (($made_here{$socket} // '') ne $volume->{disk_id}) {
             return daemon([@attach, '--incoming']) && 1 if has_client($volume);
             # The guest does not use this volume, even if its own disk once had this name. Without
             # an export, a QEMU that needs one fails, and the guest stays at the source.
@@ -593,6 +602,8 @@ sub volume_import (
         fill_file($class->map_volume($storeid, $scfg, $name), $stream, $bytes);
         $class->deactivate_volume($storeid, $scfg, $name);
         $name = $class->create_base($storeid, $scfg, $name) if is_base($volname);
+        my $marker = import_marker(look_up($scfg, $name));
+        IO::File->new($marker, '>') or die "cannot create $marker: $!\n";
         1;
     } or do {
         my $error = $@;

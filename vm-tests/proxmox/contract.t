@@ -339,7 +339,26 @@ subtest 'a VM gets no stranger that has the name of its disk' => sub {
     activate($disk);
     like(shift @warnings, qr/stays inactive/, 'a migration does not arrive on the new volume');
     is_deeply([exports('b', $disk)], [], 'which has no export');
-    is(ord content(fill(alloc(145), 2)), 2, 'but it can copy a local disk into one');
+};
+
+subtest 'a VM migrates live from local storage' => sub {
+    place(147, 'a');
+    on('b');
+    my $tpm = 'vm-147-disk-0';
+    write_file('stream', pack('Q<', MIB) . "\3" x MIB);
+    # `pvesm import` is a process of its own.
+    my $pid = fork // die $!;
+    if (!$pid) {
+        open(my $stream, '<', 'stream') or die $!;
+        $plugin->volume_import($scfg, 's', $stream, $tpm, 'raw+size', undef, undef, 0);
+        exec 'true';
+    }
+    waitpid($pid, 0);
+    my $disk = alloc(147);
+    local $ENV{PVE_MIGRATED_FROM} = 'a';
+    is(ord content($tpm), 3, 'the state of its TPM was imported') for 1, 2;
+    is(ord content(fill($disk, 2)), 2, 'its disk is mirrored');
+    is(info($disk)->{attach_epoch}, 1, 'a second activation keeps the export');
 };
 
 subtest 'cloud-init disks are rewritten, whichever node was left with them' => sub {

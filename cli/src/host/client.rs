@@ -104,6 +104,7 @@ pub(crate) async fn attach_nbd(context: &Context, args: NbdAttachArgs) -> Result
     let spec = Spec {
         read_only,
         incoming: args.incoming,
+        until_detached: args.until_detached,
         socket_mode: args.access.socket_mode,
         socket_group: args.access.socket_group,
         ..spec_of(&args.control, &args.volume, args.socket.as_deref(), Protocol::Nbd).await?

@@ -206,6 +206,9 @@ pub(crate) struct NbdAttachArgs {
     incoming: bool,
     #[command(flatten)]
     guest: GuestArgs,
+    /// With --guest: do not detach it after five minutes without a client
+    #[arg(long, requires = "guest", conflicts_with_all = ["read_only", "incoming"])]
+    until_detached: bool,
 }
 
 #[derive(Debug, Clone, Args)]

@@ -185,7 +185,7 @@ impl Daemon {
         if !attachment.is_idle() || (is_overdue() && guests.iter().any(Guest::has_qemu)) {
             *attachment.last_needed.lock() = clock::now();
         }
-        let is_abandoned = is_overdue();
+        let is_abandoned = is_overdue() && !attachment.spec.until_detached;
         self.dismiss(attachment, |guest| is_abandoned || guest.is_gone(), &turn).await
     }
 
@@ -488,6 +488,8 @@ fn serves_already(
     let is_enough = match owner {
         _ if spec.read_only => is_nbd || connected || there.spec.queues >= spec.queues,
         None => connected || guests.is_empty(),
+        // Another task of this VM may be about to connect.
+        Some(_) if spec.until_detached && there.spec.until_detached => guests.iter().any(is_asker),
         // Only a VM that runs repeats its request. One that starts gets a new tenure.
         Some(_) => {
             let runs = connected && guests.iter().any(|it| is_asker(it) && !it.is_gone());

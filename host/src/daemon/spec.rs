@@ -75,6 +75,9 @@ pub struct Spec {
     /// Expect a live migration, and attach the volume only when the VM resumes here.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub incoming: bool,
+    /// Keep it for its VM however long no client comes.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub until_detached: bool,
     /// Queues offered, 1 to 64.
     #[serde(default = "queues_default")]
     pub queues: u16,
@@ -115,6 +118,7 @@ impl Spec {
             protocol: Protocol::VhostUser,
             read_only: false,
             incoming: false,
+            until_detached: false,
             queues: queues_default(),
             serial: None,
             socket_mode: None,
