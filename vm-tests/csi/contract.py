@@ -146,7 +146,9 @@ def volumes_and_snapshots():
     same(len(c.ListSnapshots().entries), 0)
 
     join("host", "stolen")
-    refused("FAILED_PRECONDITION", c.DeleteVolume, id="0" * 16 + clone[16:])
+    for far in "0" * 16 + clone[16:], "0" * 16 + "-999":
+        refused("FAILED_PRECONDITION", c.DeleteVolume, id=far)
+        refused("FAILED_PRECONDITION", c.ControllerUnpublishVolume, volume=far)
     same(ogee("volume info k8s/clone")["owner"], {"kind": "claim", "id": "clone", "name": "clone"})
     publish = {"volume": clone, "node": "stolen", "capability": BLOCK}
     ogee(f"volume hand-over k8s/clone --to-vm {'1' * 32} --name web")

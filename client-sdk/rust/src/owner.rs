@@ -49,7 +49,10 @@ impl Owner {
         let invalid = || Error::new(ErrorKind::InvalidArgument, "an owner's kind is vm or claim");
         let (kind, _) =
             KINDS.into_iter().find(|(_, word)| *word == self.kind).ok_or_else(invalid)?;
-        Ok(m::Owner { kind: kind.into(), id: self.id.clone(), name: self.name.clone() })
+        // As the host's daemon writes it, or the VM would be refused its own disk.
+        let id =
+            if kind == m::OwnerKind::Vm { self.id.to_ascii_lowercase() } else { self.id.clone() };
+        Ok(m::Owner { kind: kind.into(), id, name: self.name.clone() })
     }
 }
 
@@ -74,6 +77,12 @@ pub struct Migration {
 }
 
 impl Client {
+    /// The cluster's identity: 32 hexadecimal digits. Its disk ids begin with the first 16.
+    pub async fn cluster_id(&self) -> Result<String> {
+        let status = self.mds()?.cluster_status().await.context("get the cluster's identity")?;
+        Ok(format!("{:x}", status.cluster))
+    }
+
     /// Gives a volume another owner. With `None`, the next VM or claim that attaches it gets it.
     ///
     /// # Errors
