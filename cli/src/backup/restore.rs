@@ -29,6 +29,7 @@ use ogee_snapclone::{BackupId, Index, RepoErrorKind, Repository, Throttle, paren
 use serde::Serialize;
 
 /// Suffix of the volume's name until the restore is complete.
+/// A recovery of the metadata knows it too.
 const SUFFIX: &str = ".restoring";
 const DEFAULT_POOL: &str = "default";
 
@@ -134,6 +135,15 @@ async fn look_first(
         let why = ogee_proto::attached_text(&old.path, &by, old.client_gone);
         let text = format!("{} is {why}", args.volume);
         return Err(fail::conflict(text).with_reason(MdsErrorKind::Attached.as_str()));
+    }
+    let is_own =
+        index.volume_id == old.id && index.cluster.starts_with(&format!("{:016x}", old.cluster));
+    if !is_own && args.backup.split('@').next() == Some(old.path.as_str()) {
+        return Err(fail::conflict(format!(
+            "the newest such backup, {}, is of another volume with this name; give the id of the \
+             backup that you mean; see: ogee backup ls",
+            index.id
+        )));
     }
     if old.sector_bytes != index.sector_bytes {
         return Err(fail::usage(format!(

@@ -77,6 +77,13 @@ impl ScopeCheck<'_> {
         paths.into_iter().try_for_each(|path| self.path(path))
     }
 
+    /// A repeated request must get its first answer, although that has used the source up.
+    pub(crate) fn replacement(&self, r: &mds::ReplaceContentRequest) -> Result<()> {
+        self.path(&r.path)?;
+        let source = names::path("source", &r.source)?;
+        self.require(|tx| Ok(unless_refused(self.reaches(tx, &source))?.unwrap_or(true)))
+    }
+
     /// `group:all` is not for a tenant. It has the hosts of other tenants too, and its removal
     /// makes every guest of the cluster fetch a new ticket.
     pub(crate) fn assignment(&self, r: &mds::AssignVolumeRequest) -> Result<()> {

@@ -438,6 +438,20 @@ async fn a_tenant_has_no_task_that_reaches_further_than_itself() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_tenant_that_repeats_a_replacement_gets_the_first_answer() {
+    let mut b = three_tenants();
+    let source = id_text(b.create("own/new", GIB).unwrap().id.0);
+    let s = rpc(&service_on(b, storage_network()).0);
+    let r = m::ReplaceContentRequest { path: "own/v".into(), source, name: "x".into() };
+    let replace = async || {
+        let mut call = from("operator:x@own", r.clone());
+        call.metadata_mut().insert(ogee_proto::REQUEST_METADATA, "1".repeat(32).parse().unwrap());
+        s.replace_content(call).await.unwrap().into_inner()
+    };
+    assert_eq!(replace().await, replace().await);
+}
+
+#[tokio::test(start_paused = true)]
 async fn a_tenant_may_use_a_group_that_an_invitation_has_made_but_not_all_hosts() {
     let s = service();
     let assign = async |name: &str| {

@@ -284,7 +284,7 @@ calls! {
         once snapshots.rollback_volumes(RollbackVolumesRequest) -> RollbackVolumesReply: MANAGE,
             Some(|c, r| c.paths(r.members.iter().map(|member| &member.path)));
         once snapshots.replace_content(ReplaceContentRequest) -> RolledBack: MANAGE,
-            Some(|c, r| c.paths([&r.path, &r.source]));
+            Some(|c, r| c.replacement(r));
         plain volumes.flatten_volume(FlattenVolumeRequest) -> Volume: MANAGE,
             Some(|c, r| c.path(&r.path));
         once trash.trash_volume(TrashVolumeRequest) -> Trashed: MANAGE,

@@ -81,8 +81,11 @@ fn a_schedule_and_an_owner_stay_with_their_volume_through_a_restore() {
     assert_eq!(ogee("backup schedule ls")[0]["volume"], format!("id:{id}"));
     cluster.fails(&["backup", "schedule", "rm", "db"], 3);
 
+    ogee(&format!("backup create db --repo {repo}"));
     ogee("volume rename db good");
     ogee("trash restore db");
+    let refused = cluster.fails(&["restore", "db", "db", "--replace", "--repo", &repo], 4);
+    assert!(refused.contains("another volume with this name"), "{refused}");
     ogee("volume hand-over db --to-vm 7B1F6C0E52A44D0B9C3E0A8D2F5E6B71 --name web");
     ogee(&format!("backup create good --repo {repo}"));
     ogee(&format!("restore good db --replace --repo {repo}"));

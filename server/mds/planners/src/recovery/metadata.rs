@@ -177,6 +177,7 @@ pub fn reconcile(
         }
     }
     deleted_snapshots(tx, &known, &mut found)?;
+    finished_restores(tx, &known, &mut found)?;
     heads_left_behind(tx, &known, &mut found)?;
     trash(tx, &known, &mut found)?;
     let skipped = recoveries * RECOVERY_IDS_SKIPPED;
@@ -533,6 +534,23 @@ fn deleted_snapshots(tx: &mut Tx<'_>, known: &Layers, found: &mut RecoveryFindin
                     "{name}: it was deleted after the copy was made, and what depends on it as well"
                 ));
             }
+        }
+    }
+    Ok(())
+}
+
+/// Warns of staging volumes that `ogee restore --replace` may have made another volume's head.
+/// They look like litter, but a guest may have written to them since.
+fn finished_restores(tx: &Tx<'_>, known: &Layers, found: &mut RecoveryFindings) -> Step<()> {
+    for (id, _) in known.iter().filter(|(_, known)| known.left || known.gone) {
+        let Some(row) = tx.get::<LayerRow>(id)?.filter(|row| row.head) else { continue };
+        let name = path(tx, row.volume)?;
+        let staging = format!("{name}.restoring");
+        if unless_refused(namespace::volume(tx, &staging))?.is_some() {
+            found.unknown.push(format!(
+                "{staging}: do not delete it; if its restore ended after the copy was made, it has \
+                 the newest data of {name}"
+            ));
         }
     }
     Ok(())

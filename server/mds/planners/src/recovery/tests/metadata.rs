@@ -239,6 +239,18 @@ fn a_volume_that_was_rolled_back_after_the_copy_depends_on_its_newest_snapshot()
     bench.attach("a", 8);
 }
 
+#[test]
+fn a_restore_in_place_that_ended_after_the_copy_is_not_taken_for_litter() {
+    let mut bench = Bench::with_pool(1);
+    let [layer, ..] = ["a", "a.restoring", "b", "b.restoring"]
+        .map(|path| bench.create(path, GIB).expect("a volume").layer);
+    let fence = AttachEpoch(u64::MAX);
+    let left = Layer { copyset: CopysetId(1), layer, fence, ..Layer::default() };
+    let unknown = corrected(&bench, &reports(&MEMBERS, &[left])).unknown.join("\n");
+    assert!(unknown.contains("a.restoring: do not delete"), "{unknown}");
+    assert!(!unknown.contains("b.restoring"), "{unknown}");
+}
+
 /// The copy has them in the trash, and their time is over since. One was brought back and runs a
 /// guest.
 #[test]
