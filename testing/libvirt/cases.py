@@ -285,7 +285,7 @@ def saved(rig, protocol):
 
 @case
 def odd_starts(rig, protocol):
-    """Boots that look like arrivals, an arrival that fails late, and a restart of libvirt."""
+    """Boots that look like arrivals, an arrival that fails late, a reset, a restart of libvirt."""
     vm = running(rig, protocol)
     rig.hv1.run(vm.migration(rig.hv2, "--persistent").replace("--live", "--offline"))
     vm.cannot_start(rig.hv2)
@@ -293,6 +293,9 @@ def odd_starts(rig, protocol):
     rig.hv2.run(f"systemctl restart libvirtd; virsh dumpxml {vm.name} >/share/live.xml")
     rig.hv1.refuses("virsh create /share/live.xml")
     vm.check()
+    rig.hv2.run(f"virsh reset {vm.name}")
+    vm.has_stopped()
+    vm.booted_on(rig.hv2)
     # QEMU fails after the hook has attached. The saved guest has not run, so it still fits.
     file = vm.save()
     rig.hv1.run(f"head -c 1M {file} >/share/cut.saved")
@@ -350,6 +353,34 @@ def death(rig, protocols):
     for vm in vms:
         vm.cannot_start(rig.hv1)
         vm.migrate()
+
+
+@long_case
+def outage(rig, protocols):
+    """The storage and the daemon are away for longer than the takeover time. Guests only wait."""
+    vms = [running(rig, protocol) for protocol in protocols]
+    rig.storage.power_off()
+    rig.hv1.kill_daemon()
+    time.sleep(rig.takeover_seconds + 3)
+    rig.storage.boot()
+    rig.storage.wait_until("ogee volume ls")
+    for vm in vms:
+        vm.cannot_start(rig.hv2)
+
+
+@case
+def cut_in_migration(rig, protocol):
+    """While memory is copied, first the destination loses the MDS, and then the source."""
+    vm = running(rig, protocol)
+    with vm.copying_memory() as virsh, rig.hv2.cut_from("mds"):
+        vm.finish_migration(virsh, succeeds=True)
+        time.sleep(rig.takeover_seconds + 3)
+        vm.cannot_start(rig.hv1)
+    vm.check()
+    with vm.copying_memory() as virsh, rig.hv2.cut_from("mds"):
+        vm.finish_migration(virsh, succeeds=True)
+        vm.check()
+    vm.migrate()
 
 
 @case

@@ -264,11 +264,14 @@ class Vm:
         """Runs the block while memory is copied. If `succeeds` is None, either end is right."""
         with self.copying_memory() as virsh:
             yield
-            self.host.attempt(f"virsh migrate-setspeed {self.name} 10000")
-            moved = virsh.wait(TIMEOUT_SECONDS) == 0
+            self.finish_migration(virsh, succeeds)
+        self.check()
+
+    def finish_migration(self, virsh, succeeds):
+        self.host.attempt(f"virsh migrate-setspeed {self.name} 10000")
+        moved = virsh.wait(TIMEOUT_SECONDS) == 0
         assert succeeds in (None, moved), f"migration: exit code {virsh.returncode}: {virsh.said()}"
         self.host = self.elsewhere if moved else self.host
-        self.check()
 
     # Its volume
 
