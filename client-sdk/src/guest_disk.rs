@@ -1,20 +1,21 @@
 //! The device behind every socket of the host's daemon: a volume whose attach may come later.
 //!
-//! The destination of a migration and the new daemon of an upgrade begin in *standby*. They open
-//! the volume read-only, which disturbs nobody, and later use the same connections for writing.
+//! The destination of a migration begins in *standby*. It opens the volume read-only, which
+//! disturbs nobody, and later uses the same connections for writing.
 //!
 //! ```text
-//!             an upgrade resumes; a migrated guest runs;
+//!             a migrated guest runs; a guest waits for a source that is gone;
 //!             the source has detached, and a hypervisor is here
 //!   Standby ────────────────────────────────────────────────────► Attached
 //!      ├── the migration's record is gone ──────────────────────► Refused
 //!      └── `leave` ─────────────────────────────────────────────► Left
 //! ```
 //!
-//! Invariants (`docs/internals/ownership.md`, ADRs 0013, 0015 and 0030):
+//! Invariants (`docs/internals/ownership.md`, ADRs 0013 and 0030):
 //! - The device never opens or steals a volume. It only asks for what the MDS keeps for its tenure.
 //!   So a request is safe to repeat or to cancel, and a disk that was fenced stays so.
 //! - No write is sent before the grant, so the fence (`attachment/fence.rs`) covers them all.
+//! - No fence covers a read in standby, so the MDS confirms afterwards that the record exists.
 //! - An attached disk returns the volume's own futures, and takes no lock.
 
 use crate::attachment::types::{AttachInfo, AttachOptions, OpenError, OpenMode, OpenResult};
@@ -30,7 +31,7 @@ use crate::volume::Volume;
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use ogee_common::backoff::Backoff;
-use ogee_proto::mds::{MigrationState, TenureRequest};
+use ogee_proto::mds::{FindVolumeRequest, MigrationState, TenureRequest};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 use tokio::sync::watch;
@@ -42,7 +43,8 @@ const POLL_INTERVAL: Duration = Duration::from_millis(500);
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum TakeOverAt {
     /// [`BlockDevice::guest_starts`] with [`Arrival::Migrated`]. All IO waits for the attach. Any
-    /// other guest may have been started by mistake, so it waits for the source to detach.
+    /// other guest may have been started by mistake, so it waits until the source has detached or
+    /// is gone.
     GuestStart,
     /// The first write, for NBD. Until then, reads see what the source writes.
     FirstWrite,
@@ -99,7 +101,7 @@ impl From<Volume> for GuestDisk {
 
 impl GuestDisk {
     /// Makes a writable disk of a volume that is open read-only, and loads its layout. It asks the
-    /// MDS for no attach before [`Self::resume`] or [`Self::follow_migration`].
+    /// MDS for no attach before [`Self::follow_migration`].
     pub fn standby(
         reader: Volume,
         options: AttachOptions,
@@ -110,19 +112,6 @@ impl GuestDisk {
             let state = watch::Sender::default();
             let standby = Standby { reader: reader.clone(), options, take_over_at, state };
             Self { standby: Some(Arc::new(standby)), ..reader.into() }
-        })
-    }
-
-    /// Resumes the tenure, whose previous process must have stopped its IO for good. Retries until
-    /// the MDS replies, because a guest depends on it. Fails if the tenure has lost the volume.
-    /// Does nothing unless the disk is in standby.
-    pub fn resume(&self) -> BoxFuture<'_, OpenResult<()>> {
-        Box::pin(async move {
-            let Some(standby) = self.waiting() else { return Ok(()) };
-            let volume = standby.attach(OpenMode::Resume).await?;
-            standby.end(StandbyEnd::Attached(volume.clone()));
-            self.spawn(async move { standby.forward_sizes(&volume).await });
-            Ok(())
         })
     }
 
@@ -207,7 +196,7 @@ impl GuestDisk {
     }
 
     /// Runs `io` on the attach that must serve it.
-    fn route<'a, T: 'a>(
+    fn route<'a, T: Send + 'a>(
         &'a self,
         kind: IoKind,
         offset: u64,
@@ -217,9 +206,20 @@ impl GuestDisk {
         match (&self.standby, self.granted.get()) {
             (None, _) => io(&self.first),
             (_, Some(volume)) => io(volume),
-            (Some(standby), None) => {
-                Box::pin(async move { io(self.admit(standby, kind, offset, len).await?).await })
-            }
+            (Some(standby), None) => Box::pin(async move {
+                let volume = self.admit(standby, kind, offset, len).await?;
+                let done = io(volume).await?;
+                if volume.at().is_read_only() && matches!(kind, IoKind::Read) {
+                    let confirmed = volume.at().with_io_timeout(async {
+                        match standby.migration_state().await {
+                            MigrationState::Over => Err(IoErrorKind::Fenced.into()),
+                            _ => Ok(()),
+                        }
+                    });
+                    confirmed.await.map_err(|it| it.during(kind.as_str(), offset, len))?;
+                }
+                Ok(done)
+            }),
         }
     }
 
@@ -277,7 +277,7 @@ impl Standby {
             tokio::select! {
                 biased;
                 () = self.until(|state| !state.has_migrated_guest()), if is_for_guest => {}
-                taken = self.attach(OpenMode::TakeOver) => return taken,
+                taken = self.attach() => return taken,
             }
             self.state.send_modify(|state| state.is_asking = false);
         }
@@ -285,14 +285,34 @@ impl Standby {
 
     /// Waits until the source has left the volume to a hypervisor here, or the record is gone.
     async fn source_ended(&self, is_used: &(dyn Fn() -> bool + Sync)) {
+        loop {
+            match self.migration_state().await {
+                MigrationState::TakenOver | MigrationState::Over => return,
+                MigrationState::SourceDetached if is_used() => return,
+                _ if self.waits_in_vain().await => return,
+                _ => tokio::time::sleep(POLL_INTERVAL).await,
+            }
+        }
+    }
+
+    /// Whether a guest waits for a source that has been silent for the takeover time.
+    async fn waits_in_vain(&self) -> bool {
+        let at = self.reader.at();
+        let request = FindVolumeRequest { volume: at.info.volume.0, even_if_deleted: false };
+        let has_guest = || self.state.borrow().guest.is_some();
+        has_guest()
+            && at.cluster.mds.find_volume(request).await.is_ok_and(|found| found.client_gone)
+            && has_guest()
+    }
+
+    /// Asks until the MDS answers.
+    async fn migration_state(&self) -> MigrationState {
         let at = self.reader.at();
         let tenure = self.options.tenure.map_or(at.cluster.client, Into::into);
         let request = TenureRequest { volume: at.info.volume.0, tenure };
         loop {
-            match at.cluster.mds.check_migration(request).await.map(|reply| reply.state()) {
-                Ok(MigrationState::TakenOver | MigrationState::Over) => return,
-                Ok(MigrationState::SourceDetached) if is_used() => return,
-                Ok(_) => {}
+            match at.cluster.mds.check_migration(request).await {
+                Ok(reply) => return reply.state(),
                 Err(error) => tracing::debug!(target: "controlpath", %error, "check a migration"),
             }
             tokio::time::sleep(POLL_INTERVAL).await;
@@ -300,13 +320,14 @@ impl Standby {
     }
 
     /// Asks until the MDS answers.
-    async fn attach(&self, mode: OpenMode) -> OpenResult<Volume> {
+    async fn attach(&self) -> OpenResult<Volume> {
         let at = self.reader.at();
         let cluster = Cluster(at.cluster.clone());
         let AttachInfo { disk, name, .. } = &at.info;
         let mut backoff = Backoff::new(RETRY_BACKOFF_MIN, RETRY_BACKOFF_MAX);
         let volume = loop {
-            match Volume::open_disk(&cluster, *disk, name, mode, &self.options).await {
+            match Volume::open_disk(&cluster, *disk, name, OpenMode::TakeOver, &self.options).await
+            {
                 Err(OpenError::Attach { source, .. }) if source.kind.passes() => {
                     tracing::warn!(target: "controlpath", volume = %name, error = %source,
                         "a guest waits for its volume, and the MDS does not answer");

@@ -11,6 +11,7 @@ mod limits;
 pub mod mds_error;
 pub mod nbd;
 pub mod open;
+pub mod pin;
 mod served;
 pub mod socket_lock;
 pub mod volume_metrics;

@@ -482,7 +482,8 @@ sub activate_volume ($class, $storeid, $scfg, $volname, $snap = undef, @) {
     my $lock = lock_exports(LOCK_SH) or die "cannot lock the exports: $!\n";
     # The daemon keeps an export that is still good, and replaces one that is not.
     my @attach = (qw(nbd attach), ogee_name($scfg, $volname, $snap));
-    push @attach, '--socket', $socket, qw(--socket-mode 600);
+    # Proxmox opens a TPM's state and a cloud-init disk beside their QEMU.
+    push @attach, '--socket', $socket, qw(--socket-mode 600 --shared);
     push @attach, '--guest', owner_of($volname), '--guest-id', owner_id($volname);
     return daemon([@attach, '--read-only']) && 1 if $snap;
     if ($is_incoming) {

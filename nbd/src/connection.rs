@@ -25,6 +25,10 @@ use tokio::sync::{Semaphore, watch};
 /// reply is not lost.
 const NBD_LINGER: Duration = Duration::from_secs(1);
 
+/// Before a client is turned away, the server gets this long to notice that the last one has left.
+const RIVAL_POLLS: u32 = 50;
+const RIVAL_POLL_INTERVAL: Duration = Duration::from_millis(20);
+
 /// Minimum read size, so that one read gets the first options and reveals plaintext after STARTTLS.
 /// Plaintext that arrives later breaks the TLS handshake.
 const HANDSHAKE_READ_BYTES: usize = 1024;
@@ -169,7 +173,12 @@ async fn run(
     let tls = stream.is_tls();
     tracing::info!(target: "controlpath", peer, export = name, framing = ?agreed.framing, tls, "NBD client attached");
     let pid = stream.peer_pid();
-    thread.observer.iter().for_each(|observer| observer.connected(pid));
+    if let Some(observer) = &thread.observer
+        && !observer.connected(pid)
+    {
+        observer.turned_away(pid);
+        return Ok(());
+    }
     let renewed = renewed.swap_remove(agreed.export);
     let export = renewed.as_ref().unwrap_or(&thread.exports[agreed.export]);
     let backlogs = &export.succession.backlogs;
@@ -191,6 +200,17 @@ async fn run(
     ended.inspect_err(|_| thread.counters.failed(Stage::Transmission))
 }
 
+async fn is_turned_away(observer: &dyn ClientObserver, pid: Option<u32>) -> bool {
+    for _ in 0..RIVAL_POLLS {
+        if !observer.is_taken(pid) {
+            return false;
+        }
+        tokio::time::sleep(RIVAL_POLL_INTERVAL).await;
+    }
+    observer.turned_away(pid);
+    true
+}
+
 /// Runs the handshake. Returns `None` if the client left.
 async fn shake_hands(
     stream: &mut Stream,
@@ -200,6 +220,9 @@ async fn shake_hands(
     let tls = thread.tls.as_ref();
     let offer = tls.map_or(TlsOffer::Absent, |tls| tls.mode.offer(stream.is_clear_tcp()));
     let mut handshake = Handshake::new(offer);
+    if let Some(observer) = &thread.observer {
+        handshake.is_taken = is_turned_away(&**observer, stream.peer_pid()).await;
+    }
     let mut input = BytesMut::new();
     let mut output = BytesMut::new();
     Handshake::greet(&mut output);

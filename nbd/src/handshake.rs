@@ -145,6 +145,10 @@ const fn invalid(message: &'static str) -> OptionRefusal {
 }
 
 const UNKNOWN_EXPORT: OptionRefusal = OptionRefusal(option_reply::ERR_UNKNOWN, "no such export");
+const EXPORT_IN_USE: OptionRefusal = OptionRefusal(
+    option_reply::ERR_POLICY,
+    "another process uses this writable disk; use a snapshot or a clone of it",
+);
 
 /// The server's side of one handshake.
 #[derive(Debug, Clone)]
@@ -158,6 +162,8 @@ pub struct Handshake {
     protection: Protection,
     /// Whether an option was refused for lack of TLS.
     refused_in_clear: bool,
+    /// Whether GO is refused, because another process has the export.
+    pub(crate) is_taken: bool,
 }
 
 impl Handshake {
@@ -170,6 +176,7 @@ impl Handshake {
             options: 0,
             protection: Protection::Clear(tls),
             refused_in_clear: false,
+            is_taken: false,
         }
     }
 
@@ -285,6 +292,7 @@ impl Handshake {
         let is_extended = self.framing == Framing::Extended;
         match reply.code {
             ABORT => return Ok(Progress::Aborted),
+            GO if self.is_taken => return Err(EXPORT_IN_USE),
             INFO | GO => {
                 let misfit = "name and list of information requests do not fit the option's length";
                 let wanted = option::InfoRequest::parse(data).ok_or(invalid(misfit))?;

@@ -96,8 +96,14 @@ pub struct NbdTls {
 /// Learns which processes use a server. `pid` is known only on a UNIX socket. The calls come from
 /// the threads that serve IO, so they must be quick.
 pub trait ClientObserver: std::fmt::Debug + Send + Sync {
-    /// A connection has completed its handshake.
-    fn connected(&self, pid: Option<u32>);
+    /// Whether another process keeps this one out at the moment.
+    fn is_taken(&self, pid: Option<u32>) -> bool;
+
+    /// A process was turned away for that reason.
+    fn turned_away(&self, pid: Option<u32>);
+
+    /// A connection has completed its handshake. Returns false if another process came first.
+    fn connected(&self, pid: Option<u32>) -> bool;
 
     /// That connection has ended. If the server has closed it, the client `may_return`.
     fn disconnected(&self, pid: Option<u32>, may_return: bool);

@@ -71,6 +71,8 @@ pub struct VhostBlkConfig {
     /// While this file exists, only a guest that boots in a new hypervisor is served; the IO of
     /// others waits. That boot removes the file.
     pub change_marker: Option<PathBuf>,
+    /// The only process that may use a writable device, even while it is not connected.
+    pub reserved_for: Option<u32>,
 }
 
 impl VhostBlkConfig {
@@ -85,6 +87,7 @@ impl VhostBlkConfig {
             drain_timeout: VHOST_STOP_DRAIN,
             identity: Identity::default(),
             change_marker: None,
+            reserved_for: None,
         }
     }
 
@@ -327,6 +330,10 @@ impl Service {
 
     /// Waits for the end of a writable device's front end, if that is leaving. False if it stays.
     fn make_room(&self, entrance: &Entrance, newcomer: &UnixStream) -> bool {
+        if let Some(owner) = self.config.reserved_for.filter(|pid| *pid != peer_pid(newcomer)) {
+            self.stats.rivals.lock().turn_away(peer_pid(newcomer), owner);
+            return false;
+        }
         let Some(front_end) = entrance.front_ends.last() else { return true };
         if let Some(holder) = front_end.connection.upgrade() {
             let is_leaving = || {

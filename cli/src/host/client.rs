@@ -105,6 +105,7 @@ pub(crate) async fn attach_nbd(context: &Context, args: NbdAttachArgs) -> Result
         read_only,
         incoming: args.incoming,
         until_detached: args.until_detached,
+        shared: args.shared,
         socket_mode: args.access.socket_mode,
         socket_group: args.access.socket_group,
         ..spec_of(&args.control, &args.volume, args.socket.as_deref(), Protocol::Nbd).await?

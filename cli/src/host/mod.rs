@@ -204,6 +204,9 @@ pub(crate) struct NbdAttachArgs {
     /// For the destination of a live migration: take the volume from the source at the first write
     #[arg(long, conflicts_with_all = ["read_only", "steal"])]
     incoming: bool,
+    /// Let several processes use a writable volume at once; by default a second one is refused
+    #[arg(long)]
+    shared: bool,
     #[command(flatten)]
     guest: GuestArgs,
     /// With --guest: do not detach it after five minutes without a client

@@ -1,7 +1,7 @@
 //! `ogee nbd map`, `unmap` and `ls`: expose volumes as `/dev/nbdN` through the kernel's NBD client.
 //! The supervisor and the records of mappings are in [`ogee_host::nbd::map`].
 
-use super::nbdtab::{self, NbdtabEntry, TABLE_DEFAULT};
+use super::nbdtab::{self, NbdtabEntry, PINS_DEFAULT, TABLE_DEFAULT};
 use super::options::{MapOptions, device_index};
 use crate::Result;
 use crate::connect::{Context, cluster_arguments, open_for_reading};
@@ -17,6 +17,7 @@ use ogee_common::size::ByteLen;
 use ogee_host::nbd::map::{
     self as mapping, DIR_DEFAULT, Mapped, MappingFiles, MappingPlan, MappingRecord, records,
 };
+use ogee_host::pin::DiskPin;
 use ogee_os::process::DETACH_VARIABLE;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -60,6 +61,14 @@ pub(crate) struct MapArgs {
     pin_dir: Option<PathBuf>,
     #[command(flatten)]
     dir: DirArgs,
+}
+
+impl MapArgs {
+    /// The host's table means the same disks by hand as at boot.
+    fn pins(&self) -> Option<&Path> {
+        let is_as_at_boot = self.all && self.table == Path::new(TABLE_DEFAULT);
+        self.pin_dir.as_deref().or_else(|| is_as_at_boot.then(|| Path::new(PINS_DEFAULT)))
+    }
 }
 
 #[derive(Debug, Clone, Args)]
@@ -139,7 +148,7 @@ pub(crate) async fn map(context: &Context, args: MapArgs) -> Result<()> {
         let is_background = std::env::var_os(DETACH_VARIABLE).is_some();
         return if is_background { Ok(kept?) } else { kept.context(within) };
     }
-    let mapped = map_one(context, plan).await.context(within)?;
+    let mapped = map_one(context, plan, args.pins()).await.context(within)?;
     out.result(&mapped, |mapped| mapped.device.display().to_string())
 }
 
@@ -148,8 +157,8 @@ fn plan(context: &Context, args: &MapArgs, entry: NbdtabEntry) -> MappingPlan {
     let options = entry.options.into();
     let files = MappingFiles::of(&args.dir.socket_dir, &volume.to_string());
     let mut cluster = cluster_arguments(&context.global);
-    if let Some(dir) = &args.pin_dir {
-        let dir = std::path::absolute(dir).unwrap_or_else(|_| dir.clone());
+    if let Some(dir) = args.pins() {
+        let dir = std::path::absolute(dir).unwrap_or_else(|_| dir.to_owned());
         cluster.extend(["--pin-dir".into(), dir.into()]);
     }
     MappingPlan { volume, options, files, cluster }
@@ -164,7 +173,7 @@ async fn map_all(context: &Context, args: &MapArgs) -> Result<()> {
     let mut failed = None;
     for entry in nbdtab::read(&args.table)? {
         let within = format!("map {}", entry.volume);
-        let done = map_one(context, plan(context, args, entry)).await;
+        let done = map_one(context, plan(context, args, entry), args.pins()).await;
         mapped.extend(keep_first_error(context, &mut failed, done.context(within)));
     }
     failed.map_or(Ok(()), Err)?;
@@ -189,7 +198,7 @@ fn keep_first_error<T>(
 }
 
 /// Maps in the background, unless it is mapped.
-async fn map_one(context: &Context, plan: MappingPlan) -> Result<Mapped> {
+async fn map_one(context: &Context, plan: MappingPlan, pins: Option<&Path>) -> Result<Mapped> {
     let name = plan.volume.clone();
     let files = plan.files.clone();
     // A new supervisor may adopt the device of a dead one.
@@ -197,12 +206,18 @@ async fn map_one(context: &Context, plan: MappingPlan) -> Result<Mapped> {
     let mapped =
         blocking("start the supervisor", move || Ok(mapping::start_supervisor(&plan)?)).await?;
     if had_record && let Some(disk) = files.record().and_then(|record| record.disk) {
+        let pin = pins.map(|dir| DiskPin::new(dir, &name));
+        if let Some(pinned) = pin.as_ref().map_or(Ok(None), DiskPin::read)? {
+            return check_same(&mapped.device, disk, pinned).map(|()| mapped);
+        }
         let found = open_for_reading(context, &name).await;
         match found.context(format!("check that {} is this volume", mapped.device.display())) {
             // It was renamed, and no other volume has the name.
             Err(error) if error.kind() == ErrorKind::NotFound => {}
             found => check_same(&mapped.device, disk, found?.1.attach_info().disk)?,
         }
+        // It was mapped by hand before it came into the table.
+        pin.map(|pin| pin.write(disk)).transpose()?;
     }
     Ok(mapped)
 }

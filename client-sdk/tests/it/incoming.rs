@@ -140,3 +140,34 @@ async fn io_waits_for_an_mds_and_an_attempt_ends_with_its_guest() {
         }
     }
 }
+
+#[tokio::test(start_paused = true)]
+async fn a_guest_does_not_wait_for_a_source_that_is_gone() {
+    let m = Migration::begin(TakeOverAt::GuestStart).await;
+    m.f.mds.inner().volumes.get_mut("vol").expect("there").volume.client_gone = true;
+    m.assert_nothing_is_taken().await;
+    m.disk.guest_starts(Arrival::Back);
+    assert_eq!(m.write().await, Ok(()));
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_destination_never_reads_what_was_written_after_its_record_had_gone() {
+    let m = Migration::begin(TakeOverAt::FirstWrite).await;
+    let read = async || m.disk.read(0, 512).await.map(drop).map_err(|e| e.kind);
+    assert_eq!(read().await, Ok(()));
+    m.f.mds.go_away();
+    m.f.mds.inner().volumes.get_mut("vol").expect("there").destination = 0;
+    write(&m.source, 0, pattern(4, 512)).await;
+    assert_eq!(read().await, Err(IoErrorKind::TimedOut));
+    m.f.mds.come_back();
+    assert_eq!(read().await, Err(IoErrorKind::Fenced));
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_disk_that_is_left_to_the_next_daemon_neither_writes_nor_detaches() {
+    let m = Migration::begin(TakeOverAt::FirstWrite).await;
+    assert_eq!(m.write().await, Ok(()));
+    m.disk.leave();
+    assert_eq!(m.write().await, Err(IoErrorKind::Closed));
+    assert!(m.f.mds.inner().detaches.is_empty());
+}

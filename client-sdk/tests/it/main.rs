@@ -19,7 +19,6 @@ mod order;
 mod quiesce;
 mod routing;
 mod sharing;
-mod standby;
 mod threads;
 mod timeouts;
 

@@ -181,6 +181,11 @@ impl Attachment {
         self.guests.lock().clone()
     }
 
+    /// The pid of a running VM that it is for, if that is known.
+    fn qemu(&self) -> Option<u32> {
+        self.guests().iter().find_map(Guest::pid)
+    }
+
     /// Those of its server, while that runs.
     pub(super) fn stats(&self) -> Option<SocketStats> {
         match &*self.view.lock() {
@@ -216,9 +221,10 @@ impl Attachment {
     pub(super) fn is_connected(&self) -> bool {
         match self.stats() {
             Some(SocketStats::VhostUser(stats)) if stats.connections() > 0 => stats.is_connected(),
-            // Its stamp keeps it from whatever the socket serves next.
+            // The stamp keeps any other hypervisor from whatever the socket serves next.
             None if self.spec.protocol == Protocol::VhostUser => {
                 self.inherited().is_some_and(|(_, has_clients)| has_clients)
+                    || self.qemu().is_some()
             }
             _ => self.users.any(),
         }
@@ -361,7 +367,8 @@ impl Attachment {
             *self.socket.lock() = Some((facts, server.holder()));
             return Ok(ServedVolume { disk, server });
         }
-        let socket = reserve(context, &self.spec).await?;
+        // After a restart, a second QEMU could be faster than the one that reconnects.
+        let socket = reserve(context, &self.spec, self.qemu()).await?;
         self.find(context).await.map_err(advise)?;
         if self.spec.disk.snapshot.is_some() {
             self.snapshots(context).await?;
@@ -743,7 +750,10 @@ impl Attachment {
                     _ if disk.is_fenced() => (Phase::Fenced, Some(FENCED.to_owned())),
                     Some(reason) => (Phase::Refused, Some(reason)),
                     None if is_incoming => (Phase::Incoming, None),
-                    None => (Phase::Serving, stats.vhost_user().and_then(|it| it.turned_away())),
+                    None => match stats.vhost_user() {
+                        Some(stats) => (Phase::Serving, stats.turned_away()),
+                        None => (Phase::Serving, self.users.rival_notice()),
+                    },
                 };
                 listed.since_unix_ms = *since_unix_ms;
                 listed.size_bytes = disk.info().size_bytes;

@@ -4,7 +4,7 @@
 //! ```text
 //! SOCKET.client    the lock (socket_lock.rs)
 //! SOCKET.state     the state file; it stays until a daemon has detached everything
-//! PINS/NAME.disk   the disk id that NAME had at the first start; for units, which outlive /run
+//! PINS/NAME.disk   the pin (pin.rs)
 //! ```
 //!
 //! Invariant: while one of these files knows a name, the name keeps its disk.
@@ -15,15 +15,15 @@ use super::spec::{Protocol, Spec};
 use super::state::{PersistentTable, SavedAttachment, SavedState, StateFile};
 use super::tenure::Tenure;
 use super::users::SocketUsers;
-use crate::error::{HostError, OnFile, Result};
+use crate::error::{HostError, Result};
 use crate::open::{read_disk, resolve};
+use crate::pin::DiskPin;
 use crate::served::{ServedRecord, or_missing};
 use crate::socket_lock::SocketLock;
 use ogee_client::Cluster;
-use ogee_common::name::VolumeRef;
 use ogee_common::owner::DiskId;
 use ogee_os::error::ErrorKind;
-use ogee_os::files::{beside, replace_file};
+use ogee_os::files::beside;
 use std::num::NonZeroU64;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -148,8 +148,8 @@ impl SocketFiles {
         wanted: &WantedVolumes<'_>,
     ) -> Result<DiskId> {
         let name = spec.check_volume()?;
-        let pin = wanted.pin_dir.map(|dir| pin_path(dir, &name));
-        let pinned = pin.as_deref().map_or(Ok(None), read_pin)?;
+        let pin = wanted.pin_dir.map(|dir| DiskPin::new(dir, &name));
+        let pinned = pin.as_ref().map_or(Ok(None), DiskPin::read)?;
         let is_missing =
             |e: &HostError| matches!(e.kind(), ErrorKind::NotFound | ErrorKind::Denied);
         let named = match resolve(cluster, &name).await {
@@ -166,7 +166,7 @@ impl SocketFiles {
                 }
                 (Ok(_), _) => own,
                 (Err(error), _) if !is_missing(&error) => return Err(error),
-                (Err(_), Some(path)) if pinned.is_some() => {
+                (Err(_), Some(DiskPin { path })) if pinned.is_some() => {
                     return Err(HostError::PinnedDiskGone { name, disk: own, path: path.clone() });
                 }
                 (Err(error), _) if self.users.are_expected(None) => {
@@ -176,8 +176,8 @@ impl SocketFiles {
                 (Err(_), _) => named?,
             },
         };
-        if let (Some(path), None) = (pin, pinned) {
-            replace_file(&path, &format!("{disk}\n"), Some(0o644))?;
+        if let (Some(pin), None) = (pin, pinned) {
+            pin.write(disk)?;
         }
         Ok(disk)
     }
@@ -209,14 +209,4 @@ impl SocketFiles {
             lock.released();
         }
     }
-}
-
-fn pin_path(dir: &Path, name: &VolumeRef) -> PathBuf {
-    dir.join(format!("{name}.disk").replace('/', "%"))
-}
-
-fn read_pin(path: &Path) -> Result<Option<DiskId>> {
-    let text = or_missing(std::fs::read_to_string(path).map(Some)).on_file("read", path)?;
-    let disk = text.map(|text| text.trim().parse::<DiskId>()).transpose();
-    disk.map_err(|why| HostError::InvalidState { path: path.to_owned(), why: why.to_string() })
 }

@@ -39,6 +39,11 @@ impl Guest {
         has_rebooted || self.process.as_deref().is_some_and(|mark| !process::runs(mark))
     }
 
+    /// That of its QEMU, while it runs.
+    pub(super) fn pid(&self) -> Option<u32> {
+        self.process.as_deref().filter(|mark| process::runs(mark)).and_then(process::pid_of)
+    }
+
     /// Notes its QEMU, if that is among the socket's users.
     pub(super) fn recognise(&mut self, users: &[String]) {
         let is_its = |mark: &&String| {

@@ -1,8 +1,9 @@
 //! The daemon's operations: attach, detach, list, and starting or stopping all volumes.
 //!
 //! The control socket, `serve.rs` and `single.rs` call them. Invariants: an attach or detach is
-//! acknowledged only after the state file is saved, so it survives a kill; requests for one socket
-//! take turns; a socket never gets another volume or tenure under a connected client.
+//! acknowledged only after the state file is saved, so it survives a kill; only a VM that has
+//! stopped gives its volume back without that; requests for one socket take turns; a socket never
+//! gets another volume or tenure under a connected client.
 
 use super::attachment::{Attachment, AttachmentEnd, ResumeWhen, StartReason};
 use super::guests::{self, Guest};
@@ -167,6 +168,7 @@ impl Daemon {
                 tracing::debug!(target: "controlpath", error = error.chain(), "failed to detach a volume; retrying");
             }
             tokio::time::sleep(guests::POLL_INTERVAL).await;
+            self.context.store.catch_up().await;
             for attachment in self.attachments() {
                 if let Err(refusal) = self.miss_guests_of(&attachment).await {
                     tracing::warn!(target: "controlpath", volume = %attachment.name(), error = refusal.message, "failed to detach the volume");
@@ -185,6 +187,10 @@ impl Daemon {
         if !attachment.is_idle() || (is_overdue() && guests.iter().any(Guest::has_qemu)) {
             *attachment.last_needed.lock() = clock::now();
         }
+        // A daemon without free file descriptors sees no process.
+        if !attachment.spec.read_only && attachment.is_connected() {
+            return Ok(());
+        }
         let is_abandoned = is_overdue() && !attachment.spec.until_detached;
         self.dismiss(attachment, |guest| is_abandoned || guest.is_gone(), &turn).await
     }
@@ -195,7 +201,7 @@ impl Daemon {
         &self,
         attachment: &Arc<Attachment>,
         has_stopped: impl Fn(&Guest) -> bool,
-        turn: &SocketTurn,
+        _: &SocketTurn,
     ) -> Result<(), ControlRefusal> {
         let (stopped, others): (Vec<_>, _) = attachment.guests().into_iter().partition(has_stopped);
         if stopped.is_empty() {
@@ -212,7 +218,10 @@ impl Daemon {
             }
         }
         tracing::info!(target: "controlpath", volume = %attachment.name(), "its virtual machine is gone: detaching the volume");
-        self.end_one(attachment, turn).await
+        // A full disk must not keep the VM from another host. The next daemon misses it too.
+        self.table().keep(attachment, false);
+        self.context.store.save_or_warn().await;
+        self.remove(attachment).await
     }
 
     /// Releases the leftovers of one disk, or all.
@@ -275,7 +284,7 @@ impl Daemon {
         };
         let Err(error) = attached.await else { return Ok(()) };
         self.table().keep(&attachment, false);
-        self.remove(&attachment).await;
+        drop(self.remove(&attachment).await);
         Err(error)
     }
 
@@ -340,8 +349,10 @@ impl Daemon {
 
     /// Adds a volume to the table without starting its task.
     fn add(&self, kept: SavedAttachment) -> Result<Arc<Attachment>, ControlRefusal> {
-        let users = Arc::new(SocketUsers::new(&kept.users, None));
-        let attachment = Arc::new(Attachment::new(kept, users)?);
+        let mut users = SocketUsers::new(&kept.users, None);
+        let Spec { protocol, read_only, shared, .. } = kept.spec;
+        users.is_exclusive = protocol == Protocol::Nbd && !read_only && !shared;
+        let attachment = Arc::new(Attachment::new(kept, Arc::new(users))?);
         self.table().add(&attachment)?;
         Ok(attachment)
     }
@@ -386,21 +397,21 @@ impl Daemon {
     ) -> Result<(), ControlRefusal> {
         self.table().keep(attachment, false);
         self.save().await.inspect_err(|_| self.table().keep(attachment, true))?;
-        match self.remove(attachment).await {
-            AttachmentEnd::Failed(refusal) => Err(refusal),
-            _ => Ok(()),
-        }
+        self.remove(attachment).await
     }
 
     /// Ends an attachment that is not kept.
-    async fn remove(&self, attachment: &Arc<Attachment>) -> AttachmentEnd {
+    async fn remove(&self, attachment: &Arc<Attachment>) -> Result<(), ControlRefusal> {
         attachment.end(ResumeWhen::Asked);
         let ended = attachment.wait_ended().await;
         if ended == AttachmentEnd::Released {
             attachment.forget_tenure(&self.context).await;
         }
         self.table().remove(attachment);
-        ended
+        match ended {
+            AttachmentEnd::Failed(refusal) => Err(refusal),
+            _ => Ok(()),
+        }
     }
 
     /// Returns the status of every volume, sorted by socket.
@@ -472,12 +483,14 @@ fn serves_already(
     if !is_meant || (owner.is_none() && !is_nbd) {
         return Err(conflict(format!("attached already: {volume} on {socket}")));
     }
-    let kind = |it: &Spec| (it.disk, it.protocol, it.read_only);
+    let kind = |it: &Spec| (it.disk, it.protocol, it.read_only, it.shared);
     let is_current = kind(&there.spec) == kind(spec)
         && match there.volume() {
             None => state == Phase::Incoming && connected && !steal,
             Some(_) if spec.disk.snapshot.is_some() => true,
             Some(volume) if spec.read_only => volume.attach_info().layer.0 == found.layer,
+            // Its guest has migrated away, and has not written there yet.
+            Some(_) if found.migration.is_some() && !connected => false,
             Some(volume) => {
                 let attached = VolumeVersion::attached(volume.attach_info());
                 !volume.is_fenced() && !attached.is_outdated_by(VolumeVersion::found(found))

@@ -27,10 +27,14 @@ use tokio::sync::watch;
 /// Creates a volume's socket before the attach. The socket accepts no connections yet. Fails if the
 /// directory is missing (`ErrorKind::NotFound`), the path is not a socket (`ErrorKind::Usage`),
 /// the socket is in use (`ErrorKind::Conflict`), or the group or mode cannot be set.
-pub(super) async fn reserve(context: &DaemonContext, spec: &Spec) -> Result<VhostBlkSocket> {
+pub(super) async fn reserve(
+    context: &DaemonContext,
+    spec: &Spec,
+    reserved_for: Option<u32>,
+) -> Result<VhostBlkSocket> {
     let change_marker = context.served_record(spec).map(|record| record.marker);
-    let reserve = |spec: Spec| {
-        VhostBlkSocket::reserve(VhostBlkConfig { change_marker, ..spec.config() })
+    let reserve = move |spec: Spec| {
+        VhostBlkSocket::reserve(VhostBlkConfig { change_marker, reserved_for, ..spec.config() })
             .map_err(HostError::VhostServer)
     };
     with_socket(context, spec, reserve).await

@@ -78,6 +78,9 @@ pub struct Spec {
     /// Keep it for its VM however long no client comes.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub until_detached: bool,
+    /// Let several processes use a writable NBD socket at once.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub shared: bool,
     /// Queues offered, 1 to 64.
     #[serde(default = "queues_default")]
     pub queues: u16,
@@ -119,6 +122,7 @@ impl Spec {
             read_only: false,
             incoming: false,
             until_detached: false,
+            shared: false,
             queues: queues_default(),
             serial: None,
             socket_mode: None,

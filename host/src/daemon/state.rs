@@ -226,6 +226,19 @@ impl PersistentTable {
         }
     }
 
+    /// Repeats the last save if it has failed. Its caller has reported that.
+    pub(super) async fn catch_up(&self) {
+        let is_behind = |record: &TableWriter| {
+            record
+                .written
+                .try_lock()
+                .is_some_and(|last| *last < record.asked.load(Ordering::SeqCst))
+        };
+        if self.record.as_deref().is_some_and(is_behind) {
+            drop(self.save().await);
+        }
+    }
+
     /// Saves the table. A failure is only logged.
     pub(super) async fn save_or_warn(&self) {
         if let Err(error) = self.save().await {

@@ -1,8 +1,8 @@
 //! The processes that use a socket. The state file keeps them for the next daemon.
 //!
 //! Over NBD, QEMU reconnects only at its guest's next IO. So after a restart or a growth, a running
-//! VM may have no connection for hours. Invariant: a process uses the socket until it closes its
-//! last connection itself, or exits.
+//! VM may have no connection for hours. Invariants: a process uses the socket until it closes its
+//! last connection itself, or exits. An exclusive NBD socket has one user at a time.
 
 use super::running::SocketStats;
 use crate::served::ServedRecord;
@@ -38,9 +38,17 @@ impl UserProcess {
         self.mark.as_deref().is_some_and(process::runs)
     }
 
+    fn is_there(&self) -> bool {
+        self.connections > 0 || self.runs()
+    }
+
     fn may_run(&self) -> bool {
         self.runs() || self.mark == Some(unseen())
     }
+}
+
+fn has_other(processes: &BTreeMap<u32, UserProcess>, pid: u32) -> bool {
+    processes.iter().any(|(other, user)| *other != pid && user.is_there())
 }
 
 #[derive(Debug, Default)]
@@ -49,6 +57,9 @@ pub(crate) struct SocketUsers {
     processes: Mutex<BTreeMap<u32, UserProcess>>,
     /// For a mapping: this record exists as long as the kernel's device, which is the only user.
     device: Option<ServedRecord>,
+    pub(super) is_exclusive: bool,
+    /// The last process that was turned away from the present user.
+    rival: Mutex<Option<u32>>,
     pub(super) changed: Notify,
 }
 
@@ -66,22 +77,37 @@ impl SocketUsers {
         self.processes.lock().values().filter_map(|user| user.mark.clone()).collect()
     }
 
-    /// Notes a process. A vhost-user server counts its connections itself.
-    pub(super) fn add(&self, pid: u32, connections: usize) {
+    /// Notes a process, unless it is kept out. A vhost-user server counts its connections itself.
+    fn add(&self, pid: u32, connections: usize) -> bool {
         let mut processes = self.processes.lock();
+        if self.is_exclusive && has_other(&processes, pid) {
+            return false;
+        }
         processes.retain(|_, user| user.connections > 0 || user.may_run());
         let user = processes.entry(pid).or_default();
         user.connections += connections;
         let mark = if pid == 0 { Some(unseen()) } else { process::mark(pid) };
         if user.mark != mark {
             user.mark = mark;
+            *self.rival.lock() = None;
             self.changed.notify_one();
         }
+        true
+    }
+
+    /// Says that a second process was turned away, until the first one leaves.
+    pub(super) fn rival_notice(&self) -> Option<String> {
+        let pid = (*self.rival.lock())?;
+        let holder = *self.processes.lock().iter().find(|(_, user)| user.is_there())?.0;
+        Some(format!(
+            "a second client (process {pid}) was turned away, because process {holder} uses this \
+             writable disk; give it a snapshot or a clone"
+        ))
     }
 
     /// Whether one is known to be there.
     pub(super) fn any(&self) -> bool {
-        self.processes.lock().values().any(|user| user.connections > 0 || user.runs())
+        self.processes.lock().values().any(UserProcess::is_there)
     }
 
     /// Whether one is there or may come back. `stats` are those of the socket's server, if it runs.
@@ -112,7 +138,9 @@ impl SocketUsers {
     /// Notes each front end that connects. Never returns.
     pub(super) async fn follow(&self, stats: &VhostBlkStats) {
         loop {
-            stats.next_front_ends().await.into_iter().for_each(|pid| self.add(pid, 0));
+            for pid in stats.next_front_ends().await {
+                self.add(pid, 0);
+            }
         }
     }
 
@@ -122,8 +150,20 @@ impl SocketUsers {
 }
 
 impl ClientObserver for SocketUsers {
-    fn connected(&self, pid: Option<u32>) {
-        self.add(pid.unwrap_or(0), 1);
+    fn is_taken(&self, pid: Option<u32>) -> bool {
+        self.is_exclusive && has_other(&self.processes.lock(), pid.unwrap_or(0))
+    }
+
+    fn turned_away(&self, pid: Option<u32>) {
+        let pid = pid.unwrap_or(0);
+        let is_new = self.rival.lock().replace(pid) != Some(pid);
+        if is_new && let Some(notice) = self.rival_notice() {
+            tracing::warn!(target: "controlpath", "{notice}");
+        }
+    }
+
+    fn connected(&self, pid: Option<u32>) -> bool {
+        self.add(pid.unwrap_or(0), 1)
     }
 
     fn disconnected(&self, pid: Option<u32>, may_return: bool) {

@@ -204,10 +204,16 @@ async fn serve(launcher: &dyn NbdLauncher, config: &NbdServeConfig) -> Result<()
         Ok::<_, HostError>((listening, exports))
     };
     let (listening, mut exports) = prepare.await.inspect_err(|_| files.not_started())?;
+    let had_device = files.users.are_expected(None);
+    let stats = listening.stats();
     let served = match exports.attach_all().await {
         Ok(()) => exports.serve(launcher, listening, &mut signals).await,
         Err(error) => Err(exports.with_advice(error)),
     };
+    // An interrupted `ogee nbd map` leaves no device, so no `unmap` would ever end a hold.
+    if let Some(record) = config.record().filter(|_| !had_device && stats.now().connections == 0) {
+        record.forget()?;
+    }
     let closed = tokio::select! {
         closed = exports.close_all() => closed,
         () = signals.wait() => Err(HostError::SecondSignal { effect: "the volumes stay attached" }),

@@ -11,6 +11,7 @@ use serde_json::{Value, json};
 use std::io::{BufRead, BufReader, Write};
 use std::os::unix::net::UnixStream;
 use std::path::{Path, PathBuf};
+use vhost::VhostBackend;
 use vhost::vhost_user::Frontend;
 
 const COMMANDS: [&str; 2] = ["host", "nbd"];
@@ -370,18 +371,101 @@ fn a_domain_keeps_its_volume_until_its_qemu_has_ended() -> Result<()> {
     let script = "import socket, sys; s = socket.socket(socket.AF_UNIX); s.connect(sys.argv[1]); \
                   sys.stdin.read()";
     let mut qemu = std::process::Command::new("python3");
-    qemu.args(["-c", script]).arg(socket).args(["-uuid", "ab-12"]);
+    qemu.args(["-c", script]).arg(&socket).args(["-uuid", "ab-12"]);
     let mut qemu = qemu.stdin(std::process::Stdio::piped()).spawn()?;
     wait::for_value("its process in the state file", || {
         Ok(std::fs::read_to_string(a.folder.join("state"))?.contains("\"process\"").then_some(()))
     })?;
     a.daemon.kill();
     a.daemon.revive(&cluster)?;
+    cluster.logs().expect("was turned away");
+    let second = Frontend::connect(&socket, 1)?;
+    ensure!(second.get_features().is_err(), "it was faster than the VM's QEMU, and is served");
     a.refuses("host --guest one --guest-id ab-12", "still uses")?;
     qemu.wait()?;
     wait::for_value("the detach", || {
         Ok((cluster.json(&["volume", "info", "host"])?["attached"] == false).then_some(()))
     })?;
     a.daemon.stop()?;
+    cluster.shut_down()
+}
+
+#[test]
+#[ignore = "system test"]
+fn a_second_process_gets_no_writable_nbd_disk_even_before_the_first_has_reconnected() -> Result<()>
+{
+    let cluster = start("gd-second")?;
+    cluster.logs().expect("was turned away");
+    let mut a = host(&cluster, "gd-second", "nbd")?;
+    let socket = a.attach("nbd --guest one")?;
+    let uri = format!("nbd+unix:///?socket={}", socket.display());
+    let second = || client("qemu-io", &["-f", "raw", "-c", "write 0 4k", &uri]);
+    let mut first = Vm::connect(&socket)?;
+    first.io(Some(1))?;
+    for _ in 0..2 {
+        let said = format!("{:#}", second().err().context("it has written")?);
+        ensure!(said.contains("another process uses"), "{said}");
+        ensure!(a.listed()?["reason"].to_string().contains("turned away"));
+        a.daemon.stop()?;
+        a.daemon.revive(&cluster)?;
+    }
+    assert_eq!(Vm::connect(&socket)?.io(None)?, 1);
+    second()?;
+    let shares = a.start("nbd --guest one --shared")?;
+    second()?;
+    a.end(shares)?;
+    a.daemon.stop()?;
+    cluster.shut_down()
+}
+
+#[test]
+#[ignore = "system test"]
+fn an_export_that_an_idle_guest_has_left_is_not_reused() -> Result<()> {
+    let cluster = start("gd-left")?;
+    let mut a = host(&cluster, "gd-left-a", "nbd")?;
+    let mut b = host(&cluster, "gd-left-b", "nbd")?;
+    let source = a.start("nbd")?;
+    let mut idle = b.start("nbd --incoming")?;
+    drop(source);
+    a.daemon.wait_for(&cluster, "connected", false)?;
+    // It migrates back at once, and writes only on its way.
+    let mut back = a.start("nbd --incoming")?;
+    idle.io(Some(1))?;
+    assert_eq!(back.io(None)?, 1);
+    drop(idle);
+    b.daemon.wait_for(&cluster, "connected", false)?;
+    cluster.refused(&split(&b.line("nbd")))?;
+    back.io(Some(2))?;
+    a.daemon.stop()?;
+    b.daemon.stop()?;
+    cluster.shut_down()
+}
+
+#[test]
+#[ignore = "system test"]
+fn a_vm_can_leave_a_host_that_cannot_write_its_state() -> Result<()> {
+    on_two_hosts("gd-full", |cluster, a, b, volume| {
+        cluster.logs().expect("failed to write the state file");
+        let words = format!("{volume} --guest one");
+        let socket = a.attach(&words)?;
+        let state = a.folder.join("state");
+        // A save may come between the two.
+        wait::for_value("a folder in its place", || {
+            std::fs::remove_file(&state)?;
+            Ok(std::fs::create_dir(&state).ok())
+        })?;
+        assert_eq!(a.ask(&json!({"detach": {"of": {"socket": socket}, "owner": "one"}}))?, "done");
+        b.end(b.start(&words)?)?;
+        std::fs::remove_dir(&state)?;
+        wait::for_value("the state file", || Ok(state.exists().then_some(())))
+    })
+}
+
+#[test]
+#[ignore = "system test"]
+fn a_mapping_that_never_got_its_device_holds_nothing() -> Result<()> {
+    let cluster = start("gd-unmapped")?;
+    NbdServer::start(&cluster, "gd-unmapped", &["nbd", "--mapped"])?.stop()?;
+    assert_eq!(cluster.json(&["volume", "info", "nbd"])?["attached"], false);
     cluster.shut_down()
 }
