@@ -16,7 +16,9 @@ pub(super) async fn run(context: &Context, vm: &VmArgs, new: &str) -> Result<()>
     let folder = vm.control.folder()?;
     let xml = virsh(&["dumpxml", "--inactive", "--security-info", "--domain", &vm.name], "")?;
     let domain = Domain::parse(&xml, &folder)?;
-    let sources = volumes::of(&*context.mds()?, &domain).await?;
+    let mds = context.mds()?;
+    let sources = volumes::of(&mds, &domain).await?;
+    let unlisted = volumes::unlisted(&mds, &domain).await?;
     let runs = sources.iter().any(|it| volumes::user_of(it).is_some()) || vm.domain()?.is_active;
     if let Some(disk) = domain.other_disks().find(|disk| runs || disk.socket.is_some()) {
         let advice = if disk.socket.is_some() { "detach it first" } else { "stop the VM first" };
@@ -39,10 +41,13 @@ pub(super) async fn run(context: &Context, vm: &VmArgs, new: &str) -> Result<()>
             context.out.warn(&format!("a snapshot is left: ogee snapshot rm {volume}@{name}"));
         }
     }
+    for volume in unlisted.iter().filter(|_| made.is_ok()) {
+        context.out.warn(&format!("{} {}, and has no clone", volume.path, volumes::UNLISTED));
+    }
     if runs && made.is_ok() {
         context.out.warn("the VM runs, so the copy has what a power cut would leave");
     }
-    draft.finish(context, made.map(|()| false)).await
+    draft.finish(made.map(|()| false)).await
 }
 
 async fn make(

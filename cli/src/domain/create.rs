@@ -13,6 +13,7 @@ use clap::Args;
 use ogee_cli_support::fail;
 use ogee_common::name::VolumeRef;
 use ogee_host::daemon::spec::Protocol;
+use ogee_proto::access::Scope;
 use ogee_proto::mds;
 use ogee_sdk::CloneOptions;
 use ogee_vhost_blk::LIBVIRT_NBD_RECONNECT_SECONDS;
@@ -60,10 +61,10 @@ pub(crate) struct CreateArgs {
     /// Use NBD instead of vhost-user
     #[arg(long)]
     nbd: bool,
-    /// Who may run it; may be repeated
-    #[arg(long, value_name = "HOST|group:GROUP", default_value = "group:all")]
+    /// Who may run it; may be repeated [default: group:all; for a tenant's operator, its hosts]
+    #[arg(long, value_name = "HOST|group:GROUP")]
     assign: Vec<String>,
-    /// The folder for its volumes, such as a tenant's
+    /// The folder for its volumes [default: none; for a tenant's operator, the tenant]
     #[arg(long, value_parser = names::folder, default_value = "", hide_default_value = true)]
     folder: String,
     /// The domain's UUID; by default a random one
@@ -131,12 +132,19 @@ pub(crate) fn separate_options(top: &clap::Command, arguments: Vec<OsString>) ->
     [ours, theirs].concat()
 }
 
-pub(super) async fn run(context: &Context, args: &CreateArgs) -> Result<()> {
+pub(super) async fn run(context: &Context, mut args: CreateArgs) -> Result<()> {
     args.check()?;
+    if let Some(Scope::Tenant(tenant)) = super::caller(context)?.map(|it| it.scope) {
+        if args.folder.is_empty() {
+            args.folder = tenant;
+        }
+    } else if args.assign.is_empty() {
+        args.assign.push("group:all".to_owned());
+    }
     let uuid = args.uuid.clone().map_or_else(random_uuid, Ok)?;
     let mut draft = DraftVm::new(context, &args.name, uuid, args.control.folder()?)?;
-    let made = make(context, &mut draft, args).await;
-    draft.finish(context, made).await
+    let made = make(context, &mut draft, &args).await;
+    draft.finish(made).await
 }
 
 /// Returns whether the VM runs.
@@ -171,7 +179,7 @@ async fn make(context: &Context, draft: &mut DraftVm, args: &CreateArgs) -> Resu
     // Debian installs this network, but leaves it off. The command fails if it is on.
     let started_network = domain.networks.iter().any(|name| name == "default")
         && virsh(&["net-start", "default"], "").is_ok();
-    virsh(&["start", &domain.uuid], "")?;
+    draft.start(&domain).await?;
     if started_network {
         context.out.warn("started libvirt's network; for every boot: virsh net-autostart default");
     }

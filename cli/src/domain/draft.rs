@@ -4,24 +4,28 @@
 //! left. It removes nothing else: volumes go by id, and the domain by a UUID that was unused. A
 //! signal never cancels a call of the MDS or of virsh, whose outcome would then be unknown.
 
-use super::tools::{virsh, virtinst};
+use super::tools::{is_qemu_of, virsh, virtinst};
 use super::volumes::{claim, undefine};
 use super::xml::Domain;
 use crate::error::{CliError, ErrorKind};
-use crate::output::joined;
+use crate::output::{Output, joined};
 use crate::{Context, Result};
 use futures_util::FutureExt;
-use ogee_cli_support::fail::{self, ErrorContext};
-use ogee_cli_support::work::unless_stopped;
+use ogee_cli_support::fail::{self, ErrorContext, OrError};
+use ogee_cli_support::work::{blocking, unless_stopped};
 use ogee_client::Cluster;
 use ogee_common::clock;
 use ogee_common::name::id_text;
 use ogee_common::owner::{Owner, OwnerKind};
+use ogee_os::process::ProcessHandle;
 use ogee_os::signals::StopSignals;
 use ogee_proto::mds;
 use ogee_sdk::{Client, DeleteOptions, VolumeInfo};
 use std::path::PathBuf;
 use std::time::{Duration, UNIX_EPOCH};
+use tokio::signal::unix::{SignalKind, signal};
+
+const START_POLL: Duration = Duration::from_millis(500);
 
 pub(super) struct DraftVm {
     pub owner: Owner,
@@ -30,6 +34,7 @@ pub(super) struct DraftVm {
     pub cluster: Cluster,
     pub client: Client,
     volumes: Vec<VolumeInfo>,
+    out: Output,
     signals: StopSignals,
     began_unix_ms: u64,
 }
@@ -41,6 +46,8 @@ impl DraftVm {
                 return Err(fail::conflict(format!("the domain {wanted} exists; choose another")));
             }
         }
+        // The handler stays, so we finish even if the terminal goes away.
+        drop(signal(SignalKind::hangup()).or_failure("handle SIGHUP")?);
         let cluster = context.cluster()?;
         Ok(Self {
             owner: Owner { kind: OwnerKind::Vm, id, name: name.to_owned() },
@@ -48,6 +55,7 @@ impl DraftVm {
             client: Client::from_engine(cluster.clone()),
             cluster,
             volumes: vec![],
+            out: context.out,
             signals: StopSignals::listen()?,
             began_unix_ms: clock::unix_ms(),
         })
@@ -78,12 +86,50 @@ impl DraftVm {
     pub(super) async fn define(&mut self, program: &str, options: &[&str]) -> Result<Domain> {
         let Owner { id, name, .. } = &self.owner;
         let words = [options, &["--name", name, "--uuid", id]].concat();
-        unless_stopped(&mut self.signals, virtinst(program, &words)).await?;
+        let mut tool = std::pin::pin!(virtinst(program, &words));
+        tokio::select! {
+            done = &mut tool => done?,
+            () = self.signals.wait() => {
+                // If we killed it, nobody would know the files that it has made.
+                self.out.warn(&format!("waiting for {program}, to undo its work; Ctrl-C kills it"));
+                return unless_stopped(&mut self.signals, tool).await.and(Err(fail::interrupted()));
+            }
+        }
         Domain::load(id, &self.folder).context(format!("after {program}"))
     }
 
+    /// Starts the domain. QEMU waits forever for a socket that nobody serves, and so does virsh.
+    pub(super) async fn start(&mut self, domain: &Domain) -> Result<()> {
+        let uuid = domain.uuid.clone();
+        let start = blocking("run virsh", move || virsh(&["start", &uuid], "").map(drop));
+        let mut start = std::pin::pin!(start);
+        let lacks_hook = || {
+            ProcessHandle::search(|words| is_qemu_of(&domain.uuid, words)).is_some_and(|_| {
+                domain.specs().all(|(_, spec)| spec.socket.try_exists().is_ok_and(|is| !is))
+            })
+        };
+        let error = loop {
+            tokio::select! {
+                done = &mut start => return done,
+                () = self.signals.wait() => break fail::interrupted(),
+                () = tokio::time::sleep(START_POLL) => {}
+            }
+            if lacks_hook() {
+                break fail::failure(
+                    "libvirt has not run /etc/libvirt/hooks/qemu.d/ogee; it finds a new hook \
+                     after: systemctl restart libvirtd",
+                );
+            }
+        };
+        while tokio::time::timeout(START_POLL, &mut start).await.is_err() {
+            // This fails until there is a QEMU.
+            drop(virsh(&["destroy", &domain.uuid], ""));
+        }
+        Err(error)
+    }
+
     /// Prints the new VM, or removes it. `made` says whether it was started.
-    pub(super) async fn finish(mut self, context: &Context, made: Result<bool>) -> Result<()> {
+    pub(super) async fn finish(mut self, made: Result<bool>) -> Result<()> {
         let made = self.signals.wait().now_or_never().map_or(made, |()| Err(fail::interrupted()));
         let started = match made {
             Ok(started) => started,
@@ -95,7 +141,7 @@ impl DraftVm {
         let text = format!("created VM {name} on {}\n{next} {name}", joined(&volumes, ", "));
         let result =
             serde_json::json!({"name": name, "uuid": id, "volumes": volumes, "started": started});
-        context.out.result(&result, |_| text)
+        self.out.result(&result, |_| text)
     }
 
     async fn undo(&self, error: CliError) -> CliError {
@@ -124,7 +170,7 @@ impl DraftVm {
         if domain.is_active {
             virsh(&["destroy", &domain.uuid], "")?;
         }
-        undefine(&domain.uuid)?;
+        undefine(&domain, &self.folder)?;
         let began = UNIX_EPOCH + Duration::from_millis(self.began_unix_ms);
         for file in domain.other_disks().filter_map(|disk| disk.file.as_ref()) {
             if file.metadata().and_then(|it| it.created()).is_ok_and(|born| born > began) {

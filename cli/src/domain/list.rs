@@ -1,11 +1,10 @@
 //! `ogee vm ls`: the VMs that own a volume, and this host's domains that name one.
 
-use super::volumes::{owner_of, user_of};
+use super::volumes::{all_volumes, owner_of, user_of};
 use super::xml::Domain;
 use crate::host::ControlArgs;
 use crate::output::{counted, or_dash, table};
 use crate::{Context, Result};
-use ogee_cli_support::fail::ErrorContext;
 use ogee_common::owner::{DiskId, Owner, OwnerKind};
 use ogee_common::size::ByteLen;
 use ogee_proto::mds;
@@ -64,20 +63,7 @@ fn host(description: &str) -> String {
 }
 
 pub(super) async fn run(context: &Context, control: &ControlArgs) -> Result<()> {
-    let mds = context.mds()?;
-    let mut volumes = BTreeMap::new();
-    let mut request =
-        mds::ListVolumesRequest { recursive: true, limit: 1000, ..Default::default() };
-    loop {
-        let page = mds.list_volumes(request.clone()).await.context("list volumes")?;
-        for entry in page.volumes {
-            request.start_after.clone_from(&entry.path);
-            volumes.extend((!entry.directory).then(|| (entry.disk(), entry)));
-        }
-        if !page.more {
-            break;
-        }
-    }
+    let volumes = all_volumes(&*context.mds()?, |_| true).await?;
     let domains = Domain::load_all(&control.folder()?).unwrap_or_else(|error| {
         context.out.warn(&format!("this host's domains are unknown: {}", error.chain()));
         vec![]

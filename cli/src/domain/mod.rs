@@ -20,13 +20,16 @@ pub(crate) mod tools;
 pub(crate) mod volumes;
 pub(crate) mod xml;
 
+use crate::error::{CliError, ErrorKind};
 use crate::host::ControlArgs;
 use crate::{Context, Result, names};
 use clap::{Args, Subcommand};
 use ogee_cli_support::fail::ErrorContext;
+use ogee_proto::access::{Holder, Principal, Role, Scope};
 
 pub(crate) const HELP: &str = "\
-Type these on a hypervisor, as root. A host's certificate may only attach, so add --tls-dir with an operator's.
+Type these on a hypervisor, as root. A host's certificate may only attach, so let the host also join as an
+operator, or add --tls-dir with an operator's.
 They run virsh, which finds libvirt by LIBVIRT_DEFAULT_URI. Start, stop and migrate VMs with virsh.";
 
 #[derive(Debug, Subcommand)]
@@ -80,10 +83,38 @@ impl VmArgs {
     }
 }
 
+/// Whose certificate the command uses. `None` without TLS.
+fn caller(context: &Context) -> Result<Option<Principal>> {
+    Ok(match context.discovery().network()?.certificate().map(|own| own.holder.clone()) {
+        Some(Holder::Member(principal)) => Some(principal),
+        _ => None,
+    })
+}
+
+/// The MDS would refuse too, but only after a guest was frozen, and without the way out.
+fn refuse_host(context: &Context) -> Result<()> {
+    let Some(host) = caller(context)?.filter(|it| it.role == Role::Host) else { return Ok(()) };
+    let tenant = match &host.scope {
+        Scope::Tenant(tenant) => format!(" --tenant {tenant}"),
+        _ => String::new(),
+    };
+    let text = format!(
+        "this host's certificate may only attach volumes; add --tls-dir with an operator's, or \
+         let root here manage volumes: on a storage host, type `ogee access invite operator \
+         {}-root{tenant}`, and type here what that prints",
+        host.name
+    );
+    Err(CliError::new(ErrorKind::Denied, text))
+}
+
 pub(crate) async fn run(context: &Context, command: VmCommand) -> Result<()> {
+    if !matches!(command, VmCommand::Ls(_) | VmCommand::FreezeGuard(_)) {
+        refuse_host(context)?;
+    }
     match command {
         VmCommand::Create(args) => {
-            create::run(context, &args).await.context(format!("create VM {}", args.name))
+            let action = format!("create VM {}", args.name);
+            create::run(context, args).await.context(action)
         }
         VmCommand::Clone { vm, new } => {
             clone::run(context, &vm, &new).await.context(format!("clone VM {}", vm.name))

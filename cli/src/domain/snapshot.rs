@@ -47,12 +47,17 @@ struct VmSnapshotView {
     snapshots: Vec<SnapshotInfo>,
     /// Writable disks that are not a disk of Ogee, such as `vdc`.
     skipped: Vec<String>,
+    /// Volumes of the VM that the definition of a stopped domain lacks.
+    unlisted: Vec<String>,
 }
 
 pub(crate) async fn run(context: &Context, args: &VmSnapshotArgs) -> Result<()> {
     let view = take(context, args).await.context(format!("snapshot VM {}", args.vm.name))?;
     for disk in &view.skipped {
         context.out.warn(&format!("{disk} is not a disk of Ogee, and has no snapshot"));
+    }
+    for volume in &view.unlisted {
+        context.out.warn(&format!("{volume} {}, and has no snapshot", volumes::UNLISTED));
     }
     let lines =
         view.snapshots.iter().map(|made| format!("created {}@{}\n", made.volume, made.name));
@@ -64,7 +69,9 @@ pub(crate) async fn run(context: &Context, args: &VmSnapshotArgs) -> Result<()> 
 
 async fn take(context: &Context, args: &VmSnapshotArgs) -> Result<VmSnapshotView> {
     let domain = args.vm.domain()?;
-    let volumes = volumes::of(&*context.mds()?, &domain).await?;
+    let mds = context.mds()?;
+    let volumes = volumes::of(&mds, &domain).await?;
+    let unlisted = if domain.is_active { vec![] } else { volumes::unlisted(&mds, &domain).await? };
     if domain.is_active {
         // A guest that has lost its volumes is not the one to freeze.
         let served = served(&args.vm.control.control).await?;
@@ -99,7 +106,8 @@ async fn take(context: &Context, args: &VmSnapshotArgs) -> Result<VmSnapshotView
         client.create_snapshot_group(&wanted).await?
     };
     let skipped = domain.other_disks().map(|disk| disk.target.clone()).collect();
-    Ok(VmSnapshotView { frozen, snapshots, skipped })
+    let unlisted = unlisted.into_iter().map(|volume| volume.path).collect();
+    Ok(VmSnapshotView { frozen, snapshots, skipped, unlisted })
 }
 
 async fn take_frozen(

@@ -47,7 +47,15 @@ fn complaint(program: &str, said: &str) -> CliError {
     // Warnings, the usage or the hook's command line may come first.
     let after = |start| Some(said.split_once(start)?.1);
     let said = ["ogee: ", "ERROR ", "error: "].into_iter().find_map(after).unwrap_or(said);
-    fail::failure(format!("{program}: {}", said.replace("error: ", "").trim().replace('\n', ": ")))
+    fail::failure(format!(
+        "{program}: {}",
+        said.replace("\nerror: ", "\n").trim().replace('\n', ": ")
+    ))
+}
+
+/// Whether this is the command line of a domain's QEMU.
+pub(crate) fn is_qemu_of(uuid: &str, words: &[&[u8]]) -> bool {
+    words.windows(2).any(|pair| pair == [b"-uuid", uuid.as_bytes()])
 }
 
 pub(crate) fn random_uuid() -> Result<String> {

@@ -8,6 +8,7 @@ use super::tools::virsh;
 use super::xml::Domain;
 use crate::error::ErrorKind;
 use crate::names::SnapshotRef;
+use crate::output::joined;
 use crate::trash::how_to_restore;
 use crate::{Context, Result, snapshot};
 use ogee_cli_support::fail::{self, ErrorContext};
@@ -16,6 +17,11 @@ use ogee_client::MdsClient;
 use ogee_common::owner::{DiskId, Owner};
 use ogee_proto::mds;
 use ogee_sdk::{DeleteOptions, RollbackOptions, Selector};
+use std::collections::BTreeMap;
+use std::path::Path;
+
+/// Said of each volume from [`unlisted`].
+pub(super) const UNLISTED: &str = "belongs to the VM, but is not in this host's definition";
 
 /// Fails for a disk of another cluster, in which the same number means another volume.
 pub(crate) async fn look_up(mds: &MdsClient, disk: DiskId) -> Result<mds::Volume> {
@@ -60,6 +66,34 @@ pub(super) async fn of(mds: &MdsClient, domain: &Domain) -> Result<Vec<mds::Volu
     Ok(volumes)
 }
 
+pub(super) async fn all_volumes(
+    mds: &MdsClient,
+    is_wanted: impl Fn(&mds::Volume) -> bool,
+) -> Result<BTreeMap<DiskId, mds::Volume>> {
+    let mut volumes = BTreeMap::new();
+    let mut request =
+        mds::ListVolumesRequest { recursive: true, limit: 1000, ..Default::default() };
+    loop {
+        let page = mds.list_volumes(request.clone()).await.context("list volumes")?;
+        for entry in page.volumes {
+            request.start_after.clone_from(&entry.path);
+            volumes.extend((!entry.directory && is_wanted(&entry)).then(|| (entry.disk(), entry)));
+        }
+        if !page.more {
+            return Ok(volumes);
+        }
+    }
+}
+
+/// The VM's volumes that this XML lacks. They were unplugged, or plugged in on another host.
+pub(super) async fn unlisted(mds: &MdsClient, domain: &Domain) -> Result<Vec<mds::Volume>> {
+    let is_unlisted = |volume: &mds::Volume| {
+        owner_of(volume).is_some_and(|owner| owner.is(&domain.owner()))
+            && domain.specs().all(|(_, spec)| spec.disk != volume.disk())
+    };
+    Ok(all_volumes(mds, is_unlisted).await?.into_values().collect())
+}
+
 /// The client that has the volume, or that is about to get it.
 pub(super) fn user_of(volume: &mds::Volume) -> Option<&str> {
     let destination = volume.migration.as_ref().map(|migration| migration.to.as_str());
@@ -85,8 +119,13 @@ fn stopped(vm: &VmArgs) -> Result<Domain> {
 
 pub(super) async fn roll_back(context: &Context, vm: &VmArgs, name: &str) -> Result<()> {
     let domain = stopped(vm)?;
-    let volumes = of(&*context.mds()?, &domain).await?;
+    let mds = context.mds()?;
+    let volumes = of(&mds, &domain).await?;
     let client = context.client()?;
+    let has_snapshot = async |volume: &mds::Volume| {
+        let all = client.snapshots(Selector::volume_id(volume.id)).await;
+        all.map(|all| all.iter().any(|snapshot| snapshot.name == name))
+    };
     let mut snapshots = vec![];
     for volume in &volumes {
         refuse_in_use(volume)?;
@@ -100,7 +139,7 @@ pub(super) async fn roll_back(context: &Context, vm: &VmArgs, name: &str) -> Res
                 domain.quoted()
             )));
         }
-        if !client.snapshots(Selector::volume_id(volume.id)).await?.iter().any(|s| s.name == name) {
+        if !has_snapshot(volume).await? {
             let text = format!("{0}@{name} does not exist; see: ogee snapshot ls {0}", volume.path);
             return Err(fail::not_found(text));
         }
@@ -112,6 +151,17 @@ pub(super) async fn roll_back(context: &Context, vm: &VmArgs, name: &str) -> Res
              virsh managedsave-remove {}",
             domain.quoted()
         )));
+    }
+    for volume in unlisted(&mds, &domain).await? {
+        if has_snapshot(&volume).await? {
+            return Err(fail::conflict(format!(
+                "{0} {UNLISTED}; if it is still its disk: ogee host plug {0} --guest {1}; to roll \
+                 back only the others: ogee rollback {2}",
+                volume.path,
+                domain.quoted(),
+                joined(volumes.iter().map(|it| format!("{}@{name}", it.path)), " ")
+            )));
+        }
     }
     snapshot::roll_back_together(context, &snapshots, &RollbackOptions::new(), true).await?;
     for disk in domain.other_disks() {
@@ -127,7 +177,7 @@ pub(super) async fn remove(context: &Context, vm: &VmArgs) -> Result<()> {
         return Err(fail::not_found("it has no disk of Ogee; remove it with virsh undefine"));
     }
     let mds = context.mds()?;
-    let mut own = std::collections::BTreeMap::new();
+    let mut own = BTreeMap::new();
     let mut kept = vec![];
     for (target, spec) in domain.writable() {
         let volume = match look_up(&mds, spec.disk).await {
@@ -146,6 +196,9 @@ pub(super) async fn remove(context: &Context, vm: &VmArgs) -> Result<()> {
             None => kept.push((volume.path, "has no owner".to_owned())),
         }
     }
+    for volume in unlisted(&mds, &domain).await? {
+        kept.push((volume.path, UNLISTED.to_owned()));
+    }
     for disk in domain.other_disks() {
         let name = disk.file.as_ref().map_or(disk.target.clone(), |it| it.display().to_string());
         kept.push((name, "is not a disk of Ogee".to_owned()));
@@ -158,7 +211,8 @@ pub(super) async fn remove(context: &Context, vm: &VmArgs) -> Result<()> {
         let deleted = client.delete_volume(Selector::volume_id(*id), &options).await?;
         lines.push(how_to_restore(path, deleted.until_unix_ms));
     }
-    undefine(&domain.uuid).context("its volumes are deleted, but the domain is left")?;
+    undefine(&domain, &vm.control.folder()?)
+        .context("its volumes are deleted, but the domain is left")?;
     lines.extend(kept.iter().map(|(name, why)| format!("kept {name}, which {why}")));
     let result = serde_json::json!({
         "name": domain.name,
@@ -169,7 +223,11 @@ pub(super) async fn remove(context: &Context, vm: &VmArgs) -> Result<()> {
     context.out.result(&result, |_| lines.join("\n"))
 }
 
-pub(super) fn undefine(uuid: &str) -> Result<()> {
-    let with = ["--nvram", "--managed-save", "--snapshots-metadata", "--checkpoints-metadata"];
-    virsh(&[&["undefine", uuid], &with[..]].concat(), "").map(drop)
+pub(super) fn undefine(domain: &Domain, folder: &Path) -> Result<()> {
+    // A copy by `virsh dumpxml` names the original's UEFI variables.
+    let shares = |other: &Domain| other.uuid != domain.uuid && other.nvram == domain.nvram;
+    let is_shared = domain.nvram.is_some() && Domain::load_all(folder)?.iter().any(shares);
+    let nvram = if is_shared { "--keep-nvram" } else { "--nvram" };
+    let with = [nvram, "--managed-save", "--snapshots-metadata", "--checkpoints-metadata"];
+    virsh(&[&["undefine", &domain.uuid], &with[..]].concat(), "").map(drop)
 }

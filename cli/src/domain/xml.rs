@@ -39,6 +39,8 @@ pub(crate) struct Domain {
     /// It has a QEMU on this host.
     pub is_active: bool,
     pub disks: Vec<DomainDisk>,
+    /// The file with its UEFI variables.
+    pub nvram: Option<PathBuf>,
     /// The networks of libvirt that it uses.
     pub networks: Vec<String>,
     pub boot_epochs: BootEpochs,
@@ -50,6 +52,14 @@ impl Domain {
     /// Asks libvirt. `folder` holds the daemon's sockets.
     pub(crate) fn load(name: &str, folder: &Path) -> Result<Self> {
         Self::parse(&virsh(&["dumpxml", "--domain", name], "")?, folder)
+    }
+
+    /// What it will be at its next boot. `None` for a transient domain.
+    pub(crate) fn definition(&self, folder: &Path) -> Result<Option<Self>> {
+        if !virsh(&["list", "--all", "--persistent", "--uuid"], "")?.contains(&self.uuid) {
+            return Ok(None);
+        }
+        Self::parse(&virsh(&["dumpxml", "--inactive", &self.uuid], "")?, folder).map(Some)
     }
 
     /// All domains of this host.
@@ -72,6 +82,9 @@ impl Domain {
             uuid: uuid(text("uuid").trim()).map_err(|_| fail::usage("the domain has no UUID"))?,
             is_active: root.attribute("id").is_some_and(|id| id != "-1"),
             disks: disks.map(|node| disk(node, cpus, folder)).collect(),
+            nvram: child(root, "os").and_then(|os| child(os, "nvram")).and_then(|node| {
+                attribute(node, "source", "file").or(node.text()).map(PathBuf::from)
+            }),
             networks: devices()
                 .filter_map(|node| Some(attribute(node, "source", "network")?.to_owned()))
                 .collect(),
@@ -117,7 +130,10 @@ fn disk(node: Node<'_, '_>, cpus: u16, folder: &Path) -> DomainDisk {
             let queues = attribute(node, "driver", "queues").and_then(|text| text.parse().ok());
             spec.queues = queues.unwrap_or(cpus).clamp(NUM_QUEUES_DEFAULT, VHOST_QUEUES_MAX);
         }
-        (spec.socket == path).then_some(spec)
+        // QEMU would also reach the socket through /var/run.
+        let real = |it: &Path| Some(it.parent()?.canonicalize().ok()?.join(it.file_name()?));
+        let is_ours = spec.socket == path || real(&spec.socket)? == real(path)?;
+        is_ours.then_some(spec)
     });
     DomainDisk {
         target: attribute(node, "target", "dev").unwrap_or("a disk").to_owned(),

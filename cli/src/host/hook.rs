@@ -14,6 +14,7 @@ pub(super) mod boot_record;
 use super::ControlArgs;
 use super::client::served;
 use crate::Result;
+use crate::domain::tools::is_qemu_of;
 use crate::domain::xml::{Domain, with_arrival};
 use crate::error::{CliError, ErrorKind};
 use crate::output::print_line;
@@ -24,6 +25,7 @@ use ogee_host::control_client::ask;
 use ogee_host::daemon::protocol::{Attach, CheckRestore, Detach, Request, Which};
 use ogee_host::daemon::spec::Spec;
 use ogee_os::process::{ProcessHandle, program};
+use ogee_proto::MdsErrorKind;
 use std::io::Read as _;
 use std::os::unix::net::UnixStream;
 use std::os::unix::process::CommandExt;
@@ -89,6 +91,7 @@ impl Hook<'_> {
     /// libvirt sends `release` after any failure, which frees the disks that were attached.
     async fn prepare(&self) -> Result<()> {
         self.refuse_named_sockets().await?;
+        self.refuse_twins()?;
         let arrival = self.notes.arrival(&self.args.domains)?;
         if arrival == Some(Arrival::Migration) {
             autostart::cancel(self)?;
@@ -96,7 +99,7 @@ impl Hook<'_> {
         }
         autostart::now_or_later(self, self.attach_all(arrival)).await?;
         if self.domain.writable().next().is_some() {
-            self.in_background(&["record-boot", &self.domain.uuid])?;
+            self.in_background(&["record-boot", "--retry", &self.domain.uuid])?;
         }
         Ok(())
     }
@@ -118,6 +121,21 @@ impl Hook<'_> {
                 self.domain.quoted(),
                 file.with_extension("").display()
             )));
+        }
+        Ok(())
+    }
+
+    /// The guest would cache one volume as two disks.
+    fn refuse_twins(&self) -> Result<()> {
+        let mut targets = std::collections::BTreeMap::new();
+        for (target, spec) in self.domain.specs().filter(|(_, it)| it.disk.snapshot.is_none()) {
+            if let Some(first) = targets.insert(spec.disk, target) {
+                return Err(fail::usage(format!(
+                    "{first} and {target} are the same volume; remove one: \
+                     virsh detach-disk {} {target} --config",
+                    self.domain.quoted()
+                )));
+            }
         }
         Ok(())
     }
@@ -176,10 +194,12 @@ impl Hook<'_> {
         let name = self.domain.quoted();
         if is_check && kind == ErrorKind::Conflict {
             text += &format!("; boot it without its saved memory: virsh start {name} --force-boot");
-        } else if text.contains("use a clone of it") {
+        } else if error.reason() == Some(MdsErrorKind::Attached.as_str()) {
+            text += "; to see where the VM runs: ogee vm ls";
+        } else if error.reason() == Some(MdsErrorKind::InUse.as_str()) {
             text += &format!(
-                "; if this domain is a copy by virt-clone: virsh undefine --nvram {name} && \
-                 ogee vm clone ORIGINAL {name}"
+                "; if this domain is a copy by virt-clone: virsh undefine --keep-nvram {name} \
+                 && ogee vm clone ORIGINAL {name}"
             );
         }
         Err(CliError::new(kind, text))
@@ -190,8 +210,7 @@ impl Hook<'_> {
         self.notes.use_boots()?;
         let was_announced = self.notes.forget_arrival()?;
         let loads_memory = |words: &[&[u8]]| {
-            words.windows(2).any(|pair| pair == [b"-uuid", self.domain.uuid.as_bytes()])
-                && words.contains(&b"-incoming".as_slice())
+            is_qemu_of(&self.domain.uuid, words) && words.contains(&b"-incoming".as_slice())
         };
         // `virsh snapshot-revert` sends no `restore`.
         if !was_announced && ProcessHandle::search(loads_memory).is_some() {

@@ -92,7 +92,7 @@ pub(crate) enum HostCommand {
     #[command(
         after_help = "Example:\n  ogee host record-boot vm1\n\nThe hook and `plug` do this by themselves."
     )]
-    RecordBoot(crate::domain::VmArgs),
+    RecordBoot(hook::boot_record::RecordBootArgs),
     /// Start a domain when the storage is back; for `libvirt-hook`
     #[command(hide = true)]
     StartLater(hook::autostart::StartLaterArgs),
@@ -262,7 +262,7 @@ pub(crate) async fn run(context: &Context, command: HostCommand) -> Result<()> {
         HostCommand::Ls(args) => client::list(context, &args).await,
         HostCommand::Stats(args) => client::stats(context, &args).await,
         HostCommand::LibvirtHook(args) => hook::run(&args).await,
-        HostCommand::RecordBoot(vm) => hook::boot_record::run(context, &vm).await,
+        HostCommand::RecordBoot(args) => hook::boot_record::run(context, &args).await,
         HostCommand::StartLater(args) => hook::autostart::start_later(&args).await,
     }
 }

@@ -62,7 +62,13 @@ async fn plug(context: &Context, args: &PlugArgs) -> Result<()> {
     if domain.specs().any(|(_, spec)| spec.disk == disk) {
         return Err(fail::conflict("the machine already has this disk"));
     }
-    let target = free_target(&domain, args.target.as_deref())?;
+    let definition = domain.definition(&folder)?;
+    // A plain `virsh detach-disk` leaves the disk in the definition.
+    let defined = definition.iter().flat_map(Domain::specs).find(|(_, spec)| spec.disk == disk);
+    let wanted = args.target.as_deref().or(defined.map(|(target, _)| target));
+    let to_change = definition.as_ref().filter(|_| defined.is_none());
+    let target = free_target(&[&domain, to_change.unwrap_or(&domain)], wanted)?;
+    let scope = if to_change.is_some() { "--persistent" } else { "--live" };
     let read_only = disk.snapshot.is_some();
     let protocol = protocol(args.nbd);
     let socket = protocol.socket(&folder, disk);
@@ -71,7 +77,7 @@ async fn plug(context: &Context, args: &PlugArgs) -> Result<()> {
     let device = device.or_usage("describe the disk")?;
     let xml = if args.nbd { device.over_nbd(read_only, volume.sector_bytes) } else { device }.xml();
     let add = || {
-        let words = ["attach-device", &domain.uuid, "--file", "/dev/stdin", "--persistent"];
+        let words = ["attach-device", &domain.uuid, "--file", "/dev/stdin", scope];
         if args.serve_only { Ok(()) } else { virsh(&words, &xml).map(drop) }
     };
 
@@ -98,14 +104,16 @@ async fn plug(context: &Context, args: &PlugArgs) -> Result<()> {
     let PlugArgs { volume, guest, .. } = args;
     let plugged = serde_json::json!({
         "volume": volume.to_string(), "disk": disk, "guest": guest, "target": target,
-        "disk_xml": xml,
+        "live": domain.is_active, "disk_xml": xml,
     });
-    let text = if args.serve_only { xml } else { format!("{volume} is {target} of {guest}") };
+    let when = if domain.is_active { "" } else { ", from its next boot on this host" };
+    let text = if args.serve_only { xml } else { format!("{volume} is {target} of {guest}{when}") };
     context.out.result(&plugged, |_| text)
 }
 
-fn free_target(domain: &Domain, wanted: Option<&str>) -> Result<String> {
-    let is_free = |name: &str| domain.disks.iter().all(|disk| disk.target != name);
+fn free_target(domains: &[&Domain], wanted: Option<&str>) -> Result<String> {
+    let is_free =
+        |name: &str| domains.iter().flat_map(|it| &it.disks).all(|disk| disk.target != name);
     let found = match wanted {
         Some(name) => is_free(name).then(|| name.to_owned()),
         None => ('a'..='z').map(|letter| format!("vd{letter}")).find(|name| is_free(name)),

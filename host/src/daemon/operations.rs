@@ -26,7 +26,7 @@ use ogee_common::clock;
 use ogee_common::name::VolumeRef;
 use ogee_common::owner::DiskId;
 use ogee_os::error::ErrorKind;
-use ogee_proto::mds;
+use ogee_proto::{MdsErrorKind, mds};
 use ogee_vhost_blk::limits::VHOST_QUEUES_MAX;
 use parking_lot::{Mutex, MutexGuard};
 use std::collections::HashMap;
@@ -515,7 +515,8 @@ fn serves_already(
     if let Some(other) = guests.iter().find(|it| owner.is_some() && !is_asker(it) && !it.is_gone())
     {
         let other = &other.owner;
-        return Err(conflict(format!("{volume} is the disk of {other}; use a clone of it")));
+        return Err(conflict(format!("{volume} is the disk of {other}; use a clone of it"))
+            .because(MdsErrorKind::InUse));
     }
     if connected {
         let text = format!("a process still uses {volume} on {socket}; see: ogee host ls");

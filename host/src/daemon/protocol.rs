@@ -21,6 +21,7 @@ use crate::limits::VHOST_CONTROL_LINE_BYTES_MAX;
 use ogee_common::id::AttachEpoch;
 use ogee_common::owner::{DiskId, Owner};
 use ogee_os::error::ErrorKind;
+use ogee_proto::MdsErrorKind;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use std::path::PathBuf;
 
@@ -227,6 +228,9 @@ pub struct ControlRefusal {
     /// The class of the error.
     #[serde(serialize_with = "write_kind", deserialize_with = "read_kind")]
     pub kind: ErrorKind,
+    /// The [`MdsErrorKind`] that the MDS has given, or would give.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub reason: Option<String>,
     /// A one-line description.
     pub message: String,
 }
@@ -234,19 +238,25 @@ pub struct ControlRefusal {
 impl ControlRefusal {
     /// Creates a refusal.
     pub fn new(kind: ErrorKind, message: impl Into<String>) -> Self {
-        Self { kind, message: message.into() }
+        Self { kind, reason: None, message: message.into() }
+    }
+
+    pub(super) fn because(self, reason: MdsErrorKind) -> Self {
+        Self { reason: Some(reason.as_str().to_owned()), ..self }
     }
 }
 
 impl From<HostError> for ControlRefusal {
     fn from(error: HostError) -> Self {
-        Self::new(error.kind(), error.chain())
+        Self { reason: error.reason().map(str::to_owned), ..Self::new(error.kind(), error.chain()) }
     }
 }
 
 impl From<ControlRefusal> for HostError {
     fn from(refusal: ControlRefusal) -> Self {
-        Self::Relayed { kind: refusal.kind, reason: None, message: refusal.message }
+        let reason =
+            refusal.reason.as_deref().and_then(MdsErrorKind::parse).map(MdsErrorKind::as_str);
+        Self::Relayed { kind: refusal.kind, reason, message: refusal.message }
     }
 }
 

@@ -9,11 +9,16 @@ use crate::Result;
 use crate::domain::tools::random_uuid;
 use crate::domain::xml::{BootEpochs, Domain};
 use ogee_cli_support::fail::{OnFile, OrError};
+use ogee_common::clock;
 use ogee_common::id::AttachEpoch;
 use ogee_common::owner::DiskId;
 use ogee_os::files::replace_file;
 use serde::{Deserialize, Serialize};
 use std::path::{Path, PathBuf};
+use std::time::{Duration, UNIX_EPOCH};
+
+/// libvirt sends `migrate` and `prepare` within one call, normally milliseconds apart.
+const MIGRATION_NOTE_LIFE: Duration = Duration::from_secs(30);
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) enum Arrival {
@@ -50,8 +55,16 @@ impl ArrivalNotes<'_> {
         if definition.is_some_and(|xml| xml.contains(nonce)) {
             self.forget_arrival()?;
         }
-        let note = read(&self.arrival_path(nonce))?;
-        note.as_deref().map(serde_json::from_str).transpose().or_failure("read the hook's note")
+        let path = self.arrival_path(nonce);
+        let Some(note) = read(&path)? else { return Ok(None) };
+        let arrival = serde_json::from_str(&note).or_failure("read the hook's note")?;
+        // Such a definition may since have been dumped, undefined and given to `virsh create`.
+        let written = path.metadata().and_then(|file| file.modified()).on_file("read", &path)?;
+        let now = UNIX_EPOCH + Duration::from_millis(clock::unix_ms());
+        if arrival == Arrival::Migration && written + MIGRATION_NOTE_LIFE < now {
+            return self.forget_arrival().map(|_| None);
+        }
+        Ok(Some(arrival))
     }
 
     /// Returns whether there was one.

@@ -5,18 +5,44 @@
 //! volume must not learn its successor's epoch.
 
 use crate::domain::VmArgs;
-use crate::domain::tools::{uuid, virsh};
+use crate::domain::tools::{is_qemu_of, uuid, virsh};
 use crate::domain::xml::{BOOT_NAMESPACE, BootEpochs, boot_element};
 use crate::host::client::served;
 use crate::output::counted;
 use crate::{Context, Result};
+use clap::Args;
+use ogee_os::process::ProcessHandle;
 use std::path::Path;
+use std::time::Duration;
 
-pub(in crate::host) async fn run(context: &Context, vm: &VmArgs) -> Result<()> {
+const RETRY_PAUSE: Duration = Duration::from_secs(1);
+const RETRIES_MAX: u32 = 600;
+
+#[derive(Debug, Clone, Args)]
+pub(crate) struct RecordBootArgs {
+    #[command(flatten)]
+    vm: VmArgs,
+    /// Outlast a restart of libvirt or of the daemon; for `libvirt-hook`
+    #[arg(long, hide = true)]
+    retry: bool,
+}
+
+pub(in crate::host) async fn run(context: &Context, args: &RecordBootArgs) -> Result<()> {
+    let vm = &args.vm;
     // For the hook, we want to be first in libvirt's queue when the start ends.
     let uuid = uuid(&vm.name).or_else(|_| vm.domain().map(|domain| domain.uuid))?;
-    let epochs = record(&vm.control.control, &uuid).await?;
-    context.out.result(&epochs, |all| format!("recorded {}", counted(all.len(), "disk")))
+    let mut epochs = record(&vm.control.control, &uuid).await;
+    for _ in 0..RETRIES_MAX {
+        if epochs.is_ok() || !args.retry {
+            break;
+        }
+        tokio::time::sleep(RETRY_PAUSE).await;
+        if ProcessHandle::search(|words| is_qemu_of(&uuid, words)).is_none() {
+            break;
+        }
+        epochs = record(&vm.control.control, &uuid).await;
+    }
+    context.out.result(&epochs?, |all| format!("recorded {}", counted(all.len(), "disk")))
 }
 
 /// Repeats until nothing has changed meanwhile, so the last of two callers writes the truth.

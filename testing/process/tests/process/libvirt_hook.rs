@@ -59,6 +59,7 @@ fn domain(disks: &str) -> String {
 #[ignore = "system test"]
 fn a_guest_gets_its_disks_only_in_the_state_that_it_knows() -> Result<()> {
     let cluster = Cluster::start("libvirt-hook", 3, 1)?;
+    cluster.logs().expect("volume is not served");
     let [a, b] = ["a", "b"].map(|name| Host { cluster: &cluster, folder: cluster.path(name) });
     let mut daemons = vec![];
     for (name, host) in [("libvirt-hook-a", &a), ("libvirt-hook-b", &b)] {
@@ -77,10 +78,13 @@ fn a_guest_gets_its_disks_only_in_the_state_that_it_knows() -> Result<()> {
     a.refuses(&domain(named), "ogee libvirt-xml first --device")?;
     a.refuses(&xml.replace(".sock", "0.sock"), "vdb")?;
     ensure!(a.served()?.is_empty(), "the first disk stays attached");
+    a.refuses(&domain(&disks.repeat(2)), "the same volume")?;
     let running = a.start(&xml)?;
     let copy = xml.replace("0e4f6a52", "00000000");
     a.refuses(&copy, "ogee vm clone")?;
     b.refuses(&copy, "ogee vm clone")?;
+    std::os::unix::fs::symlink(&a.folder, cluster.path("link"))?;
+    a.refuses(&copy.replace("/run/ogee", "/run/ogee/../link"), "ogee vm clone")?;
     ensure!(a.served()?.len() == 2, "the copy's end has freed the original's disks");
 
     no_boot_passes_for_a_migration(&b, &xml, &running)?;
@@ -105,6 +109,15 @@ fn no_boot_passes_for_a_migration(to: &Host<'_>, defined: &str, running: &str) -
     let offline = to.event("migrate", running)?;
     std::fs::write(to.folder.join("one.xml"), &offline)?;
     to.refuses(&offline, "attached")?;
+
+    let undefined = to.event("migrate", running)?;
+    for file in std::fs::read_dir(&to.folder)? {
+        let path = file?.path();
+        if path.extension() == Some("arrival".as_ref()) {
+            std::fs::File::open(path)?.set_modified(std::time::UNIX_EPOCH)?;
+        }
+    }
+    to.refuses(&undefined, "attached")?;
 
     let aborted = to.event("migrate", running)?;
     to.event("prepare", &aborted)?;

@@ -20,6 +20,7 @@ mod identities;
 mod index_damage;
 mod jobs;
 mod libvirt_hook;
+mod libvirt_vm;
 mod life_cycle;
 mod lost_disk;
 mod lost_majority;
