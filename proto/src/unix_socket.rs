@@ -159,12 +159,6 @@ impl BoundSocket {
         Ok(Self { path: path.to_owned(), device: metadata.dev(), inode: metadata.ino() })
     }
 
-    /// Leaves the socket in place for the process that took over the listener.
-    pub fn leave(mut self) {
-        // No socket has inode 0, so `drop` does not recognise the socket as ours.
-        self.inode = 0;
-    }
-
     fn is(&self, metadata: &Metadata) -> bool {
         metadata.dev() == self.device && metadata.ino() == self.inode
     }
@@ -233,9 +227,8 @@ mod tests {
     fn a_socket_that_was_given_away_is_removed_by_its_new_owner() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("s");
-        let (old, _listener) = BoundSocket::bind(&path, None).unwrap();
+        let (_old, _listener) = BoundSocket::bind(&path, None).unwrap();
         let new = BoundSocket::adopt(&path).unwrap();
-        old.leave();
         assert!(path.exists());
         drop(new);
         assert!(!path.exists());

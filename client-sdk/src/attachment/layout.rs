@@ -204,8 +204,8 @@ impl LayoutCache {
         }
     }
 
-    /// Up to `max` distinct copysets of the cached segments.
-    pub(crate) fn copysets(&self, max: usize) -> Vec<CopysetId> {
+    /// The distinct copysets of the cached segments.
+    pub(crate) fn copysets(&self) -> Vec<CopysetId> {
         let segments = self.segments.read();
         let mut found = BTreeSet::new();
         for known in segments.values() {
@@ -213,7 +213,7 @@ impl LayoutCache {
                 found.extend(placement.iter().map(|copyset| copyset.0));
             }
         }
-        found.into_iter().take(max).map(CopysetId).collect()
+        found.into_iter().map(CopysetId).collect()
     }
 
     /// Stores the reply to a query. Segments of `range` not in `placed` are absent.

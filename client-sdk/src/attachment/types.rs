@@ -38,6 +38,9 @@ pub struct AttachOptions {
     /// For a guest with caches: the [`AttachInfo::boot`] that it had. The MDS refuses (`fenced`) an
     /// open or a migration if anything else may have changed the volume since.
     pub boot: Option<AttachEpoch>,
+    /// How often the guest has migrated, counting the way here. With `boot`, this tells it from a
+    /// source that was left behind.
+    pub migrations: u64,
     /// The tenure's last known epoch, or 0. By it the MDS knows a late request, and after a
     /// recovery the tenure. A resume then also restores the volume's boot epoch from `boot`.
     pub last_epoch: AttachEpoch,

@@ -46,6 +46,7 @@ impl Volume {
                 tenure: options.tenure.map_or(0, Into::into),
                 owner: options.owner.clone().map(Into::into),
                 boot_epoch: options.boot.map(|epoch| epoch.0),
+migrations: options.migrations,
             };
             let begun = cluster.mds.begin_migration(request).await;
             begun.map_err(|source| OpenError::Attach { volume, source })
@@ -55,7 +56,7 @@ impl Volume {
     /// Waits for a connection to each copyset's leader. An empty volume has none, so half of the
     /// chunkservers that its grant names must answer.
     async fn reach_data(&self) {
-        let copysets = self.at.layout.copysets(usize::MAX);
+        let copysets = self.at.layout.copysets();
         if copysets.is_empty() {
             let named = &self.at.info.chunkservers;
             let all: FuturesUnordered<_> = named.iter().map(|to| self.reach(*to)).collect();

@@ -575,19 +575,17 @@ async fn a_cancelled_write_over_a_backup_does_not_undo_a_later_one() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_new_client_never_gets_the_old_content_of_a_name_that_is_known_to_be_replaced() {
+async fn a_new_client_never_gets_the_old_content_of_a_volume_that_is_known_to_be_replaced() {
     let f = Fixture::new().await;
     write(&f.open().await, 0, pattern(1, 4096)).await;
     let served = f.open_as("vol", OpenMode::ReadOnly).await;
     // Loads the layout.
     read(&served, 0, 4096).await;
     {
-        // A lazy restore takes the name, and this client has no repositories.
+        // A lazy restore replaces its content, and this client has no repositories.
         let mut inner = f.mds.inner();
-        let old = inner.volumes["vol"].clone();
-        inner.volumes.insert("old".into(), old);
         let new = inner.volumes.get_mut("vol").expect("the volume");
-        new.volume.id += 1;
+        new.volume.layer += 1;
         new.backup = Some(parent());
     }
     for _ in 0..2 {

@@ -36,12 +36,14 @@ fn applicant(
     description: &str,
     tenure: u64,
     owner: Option<&mds::Owner>,
+    migrations: u64,
 ) -> Result<Applicant> {
     Ok(Applicant {
         client: names::id("client", client)?,
         description: names::description(description)?,
         tenure: if tenure == 0 { client } else { tenure },
         owner: names::owner(owner)?,
+        migrations,
     })
 }
 
@@ -58,6 +60,7 @@ pub(crate) struct Attaches {
 impl Attaches {
     pub(crate) async fn attach_volume(
         &self,
+        mut id: RequestId,
         r: mds::AttachVolumeRequest,
     ) -> Result<mds::AttachGrant> {
         let which = match r.volume {
@@ -84,15 +87,24 @@ impl Attaches {
             let (_, row) = self.core.read(|tx| which.find(tx))?;
             self.check_reads_backups(row.layer)?;
         }
-        let applicant = applicant(r.client, &r.description, r.tenure, r.owner.as_ref())?;
+        let applicant = applicant(r.client, &r.description, r.tenure, r.owner.as_ref(), r.migrations)?;
         let _pending = self.clients.begin_attach(applicant.tenure);
+        // Copies of a request share one epoch, or a late one would fence the client. But an attach
+        // that has ended must not get a ticket.
+        if let Some(CommandOutcome::Attached(grant)) = self.core.answered(id)? {
+            if self.core.read(|tx| attach::current(tx, grant.volume.id, grant.epoch)).is_ok() {
+                self.clients.attached(grant.volume.id, grant.epoch);
+                return self.granted(*grant);
+            }
+            id = None;
+        }
         let mut attempts = ATTEMPTS;
         loop {
             let way = self.way(&which, &applicant, &r)?;
             let command =
                 Command::AttachVolume { volume: which.clone(), applicant: applicant.clone(), way };
             attempts -= 1;
-            match self.core.propose(command).await {
+            match self.core.propose_once(id, command).await {
                 Ok(CommandOutcome::Attached(grant)) => {
                     self.clients.attached(grant.volume.id, grant.epoch);
                     let Some(refusal) = unreadable(&grant, r.reads_backups) else {
@@ -213,7 +225,7 @@ impl Attaches {
         &self,
         r: mds::BeginMigrationRequest,
     ) -> Result<mds::Volume> {
-        let to = applicant(r.client, &r.description, r.tenure, r.owner.as_ref())?;
+        let to = applicant(r.client, &r.description, r.tenure, r.owner.as_ref(), r.migrations)?;
         self.core.lead().await?;
         let (volume, row) =
             self.core.read(|tx| VolumeSelector::Number(VolumeId(r.volume)).find(tx))?;

@@ -55,7 +55,6 @@ fn run_and_account(tx: &mut Tx<'_>, envelope: &Envelope) -> Step {
         (&envelope.command, &envelope.caller)
     {
         access::require_reach(tx, caller, *volume)?;
-        access::require_reach(tx, caller, *volume)?;
         migration::note_host(tx, *volume, to.tenure, &caller.name)?;
     }
     match envelope.command {

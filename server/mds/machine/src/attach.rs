@@ -29,6 +29,8 @@ pub struct Applicant {
     /// Not 0.
     pub tenure: u64,
     pub owner: Option<Owner>,
+    /// How often its guest has migrated, counting the way to this tenure.
+    pub migrations: u64,
 }
 
 /// How a tenure gets a volume. One that has it already gets a new epoch, whatever the way. So a
@@ -60,7 +62,7 @@ pub fn attach(
     applicant: &Applicant,
     way: AttachWay,
 ) -> Step {
-    let Applicant { client, description, tenure, mut owner } = applicant.clone();
+    let Applicant { client, description, tenure, mut owner, migrations } = applicant.clone();
     let epoch = AttachEpoch(volume.epoch.0 + 1);
     // A recovery may have lost a hand-over. The client that it has found knows better.
     if !(matches!(way, AttachWay::Resume { .. }) && volume.attach_of(0).is_some()) {
@@ -68,7 +70,7 @@ pub fn attach(
     }
     match volume.attach_of(tenure) {
         Some(own) => owner = owner.or_else(|| own.owner.clone()),
-        None => begin_tenure(&mut volume, tenure, way, epoch)?,
+        None => begin_tenure(&mut volume, applicant, way, epoch)?,
     }
     // The old client must not get a write acknowledged after one of the new client. Checked here
     // because the MDS leader that waited for the fence may have died.
@@ -77,6 +79,7 @@ pub fn attach(
         return Err(CommandRefusal::MaybeAttached { by }.into());
     }
     volume.epoch = epoch;
+    volume.migrations = migrations;
     volume.owner = owner.clone().filter(Owner::is_lasting).or(volume.owner);
     let new = AttachRow { epoch, client, description, tenure, owner };
     if let Some(old) = volume.attached.replace(new) {
@@ -97,7 +100,7 @@ pub fn attach(
 /// Checks the right of a tenure that does not have the volume, and uses that right up.
 fn begin_tenure(
     volume: &mut VolumeRow,
-    tenure: u64,
+    &Applicant { tenure, migrations, .. }: &Applicant,
     way: AttachWay,
     epoch: AttachEpoch,
 ) -> Result<(), CommandRefusal> {
@@ -105,6 +108,9 @@ fn begin_tenure(
     let is_allowed = match way {
         AttachWay::Open { ends, cancels, boot } => {
             if boot.is_some_and(|boot| boot != volume.boot || boot == VolumeRow::UNKNOWN_BOOT) {
+                return Err(CommandRefusal::StaleGuest);
+            }
+            if boot.is_some() && migrations < volume.migrations {
                 return Err(CommandRefusal::StaleGuest);
             }
             volume.migration.take_if(|record| Some(record.tenure) == cancels);

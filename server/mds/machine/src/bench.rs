@@ -275,6 +275,7 @@ pub fn backup_of(path: &str) -> Work {
 /// A client without an owner.
 pub fn tool(client: u64) -> attach::Applicant {
     attach::Applicant {
+        migrations: 0,
         client,
         description: format!("client {client}"),
         tenure: client,

@@ -43,6 +43,10 @@ pub fn begin(
         Some(boot) if boot == source.epoch && is_boot_lost => volume.boot = boot,
         Some(_) if is_boot_lost => return Err(CommandRefusal::UnknownBoot.into()),
         Some(boot) if boot != volume.boot => return Err(CommandRefusal::StaleGuest.into()),
+        // The source of an earlier migration, whose QEMU was not stopped.
+        Some(_) if to.migrations <= volume.migrations => {
+            return Err(CommandRefusal::StaleGuest.into());
+        }
         _ => {}
     }
     volume.migration = Some(MigrationRow {

@@ -189,6 +189,7 @@ pub fn insert(
         snapshots: 0,
         epoch: AttachEpoch(0),
         boot: AttachEpoch(0),
+        migrations: 0,
         owner: None,
         migration: None,
         attached: None,

@@ -212,6 +212,8 @@ pub struct VolumeRow {
     pub epoch: AttachEpoch,
     /// The epoch since which only one guest has written. Resumes and migrations keep it.
     pub boot: AttachEpoch,
+    /// How often that guest had migrated at its last attach. A copy with fewer was left behind.
+    pub migrations: u64,
     /// The current attach for writing.
     pub attached: Option<AttachRow>,
     /// A VM or a claim. A mapping is only in `attached`.

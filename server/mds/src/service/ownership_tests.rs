@@ -82,7 +82,7 @@ impl Mds {
     }
 
     async fn attach(&self, request: Request) -> Result<m::Volume> {
-        Ok(self.0.attaches.attach_volume(request).await?.volume.unwrap())
+        Ok(self.0.attaches.attach_volume(None, request).await?.volume.unwrap())
     }
 
     async fn release(&self, tenure: u64) {
@@ -90,9 +90,9 @@ impl Mds {
     }
 
     async fn begin(&self, to: Request) -> Result<m::Volume> {
-        let Request { client, description, tenure, owner, boot_epoch, .. } = to;
+        let Request { client, description, tenure, owner, boot_epoch, migrations, .. } = to;
         let request =
-            m::BeginMigrationRequest { volume: 1, client, description, tenure, owner, boot_epoch };
+            m::BeginMigrationRequest { volume: 1, client, description, tenure, owner, boot_epoch, migrations: migrations + 1 };
         self.0.attaches.begin_migration(request).await
     }
 
@@ -232,6 +232,33 @@ async fn a_guest_of_an_earlier_boot_is_neither_restored_nor_migrated() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_source_that_was_left_behind_is_neither_restored_nor_migrated() {
+    let mds = Mds::attached_by(vm(1)).await;
+    let boot_epoch = Some(mds.attach(vm(1)).await.unwrap().boot_epoch);
+    let after = |migrations, client| Request { boot_epoch, migrations, ..vm(client) };
+    mds.begin(after(0, 2)).await.unwrap();
+    mds.attach(Request { take_over: true, ..after(1, 2) }).await.unwrap();
+    assert_eq!(refusal(mds.begin(after(0, 3)).await), Fenced);
+
+    // The true guest moves on, and is saved before its new host has taken over.
+    mds.begin(after(1, 3)).await.unwrap();
+    mds.release(2).await;
+    mds.release(3).await;
+    assert_eq!(refusal(mds.attach(after(0, 4)).await), Fenced);
+    mds.attach(after(2, 4)).await.unwrap();
+}
+
+#[tokio::test(start_paused = true)]
+async fn copies_of_a_request_share_one_epoch() {
+    let mds = Mds::attached_by(vm(1)).await;
+    let resume = || mds.0.attaches.attach_volume(Some([7; 16]), Request { resume: true, ..vm(1) });
+    let (first, second) = tokio::try_join!(resume(), resume()).unwrap();
+    assert_eq!([second.epoch, resume().await.unwrap().epoch], [first.epoch; 2]);
+    mds.release(1).await;
+    assert_eq!(refusal(resume().await), Fenced);
+}
+
+#[tokio::test(start_paused = true)]
 async fn a_disk_of_another_cluster_is_not_found() {
     let mds = Mds::attached_by(vm(1)).await;
     let cluster = mds.attach(vm(1)).await.unwrap().cluster;
@@ -268,7 +295,7 @@ async fn an_mds_that_is_cut_off_gives_away_no_empty_volume_and_that_of_no_tool()
         mds.attach(client(1)).await.unwrap();
         tokio::time::advance(Duration::from_mins(2)).await;
         assert_eq!(refusal(mds.attach(client(2)).await), Unavailable);
-        let reader = mds.0.attaches.attach_volume(Request { read_only: true, ..tool(3) }).await;
+        let reader = mds.0.attaches.attach_volume(None, Request { read_only: true, ..tool(3) }).await;
         assert_eq!(reader.unwrap().chunkservers.len(), 3, "a destination must check something");
         mds.pass(6).await;
         mds.attach(client(2)).await.unwrap();

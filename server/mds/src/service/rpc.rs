@@ -344,7 +344,7 @@ calls! {
     }
 
     AttachService {
-        plain attaches.attach_volume(AttachVolumeRequest) -> AttachGrant: ATTACH,
+        once attaches.attach_volume(AttachVolumeRequest) -> AttachGrant: ATTACH,
             Some(|c, r| c.attach(r));
         plain attaches.detach_volume(DetachVolumeRequest) -> Empty: ATTACH,
             Some(|c, r| c.id(r.volume));

@@ -149,7 +149,7 @@ async fn of_two_attaches_at_once_only_one_is_granted() {
     subjects.core.lead().await.expect("leads");
     tokio::time::advance(crate::memory::client_registry::ATTACH_GRACE).await;
     let attach = |client| {
-        subjects.attaches.attach_volume(AttachVolumeRequest {
+        subjects.attaches.attach_volume(None, AttachVolumeRequest {
             path: "a".into(),
             client,
             ..Default::default()
@@ -177,7 +177,7 @@ async fn two_recoveries_from_one_copy_issue_no_number_twice() {
         let finish = FinishRecoveryRequest { recovery, ..Default::default() };
         subjects.recovery.finish_recovery(finish).await.expect("finish");
         let attach = AttachVolumeRequest { path: "a".into(), client: 7, ..Default::default() };
-        let grant = subjects.attaches.attach_volume(attach).await.expect("attach");
+        let grant = subjects.attaches.attach_volume(None, attach).await.expect("attach");
         let next_id =
             |counter| subjects.core.read(|tx| Ok(tx.last_id(counter)? + 1)).expect("a counter");
         let numbers = [grant.epoch, grant.seq, next_id(Counter::Layer), next_id(Counter::Snapshot)];
@@ -460,7 +460,7 @@ async fn a_resume_fails_if_another_writer_came_and_went_after_the_check() {
     let (stolen, detached, resumed, ()) = tokio::join!(
         subjects.core.propose(steal),
         subjects.core.propose(detach),
-        subjects.attaches.attach_volume(resume),
+        subjects.attaches.attach_volume(None, resume),
         async move { drop(stalled) },
     );
     assert!(stolen.is_ok() && detached.is_ok());
@@ -561,7 +561,7 @@ async fn a_retried_rollback_waits_for_the_fence_and_leaves_the_next_writer_alone
     subjects.core.propose(Command::TasksDone { done }).await.expect("fenced");
     let next =
         ogee_proto::mds::AttachVolumeRequest { path: "a".into(), client: 2, ..Default::default() };
-    let grant = subjects.attaches.attach_volume(next).await.expect("attached");
+    let grant = subjects.attaches.attach_volume(None, next).await.expect("attached");
     mds.rollback_volume(attempt(1, &request)).await.expect("done");
     let now =
         subjects.volumes.stat_volume(StatVolumeRequest { path: "a".into() }).await.expect("there");
@@ -594,7 +594,7 @@ async fn a_resume_that_races_with_a_rollback_is_never_granted() {
     let (detached, rolled_back, resumed, ()) = tokio::join!(
         subjects.core.propose(detach),
         subjects.core.propose(rollback),
-        subjects.attaches.attach_volume(resume),
+        subjects.attaches.attach_volume(None, resume),
         async move { drop(stalled) },
     );
     assert!(detached.is_ok() && rolled_back.is_ok());
@@ -666,7 +666,7 @@ async fn a_gone_client_is_shown_and_only_its_own_attach_is_taken() {
     let done = tasks.iter().map(|(task, _)| (*task, CopysetId(1))).collect();
     subjects.core.propose(Command::TasksDone { done }).await.expect("fenced");
     let next = m::AttachVolumeRequest { path: "a".into(), client: 2, ..Default::default() };
-    subjects.attaches.attach_volume(next).await.expect("attached");
+    subjects.attaches.attach_volume(None, next).await.expect("attached");
     let retry = mds.take_volume(attempt(1, &take)).await.expect("recognised").into_inner();
     assert_eq!(retry, m::TakeVolumeReply { client: Some("client 1".into()), unfenced: false });
     assert!(subjects.core.current(subjects.core.volume_at("a").expect("volume")).is_some());
@@ -714,5 +714,5 @@ async fn a_plain_rollback_succeeds_only_when_the_volume_can_be_attached() {
     mds.rollback_volume(attempt(1, &request)).await.expect("done");
     let next =
         ogee_proto::mds::AttachVolumeRequest { path: "a".into(), client: 2, ..Default::default() };
-    subjects.attaches.attach_volume(next).await.expect("attached");
+    subjects.attaches.attach_volume(None, next).await.expect("attached");
 }

@@ -84,7 +84,7 @@ fn layer_row() -> LayerRow {
 
 fn applicant() -> Applicant {
     let owner = Owner { kind: OwnerKind::Vm, id: "uuid".into(), name: "web1".into() };
-    Applicant { client: 77, description: "vm".into(), tenure: 5, owner: Some(owner) }
+    Applicant { client: 77, description: "vm".into(), tenure: 5, owner: Some(owner), migrations: 3 }
 }
 
 fn volume_row() -> VolumeRow {
@@ -100,6 +100,7 @@ fn volume_row() -> VolumeRow {
         snapshots: 2,
         epoch: AttachEpoch(3),
         boot: AttachEpoch(2),
+        migrations: 3,
         owner: applicant().owner,
         migration: Some(crate::row::MigrationRow {
             from: AttachEpoch(3),

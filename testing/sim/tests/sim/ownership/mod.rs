@@ -221,7 +221,7 @@ impl OwnershipScript<'_> {
     }
 
     fn migrate(&mut self) -> Result<()> {
-        let [source, destination, _] = self.order;
+        let [source, destination, third] = self.order;
         self.note("migration", destination);
         let options = self.guest(source).options.clone();
         self.admitted(
@@ -245,6 +245,12 @@ impl OwnershipScript<'_> {
         } else {
             self.guest(destination).stage = Stage::Attaching(OpenMode::TakeOver);
             self.guest(destination).is_paused = false;
+            if self.rng.random_bool(0.3) {
+                self.note("source left behind", source);
+                self.until(destination, "the take-over", |guest| guest.stage == Stage::Attached)?;
+                let stale = self.guest(source).clone();
+                self.refused(third, Stage::Announced, stale, "the migration of an old source")?;
+            }
         }
         self.destroy(source)?;
         self.disturb(destination)
@@ -358,6 +364,7 @@ impl OwnershipScript<'_> {
     /// Begins a new tenure for a guest.
     fn apply(&mut self, host: Host, stage: Stage, mut guest: Guest) {
         guest.options.tenure = Some(self.rng.random());
+        guest.options.migrations += u64::from(stage == Stage::Announced);
         *self.guest(host) = Guest { stage, ..guest };
     }
 
