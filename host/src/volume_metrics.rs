@@ -70,9 +70,7 @@ pub(crate) struct VolumeLabels {
 impl VolumeLabels {
     /// To Prometheus, an empty `domain` is the same as none.
     pub(crate) fn new(volume: &str, domain: &str) -> Self {
-        // The encoder escapes nothing, and a domain may have any name.
-        let domain = domain.replace('\\', r"\\").replace('"', "\\\"").replace('\n', r"\n");
-        Self { volume: volume.to_owned(), domain }
+        Self { volume: volume.to_owned(), domain: domain.to_owned() }
     }
 
     pub(crate) fn values(&self) -> [&str; 2] {

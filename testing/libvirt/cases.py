@@ -258,6 +258,33 @@ def second_qemu(rig, protocol):
 
 
 @case
+def unplugged(rig, protocol):
+    """virsh moves a disk from one running VM to another. It runs no hook for that."""
+    owner, other = running(rig, protocol), running(rig, protocol)
+    volume = plug(owner, owner.nbd_option)
+    rig.hv1.run(f"ogee libvirt-xml {volume} {owner.nbd_option} --device --target vdb"
+                " >/share/disk.xml")
+    # Its guest loses a disk that it writes, so its reports no longer count.
+    rig.vms.remove(owner)
+    rig.hv1.wait_until(f"virsh detach-disk {owner.name} vdb || true; "
+                       f"! virsh domblklist {owner.name} | grep vdb")
+    done = rig.hv1.attempt(f"virsh attach-device {other.name} /share/disk.xml")
+    assert done.returncode != 0, "another VM has got the disk"
+    rig.hv1.run(f"virsh attach-device {owner.name} /share/disk.xml; virsh destroy {owner.name}")
+
+
+@case
+def left_behind(rig, protocol):
+    """A migration brings the XML of an earlier source, as a QEMU that was left there would."""
+    vm = running(rig, protocol)
+    rig.hv1.run(f"virsh dumpxml --migratable {vm.name} >/share/source.xml")
+    vm.migrate()
+    reason = rig.hv2.refuses(vm.migration(rig.hv1, "--xml /share/source.xml"))
+    assert "caches would damage it" in reason, reason
+    vm.migrate()
+
+
+@case
 def saved(rig, protocol):
     """A saved guest continues on any host, but only once, and only on the disk as it left it."""
     def is_stale(file):

@@ -32,7 +32,7 @@ use std::os::unix::net::{UnixListener, UnixStream};
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::path::PathBuf;
 use std::sync::mpsc::{Receiver, RecvTimeoutError, sync_channel};
-use std::sync::{Arc, Weak};
+use std::sync::{Arc, OnceLock, Weak};
 use std::thread::Scope;
 use std::time::Duration;
 use tokio::sync::{Mutex, OwnedMutexGuard};
@@ -71,8 +71,9 @@ pub struct VhostBlkConfig {
     /// While this file exists, only a guest that boots in a new hypervisor is served; the IO of
     /// others waits. That boot removes the file.
     pub change_marker: Option<PathBuf>,
-    /// The only process that may use a writable device, even while it is not connected.
-    pub reserved_for: Option<u32>,
+    /// The only process that may use a writable device, even while it is not connected. It can be
+    /// set while the server runs.
+    pub reserved_for: Arc<OnceLock<u32>>,
 }
 
 impl VhostBlkConfig {
@@ -87,7 +88,7 @@ impl VhostBlkConfig {
             drain_timeout: VHOST_STOP_DRAIN,
             identity: Identity::default(),
             change_marker: None,
-            reserved_for: None,
+            reserved_for: Arc::default(),
         }
     }
 
@@ -330,7 +331,9 @@ impl Service {
 
     /// Waits for the end of a writable device's front end, if that is leaving. False if it stays.
     fn make_room(&self, entrance: &Entrance, newcomer: &UnixStream) -> bool {
-        if let Some(owner) = self.config.reserved_for.filter(|pid| *pid != peer_pid(newcomer)) {
+        if let Some(&owner) = self.config.reserved_for.get()
+            && owner != peer_pid(newcomer)
+        {
             self.stats.rivals.lock().turn_away(peer_pid(newcomer), owner);
             return false;
         }

@@ -46,6 +46,8 @@ pub(crate) struct Domain {
     pub boot_epochs: BootEpochs,
     /// What [`with_arrival`] has put in.
     pub arrival: Option<String>,
+    /// How often its guest has migrated.
+    pub migrations: u64,
 }
 
 impl Domain {
@@ -90,6 +92,9 @@ impl Domain {
                 .collect(),
             boot_epochs: boots.filter_map(boot_epoch).collect(),
             arrival: metadata(root, ARRIVAL_NAMESPACE).and_then(|node| uuid(node.text()?).ok()),
+            migrations: metadata(root, ARRIVAL_NAMESPACE)
+                .and_then(|node| node.attribute("migrations")?.parse().ok())
+                .unwrap_or(0),
         })
     }
 
@@ -164,11 +169,14 @@ pub(crate) fn boot_element(epochs: &BootEpochs) -> String {
     format!("<boot>{}</boot>", joined(disks, ""))
 }
 
-/// Puts a nonce into the metadata, in the place of an earlier one.
-pub(crate) fn with_arrival(xml: &str, nonce: &str) -> Result<String> {
+/// Puts a nonce and the count of migrations into the metadata, in the place of earlier ones.
+pub(crate) fn with_arrival(xml: &str, nonce: &str, migrations: u64) -> Result<String> {
     let document = Document::parse(xml).or_usage("the domain's XML")?;
     let root = document.root_element();
-    let element = format!("<ogee:arrival xmlns:ogee='{ARRIVAL_NAMESPACE}'>{nonce}</ogee:arrival>");
+    let element = format!(
+        "<ogee:arrival xmlns:ogee='{ARRIVAL_NAMESPACE}' \
+         migrations='{migrations}'>{nonce}</ogee:arrival>"
+    );
     let before = |node: Node<'_, '_>| node.range().start..node.range().start;
     let all = child(root, "metadata");
     let (range, text) = if let Some(old) = metadata(root, ARRIVAL_NAMESPACE) {
@@ -235,12 +243,13 @@ mod tests {
         let boot = "<metadata xmlns:o='urn:ogee:boot'>
             <o:boot><o:disk id='ID-1' epoch='5'/></o:boot></metadata>";
         for (metadata, epochs) in [("", 0), ("<metadata/>", 0), (boot, 1)] {
-            let first = with_arrival(&xml(metadata), "../path").unwrap();
+            let first = with_arrival(&xml(metadata), "../path", 1).unwrap();
             assert_eq!(parse(&first).arrival, None);
-            let second = with_arrival(&first, UUID).unwrap();
+            let second = with_arrival(&first, UUID, 2).unwrap();
             assert!(!second.contains("path") && second.matches("<metadata").count() == 1);
             assert_eq!(parse(&second).arrival.as_deref(), Some(UUID));
             assert_eq!(parse(&second).boot_epochs.len(), epochs);
+            assert_eq!(parse(&second).migrations, 2);
         }
     }
 }

@@ -92,6 +92,7 @@ pub(super) async fn attach(context: &Context, args: AttachArgs) -> Result<()> {
         steal: args.steal,
         owner: args.guest.owner(),
         boot: None,
+        migrations: 0,
     });
     order(&args.control, request).await.context(format!("attach {}", spec.volume))?;
     let text = format!("attached: {} on {}", spec.volume, spec.socket.display());
@@ -111,8 +112,13 @@ pub(crate) async fn attach_nbd(context: &Context, args: NbdAttachArgs) -> Result
         ..spec_of(&args.control, &args.volume, args.socket.as_deref(), Protocol::Nbd).await?
     };
     let Spec { disk, socket, .. } = spec.clone();
-    let request =
-        Request::Attach(Attach { spec, steal: args.steal, owner: args.guest.owner(), boot: None });
+    let request = Request::Attach(Attach {
+        spec,
+        steal: args.steal,
+        owner: args.guest.owner(),
+        boot: None,
+        migrations: 0,
+    });
     order(&args.control, request).await.context(format!("attach {volume}"))?;
     let view =
         NbdAttachView { attached: true, disk, volume, uri: socket_uri(&socket), socket, read_only };

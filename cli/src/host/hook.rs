@@ -74,7 +74,10 @@ pub(super) async fn run(args: &HookArgs) -> Result<()> {
     let domain = &Domain::parse(&xml, folder)?;
     let notes = ArrivalNotes { folder, domain };
     let hook = Hook { args, control: &args.control.control, folder, domain, notes };
-    let announce = |how| print_line(&with_arrival(&xml, &hook.notes.announce(how)?)?);
+    let announce = |how| {
+        let migrations = domain.migrations.saturating_add(u64::from(how == Arrival::Migration));
+        print_line(&with_arrival(&xml, &hook.notes.announce(how)?, migrations)?)
+    };
     match args.operation.as_str() {
         "prepare" => hook.prepare().await,
         "release" => hook.release().await,
@@ -182,7 +185,8 @@ impl Hook<'_> {
             }
         };
         let spec = Spec { incoming: arrival == Some(Arrival::Migration), ..spec.clone() };
-        Ok(Attach { spec, steal: false, owner: Some(self.domain.owner()), boot })
+        let owner = Some(self.domain.owner());
+        Ok(Attach { spec, steal: false, owner, boot, migrations: self.domain.migrations })
     }
 
     /// Sends a request, and adds the way out that libvirt offers to its refusal.

@@ -83,7 +83,11 @@ async fn plug(context: &Context, args: &PlugArgs) -> Result<()> {
 
     if domain.is_active {
         let owner = Some(domain.owner());
-        ask(control, Request::Attach(Attach { spec, steal: false, owner, boot: None })).await?;
+        ask(
+            control,
+            Request::Attach(Attach { spec, steal: false, owner, boot: None, migrations: 0 }),
+        )
+        .await?;
         if let Err(error) = boot_record::record(control, &domain.uuid).await.and_then(|_| add()) {
             // Do not force: QEMU may have the disk. The daemon later detaches unused volumes anyway.
             let detach = Detach { of: Which::Socket(socket), force: false, owner: None };

@@ -312,7 +312,7 @@ mod tests {
         let placement: Placement = Arc::new([CopysetId(9); CHUNKS_PER_SEGMENT as usize]);
         let reader = LayoutCache::new(LayerId(7), Some(VolumeId(1)));
         reader.merge(0..64, vec![(3, placement)], LayoutQuery::FIRST);
-        assert_eq!((reader.copysets(8), reader.copysets(0)), (vec![CopysetId(9)], vec![]));
+        assert_eq!(reader.copysets(), [CopysetId(9)]);
         let writer = LayoutCache::new(LayerId(7), None);
         let stranger = LayoutCache::new(LayerId(8), None);
         writer.learn_from(&reader);

@@ -46,7 +46,7 @@ impl Volume {
                 tenure: options.tenure.map_or(0, Into::into),
                 owner: options.owner.clone().map(Into::into),
                 boot_epoch: options.boot.map(|epoch| epoch.0),
-migrations: options.migrations,
+                migrations: options.migrations,
             };
             let begun = cluster.mds.begin_migration(request).await;
             begun.map_err(|source| OpenError::Attach { volume, source })

@@ -64,7 +64,7 @@ impl OpenedVolume {
                 tenure: options.tenure.map_or(0, Into::into),
                 owner: options.owner.clone().map(Into::into),
                 boot_epoch: options.boot.map(|epoch| epoch.0),
-migrations: options.migrations,
+                migrations: options.migrations,
                 last_epoch: options.last_epoch.0,
                 resume: mode == OpenMode::Resume,
                 client: cluster.0.client,

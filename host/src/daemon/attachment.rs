@@ -143,6 +143,7 @@ impl Attachment {
         saved: SavedAttachment,
         users: Arc<SocketUsers>,
     ) -> Result<Self, ControlRefusal> {
+        users.reserve_for(&saved.guests);
         Ok(Self {
             name: Mutex::new(VolumeRef::parse(&saved.name).or_else(|_| saved.spec.name())?),
             spec: saved.spec,
@@ -367,8 +368,7 @@ impl Attachment {
             *self.socket.lock() = Some((facts, server.holder()));
             return Ok(ServedVolume { disk, server });
         }
-        // After a restart, a second QEMU could be faster than the one that reconnects.
-        let socket = reserve(context, &self.spec, self.qemu()).await?;
+        let socket = reserve(context, &self.spec, self.users.reserved_for.clone()).await?;
         self.find(context).await.map_err(advise)?;
         if self.spec.disk.snapshot.is_some() {
             self.snapshots(context).await?;
@@ -426,7 +426,8 @@ impl Attachment {
         let server = match Arc::into_inner(socket).expect("our permit keeps upgrades out") {
             FrozenSocket::VhostUser(state, files) => {
                 let change_marker = context.served_record(&self.spec).map(|record| record.marker);
-                let config = VhostBlkConfig { change_marker, ..self.spec.config() };
+                let reserved_for = self.users.reserved_for.clone();
+                let config = VhostBlkConfig { change_marker, reserved_for, ..self.spec.config() };
                 let socket = VhostBlkSocket::inherit(config, state, files);
                 ServerThread::listen(socket, device, facts.identity, &name)?
             }
@@ -533,7 +534,7 @@ impl Attachment {
     }
 
     async fn begin(&self, context: &DaemonContext, request: &OpenRequest) -> Result<GuestDisk> {
-        let mut tenure = Tenure::new(request.owner.clone(), self.spec.incoming);
+        let mut tenure = Tenure::new(request, self.spec.incoming);
         *self.tenure.lock() = Some(tenure.clone());
         context.store.save().await?;
         let disk = tenure.begin(&context.cluster, &self.spec, &self.name(), request).await?;
@@ -701,6 +702,7 @@ impl Attachment {
                 self.users.changed.notified().await;
                 let users = self.users.marks();
                 self.guests.lock().iter_mut().for_each(|guest| guest.recognise(&users));
+                self.users.reserve_for(&self.guests());
                 context.store.save_or_warn().await;
             }
         };

@@ -272,13 +272,14 @@ impl Daemon {
             }
             self.end_one(&there, &turn).await?;
         }
-        let Attach { spec, steal, owner, boot } = request;
+        let Attach { spec, steal, owner, boot, migrations } = request;
         // After a power cut, the VM's own old attach would hold it up for the takeover time.
         self.release_leftovers(Some(spec.disk)).await?;
         let guests = owner.iter().cloned().map(Guest::now).collect();
         let attachment = self.add(SavedAttachment { guests, ..SavedAttachment::new(spec) })?;
         let attached = async {
-            self.start(&attachment, StartReason::Asked(OpenRequest { steal, owner, boot })).await?;
+            let request = OpenRequest { steal, owner, boot, migrations };
+            self.start(&attachment, StartReason::Asked(request)).await?;
             self.table().keep(&attachment, true);
             self.save().await
         };
@@ -469,7 +470,7 @@ impl Daemon {
 /// was asked for, and false if it must be replaced. Fails if it is neither.
 fn serves_already(
     there: &Attachment,
-    Attach { spec, steal, owner, boot }: &Attach,
+    Attach { spec, steal, owner, boot, .. }: &Attach,
     found: &mds::Volume,
 ) -> Result<bool, ControlRefusal> {
     let Listed { volume, state, connected, .. } = there.listed();

@@ -63,6 +63,9 @@ pub struct Attach {
     /// For a guest that migrates or is restored: the [`Listed::boot`] that it had.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub boot: Option<AttachEpoch>,
+    /// With `boot`: how often the guest has migrated, counting the way here.
+    #[serde(default)]
+    pub migrations: u64,
 }
 
 /// See [`Request::CheckRestore`].

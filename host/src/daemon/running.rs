@@ -20,7 +20,7 @@ use ogee_vhost_blk::{
     DISK_THREAD_NAME, Freezer, Identity, ServeError, StopHandle, VhostBlkConfig, VhostBlkServer,
     VhostBlkSocket, VhostBlkStats,
 };
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 use std::thread::JoinHandle;
 use tokio::sync::watch;
 
@@ -30,7 +30,7 @@ use tokio::sync::watch;
 pub(super) async fn reserve(
     context: &DaemonContext,
     spec: &Spec,
-    reserved_for: Option<u32>,
+    reserved_for: Arc<OnceLock<u32>>,
 ) -> Result<VhostBlkSocket> {
     let change_marker = context.served_record(spec).map(|record| record.marker);
     let reserve = move |spec: Spec| {

@@ -294,7 +294,8 @@ mod tests {
         "owner": null,
         "incoming": false,
         "epoch": 3,
-        "boot": 2
+        "boot": 2,
+        "migrations": 1
       },
       "users": [
         "5 6 b"
@@ -348,7 +349,8 @@ mod tests {
             stamp: 10,
             epoch: AttachEpoch(3),
             boot: Some(AttachEpoch(2)),
-            ..Tenure::new(None, false)
+            migrations: 1,
+            ..Tenure::new(&crate::daemon::tenure::OpenRequest::default(), false)
         });
         writer.users.push("5 6 b".into());
         let owner = Owner { kind: OwnerKind::Vm, id: "u".into(), name: "web".into() };

@@ -175,7 +175,10 @@ mod tests {
 
     fn identified(spec: Spec, volume: u64) -> Arc<Attachment> {
         let saved = SavedAttachment::new(Spec { disk: disk(volume), ..spec });
-        let saved = SavedAttachment { tenure: Some(Tenure::new(None, false)), ..saved };
+        let saved = SavedAttachment {
+            tenure: Some(Tenure::new(&crate::daemon::tenure::OpenRequest::default(), false)),
+            ..saved
+        };
         Arc::new(Attachment::new(saved, Arc::default()).expect("good"))
     }
 

@@ -24,6 +24,7 @@ pub(crate) struct OpenRequest {
     pub steal: bool,
     pub owner: Option<Owner>,
     pub boot: Option<AttachEpoch>,
+    pub migrations: u64,
 }
 
 /// The attaches for one guest process on this host.
@@ -41,12 +42,16 @@ pub(crate) struct Tenure {
     pub epoch: AttachEpoch,
     /// The volume's boot epoch, once the MDS has answered.
     pub boot: Option<AttachEpoch>,
+    /// How often its guest has migrated.
+    #[serde(default)]
+    pub migrations: u64,
 }
 
 impl Tenure {
-    pub(super) fn new(owner: Option<Owner>, incoming: bool) -> Self {
+    pub(super) fn new(request: &OpenRequest, incoming: bool) -> Self {
+        let OpenRequest { owner, migrations, .. } = request.clone();
         let id = rng::nonzero_u64();
-        Self { id, stamp: id, owner, incoming, epoch: AttachEpoch(0), boot: None }
+        Self { id, stamp: id, owner, incoming, epoch: AttachEpoch(0), boot: None, migrations }
     }
 
     /// Whether it is a destination that is not known to have taken over.
@@ -56,7 +61,13 @@ impl Tenure {
 
     fn options(&self, boot: Option<AttachEpoch>) -> AttachOptions {
         let tenure = NonZeroU64::new(self.id);
-        AttachOptions { owner: self.owner.clone(), tenure, boot, last_epoch: self.epoch }
+        AttachOptions {
+            owner: self.owner.clone(),
+            tenure,
+            boot,
+            migrations: self.migrations,
+            last_epoch: self.epoch,
+        }
     }
 
     /// Opens the volume, or has the MDS record its migration.

@@ -4,6 +4,7 @@
 //! VM may have no connection for hours. Invariants: a process uses the socket until it closes its
 //! last connection itself, or exits. An exclusive NBD socket has one user at a time.
 
+use super::guests::Guest;
 use super::running::SocketStats;
 use crate::served::ServedRecord;
 use ogee_nbd::ClientObserver;
@@ -11,6 +12,7 @@ use ogee_os::process;
 use ogee_vhost_blk::VhostBlkStats;
 use parking_lot::Mutex;
 use std::collections::BTreeMap;
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 use tokio::sync::Notify;
 
@@ -47,10 +49,6 @@ impl UserProcess {
     }
 }
 
-fn has_other(processes: &BTreeMap<u32, UserProcess>, pid: u32) -> bool {
-    processes.iter().any(|(other, user)| *other != pid && user.is_there())
-}
-
 #[derive(Debug, Default)]
 pub(crate) struct SocketUsers {
     /// By pid, which is 0 if we cannot see the process.
@@ -58,6 +56,8 @@ pub(crate) struct SocketUsers {
     /// For a mapping: this record exists as long as the kernel's device, which is the only user.
     device: Option<ServedRecord>,
     pub(super) is_exclusive: bool,
+    /// The pid of its VM's QEMU. A writable disk waits for that after a restart or an unplug.
+    pub(super) reserved_for: Arc<OnceLock<u32>>,
     /// The last process that was turned away from the present user.
     rival: Mutex<Option<u32>>,
     pub(super) changed: Notify,
@@ -77,10 +77,21 @@ impl SocketUsers {
         self.processes.lock().values().filter_map(|user| user.mark.clone()).collect()
     }
 
+    pub(super) fn reserve_for(&self, guests: &[Guest]) {
+        if let Some(pid) = guests.iter().find_map(Guest::pid) {
+            self.reserved_for.get_or_init(|| pid);
+        }
+    }
+
+    fn keeps_out(&self, processes: &BTreeMap<u32, UserProcess>, pid: u32) -> bool {
+        let present = processes.iter().filter(|(_, user)| user.is_there()).map(|(pid, _)| pid);
+        self.is_exclusive && present.chain(self.reserved_for.get()).any(|other| *other != pid)
+    }
+
     /// Notes a process, unless it is kept out. A vhost-user server counts its connections itself.
     fn add(&self, pid: u32, connections: usize) -> bool {
         let mut processes = self.processes.lock();
-        if self.is_exclusive && has_other(&processes, pid) {
+        if self.keeps_out(&processes, pid) {
             return false;
         }
         processes.retain(|_, user| user.connections > 0 || user.may_run());
@@ -98,7 +109,8 @@ impl SocketUsers {
     /// Says that a second process was turned away, until the first one leaves.
     pub(super) fn rival_notice(&self) -> Option<String> {
         let pid = (*self.rival.lock())?;
-        let holder = *self.processes.lock().iter().find(|(_, user)| user.is_there())?.0;
+        let present = self.processes.lock().iter().find(|it| it.1.is_there()).map(|it| *it.0);
+        let holder = present.or(self.reserved_for.get().copied())?;
         Some(format!(
             "a second client (process {pid}) was turned away, because process {holder} uses this \
              writable disk; give it a snapshot or a clone"
@@ -151,7 +163,7 @@ impl SocketUsers {
 
 impl ClientObserver for SocketUsers {
     fn is_taken(&self, pid: Option<u32>) -> bool {
-        self.is_exclusive && has_other(&self.processes.lock(), pid.unwrap_or(0))
+        self.keeps_out(&self.processes.lock(), pid.unwrap_or(0))
     }
 
     fn turned_away(&self, pid: Option<u32>) {

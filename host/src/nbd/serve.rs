@@ -265,7 +265,8 @@ impl Exports<'_> {
         let attachment = &self.attachments[index];
         let record = self.config.record();
         let device = record.as_ref().map_or(Ok(None), ServedRecord::read)?;
-        let request = OpenRequest { steal, owner: self.config.owner.clone(), boot: None };
+        let request =
+            OpenRequest { steal, owner: self.config.owner.clone(), boot: None, migrations: 0 };
         // The server of an existing device only resumes.
         let request = device.is_none().then_some(&request);
         let export = attachment.export(&self.daemon.context, request).await?;

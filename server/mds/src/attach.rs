@@ -87,7 +87,8 @@ impl Attaches {
             let (_, row) = self.core.read(|tx| which.find(tx))?;
             self.check_reads_backups(row.layer)?;
         }
-        let applicant = applicant(r.client, &r.description, r.tenure, r.owner.as_ref(), r.migrations)?;
+        let applicant =
+            applicant(r.client, &r.description, r.tenure, r.owner.as_ref(), r.migrations)?;
         let _pending = self.clients.begin_attach(applicant.tenure);
         // Copies of a request share one epoch, or a late one would fence the client. But an attach
         // that has ended must not get a ticket.

@@ -20,13 +20,14 @@ fn lines_are_these() {
             steal,
             owner: None,
             boot: None,
+            migrations: 0,
         })
     };
     let detach = |of, force| Request::Detach(Detach { of, force, owner: None });
     let golden = [
         (
             attach(false),
-            r#"{"version":1,"request":{"attach":{"spec":{"disk":"00000000000000ab-7","volume":"team/a","socket":"/run/ogee/a.sock","read_only":false,"queues":2},"steal":false}}}"#,
+            r#"{"version":1,"request":{"attach":{"spec":{"disk":"00000000000000ab-7","volume":"team/a","socket":"/run/ogee/a.sock","read_only":false,"queues":2},"steal":false,"migrations":0}}}"#,
         ),
         (
             detach(Which::Volume("a".to_owned()), false),
@@ -46,7 +47,7 @@ fn lines_are_these() {
         assert_eq!(parse_request(format!("{line}\r\n").as_bytes()).expect("with its end"), request);
     }
     let short = br#"{"version":1,"request":{"attach":{"spec":{"disk":"00000000000000ab-7","volume":"team/a","socket":"/s"}}}}"#;
-    let Request::Attach(Attach { spec, steal: false, owner: None, boot: None }) =
+    let Request::Attach(Attach { spec, steal: false, owner: None, boot: None, migrations: 0 }) =
         parse_request(short).expect("defaults")
     else {
         panic!("an attach")
@@ -153,7 +154,7 @@ proptest! {
 
     #[test]
     fn nor_are_damaged_lines(at in 0_usize..120, byte in any::<u8>()) {
-        let mut line = request_line(Request::Attach(Attach { spec: spec("team/a", "/run/a"), steal: true, owner: None, boot: None })).expect("a line").into_bytes();
+        let mut line = request_line(Request::Attach(Attach { spec: spec("team/a", "/run/a"), steal: true, owner: None, boot: None, migrations: 0 })).expect("a line").into_bytes();
         let at = at % line.len();
         line[at] = byte;
         if let Ok(Request::Attach(attach)) = parse_request(&line) {

@@ -91,8 +91,15 @@ impl Mds {
 
     async fn begin(&self, to: Request) -> Result<m::Volume> {
         let Request { client, description, tenure, owner, boot_epoch, migrations, .. } = to;
-        let request =
-            m::BeginMigrationRequest { volume: 1, client, description, tenure, owner, boot_epoch, migrations: migrations + 1 };
+        let request = m::BeginMigrationRequest {
+            volume: 1,
+            client,
+            description,
+            tenure,
+            owner,
+            boot_epoch,
+            migrations: migrations + 1,
+        };
         self.0.attaches.begin_migration(request).await
     }
 
@@ -295,7 +302,8 @@ async fn an_mds_that_is_cut_off_gives_away_no_empty_volume_and_that_of_no_tool()
         mds.attach(client(1)).await.unwrap();
         tokio::time::advance(Duration::from_mins(2)).await;
         assert_eq!(refusal(mds.attach(client(2)).await), Unavailable);
-        let reader = mds.0.attaches.attach_volume(None, Request { read_only: true, ..tool(3) }).await;
+        let reader =
+            mds.0.attaches.attach_volume(None, Request { read_only: true, ..tool(3) }).await;
         assert_eq!(reader.unwrap().chunkservers.len(), 3, "a destination must check something");
         mds.pass(6).await;
         mds.attach(client(2)).await.unwrap();

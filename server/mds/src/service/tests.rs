@@ -149,11 +149,10 @@ async fn of_two_attaches_at_once_only_one_is_granted() {
     subjects.core.lead().await.expect("leads");
     tokio::time::advance(crate::memory::client_registry::ATTACH_GRACE).await;
     let attach = |client| {
-        subjects.attaches.attach_volume(None, AttachVolumeRequest {
-            path: "a".into(),
-            client,
-            ..Default::default()
-        })
+        subjects.attaches.attach_volume(
+            None,
+            AttachVolumeRequest { path: "a".into(), client, ..Default::default() },
+        )
     };
     let (first, second) = tokio::join!(attach(1), attach(2));
     assert!(first.is_ok() && second.is_err(), "{first:?}, {second:?}");

@@ -169,7 +169,9 @@ fn a_guest_migrates_and_is_restored_on_its_own_volume_whatever_has_the_name() ->
         let attach = |host: &Host<'_>, incoming: bool| {
             let mut spec = host.spec(&listed)?;
             spec["incoming"] = incoming.into();
-            host.ask(&json!({"attach": {"spec": spec, "owner": listed["owners"][0], "boot": boot}}))
+            let owner = &listed["owners"][0];
+            let attach = json!({"spec": spec, "owner": owner, "boot": boot, "migrations": 1});
+            host.ask(&json!({"attach": attach}))
         };
         let connect = |host: &Host<'_>| {
             Vm::connect(host.listed()?["socket"].as_str().context("a socket")?.as_ref())

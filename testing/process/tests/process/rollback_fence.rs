@@ -94,13 +94,10 @@ async fn rm_and_detach_fence_a_client_that_cannot_reach_the_mds() -> Result<()> 
             let said = cluster.refused(&["volume", "detach", "disk"])?;
             ensure!(said.contains("it is connected"), "{said}");
             proxy.set_paused(true);
-            wait::for_value("the client to be listed as gone", || {
-                Ok(cluster.ok(&["volume", "ls"])?.contains(" gone ").then_some(()))
-            })?;
-            let said = cluster.refused(&["volume", "rm", "disk"])?;
-            ensure!(said.contains("is gone") && said.contains("volume detach disk"), "{said}");
-            lost.write(0, block(byte)).await.context("a gone client may still be running")?;
-            cluster.ok(&["volume", "detach", "disk"])?;
+            lost.write(0, block(byte)).await?;
+            // Its chunkservers still hear it.
+            cluster.refused(&["volume", "detach", "disk"])?;
+            cluster.ok(&["volume", "detach", "disk", "--force"])?;
         }
         let late = wait::watched("a fenced write", lost.write(0, block(9))).await;
         ensure!(late.is_err(), "the client still writes; deleted: {deletes}");
