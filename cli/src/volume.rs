@@ -8,7 +8,7 @@ use crate::trash::how_to_restore;
 use crate::volume_space::{InfoArgs, info};
 use crate::{Context, Result, names, task};
 use clap::{ArgGroup, Args, Subcommand};
-use ogee_cli_support::fail;
+use ogee_cli_support::fail::{self, ErrorContext};
 use ogee_cli_support::lookup::stat;
 use ogee_common::limits::{PAGE_BYTES, SECTOR_BYTES, VOLUME_BYTES_MAX, VOLUME_BYTES_MIN};
 use ogee_common::name::VolumePath;
@@ -333,7 +333,8 @@ pub(crate) async fn run(context: &Context, command: VolumeCommand) -> Result<()>
                 NewSize::More(more) => old.size_bytes + more,
             };
             let size = size.next_multiple_of(old.sector_bytes.into());
-            let new = client.resize_volume(&old, size).await?;
+            let resized = client.resize_volume(&old, size).await;
+            let new = resized.map_err(CliError::from).context(&old.path)?;
             out.result(&new, |v| format!("{} has {}", v.path, ByteLen(v.size_bytes)))
         }
         VolumeCommand::Set(args) => out.result(&qos::set(&client, &args).await?, |v| {

@@ -123,7 +123,7 @@ def unassigned(rig, protocol):
     vm.check()
     advice = re.search(r"ogee volume assign \S+ [\w:]+", reason)
     assert advice, reason
-    rig.storage.run(advice[0].replace("VOLUME", vm.volume))
+    rig.storage.run(advice[0])
     vm.migrate()
     said = rig.storage.run(f"ogee snapshot create {vm.volume}@moved 2>&1")
     assert "did not answer" not in said, said

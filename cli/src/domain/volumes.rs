@@ -140,8 +140,11 @@ pub(super) async fn roll_back(context: &Context, vm: &VmArgs, name: &str) -> Res
             )));
         }
         if !has_snapshot(volume).await? {
-            let text = format!("{0}@{name} does not exist; see: ogee snapshot ls {0}", volume.path);
-            return Err(fail::not_found(text));
+            return Err(fail::not_found(format!(
+                "{0}@{name} does not exist; see: ogee snapshot ls {0}; to roll back only some \
+                 disks: ogee rollback VOLUME@{name} ...",
+                volume.path
+            )));
         }
         snapshots.push(SnapshotRef { volume: volume.disk().selector().path, name: name.into() });
     }

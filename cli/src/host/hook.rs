@@ -154,6 +154,14 @@ impl Hook<'_> {
             }
             requests.push((target, request));
         }
+        // An open outdates a saved guest, on any host. So a disk that will be refused goes first.
+        for index in 1..requests.len() {
+            let look = Request::Resolve(requests[index].1.spec.disk.selector().to_string());
+            if ask(self.control, look).await.is_err() {
+                requests.swap(0, index);
+                break;
+            }
+        }
         for (target, request) in requests {
             let spec = request.spec.clone();
             self.order(target, Request::Attach(request)).await?;
@@ -200,6 +208,8 @@ impl Hook<'_> {
             text += &format!("; boot it without its saved memory: virsh start {name} --force-boot");
         } else if error.reason() == Some(MdsErrorKind::Attached.as_str()) {
             text += "; to see where the VM runs: ogee vm ls";
+        } else if error.reason() == Some(MdsErrorKind::NotFound.as_str()) {
+            text += "; if you have deleted it, see: ogee trash ls";
         } else if error.reason() == Some(MdsErrorKind::InUse.as_str()) {
             text += &format!(
                 "; if this domain is a copy by virt-clone: virsh undefine --keep-nvram {name} \

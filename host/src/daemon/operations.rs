@@ -107,7 +107,14 @@ impl Daemon {
 
     pub(super) async fn answer(&self, request: Request) -> Reply {
         let done = match request {
-            Request::Attach(attach) => self.attach(attach).await,
+            Request::Attach(attach) => {
+                // Advice from the MDS has this placeholder, and a user of libvirt names no volume.
+                let volume = format!(" {}", attach.spec.disk.selector().path);
+                self.attach(attach).await.map_err(|refusal| ControlRefusal {
+                    message: refusal.message.replace(" VOLUME", &volume),
+                    ..refusal
+                })
+            }
             Request::Detach(detach) => self.detach(detach).await,
             Request::CheckRestore(check) => self.check_restore(check).await,
             Request::Resolve(name) => {

@@ -267,7 +267,7 @@ fn every_documented_route(api: Api) {
         serde_json::from_str::<Value>(&ogee_console::openapi_json()).expect("JSON")
     );
     let paths = document["paths"].as_object().expect("paths");
-    assert_eq!(paths.len(), 47);
+    assert_eq!(paths.len(), 48);
     for (path, methods) in paths {
         let target = path
             .replace("{task}", "999")

@@ -2,11 +2,12 @@
 
 use crate::blocks::stored_pages;
 use crate::identities::{config_of, start};
-use anyhow::{Result, ensure};
+use anyhow::{Context, Result, ensure};
 use ogee_client::{BlockDevice, Volume};
 use ogee_test_support::wait;
 use ogee_testkit::cluster::Cluster;
 use ogee_testkit::corrupt::id_of;
+use ogee_testkit::metrics;
 
 const MIB: u64 = 1 << 20;
 
@@ -24,6 +25,19 @@ async fn spoil_the_log(volume: &Volume) -> Result<()> {
     write(volume, 15 * MIB, 9, 1 << 20).await
 }
 
+/// If cs-1 follows, it hears only later that the last write is committed. Until it has applied that
+/// write, its log is not spoilt.
+fn stop_the_others(cluster: &Cluster) -> Result<()> {
+    let applied = |daemon| {
+        metrics::value(&cluster.metrics(daemon)?, "ogee_raft_applied_entries_total")
+            .context("the metric of applied entries")
+    };
+    let last = applied("cs-2")?;
+    wait::for_value("cs-1 to apply all", || Ok((applied("cs-1")? >= last).then_some(())))?;
+    cluster.kill("cs-2")?;
+    cluster.stop("cs-1")
+}
+
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "system test"]
 async fn a_killed_replica_returns_with_the_last_good_copy_of_a_page() -> Result<()> {
@@ -35,8 +49,7 @@ async fn a_killed_replica_returns_with_the_last_good_copy_of_a_page() -> Result<
     cluster.kill("cs-3")?;
     write(&volume, 4096, 2, 4096).await?;
     spoil_the_log(&volume).await?;
-    cluster.kill("cs-2")?;
-    cluster.stop("cs-1")?;
+    stop_the_others(&cluster)?;
     stored_pages(&cluster, 1)?[0].flip(2000, 1)?;
     let _leader = start(&cluster, &config_of(&cluster, 1), &[])?;
     let returned = start(&cluster, &config_of(&cluster, 3), &[])?;
@@ -60,8 +73,7 @@ async fn a_catch_up_shows_its_progress_and_its_replica_can_be_the_survivor() -> 
     for mib in (0..4).chain(16..20) {
         write(&volume, mib * MIB, 2, 1 << 20).await?;
     }
-    cluster.kill("cs-2")?;
-    cluster.stop("cs-1")?;
+    stop_the_others(&cluster)?;
 
     // It stops between the two chunks.
     let leader = start(&cluster, &config_of(&cluster, 1), &[])?;

@@ -128,6 +128,8 @@ fn no_boot_passes_for_a_migration(to: &Host<'_>, defined: &str, running: &str) -
 
 fn a_save_is_restored_once(a: &Host<'_>, b: &Host<'_>, defined: &str, saved: &str) -> Result<()> {
     a.refuses(&a.event("restore", defined)?, "--force-boot")?;
+    // A boot that lacks its second disk leaves the first one alone.
+    a.refuses(&defined.replace(".sock", "0.sock"), "ogee trash ls")?;
     // QEMU fails twice.
     for _ in 0..2 {
         let xml = b.event("restore", saved)?;
