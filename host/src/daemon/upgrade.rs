@@ -287,12 +287,14 @@ impl Incumbent<'_> {
 }
 
 /// A reader does not keep its disk from being deleted. Only the old daemon can tell that from a
-/// successor that has the wrong cluster or certificate.
+/// successor that has the wrong cluster or certificate. A guest can still read such a disk in the
+/// trash, but no successor can open it. So the upgrade must fail while a guest is connected.
 async fn working_disks(daemon: &Daemon) -> Vec<Spec> {
     let working = daemon.attachments().into_iter().map(|it| async move {
         let spec = Spec { volume: it.name().to_string(), ..it.spec.clone() };
         let is_missing = |error: HostError| error.kind() == ErrorKind::NotFound;
         let is_deleted = spec.read_only
+            && !it.is_connected()
             && check_disk(&daemon.context.cluster, &spec).await.is_err_and(is_missing);
         (!is_deleted && !it.disk()?.is_fenced()).then_some(spec)
     });

@@ -70,7 +70,8 @@ fn a_guest_that_waited_over_a_rollback_must_boot_again() -> Result<()> {
     cluster.ok(&["snapshot", "create", "vm1@good"])?;
     vm.run_ok("echo late >/mnt/after && sync")?;
     backend.stop()?;
-    cluster.ok(&["rollback", "vm1@good"])?;
+    ensure!(cluster.refused(&["rollback", "vm1@good"])?.contains("attached by"), "no hold");
+    cluster.ok(&["rollback", "vm1@good", "--detach"])?;
     let good = cluster.checksum("vm1")?;
 
     let backend = cluster.serve_on("vm1", &socket)?;

@@ -306,12 +306,21 @@ fn a_successor_that_could_not_serve_does_not_take_over() -> Result<()> {
     ensure!(host.refused(&[])?.contains("--repo-config"));
     ensure!(host.refused(&[&repos, "--metrics=192.0.2.1:0"])?.contains("metrics"));
 
-    // A disk that no daemon could open does not stand in the way.
+    // A guest would lose a snapshot that is in the trash.
+    cluster.ok(&["snapshot", "create", "disk@read"])?;
+    let mut reader = NbdClient::connect(&host.on("r", "nbd attach disk@read --read-only")?)?;
+    cluster.ok(&["snapshot", "rm", "disk@read"])?;
+    ensure!(host.refused(&options)?.contains("disk@read"));
+    reader.read(1)?;
+    cluster.ok(&["trash", "restore", "disk@read"])?;
+
+    // An unused disk that no daemon could open does not stand in the way.
     cluster.ok(&["volume", "create", "gone", "--size", "16M"])?;
     host.on("g", "nbd attach gone --read-only")?;
     cluster.ok(&["volume", "rm", "gone"])?;
     host.upgrade(&mut daemon)?;
     lazy.read(1)?;
+    reader.read(1)?;
     daemon.kill();
 
     let stranger = Host::new(&cluster, "up-stranger", &[]);

@@ -252,7 +252,8 @@ fn attach_to_a_daemon(cluster: &Cluster, writer: &Writer, taken: &Taken) -> Resu
     }
     attach(&["--queues", "65"], "number of queues 65")?;
     attach(&["--serial", "a serial that is much too long"], "serial")?;
-    // The daemon cannot write its state file.
+    // The daemon cannot write its state file, and may try that again in the background.
+    cluster.logs().expect("failed to write the state file");
     let saved = host.state.with_extension("saved");
     std::fs::rename(&host.state, &saved)?;
     std::fs::create_dir(&host.state)?;
