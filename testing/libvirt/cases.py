@@ -338,6 +338,17 @@ def odd_starts(rig, protocol):
 
 
 @case
+def boot_as_migration(rig, protocol):
+    """A boot has the nonce of an offline migration, whose definition is gone."""
+    vm = running(rig, protocol)
+    rig.hv1.run(vm.migration(rig.hv2, "--persistent").replace("--live", "--offline"))
+    rig.hv2.run(f"virsh dumpxml {vm.name} >/share/offline.xml; virsh undefine {vm.name}")
+    rig.hv2.refuses("virsh create /share/offline.xml")
+    vm.check()
+    vm.migrate()
+
+
+@case
 def stolen(rig, protocol):
     """--steal takes a volume from a guest that runs, but not for another VM."""
     vm = running(rig, protocol)

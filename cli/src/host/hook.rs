@@ -219,22 +219,30 @@ impl Hook<'_> {
         Err(CliError::new(kind, text))
     }
 
-    /// A guest that brings its memory has not run yet, and a failure here still stops it.
+    /// A failure here stops QEMU. A guest that brings its memory has not run yet, and one that boots
+    /// has only just begun.
     fn started(&self) -> Result<()> {
         self.notes.use_boots()?;
         let was_announced = self.notes.forget_arrival()?;
-        let loads_memory = |words: &[&[u8]]| {
-            is_qemu_of(&self.domain.uuid, words) && words.contains(&b"-incoming".as_slice())
+        let is_unexpected = |words: &[&[u8]]| {
+            let loads_memory = words.contains(&b"-incoming".as_slice());
+            is_qemu_of(&self.domain.uuid, words) && loads_memory != was_announced
         };
-        // `virsh snapshot-revert` sends no `restore`.
-        if !was_announced && ProcessHandle::search(loads_memory).is_some() {
-            return Err(fail::conflict(format!(
+        if ProcessHandle::search(is_unexpected).is_none() {
+            return Ok(());
+        }
+        Err(fail::conflict(if was_announced {
+            "this XML is that of a migration, but its guest boots; to see where the VM runs: \
+             ogee vm ls"
+                .to_owned()
+        } else {
+            // `virsh snapshot-revert` sends no `restore`.
+            format!(
                 "libvirt's snapshots do not hold Ogee's disks, and this older memory would damage \
                  them; boot the VM instead: virsh start {}",
                 self.domain.quoted()
-            )));
-        }
-        Ok(())
+            )
+        }))
     }
 
     /// Also frees disks that were unplugged. libvirt only logs a failure, and a daemon that is
