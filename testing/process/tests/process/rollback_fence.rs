@@ -95,7 +95,7 @@ async fn rm_and_detach_fence_a_client_that_cannot_reach_the_mds() -> Result<()> 
             ensure!(said.contains("it is connected"), "{said}");
             proxy.set_paused(true);
             lost.write(0, block(byte)).await?;
-            // Its chunkservers still hear it.
+            // It will never count as gone, because its chunkservers hear it. So this needs force.
             cluster.refused(&["volume", "detach", "disk"])?;
             cluster.ok(&["volume", "detach", "disk", "--force"])?;
         }
