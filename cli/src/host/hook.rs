@@ -224,11 +224,11 @@ impl Hook<'_> {
     fn started(&self) -> Result<()> {
         self.notes.use_boots()?;
         let was_announced = self.notes.forget_arrival()?;
-        let is_unexpected = |words: &[&[u8]]| {
-            let loads_memory = words.contains(&b"-incoming".as_slice());
-            is_qemu_of(&self.domain.uuid, words) && loads_memory != was_announced
-        };
-        if ProcessHandle::search(is_unexpected).is_none() {
+        let is_qemu = |words: &[&[u8]]| is_qemu_of(&self.domain.uuid, words);
+        let is_incoming = |words: &[&[u8]]| is_qemu(words) && words.contains(&&b"-incoming"[..]);
+        // We may also see the source's QEMU, if both libvirts run on one machine.
+        let loads_memory = ProcessHandle::search(is_incoming).is_some();
+        if loads_memory == was_announced || ProcessHandle::search(is_qemu).is_none() {
             return Ok(());
         }
         Err(fail::conflict(if was_announced {
