@@ -473,6 +473,11 @@ impl CopysetStore {
         self.store_pages(guard, index, target, &mut pages).await?;
         inherit_births(&mut self.state(), target.row(header.row), index, &births);
         self.note_fill(&mut self.state(), index, target.row(header.row), &loaded);
+        if !reads.is_empty() {
+            // The ancestors may hold none of the pages. A replica that has lost their row cannot
+            // tell, and all replicas must have the same rows: zeros and reclaims depend on that.
+            self.ensure_row(index, target.row(header.row), &loaded);
+        }
         self.process.counters.flattened_pages.fetch_add(pages.len() as u64, Ordering::Relaxed);
         for (page, source) in reads.iter().flat_map(|(run, read)| read.bad_pages(run.start)) {
             self.report_damage(&source, header.chunk.0, page);

@@ -314,6 +314,15 @@ impl CopysetStore {
         }
     }
 
+    /// Has the entry at `index` create an empty row, unless the row exists.
+    pub(crate) fn ensure_row(&self, index: u64, key: RowKey, loaded: &LoadedRows) {
+        let mut state = self.state();
+        if matches!(self.known_row(&state, loaded, key), RowLookup::Absent) {
+            state.change_row(key, || self.take_clean_row(loaded, key), |row| row.changed_by(index));
+            self.recount(&mut state);
+        }
+    }
+
     /// Records the new page states and releases the old blocks. `loaded` must have been loaded
     /// under the same guard. With index 0 the pages keep their births: only their blocks change.
     #[expect(clippy::too_many_arguments, reason = "two of them are the locks")]

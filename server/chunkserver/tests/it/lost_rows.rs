@@ -9,6 +9,7 @@ use crate::support::replica::{Replica, tiny};
 use crate::support::world::{COPYSET, World};
 use crate::support::{Rng, histories, run};
 use ogee_chunkserver::store::key::{TABLE_ROW, TABLE_VERSION};
+use ogee_chunkserver::store::pages::PageSet;
 use ogee_chunkserver::store::rescue::copy_index;
 use ogee_chunkserver::store::{FlattenOrder, ReadError, RowKey};
 use ogee_common::id::{ChunkIndex, LayerId, VolumeSeq};
@@ -165,12 +166,34 @@ fn a_flatten_copies_the_pages_beneath_a_lost_row() {
         let child = LayerId(2);
         let chain = [Ancestor { layer: LAYER, seq: VolumeSeq(1) }].into();
         let order = FlattenOrder { layer: child, needed: VolumeSeq(1), chain };
-        let first = ogee_chunkserver::store::pages::PageSet::range(0..1);
+        let first = PageSet::range(0..1);
         own.apply(&Command::Flatten(order.header(ChunkIndex(0), 0, first))).await;
         let base = own.store().versions().pop().expect("the child's base version");
         lose(&mut own, base.row(0)).await;
         let pages = own.store().flatten_pages(&order, ChunkIndex(0), 0, &[Other(None)]).await;
         assert_eq!(pages.expect("rows").len(), 4);
+    });
+}
+
+/// A replica that has lost the parent's row copies a page that the others know to be absent. The
+/// effect of a later zero or reclaim depends on which rows exist.
+#[test]
+fn a_flatten_from_a_lost_row_leaves_the_same_rows_on_all_replicas() {
+    run(async {
+        let mut own = with_pages().await;
+        let mut other = with_pages().await;
+        lose(&mut own, version(1).row(0)).await;
+        let chain = [Ancestor { layer: LAYER, seq: VolumeSeq(1) }].into();
+        let order = FlattenOrder { layer: LayerId(2), needed: VolumeSeq(1), chain };
+        let flatten = Command::Flatten(order.header(ChunkIndex(0), 0, PageSet::range(9..10)));
+        own.apply(&flatten).await;
+        other.apply(&flatten).await;
+        other.checkpoint().await;
+        other.kill().await;
+        let mut copy = Replica::new(tiny()).await;
+        copy.install(other.snapshot().await, &Other(Some(other.store()))).await.expect("install");
+        let rows = |replica: &Replica| replica.store().rows_after(None, usize::MAX);
+        assert_eq!([rows(&other), rows(&copy)], [rows(&own), rows(&own)]);
     });
 }
 
@@ -234,10 +257,17 @@ async fn check_heals(mut own: Replica, other: &Replica, world: &World) {
     }
     let found = own.store().compare(None, None, &others).await.expect("compare");
     assert_eq!((found.different, found.uncompared), (vec![], vec![]));
+    let rows = |replica: &Replica| replica.store().rows_after(None, usize::MAX);
+    assert_eq!(rows(&own), rows(other));
     own.checkpoint().await;
     own.kill().await;
     own.check(world).await;
     own.check_no_leaks().await;
+}
+
+#[test]
+fn a_history_that_reclaims_pages_which_were_flattened_from_a_lost_row() {
+    run(history(5_530_660_544_659_737_629, World::default()));
 }
 
 proptest! {
