@@ -9,6 +9,7 @@
 
 use crate::aligned::{ALIGN, AlignedBuf};
 use ogee_common::checksum::crc32c;
+use std::cell::Cell;
 use std::collections::BTreeSet;
 use std::fs::{self, File};
 use std::io::{self, Write as _};
@@ -128,7 +129,10 @@ impl Parity {
 /// The table files of a store, by number. Only one thread at a time may use them. All methods
 /// block.
 #[derive(Debug)]
-pub(super) struct TableFiles(pub(super) PathBuf);
+pub(super) struct TableFiles {
+    folder: PathBuf,
+    has_repaired: Cell<bool>,
+}
 
 /// The number of the table that a path or a message of RocksDB names.
 pub(super) fn table_named_in(text: &str) -> Option<u64> {
@@ -136,8 +140,17 @@ pub(super) fn table_named_in(text: &str) -> Option<u64> {
 }
 
 impl TableFiles {
+    pub(super) fn new(folder: &Path) -> Self {
+        Self { folder: folder.to_owned(), has_repaired: Cell::new(false) }
+    }
+
+    /// Whether a table was repaired since the last call.
+    pub(super) fn take_repaired(&self) -> bool {
+        self.has_repaired.take()
+    }
+
     fn path(&self, table: u64, extension: &str) -> PathBuf {
-        self.0.join(format!("{table:06}.{extension}"))
+        self.folder.join(format!("{table:06}.{extension}"))
     }
 
     fn parity(&self, table: u64) -> Option<Parity> {
@@ -146,13 +159,13 @@ impl TableFiles {
 
     /// The tables that have a parity file.
     pub(super) fn protected(&self) -> BTreeSet<u64> {
-        let files = fs::read_dir(&self.0).into_iter().flatten().flatten();
+        let files = fs::read_dir(&self.folder).into_iter().flatten().flatten();
         let number = |name: &str| name.strip_suffix(".parity")?.parse().ok();
         files.filter_map(|file| number(file.file_name().to_str()?)).collect()
     }
 
     fn replace(&self, path: &Path, bytes: &[u8]) -> io::Result<()> {
-        let temp = self.0.join(TEMP_NAME);
+        let temp = self.folder.join(TEMP_NAME);
         let write = || {
             let mut file = File::create(&temp)?;
             file.write_all(bytes)?;
@@ -233,6 +246,7 @@ impl TableFiles {
             repaired,
             "sectors of the metadata store did not match their checksums"
         );
+        self.has_repaired.set(self.has_repaired.get() || repaired > 0);
         Ok(repaired > 0)
     }
 }

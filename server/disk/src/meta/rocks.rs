@@ -87,6 +87,13 @@ pub struct MetaCounters {
     pub no_space_errors: AtomicU64,
 }
 
+/// The kind of operation that has met damage.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Access {
+    Read,
+    Write,
+}
+
 /// The metadata store on RocksDB.
 #[derive(Debug)]
 pub struct RocksStore {
@@ -115,7 +122,7 @@ impl RocksStore {
     /// Opens a store, creating it if missing, and recovers it. Fails with `Locked` when another
     /// process has it open, or with `Corrupt`, `NoSpace` or `Io`.
     pub fn open(path: &Path) -> Result<Self> {
-        let tables = TableFiles(path.to_owned());
+        let tables = TableFiles::new(path);
         let mut store = with_repaired(&tables, || Self::recover(path, &tables))?;
         tables.protect(&live_tables(&*store.db()?)?);
         let (stop, stopped) = mpsc::sync_channel(0);
@@ -162,7 +169,7 @@ impl RocksStore {
 
     /// Reads all table files of a closed store, and counts those that differ from their parity.
     pub fn damaged_tables(path: &Path) -> usize {
-        let tables = TableFiles(path.to_owned());
+        let tables = TableFiles::new(path);
         tables.protected().into_iter().filter(|table| tables.is_damaged(*table)).count()
     }
 
@@ -172,7 +179,7 @@ impl RocksStore {
         copy: impl FnOnce(&dyn MetaStore, &dyn MetaStore) -> Result<(), E>,
     ) -> Result<(), E> {
         let new = path.with_extension(NEW_STORE);
-        TableFiles(path.to_owned()).repair_all();
+        TableFiles::new(path).repair_all();
         let fill = || -> Result<(), E> {
             remove_folder(&new)?;
             let to = Self::open(&new)?;
@@ -202,7 +209,7 @@ impl RocksStore {
             synced: Mutex::new(synced),
             path: path.to_owned(),
             db: Arc::new(RwLock::new(Some(db))),
-            tables: Arc::new(Mutex::new(TableFiles(path.to_owned()))),
+            tables: Arc::new(Mutex::new(TableFiles::new(path))),
             parity_thread: None,
             repairs: 0.into(),
             futile_repairs: Mutex::default(),
@@ -231,18 +238,19 @@ impl RocksStore {
     }
 
     /// Runs `work`, and again after each repair of damage that it meets.
-    fn repairing<T>(&self, mut work: impl FnMut() -> Result<T>) -> Result<T> {
+    fn repairing<T>(&self, access: Access, mut work: impl FnMut() -> Result<T>) -> Result<T> {
         loop {
             let repairs = self.repairs.load(Ordering::SeqCst);
             match work() {
-                Err(e) if e.kind == StoreErrorKind::Corrupt && self.repair(&e, repairs)? => {}
+                Err(e)
+                    if e.kind == StoreErrorKind::Corrupt && self.repair(access, &e, repairs)? => {}
                 result => return result,
             }
         }
     }
 
     /// Returns whether to repeat an operation, which began after `repairs` repairs.
-    fn repair(&self, damage: &StoreError, repairs: u64) -> Result<bool> {
+    fn repair(&self, access: Access, damage: &StoreError, repairs: u64) -> Result<bool> {
         let tables = self.tables.lock();
         if self.repairs.load(Ordering::SeqCst) != repairs {
             return Ok(true);
@@ -253,8 +261,12 @@ impl RocksStore {
         if self.watermark.is_none() || *futile >= FUTILE_REPAIRS_MAX {
             return Ok(false);
         }
-        // Even then a new start may help: the thread may have replaced a file that is still open.
         *futile += u32::from(!table.map_or_else(|| tables.repair_all(), |n| tables.repair(n)));
+        // Each start turns the log into a table, and a few of those begin a compaction, which fails
+        // at the damage. A read gains only if we or the thread have replaced a file.
+        if !tables.take_repaired() && access == Access::Read {
+            return Ok(true);
+        }
         let mut db = self.db.write();
         // RocksDB would take a damaged manifest, and would create a folder that is gone.
         check_manifest(&self.path, *self.synced.lock())?;
@@ -268,7 +280,7 @@ impl RocksStore {
 
     /// Runs `work`, which writes to the disk.
     fn change(&self, work: impl Fn(&DB) -> Result<()>) -> Result<()> {
-        self.repairing(|| self.change_once(&work))
+        self.repairing(Access::Write, || self.change_once(&work))
     }
 
     fn change_once(&self, work: impl FnOnce(&DB) -> Result<()>) -> Result<()> {
@@ -622,7 +634,7 @@ impl MetaStore for RocksStore {
     }
 
     fn get(&self, table: Table, key: &[u8]) -> Result<Option<Vec<u8>>> {
-        self.repairing(|| self.db()?.get(table.key(key)).map_err(|e| error("get", e)))
+        self.repairing(Access::Read, || self.db()?.get(table.key(key)).map_err(|e| error("get", e)))
     }
 
     fn scan(
@@ -645,7 +657,7 @@ impl MetaStore for RocksStore {
             return Ok(vec![]);
         }
         let mode = IteratorMode::From(&start, Direction::Forward);
-        self.repairing(|| {
+        self.repairing(Access::Read, || {
             let mut rows = vec![];
             for row in self.db()?.iterator_opt(mode, read_options(to.clone())).take(limit) {
                 let (key, value) = row.map_err(|e| error("scan", e))?;
@@ -678,7 +690,7 @@ impl MetaStore for RocksStore {
         let dumped = self.dump_once(tables, row);
         // The caller has seen some rows, so only it can begin again.
         if let Some(damage) = dumped.as_ref().err().filter(|e| e.kind == StoreErrorKind::Corrupt) {
-            self.repair(damage, repairs)?;
+            self.repair(Access::Read, damage, repairs)?;
         }
         dumped
     }
@@ -744,6 +756,36 @@ mod tests {
         assert_eq!(store.scan_prefix(TABLE, &[], 9).unwrap().len(), 3);
         drop(store);
         assert!(!table.exists() && !table.with_extension("parity").exists());
+    }
+
+    /// A store whose only table is damaged, and the number of that table.
+    fn with_damaged_table(path: &Path) -> (RocksStore, u64) {
+        write_row(path);
+        let store = RocksStore::open(path).unwrap();
+        let table = *live_tables(&store.db().unwrap()).unwrap().first().unwrap();
+        let file = File::options().write(true).open(path.join(format!("{table:06}.sst")));
+        file.unwrap().write_all_at(b"rot", 5).unwrap();
+        (store, table)
+    }
+
+    #[test]
+    fn reads_of_damage_beyond_repair_bring_no_compaction_nearer() {
+        let folder = tempfile::tempdir().unwrap();
+        let (store, table) = with_damaged_table(folder.path());
+        fs::remove_file(folder.path().join(format!("{table:06}.parity"))).unwrap();
+        let mut batch = Batch::new();
+        batch.put(TABLE, b"other", b"value");
+        store.write(batch, Durability::Synced).unwrap();
+        assert_eq!(store.get(TABLE, b"key").unwrap_err().kind(), StoreErrorKind::Corrupt);
+        assert_eq!(live_tables(&store.db().unwrap()).unwrap(), [table].into());
+    }
+
+    #[test]
+    fn a_read_finds_a_table_that_the_thread_has_replaced() {
+        let folder = tempfile::tempdir().unwrap();
+        let (store, table) = with_damaged_table(folder.path());
+        assert!(store.tables.lock().repair(table));
+        assert!(store.get(TABLE, b"key").unwrap().is_some());
     }
 
     #[test]
