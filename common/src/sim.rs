@@ -137,6 +137,7 @@ pub enum SimEvent {
 thread_local! {
     static NOW: Cell<Option<u64>> = const { Cell::new(None) };
     static BUG: Cell<Option<InjectedBug>> = const { Cell::new(None) };
+    static HAS_REAL_SIZES: Cell<bool> = const { Cell::new(false) };
     static BLOCKED_FOR: Cell<Duration> = const { Cell::new(Duration::ZERO) };
     static EVENTS: RefCell<Vec<SimEvent>> = const { RefCell::new(vec![]) };
 }
@@ -146,6 +147,19 @@ thread_local! {
 #[inline]
 pub fn running() -> bool {
     TEST_HOOKS && NOW.get().is_some()
+}
+
+/// Whether logs and thresholds are shrunk, so that a simulation takes every path with little data.
+#[must_use]
+#[inline]
+pub fn is_scaled_down() -> bool {
+    running() && !HAS_REAL_SIZES.get()
+}
+
+/// Gives this thread's simulation the sizes of a real cluster. Call it before any process starts.
+#[cfg(feature = "test-hooks")]
+pub fn use_real_sizes() {
+    HAS_REAL_SIZES.set(true);
 }
 
 /// Simulated time in nanoseconds, or `None` outside a simulation. Each call returns a later value,

@@ -64,7 +64,7 @@ impl Default for RaftTuning {
             election_max: Duration::from_millis(900),
             tick: Duration::from_millis(25),
             election_step: Duration::from_millis(60),
-            tail_entries: if sim::running() { 64 } else { 65_536 },
+            tail_entries: if sim::is_scaled_down() { 64 } else { 65_536 },
             fast_path: FastPath::ON,
         }
     }

@@ -143,7 +143,7 @@ impl Wal {
         mut options: WalOptions,
     ) -> BoxFuture<'a, Result<Self>> {
         Box::pin(async move {
-            if ogee_common::sim::running() {
+            if ogee_common::sim::is_scaled_down() {
                 // Small segments roll often and let hundreds of simulated disks fit in memory.
                 options.segment_bytes = options.segment_bytes.min(SEGMENT_BYTES_SIMULATED);
             }
@@ -511,7 +511,7 @@ impl Wal {
 /// Whether an entry of this many bytes travels in a frame of its own. The follower then has its
 /// data aligned for direct IO, and can free its buffer as soon as it is applied.
 pub fn is_large_entry(bytes: usize) -> bool {
-    bytes >= if ogee_common::sim::running() { 16 << 10 } else { 256 << 10 }
+    bytes >= if ogee_common::sim::is_scaled_down() { 16 << 10 } else { 256 << 10 }
 }
 
 fn room_bytes(core: &WalCore) -> u64 {

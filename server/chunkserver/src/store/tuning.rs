@@ -62,7 +62,7 @@ impl Default for StoreTuning {
             fetch_pages: limits::PAGES_PER_ROW as usize,
             install_bytes_per_second: crate::limits::INSTALL_BYTES_PER_SECOND,
         };
-        if !sim::running() {
+        if !sim::is_scaled_down() {
             return real;
         }
         // A simulation writes little, and must still take every path.

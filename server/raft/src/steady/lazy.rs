@@ -98,7 +98,7 @@ impl LazyReplication {
 
     /// Whether a follower may be lazy now. Simulated disks are slow, and must not prevent it.
     pub(crate) fn may_delay(&self) -> bool {
-        !self.is_in_step() && (self.0.lock().usual <= USUAL_MAX || sim::running())
+        !self.is_in_step() && (self.0.lock().usual <= USUAL_MAX || sim::is_scaled_down())
     }
 
     /// Counts a proposed command of `bytes`.

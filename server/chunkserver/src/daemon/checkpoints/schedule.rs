@@ -51,7 +51,7 @@ pub(super) struct LogBudget {
 
 impl LogBudget {
     pub(super) fn new(disk_bytes: u64) -> Self {
-        let bytes_max = if sim::running() {
+        let bytes_max = if sim::is_scaled_down() {
             LOG_BYTES_MAX_SIMULATED
         } else {
             (disk_bytes / 16).clamp(LOG_BYTES_MIN, LOG_BYTES_MAX)
