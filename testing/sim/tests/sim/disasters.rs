@@ -79,6 +79,8 @@ pub(crate) enum Profile {
     Healing,
     /// Hypervisors compete for the volume of a VM (`ownership/`).
     Ownership,
+    /// More load than links and disks carry (`overload/`): this scenario, or that of the seed.
+    Overload(Option<&'static str>),
 }
 
 impl Profile {
@@ -91,6 +93,7 @@ impl Profile {
             Self::Partial => "partial",
             Self::Healing => "healing",
             Self::Ownership => "ownership",
+            Self::Overload(scenario) => scenario.unwrap_or("overload"),
             Self::Only(disaster) => {
                 ALL.iter().find(|(_, d)| *d == disaster).map_or("", |(name, _)| name)
             }
@@ -107,9 +110,11 @@ impl Profile {
             Self::Partial,
             Self::Healing,
             Self::Ownership,
+            Self::Overload(None),
         ]
         .into_iter()
         .chain(only)
+        .chain(crate::overload::names().map(|name| Self::Overload(Some(name))))
         .find(|profile| profile.name() == name)
     }
 }
@@ -128,7 +133,11 @@ impl DisasterScript<'_> {
     /// A violation.
     pub(crate) fn run(&mut self, profile: Profile) -> Result<()> {
         let chosen = match profile {
-            Profile::Faults | Profile::Partial | Profile::Healing | Profile::Ownership => {
+            Profile::Faults
+            | Profile::Partial
+            | Profile::Healing
+            | Profile::Ownership
+            | Profile::Overload(_) => {
                 return Ok(());
             }
             Profile::Failover => return self.failover(),

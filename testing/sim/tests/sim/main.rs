@@ -6,6 +6,7 @@
 //! | `world.rs` | what a seed asks for, from start to judgement |
 //! | `hosts.rs` | processes on paused clocks, killing and power |
 //! | `net.rs` | connections, delays, holds, cuts |
+//! | `links.rs` | bandwidth and queues |
 //! | `entropy.rs` | random bytes and time of day |
 //! | `faults.rs` | what goes wrong by chance |
 //! | `races.rs`, `race_clients.rs` | what goes wrong by plan |
@@ -13,6 +14,7 @@
 //! | `partial.rs` | half-broken links and full disks; whether status tells the truth |
 //! | `healing/` | damage that meets repairs; whether healing harms, and whether it ends |
 //! | `ownership/` | a VM that migrates, is saved and is started twice; who gets its volume |
+//! | `overload/` | more load than links and disks carry; throughput, fairness and stability |
 //! | `invariants/` | what must hold |
 //! | `runs.rs` | many seeds, each in a process of its own; injected bugs; what CI runs |
 //!
@@ -25,8 +27,10 @@ mod faults;
 mod healing;
 mod hosts;
 mod invariants;
+mod links;
 mod net;
 mod operator;
+mod overload;
 mod ownership;
 mod partial;
 mod race_clients;

@@ -3,9 +3,13 @@
 //!
 //! Invariants, those of TCP: bytes of one direction arrive in order, once, or the connection ends;
 //! nothing is promised between connections. A held link delays what is on it until it is let go, as
-//! retransmission does; a cut loses what is in flight. Time passes only by [`Net::step`]. Links have
-//! no limit on their bandwidth until [`Net::set_bandwidth`].
+//! retransmission does; a cut loses what is in flight. Time passes only by [`Net::step`].
+//!
+//! At first each write arrives as a whole, after a random delay. [`Net::set_bandwidth`] only slows
+//! that down. After [`Net::set_links`], bytes wait in bounded socket buffers, and arrive bit by bit
+//! as the links carry them.
 
+use crate::links::{Flow, Links};
 use bytes::{Buf, Bytes};
 use ogee_proto::net::{Connecting, Pipe, Port, Wire};
 use rand::rngs::StdRng;
@@ -24,6 +28,9 @@ pub(crate) type Host = u8;
 
 /// Bytes in flight in one direction before a writer waits.
 const WINDOW: usize = 1 << 20;
+/// With [`Links`]: the size of a socket's send buffer, and of its receive buffer. Bytes on the
+/// way count for neither, because Linux grows its buffers by as much.
+const SOCKET_BYTES: usize = 128 << 10;
 /// A write of more bytes needs a large packet.
 const SMALL_BYTES_MAX: usize = 1360;
 /// A connection attempt through a held link looks again after so long.
@@ -43,9 +50,13 @@ fn host_of(addr: SocketAddr) -> Host {
 
 #[derive(Debug, Default)]
 struct Direction {
+    /// With [`Links`]: what they have yet to take; `None` is the end.
+    unsent: VecDeque<Option<Bytes>>,
+    unsent_bytes: usize,
     /// With the time of arrival; `None` is the end.
     flying: VecDeque<(u64, Option<Bytes>)>,
     arrived: VecDeque<Bytes>,
+    /// Bytes of `flying` and `arrived`.
     bytes: usize,
     /// Bytes that arrived so far.
     carried: u64,
@@ -89,6 +100,9 @@ struct State {
     spikes: f64,
     /// Bytes that each link carries in a step, in each direction.
     step_bytes: Option<usize>,
+    links: Option<Links>,
+    /// Bytes that the links have taken, by sender and receiver.
+    traffic: BTreeMap<(Host, Host), u64>,
 }
 
 impl State {
@@ -106,9 +120,52 @@ impl State {
         let at = self.arrival();
         let Some(connection) = self.connections.get_mut(&id) else { return };
         let way = &mut connection.ways[side];
-        let at = way.flying.back().map_or(at, |(before, _)| at.max(*before));
-        way.bytes += bytes.as_ref().map_or(0, Bytes::len);
-        way.flying.push_back((at, bytes));
+        if self.links.is_some() {
+            way.unsent_bytes += bytes.as_ref().map_or(0, Bytes::len);
+            way.unsent.push_back(bytes);
+        } else {
+            way.launch(at, bytes);
+        }
+    }
+
+    /// Moves bytes from the send buffers to the links.
+    fn feed_links(&mut self) {
+        let Some(links) = &mut self.links else { return };
+        let mut flows = vec![];
+        let mut senders = vec![];
+        for Connection { ends, ways, open } in self.connections.values_mut() {
+            // A closed socket answers data with a reset.
+            let resets = |side: usize| {
+                !open[side]
+                    && !ways[1 - side].arrived.is_empty()
+                    && !self.dark.contains(&ends[side])
+            };
+            if resets(0) || resets(1) {
+                ways.iter_mut().for_each(Direction::break_off);
+            }
+            for (side, way) in ways.iter_mut().enumerate() {
+                let [from, to] = [ends[side], ends[1 - side]];
+                if way.unsent.is_empty()
+                    || self.held.contains(&(from, to))
+                    || ends.iter().any(|host| self.dark.contains(host))
+                {
+                    continue;
+                }
+                let unread: usize = way.arrived.iter().map(Bytes::len).sum();
+                let wanted = way.unsent_bytes.min(SOCKET_BYTES.saturating_sub(unread)) as u64;
+                flows.push(Flow { from, to, wanted });
+                senders.push(way);
+            }
+        }
+        if flows.is_empty() {
+            return;
+        }
+        let sent = links.send(self.now, &flows);
+        for ((Flow { from, to, .. }, way), bytes) in flows.into_iter().zip(senders).zip(sent) {
+            *self.traffic.entry((from, to)).or_default() += bytes;
+            let at = self.now + links.delay_ns(self.now, from, to);
+            way.launch_unsent(at, usize::try_from(bytes).unwrap_or(usize::MAX));
+        }
     }
 
     /// The connections of each link share its bandwidth evenly.
@@ -165,6 +222,8 @@ impl Net {
             trace: 0xcbf2_9ce4_8422_2325,
             spikes,
             step_bytes: None,
+            links: None,
+            traffic: BTreeMap::new(),
         })))
     }
 
@@ -195,6 +254,7 @@ impl Net {
         if let Some(step_bytes) = state.step_bytes {
             state.transmit(step_bytes);
         }
+        state.feed_links();
         let mut notes = vec![];
         for (id, connection) in &mut state.connections {
             for side in 0..2 {
@@ -244,6 +304,18 @@ impl Net {
     /// Limits what gets from each host to each other one.
     pub(crate) fn set_bandwidth(&self, bytes_per_second: usize) {
         self.lock().step_bytes = Some(bytes_per_second / 1000);
+    }
+
+    /// Replaces all links. Do not combine it with [`Net::set_bandwidth`] or [`Net::hold_large`].
+    pub(crate) fn set_links(&self, links: Links) {
+        self.lock().links = Some(links);
+    }
+
+    /// Bytes that some hosts have sent to some others since the first [`Net::set_links`].
+    pub(crate) fn sent(&self, from: &[Host], to: &[Host]) -> u64 {
+        let state = self.lock();
+        let meant = state.traffic.iter().filter(|((a, b), _)| from.contains(a) && to.contains(b));
+        meant.map(|(_, bytes)| bytes).sum()
     }
 
     /// Cuts a host off from everybody, or lets it back.
@@ -325,7 +397,41 @@ impl Net {
 }
 
 impl Direction {
+    fn launch(&mut self, at: u64, bytes: Option<Bytes>) {
+        let at = self.flying.back().map_or(at, |(before, _)| at.max(*before));
+        self.bytes += bytes.as_ref().map_or(0, Bytes::len);
+        self.flying.push_back((at, bytes));
+    }
+
+    /// Launches `len` bytes of the send buffer, and the end if that comes next.
+    fn launch_unsent(&mut self, at: u64, len: usize) {
+        let mut packet = Vec::with_capacity(len);
+        while let Some(Some(front)) = self.unsent.front_mut() {
+            packet.extend_from_slice(&front.split_to(front.len().min(len - packet.len())));
+            if !front.is_empty() {
+                break;
+            }
+            self.unsent.pop_front();
+        }
+        self.unsent_bytes -= packet.len();
+        if !packet.is_empty() {
+            self.launch(at, Some(packet.into()));
+        }
+        if self.unsent.front() == Some(&None) {
+            self.unsent.pop_front();
+            self.launch(at, None);
+        }
+        // As on Linux, a writer sleeps until a third of the buffer is free.
+        if self.unsent_bytes <= SOCKET_BYTES * 2 / 3
+            && let Some(writer) = self.writer.take()
+        {
+            writer.wake();
+        }
+    }
+
     fn break_off(&mut self) {
+        self.unsent.clear();
+        self.unsent_bytes = 0;
         self.reset = true;
         self.bytes = 0;
         self.sent = 0;
@@ -355,7 +461,9 @@ impl Wire for HostWire {
                     let blocked =
                         state.held.contains(&(from, other)) || state.held.contains(&(other, from));
                     if !blocked && !state.dark.contains(&other) && !state.closed.contains(&other) {
-                        break state.arrival() - state.now;
+                        let Some(links) = &state.links else { break state.arrival() - state.now };
+                        let there = links.delay_ns(state.now, from, other);
+                        break there.midpoint(links.delay_ns(state.now, other, from)).max(1);
                     }
                 }
                 tokio::time::sleep(RETRY).await;
@@ -482,7 +590,9 @@ impl AsyncRead for End {
             way.arrived.pop_front();
         }
         way.bytes = way.bytes.saturating_sub(len);
-        if let Some(writer) = way.writer.take() {
+        if way.unsent.is_empty()
+            && let Some(writer) = way.writer.take()
+        {
             writer.wake();
         }
         Poll::Ready(Ok(()))
@@ -496,6 +606,7 @@ impl AsyncWrite for End {
         buf: &[u8],
     ) -> Poll<io::Result<usize>> {
         let mut state = self.net.lock();
+        let has_links = state.links.is_some();
         let Some(connection) = state.connections.get_mut(&self.id) else {
             return Poll::Ready(Err(io::ErrorKind::BrokenPipe.into()));
         };
@@ -503,11 +614,16 @@ impl AsyncWrite for End {
         if way.reset {
             return Poll::Ready(Err(io::ErrorKind::BrokenPipe.into()));
         }
-        if way.bytes >= WINDOW {
+        let room = match has_links {
+            true => SOCKET_BYTES - way.unsent_bytes,
+            false if way.bytes < WINDOW => WINDOW,
+            false => 0,
+        };
+        if room == 0 {
             way.writer = Some(cx.waker().clone());
             return Poll::Pending;
         }
-        let len = buf.len().min(WINDOW);
+        let len = buf.len().min(room);
         state.send(self.id, self.side, Some(Bytes::copy_from_slice(&buf[..len])));
         Poll::Ready(Ok(len))
     }

@@ -10,7 +10,7 @@ use crate::disasters::Profile;
 use crate::faults::Faults;
 use crate::healing;
 use crate::invariants::flushed;
-use crate::world;
+use crate::{links, overload, world};
 use anyhow::{Context, Result, bail, ensure};
 use clap::Parser;
 use libtest_mimic::{Arguments, Trial};
@@ -106,7 +106,8 @@ struct SeedRange {
     /// Inject this bug, and succeed once a seed finds it
     #[arg(long)]
     bug: Option<String>,
-    /// faults, disasters, failover, partial, healing, ownership, or the name of one disaster
+    /// faults, disasters, failover, partial, healing, ownership, overload, or the name of one
+    /// disaster or overload scenario
     #[arg(long)]
     profile: Option<String>,
 }
@@ -141,12 +142,23 @@ fn trials() -> Vec<Trial> {
     system_tests.push(trial("failover::a_guest_waits_only_briefly", || {
         run_seeds(1, DISASTER_SEEDS, 1, &[Profile::Failover.name()]).map(drop)
     }));
+    for scenario in overload::names() {
+        system_tests.push(trial(&format!("overload::{scenario}"), move || {
+            let (passed, figures) = start(1, &[scenario])?;
+            println!("{figures}");
+            ensure!(passed, "replay: make sim SEED=1 PROFILE={scenario}");
+            Ok(())
+        }));
+    }
     for (bug, ..) in BUGS {
         system_tests
             .push(trial(&format!("finds_bug::{bug}"), move || find_bug(&[bug], 1, SEEDS, 1)));
     }
-    let unit_test = trial("the_majority_check_is_exact", flushed::test_the_check);
-    system_tests.into_iter().map(|test| test.with_ignored_flag(true)).chain([unit_test]).collect()
+    let unit_tests = [
+        trial("the_majority_check_is_exact", flushed::test_the_check),
+        trial("connections_share_links_evenly", links::test_the_sharing),
+    ];
+    system_tests.into_iter().map(|test| test.with_ignored_flag(true)).chain(unit_tests).collect()
 }
 
 /// One world, in this process.
@@ -171,7 +183,7 @@ fn one(seed: u64, (profile, bug): (Profile, Option<InjectedBug>)) -> Result<()> 
         },
     )?;
     let Ok((result, log)) = thread.join() else { bail!("the simulation itself panicked") };
-    if filter || result.is_err() {
+    if !log.is_empty() && (filter || result.is_err()) {
         println!("faults:\n  {}", log.join("\n  "));
     }
     match result {
