@@ -3,9 +3,9 @@
 
 use std::time::Duration;
 
-/// Timeout for the first attempt of a data request. The SDK then retries, possibly on another
-/// replica.
-pub const ATTEMPT_TIMEOUT: Duration = Duration::from_millis(1500);
+/// After this time without a reply, the SDK asks who leads. It gives the attempt up only if that
+/// has changed, or if the connection has been silent for as long.
+pub const ATTEMPT_TIMEOUT: Duration = ogee_proto::link::SILENCE_MAX;
 /// Pause before the first retry.
 pub(crate) const RETRY_BACKOFF_MIN: Duration = Duration::from_millis(5);
 /// Longest pause between retries.

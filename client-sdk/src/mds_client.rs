@@ -152,6 +152,15 @@ impl MdsClient {
         head.iter().chain(tail).map(|n| n.addr.clone()).collect()
     }
 
+    /// What to add to a timeout, because the path to the presumed leader is slow.
+    pub(crate) fn slack(&self) -> Duration {
+        let nodes = self.0.nodes.lock();
+        nodes
+            .list
+            .get(nodes.current)
+            .map_or(Duration::ZERO, |node| self.0.network.slack(&node.addr))
+    }
+
     /// Calls a method until it gets a reply or the deadline passes. `request` makes the message of
     /// each attempt.
     pub(crate) async fn call<Q: RpcMessage, A: RpcMessage>(
@@ -212,9 +221,9 @@ impl MdsClient {
                 MDS_SLOW_ATTEMPT_TIMEOUT
             }
         };
-        let ask = move |channel| {
+        let ask = move |channel, limit| {
             // Some replies grow with the cluster: the trash, the findings of a recovery.
-            let stub = MdsStub::new(channel).with_unlimited_replies();
+            let stub = MdsStub::new(channel).with_unlimited_replies().with_timeout(limit);
             ask(stub, Request::from_parts(metadata.clone(), Extensions::new(), ()))
         };
         let this = self.clone();
@@ -231,7 +240,7 @@ impl MdsClient {
         &self,
         rpc: &'static str,
         attempt: Duration,
-        ask: impl Fn(Channel) -> Call<'static, T>,
+        ask: impl Fn(Channel, Duration) -> Call<'static, T>,
     ) -> MdsResult<T> {
         let deadline = clock::now() + MDS_CALL_TIMEOUT;
         let mut unknown = false;
@@ -248,14 +257,18 @@ impl MdsClient {
             }
             let verdict = match self.current() {
                 None => MdsVerdict::Redirect(None),
-                Some((addr, channel)) => match tokio::time::timeout(attempt, ask(channel)).await {
-                    Ok(Ok(reply)) => return Ok(reply.into_inner()),
-                    Ok(Err(status)) if is_answer(&status) => {
+                Some((addr, channel)) => match ask(channel, attempt + self.slack()).await {
+                    Ok(reply) => return Ok(reply.into_inner()),
+                    Err(status) if is_timeout(&status) => {
+                        self.0.network.suspect(&addr);
+                        MdsVerdict::Unknown
+                    }
+                    Err(status) if is_answer(&status) => {
                         status.message().clone_into(&mut message);
                         is_answered = true;
                         classify(&status)
                     }
-                    Ok(Err(status)) => {
+                    Err(status) => {
                         // What a living node has said explains more.
                         if status.message().starts_with("TLS: ") && !is_answered {
                             message = format!("{addr}: {}", status.message());
@@ -270,10 +283,6 @@ impl MdsClient {
                         }
                         self.0.network.suspect(&addr);
                         classify(&status)
-                    }
-                    Err(_) => {
-                        self.0.network.suspect(&addr);
-                        MdsVerdict::Unknown
                     }
                 },
             };
@@ -363,6 +372,11 @@ pub(crate) fn refusal(status: &Status) -> Option<MdsErrorKind> {
         MdsVerdict::Older => Some(MdsErrorKind::InvalidArgument),
         _ => None,
     }
+}
+
+/// Whether our own stub gave up.
+fn is_timeout(status: &Status) -> bool {
+    status.code() == Code::DeadlineExceeded && !status.metadata().contains_key(ERROR_METADATA)
 }
 
 /// Whether a node sent this status. Otherwise the connection failed.

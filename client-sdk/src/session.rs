@@ -26,9 +26,9 @@
 //!      chunkserver has answered the newer hello, it drops all unproposed requests of older
 //!      generations. B was sent after that answer.
 //!
-//! This holds whether the old connection was closed or is only presumed dead
-//! ([`ClientSession::retire`]). A refused attempt matters only if the leader lost leadership after
-//! proposing it. Then the reply is `NotLeader`, the entry has term(A), and (2) applies.
+//! This holds however the old connection ended, and also if A was withdrawn from its queue. A
+//! refused attempt matters only if the leader lost leadership after proposing it. Then the reply is
+//! `NotLeader`, the entry has term(A), and (2) applies.
 //!
 //! An abandoned write (IO timeout, dropped future) has no attempt B; see `attachment/abandoned.rs`.
 
@@ -37,7 +37,7 @@ use crate::cluster::routing::{LeaderTarget, ReplicaAddr};
 use ogee_common::clock::{self, Instant};
 use ogee_common::id::{ChunkserverId, ConnectionGeneration, CopysetId, SessionId};
 use ogee_common::limits::{INFLIGHT_BYTES_MAX, INFLIGHT_REQUESTS_MAX};
-use ogee_common::{rng, sim};
+use ogee_common::rng;
 use ogee_proto::data::{HelloHeader, PROTOCOL_MAX, PROTOCOL_MIN, Role, Status};
 use ogee_proto::link::{Link, LinkError};
 use ogee_proto::net::Network;
@@ -45,15 +45,16 @@ use parking_lot::Mutex;
 use std::cell::RefCell;
 use std::collections::HashMap;
 use std::net::SocketAddr;
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 use tokio::sync::{Semaphore, SemaphorePermit};
+use tokio::task::JoinHandle;
 
 /// Unit of the semaphore that counts payload bytes.
 const PERMIT_BYTES: usize = 1024;
-/// Below the timeout of any attempt; see [`KeepaliveTimer`].
-const TIMER_PERIOD: Duration = Duration::from_millis(500);
+/// See [`ConnectAttempt`].
+const QUIET_MAX: Duration = Duration::from_millis(100);
 
 thread_local! {
     /// The sessions that new handles join. `None` on a thread that does not share connections.
@@ -93,8 +94,8 @@ struct ConnectHistory {
 }
 
 /// A connection attempt in progress. If it fails or is cancelled, further attempts fail fast for as
-/// long as it took. So all waiters share one timeout on a hung chunkserver, while an immediate
-/// refusal causes almost no delay.
+/// long as it took, up to [`QUIET_MAX`]. So all waiters share one timeout on a hung chunkserver,
+/// while an immediate refusal causes almost no delay.
 struct ConnectAttempt<'a> {
     attempts: tokio::sync::MutexGuard<'a, ConnectHistory>,
     addr: SocketAddr,
@@ -103,7 +104,7 @@ struct ConnectAttempt<'a> {
 
 impl Drop for ConnectAttempt<'_> {
     fn drop(&mut self) {
-        self.attempts.quiet = Some((self.addr, clock::now() + self.begun.elapsed()));
+        self.attempts.quiet = Some((self.addr, clock::now() + self.begun.elapsed().min(QUIET_MAX)));
     }
 }
 
@@ -125,43 +126,15 @@ impl Drop for SuspectOnDrop<'_> {
 #[derive(Debug, Default)]
 pub(crate) struct LastRound {
     pub(crate) ended: Option<Instant>,
+    /// When a late request had the replicas asked.
+    pub(crate) checked: Option<Instant>,
     /// When the MDS was asked for the replicas.
     pub(crate) refreshed: Option<Instant>,
-    /// How much longer than usual the next round waits for the last replica.
-    pub(crate) extra_grace: Duration,
+    /// The last question to each replica. It yields whether the replica has answered.
+    pub(crate) questions: Vec<(ReplicaAddr, JoinHandle<bool>)>,
 }
 
 pub(crate) type Round = Arc<tokio::sync::Mutex<LastRound>>;
-
-/// While there are requests, keeps a timer pending that expires before any of their timeouts. tokio
-/// wakes its thread, even if it is awake, whenever a new timer becomes the earliest. With few
-/// requests in flight, each of two timers would otherwise waste a system call and a loop iteration.
-#[derive(Debug, Default)]
-struct KeepaliveTimer {
-    is_running: AtomicBool,
-    /// Set by each request, cleared by each tick.
-    wanted: AtomicBool,
-}
-
-impl KeepaliveTimer {
-    fn keep(self: &Arc<Self>) {
-        self.wanted.store(true, Ordering::Relaxed);
-        // A simulation has no system calls to save, and an extra task would change its seeded runs.
-        if self.is_running.load(Ordering::Relaxed)
-            || sim::running()
-            || self.is_running.swap(true, Ordering::Relaxed)
-        {
-            return;
-        }
-        let keepalive_timer = Arc::clone(self);
-        tokio::spawn(async move {
-            while keepalive_timer.wanted.swap(false, Ordering::Relaxed) {
-                tokio::time::sleep(TIMER_PERIOD).await;
-            }
-            keepalive_timer.is_running.store(false, Ordering::Relaxed);
-        });
-    }
-}
 
 /// What the handles of a session share.
 #[derive(Debug)]
@@ -169,7 +142,6 @@ struct SessionState {
     id: SessionId,
     slots: Mutex<HashMap<ChunkserverId, Arc<ConnectionSlot>>>,
     rounds: Mutex<HashMap<CopysetId, Round>>,
-    keepalive_timer: Arc<KeepaliveTimer>,
 }
 
 impl SessionState {
@@ -178,7 +150,6 @@ impl SessionState {
             id: SessionId(rng::nonzero_u64()),
             slots: Mutex::default(),
             rounds: Mutex::default(),
-            keepalive_timer: Arc::default(),
         })
     }
 
@@ -200,6 +171,9 @@ pub(crate) struct ClientSession {
     shared: Arc<SessionState>,
     cluster: [u8; 16],
     network: Network,
+    /// The connection to each chunkserver that last got this handle's ticket unasked.
+    introduced: Mutex<HashMap<ChunkserverId, ConnectionGeneration>>,
+    resend_turns: Mutex<HashMap<CopysetId, Arc<tokio::sync::Mutex<()>>>>,
     pub(crate) workload: Workload,
     requests: Semaphore,
     bytes: Semaphore,
@@ -234,6 +208,8 @@ impl ClientSession {
             shared,
             cluster,
             network,
+            introduced: Mutex::default(),
+            resend_turns: Mutex::default(),
             workload,
             requests: Semaphore::new(INFLIGHT_REQUESTS_MAX),
             bytes: Semaphore::new(INFLIGHT_BYTES_MAX / PERMIT_BYTES),
@@ -259,7 +235,6 @@ impl ClientSession {
     /// Waits for room for one request with `bytes` of payload. Permits are always taken in the same
     /// order, so this cannot deadlock.
     pub(crate) async fn admit(&self, bytes: u32) -> InFlight<'_> {
-        self.shared.keepalive_timer.keep();
         let units = bytes.div_ceil(1024).max(1);
         InFlight {
             _request: self.requests.acquire().await.expect("the semaphore is never closed"),
@@ -339,26 +314,16 @@ impl ClientSession {
         Ok(Connection { link, generation })
     }
 
-    /// Has the link to `addr` probed, and returns the last verdict. That is `None` if the link
-    /// works, or else its relay, which is empty if there is none.
-    pub(crate) fn probe_link(&self, addr: SocketAddr) -> Option<String> {
-        let addr = addr.to_string();
-        self.network.suspect(&addr);
-        self.network
-            .broken_links()
-            .into_iter()
-            .find(|link| link.addr == addr)
-            .map(|link| link.relay)
+    /// True only for this handle's first call about `connection`.
+    pub(crate) fn introduce(&self, connection: &Connection) -> bool {
+        let chunkserver = ChunkserverId(connection.link.process());
+        let last = self.introduced.lock().insert(chunkserver, connection.generation);
+        last != Some(connection.generation)
     }
 
-    /// Drops a connection that is open but presumed dead. The next request reconnects.
-    pub(crate) fn retire(&self, chunkserver: ChunkserverId, connection: &Connection) {
-        self.network.suspect(&connection.link.addr().to_string());
-        let slot = self.slot(chunkserver);
-        let mut link = slot.link.lock();
-        if link.as_ref().is_some_and(|current| current.generation == connection.generation) {
-            *link = None;
-        }
+    /// The lock under which this handle resends a large payload that `copyset` has refused.
+    pub(crate) fn resend_turn(&self, copyset: CopysetId) -> Arc<tokio::sync::Mutex<()>> {
+        self.resend_turns.lock().entry(copyset).or_default().clone()
     }
 }
 
@@ -398,22 +363,6 @@ mod tests {
         let again = clock::now();
         assert!(session.connect(to).await.is_err());
         assert_eq!(again.elapsed(), took, "a later call makes a new attempt");
-    }
-
-    #[tokio::test(start_paused = true)]
-    async fn a_timer_runs_while_there_are_requests() {
-        let keepalive_timer = Arc::new(KeepaliveTimer::default());
-        let is_running = || keepalive_timer.is_running.load(Ordering::Relaxed);
-        for _ in 0..3 {
-            keepalive_timer.keep();
-            tokio::time::sleep(TIMER_PERIOD * 3 / 4).await;
-            assert!(is_running());
-        }
-        tokio::time::sleep(TIMER_PERIOD * 2).await;
-        assert!(!is_running(), "an idle thread is left alone");
-        keepalive_timer.keep();
-        tokio::task::yield_now().await;
-        assert!(is_running());
     }
 
     #[test]

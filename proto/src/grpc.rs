@@ -13,6 +13,7 @@ use std::convert::Infallible;
 use std::marker::PhantomData;
 use std::sync::Arc;
 use std::task::{Context, Poll};
+use std::time::Duration;
 use tonic::body::Body;
 use tonic::codec::{Codec, DecodeBuf, Decoder, EncodeBuf, Encoder};
 use tonic::codegen::http::{self, uri::PathAndQuery};
@@ -20,6 +21,9 @@ use tonic::transport::Channel;
 use tonic::{IntoRequest, Request, Response, Status, Streaming};
 use tonic_prost::ProstCodec;
 use tower::service_fn;
+
+/// A call gets a millisecond more for so many bytes of its request: 256 kbit/s.
+const REQUEST_BYTES_PER_MS: u64 = 32;
 
 /// A call in progress, whose reply is a `T`.
 pub type Call<'a, T> = BoxFuture<'a, Result<Response<T>, Status>>;
@@ -46,31 +50,58 @@ pub struct Method<Q, A> {
 
 /// Calls one MDS node, once for each call. Finding the leader and retrying is up to the caller.
 #[derive(Debug, Clone)]
-pub struct MdsStub(tonic::client::Grpc<Channel>);
+pub struct MdsStub {
+    grpc: tonic::client::Grpc<Channel>,
+    timeout: Duration,
+}
 
 impl MdsStub {
     /// A stub that accepts replies of up to 4 MiB.
     pub fn new(channel: Channel) -> Self {
-        Self(tonic::client::Grpc::new(channel))
+        Self { grpc: tonic::client::Grpc::new(channel), timeout: Duration::MAX }
     }
 
     /// Accepts replies of any length.
     #[must_use]
     pub fn with_unlimited_replies(self) -> Self {
-        Self(self.0.max_decoding_message_size(usize::MAX))
+        Self { grpc: self.grpc.max_decoding_message_size(usize::MAX), ..self }
+    }
+
+    /// Fails a call with `DEADLINE_EXCEEDED` unless its reply *begins* within `timeout`. A large
+    /// request gets longer. The reply may take any time; the channel's pings notice a dead peer.
+    #[must_use]
+    pub fn with_timeout(self, timeout: Duration) -> Self {
+        Self { timeout, ..self }
     }
 
     /// Calls the method at [`Method::path`] with an encoded request.
     pub fn call_encoded(&mut self, path: &'static str, request: Request<Bytes>) -> Call<'_, Bytes> {
         Box::pin(async move {
-            self.ready().await?;
-            self.0.unary(request, PathAndQuery::from_static(path), Verbatim).await
+            let sending = request.get_ref().len() as u64 / REQUEST_BYTES_PER_MS;
+            let begun = self.begin(path, request, Verbatim, Duration::from_millis(sending));
+            let (metadata, mut body, extensions) = begun.await?.into_parts();
+            let reply = body.message().await?.ok_or_else(|| Status::internal("no reply"))?;
+            body.trailers().await?;
+            Ok(Response::from_parts(metadata, reply, extensions))
         })
     }
 
-    async fn ready(&mut self) -> Result<(), Status> {
-        let ready = self.0.ready().await;
-        ready.map_err(|error| Status::unknown(format!("Service was not ready: {error}")))
+    /// Sends a request, and waits for the start of its reply.
+    async fn begin<C: Codec<Encode: Sync, Decode: Sync>>(
+        &mut self,
+        path: &'static str,
+        request: Request<C::Encode>,
+        codec: C,
+        extra_time: Duration,
+    ) -> Result<Response<Streaming<C::Decode>>, Status> {
+        let limit = self.timeout.saturating_add(extra_time);
+        let call = async {
+            let ready = self.grpc.ready().await;
+            ready.map_err(|error| Status::unknown(format!("Service was not ready: {error}")))?;
+            self.grpc.server_streaming(request, PathAndQuery::from_static(path), codec).await
+        };
+        let begun = tokio::time::timeout(limit, call).await;
+        begun.map_err(|_| Status::deadline_exceeded("the MDS does not answer"))?
     }
 }
 
@@ -213,9 +244,8 @@ macro_rules! services {
                 &mut self,
                 request: impl IntoRequest<mds::$stream_request>,
             ) -> Result<Response<Streaming<mds::$item>>, Status> {
-                self.ready().await?;
-                let path = PathAndQuery::from_static($stream_path);
-                self.0.server_streaming(request.into_request(), path, ProstCodec::default()).await
+                let codec = ProstCodec::default();
+                self.begin($stream_path, request.into_request(), codec, Duration::ZERO).await
             })*
         )+}
 

@@ -5,28 +5,34 @@
 //! order. When a connection ends, every pending call fails with [`LinkError::Closed`] and an
 //! unknown outcome. The writer batches all queued frames into vectored writes. Callers handle
 //! retries and routing. A request counts against the server's limits until its reply is written.
+//!
+//! Calls need no timeout: every request gets a reply, and a connection that makes no progress
+//! closes itself (`link/progress.rs`).
+
+mod progress;
 
 use crate::data::{
     DecodeError, Frame, FrameReader, HelloHeader, HelloReply, Opcode, OutFrame, PROTOCOL_MAX,
     PROTOCOL_MIN, Role, ServiceTime, Status,
 };
 use crate::limits::CONNECTION_REPLY_BYTES_MAX;
-use crate::net::{Network, Plane, ReadHalf, Stream, WriteHalf};
+use crate::net::{Network, Plane, Stream, WriteHalf};
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use ogee_common::clock::{self, Instant};
 use ogee_common::limits::INFLIGHT_REQUESTS_MAX;
 use parking_lot::Mutex;
+use progress::{ObservedRead, REPORT_INTERVAL, TICK, Watchdog};
 use smallvec::SmallVec;
 use std::collections::{HashMap, VecDeque};
 use std::io::{self, IoSlice};
 use std::net::SocketAddr;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
-use tokio::io::AsyncWriteExt;
+use tokio::io::{AsyncRead, AsyncWriteExt};
 use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore, oneshot, watch};
-use tokio::task::JoinHandle;
+use tokio::task::{JoinHandle, JoinSet};
 
 /// Requests of one connection whose replies a chunkserver has not sent; more stay in the socket.
 /// Many volumes share a connection, so those that wait for a stalled copyset must not fill it. This
@@ -35,8 +41,15 @@ const CONNECTION_REQUESTS_MAX: usize = 64 * INFLIGHT_REQUESTS_MAX;
 
 /// Buffers given to one `writev`; the kernel takes at most 1,024.
 const IOV_MAX: usize = 256;
-/// Timeout for connecting, including the hello.
+/// The writer takes frames from its queue until it has this many bytes.
+const BATCH_BYTES: usize = 512 << 10;
+/// An abandoned request with a payload of this size is not sent, if it is still in the queue.
+const WITHDRAWN_BYTES_MIN: usize = 4096;
+/// Timeout for connecting, including the hello. [`Network::slack`] is added to this and the next.
 const CONNECT_TIMEOUT: Duration = Duration::from_millis(1000);
+/// A client's connection closes if calls wait and no byte arrives for this long. Daemons wait twice
+/// as long, because their elections do not depend on it.
+pub const SILENCE_MAX: Duration = Duration::from_millis(1500);
 
 /// Why a call got no reply.
 #[derive(Debug, thiserror::Error)]
@@ -87,12 +100,14 @@ impl Default for ReplyBudget {
 #[derive(Debug)]
 struct QueuedFrame {
     frame: OutFrame,
+    /// The number of a request that is worth withdrawing.
+    withdrawable: Option<u64>,
     _permits: [Option<OwnedSemaphorePermit>; 2],
 }
 
 impl From<OutFrame> for QueuedFrame {
     fn from(frame: OutFrame) -> Self {
-        Self { frame, _permits: [None, None] }
+        Self { frame, withdrawable: None, _permits: [None, None] }
     }
 }
 
@@ -103,6 +118,8 @@ struct SendQueue {
     budget: ReplyBudget,
     wake: Notify,
     closed: watch::Sender<bool>,
+    /// A reply was queued since bytes last arrived.
+    has_replied: AtomicBool,
 }
 
 impl SendQueue {
@@ -121,14 +138,36 @@ impl SendQueue {
         self.wake.notify_one();
     }
 
-    async fn run(&self, mut stream: WriteHalf) -> io::Result<()> {
+    /// Tells the client that this server lives, unless replies are about to.
+    fn report_progress(&self) {
+        if self.frames.lock().is_empty() {
+            self.push(OutFrame::reply(Opcode::Ping, Status::Ok, 0, &[], Bytes::new()).into());
+        }
+    }
+
+    fn take_batch(&self, batch: &mut VecDeque<QueuedFrame>) {
+        let mut frames = self.frames.lock();
+        let mut bytes = 0;
+        while bytes < BATCH_BYTES {
+            let Some(queued) = frames.pop_front() else { return frames.shrink_to(IOV_MAX) };
+            bytes += queued.frame.len();
+            batch.push_back(queued);
+        }
+    }
+
+    /// Writes until the queue is closed. `is_wanted` says whether a request's caller still waits.
+    async fn run(&self, mut stream: WriteHalf, is_wanted: impl Fn(u64) -> bool) -> io::Result<()> {
         let mut batch = VecDeque::new();
         loop {
             self.wake.notified().await;
+            let mut has_waited = false;
             loop {
-                std::mem::swap(&mut batch, &mut *self.frames.lock());
+                self.take_batch(&mut batch);
                 if batch.is_empty() {
                     break;
+                }
+                if std::mem::replace(&mut has_waited, true) {
+                    batch.retain(|queued| queued.withdrawable.is_none_or(&is_wanted));
                 }
                 write_all_vectored(&mut stream, &batch).await?;
                 batch.clear();
@@ -160,29 +199,106 @@ async fn write_all_vectored(
     stream.flush().await
 }
 
-type PendingCalls = Mutex<Option<HashMap<u64, oneshot::Sender<Frame>>>>;
+#[derive(Debug, Default)]
+struct PendingCalls {
+    replies: HashMap<u64, oneshot::Sender<Frame>>,
+    last_request: u64,
+    is_watched: bool,
+    is_closed: bool,
+}
+
+/// What a [`Link`], its tasks and its calls share.
+#[derive(Debug, Default)]
+struct Calls {
+    queue: SendQueue,
+    pending: Mutex<PendingCalls>,
+    wake_watchdog: Notify,
+}
+
+impl Calls {
+    fn close(&self) {
+        self.queue.close();
+        self.queue.frames.lock().clear();
+        let mut pending = self.pending.lock();
+        pending.is_closed = true;
+        pending.replies.clear();
+    }
+
+    fn call(
+        self: &Arc<Self>,
+        opcode: Opcode,
+        op_header: &[u8],
+        payload: SmallVec<[Bytes; 2]>,
+    ) -> impl Future<Output = Result<Frame>> + Send + 'static + use<> {
+        let (tx, rx) = oneshot::channel();
+        let request = {
+            let mut pending = self.pending.lock();
+            let request = pending.last_request + 1;
+            pending.last_request = request;
+            if !pending.is_closed {
+                pending.replies.insert(request, tx);
+            }
+            if !std::mem::replace(&mut pending.is_watched, true) {
+                self.wake_watchdog.notify_one();
+            }
+            request
+        };
+        let is_large = payload.iter().map(Bytes::len).sum::<usize>() >= WITHDRAWN_BYTES_MIN;
+        let frame = OutFrame::build(opcode, None, request, op_header, payload);
+        self.queue.push(QueuedFrame { withdrawable: is_large.then_some(request), ..frame.into() });
+        let guard = PendingGuard { calls: self.clone(), request };
+        async move {
+            let reply = rx.await.map_err(|_| LinkError::Closed);
+            drop(guard);
+            reply
+        }
+    }
+
+    fn ping(self: &Arc<Self>) -> impl Future<Output = Result<Frame>> + Send + use<> {
+        self.call(Opcode::Ping, &[], SmallVec::new())
+    }
+
+    /// Returns when the connection is silent. An idle connection has no timer and no pings.
+    async fn watch(self: &Arc<Self>, mut watchdog: Watchdog) {
+        let mut seen = 0;
+        loop {
+            self.wake_watchdog.notified().await;
+            loop {
+                tokio::time::sleep(TICK).await;
+                let has_calls = {
+                    let mut pending = self.pending.lock();
+                    if pending.replies.is_empty() && pending.last_request == seen {
+                        pending.is_watched = false;
+                        break;
+                    }
+                    seen = pending.last_request;
+                    !pending.replies.is_empty()
+                };
+                if has_calls && !watchdog.hears(self.ping()).await {
+                    return;
+                }
+            }
+        }
+    }
+}
+
+/// Ends the connection and fails its calls when it is dropped.
+#[derive(Debug)]
+struct CloseOnDrop(Arc<Calls>);
+
+impl Drop for CloseOnDrop {
+    fn drop(&mut self) {
+        self.0.close();
+    }
+}
 
 #[derive(Debug)]
 struct LinkInner {
     addr: SocketAddr,
     process: u32,
     version: u16,
-    queue: Arc<SendQueue>,
-    /// `None` once the connection ended.
-    pending: Arc<PendingCalls>,
-    next_request: AtomicU64,
-    reader: JoinHandle<()>,
-    writer: JoinHandle<()>,
-}
-
-impl Drop for LinkInner {
-    fn drop(&mut self) {
-        self.queue.close();
-        // Fail the pending calls. Their futures do not keep the link alive.
-        self.pending.lock().take();
-        self.reader.abort();
-        self.writer.abort();
-    }
+    /// The futures of calls do not keep the link alive.
+    calls: CloseOnDrop,
 }
 
 /// The client side of a connection. Clones share it; it closes when the last one is dropped. Its
@@ -191,7 +307,7 @@ impl Drop for LinkInner {
 pub struct Link(Arc<LinkInner>);
 
 impl Link {
-    /// Connects, says hello and waits for the answer, at most a second.
+    /// Connects, says hello and waits for the answer, at most a second plus [`Network::slack`].
     pub fn connect<'a>(
         network: &'a Network,
         addr: SocketAddr,
@@ -199,23 +315,34 @@ impl Link {
     ) -> BoxFuture<'a, Result<Self>> {
         Box::pin(async move {
             let connect = |source| LinkError::Connect { addr, source };
+            let is_client = matches!(hello.role, Role::Client | Role::BulkClient);
+            let silence_max = if is_client { SILENCE_MAX } else { SILENCE_MAX * 2 };
+            let watchdog = Watchdog::new(network, addr.to_string(), silence_max);
+            let limit = CONNECT_TIMEOUT + network.slack(&addr.to_string());
             let attempt = async {
                 let stream = network.connect(addr, Plane::Data).await.map_err(connect)?;
-                Self::handshake(addr, stream, hello).await
+                Self::handshake(addr, stream, hello, watchdog).await
             };
-            match tokio::time::timeout(CONNECT_TIMEOUT, attempt).await {
+            match tokio::time::timeout(limit, attempt).await {
                 Ok(result) => result,
                 Err(_) => Err(connect(io::ErrorKind::TimedOut.into())),
             }
         })
     }
 
-    async fn handshake(addr: SocketAddr, stream: Stream, hello: &HelloHeader) -> Result<Self> {
+    async fn handshake(
+        addr: SocketAddr,
+        stream: Stream,
+        hello: &HelloHeader,
+        watchdog: Watchdog,
+    ) -> Result<Self> {
         let connect = |source| LinkError::Connect { addr, source };
         let (read, mut write) = stream.into_split();
         let frame = OutFrame::request(Opcode::Hello, 0, &hello.encode(), Bytes::new());
         write_all_vectored(&mut write, &VecDeque::from([frame.into()])).await.map_err(connect)?;
-        let mut frames = FrameReader::new(read);
+        let has_heard = watchdog.has_heard.clone();
+        let on_bytes = move || has_heard.store(true, Ordering::Relaxed);
+        let mut frames = FrameReader::new(ObservedRead { stream: read, on_bytes });
         let reply = frames.next().await.map_err(connect)?.ok_or(LinkError::Closed)?;
         match Status::parse(reply.header.status) {
             Status::Ok if reply.header.opcode == Opcode::Hello => {}
@@ -225,24 +352,42 @@ impl Link {
         if !(hello.version_min..=hello.version_max).contains(&version) {
             return Err(LinkError::Refused { addr, status: Status::Version });
         }
-        let queue = Arc::new(SendQueue::default());
-        let pending: Arc<PendingCalls> = Arc::new(Mutex::new(Some(HashMap::new())));
-        let writer = tokio::spawn({
-            let queue = queue.clone();
-            let pending = pending.clone();
-            async move {
-                if let Err(error) = queue.run(write).await {
-                    tracing::debug!(target: "datapath", %addr, %error, "sending ended");
-                }
-                queue.close();
-                pending.lock().take();
+        let calls = Arc::<Calls>::default();
+        let guard = || CloseOnDrop(calls.clone());
+        let link = Self(Arc::new(LinkInner { addr, process, version, calls: guard() }));
+        let mut tasks = JoinSet::new();
+        tasks.spawn(write_requests(addr, write, guard()));
+        tasks.spawn(read_replies(addr, frames, guard()));
+        let closed = link.closed();
+        tokio::spawn(async move {
+            tokio::select! {
+                biased;
+                () = closed => {}
+                () = calls.watch(watchdog) => {}
             }
+            drop(tasks);
         });
-        let reader = tokio::spawn(read_replies(addr, frames, queue.clone(), pending.clone()));
-        let next_request = AtomicU64::new(1);
-        let link =
-            LinkInner { addr, process, version, queue, pending, next_request, reader, writer };
-        Ok(Self(Arc::new(link)))
+        Ok(link)
+    }
+
+    fn calls(&self) -> &Arc<Calls> {
+        &self.0.calls.0
+    }
+
+    /// Ends the connection for all clones.
+    pub fn close(&self) {
+        self.calls().close();
+    }
+
+    /// Resolves once the server has had all earlier requests for `limit`, and whatever it replied
+    /// in that time has arrived. So this is a timeout that leaves out all queues on the way. It
+    /// also resolves after the connection has ended.
+    pub async fn overdue(&self, limit: Duration) {
+        // Most calls end before the first ping.
+        for pause in [TICK, limit] {
+            tokio::time::sleep(pause).await;
+            let _ = self.calls().ping().await;
+        }
     }
 
     /// The peer's address.
@@ -262,12 +407,12 @@ impl Link {
 
     /// Whether the connection has ended.
     pub fn is_closed(&self) -> bool {
-        *self.0.queue.closed.borrow()
+        *self.calls().queue.closed.borrow()
     }
 
     /// Waits until the connection has ended.
     pub fn closed(&self) -> impl Future<Output = ()> + Send + 'static {
-        let mut watch = self.0.queue.closed.subscribe();
+        let mut watch = self.calls().queue.closed.subscribe();
         async move {
             // An error means that the link itself is gone, which is closed as well.
             let _ = watch.wait_for(|closed| *closed).await;
@@ -275,56 +420,45 @@ impl Link {
     }
 
     /// Queues a request at once, in the order of calls, and returns the future of its reply.
-    /// Dropping the future abandons the reply; the request may still be carried out.
+    /// Dropping the future abandons the reply; the request may or may not be carried out.
     pub fn call(
         &self,
         opcode: Opcode,
         op_header: &[u8],
         payload: SmallVec<[Bytes; 2]>,
     ) -> impl Future<Output = Result<Frame>> + Send + 'static + use<> {
-        let request = self.0.next_request.fetch_add(1, Ordering::Relaxed);
-        let (tx, rx) = oneshot::channel();
-        let registered = match self.0.pending.lock().as_mut() {
-            Some(map) => map.insert(request, tx).is_none(),
-            None => false,
-        };
-        if registered {
-            self.0.queue.push(OutFrame::build(opcode, None, request, op_header, payload).into());
-        }
-        let guard = PendingGuard { pending: self.0.pending.clone(), request };
-        async move {
-            let reply = rx.await.map_err(|_| LinkError::Closed);
-            drop(guard);
-            reply
-        }
+        self.calls().call(opcode, op_header, payload)
     }
 }
 
 /// Forgets an abandoned call, so that the table does not grow.
 struct PendingGuard {
-    pending: Arc<PendingCalls>,
+    calls: Arc<Calls>,
     request: u64,
 }
 
 impl Drop for PendingGuard {
     fn drop(&mut self) {
-        if let Some(map) = self.pending.lock().as_mut() {
-            map.remove(&self.request);
-        }
+        self.calls.pending.lock().replies.remove(&self.request);
+    }
+}
+
+async fn write_requests(addr: SocketAddr, stream: WriteHalf, calls: CloseOnDrop) {
+    let is_wanted = |request| calls.0.pending.lock().replies.contains_key(&request);
+    if let Err(error) = calls.0.queue.run(stream, is_wanted).await {
+        tracing::debug!(target: "datapath", %addr, %error, "sending ended");
     }
 }
 
 async fn read_replies(
     addr: SocketAddr,
-    mut frames: FrameReader<ReadHalf>,
-    queue: Arc<SendQueue>,
-    pending: Arc<PendingCalls>,
+    mut frames: FrameReader<impl AsyncRead + Unpin>,
+    calls: CloseOnDrop,
 ) {
     loop {
         match frames.next().await {
             Ok(Some(frame)) if frame.header.is_reply => {
-                let waiter =
-                    pending.lock().as_mut().and_then(|map| map.remove(&frame.header.request));
+                let waiter = calls.0.pending.lock().replies.remove(&frame.header.request);
                 if let Some(waiter) = waiter {
                     // An error means that the caller no longer wants the reply.
                     let _ = waiter.send(frame);
@@ -341,19 +475,27 @@ async fn read_replies(
             }
         }
     }
-    queue.close();
-    pending.lock().take();
 }
 
-/// Answers one request. Dropping it without a reply leaves the client waiting until its timeout.
+/// Answers one request. Dropping it without a reply answers [`Status::NotReady`], which
+/// leaves the outcome open.
 #[derive(Debug)]
 pub struct Responder {
     queue: Arc<SendQueue>,
     opcode: Opcode,
     request: u64,
     received: Instant,
-    permit: OwnedSemaphorePermit,
+    /// `None` after the reply.
+    permit: Option<OwnedSemaphorePermit>,
     reserved: Option<OwnedSemaphorePermit>,
+}
+
+impl Drop for Responder {
+    fn drop(&mut self) {
+        if self.permit.is_some() {
+            self.reply(Status::NotReady, &[], Bytes::new());
+        }
+    }
 }
 
 impl Responder {
@@ -369,12 +511,18 @@ impl Responder {
     }
 
     /// Sends the reply.
-    pub fn send(self, status: Status, op_header: &[u8], payload: Bytes) {
+    pub fn send(mut self, status: Status, op_header: &[u8], payload: Bytes) {
+        self.reply(status, op_header, payload);
+    }
+
+    fn reply(&mut self, status: Status, op_header: &[u8], payload: Bytes) {
         let took = ServiceTime::from_micros(clock::micros(self.received.elapsed()));
         let reply = Some((status, took));
         let payload = smallvec::smallvec![payload];
         let frame = OutFrame::build(self.opcode, reply, self.request, op_header, payload);
-        self.queue.push(QueuedFrame { frame, _permits: [Some(self.permit), self.reserved] });
+        let permits = [self.permit.take(), self.reserved.take()];
+        self.queue.has_replied.store(true, Ordering::Relaxed);
+        self.queue.push(QueuedFrame { frame, withdrawable: None, _permits: permits });
     }
 
     /// Sends a reply that is only a status.
@@ -415,7 +563,19 @@ pub async fn serve<H: Handler>(
     let is_storage = peer.member().is_some_and(|who| who.role == crate::access::Role::Storage);
     let may_be_daemon = is_storage || peer.certificate.is_none();
     let (read, mut write) = stream.into_split();
-    let mut frames = FrameReader::new(read);
+    let queue = Arc::new(SendQueue::default());
+    let mut quiet_since = None;
+    let on_bytes = || {
+        let now = clock::now();
+        if queue.has_replied.swap(false, Ordering::Relaxed) {
+            quiet_since = None;
+        }
+        if now >= *quiet_since.get_or_insert(now) + REPORT_INTERVAL {
+            quiet_since = Some(now);
+            queue.report_progress();
+        }
+    };
+    let mut frames = FrameReader::new(ObservedRead { stream: read, on_bytes });
     let Some(first) = frames.next().await? else { return Ok(()) };
     let hello = (first.header.opcode == Opcode::Hello)
         .then(|| HelloHeader::decode(first.op_header()))
@@ -437,11 +597,11 @@ pub async fn serve<H: Handler>(
         OutFrame::reply(Opcode::Hello, status, first.header.request, &op_header, Bytes::new());
     write_all_vectored(&mut write, &VecDeque::from([reply.into()])).await?;
     let Ok(handler) = outcome else { return Ok(()) };
-    let queue = Arc::new(SendQueue::default());
+    queue.has_replied.store(true, Ordering::Relaxed);
     let writer = tokio::spawn({
         let queue = queue.clone();
         async move {
-            let result = queue.run(write).await;
+            let result = queue.run(write, |_| true).await;
             queue.close();
             result
         }
@@ -466,7 +626,7 @@ impl<H: Handler> Drop for ConnectionGuard<'_, H> {
 }
 
 async fn serve_requests<H: Handler>(
-    frames: &mut FrameReader<ReadHalf>,
+    frames: &mut FrameReader<impl AsyncRead + Unpin>,
     queue: &Arc<SendQueue>,
     handler: &H,
 ) -> io::Result<()> {
@@ -480,13 +640,35 @@ async fn serve_requests<H: Handler>(
         if frame.header.is_reply {
             return Err(io::ErrorKind::InvalidData.into());
         }
-        let Ok(permit) = queue.budget.requests.clone().acquire_owned().await else { return Ok(()) };
+        let permit = match queue.budget.requests.clone().try_acquire_owned() {
+            Ok(permit) => Some(permit),
+            Err(_) => wait_for_permit(queue).await,
+        };
+        if permit.is_none() {
+            return Ok(());
+        }
+        // Many frames may come from one read.
+        tokio::task::coop::consume_budget().await;
         let opcode = frame.header.opcode;
         let request = frame.header.request;
         let queue = queue.clone();
         let received = clock::now();
-        handler
-            .handle(frame, Responder { queue, opcode, request, received, permit, reserved: None });
+        let responder = Responder { queue, opcode, request, received, permit, reserved: None };
+        match opcode {
+            Opcode::Ping => responder.status(Status::Ok),
+            _ => handler.handle(frame, responder),
+        }
+    }
+}
+
+/// Meanwhile nobody reads the client's pings. `None` if the connection ends.
+async fn wait_for_permit(queue: &SendQueue) -> Option<OwnedSemaphorePermit> {
+    loop {
+        let permit = queue.budget.requests.clone().acquire_owned();
+        match tokio::time::timeout(REPORT_INTERVAL, permit).await {
+            Ok(permit) => return permit.ok(),
+            Err(_) => queue.report_progress(),
+        }
     }
 }
 
@@ -503,7 +685,7 @@ mod tests {
             opcode: Opcode::Read,
             request: 1,
             received: clock::now(),
-            permit: queue.budget.requests.clone().try_acquire_owned().unwrap(),
+            permit: queue.budget.requests.clone().try_acquire_owned().ok(),
             reserved: None,
         }
     }
@@ -524,6 +706,8 @@ mod tests {
             assert!(matches!(read(&queue).await, Some(Ok(()))));
         }
         assert!(read(&queue).await.is_none());
+        // That read was dropped, and has thereby answered.
+        queue.frames.lock().pop_back();
         assert_eq!(queue.budget.requests.available_permits(), CONNECTION_REQUESTS_MAX - REPLIES);
 
         queue.frames.lock().pop_front();

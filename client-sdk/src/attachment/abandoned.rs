@@ -8,7 +8,8 @@
 //! Let A be the abandoned attempt. Settling takes two steps, which rest on the proof in
 //! `session.rs`:
 //! 1. Revoke the connection of A's session to the present leader, whose term is at least term(A).
-//!    If the terms are equal, that leader has now proposed A or never will.
+//!    If the terms are equal, that leader has now proposed A or never will. A's own session
+//!    skips this step, which would make all its volumes resend: its requests follow A anyway.
 //! 2. Open the layer again (`path/attempt.rs`). This entry is proposed after step 1, in the same
 //!    term or a later one. So A precedes it in the log or is never committed.
 

@@ -104,15 +104,13 @@ fn add_listeners(cluster: &ClusterState, listeners: &mut Vec<ReplicaAddr>) {
     listeners.truncate(LISTENERS_MAX);
 }
 
-/// Returns `to` if it answers.
-async fn send(session: &ClientSession, client: u64, to: ReplicaAddr) -> Option<ReplicaAddr> {
-    let deadline = clock::now() + ANSWER_TIMEOUT;
-    let connection = tokio::time::timeout_at(deadline, session.connect(to)).await.ok()?.ok()?;
-    let header = KeepAliveHeader { client }.encode();
-    let reply = connection.link.call(Opcode::KeepAlive, &header, Default::default());
-    if let Ok(Ok(_)) = tokio::time::timeout_at(deadline, reply).await {
-        return Some(to);
-    }
-    session.retire(to.chunkserver, &connection);
-    None
+/// Returns `to` if it answers in time. On a slow link the keep-alive still arrives later.
+async fn send(session: &Arc<ClientSession>, client: u64, to: ReplicaAddr) -> Option<ReplicaAddr> {
+    let session = session.clone();
+    let sending = tokio::spawn(async move {
+        let connection = session.connect(to).await?;
+        let header = KeepAliveHeader { client }.encode();
+        connection.link.call(Opcode::KeepAlive, &header, Default::default()).await
+    });
+    matches!(tokio::time::timeout(ANSWER_TIMEOUT, sending).await, Ok(Ok(Ok(_)))).then_some(to)
 }

@@ -73,6 +73,14 @@ impl RouteTable {
         self.0.lock().get(&copyset).map(|r| r.replicas.clone()).unwrap_or_default()
     }
 
+    /// Whether a later term has a leader, or the replica of `target` is gone.
+    pub(crate) fn is_outdated(&self, copyset: CopysetId, target: &LeaderTarget) -> bool {
+        let map = self.0.lock();
+        map.get(&copyset).is_none_or(|route| {
+            route.term > target.term || !route.replicas.contains(&target.replica())
+        })
+    }
+
     pub(crate) fn is_lost(&self, copyset: CopysetId) -> bool {
         self.0.lock().get(&copyset).is_some_and(|route| route.is_lost)
     }

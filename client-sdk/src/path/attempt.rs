@@ -4,8 +4,8 @@
 //! on the reply. The loop goes on until the IO's timeout, and a guest has none by default. Only
 //! checksum mismatches have a retry limit, because endless retries cannot fix them.
 //!
-//! The first attempt without a reply ends after 1.5 s. Each further one may take twice as long, or
-//! a slow leader could never complete the request. It ends early if the route changes.
+//! An attempt has no timeout, because sending it again to the same leader cannot help (ADR 0032).
+//! It ends without a reply only if the route changes or the connection closes, as a silent one does.
 //!
 //! Invariants:
 //! - No request precedes the fence, which shuts out earlier writers (`attachment/fence.rs`).
@@ -23,14 +23,13 @@ use crate::attachment::layout::LayoutQuery;
 use crate::block_device::IoErrorKind;
 use crate::cluster::routing::{HintSource, LeaderTarget};
 use crate::failure::{IoFailure, Result};
-use crate::limits::{ATTEMPT_TIMEOUT, RETRY_BACKOFF_MAX, RETRY_BACKOFF_MIN};
+use crate::limits::{RETRY_BACKOFF_MAX, RETRY_BACKOFF_MIN};
 use crate::path::request::{CopysetAction, Request, RequestOutcome, verified};
-use crate::path::resolve::{resolve, route_changed};
+use crate::path::resolve::{resolve, while_leader};
 use crate::path::ticket;
 use crate::path::verdict::{AttemptVerdict, classify, settle};
 use crate::session::{ClientSession, Connection};
 use crate::stats::bump;
-use futures_util::FutureExt as _;
 use futures_util::future::BoxFuture;
 use ogee_common::checksum::fragment_crcs;
 use ogee_common::clock::{self, Instant};
@@ -40,12 +39,14 @@ use ogee_common::rng;
 use ogee_proto::data::{Frame, Opcode, Status};
 use ogee_proto::mds::RequestTimes;
 use std::ops::Range;
+use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
+use tokio::sync::OwnedMutexGuard;
 
-/// Each attempt that times out doubles the timeout of the next, up to this: more than the 30 s
-/// after which Linux resets a disk that does not answer.
-const ATTEMPT_TIMEOUT_MAX: Duration = Duration::from_secs(48);
+/// A large payload that is refused again and again rests this many times as long as it travelled.
+const RESEND_REST: u32 = 8;
+const RESEND_REST_MAX: Duration = Duration::from_secs(10);
 /// Retries after a checksum mismatch before a request fails.
 const CORRUPT_RETRIES_MAX: u32 = 4;
 
@@ -74,7 +75,6 @@ impl<'a> DataPath<'a> {
         mut account: Option<&mut UnsettledAttempts<'_>>,
     ) -> Result<RequestOutcome> {
         let mut pauses = RetryBackoff::new();
-        let mut timeout = ATTEMPT_TIMEOUT;
         let began = clock::now();
         loop {
             self.at.admission.check()?;
@@ -98,11 +98,8 @@ impl<'a> DataPath<'a> {
             // `account` notes that this write may land, which a snapshot must know.
             let before = account.as_mut().map(|a| a.sending(seq));
             let sent_at = clock::now();
-            let answer = self.send(request, &target, seq, &connection, timeout).await;
-            if answer.is_none() && sent_at.elapsed() >= timeout {
-                timeout = (timeout * 2).min(ATTEMPT_TIMEOUT_MAX);
-            }
-            let sent = SentAttempt { target, seq, round, answer };
+            let answer = self.send(request, &target, seq, &connection).await;
+            let sent = SentAttempt { target, seq, round, sent_at, answer };
             // 4. Return if the status is `Ok`. Otherwise fail for good, or try again.
             let next = match &sent.answer {
                 Some(frame) => classify(Status::parse(frame.header.status), frame.op_header()),
@@ -125,49 +122,34 @@ impl<'a> DataPath<'a> {
         }
     }
 
-    /// Queues the request immediately. The future yields `None` if the outcome is unknown.
-    fn send<'b>(
+    /// Queues the request in its first poll. Yields `None` if the outcome is unknown.
+    async fn send(
         &self,
         request: &Request,
         target: &LeaderTarget,
         seq: VolumeSeq,
-        connection: &'b Connection,
-        timeout: Duration,
-    ) -> impl Future<Output = Option<Frame>> + Send + use<'a, 'b> {
-        let (opcode, header, payload) = request.encode(self.at, target, seq);
-        let reply = connection.link.call(opcode, &header, payload);
-        let at = self.at;
-        let session = self.session;
+        connection: &Connection,
+    ) -> Option<Frame> {
+        if request.has_large_payload() && self.session.introduce(connection) {
+            ticket::show_ahead(self.at, connection);
+        }
+        let reply = pin!({
+            let (opcode, header, payload) = request.encode(self.at, target, seq);
+            connection.link.call(opcode, &header, payload)
+        });
+        let answer = while_leader(self.at, self.session, request.copyset, target, reply).await;
         let chunkserver = target.chunkserver;
-        let answer = tokio::time::timeout(timeout, reply).map(Result::ok);
-        let answer = if timeout == ATTEMPT_TIMEOUT {
-            answer.left_future()
-        } else {
-            let changed = route_changed(at, session, request.copyset, *target, connection);
-            let first = async move {
-                tokio::select! {
-                    biased;
-                    answer = answer => answer,
-                    () = changed => None,
-                }
-            };
-            // Boxed to keep an IO's future small.
-            Box::pin(first).right_future()
-        };
-        answer.map(move |answer| {
-            match answer {
-                Some(Ok(frame)) => return Some(frame),
-                Some(Err(error)) => {
-                    tracing::debug!(target: "datapath", %chunkserver, %error, "attempt")
-                }
-                None => {
-                    tracing::debug!(target: "datapath", %chunkserver, "attempt: no answer in time");
-                    session.retire(chunkserver, connection);
-                }
+        match answer {
+            Some(Ok(frame)) => return Some(frame),
+            Some(Err(error)) => {
+                tracing::debug!(target: "datapath", %chunkserver, %error, "attempt")
             }
-            bump(&at.stats.unknown_outcomes);
-            None
-        })
+            None => {
+                tracing::debug!(target: "datapath", %chunkserver, "attempt: the route has changed")
+            }
+        }
+        bump(&self.at.stats.unknown_outcomes);
+        None
     }
 
     /// Records where the time of a successful request went. `retries` ends with its last attempt.
@@ -237,7 +219,7 @@ impl<'a> DataPath<'a> {
             {
                 return Ok(round);
             }
-            for attempts in &abandoned {
+            for attempts in abandoned.iter().filter(|a| a.session.id() != path.session.id()) {
                 path.revoke(&attempts.session, copyset).await?;
             }
             // The request below carries at least this seq.
@@ -279,7 +261,10 @@ impl<'a> DataPath<'a> {
         if let Some(connection) = self.session.link(&target) {
             return Some((target, connection));
         }
-        if let Err(error) = Box::pin(self.session.connect(target.replica())).await {
+        let mut connect = Box::pin(self.session.connect(target.replica()));
+        if let Err(error) =
+            while_leader(self.at, self.session, copyset, &target, connect.as_mut()).await?
+        {
             tracing::debug!(target: "datapath", chunkserver = %target.chunkserver, %error, "connect");
             routes.forget(copyset, &target);
             return None;
@@ -300,6 +285,15 @@ impl<'a> DataPath<'a> {
         let at = self.at;
         let copyset = request.copyset;
         let routes = &at.cluster.routes;
+        // Large payloads that a busy copyset refuses take turns, or they would fill the link.
+        let is_busy = matches!(next, AttemptVerdict::Again | AttemptVerdict::Lost);
+        let refusal = sent.answer.as_ref().filter(|_| is_busy && request.has_large_payload());
+        if let (Some(_turn), Some(refusal)) = (pauses.resend_turn.take(), refusal) {
+            let in_server = Duration::from_micros(refusal.header.service.micros().unwrap_or(0));
+            let rest = sent.sent_at.elapsed().saturating_sub(in_server) * RESEND_REST;
+            let rest = pin!(tokio::time::sleep(rest.min(RESEND_REST_MAX)));
+            while_leader(at, self.session, copyset, &sent.target, rest).await;
+        }
         match next {
             AttemptVerdict::Moved(redirect) => {
                 bump(&at.stats.redirects);
@@ -337,7 +331,10 @@ impl<'a> DataPath<'a> {
             }
             AttemptVerdict::ShowTicket => {
                 if let Some(connection) = self.session.link(&sent.target) {
-                    ticket::show(at, &connection).await?;
+                    let show = pin!(ticket::show(at, &connection));
+                    while_leader(at, self.session, copyset, &sent.target, show)
+                        .await
+                        .transpose()?;
                 }
                 pauses.quick().await;
             }
@@ -357,6 +354,9 @@ impl<'a> DataPath<'a> {
                 }
                 pauses.pause().await;
             }
+        }
+        if refusal.is_some() {
+            pauses.resend_turn = Some(self.session.resend_turn(copyset).lock_owned().await);
         }
         Ok(())
     }
@@ -378,11 +378,13 @@ struct RetryBackoff {
     next: Duration,
     quick: u32,
     mismatches: u32,
+    /// Held during an attempt that follows a refusal of a large payload.
+    resend_turn: Option<OwnedMutexGuard<()>>,
 }
 
 impl RetryBackoff {
     fn new() -> Self {
-        Self { next: RETRY_BACKOFF_MIN, quick: 0, mismatches: 0 }
+        Self { next: RETRY_BACKOFF_MIN, quick: 0, mismatches: 0, resend_turn: None }
     }
 
     async fn pause(&mut self) {
@@ -406,6 +408,7 @@ struct SentAttempt {
     seq: VolumeSeq,
     /// Round of the fence it relied on.
     round: u64,
+    sent_at: Instant,
     answer: Option<Frame>,
 }
 

@@ -52,7 +52,13 @@ impl<'a> SpaceWait<'a> {
         let queue = at.space_queues.of(self.need);
         let turn = async {
             let _turn = queue.turn.lock().await;
-            tokio::time::sleep(SPACE_PROBE_INTERVAL).await;
+            // A probe carries its payload, which must not fill a slow link.
+            let leader = match self.need {
+                SpaceNeed::Copyset(copyset) => at.cluster.routes.target(copyset),
+                _ => None,
+            };
+            let slack = leader.map(|to| at.cluster.config.network.slack(&to.addr.to_string()));
+            tokio::time::sleep(SPACE_PROBE_INTERVAL + slack.unwrap_or_default()).await;
         };
         tokio::select! {
             biased;

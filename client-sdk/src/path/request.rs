@@ -68,6 +68,17 @@ impl RequestOutcome {
 }
 
 impl Request {
+    /// Whether sending it in vain would cost much more than a round trip.
+    pub(super) fn has_large_payload(&self) -> bool {
+        const LARGE_BYTES: usize = 32 << 10;
+        match &self.action {
+            CopysetAction::Write { data, .. } | CopysetAction::CopyUp { data, .. } => {
+                data.len() >= LARGE_BYTES
+            }
+            _ => false,
+        }
+    }
+
     /// The opcode, head and payload of one attempt.
     pub(super) fn encode(
         &self,

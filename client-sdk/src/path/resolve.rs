@@ -4,37 +4,44 @@
 //! each session runs one round per copyset at a time, at least [`ROUND_INTERVAL`] apart, however
 //! many IOs wait. Once a majority has replied, a hung replica does not stall the round. An
 //! unresponsive MDS does not delay a round if the replicas are already known.
+//!
+//! A question may wait behind data for long. So it outlives its round, a late answer still counts,
+//! and no replica is asked again before it has answered.
 
 use crate::attachment::Attachment;
 use crate::cluster::replicas::refresh;
 use crate::cluster::routing::{HintSource, LeaderTarget, ReplicaAddr};
 use crate::cluster::state::ClusterState;
 use crate::limits::ATTEMPT_TIMEOUT;
-use crate::session::{ClientSession, Connection};
+use crate::session::{ClientSession, LastRound};
 use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
 use ogee_common::clock;
 use ogee_common::id::{ChunkserverId, CopysetId};
 use ogee_proto::data::{Opcode, Status, StatusHeader, StatusReply};
 use smallvec::SmallVec;
-use std::sync::Arc;
+use std::pin::Pin;
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
-/// Timeout for asking a chunkserver who leads a copyset.
+/// How long a round waits for the next answer.
 const STATUS_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// Rounds of one copyset and session are at least this far apart.
 const ROUND_INTERVAL: Duration = Duration::from_millis(10);
 /// When most replicas have answered without naming a leader, the others get this much longer.
 const STRAGGLER_GRACE: Duration = Duration::from_millis(50);
-/// Each round that fails adds this. A distant leader, or one behind a relay, needs it to connect.
-const STRAGGLER_GRACE_STEP: Duration = Duration::from_millis(10);
 /// The MDS is asked again for the replicas of a copyset without leader after this time.
 const REFRESH_INTERVAL: Duration = Duration::from_millis(500);
+/// A late request looks at the route this often. Its session asks the replicas and the MDS less often.
+const LATE_POLL_INTERVAL: Duration = Duration::from_millis(100);
+const LATE_ROUND_INTERVAL: Duration = Duration::from_millis(300);
+const LATE_REFRESH_INTERVAL: Duration = Duration::from_secs(3);
+
 /// The leader of `copyset`, or `None` if no replica currently names one.
 pub(crate) async fn resolve(
     cluster: &Arc<ClusterState>,
-    session: &ClientSession,
+    session: &Arc<ClientSession>,
     copyset: CopysetId,
 ) -> Option<LeaderTarget> {
     let round = session.round(copyset);
@@ -48,110 +55,108 @@ pub(crate) async fn resolve(
     }
     if routes.replicas(copyset).is_empty() {
         refresh(cluster, vec![copyset.0]).await;
-    } else if last.refreshed.is_none_or(|at| at.elapsed() >= REFRESH_INTERVAL) {
-        // The replicas may have moved. Refresh them in the background; the task has its own
-        // timeout.
+    } else {
+        refresh_after(REFRESH_INTERVAL, cluster, copyset, &mut last);
+    }
+    ask_replicas(cluster, session, copyset, &mut last);
+    let asked = last.questions.len();
+    let mut answers: FuturesUnordered<_> =
+        last.questions.iter_mut().map(|(_, task)| task).collect();
+    let mut answered = 0;
+    while routes.target(copyset).is_none() {
+        let limit = if 2 * answered > asked { STRAGGLER_GRACE } else { STATUS_TIMEOUT };
+        let Ok(Some(answer)) = tokio::time::timeout(limit, answers.next()).await else { break };
+        answered += usize::from(answer.unwrap_or(false));
+    }
+    drop(answers);
+    last.ended = Some(clock::now());
+    routes.target(copyset)
+}
+
+/// Waits for `work`, which depends on `target`. Gives up with `None` if its term is over, its
+/// replica is gone, or the attach has ended. Slowness is no reason.
+///
+/// `work` is borrowed to keep an IO's future small.
+pub(crate) async fn while_leader<T>(
+    at: &Attachment,
+    session: &Arc<ClientSession>,
+    copyset: CopysetId,
+    target: &LeaderTarget,
+    mut work: Pin<&mut impl Future<Output = T>>,
+) -> Option<T> {
+    let mut pause = ATTEMPT_TIMEOUT;
+    loop {
+        if let Ok(output) = tokio::time::timeout(pause, &mut work).await {
+            return Some(output);
+        }
+        if at.admission.check().is_err() || at.cluster.routes.is_outdated(copyset, target) {
+            return None;
+        }
+        if let Ok(mut last) = session.round(copyset).try_lock()
+            && last.checked.is_none_or(|at| at.elapsed() >= LATE_ROUND_INTERVAL)
+        {
+            refresh_after(LATE_REFRESH_INTERVAL, &at.cluster, copyset, &mut last);
+            ask_replicas(&at.cluster, session, copyset, &mut last);
+            last.checked = Some(clock::now());
+        }
+        pause = LATE_POLL_INTERVAL;
+    }
+}
+
+/// The replicas may have moved. Refreshes them in the background; the task has its own timeout.
+fn refresh_after(
+    interval: Duration,
+    cluster: &Arc<ClusterState>,
+    copyset: CopysetId,
+    last: &mut LastRound,
+) {
+    if last.refreshed.is_none_or(|at| at.elapsed() >= interval + cluster.mds.slack()) {
         last.refreshed = Some(clock::now());
         let cluster = cluster.clone();
         cluster.clone().control().spawn(async move { refresh(&cluster, vec![copyset.0]).await });
     }
-    ask_replicas(cluster, session, copyset, STRAGGLER_GRACE + last.extra_grace).await;
-    last.ended = Some(clock::now());
-    let target = routes.target(copyset);
-    last.extra_grace = match target {
-        Some(_) => Duration::ZERO,
-        None => (last.extra_grace + STRAGGLER_GRACE_STEP).min(STATUS_TIMEOUT),
-    };
-    target
 }
 
-/// Returns when a request should stop waiting for `target`: its term is over, its replica is gone,
-/// the link to it has changed, or the attach has ended. Slowness is no reason.
-pub(crate) async fn route_changed(
-    at: &Attachment,
-    session: &ClientSession,
+/// Asks each replica that has no open question. The answers go to the route table.
+fn ask_replicas(
+    cluster: &Arc<ClusterState>,
+    session: &Arc<ClientSession>,
     copyset: CopysetId,
-    target: LeaderTarget,
-    connection: &Connection,
-) {
-    let link = session.probe_link(target.addr);
-    loop {
-        tokio::time::sleep(ATTEMPT_TIMEOUT).await;
-        let replicas = at.cluster.routes.replicas(copyset);
-        if at.admission.check().is_err()
-            || !replicas.contains(&target.replica())
-            || session.probe_link(target.addr) != link
-        {
-            return;
-        }
-        // A host that has rebooted resets the connection only when something arrives on it.
-        let header = StatusHeader { copyset }.encode();
-        drop(connection.link.call(Opcode::Status, &header, SmallVec::new()));
-        let mut answers = FuturesUnordered::new();
-        for replica in replicas {
-            if replica != target.replica() {
-                answers.push(ask(session, copyset, replica));
-            }
-        }
-        while let Some(answer) = answers.next().await {
-            if answer.is_some_and(|(_, reply)| reply.at.term > target.term) {
-                return;
-            }
-        }
-    }
-}
-
-/// Asks all replicas in parallel, until one names a credible leader.
-async fn ask_replicas(
-    cluster: &ClusterState,
-    session: &ClientSession,
-    copyset: CopysetId,
-    grace: Duration,
+    last: &mut LastRound,
 ) {
     let replicas = cluster.routes.replicas(copyset);
-    let mut answers: FuturesUnordered<_> =
-        replicas.iter().map(|replica| ask(session, copyset, *replica)).collect();
-    let mut answered = 0;
-    loop {
-        let limit = if 2 * answered > replicas.len() { grace } else { Duration::MAX };
-        let Ok(Some(answer)) = tokio::time::timeout(limit, answers.next()).await else { return };
-        let Some((from, reply)) = answer else { continue };
-        answered += 1;
-        let leader = ChunkserverId(reply.at.leader);
-        let witness = if leader == from { HintSource::Leader } else { HintSource::Other };
-        cluster.routes.learn(copyset, leader, reply.at.term, witness);
-        if cluster.routes.target(copyset).is_some() {
-            return;
+    last.questions.retain(|(to, task)| replicas.contains(to) && !task.is_finished());
+    for replica in replicas {
+        if last.questions.iter().all(|(to, _)| *to != replica) {
+            let question = ask(Arc::downgrade(cluster), session.clone(), copyset, replica);
+            last.questions.push((replica, tokio::spawn(async { question.await.is_some() })));
         }
     }
 }
 
 async fn ask(
-    session: &ClientSession,
+    cluster: Weak<ClusterState>,
+    session: Arc<ClientSession>,
     copyset: CopysetId,
     replica: ReplicaAddr,
-) -> Option<(ChunkserverId, StatusReply)> {
-    let connection = match tokio::time::timeout(STATUS_TIMEOUT, session.connect(replica))
-        .await
-        .ok()?
-    {
-        Ok(connection) => connection,
-        Err(error) => {
-            tracing::debug!(target: "datapath", chunkserver = %replica.chunkserver, %error, "connect");
-            return None;
-        }
-    };
+) -> Option<()> {
+    let chunkserver = replica.chunkserver;
+    let connected = session.connect(replica).await;
+    let connection = connected
+        .inspect_err(|error| tracing::debug!(target: "datapath", %chunkserver, %error, "connect"))
+        .ok()?;
     let header = StatusHeader { copyset }.encode();
-    let reply = connection.link.call(Opcode::Status, &header, SmallVec::new());
-    match tokio::time::timeout(STATUS_TIMEOUT, reply).await {
-        Ok(Ok(frame)) if Status::parse(frame.header.status) == Status::Ok => {
-            StatusReply::decode(frame.op_header()).ok().map(|reply| (replica.chunkserver, reply))
-        }
-        Ok(_) => None,
-        Err(_) => {
-            // Status is answered from memory, so the process or the network hangs.
-            session.retire(replica.chunkserver, &connection);
-            None
-        }
+    let frame = connection.link.call(Opcode::Status, &header, SmallVec::new()).await.ok()?;
+    if Status::parse(frame.header.status) != Status::Ok {
+        return None;
     }
+    let hint = StatusReply::decode(frame.op_header()).ok()?.at;
+    let leader = ChunkserverId(hint.leader);
+    let witness = if leader == chunkserver { HintSource::Leader } else { HintSource::Other };
+    let routes = &cluster.upgrade()?.routes;
+    // Meanwhile it may have been declared lost, and its terms then mean nothing.
+    if routes.replicas(copyset).contains(&replica) {
+        routes.learn(copyset, leader, hint.term, witness);
+    }
+    Some(())
 }

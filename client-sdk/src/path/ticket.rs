@@ -4,10 +4,18 @@
 
 use crate::attachment::Attachment;
 use crate::failure::Result;
-use crate::limits::ATTEMPT_TIMEOUT;
 use crate::session::Connection;
 use ogee_proto::data::{Opcode, Status};
 use ogee_proto::mds::GetTicketRequest;
+
+/// Queues the ticket unasked, so that the payloads behind it need not be sent twice.
+pub(super) fn show_ahead(at: &Attachment, connection: &Connection) {
+    let ticket = at.ticket.get();
+    if !ticket.is_empty() {
+        let extensions = at.ticket.extensions().into_iter().collect();
+        drop(connection.link.call(Opcode::Ticket, &ticket, extensions));
+    }
+}
 
 /// Fails only if the right is gone. Otherwise the caller's next attempt shows whether this helped.
 pub(super) async fn show(at: &Attachment, connection: &Connection) -> Result<()> {
@@ -15,9 +23,7 @@ pub(super) async fn show(at: &Attachment, connection: &Connection) -> Result<()>
     if !old.is_empty() {
         let extensions = at.ticket.extensions().into_iter().collect();
         let reply = connection.link.call(Opcode::Ticket, &old, extensions);
-        let Ok(Ok(reply)) = tokio::time::timeout(ATTEMPT_TIMEOUT, reply).await else {
-            return Ok(());
-        };
+        let Ok(reply) = reply.await else { return Ok(()) };
         if !matches!(Status::parse(reply.header.status), Status::NoTicket | Status::Forbidden) {
             return Ok(());
         }

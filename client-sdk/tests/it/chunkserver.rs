@@ -20,7 +20,7 @@ use std::collections::{BTreeMap, BTreeSet, HashMap, VecDeque};
 use std::net::SocketAddr;
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
-use tokio::sync::Notify;
+use tokio::sync::{Notify, watch};
 use tokio::task::{JoinHandle, JoinSet};
 
 /// What a rule does to a request.
@@ -32,9 +32,9 @@ pub(crate) enum Reaction {
     Close,
     /// Executes it and closes the connection.
     CloseAfter,
-    /// Executes it and says nothing.
+    /// Executes it, and the connection falls silent.
     SilentAfter,
-    /// The connection executes nothing more until `release_stalls`.
+    /// The connection is silent and executes nothing more until `release_stalls`.
     Stall,
     /// Executes it when notified.
     Wait(Arc<Notify>),
@@ -103,6 +103,8 @@ pub(crate) struct State {
     /// A fault: what older connections hold back is not dropped.
     pub(crate) ignores_generations: bool,
     pub(crate) keep_alives: usize,
+    /// Dropping one would answer it.
+    unanswered: Vec<Responder>,
     /// Never forgotten, so that what a connection holds back outlives its socket.
     connections: Vec<Arc<Conn>>,
     /// By chunkserver. Each task owns the sockets that it has accepted.
@@ -120,8 +122,31 @@ struct Conn {
     chunkserver: u32,
     session: u64,
     generation: u64,
-    close: Arc<Notify>,
+    socket: Arc<Socket>,
     stalled: Mutex<Option<VecDeque<(Frame, Responder)>>>,
+}
+
+#[derive(Default)]
+struct Socket {
+    close: Notify,
+    /// Nothing is read, not even pings.
+    is_silent: watch::Sender<bool>,
+}
+
+impl Socket {
+    async fn drive(&self, serving: impl Future) {
+        let mut serving = std::pin::pin!(serving);
+        let mut is_silent = self.is_silent.subscribe();
+        loop {
+            let reads = !*is_silent.borrow_and_update();
+            tokio::select! {
+                biased;
+                () = self.close.notified() => return,
+                _ = is_silent.changed() => {}
+                _ = &mut serving, if reads => return,
+            }
+        }
+    }
 }
 
 struct ConnHandler(Arc<Conn>);
@@ -157,14 +182,11 @@ impl Chunkservers {
             while let Ok(accepted) = net::accept(&listener).await {
                 let all = all.clone();
                 connections.spawn(async move {
-                    let close = Arc::new(Notify::new());
+                    let socket = Arc::<Socket>::default();
                     let stream =
                         net::Network::default().admit(accepted).await.expect("a plain connection");
-                    let serving = serve(stream, id, |hello| all.accept(id, hello, close.clone()));
-                    tokio::select! {
-                        _ = serving => {}
-                        () = close.notified() => {}
-                    }
+                    let serving = serve(stream, id, |hello| all.accept(id, hello, socket.clone()));
+                    socket.drive(serving).await;
                 });
             }
         });
@@ -177,7 +199,7 @@ impl Chunkservers {
         self: &Arc<Self>,
         id: u32,
         hello: &HelloHeader,
-        close: Arc<Notify>,
+        socket: Arc<Socket>,
     ) -> Result<ConnHandler, Status> {
         let mut state = self.state();
         let session = hello.session.0;
@@ -206,7 +228,7 @@ impl Chunkservers {
             chunkserver: id,
             session,
             generation,
-            close,
+            socket,
             stalled,
         });
         state.connections.push(conn.clone());
@@ -267,6 +289,7 @@ impl Chunkservers {
     pub(crate) fn release_stalls(&self) {
         let conns: Vec<_> = self.state().connections.clone();
         for conn in conns {
+            conn.socket.is_silent.send_replace(false);
             for (frame, responder) in conn
                 .stalled
                 .lock()
@@ -342,13 +365,22 @@ impl Conn {
             None => self.execute_and_reply(&frame, Some(responder), false),
             Some(Reaction::Damage) => self.execute_and_reply(&frame, Some(responder), true),
             Some(Reaction::Reply(status, header)) => responder.send(status, &header, Bytes::new()),
-            Some(Reaction::Close) => self.close(),
+            Some(Reaction::Close) => {
+                self.all.state().unanswered.push(responder);
+                self.close();
+            }
             Some(Reaction::CloseAfter) => {
+                self.all.state().unanswered.push(responder);
                 self.execute_and_reply(&frame, None, false);
                 self.close();
             }
-            Some(Reaction::SilentAfter) => self.execute_and_reply(&frame, None, false),
+            Some(Reaction::SilentAfter) => {
+                self.all.state().unanswered.push(responder);
+                self.execute_and_reply(&frame, None, false);
+                self.socket.is_silent.send_replace(true);
+            }
             Some(Reaction::Stall) => {
+                self.socket.is_silent.send_replace(true);
                 *self.stalled.lock().expect("no test panics under the lock") =
                     Some(VecDeque::from([(frame, responder)]));
             }
@@ -370,7 +402,7 @@ impl Conn {
     }
 
     fn close(&self) {
-        self.close.notify_one();
+        self.socket.close.notify_one();
     }
 
     fn execute_and_reply(&self, frame: &Frame, responder: Option<Responder>, damage: bool) {

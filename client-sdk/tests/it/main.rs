@@ -19,6 +19,7 @@ mod order;
 mod quiesce;
 mod routing;
 mod sharing;
+mod slow_links;
 mod threads;
 mod timeouts;
 

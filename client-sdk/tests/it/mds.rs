@@ -35,6 +35,7 @@ pub(crate) struct FakeVolume {
 
 #[derive(Default)]
 pub(crate) struct Inner {
+    pub(crate) status: ClusterStatusReply,
     pub(crate) volumes: BTreeMap<String, FakeVolume>,
     /// (layer, segment) -> copysets.
     pub(crate) layout: BTreeMap<(u64, u32), Vec<u32>>,
@@ -529,7 +530,8 @@ impl HealthService for Node {
     fn cluster_status(&self, _: Request<Empty>) -> Call<'_, ClusterStatusReply> {
         Box::pin(async move {
             let inner = self.enter("cluster_status")?;
-            reply(inner, "cluster_status", ClusterStatusReply::default())
+            let status = inner.status.clone();
+            reply(inner, "cluster_status", status)
         })
     }
 

@@ -51,7 +51,7 @@ async fn a_write_waits_for_an_overlapping_one_that_is_being_repeated() {
             async move { v.write(0, pattern(1, 4096)).await }
         });
         until_async("the first attempt", || f.data.arrived(Opcode::Write) > before).await;
-        let elsewhere = crate::time_of(write(&v, 4096, pattern(3, 4096))).await;
+        let elsewhere = crate::time_of(write(&v.for_thread(), 4096, pattern(3, 4096))).await;
         assert_eq!(elsewhere, Duration::ZERO);
         let newest = pattern(10 + round, 4096);
         write(&v.for_thread(), 0, newest.clone()).await;

@@ -30,7 +30,7 @@ async fn a_new_leader_or_a_closed_connection_costs_no_time_and_a_lost_reply_one_
 }
 
 #[tokio::test(start_paused = true)]
-async fn io_completes_on_a_leader_that_is_always_slower_than_the_first_timeout() {
+async fn a_slow_leader_gets_each_request_once() {
     let f = Fixture::new().await;
     let v = f.open().await;
     let delay = ATTEMPT_TIMEOUT * 3;
@@ -38,10 +38,10 @@ async fn io_completes_on_a_leader_that_is_always_slower_than_the_first_timeout()
         f.data.script(opcode, usize::MAX, Reaction::Delay(delay));
     }
     write(&v, 0, pattern(1, 4096)).await;
-    assert_eq!(f.data.arrived(Opcode::Write), 3);
+    assert_eq!(f.data.arrived(Opcode::Write), 1);
     let began = clock::now();
     assert_eq!(read(&v, 0, 4096).await, pattern(1, 4096));
-    assert_eq!(began.elapsed(), ATTEMPT_TIMEOUT * (1 + 2) + delay);
+    assert_eq!(began.elapsed(), delay);
 }
 
 #[tokio::test(start_paused = true)]
@@ -93,7 +93,7 @@ async fn the_io_timeout_covers_all_attempts() {
 async fn an_unacknowledged_quiesce_delays_writes_until_it_expires() {
     let f = Fixture::new().await;
     let v = f.open_watched().await;
-    cancel_write(&f.data, &v, 0, 4096).await;
+    cancel_write(&f.data, &v.for_thread(), 0, 4096).await;
     let began = clock::now();
     f.mds.send(Event::Quiesce(5));
     crate::run_until_idle().await;

@@ -62,6 +62,8 @@ opcodes! {
     Ticket = 0x09,
     /// A client that cannot reach the MDS says that it lives.
     KeepAlive = 0x0A,
+    /// Ask for a sign of life. [`crate::link`] answers it itself.
+    Ping = 0x0F,
     /// Only in the Raft log: refuse writes below a seq.
     Seal = 0x10,
     /// Only in the Raft log: delete a span of layers.

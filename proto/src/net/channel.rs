@@ -9,8 +9,11 @@ use tonic::transport::{Channel, Endpoint, Uri};
 /// Ping interval on an idle connection. A dead host is detected within two intervals.
 const KEEP_ALIVE: Duration = Duration::from_secs(2);
 
-/// A channel to `host:port` that connects on first use, within `connect_timeout`, and reconnects
-/// automatically. `None` if the address is not a valid URI.
+/// HTTP/2's window for a connection; a call gets half. Pings and small calls wait behind this much.
+pub const GRPC_WINDOW_BYTES: u32 = 128 << 10;
+
+/// A channel to `host:port` that connects on first use, within `connect_timeout` plus
+/// [`Network::slack`], and reconnects automatically. `None` if the address is not a valid URI.
 pub fn channel(network: &Network, host: &str, connect_timeout: Duration) -> Option<Channel> {
     // The scheme is a formality: the connector decides about TLS.
     let endpoint = Endpoint::from_shared(format!("http://{host}")).ok()?;
@@ -20,11 +23,14 @@ pub fn channel(network: &Network, host: &str, connect_timeout: Duration) -> Opti
         let network = network.clone();
         let host = host.clone();
         async move {
-            Ok::<_, io::Error>(TokioIo::new(network.connect_host(&host, Plane::Control).await?))
+            let limit = connect_timeout + network.slack(&host);
+            let stream = tokio::time::timeout(limit, network.connect_host(&host, Plane::Control));
+            Ok::<_, io::Error>(TokioIo::new(stream.await??))
         }
     });
     let endpoint = endpoint
-        .connect_timeout(connect_timeout)
+        .initial_stream_window_size(GRPC_WINDOW_BYTES / 2)
+        .initial_connection_window_size(GRPC_WINDOW_BYTES)
         .http2_keep_alive_interval(KEEP_ALIVE)
         .keep_alive_timeout(KEEP_ALIVE)
         .keep_alive_while_idle(true);

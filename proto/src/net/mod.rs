@@ -4,11 +4,12 @@
 //! [`Network`] connects and accepts over plain TCP or mutual TLS 1.3 (`tls`). Invariants: once a
 //! certificate is configured, no plaintext is exchanged, not even on loopback. `upkeep` renews
 //! certificates, and `sessions` ends the connections of revoked peers.
-//! `routes` finds broken links, and `relay` leads around them.
+//! `routes` finds broken links, and `relay` leads around them. `delays` knows the slow ones.
 
 mod address;
 mod certificates;
 mod channel;
+mod delays;
 mod relay;
 mod routes;
 mod serve;
@@ -20,7 +21,7 @@ mod wire;
 
 pub use address::{Address, AddressError};
 pub use certificates::{CA_FILE, CERTIFICATE_FILE, KEY_FILE, TlsError};
-pub use channel::channel;
+pub use channel::{GRPC_WINDOW_BYTES, channel};
 pub use serve::{ClientProof, ServerTls, ServerTlsStream, TlsRefused};
 pub use stream::{Peer, ReadHalf, Stream, WriteHalf};
 pub use tls::TlsConfig;
@@ -80,6 +81,7 @@ pub enum Plane {
 pub struct Network {
     tls: Option<Arc<Tls>>,
     routes: Option<Arc<routes::Routes>>,
+    delays: Arc<delays::Delays>,
 }
 
 impl Network {
@@ -89,12 +91,12 @@ impl Network {
         if let Some(Err(error)) = tls.as_deref().map(Tls::tend) {
             tracing::warn!(error = &error as &dyn std::error::Error, "renew the certificate");
         }
-        Ok(Self { tls, routes: None })
+        Ok(Self { tls, ..Self::default() })
     }
 
     /// Connects with nothing but an invitation.
     pub fn invited(invitation: &Invitation) -> Result<Self, TlsError> {
-        Ok(Self { tls: Some(Arc::new(Tls::invited(invitation)?)), routes: None })
+        Ok(Self { tls: Some(Arc::new(Tls::invited(invitation)?)), ..Self::default() })
     }
 
     /// Connects to an address, with TCP_NODELAY. Under TLS the peer's certificate must name the

@@ -14,6 +14,7 @@
 //! Invariants: nothing here changes the cluster, so a client with a bad link harms nobody else.
 //! Safety never depends on a verdict. The reasons are in ADR 0026.
 
+use super::delays::SLACK_MAX;
 use super::relay::{ECHO, ask};
 use super::{Network, Plane, Stream};
 use crate::mds::BrokenLink;
@@ -21,12 +22,13 @@ use ogee_common::clock::{self, Instant};
 use ogee_common::rng;
 use parking_lot::Mutex;
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 use tokio::runtime::Handle;
 use tokio::task::JoinSet;
 
-/// The pause between probes, and the time for one. A slower link cannot keep a Raft lease either.
+/// The pause between probes, and the time for one on a fast link.
 const PROBE_INTERVAL: Duration = Duration::from_secs(1);
 const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
 /// More than a jumbo frame holds.
@@ -133,7 +135,7 @@ impl Network {
     }
 
     /// The daemon through which new connections to `addr` go.
-    pub(super) fn relay_to(&self, addr: &str) -> Option<Arc<str>> {
+    pub(crate) fn relay_to(&self, addr: &str) -> Option<Arc<str>> {
         self.routes.as_ref()?.state.lock().links.get(addr)?.relay.clone()
     }
 }
@@ -141,50 +143,97 @@ impl Network {
 /// Probes one link until that is no longer needed, or the network is dropped.
 async fn watch_link(network: Network, routes: Weak<Routes>, addr: String) {
     let mut kept: Option<Stream> = None;
+    let mut last_took = Duration::ZERO;
+    // Probes that were too slow for their round. If one ends, later ones get more slack.
+    let mut stragglers = JoinSet::new();
     for round in 0_usize.. {
         let Some(routes) = routes.upgrade() else { return };
         // A firewall may block only new connections. But a TLS handshake is costly, so the whole
         // process makes about one in a second.
         let renew_every = routes.state.lock().monitored.len().max(2);
         let old = kept.take().filter(|_| !round.is_multiple_of(renew_every));
-        let connect = || network.connect_host(&addr, Plane::Relay);
-        let mut result = match old {
-            Some(stream) => probe(async { Ok(stream) }).await,
-            None => probe(connect()).await,
-        };
+        let began = clock::now();
+        let mut probes = JoinSet::new();
+        start_probe(&mut probes, &network, &addr, old);
+        let mut passed = first_pass(&mut probes, PROBE_TIMEOUT).await;
         let mut relay = None;
-        if result.is_err() {
+        let mut fault = LinkFault::Unreachable;
+        if passed.is_none() {
             relay = find_relay(&network, &routes, &addr).await;
-            // The peer may only have restarted or paused.
-            result = probe(connect()).await;
+            // The peer may only have restarted or paused. The first probe goes on too.
+            let awaits_large_echo = start_probe(&mut probes, &network, &addr, None);
+            passed = first_pass(&mut probes, PROBE_TIMEOUT).await;
+            if passed.is_none() {
+                passed = first_pass(&mut probes, network.slack(&addr)).await;
+            }
+            if awaits_large_echo.load(Ordering::Relaxed) {
+                fault = LinkFault::DropsLargePackets;
+            }
         }
-        let fault = result.as_ref().err().copied();
+        // One slow round may be a pause of the peer.
+        let took = if passed.is_some() { began.elapsed() } else { Duration::ZERO };
+        network.note_round_trip(&addr, took.min(last_took) / 2);
+        last_took = took;
+        while stragglers.try_join_next().is_some() {}
+        if passed.is_none() && stragglers.is_empty() {
+            stragglers = probes;
+        }
+        let fault = passed.is_none().then_some(fault);
         if !routes.state.lock().record(&addr, fault, relay) {
             return;
         }
-        kept = result.ok();
+        kept = passed;
         drop(routes);
         tokio::time::sleep(PROBE_INTERVAL).await;
     }
 }
 
-async fn probe(
-    connect: impl Future<Output = std::io::Result<Stream>>,
-) -> Result<Stream, LinkFault> {
-    let mut fault = LinkFault::Unreachable;
-    let began = clock::now();
-    let echoes = async {
-        let mut stream = connect.await?;
-        ask(&mut stream, ECHO, &[]).await?;
+/// Probes of one link. One that passes yields its connection.
+type Probes = JoinSet<Option<Stream>>;
+
+/// Starts a direct probe. The flag is set while it waits for the large echo after a quick small one.
+fn start_probe(
+    probes: &mut Probes,
+    network: &Network,
+    addr: &str,
+    old: Option<Stream>,
+) -> Arc<AtomicBool> {
+    let flag = Arc::new(AtomicBool::new(false));
+    let awaits_large_echo = flag.clone();
+    let network = network.clone();
+    let addr = addr.to_owned();
+    let echoes = async move {
+        let began = clock::now();
+        let mut stream = match old {
+            Some(stream) => stream,
+            None => network.connect_host(&addr, Plane::Relay).await.ok()?,
+        };
+        let small = echo(&mut stream, &[]).await?;
         // If even the small echo is slow, the cause is a busy peer, not the size of the packets.
-        if began.elapsed() < PROBE_TIMEOUT / 4 {
-            fault = LinkFault::DropsLargePackets;
-        }
-        ask(&mut stream, ECHO, &LARGE_ECHO).await.map(|()| stream)
+        awaits_large_echo.store(began.elapsed() < PROBE_TIMEOUT / 4, Ordering::Relaxed);
+        let large = echo(&mut stream, &LARGE_ECHO).await;
+        awaits_large_echo.store(false, Ordering::Relaxed);
+        network.note_round_trip(&addr, small.min(large?));
+        Some(stream)
     };
-    match tokio::time::timeout(PROBE_TIMEOUT, echoes).await {
-        Ok(result) => result.map_err(|_| LinkFault::Unreachable),
-        Err(_) => Err(fault),
+    probes.spawn(async move { tokio::time::timeout(SLACK_MAX * 2, echoes).await.ok()? });
+    flag
+}
+
+/// The round trip of one echo.
+async fn echo(stream: &mut Stream, body: &[u8]) -> Option<Duration> {
+    let began = clock::now();
+    ask(stream, ECHO, body).await.ok().map(|()| began.elapsed())
+}
+
+async fn first_pass<T: 'static>(probes: &mut JoinSet<Option<T>>, limit: Duration) -> Option<T> {
+    let deadline = clock::now() + limit;
+    loop {
+        if let Ok(Some(passed)) =
+            tokio::time::timeout_at(deadline, probes.join_next()).await.ok()??
+        {
+            return Some(passed);
+        }
     }
 }
 
@@ -194,16 +243,19 @@ async fn find_relay(network: &Network, routes: &Routes, addr: &str) -> Option<Ar
         let network = network.clone();
         let addr = addr.to_owned();
         async move {
-            let works = probe(network.tunnel(&relay, &addr, Plane::Relay)).await.is_ok();
-            works.then_some(relay)
+            let mut stream = network.tunnel(&relay, &addr, Plane::Relay).await.ok()?;
+            echo(&mut stream, &LARGE_ECHO).await.map(|_| relay)
         }
     };
+    let slack =
+        routes.state.lock().relays.get(addr)?.iter().map(|relay| network.slack(relay)).max();
+    let limit = PROBE_TIMEOUT + network.slack(addr).max(slack?);
     let (present, fault) =
         routes.state.lock().links.get(addr).map(|link| (link.relay.clone(), link.fault))?;
     // After a fruitless round the peer is probably down, and every client is asking about it.
     let count = if present.is_none() && fault.is_some() { 1 } else { RELAYS_TRIED_MAX };
     if let Some(present) = present
-        && let Some(relay) = try_relay(present).await
+        && let Ok(Some(relay)) = tokio::time::timeout(limit, try_relay(present)).await
     {
         return Some(relay);
     }
@@ -211,11 +263,7 @@ async fn find_relay(network: &Network, routes: &Routes, addr: &str) -> Option<Ar
         routes.state.lock().relays.get(addr)?.iter().map(|relay| relay[..].into()).collect();
     rng::shuffle(&mut others);
     let mut tries: JoinSet<_> = others.into_iter().take(count).map(try_relay).collect();
-    loop {
-        if let Ok(Some(relay)) = tries.join_next().await? {
-            return Some(relay);
-        }
-    }
+    first_pass(&mut tries, limit).await
 }
 
 impl RouteState {

@@ -3,6 +3,10 @@
 //! A paused clock jumps ahead whenever all tasks wait, even while bytes are on their way through a
 //! real socket. Here a write wakes its reader at once, so time passes only when all work is done.
 
+mod shaping;
+
+pub use shaping::{shape, take_carried};
+
 use ogee_proto::net::{Connecting, Pipe, Port, Wire, use_wire};
 use parking_lot::Mutex;
 use std::collections::BTreeMap;
@@ -42,7 +46,7 @@ impl Wire for MemoryNetwork {
             let (client, server) = tokio::io::duplex(WINDOW_BYTES);
             let listener = listener.ok_or(ErrorKind::ConnectionRefused)?;
             listener.send(server).await.map_err(|_| ErrorKind::ConnectionRefused)?;
-            Ok(pipe(client))
+            Ok(pipe(shaping::shaped(client).await))
         })
     }
 

@@ -159,6 +159,7 @@ fn all_frames() -> Vec<(&'static str, OutFrame)> {
                 none(),
             ),
         ),
+        ("ping", OutFrame::request(Opcode::Ping, 5, &[], none())),
         ("ticket", OutFrame::request(Opcode::Ticket, 5, b"sealed by the MDS", none())),
         ("open_layer", OutFrame::request(Opcode::OpenLayer, 5, &open.encode(), none())),
         (

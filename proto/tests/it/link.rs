@@ -32,7 +32,9 @@ impl Handler for Echo {
     fn handle(&self, frame: Frame, responder: Responder) {
         let payload = frame.payload();
         self.seen.lock().expect("no panics").push(payload.clone());
-        if payload.is_empty() {
+        if frame.op_header() == b"drop" {
+            drop(responder);
+        } else if payload.is_empty() {
             self.kept.lock().expect("no panics").push(responder);
         } else {
             responder.send(Status::Ok, frame.op_header(), payload);
@@ -91,6 +93,16 @@ async fn big_payloads_pass_whole() {
     let reply =
         link.call(Opcode::Write, b"h", smallvec::smallvec![big.clone()]).await.expect("a reply");
     assert_eq!(reply.payload(), big);
+}
+
+#[tokio::test]
+async fn a_request_that_the_handler_drops_is_answered() {
+    crate::freeze_clock();
+    let (addr, _, _task) = start(None).await;
+    let link = Link::connect(&Network::default(), addr, &hello(1)).await.expect("connect");
+    let reply = link.call(Opcode::Status, b"drop", payload(1));
+    let reply = ogee_test_support::wait::watched("the reply", reply).await.expect("a reply");
+    assert_eq!(Status::parse(reply.header.status), Status::NotReady);
 }
 
 #[tokio::test]

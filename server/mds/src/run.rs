@@ -204,6 +204,8 @@ async fn serve_calls(
     let service = MdsServer::new(service);
     let incoming = ReceiverStream::new(incoming);
     Server::builder()
+        .initial_stream_window_size(net::GRPC_WINDOW_BYTES / 2)
+        .initial_connection_window_size(net::GRPC_WINDOW_BYTES)
         .http2_keepalive_interval(Some(KEEP_ALIVE))
         .http2_keepalive_timeout(Some(KEEP_ALIVE))
         // A dropped sender also means stop.

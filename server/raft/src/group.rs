@@ -91,7 +91,7 @@ impl RaftGroup {
     pub fn read_barrier(
         &self,
     ) -> impl Future<Output = Result<Term, RaftError>> + Send + 'static + use<> {
-        let decided = self.0.lease_read();
+        let decided = self.0.lease_read(clock::now());
         let replica = self.0.clone();
         async move {
             match decided {
@@ -232,7 +232,7 @@ impl RaftGroup {
             if let Some(upto) = checkpoint.and_then(|at| at.checked_sub(tail)) {
                 // openraft clamps this to the last checkpoint it knows. If it has not seen this one
                 // yet, the rest is purged after the next checkpoint.
-                replica.raft.trigger().purge_log(upto).await.map_err(|_| RaftError::Stopped)?;
+                replica.purge_log(upto).await?;
             }
             Ok(())
         })
@@ -248,7 +248,7 @@ impl RaftGroup {
             }
             // openraft ignores the request until it has heard of the checkpoint.
             for _ in 0..10 {
-                if self.purged_index() > 0 || self.0.raft.trigger().purge_log(1).await.is_err() {
+                if self.purged_index() > 0 || self.0.purge_log(1).await.is_err() {
                     return;
                 }
                 tokio::time::sleep(self.0.tuning.tick).await;
@@ -263,7 +263,7 @@ impl RaftGroup {
             let is_idle = self.0.checkpointing.try_lock().is_ok();
             if is_idle && self.checkpoint().await.is_ok() {
                 // An error means that the replica has stopped.
-                let _ = self.0.raft.trigger().purge_log(upto).await;
+                let _ = self.0.purge_log(upto).await;
             }
         })
     }

@@ -3,36 +3,30 @@
 //! For each group and follower, openraft's own heartbeat costs a frame, a task wake-up and work in
 //! both Raft cores. Here an idle group sends a line of 32 bytes instead. The follower checks it
 //! against its core's metrics, resets its election timer and grants a lease
-//! ([`crate::election::grants`]), all without waking the core. A refused heartbeat triggers a real
-//! openraft heartbeat at once.
+//! ([`crate::election::grants`]), all without waking the core. If the follower refuses, or is
+//! behind the commit index, a real openraft heartbeat follows at once.
 //!
 //! Invariants:
-//! - A follower accepts a heartbeat only if its core follows that term and has reached its commit
-//!   index.
+//! - A follower grants a lease only if its core follows that term.
 //! - The leader's lease starts when the frame was **sent**, which precedes any follower's lease
 //!   grant.
 //! - A leader sends no heartbeats if its core has stopped, lost its majority or is handing over.
 //!
 //! The leader's core still needs heartbeat replies, though less often.
-//! [`crate::transport::network`] produces them locally for followers that accepted a heartbeat
-//! recently. openraft's lease clock may then be ahead of ours by the age of that line. It only
-//! decides whether the leader accepts proposals and keeps sending heartbeats, never whether it
-//! serves reads.
+//! `transport/core_heartbeat.rs` produces them locally for followers that have answered recently.
+//! openraft's lease clock may then be ahead of ours. It only decides whether the leader accepts
+//! proposals and keeps sending heartbeats, never whether it serves reads.
 
 use crate::codec::{self, HEARTBEATS_MAX, Heartbeat};
 use crate::poll_once;
-use crate::replica::{Replica, Replicas};
-use crate::transport::links::Links;
+use crate::replica::{HeartbeatAnswer, Replica, Replicas};
+use crate::transport::links::{Lane, Links};
 use ogee_common::clock;
 use ogee_proto::data::{Opcode, Status};
 use ogee_proto::link::Responder;
 use smallvec::SmallVec;
 use std::collections::HashMap;
 use std::sync::Arc;
-use std::time::Duration;
-
-/// A slower reply makes the connection suspect. This also bounds the frames in flight.
-const ANSWER_TIMEOUT: Duration = Duration::from_secs(3);
 
 type OutgoingHeartbeat = (Arc<Replica>, Heartbeat);
 
@@ -55,17 +49,18 @@ pub(crate) fn send(replicas: &Replicas, links: &Arc<Links>) {
 
 async fn exchange(links: Arc<Links>, peer: u32, lines: Vec<OutgoingHeartbeat>) {
     // If the peer is down, openraft falls back to its own heartbeats.
-    let Ok(live) = links.acquire(peer).await else { return };
+    let Ok(link) = links.acquire(peer, Lane::Control).await else { return };
     let heartbeats: Vec<Heartbeat> = lines.iter().map(|(_, heartbeat)| *heartbeat).collect();
     let message = codec::encode_heartbeats(&heartbeats);
     let sent = clock::now();
-    let call = live.call(Opcode::RaftHeartbeat, &message, SmallVec::new());
-    let frame = match tokio::time::timeout(ANSWER_TIMEOUT, call).await {
-        Ok(Ok(frame)) if Status::parse(frame.header.status) == Status::Ok => frame,
-        Ok(_) => return,
-        Err(_) => return links.suspect(&live),
+    let frame = match link.call(Opcode::RaftHeartbeat, &message, SmallVec::new()).await {
+        Ok(frame) if Status::parse(frame.header.status) == Status::Ok => frame,
+        _ => return,
     };
-    let refused = match codec::decode_heartbeats_reply(frame.op_header(), lines.len()) {
+    let decode = |bytes: &[u8]| codec::decode_heartbeats_reply(bytes, lines.len());
+    // The payload has no checksum, but it only says who needs a real heartbeat.
+    let behind = decode(&frame.payload()).unwrap_or_default();
+    let refused = match decode(frame.op_header()) {
         Ok(refused) => refused,
         Err(error) => {
             tracing::warn!(target: "datapath", peer, %error, "malformed answer to a heartbeat");
@@ -75,16 +70,14 @@ async fn exchange(links: Arc<Links>, peer: u32, lines: Vec<OutgoingHeartbeat>) {
     if !refused.is_empty() {
         tracing::debug!(target: "controlpath", peer, lines = lines.len(), refused = refused.len(), "heartbeat refused");
     }
-    let mut refused = refused.into_iter().peekable();
-    for (position, (replica, heartbeat)) in lines.iter().enumerate() {
-        if refused.next_if(|at| *at as usize == position).is_none() {
-            replica.lease.heartbeat_accepted(
-                heartbeat.term,
-                heartbeat.target,
-                sent,
-                heartbeat.committed,
-            );
-            continue;
+    for (position, (replica, heartbeat)) in (0..).zip(&lines) {
+        if refused.binary_search(&position).is_err() {
+            let Heartbeat { term, target, committed, .. } = *heartbeat;
+            if behind.binary_search(&position).is_err() {
+                replica.lease.heartbeat_accepted(term, target, sent, committed);
+                continue;
+            }
+            replica.lease.answered(term, target, sent);
         }
         replica.lease.refused(heartbeat.target);
         // If the core is busy, the next heartbeat retries.
@@ -103,12 +96,15 @@ pub(crate) fn receive(replicas: &Replicas, from: u32, message: &[u8], responder:
     };
     let now = clock::now();
     let mut refused: Vec<u32> = Vec::new();
+    let mut behind: Vec<u32> = Vec::new();
     for (position, heartbeat) in (0..).zip(&heartbeats) {
-        if !replicas.get(heartbeat.group).is_some_and(|replica| {
-            !replica.ignores(from) && replica.accept_heartbeat(heartbeat, now)
-        }) {
-            refused.push(position);
+        let replica = replicas.get(heartbeat.group).filter(|replica| !replica.ignores(from));
+        match replica.map(|replica| replica.accept_heartbeat(heartbeat, now)) {
+            Some(HeartbeatAnswer::Accepted) => {}
+            Some(HeartbeatAnswer::Behind) => behind.push(position),
+            Some(HeartbeatAnswer::Refused) | None => refused.push(position),
         }
     }
-    responder.send(Status::Ok, &codec::encode_heartbeats_reply(&refused), bytes::Bytes::new());
+    let behind = codec::encode_heartbeats_reply(&behind);
+    responder.send(Status::Ok, &codec::encode_heartbeats_reply(&refused), behind);
 }

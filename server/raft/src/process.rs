@@ -21,6 +21,7 @@ use crate::steady::deferred::DeferredAppends;
 use crate::steady::lazy::LazyReplication;
 use crate::steady::proposals::Proposals;
 use crate::steady::slot_log::SlotLog;
+use crate::storage::bypass::BypassBudget;
 use crate::storage::catch_up::CatchUp;
 use crate::storage::log_store::LogStore;
 use crate::storage::machine::{ApplyObserver, MachineAdapter, SharedMachine};
@@ -98,6 +99,7 @@ impl OpenError {
 pub struct RaftProcess {
     wal: Wal,
     disk: Arc<DiskHealth>,
+    bypass_budget: BypassBudget,
     links: Arc<Links>,
     tuning: RaftTuning,
     groups: Replicas,
@@ -133,6 +135,7 @@ impl RaftProcess {
             Self {
                 wal,
                 disk: Arc::default(),
+                bypass_budget: BypassBudget::default(),
                 links,
                 tuning: tuning.clone(),
                 groups: Replicas::default(),
@@ -176,7 +179,7 @@ impl RaftProcess {
         let mut log = LogStore::open(self.wal.clone(), group)
             .map_err(|source| OpenError::Log { group, source })?;
         if let Some(bypass) = machine.wal_bypass() {
-            log.bypass_with(bypass);
+            log.bypass_with(bypass, self.bypass_budget.clone());
         }
         let machine = SharedMachine::load((group, replica.0), machine)
             .await
@@ -380,7 +383,7 @@ impl RaftProcess {
                 }
                 if let Some(checkpoint) = checkpoint {
                     // An error means that the replica has stopped.
-                    let _ = replica.raft.trigger().purge_log(upto.min(checkpoint)).await;
+                    let _ = replica.purge_log(upto.min(checkpoint)).await;
                 }
             }
             held

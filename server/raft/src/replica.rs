@@ -171,6 +171,18 @@ impl Replica {
         }
     }
 
+    /// Has the core purge the log up to an index, or up to its last checkpoint if that is lower.
+    pub(crate) async fn purge_log(&self, upto: u64) -> Result<(), RaftError> {
+        self.catch_up.note_purge(upto);
+        self.raft.trigger().purge_log(upto).await.map_err(|_| RaftError::Stopped)
+    }
+
+    /// The slack of the slowest path to another member.
+    fn slack(&self) -> Duration {
+        let members = self.metrics.borrow_watched().membership_config.clone();
+        members.nodes().map(|(_, node)| self.links.slack(node.process)).max().unwrap_or_default()
+    }
+
     /// The last durable vote of this replica.
     pub(crate) fn vote(&self) -> Vote {
         self.metrics.borrow_watched().vote
@@ -224,11 +236,10 @@ impl Replica {
         now >= *tolerant_until
     }
 
-    /// Returns whether this replica accepts `heartbeat`. If so, it grants the leader a lease from
-    /// `now`.
-    pub(crate) fn accept_heartbeat(&self, heartbeat: &Heartbeat, now: Instant) -> bool {
+    /// Unless this replica refuses `heartbeat`, it grants the leader a lease from `now`.
+    pub(crate) fn accept_heartbeat(&self, heartbeat: &Heartbeat, now: Instant) -> HeartbeatAnswer {
         if heartbeat.target != self.id.0 || self.state.borrow().status != GroupStatus::Running {
-            return false;
+            return HeartbeatAnswer::Refused;
         }
         let metrics = self.metrics.borrow_watched();
         if metrics.current_term == heartbeat.term {
@@ -237,14 +248,16 @@ impl Replica {
         }
         let follows = metrics.running_state.is_ok()
             && matches!(metrics.state, ServerState::Follower | ServerState::Learner)
-            && metrics.current_term == heartbeat.term
-            && metrics.local_committed.map_or(0, |id| id.index) >= heartbeat.committed;
-        let accepted = follows && self.grants.renew(heartbeat.term, now);
-        if accepted {
-            self.timer.heard();
-            self.heartbeats.heard(heartbeat.term);
+            && metrics.current_term == heartbeat.term;
+        if !follows || !self.grants.renew(heartbeat.term, now) {
+            return HeartbeatAnswer::Refused;
         }
-        accepted
+        self.timer.heard();
+        if metrics.local_committed.map_or(0, |id| id.index) < heartbeat.committed {
+            return HeartbeatAnswer::Behind;
+        }
+        self.heartbeats.heard(heartbeat.term);
+        HeartbeatAnswer::Accepted
     }
 
     /// If this replica leads, calls `send` with the process and heartbeat of every other member.
@@ -263,7 +276,7 @@ impl Replica {
             return;
         }
         // Send the commit index as of the previous heartbeat. Followers learn of commits slightly
-        // late and would refuse the current one.
+        // late and would be behind the current one.
         let committed = self
             .previous_commit
             .swap(metrics.cluster_committed.map_or(0, |id| id.index), Ordering::AcqRel);
@@ -407,7 +420,10 @@ impl Replica {
 
     /// Checks the read lease using the latest metrics, without involving the core or another task.
     /// The metrics may be stale, but the lease is current and proves that no other leader exists.
-    pub(crate) fn lease_read(&self) -> LeaseRead {
+    ///
+    /// The lease must reach the time at which the read `began`. A leader that was elected later
+    /// has acknowledged nothing that the read must see.
+    pub(crate) fn lease_read(&self, began: Instant) -> LeaseRead {
         if let Err(error) = self.check_disk() {
             return LeaseRead::Refused(error);
         }
@@ -425,9 +441,8 @@ impl Replica {
         // other leader can exist now.
         let caught_up = metrics.last_applied.is_some_and(|id| id.leader_id.term == term);
         let configs = metrics.membership_config.get_joint_config();
-        let now = clock::now();
-        let since = self.lease.held(term, self.id.0, configs, now);
-        let leased = since.is_some_and(|at| now < at + self.tuning.read_lease());
+        let since = self.lease.held(term, self.id.0, configs, began);
+        let leased = since.is_some_and(|at| began < at + self.tuning.read_lease());
         let undisputed =
             self.grants.may_lead(term) && self.handed_over.load(Ordering::Acquire) != term;
         if caught_up && undisputed && (leased || sim::injected(InjectedBug::IgnoreLease)) {
@@ -440,6 +455,7 @@ impl Replica {
     /// The slow path, through the core: contacts the followers, waits up to two heartbeats for a
     /// majority, then waits until the entries are applied.
     pub(crate) async fn confirmed_read(&self) -> Result<Term, RaftError> {
+        let began = clock::now();
         let lease = self.tuning.lease();
         let timeout = self.tuning.heartbeat * 2;
         let option = openraft::LinearizerOption::new(Some(self.tuning.read_lease()), true)
@@ -456,22 +472,28 @@ impl Replica {
             Ok(Err(_)) => return Err(RaftError::NoQuorum),
             Err(_) => return Err(RaftError::Stopped),
         }
-        // Our stricter clock decides; the same replies have advanced it. Loop because the applied
-        // index may reach the metrics slightly later.
-        let deadline = clock::now() + timeout;
+        // Our stricter clock decides. On a slow path the real replies come later than the core's.
+        let deadline = clock::now() + timeout + self.slack();
         loop {
-            match self.lease_read() {
+            match self.lease_read(began) {
                 LeaseRead::Granted(term) => return Ok(term),
                 LeaseRead::Refused(error) => return Err(error),
+                LeaseRead::Ask if clock::now() >= deadline => return Err(RaftError::NoQuorum),
                 LeaseRead::Ask => {}
             }
-            match tokio::time::timeout_at(deadline, published.changed()).await {
-                Ok(Ok(())) => {}
-                Ok(Err(_)) => return Err(RaftError::Stopped),
-                Err(_) => return Err(RaftError::NoQuorum),
+            if let Ok(Err(_)) = tokio::time::timeout(self.tuning.tick, published.changed()).await {
+                return Err(RaftError::Stopped);
             }
         }
     }
+}
+
+/// What a follower says to a coalesced heartbeat.
+pub(crate) enum HeartbeatAnswer {
+    Accepted,
+    /// It grants the lease, but has not reached the commit index.
+    Behind,
+    Refused,
 }
 
 /// The result of checking the read lease.

@@ -15,7 +15,7 @@ use crate::own_log;
 use crate::replica::Replica;
 use crate::state::{GroupState, GroupStatus};
 use crate::storage::machine::{InstallOutcome, MachineFault, SnapshotMarker};
-use crate::transport::links::Links;
+use crate::transport::links::{Lane, Links};
 use crate::types::{SnapshotMeta, log_id_at};
 use bytes::Bytes;
 use ogee_common::id::{ReplicaId, Term};
@@ -58,8 +58,7 @@ impl ReplicaSource {
     }
 
     /// A source that fails once the sender's term is over. Otherwise a hung, deposed leader would
-    /// block this replica until [`RAFT_FETCH_TIMEOUT`], and also a new leader that needs this
-    /// replica for a majority.
+    /// block this replica, and also a new leader that needs it for a majority.
     fn leader(own: &Arc<Replica>, head: &SnapshotHeader) -> Self {
         let sender_term = Some((Term(head.vote.leader_id.term), own.state.subscribe()));
         Self { sender_term, ..Self::new(own, ReplicaId(head.sender_replica), head.sender_process) }
@@ -114,17 +113,16 @@ impl SnapshotSource for ReplicaSource {
             }
             own.keep_in_step();
         }
-        let live = self.links.acquire(self.process).await.map_err(failed)?;
+        let link = self.links.acquire(self.process, Lane::Fetch).await.map_err(failed)?;
         let head =
             RaftHeader { group: self.group, target: self.replica, message: request }.encode();
-        let call = live.long_call(Opcode::FetchPages, &head, SmallVec::new());
         let answer = tokio::select! {
-            answer = tokio::time::timeout(RAFT_FETCH_TIMEOUT, call) => answer,
+            biased;
             () = self.deposed() => return Err(failed(FetchError::Deposed)),
-        };
-        let Ok(answer) = answer else {
-            self.links.suspect(&live);
-            return Err(failed(FetchError::Timeout));
+            answer = link.call(Opcode::FetchPages, &head, SmallVec::new()) => answer,
+            () = link.overdue(RAFT_FETCH_TIMEOUT), if self.sender_term.is_none() => {
+                return Err(failed(FetchError::Timeout));
+            }
         };
         let frame = answer.map_err(failed)?;
         match Status::parse(frame.header.status) {

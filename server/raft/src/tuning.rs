@@ -121,7 +121,8 @@ impl RaftTuning {
             heartbeat_interval: ms(self.heartbeat),
             // Half: the answer to one heartbeat must not suppress the next.
             heartbeat_min_interval: Some(ms(self.heartbeat / 2)),
-            election_timeout_min: ms(self.election_min),
+            // Without ticks this is only how long a vote or a transfer may take, so the most allowed.
+            election_timeout_min: ms(self.election_max) - 1,
             election_timeout_max: ms(self.election_max),
             // Two leases give a connected majority time to elect another leader.
             quorum_loss_probe_interval: Some(2 * ms(self.election_max)),

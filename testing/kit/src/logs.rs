@@ -9,11 +9,10 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 
 /// True complaints about the machine: it is overloaded, lacks io_uring, or starts the daemons of a
 /// cluster one after the other.
-const ABOUT_THE_MACHINE: [&str; 12] = [
+const ABOUT_THE_MACHINE: [&str; 11] = [
     "the disk hangs",
     "IO has waited for",
     "a chunkserver is slow",
-    "peer does not answer, connecting anew",
     "no TLS handshake in time",
     "no heartbeat reached the MDS",
     "the quiesce broke; sealing instead",

@@ -119,9 +119,8 @@ impl MdsChannel {
                     None => break,
                 },
             };
-            let attempt = tokio::time::timeout(CALL_TIMEOUT, op(client.clone(), request.clone()));
-            let silent = |_| Err(Status::deadline_exceeded("the MDS does not answer"));
-            match attempt.await.unwrap_or_else(silent) {
+            let limit = CALL_TIMEOUT + self.network.slack(&addr.to_string());
+            match op(client.clone().with_timeout(limit), request.clone()).await {
                 Ok(reply) => {
                     *self.current.lock() = Some((addr, client));
                     return Ok(reply.into_inner());

@@ -70,7 +70,8 @@ impl Callers {
             member: own.number != 0,
             leads,
         };
-        match tokio::time::timeout(MEET_TIMEOUT, client.meet_mds(request)).await {
+        let limit = MEET_TIMEOUT + self.network.slack(&addr.to_string()).min(MEET_TIMEOUT);
+        match tokio::time::timeout(limit, client.meet_mds(request)).await {
             Ok(Ok(reply)) => ProbeResult::Met(Box::new(reply.into_inner())),
             Ok(Err(status)) => match status.code() {
                 Code::InvalidArgument | Code::PermissionDenied => {

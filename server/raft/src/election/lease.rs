@@ -9,15 +9,17 @@
 //! term has its own clock. A follower's lease starts later, on receipt, and is at least as long.
 //! Accepting a coalesced heartbeat also starts one ([`crate::election::grants`]).
 
-use ogee_common::clock::Instant;
+use ogee_common::clock::{self, Instant};
 use parking_lot::Mutex;
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 #[derive(Debug, Default)]
 struct LeaseState {
     term: u64,
     /// Per replica: the send time of the latest frame it answered.
     answered: Vec<(u64, Instant)>,
+    /// Per replica: when its latest answer arrived. No lease depends on this.
+    contacts: BTreeMap<u64, Instant>,
     /// Per replica: the send time and commit index of the latest coalesced heartbeat it accepted.
     heartbeats: Vec<(u64, Instant, u64)>,
 }
@@ -34,6 +36,7 @@ impl LeaseClock {
             *inner = LeaseState { term, ..LeaseState::default() };
         }
         if term == inner.term {
+            inner.contacts.insert(replica, clock::now());
             match inner.answered.iter_mut().find(|(id, _)| *id == replica) {
                 Some((_, at)) => *at = sent.max(*at),
                 None => inner.answered.push((replica, sent)),
@@ -76,6 +79,12 @@ impl LeaseClock {
             *id == replica && *sent >= since && *upto >= committed
         };
         inner.term == term && inner.heartbeats.iter().any(known)
+    }
+
+    /// The time since the last answer of `replica` arrived; `None` if it has given none in `term`.
+    pub(crate) fn silence(&self, term: u64, replica: u64) -> Option<std::time::Duration> {
+        let inner = self.0.lock();
+        inner.contacts.get(&replica).filter(|_| inner.term == term).map(Instant::elapsed)
     }
 
     /// The replicas that have answered, in `term`, a frame that is younger than `age`.
@@ -124,7 +133,6 @@ impl LeaseClock {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use ogee_common::clock;
     use std::time::Duration;
 
     fn three() -> Vec<BTreeSet<u64>> {

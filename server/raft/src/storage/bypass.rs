@@ -2,7 +2,7 @@
 //! their records.
 //!
 //! ```text
-//!  append ──> the log holds the records ──> task: write all queued data, flush once ──> references
+//!  append ──> the log holds the records ──> task: write the queued data, flush once ──> references
 //! ```
 //! Invariants: each replica makes one call of `write_data` at a time, in log order. Every submitted
 //! entry is released, even if the replica closes, so later records never wait forever.
@@ -13,6 +13,23 @@ use bytes::Bytes;
 use ogee_wal::Wal;
 use parking_lot::Mutex;
 use std::sync::Arc;
+use tokio::sync::Semaphore;
+
+/// What all replicas of a process write at a time. A slow disk must complete something every two
+/// seconds, or it counts as hung ([`crate::hung_disk`]).
+const WRITING_BYTES_MAX: usize = 16 << 20;
+const BATCH_BYTES_MAX: usize = WRITING_BYTES_MAX / 2;
+const _: () = assert!(crate::limits::RAFT_COMMAND_BYTES_MAX <= BATCH_BYTES_MAX);
+
+/// One permit for each byte of [`WRITING_BYTES_MAX`]. Clones share them.
+#[derive(Clone)]
+pub(crate) struct BypassBudget(Arc<Semaphore>);
+
+impl Default for BypassBudget {
+    fn default() -> Self {
+        Self(Arc::new(Semaphore::new(WRITING_BYTES_MAX)))
+    }
+}
 
 pub(crate) struct HeldEntry {
     pub(crate) pos: LogPos,
@@ -35,6 +52,7 @@ pub(crate) struct BypassWriter {
     /// Nothing bypasses the log during a catch-up.
     pub(crate) catch_up: Arc<CatchUp>,
     queue: Arc<Mutex<BypassQueue>>,
+    budget: BypassBudget,
 }
 
 impl std::fmt::Debug for BypassWriter {
@@ -44,8 +62,8 @@ impl std::fmt::Debug for BypassWriter {
 }
 
 impl BypassWriter {
-    pub(crate) fn new(bypass: Arc<dyn WalBypass>) -> Self {
-        Self { bypass, catch_up: Arc::default(), queue: Arc::default() }
+    pub(crate) fn new(bypass: Arc<dyn WalBypass>, budget: BypassBudget) -> Self {
+        Self { bypass, catch_up: Arc::default(), queue: Arc::default(), budget }
     }
 
     /// Writes the data of held entries, and then releases their records.
@@ -60,11 +78,20 @@ impl BypassWriter {
     fn next(&self) -> Option<Vec<HeldEntry>> {
         let mut queue = self.queue.lock();
         queue.is_served = !queue.held.is_empty();
-        queue.is_served.then(|| std::mem::take(&mut queue.held))
+        let mut bytes = 0;
+        let fitting = queue.held.iter().take_while(|held| {
+            bytes += held.command.len();
+            bytes <= BATCH_BYTES_MAX
+        });
+        let count = fitting.count().max(1);
+        queue.is_served.then(|| queue.held.drain(..count).collect())
     }
 
     async fn serve(self, wal: Wal, group: u64) {
         while let Some(held) = self.next() {
+            let bytes: usize = held.iter().map(|held| held.command.len()).sum();
+            let bytes = u32::try_from(bytes).expect("a batch is small");
+            let _writing = self.budget.0.acquire_many(bytes).await;
             let (stamps, commands): (Vec<u64>, Vec<_>) =
                 held.into_iter().map(|h| (h.stamp, (h.pos, h.command))).unzip();
             self.bypass.leads(self.catch_up.is_leader());

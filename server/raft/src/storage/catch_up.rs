@@ -11,7 +11,7 @@ use openraft::async_runtime::{Instant as _, WatchReceiver as _};
 use parking_lot::Mutex;
 use std::collections::BTreeMap;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 use std::time::Duration;
 
 /// A member at most this many entries behind receives them before they are overwritten.
@@ -26,6 +26,7 @@ pub(crate) struct CatchUp {
     /// A snapshot was sent, and no check since has found all members nearly caught up.
     is_open: AtomicBool,
     published: CoreMetrics,
+    purge_goal: AtomicU64,
     /// By replica: the term in which it last installed our snapshot, and that snapshot's index.
     installed: Mutex<BTreeMap<u64, (u64, u64)>>,
 }
@@ -43,6 +44,15 @@ impl CatchUp {
         self.is_open.store(true, Ordering::Relaxed);
         self.sending.fetch_add(1, Ordering::Relaxed);
         SnapshotSendGuard(Arc::clone(self))
+    }
+
+    /// The highest index up to which the core was asked to purge the log.
+    pub(crate) fn purge_goal(&self) -> u64 {
+        self.purge_goal.load(Ordering::Relaxed)
+    }
+
+    pub(crate) fn note_purge(&self, upto: u64) {
+        self.purge_goal.fetch_max(upto, Ordering::Relaxed);
     }
 
     pub(crate) fn note_installed(&self, target: u64, term: u64, index: u64) {

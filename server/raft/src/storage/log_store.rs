@@ -15,7 +15,7 @@
 use crate::api::{LogPos, WalBypass};
 use crate::limits::WAL_READ_BYTES_MAX;
 use crate::storage::applied_prefix::AppliedPrefix;
-use crate::storage::bypass::{BypassWriter, HeldEntry};
+use crate::storage::bypass::{BypassBudget, BypassWriter, HeldEntry};
 use crate::storage::catch_up::CatchUp;
 use crate::types::{
     Command, CommandForm, Entry, LogId, Membership, TypeConfig, Vote, point, voter_sets,
@@ -121,8 +121,8 @@ impl LogStore {
     }
 
     /// Enables the WAL bypass for large commands. Call this before using the log.
-    pub(crate) fn bypass_with(&mut self, bypass: Arc<dyn WalBypass>) {
-        self.writer = Some(BypassWriter::new(bypass));
+    pub(crate) fn bypass_with(&mut self, bypass: Arc<dyn WalBypass>, budget: BypassBudget) {
+        self.writer = Some(BypassWriter::new(bypass, budget));
     }
 
     /// Keeps large commands whole while `catch_up` is active. Call this before using the log.

@@ -5,6 +5,7 @@
 //!
 //! Invariants: frames are sent in request order, and the follower passes them to its Raft in that
 //! order ([`crate::inbound`]). Replies are yielded in frame order. The first error ends the stream.
+//! Slowness is no error, unless the follower needs entries that the leader wants to purge.
 //!
 //! A large request is split into several frames, each with its own reply. openraft allows this
 //! because a reply only says how far the logs match. Entries stored by reference first go through
@@ -14,7 +15,6 @@
 
 use crate::codec::{self, AppendFrame};
 use crate::steady::lazy::{BATCH_INTERVAL, fills_batch};
-use crate::transport::links::LiveLink;
 use crate::transport::peer::{ANSWER_TIMEOUT, GroupNetwork, PeerClient, PeerRefused, unreachable};
 use crate::transport::read_back;
 use crate::types::{AppendRequest, AppendResponse, RpcError, TypeConfig};
@@ -23,7 +23,7 @@ use futures_util::{FutureExt, Stream, StreamExt};
 use ogee_common::clock::{self, Instant};
 use ogee_common::id::Term;
 use ogee_proto::data::{Frame, Opcode, Status};
-use ogee_proto::link::LinkError;
+use ogee_proto::link::{Link, LinkError};
 use openraft::errors::Timeout;
 use openraft::raft::StreamAppendResult;
 use smallvec::SmallVec;
@@ -65,7 +65,7 @@ struct InFlightFrame {
 /// The stream of answers.
 pub(crate) struct AppendStream<'a, S> {
     peer: &'a PeerClient,
-    live: LiveLink,
+    link: Link,
     /// `None` once it has ended.
     requests: Option<S>,
     /// A request whose entries are being read back.
@@ -106,17 +106,12 @@ where
         let payload = frame.payload.clone();
         let head = self.peer.head(std::mem::take(&mut frame.message));
         let sent = clock::now();
-        let answer = Box::pin(self.live.call(Opcode::RaftAppend, &head, payload));
+        let answer = Box::pin(self.link.call(Opcode::RaftAppend, &head, payload));
         self.in_flight_bytes += frame.payload_bytes;
         self.in_flight.push_back(InFlightFrame { answer, sent, frame });
     }
 
-    pub(crate) fn new(
-        peer: &'a PeerClient,
-        live: LiveLink,
-        first: AppendRequest,
-        requests: S,
-    ) -> Self {
+    pub(crate) fn new(peer: &'a PeerClient, link: Link, first: AppendRequest, requests: S) -> Self {
         let first = peer.without_installed(first);
         let (reading_back, waiting) = if read_back::has_references(&first) {
             (Some(read_back::whole(peer, first).boxed()), SmallVec::new())
@@ -125,7 +120,7 @@ where
         };
         Self {
             peer,
-            live,
+            link,
             requests: Some(requests),
             reading_back,
             waiting,
@@ -147,8 +142,10 @@ where
     }
 
     fn has_room(&self) -> bool {
-        self.in_flight.len() < RAFT_PIPELINE_FRAMES_MAX
-            && (self.in_flight.is_empty() || self.in_flight_bytes < RAFT_PIPELINE_BYTES_MAX)
+        self.in_flight.is_empty()
+            || (self.in_flight.len() < RAFT_PIPELINE_FRAMES_MAX
+                && self.in_flight_bytes < RAFT_PIPELINE_BYTES_MAX
+                && !self.peer.is_refusing.load(Ordering::Relaxed))
     }
 
     fn queue(&mut self, request: AppendRequest) {
@@ -224,6 +221,11 @@ where
         {
             done.frame.payload.iter().for_each(|command| bypass.refused(last.index, command));
         }
+        if let (Ok(reply), true) = (&result, done.frame.has_entries) {
+            self.peer
+                .is_refusing
+                .store(reply.header.status != Status::Ok.code(), Ordering::Relaxed);
+        }
         let frame = self.peer.answer(result)?;
         let reply = codec::decode_append_reply(frame.op_header(), done.frame.prev.as_ref())
             .map_err(|e| unreachable(&e))?;
@@ -240,18 +242,16 @@ where
         Ok(reply.into_stream_result(done.frame.prev, done.frame.last))
     }
 
-    /// Ready when the oldest frame in flight times out. The timer is rearmed only when it fires.
+    /// Ready when a late frame holds up a purge. openraft purges nothing that a stream may need.
     fn poll_timeout(&mut self, cx: &mut Context<'_>) -> Poll<()> {
         loop {
             let Some(first) = self.in_flight.front() else { return Poll::Pending };
-            let deadline = first.sent + ANSWER_TIMEOUT;
-            let timer =
-                self.timer.get_or_insert_with(|| Box::pin(tokio::time::sleep_until(deadline)));
-            ready!(timer.as_mut().poll(cx));
-            if clock::now() >= deadline {
+            ready!(poll_after(&mut self.timer, ANSWER_TIMEOUT / 3, cx));
+            let prev = first.frame.prev.map_or(0, |prev| prev.index);
+            if first.sent.elapsed() >= ANSWER_TIMEOUT && prev < self.peer.net.catch_up.purge_goal()
+            {
                 return Poll::Ready(());
             }
-            self.timer = None;
         }
     }
 
@@ -339,7 +339,6 @@ where
         }
         ready!(self.poll_timeout(cx));
         self.failed = true;
-        self.peer.net.links.suspect(&self.live);
         let timeout = Timeout {
             action: openraft::RPCTypes::AppendEntries,
             id: self.peer.net.replica,

@@ -1,37 +1,43 @@
-//! One connection to each peer process, shared by all groups.
+//! The connections to each peer process, one for each [`Lane`]. All groups share them.
 //!
-//! Used by [`crate::transport::network`] and by snapshot installs. The states of a peer:
+//! Used by [`crate::transport::network`] and by snapshot installs. The states of a lane:
 //!
 //! ```text
 //!   Down(retry at, failures) --acquire, after retry at--> Connecting --hello answered--> Up
 //!            ^                                              |                            |
-//!            +-------------- failed: failures + 1 ----------+     closed or stalled -----+
+//!            +-------------- failed: failures + 1 ----------+     closed or silent ------+
 //! ```
-//! Invariants: each peer has at most one connection attempt at a time, which continues even if its
-//! caller gives up. While a peer is down, calls fail immediately. Each disconnect is reported once
+//! Invariants: each lane has at most one connection attempt at a time, which continues even if its
+//! caller gives up. While a lane is down, calls fail immediately. Each disconnect is reported once
 //! to [`LinkEvents`]. This module does not retry requests.
 
 use crate::api::AddressBook;
 use crate::limits::RAFT_RECONNECT_MAX;
-use bytes::Bytes;
 use ogee_common::clock::{self, Instant};
 use ogee_common::id::{ConnectionGeneration, SessionId};
 use ogee_common::rng;
-use ogee_proto::data::{Frame, HelloHeader, Opcode, Role};
-use ogee_proto::link::{Link, LinkError};
+use ogee_proto::data::{HelloHeader, Role};
+use ogee_proto::link::Link;
 use ogee_proto::net::Network;
 use parking_lot::Mutex;
-use smallvec::SmallVec;
 use std::collections::{BTreeSet, HashMap};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
-use tokio::sync::{Notify, watch};
+use tokio::sync::Notify;
 
 /// Initial pause before reopening a lost Raft connection.
 const RAFT_RECONNECT_MIN: Duration = Duration::from_millis(20);
-/// A Raft connection is replaced if it has pending requests but gets no reply for this long.
-const RAFT_LINK_STALL: Duration = Duration::from_secs(3);
+
+/// What a connection carries. Requests keep their order only within a lane.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
+pub(crate) enum Lane {
+    /// Heartbeats and votes, which must never wait behind data.
+    Control,
+    /// Entries, and whatever must not overtake them.
+    Log,
+    /// Fetches, whose replies would delay the acknowledgements of entries.
+    Fetch,
+}
 
 /// Why there is no connection to a peer now.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
@@ -52,55 +58,6 @@ pub(crate) trait LinkEvents: Send + Sync {
     fn peer_down(&self, process: u32);
 }
 
-/// A connection that was usable a moment ago.
-#[derive(Clone)]
-pub(crate) struct LiveLink {
-    link: Link,
-    generation: u64,
-    process: u32,
-    /// Time of the last reply, in milliseconds since `Links::epoch`.
-    answered: Arc<AtomicU64>,
-    /// Set when the connection is replaced, so that calls without a timeout end.
-    torn: watch::Sender<bool>,
-    epoch: Instant,
-}
-
-impl LiveLink {
-    /// Queues a request immediately. The returned future keeps the connection alive.
-    pub(crate) fn call(
-        &self,
-        opcode: Opcode,
-        head: &[u8],
-        payload: SmallVec<[Bytes; 2]>,
-    ) -> impl Future<Output = Result<Frame, LinkError>> + Send + 'static + use<> {
-        let call = self.link.call(opcode, head, payload);
-        let live = self.clone();
-        async move {
-            let answer = call.await;
-            if answer.is_ok() {
-                live.answered.store(since_ms(live.epoch), Ordering::Relaxed);
-            }
-            answer
-        }
-    }
-
-    /// Like [`LiveLink::call`], for requests that may take hours. Also fails if the connection is
-    /// abandoned.
-    pub(crate) async fn long_call(
-        &self,
-        opcode: Opcode,
-        head: &[u8],
-        payload: SmallVec<[Bytes; 2]>,
-    ) -> Result<Frame, LinkError> {
-        let mut torn = self.torn.subscribe();
-        let call = self.call(opcode, head, payload);
-        tokio::select! {
-            answer = call => answer,
-            _ = torn.wait_for(|torn| *torn) => Err(LinkError::Closed),
-        }
-    }
-}
-
 fn since_ms(epoch: Instant) -> u64 {
     u64::try_from(clock::now().saturating_duration_since(epoch).as_millis()).unwrap_or(u64::MAX)
 }
@@ -108,7 +65,7 @@ fn since_ms(epoch: Instant) -> u64 {
 enum PeerState {
     Down { retry_at: Option<Instant>, failures: u32 },
     Connecting { failures: u32 },
-    Up(LiveLink),
+    Up(Link),
 }
 
 struct Peer {
@@ -136,10 +93,9 @@ pub(crate) struct Links {
     identity: Identity,
     book: Arc<dyn AddressBook>,
     events: std::sync::Weak<dyn LinkEvents>,
-    peers: Mutex<HashMap<u32, Arc<Peer>>>,
+    peers: Mutex<HashMap<(u32, Lane), Arc<Peer>>>,
     /// The processes whose probes fail.
     pub(crate) unreachable: Mutex<BTreeSet<u32>>,
-    generation: AtomicU64,
     epoch: Instant,
 }
 
@@ -150,14 +106,12 @@ impl Links {
         events: std::sync::Weak<dyn LinkEvents>,
     ) -> Arc<Self> {
         let peers = Mutex::default();
-        let generation = AtomicU64::new(1);
         Arc::new(Self {
             identity,
             book,
             events,
             peers,
             unreachable: Mutex::default(),
-            generation,
             epoch: clock::now(),
         })
     }
@@ -185,18 +139,31 @@ impl Links {
         self.epoch + Duration::from_millis((since_ms(self.epoch) / period + 1) * period)
     }
 
-    fn peer(&self, process: u32) -> Arc<Peer> {
+    /// See [`Network::slack`].
+    pub(crate) fn slack(&self, process: u32) -> Duration {
+        let peer = self.peer(process, Lane::Control);
+        match &*peer.state.lock() {
+            PeerState::Up(link) => self.identity.network.slack(&link.addr().to_string()),
+            _ => Duration::ZERO,
+        }
+    }
+
+    fn peer(&self, process: u32, lane: Lane) -> Arc<Peer> {
         let mut peers = self.peers.lock();
         let new = || {
             let state = Mutex::new(PeerState::Down { retry_at: None, failures: 0 });
             Arc::new(Peer { process, state, changed: Notify::new() })
         };
-        peers.entry(process).or_insert_with(new).clone()
+        peers.entry((process, lane)).or_insert_with(new).clone()
     }
 
     /// Returns the connection to `process`, connecting if needed. Fails immediately during backoff.
-    pub(crate) async fn acquire(self: &Arc<Self>, process: u32) -> Result<LiveLink, PeerDown> {
-        let peer = self.peer(process);
+    pub(crate) async fn acquire(
+        self: &Arc<Self>,
+        process: u32,
+        lane: Lane,
+    ) -> Result<Link, PeerDown> {
+        let peer = self.peer(process, lane);
         let mut waited = false;
         loop {
             let changed = peer.changed.notified();
@@ -205,7 +172,7 @@ impl Links {
             {
                 let mut state = peer.state.lock();
                 match &*state {
-                    PeerState::Up(live) if !live.link.is_closed() => return Ok(live.clone()),
+                    PeerState::Up(link) if !link.is_closed() => return Ok(link.clone()),
                     // Its watcher is about to notice.
                     PeerState::Up(_) => return Err(PeerDown::Unreachable(process)),
                     PeerState::Down { .. } if waited => return Err(PeerDown::Unreachable(process)),
@@ -248,26 +215,18 @@ impl Links {
             }
         };
         let process = peer.process;
-        let generation = self.generation.fetch_add(1, Ordering::Relaxed);
         let closed = link.closed();
-        let torn = watch::Sender::new(false);
-        let mut torn_watch = torn.subscribe();
-        let answered = Arc::new(AtomicU64::new(since_ms(self.epoch)));
-        let live = LiveLink { link, generation, process, answered, torn, epoch: self.epoch };
-        *peer.state.lock() = PeerState::Up(live);
+        *peer.state.lock() = PeerState::Up(link);
         peer.changed.notify_waiters();
         tracing::debug!(process, "connected to peer");
         let events = self.events.clone();
         if let Some(events) = events.upgrade() {
             events.peer_up(process);
         }
-        // Do not keep the connection or the peer table alive while waiting.
+        // Do not keep the peer table alive while waiting.
         drop(self);
-        tokio::select! {
-            () = closed => {}
-            _ = torn_watch.wait_for(|torn| *torn) => {}
-        }
-        end(&peer, generation);
+        closed.await;
+        *peer.state.lock() = PeerState::Down { retry_at: None, failures: 0 };
         tracing::debug!(process, "connection to peer ended");
         if let Some(events) = events.upgrade() {
             events.peer_down(process);
@@ -298,43 +257,16 @@ impl Links {
         }
     }
 
-    /// Reports a timeout on `live`. Abandons the connection if no reply at all has arrived for
-    /// `RAFT_LINK_STALL`, because after a partition TCP may wait minutes before it retransmits.
-    pub(crate) fn suspect(&self, live: &LiveLink) {
-        let silent = since_ms(self.epoch).saturating_sub(live.answered.load(Ordering::Relaxed));
-        if Duration::from_millis(silent) >= RAFT_LINK_STALL {
-            let peer = self.peer(live.process);
-            if end(&peer, live.generation) {
-                tracing::warn!(
-                    process = live.process,
-                    silent_ms = silent,
-                    "peer does not answer, connecting anew"
-                );
-            }
-            live.torn.send_replace(true);
-        }
-    }
-
     /// Closes all connections, for shutdown.
     pub(crate) fn close(&self) {
         let mut peers = self.peers.lock();
         for (_, peer) in peers.drain() {
             let down = PeerState::Down { retry_at: None, failures: 0 };
-            if let PeerState::Up(live) = std::mem::replace(&mut *peer.state.lock(), down) {
-                live.torn.send_replace(true);
+            if let PeerState::Up(link) = std::mem::replace(&mut *peer.state.lock(), down) {
+                link.close();
             }
         }
     }
-}
-
-/// Takes a connection out of its slot; `false` if it was no longer there.
-fn end(peer: &Peer, generation: u64) -> bool {
-    let mut state = peer.state.lock();
-    let current = matches!(&*state, PeerState::Up(live) if live.generation == generation);
-    if current {
-        *state = PeerState::Down { retry_at: None, failures: 0 };
-    }
-    current
 }
 
 fn backoff(failures: u32) -> Duration {

@@ -1,6 +1,7 @@
 //! Connections to other processes, and the requests that a replica sends over them.
 
 pub(crate) mod append_stream;
+mod core_heartbeat;
 pub(crate) mod links;
 pub(crate) mod log_reversion;
 pub(crate) mod network;

@@ -8,12 +8,14 @@
 use crate::codec::{self, CodecError, SnapshotHeader};
 use crate::storage::machine::{MarkerSnapshot, SnapshotMarker};
 use crate::transport::append_stream::AppendStream;
+use crate::transport::core_heartbeat;
+use crate::transport::links::Lane;
 use crate::transport::peer::{GroupNetwork, PeerClient, PeerRefused, unreachable};
 use crate::types::{
     AppendRequest, AppendResponse, PeerNode, RpcError, TransferRequest, TransferResponse,
     TypeConfig, Vote, VoteRequest, VoteResponse,
 };
-use futures_util::{Stream, StreamExt, stream};
+use futures_util::{FutureExt, Stream, StreamExt, stream};
 use ogee_common::clock;
 use ogee_proto::data::{Opcode, Status};
 use openraft::async_runtime::WatchReceiver as _;
@@ -26,6 +28,7 @@ use openraft::{
 };
 use smallvec::SmallVec;
 use std::future::ready;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 /// How long a snapshot waits at most for the whole log to be applied.
@@ -43,11 +46,11 @@ impl RaftNetworkFactory<TypeConfig> for GroupNetwork {
     type Network = PeerClient;
 
     async fn new_client(&mut self, target: u64, node: &PeerNode) -> PeerClient {
-        PeerClient { net: self.clone(), target, process: node.process, fresh: None }
+        PeerClient::new(self, target, node.process, Lane::Log)
     }
 
     async fn new_heartbeat_client(&mut self, target: u64, node: &PeerNode) -> PeerClient {
-        PeerClient { net: self.clone(), target, process: node.process, fresh: Some(self.fresh) }
+        PeerClient::new(self, target, node.process, Lane::Control)
     }
 }
 
@@ -86,21 +89,27 @@ impl RaftNetworkV2<TypeConfig> for PeerClient {
             let Some(first) = input.next().await else {
                 return Ok(stream::empty().boxed());
             };
-            if self.is_known(&first) {
-                return Ok(stream::once(ready(Ok(Ok(first.prev_log_id)))).boxed());
+            if self.lane == Lane::Control {
+                return Ok(stream::once(core_heartbeat::answer(self, first)).boxed());
             }
-            let live = self.acquire().await?;
-            Ok(AppendStream::new(self, live, first, input).boxed())
+            if self.is_refusing.load(Ordering::Relaxed) {
+                // Entries that are sent in vain must not fill a slow link.
+                tokio::time::sleep(self.net.links.slack(self.process).min(NO_ROOM_PAUSE)).await;
+            }
+            let link = self.acquire(Lane::Log).await?;
+            Ok(AppendStream::new(self, link, first, input).boxed())
         })
     }
 
     async fn vote(&mut self, rpc: VoteRequest, _option: RPCOption) -> Result<VoteResponse> {
-        let frame = self.ask(Opcode::RaftVote, codec::encode_vote(&rpc)).await?;
+        // Start to connect: a winner needs this lane at once.
+        let _ = self.acquire(Lane::Log).now_or_never();
+        let frame = self.ask(Lane::Control, Opcode::RaftVote, codec::encode_vote(&rpc)).await?;
         decoded(codec::decode_vote_reply(frame.op_header()))
     }
 
     async fn pre_vote(&mut self, rpc: VoteRequest, _option: RPCOption) -> Result<VoteResponse> {
-        let frame = self.ask(Opcode::RaftPreVote, codec::encode_vote(&rpc)).await?;
+        let frame = self.ask(Lane::Control, Opcode::RaftPreVote, codec::encode_vote(&rpc)).await?;
         let reply = decoded(codec::decode_vote_reply(frame.op_header()))?;
         self.net.timer.probed(reply.vote_granted);
         Ok(reply)
@@ -124,23 +133,12 @@ impl RaftNetworkV2<TypeConfig> for PeerClient {
         req: TransferRequest,
         _option: RPCOption,
     ) -> Result<TransferResponse> {
-        let frame = self.ask(Opcode::RaftTransfer, codec::encode_transfer(&req)).await?;
+        let frame = self.ask(Lane::Log, Opcode::RaftTransfer, codec::encode_transfer(&req)).await?;
         decoded(codec::decode_transfer_reply(frame.op_header()))
     }
 }
 
 impl PeerClient {
-    /// Whether the follower recently accepted a [`crate::heartbeat`] that makes this heartbeat
-    /// redundant.
-    fn is_known(&self, request: &AppendRequest) -> bool {
-        let since = self.fresh.and_then(|fresh| clock::now().checked_sub(fresh));
-        let committed = request.leader_commit.map_or(0, |id| id.index);
-        request.entries.is_empty()
-            && since.is_some_and(|at| {
-                self.net.lease.knows(request.vote.leader_id.term, self.target, at, committed)
-            })
-    }
-
     /// Waits until the current log is applied. Large commands from before the catch-up began are
     /// references, so the snapshot should include them. Gives up if there is no majority without
     /// the receiver, because nothing can be applied then. The receiver may need a second snapshot.
@@ -179,7 +177,7 @@ impl PeerClient {
         &self,
         vote: Vote,
     ) -> Result<SnapshotResponse<TypeConfig>, StreamingError<TypeConfig>> {
-        self.acquire().await?;
+        self.acquire(Lane::Log).await?;
         let applied = || self.net.machine.applied_prefix().index();
         let before = applied();
         let first = match self.net.machine.installs_changes_only {
@@ -200,7 +198,7 @@ impl PeerClient {
         &self,
         vote: Vote,
     ) -> Result<SnapshotResponse<TypeConfig>, StreamingError<TypeConfig>> {
-        let live = self.acquire().await?;
+        let link = self.acquire(Lane::Log).await?;
         let snapshot = self.net.machine.snapshot().await.map_err(|e| {
             StorageError::from_io_error(ErrorSubject::StateMachine, ErrorVerb::Read, e)
         })?;
@@ -221,7 +219,7 @@ impl PeerClient {
         let mut theirs = vote;
         for (message, part) in frames {
             let payload = SmallVec::from_iter([part]);
-            let result = live.long_call(Opcode::RaftSnapshot, &self.head(message), payload).await;
+            let result = link.call(Opcode::RaftSnapshot, &self.head(message), payload).await;
             if result.as_ref().is_ok_and(|reply| reply.header.status == Status::NoSpace.code()) {
                 tokio::time::sleep(NO_ROOM_PAUSE).await;
             }

@@ -7,22 +7,23 @@ use crate::steady::lazy::LazyReplication;
 use crate::steady::proposals::Proposals;
 use crate::storage::catch_up::CatchUp;
 use crate::storage::machine::SharedMachine;
-use crate::transport::links::{Links, LiveLink};
+use crate::transport::links::{Lane, Links};
 use crate::transport::log_reversion::LogReversions;
-use crate::types::{AppendRequest, CoreMetrics, LogId, RpcError, matching};
+use crate::types::{AppendRequest, CoreMetrics, LogId, RpcError, TypeConfig, matching};
 use bytes::Bytes;
 use ogee_common::clock::{self, Instant};
 use ogee_proto::data::{Frame, Opcode, RaftHeader, Status};
-use ogee_proto::link::LinkError;
+use ogee_proto::link::{Link, LinkError};
 use openraft::async_runtime::WatchReceiver as _;
 use openraft::errors::Unreachable;
+use openraft::raft::StreamAppendResult;
 use smallvec::SmallVec;
 use std::sync::Arc;
-use std::sync::atomic::AtomicU64;
+use std::sync::atomic::{AtomicBool, AtomicU64};
 use std::time::Duration;
+use tokio::task::JoinSet;
 
-/// A slower reply makes the connection suspect. Followers flush before they reply, so this is far
-/// longer than a slow flush.
+/// How long a follower that does not answer may keep its leader from purging the log.
 pub(crate) const ANSWER_TIMEOUT: Duration = Duration::from_secs(3);
 
 type Result<T, E = RpcError> = std::result::Result<T, E>;
@@ -35,7 +36,6 @@ pub(crate) enum PeerRefused {
     /// The peer lacks an entry whose data was overwritten here, so it needs a snapshot.
     #[error("entry {index}, which replica {target} lacks, is gone")]
     Gone { target: u64, index: u64 },
-    /// The reply stream was empty.
     #[error("replica {0} gave no answer")]
     NoAnswer(u64),
 }
@@ -76,12 +76,20 @@ pub(crate) struct PeerClient {
     /// The remote replica.
     pub(crate) target: u64,
     pub(super) process: u32,
-    /// Heartbeat clients only: an accepted coalesced heartbeat up to this age counts as a heartbeat
-    /// reply.
-    pub(super) fresh: Option<Duration>,
+    /// [`Lane::Control`] in the client for openraft's heartbeats.
+    pub(super) lane: Lane,
+    /// The heartbeat that is on its way, if any.
+    pub(super) late_heartbeat: JoinSet<Result<StreamAppendResult<TypeConfig>>>,
+    /// The target has refused the last entries, as it does while its disk is full or hangs.
+    pub(super) is_refusing: AtomicBool,
 }
 
 impl PeerClient {
+    pub(super) fn new(net: &GroupNetwork, target: u64, process: u32, lane: Lane) -> Self {
+        let (late_heartbeat, is_refusing) = Default::default();
+        Self { net: net.clone(), target, process, lane, late_heartbeat, is_refusing }
+    }
+
     /// The head of a frame with `message`.
     pub(crate) fn head(&self, message: Bytes) -> Bytes {
         RaftHeader { group: self.net.group, target: self.target, message }.encode()
@@ -120,12 +128,12 @@ impl PeerClient {
         }
     }
 
-    pub(super) async fn acquire(&self) -> Result<LiveLink> {
-        self.net.links.acquire(self.process).await.map_err(|e| unreachable(&e))
+    pub(super) async fn acquire(&self, lane: Lane) -> Result<Link> {
+        self.net.links.acquire(self.process, lane).await.map_err(|e| unreachable(&e))
     }
 
-    pub(crate) async fn ask(&self, opcode: Opcode, message: Bytes) -> Result<Frame> {
-        let live = self.acquire().await?;
-        self.answer(live.call(opcode, &self.head(message), SmallVec::new()).await)
+    pub(crate) async fn ask(&self, lane: Lane, opcode: Opcode, message: Bytes) -> Result<Frame> {
+        let link = self.acquire(lane).await?;
+        self.answer(link.call(opcode, &self.head(message), SmallVec::new()).await)
     }
 }

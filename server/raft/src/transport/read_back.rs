@@ -7,6 +7,7 @@
 //! ([`crate::transport::append_stream`]).
 
 use crate::codec::{self, AppendFrame};
+use crate::transport::links::Lane;
 use crate::transport::peer::{ANSWER_TIMEOUT, PeerClient};
 use crate::types::{AppendRequest, AppendResponse, Command, CommandForm, Entry, LogId, form_of};
 use ogee_proto::data::Opcode;
@@ -52,8 +53,13 @@ async fn has(peer: &PeerClient, request: &AppendRequest, entry: LogId) -> bool {
         leader_commit: None,
     };
     let message = codec::encode_append(question, None).remove(0).message;
-    let asked = tokio::time::timeout(ANSWER_TIMEOUT, peer.ask(Opcode::RaftAppend, message));
-    let Ok(Ok(frame)) = asked.await else { return false };
+    let Ok(link) = peer.acquire(Lane::Log).await else { return false };
+    let reply = tokio::select! {
+        biased;
+        reply = link.call(Opcode::RaftAppend, &peer.head(message), SmallVec::new()) => reply,
+        () = link.overdue(ANSWER_TIMEOUT) => return false,
+    };
+    let Ok(frame) = peer.answer(reply) else { return false };
     matches!(
         codec::decode_append_reply(frame.op_header(), Some(&entry)),
         Ok(AppendResponse::Success)

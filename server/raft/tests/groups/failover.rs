@@ -125,7 +125,10 @@ fn the_death_of_a_follower_is_not_felt() {
     // Both living processes also look up their two peers every 500 ms, to probe the links.
     let for_probes = 2 * 2 * 4;
     let attempts = (cluster.net.lookups.load(Ordering::Relaxed) - before - for_probes) / 2;
-    assert!((1..=8).contains(&attempts), "jitter at most halves the backoff: {attempts}");
+    assert!(
+        (1..=2 * 8).contains(&attempts),
+        "jitter at most halves the backoff of two lanes: {attempts}"
+    );
     cluster.boot(follower);
     let expected = cluster.node(leader).commands(1);
     cluster.converged(1, &expected);

@@ -10,4 +10,5 @@ mod many_groups;
 mod reads;
 mod recovery;
 mod replication;
+mod slow;
 mod wal_bypass;

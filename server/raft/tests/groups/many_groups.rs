@@ -1,4 +1,4 @@
-//! Many groups in each process: one connection per pair, shared flushes, little work when idle.
+//! Many groups in each process: shared connections and flushes, little work when idle.
 
 use crate::harness::{RaftHarness, Setup, advance, numbered};
 use std::collections::BTreeSet;
@@ -13,8 +13,8 @@ fn groups_share_connections_and_flushes() {
     let leaders: Vec<u32> = (1..=GROUPS).map(|group| cluster.leader(group)).collect();
     let connections = cluster.net.connections.load(Ordering::Relaxed);
     assert!(
-        connections <= 6,
-        "at most one connection per ordered pair of processes, not {connections}"
+        connections <= 2 * 6,
+        "at most two lanes per ordered pair of processes, not {connections}"
     );
     let before: u64 = cluster.nodes.values().map(|n| n.wal.stats().flushes).sum();
     let expected = numbered(0..50);

@@ -144,6 +144,7 @@ async fn passing(link: &Link, grant: &m::AttachGrant) -> Result<Vec<Opcode>> {
         let is_client_request = opcode == Opcode::CopyUp || WRITER.contains(&opcode);
         match send(link, opcode, grant, (NO_COPYSET, Term(1)), 0).await? {
             Status::Forbidden | Status::NoTicket => {}
+            Status::Ok if opcode == Opcode::Ping => {}
             Status::BadRequest if !is_client_request => {}
             Status::UnknownCopyset => passed.push(opcode),
             other => anyhow::bail!("{opcode:?} got {other:?}"),

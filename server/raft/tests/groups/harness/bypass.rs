@@ -34,6 +34,10 @@ impl WalBypass for FileBypass {
             let mut bypass_paused = self.watched.bypass_paused.subscribe();
             // An error cannot be: the sender lives in `watched`.
             let _ = bypass_paused.wait_for(|bypass_paused| !*bypass_paused).await;
+            let ms = self.watched.bypass_ms_each.load(Ordering::Relaxed) * commands.len() as u64;
+            if ms > 0 {
+                tokio::time::sleep(std::time::Duration::from_millis(ms)).await;
+            }
             let write = |(pos, command): (LogPos, Bytes)| {
                 // Every seventh stays in the log.
                 (pos.index % 7 != 0).then(|| {

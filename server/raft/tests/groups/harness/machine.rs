@@ -56,6 +56,8 @@ pub struct Watched {
     pub read_back: AtomicU64,
     /// How often a follower refused the command `damaged`.
     pub refused: AtomicU64,
+    /// How long the bypass takes for each command.
+    pub bypass_ms_each: AtomicU64,
     /// Makes bypass writes wait while it is true.
     pub bypass_paused: watch::Sender<bool>,
 }

@@ -1,0 +1,105 @@
+//! Tells a slow connection from a dead one (ADR 0032).
+//!
+//! *Progress* is any byte from the server. While calls wait, the client sends pings, which the
+//! server answers without its handler. While requests arrive and no reply leaves, the server sends
+//! such an answer unasked. So a connection that works is never silent, however long its queues are.
+//!
+//! Invariants: no request needs a timer of its own. Silence is counted in ticks, so a pause of our
+//! own process counts as one tick.
+
+use crate::net::{Network, ReadHalf};
+use ogee_common::clock;
+use std::io;
+use std::pin::{Pin, pin};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::task::{Context, Poll};
+use std::time::Duration;
+use tokio::io::{AsyncRead, ReadBuf};
+
+/// How often the client looks at a connection that is in use.
+///
+/// This also keeps a timer pending that expires before those of the requests. tokio makes a system
+/// call whenever a new timer becomes the earliest.
+pub(super) const TICK: Duration = Duration::from_millis(250);
+/// How often the server says that requests are arriving.
+pub(super) const REPORT_INTERVAL: Duration = Duration::from_millis(200);
+
+/// Calls `on_bytes` whenever bytes arrive.
+pub(super) struct ObservedRead<F> {
+    pub(super) stream: ReadHalf,
+    pub(super) on_bytes: F,
+}
+
+impl<F: FnMut() + Unpin> AsyncRead for ObservedRead<F> {
+    fn poll_read(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        buf: &mut ReadBuf<'_>,
+    ) -> Poll<io::Result<()>> {
+        let before = buf.filled().len();
+        let polled = Pin::new(&mut self.stream).poll_read(cx, buf);
+        if buf.filled().len() > before {
+            (self.on_bytes)();
+        }
+        polled
+    }
+}
+
+/// Judges the client side of one connection.
+pub(super) struct Watchdog {
+    network: Network,
+    addr: String,
+    relay: Option<String>,
+    silence_max: Duration,
+    last_round_trip: Duration,
+    /// The reader sets this.
+    pub(super) has_heard: Arc<AtomicBool>,
+}
+
+impl Watchdog {
+    pub(super) fn new(network: &Network, addr: String, silence_max: Duration) -> Self {
+        Self {
+            network: network.clone(),
+            relay: network.relay_to(&addr).as_deref().map(Into::into),
+            addr,
+            silence_max,
+            last_round_trip: Duration::ZERO,
+            has_heard: Arc::default(),
+        }
+    }
+
+    /// Waits for the answer to a ping. Returns `false` if the connection falls silent first.
+    pub(super) async fn hears(&mut self, answer: impl Future) -> bool {
+        let Self { network, addr, .. } = &*self;
+        let mut answer = pin!(answer);
+        let sent = clock::now();
+        self.has_heard.store(false, Ordering::Relaxed);
+        // The last byte may have come at the start of the last tick.
+        let mut silence = TICK;
+        let mut queued = Duration::ZERO;
+        while tokio::time::timeout(TICK, &mut answer).await.is_err() {
+            if self.has_heard.swap(false, Ordering::Relaxed) {
+                network.note_round_trip(addr, queued);
+                queued += TICK;
+                silence = TICK;
+                continue;
+            }
+            silence += TICK;
+            if silence < self.silence_max {
+                continue;
+            }
+            network.suspect(addr);
+            let has_new_route = network.relay_to(addr).as_deref() != self.relay.as_deref();
+            if has_new_route || silence >= self.silence_max + network.extra_silence(addr) {
+                tracing::info!(target: "datapath", addr, ?silence, "closing a silent connection");
+                network.note_silence(addr, silence);
+                return false;
+            }
+        }
+        // A single late answer may come from a peer that has paused.
+        network.note_round_trip(addr, sent.elapsed().min(self.last_round_trip));
+        self.last_round_trip = sent.elapsed();
+        true
+    }
+}

@@ -1,0 +1,93 @@
+//! How slow the path to each host has lately been. Timeouts are longer by that *slack* (ADR 0032).
+//!
+//! Invariant: only a path that works, but slowly, earns slack. A peer that hangs or pauses once
+//! does not, and neither does a slow disk.
+
+use super::Network;
+use ogee_common::clock::{self, Instant};
+use parking_lot::Mutex;
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+/// A connection under TLS takes four round trips, and a probe six.
+const ROUND_TRIPS: u32 = 8;
+/// Every timeout has this much to spare already.
+const SPARE: Duration = Duration::from_millis(500);
+/// Enough for TCP to lose a packet five times in a row.
+pub(super) const SLACK_MAX: Duration = Duration::from_secs(10);
+/// A peak counts for this long. A lower value may replace it after half of that.
+const MEMORY: Duration = Duration::from_secs(30);
+
+/// The highest recent value for each key.
+#[derive(Debug, Default)]
+struct Peaks(Mutex<BTreeMap<String, (Duration, Instant)>>);
+
+impl Peaks {
+    fn get(&self, key: &str) -> Duration {
+        let peak = self.0.lock().get(key).copied();
+        peak.filter(|(_, at)| at.elapsed() < MEMORY).map_or(Duration::ZERO, |(peak, _)| peak)
+    }
+
+    fn raise(&self, key: &str, value: Duration) {
+        let value = value.min(SLACK_MAX);
+        let mut all = self.0.lock();
+        all.retain(|_, (_, at)| at.elapsed() < MEMORY);
+        if all.get(key).is_none_or(|(peak, at)| value >= *peak || at.elapsed() >= MEMORY / 2) {
+            all.insert(key.to_owned(), (value, clock::now()));
+        }
+    }
+}
+
+#[derive(Debug, Default)]
+pub(super) struct Delays {
+    /// By host, because all its daemons share the path.
+    slack: Peaks,
+    /// By address: the silence after which we closed a connection.
+    silences: Peaks,
+}
+
+fn host_of(addr: &str) -> &str {
+    addr.rsplit_once(':').map_or(addr, |(host, _)| host)
+}
+
+impl Network {
+    /// What to add to a timeout for `host:port`. Zero on a fast path, and at most 10 s.
+    pub fn slack(&self, addr: &str) -> Duration {
+        self.delays.slack.get(host_of(addr))
+    }
+
+    /// Records a round trip that was spent on the way, not in the peer.
+    pub(crate) fn note_round_trip(&self, addr: &str, time: Duration) {
+        if let Some(slack) = (time * ROUND_TRIPS).checked_sub(SPARE) {
+            self.delays.slack.raise(host_of(addr), slack);
+        }
+    }
+
+    /// How much longer than usual a connection to `addr` may be silent.
+    pub(crate) fn extra_silence(&self, addr: &str) -> Duration {
+        self.slack(addr).max(self.delays.silences.get(addr))
+    }
+
+    /// Records that we closed a silent connection. If that was wrong, the next one gets more time.
+    pub(crate) fn note_silence(&self, addr: &str, time: Duration) {
+        self.delays.silences.raise(addr, time);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn only_a_slow_host_has_slack_and_only_for_a_while() {
+        let network = Network::default();
+        network.note_round_trip("fast:1", Duration::from_millis(50));
+        network.note_silence("fast:1", Duration::from_secs(2));
+        network.note_round_trip("slow:1", Duration::from_secs(60));
+        network.note_round_trip("slow:1", Duration::from_millis(100));
+        assert_eq!(network.slack("fast:1"), Duration::ZERO);
+        assert_eq!(network.slack("slow:2"), SLACK_MAX);
+        tokio::time::advance(MEMORY).await;
+        assert_eq!(network.slack("slow:1") + network.extra_silence("fast:1"), Duration::ZERO);
+    }
+}
