@@ -254,3 +254,8 @@ bench: $(if $(OGEE_BINARY),,build) ## Ogee beside Ceph; writes BENCHMARKS.md (ro
 bench-healing: $(if $(OGEE_BINARY),,deps programs) ## the bytes that a catch-up and a rebuild send (root)
 	$(SUDO) env OGEE_BIN="$(or $(OGEE_BINARY),$(DEV_DIR)/ogee)" \
 		python3 -B testing/operations/healing_cost.py $(MIB)
+
+# OGEE_BINARY as above. FS=xfs or FS=btrfs replaces ext4.
+bench-aged: $(if $(OGEE_BINARY),,deps programs) ## device requests and df of an old, nearly full disk (root)
+	$(SUDO) env OGEE_BIN="$(or $(OGEE_BINARY),$(DEV_DIR)/ogee)" \
+		python3 -B testing/operations/aged_pool.py $(FS)
