@@ -432,9 +432,6 @@ impl CopysetStore {
             if suspect.contains(&(key.version.at, key.row)) {
                 state.find(*key);
             }
-            if state.dirty_rows[key].extents().len() > self.process.tuning.defrag_seeks_min {
-                state.scattered.insert(key.version.at, true);
-            }
         }
         released.into_iter().for_each(|block| state.release(block..block + 1));
         state.note_installed(columns, delta.pos);

@@ -237,6 +237,7 @@ impl CopysetStore {
         let view = self.view(range.at, range.seq, &range.chain)?;
         let first = range.offset / PAGE_BYTES;
         let pages = first..(range.offset + range.len).div_ceil(PAGE_BYTES);
+        self.note_client_read(&view, &pages);
         let read = self.read_pages(&view, pages).await.map_err(ReadError::of_store)?;
         if let Some((page, source)) = read.bad_pages(first).next() {
             if !self.servable() {

@@ -3,21 +3,33 @@
 //! It fills one slab at a time, and then turns to the emptiest. Small and large requests fill
 //! different slabs if they can, so that single pages do not break up the long runs.
 //!
+//! The cleaner marks the slabs that it empties as *victims*. Their free blocks are handed out last.
+//!
 //! Invariants: a block is not handed out again before it is freed. Only blocks of slabs that were
-//! added are handed out, and an extent never leaves its slab.
+//! added are handed out, and an extent never leaves its slab. No request visits all slabs.
 
 use super::extent::{BlockSet, Extent, SLAB_BLOCKS, SlabBits, block_count};
 use std::collections::{BTreeMap, BTreeSet};
 
 /// A request for at least this many blocks is large.
 const LARGE_BLOCKS: u64 = 16;
+/// The allocator finds every gap of at least this many blocks.
+pub(crate) const LONG_RUN_BLOCKS: u64 = 64;
 
 #[derive(Debug, Default)]
 pub(crate) struct Allocator {
     /// The used blocks of each slab.
     slabs: BTreeMap<u64, Box<SlabBits>>,
-    /// The slabs that are not full, as (used blocks, number).
+    /// The slabs that are neither full nor victims, as (used blocks, number).
     by_use: BTreeSet<(u64, u64)>,
+    /// Those of them with a large gap, as ([`SlabBits::longest_gap`], number).
+    by_gap: BTreeSet<(u64, u64)>,
+    /// None of them is empty.
+    victims: BTreeSet<u64>,
+    /// The used blocks of the victims.
+    victim_blocks: u64,
+    /// The blocks that the cleaner copies, except those that were freed meanwhile.
+    pub(crate) watched: BlockSet,
     /// Slab numbers below `end` that are not in `slabs`.
     holes: BTreeSet<u64>,
     end: u64,
@@ -25,6 +37,10 @@ pub(crate) struct Allocator {
     empty_slabs: u64,
     /// The slabs that small and large requests fill.
     open: [Option<u64>; 2],
+    /// The slab whose gaps the cleaner fills.
+    plugged: Option<u64>,
+    freed_blocks: u64,
+    emptied_slabs: u64,
 }
 
 impl Allocator {
@@ -38,6 +54,65 @@ impl Allocator {
 
     pub(crate) const fn empty_slabs(&self) -> u64 {
         self.empty_slabs
+    }
+
+    /// The free blocks outside the victims.
+    pub(crate) fn available_blocks(&self) -> u64 {
+        self.free_blocks() + self.victim_blocks - self.victim_slabs() * SLAB_BLOCKS
+    }
+
+    /// Those of them that share their slab with used blocks.
+    pub(crate) fn gap_blocks(&self) -> u64 {
+        self.available_blocks() - self.empty_slabs * SLAB_BLOCKS
+    }
+
+    /// The longest known run of available blocks; 0 if none is large.
+    pub(crate) fn longest_gap(&self) -> u64 {
+        self.by_gap.last().map_or(0, |(gap, _)| *gap)
+    }
+
+    /// How many blocks were ever freed.
+    pub(crate) const fn freed_blocks(&self) -> u64 {
+        self.freed_blocks
+    }
+
+    /// How many victims have ever become empty.
+    pub(crate) const fn emptied_slabs(&self) -> u64 {
+        self.emptied_slabs
+    }
+
+    pub(crate) fn victim_slabs(&self) -> u64 {
+        self.victims.len() as u64
+    }
+
+    pub(crate) const fn victim_blocks(&self) -> u64 {
+        self.victim_blocks
+    }
+
+    pub(crate) fn is_in_victim(&self, block: u64) -> bool {
+        self.victims.contains(&(block / SLAB_BLOCKS))
+    }
+
+    /// Makes the emptiest slab with data a victim, if it has at most `used_max` blocks.
+    pub(crate) fn add_victim(&mut self, used_max: u64) -> bool {
+        let Some(&(_, slab)) = self.by_use.range((1, 0)..(used_max + 1, 0)).next() else {
+            return false;
+        };
+        let used = *self.slabs[&slab];
+        self.unlist(slab, &used);
+        self.victims.insert(slab);
+        self.list(slab, &used);
+        true
+    }
+
+    /// Makes one victim a normal slab again. Returns whether there was one.
+    pub(crate) fn spare_victim(&mut self) -> bool {
+        let Some(&slab) = self.victims.first() else { return false };
+        let used = *self.slabs[&slab];
+        self.unlist(slab, &used);
+        self.victims.remove(&slab);
+        self.list(slab, &used);
+        true
     }
 
     /// Each slab's number and whether it is empty, in order.
@@ -59,17 +134,15 @@ impl Allocator {
         self.holes.remove(&slab);
         self.end = self.end.max(slab + 1);
         self.slabs.insert(slab, Box::default());
-        self.by_use.insert((0, slab));
-        self.empty_slabs += 1;
+        self.list(slab, &SlabBits::default());
     }
 
     /// Removes the last empty slab and returns its number.
     pub(crate) fn remove_empty_slab(&mut self) -> Option<u64> {
         let (_, slab) = *self.by_use.range(..(1, 0)).next_back()?;
-        self.by_use.remove(&(0, slab));
+        self.unlist(slab, &SlabBits::default());
         self.slabs.remove(&slab);
         self.holes.insert(slab);
-        self.empty_slabs -= 1;
         Some(slab)
     }
 
@@ -95,6 +168,8 @@ impl Allocator {
 
     pub(crate) fn free_in(&mut self, slab: u64, bits: &SlabBits) {
         self.change(slab, |used| *used = used.minus(bits));
+        self.freed_blocks += bits.count();
+        self.watched.set_slab(slab, self.watched.slab(slab).minus(bits));
     }
 
     /// Takes `blocks` blocks in few extents; `None` if there are not so many.
@@ -102,28 +177,47 @@ impl Allocator {
         if blocks > self.free_blocks() {
             return None;
         }
-        let class = usize::from(blocks >= LARGE_BLOCKS);
-        let mut extents = vec![];
-        let mut missing = blocks;
-        while missing > 0 {
-            let gap = self.gap(class, missing).or_else(|| self.gap(class, 1));
-            let extent = self.take(&gap.expect("free blocks were counted"), missing);
-            missing -= block_count(&extent);
-            extents.push(extent);
+        while blocks > self.available_blocks() {
+            self.spare_victim();
         }
-        Some(extents)
+        let class = usize::from(blocks >= LARGE_BLOCKS);
+        Some(self.take_from(blocks, |this, missing| {
+            let may_fit = missing < LONG_RUN_BLOCKS || missing <= this.longest_gap();
+            let whole = may_fit.then(|| this.open_gap(class, missing)).flatten();
+            whole.or_else(|| this.best_fit(missing)).or_else(|| this.open_gap(class, 1))
+        }))
     }
 
-    /// Takes `blocks` consecutive blocks; `None` if it finds no such run at once.
+    /// Takes `blocks` consecutive blocks; `None` if it knows no such run.
     pub(crate) fn allocate_run(&mut self, blocks: u64) -> Option<Extent> {
-        let gap = self.gap(1, blocks)?;
-        Some(self.take(&gap, blocks))
+        let gap = self.best_fit(blocks.max(LARGE_BLOCKS))?;
+        (block_count(&gap) >= blocks).then(|| self.take(&gap, blocks))
+    }
+
+    /// Takes blocks outside the victims for runs of these lengths; `None` if there are too few.
+    /// Large runs stay whole if they can. The others fill gaps.
+    pub(crate) fn allocate_tightly(&mut self, runs: &[u64]) -> Option<Vec<Extent>> {
+        if runs.iter().sum::<u64>() > self.available_blocks() {
+            return None;
+        }
+        let gap = |this: &mut Self, missing| this.best_fit(missing).or_else(|| this.gap_to_plug());
+        Some(runs.iter().flat_map(|run| self.take_from(*run, gap)).collect())
+    }
+
+    /// Whether [`Allocator::allocate_tightly`] would have to split a large run, or fail.
+    pub(crate) fn is_too_tight_for(&self, runs: &[u64]) -> bool {
+        let large = runs.iter().filter(|run| **run >= LARGE_BLOCKS);
+        self.longest_gap() < large.sum() || self.available_blocks() < runs.iter().sum()
+    }
+
+    fn gap_in(&self, slab: u64, blocks: u64) -> Option<Extent> {
+        let used = self.slabs.get(&slab).filter(|_| !self.victims.contains(&slab))?;
+        used.gaps(slab).find(|gap| block_count(gap) >= blocks)
     }
 
     /// A gap of at least `blocks` in the open slab of a size class, or else in the emptiest slab.
-    fn gap(&mut self, class: usize, blocks: u64) -> Option<Extent> {
-        let gap_in =
-            |slab: u64| self.slabs.get(&slab)?.gaps(slab).find(|gap| block_count(gap) >= blocks);
+    fn open_gap(&mut self, class: usize, blocks: u64) -> Option<Extent> {
+        let gap_in = |slab| self.gap_in(slab, blocks);
         let gap = self.open[class].and_then(gap_in).or_else(|| {
             let other = self.open[1 - class];
             let emptiest = self.by_use.iter().map(|(_, slab)| *slab).find(|s| Some(*s) != other);
@@ -131,6 +225,39 @@ impl Allocator {
         })?;
         self.open[class] = Some(gap.start / SLAB_BLOCKS);
         Some(gap)
+    }
+
+    /// For a large request, the shortest known gap that holds it, or else the longest.
+    fn best_fit(&self, blocks: u64) -> Option<Extent> {
+        let blocks = Some(blocks.min(self.longest_gap())).filter(|fits| *fits >= LARGE_BLOCKS)?;
+        let (_, slab) = self.by_gap.range((blocks, 0)..).next()?;
+        self.gap_in(*slab, blocks)
+    }
+
+    /// Fills one slab to the last block, so that it does not become a victim later.
+    fn gap_to_plug(&mut self) -> Option<Extent> {
+        let gap = self.plugged.and_then(|slab| self.gap_in(slab, 1)).or_else(|| {
+            let (_, slab) = self.by_use.range((1, 0)..).next().or(self.by_use.first())?;
+            self.gap_in(*slab, 1)
+        })?;
+        self.plugged = Some(gap.start / SLAB_BLOCKS);
+        Some(gap)
+    }
+
+    /// Takes `missing` blocks. `next_gap` is told how many are still missing.
+    fn take_from(
+        &mut self,
+        mut missing: u64,
+        next_gap: impl Fn(&mut Self, u64) -> Option<Extent>,
+    ) -> Vec<Extent> {
+        let mut extents = vec![];
+        while missing > 0 {
+            let gap = next_gap(self, missing).expect("free blocks were counted");
+            let extent = self.take(&gap, missing);
+            missing -= block_count(&extent);
+            extents.push(extent);
+        }
+        extents
     }
 
     fn take(&mut self, gap: &Extent, blocks_max: u64) -> Extent {
@@ -141,15 +268,42 @@ impl Allocator {
 
     fn change(&mut self, slab: u64, change: impl FnOnce(&mut SlabBits)) {
         let used = self.slabs.get_mut(&slab).expect("a slab with used blocks is never removed");
-        let before = used.count();
+        let before = **used;
         change(used);
-        let now = used.count();
-        self.by_use.remove(&(before, slab));
-        if now < SLAB_BLOCKS {
-            self.by_use.insert((now, slab));
+        let now = **used;
+        self.unlist(slab, &before);
+        if now == SlabBits::default() && self.victims.remove(&slab) {
+            self.emptied_slabs += 1;
         }
-        self.used_blocks = self.used_blocks + now - before;
-        self.empty_slabs = self.empty_slabs + u64::from(now == 0) - u64::from(before == 0);
+        self.list(slab, &now);
+    }
+
+    /// Adds a slab to the counts and lists.
+    fn list(&mut self, slab: u64, used: &SlabBits) {
+        let count = used.count();
+        self.used_blocks += count;
+        self.empty_slabs += u64::from(count == 0);
+        if self.victims.contains(&slab) {
+            self.victim_blocks += count;
+        } else if count < SLAB_BLOCKS {
+            self.by_use.insert((count, slab));
+            if let gap @ LARGE_BLOCKS.. = used.longest_gap() {
+                self.by_gap.insert((gap, slab));
+            }
+        }
+    }
+
+    /// Undoes [`Allocator::list`].
+    fn unlist(&mut self, slab: u64, used: &SlabBits) {
+        let count = used.count();
+        self.used_blocks -= count;
+        self.empty_slabs -= u64::from(count == 0);
+        if self.victims.contains(&slab) {
+            self.victim_blocks -= count;
+        } else {
+            self.by_use.remove(&(count, slab));
+            self.by_gap.remove(&(used.longest_gap(), slab));
+        }
     }
 }
 
@@ -160,7 +314,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn agrees_with_a_plain_set(steps in prop::collection::vec((0..8, 1u64..300), 0..60)) {
+        fn agrees_with_a_plain_set(steps in prop::collection::vec((0..10, 1u64..300), 0..60)) {
             let mut allocator = Allocator::default();
             let mut free = BTreeSet::new();
             let mut used: Vec<u64> = vec![];
@@ -181,6 +335,19 @@ mod tests {
                         allocator.free(&set);
                         free.extend(some);
                     }
+                    3 => _ = allocator.add_victim(4 * n),
+                    4 | 5 => {
+                        let extents = match step {
+                            4 => allocator.allocate_tightly(&[n % 7, n - n % 7]),
+                            _ => allocator.allocate_run(n).map(|run| vec![run]),
+                        };
+                        let Some(extents) = extents else { continue };
+                        prop_assert_eq!(extents.iter().map(block_count).sum::<u64>(), n);
+                        for block in extents.into_iter().flatten() {
+                            prop_assert!(free.remove(&block) && !allocator.is_in_victim(block));
+                            used.push(block);
+                        }
+                    }
                     _ => {
                         let extents = allocator.allocate(n).unwrap_or_default();
                         let expected = if n <= free.len() as u64 { n } else { 0 };
@@ -192,10 +359,20 @@ mod tests {
                     }
                 }
                 prop_assert_eq!(allocator.free_blocks(), free.len() as u64);
+                let in_victims = allocator.victims.iter().map(|v| allocator.slabs[v].count());
+                prop_assert_eq!(allocator.victim_blocks(), in_victims.sum::<u64>());
                 let empty = allocator.slabs().filter(|(_, is_empty)| *is_empty).count();
                 prop_assert_eq!(allocator.empty_slabs(), empty as u64);
             }
         }
+    }
+
+    #[test]
+    fn a_large_request_finds_a_long_gap_in_a_fuller_slab() {
+        let mut allocator = Allocator::default();
+        let crumbs = (0..512).map(|n| 2 * n..2 * n + 1);
+        allocator.claim(&crumbs.chain([1024..1100, 1356..2048]).collect());
+        assert_eq!(allocator.allocate(257), Some(vec![1100..1356, 1..2]));
     }
 
     #[test]

@@ -143,6 +143,13 @@ impl BlockFiles {
         Ok(file.reserve(offset, SLAB_BYTES)?)
     }
 
+    /// Like [`BlockFiles::reserve`], for slabs of one file that most likely have their space.
+    pub(crate) fn reserve_again(&self, slabs: &Range<u64>) -> Result<()> {
+        self.extend_to(slabs.end - 1)?;
+        let (file, offset) = self.locate(slabs.start * SLAB_BLOCKS)?;
+        Ok(file.reserve(offset, (slabs.end - slabs.start) * SLAB_BYTES)?)
+    }
+
     /// Makes the file of a slab exist and reach to its end. Calls must not overlap.
     fn extend_to(&self, slab: u64) -> Result<()> {
         // Growing would hide that a file was shortened.

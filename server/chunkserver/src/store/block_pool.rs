@@ -5,7 +5,7 @@
 //! keeps a *headroom* of free blocks, and does not count it as free space. [`Priority`] says who may
 //! use it. Invariant: new data never takes the last quarter, so overwrites can always go on.
 
-use super::allocator::Allocator;
+use super::allocator::{Allocator, LONG_RUN_BLOCKS};
 use super::block_files::BlockFiles;
 use super::error::{ChunkStoreError, ChunkStoreErrorKind, Result};
 use super::extent::{BLOCK_BYTES, BlockSet, Extent, SLAB_BLOCKS, SLAB_BYTES};
@@ -24,6 +24,8 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 const BYTES_PER_INDEX_BYTE: u64 = 200;
 /// Upper limit of [`FileSystemFloor::Metadata`].
 const METADATA_FLOOR_BYTES_MAX: u64 = 256 << 20;
+/// A start makes sure of this many consecutive empty slabs in one call. A deletion leaves millions.
+const RECOVERED_SLABS: u64 = 64;
 
 /// How much of the headroom a request may take.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -110,6 +112,12 @@ pub(crate) struct BlockPool {
     reserve_bytes: u64,
     /// The file system refused the last slab, although it shows free space: a quota does that.
     is_refused: AtomicBool,
+    /// A long run was taken by someone who cannot wait for the pool to grow. More may follow.
+    expects_runs: AtomicBool,
+    /// The blocks by which the pool has grown for long runs. The cleaner takes this count.
+    pub(crate) grown_for_runs: AtomicU64,
+    /// Shared while blocks are freed that no longer count as released.
+    freeing: tokio::sync::RwLock<()>,
     /// Blocks that the next checkpoints will free.
     pub(crate) released_blocks: AtomicU64,
     /// The size of the metadata store when it was last measured.
@@ -142,6 +150,9 @@ impl BlockPool {
             headroom_blocks: tuning.headroom_bytes / BLOCK_BYTES,
             reserve_bytes: tuning.space_reserve_bytes,
             is_refused: false.into(),
+            expects_runs: false.into(),
+            grown_for_runs: 0.into(),
+            freeing: tokio::sync::RwLock::default(),
             released_blocks: 0.into(),
         })
     }
@@ -154,15 +165,25 @@ impl BlockPool {
             self.files.require(*slab)?;
         }
         let mut next = 0;
-        for (slab, is_empty) in slabs {
-            if next < slab {
-                unless_full(self.files.punch(&(next..slab)))?;
+        let is_like = |a: &(u64, bool), b: &(u64, bool)| {
+            *b == (a.0 + 1, a.1) && !b.0.is_multiple_of(RECOVERED_SLABS)
+        };
+        for run in slabs.chunk_by(is_like) {
+            let (first, is_empty) = run[0];
+            if next < first {
+                unless_full(self.files.punch(&(next..first)))?;
             }
-            // A full XFS refuses this even if the file has the space already.
-            if is_empty && !unless_full(self.files.reserve(slab))? {
-                self.files.require(slab)?;
+            next = first + run.len() as u64;
+            let is_long = next - first == RECOVERED_SLABS;
+            if !is_empty || (is_long && unless_full(self.files.reserve_again(&(first..next)))?) {
+                continue;
             }
-            next = slab + 1;
+            for slab in first..next {
+                // A full XFS refuses this even if the file has the space already.
+                if !unless_full(self.files.reserve(slab))? {
+                    self.files.require(slab)?;
+                }
+            }
         }
         unless_full(self.files.punch(&(next..u64::MAX)))?;
         self.top_up()
@@ -192,22 +213,68 @@ impl BlockPool {
 
     /// Takes blocks without waiting, or fails with [`ChunkStoreError::NoBlocks`].
     pub(crate) fn allocate(self: &Arc<Self>, request: BlockRequest) -> Result<Allocation> {
+        if request.blocks >= LONG_RUN_BLOCKS {
+            self.expects_runs.store(true, Ordering::Relaxed);
+        }
+        let fresh = self.grant(request, |allocator| allocator.allocate(request.blocks));
+        fresh.ok_or(ChunkStoreError::NoBlocks(request))
+    }
+
+    fn grant(
+        self: &Arc<Self>,
+        request: BlockRequest,
+        take: impl FnOnce(&mut Allocator) -> Option<Vec<Extent>>,
+    ) -> Option<Allocation> {
         let mut allocator = self.allocator();
         let is_granted = allocator.free_blocks() >= self.needed_for(request);
-        let extents = is_granted.then(|| allocator.allocate(request.blocks)).flatten();
-        let extents = extents.ok_or(ChunkStoreError::NoBlocks(request))?;
-        Ok(Allocation { pool: Arc::clone(self), extents })
+        let extents = is_granted.then(|| take(&mut allocator))??;
+        Some(Allocation { pool: Arc::clone(self), extents })
+    }
+
+    /// Takes blocks outside the headroom. A long run gets a new slab rather than many gaps. Blocks.
+    pub(crate) fn allocate_large(self: &Arc<Self>, blocks: u64) -> Result<Option<Allocation>> {
+        self.top_up()?;
+        let request = BlockRequest { blocks, priority: Priority::Optional };
+        let run = if blocks < LONG_RUN_BLOCKS { 0 } else { blocks.min(SLAB_BLOCKS) };
+        // Other threads may take the gap first.
+        while self.can_grant(request) && self.grow_for_run(run)? {
+            let whole = self.grant(request, |allocator| {
+                (allocator.longest_gap() >= run).then(|| allocator.allocate(blocks))?
+            });
+            if whole.is_some() {
+                return Ok(whole);
+            }
+        }
+        Ok(self.grant(request, |allocator| allocator.allocate(blocks)))
+    }
+
+    /// Returns whether the pool has a gap of `blocks` now.
+    fn grow_for_run(&self, blocks: u64) -> Result<bool> {
+        let slabs = self.grow_while(FileSystemFloor::Reserve, |now| now.longest_gap() < blocks)?;
+        self.grown_for_runs.fetch_add(slabs * SLAB_BLOCKS, Ordering::Relaxed);
+        Ok(self.allocator().longest_gap() >= blocks)
+    }
+
+    /// Like [`BlockPool::grow_for_run`], for a run that will leave a victim. Blocks.
+    pub(crate) fn grow_for_moved_run(&self, blocks: u64) -> Result<bool> {
+        self.grow_while(FileSystemFloor::Reserve, |now| now.longest_gap() < blocks)?;
+        Ok(self.allocator().longest_gap() >= blocks)
     }
 
     /// Takes consecutive blocks outside the headroom, from a new slab if need be. Blocks.
     pub(crate) fn allocate_run(self: &Arc<Self>, blocks: u64) -> Result<Option<Allocation>> {
-        let needed = self.needed_for(BlockRequest { blocks, priority: Priority::Optional });
-        self.grow_while(FileSystemFloor::Plenty, |now| {
-            now.empty_slabs() == 0 || now.free_blocks() < needed
+        let request = BlockRequest { blocks, priority: Priority::Optional };
+        self.grow_while(FileSystemFloor::Reserve, |now| {
+            now.longest_gap() < blocks || now.free_blocks() < self.needed_for(request)
         })?;
-        let mut allocator = self.allocator();
-        let run = (allocator.free_blocks() >= needed).then(|| allocator.allocate_run(blocks));
-        Ok(run.flatten().map(|run| Allocation { pool: Arc::clone(self), extents: vec![run] }))
+        Ok(self.grant(request, |allocator| allocator.allocate_run(blocks).map(|run| vec![run])))
+    }
+
+    /// [`Allocator::allocate_tightly`] outside the headroom, with a new slab if need be. Blocks.
+    pub(crate) fn allocate_tightly(self: &Arc<Self>, runs: &[u64]) -> Result<Option<Allocation>> {
+        let request = BlockRequest { blocks: runs.iter().sum(), priority: Priority::Optional };
+        self.grow_while(FileSystemFloor::Reserve, |now| now.is_too_tight_for(runs))?;
+        Ok(self.grant(request, |allocator| allocator.allocate_tightly(runs)))
     }
 
     /// Moves all buffered pages to the files. After a failure they stay buffered. Blocks.
@@ -235,7 +302,10 @@ impl BlockPool {
     /// Adds slabs ahead of need, as far as the file system has room. Blocks if it adds one.
     pub(crate) fn top_up(&self) -> Result<()> {
         let headroom = self.headroom_blocks;
-        self.grow_while(FileSystemFloor::Reserve, |now| now.free_blocks() < 2 * headroom)?;
+        self.grow_while(FileSystemFloor::Reserve, |now| now.available_blocks() < 2 * headroom)?;
+        if self.expects_runs.swap(false, Ordering::Relaxed) {
+            self.grow_for_run(SLAB_BLOCKS / 2)?;
+        }
         self.grow_while(FileSystemFloor::Metadata, |now| {
             now.free_blocks() + self.released_blocks.load(Ordering::Relaxed) < headroom
         })?;
@@ -243,13 +313,14 @@ impl BlockPool {
         // gaps in old slabs to widen, until half of the pool is free.
         self.grow_while(FileSystemFloor::Plenty, |now| {
             now.empty_slabs() * SLAB_BLOCKS < headroom && now.free_blocks() < now.used_blocks()
-        })
+        })?;
+        Ok(())
     }
 
     /// Grows into the reserve for a request that cannot be refused. Blocks.
     pub(crate) fn grow_for(&self, request: BlockRequest) -> Result<()> {
         let needed = self.needed_for(request);
-        self.grow_while(FileSystemFloor::Metadata, |now| now.free_blocks() < needed)
+        self.grow_while(FileSystemFloor::Metadata, |now| now.free_blocks() < needed).map(drop)
     }
 
     /// How many blocks new data can get without waiting for space.
@@ -263,11 +334,13 @@ impl BlockPool {
         Ok((inside + slabs * SLAB_BLOCKS).saturating_sub(kept))
     }
 
+    /// Returns how many slabs it has added.
     fn grow_while(
         &self,
         floor: FileSystemFloor,
         is_short: impl Fn(&Allocator) -> bool,
-    ) -> Result<()> {
+    ) -> Result<u64> {
+        let mut added = 0;
         while is_short(&self.allocator()) {
             let _exclusive = self.resizing.lock();
             let disk = self.dir.usage()?;
@@ -288,8 +361,9 @@ impl BlockPool {
             batch.put(TABLE_SLAB, &slab.to_be_bytes(), &[]);
             unless_full(self.meta.write(batch, Durability::Deferred).map_err(Into::into))?;
             self.allocator().add_slab(slab);
+            added += 1;
         }
-        Ok(())
+        Ok(added)
     }
 
     /// Empty slabs that [`BlockPool::top_up`] would not take again.
@@ -325,10 +399,27 @@ impl BlockPool {
 
     /// Frees blocks whose write-back has ended. They may lie in millions of slabs, so this yields.
     pub(crate) async fn free(&self, blocks: &BlockSet) {
+        let _freeing = self.freeing.try_read();
         for (slab, bits) in blocks.slabs() {
             self.allocator().free_in(slab, bits);
             tokio::task::consume_budget().await;
         }
+    }
+
+    /// Whether [`BlockPool::usage`] shows blocks as used that are being freed.
+    pub(crate) fn is_freeing(&self) -> bool {
+        self.freeing.try_write().is_err()
+    }
+
+    /// Compares the room for long runs, in empty slabs and in the file system, with the room that
+    /// small writes leave. If over half of it is gone, returns how many blocks are missing.
+    pub(crate) fn shortage_blocks(&self) -> Result<u64> {
+        let disk = self.dir.usage()?;
+        let plenty = self.floor(FileSystemFloor::Plenty, disk);
+        let outside = if self.is_refused.load(Ordering::Relaxed) { 0 } else { disk.free_bytes };
+        let room = outside + self.allocator().empty_slabs() * SLAB_BYTES;
+        let is_short = room < plenty.midpoint(self.floor(FileSystemFloor::Reserve, disk));
+        Ok(if is_short { plenty.saturating_sub(room) / BLOCK_BYTES } else { 0 })
     }
 
     /// How many slabs the file system lacks of its reserve.

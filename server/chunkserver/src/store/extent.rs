@@ -75,6 +75,21 @@ impl SlabBits {
         None
     }
 
+    /// The length of the longest run of clear bits. It overlooks those inside one word, so below 63
+    /// the answer may be too low.
+    pub(crate) fn longest_gap(&self) -> u64 {
+        let mut longest = 0;
+        let mut gap = 0;
+        for word in self.0 {
+            gap += word.trailing_zeros();
+            longest = longest.max(gap);
+            if word != 0 {
+                gap = word.leading_zeros();
+            }
+        }
+        longest.max(gap).into()
+    }
+
     /// The maximal runs of clear bits, as extents of slab number `slab`.
     pub(crate) fn gaps(&self, slab: u64) -> impl Iterator<Item = Extent> {
         let mut end = 0;

@@ -23,6 +23,8 @@ pub const TABLE_ROW: Table = Table::new(19, "row");
 pub const TABLE_BITMAP: Table = Table::new(20, "bitmap");
 /// Per slab that was taken from the file system: an empty value.
 pub const TABLE_SLAB: Table = Table::new(21, "slab");
+/// The work that the cleaner has left. Its loss harms no data.
+pub const TABLE_CLEANER: Table = Table::new(29, "cleaner");
 
 /// Second part of a [`TABLE_COPYSET`] key: applied position and membership.
 pub const KIND_APPLIED: u8 = 0;

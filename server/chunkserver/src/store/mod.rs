@@ -15,7 +15,8 @@
 //! | `copyset_store`, `state` | one copyset: memory, loading |
 //! | `lookup`, `page_io` | which version a page is read from; verified reads |
 //! | `write` | the effects of writes, zeros and copy-ups |
-//! | `compaction`, `defrag` | merges, reclaims, flattens, defragmentation: they change no read |
+//! | `compaction` | merges, reclaims, flattens: they change no read |
+//! | `cleaner` | empties slabs, and orders what is read in sequence |
 //! | `unfilled` | pages of a restore or import that a salvage finds missing |
 //! | `wal_bypass`, `reservations` | data of large writes, written before their entry is committed |
 //! | `checkpoint` | making changes durable, and freeing blocks |
@@ -33,9 +34,9 @@ pub(crate) mod block_pool;
 pub(crate) mod cache;
 pub mod check;
 pub(crate) mod checkpoint;
+mod cleaner;
 pub mod compaction;
 pub(crate) mod copyset_store;
-mod defrag;
 pub mod delta;
 pub mod error;
 pub mod extent;
@@ -68,6 +69,7 @@ mod write_buffer;
 pub use crate::copyset::serving::{ReadAnswer, ReadChain, ReadError, ReadOutcome, ReadRange};
 pub use block_files::{BLOCKS_FOLDER, block_location};
 pub use block_pool::{BlockRequest, BlockUsage, Priority};
+pub use cleaner::CleanerStep;
 pub use compaction::{BASE_SEQ, FlattenOrder};
 pub use copyset_store::{CopysetStore, ReplicaFault};
 pub use error::{ChunkStoreError, ChunkStoreErrorKind};

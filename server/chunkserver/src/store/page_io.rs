@@ -180,12 +180,6 @@ impl CopysetStore {
             bytes[i * PAGE..][..PAGE].copy_from_slice(&page);
         }
         if !cold.is_empty() {
-            // Writes queue their chunk too, but a restart forgets that.
-            if cold.len() > self.process.tuning.defrag_seeks_min
-                && let Some(version) = sources.iter().find_map(PageSource::version)
-            {
-                self.state().scattered.entry(version.at).or_default();
-            }
             let read = self.process.cold_reads.read(bytes, cold).await;
             let (read, unread) = read.map_err(|_| ChunkStoreError::Stopped)?;
             bytes = read;

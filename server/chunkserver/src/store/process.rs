@@ -7,6 +7,7 @@
 
 use super::block_pool::{BlockPool, BlockUsage};
 use super::cache::ClockCache;
+use super::cleaner::{Cleaner, SequentialReads};
 use super::copyset_store::CopysetStore;
 use super::error::{ChunkStoreError, ChunkStoreErrorKind, Result, blocking, with_causes};
 use super::extent::BlockSet;
@@ -51,8 +52,14 @@ pub struct StoreCounters {
     pub corrupt_pages: AtomicU64,
     /// Damaged pages repaired from another replica.
     pub repaired_pages: AtomicU64,
-    /// Pages that were rewritten to make their blocks consecutive.
-    pub defragmented_pages: AtomicU64,
+    /// Pages that the cleaner moved in order to empty their slabs.
+    pub evacuated_pages: AtomicU64,
+    /// Pages that it moved because they are read in sequence.
+    pub ordered_pages: AtomicU64,
+    /// Rows in which it looked for the owners of blocks.
+    pub searched_rows: AtomicU64,
+    /// Chunks that wait to be ordered now.
+    pub unordered_chunks: AtomicU64,
     /// Pauses because a committed entry hit a full disk.
     pub no_space_pauses: AtomicU64,
     /// Checkpoints that wrote something.
@@ -127,6 +134,8 @@ pub struct ChunkStore {
     /// The guest activity that both throttles yield to.
     pub(crate) guests: GuestActivity,
     pub(crate) unread: UnreadBytes,
+    pub(super) cleaner: tokio::sync::Mutex<Cleaner>,
+    pub(super) sequential_reads: Mutex<SequentialReads>,
     pub(crate) shadows: ShadowQueue,
     /// A write-back runs in the background.
     pub(crate) is_writing_back: AtomicBool,
@@ -168,6 +177,8 @@ impl ChunkStore {
         }
         pool.recover()?;
         Ok(Arc::new(Self {
+            cleaner: Cleaner::load(&*meta, &pool)?.into(),
+            sequential_reads: Mutex::default(),
             pool: Arc::new(pool),
             stored: Some(stored).into(),
             reservations: Mutex::new(reservations),

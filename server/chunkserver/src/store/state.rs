@@ -137,8 +137,6 @@ pub(crate) struct CopysetState {
     pub(crate) checkpoint_wanted_since: Option<Instant>,
     /// Chunks in which a version may hold pages that nobody can read ([`super::compaction`]).
     pub(crate) unswept: BTreeSet<ChunkKey>,
-    /// Chunks that may need defragmentation, each with whether it was written lately.
-    pub(crate) scattered: BTreeMap<ChunkKey, bool>,
     clock: u64,
     /// Raised whenever dirty rows become clean, and before blocks are freed.
     pub(crate) checkpoints: u64,
@@ -214,7 +212,6 @@ impl CopysetState {
             self.by_column.remove(&(key.at.chunk, key.at.layer));
             // Only a leader sweeps, so a follower would keep this for ever.
             self.unswept.remove(&key.at);
-            self.scattered.remove(&key.at);
         }
         for row in rows_of(version.record.rows) {
             self.take_dirty_row(key.row(row));
@@ -502,7 +499,7 @@ impl CopysetState {
         self.loaded && self.recovery.ahead.highest().is_none()
     }
 
-    /// Whether a repair or a defragmentation may give pages new blocks.
+    /// Whether a repair or the cleaner may give pages new blocks.
     pub(crate) fn may_rewrite(&self) -> bool {
         self.servable() && !self.installing
     }

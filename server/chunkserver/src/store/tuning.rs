@@ -10,8 +10,6 @@ const ROW_CACHE_BYTES: usize = 256 << 20;
 const DIRTY_ROW_BYTES_MAX: u64 = 160 << 20;
 /// Bytes in a chunkserver's write buffer at which their write-back starts.
 const WRITEBACK_BYTES: usize = 512 << 10;
-/// Avoidable seeks in 1 MiB of a volume from which it is defragmented.
-const DEFRAG_SEEKS_MIN: usize = 16;
 /// Pause before retrying the write of a committed entry on a full disk.
 const NO_SPACE_PAUSE: Duration = Duration::from_millis(500);
 /// Pages that may be moved to free a chunk version that is no longer read on its own: 1 MiB.
@@ -34,8 +32,8 @@ pub struct StoreTuning {
     pub no_space_pause: Duration,
     /// Minimum size of a write that bypasses the log; `None` disables the bypass.
     pub bypass_bytes_min: Option<u32>,
-    /// A row is defragmented if reading it takes at least this many avoidable seeks; at least 1.
-    pub defrag_seeks_min: usize,
+    /// For tests with little data: the cleaner also works if that gains next to nothing.
+    pub cleans_eagerly: bool,
     /// A version with at most this many needed pages is merged into the next one.
     pub fold_pages: usize,
     /// A delta for an install ends with the column in which it reaches this many pages; at least 1.
@@ -56,7 +54,7 @@ impl Default for StoreTuning {
             headroom_bytes: crate::limits::HEADROOM_BYTES_MAX,
             no_space_pause: NO_SPACE_PAUSE,
             bypass_bytes_min: None,
-            defrag_seeks_min: DEFRAG_SEEKS_MIN,
+            cleans_eagerly: false,
             fold_pages: FOLD_PAGES,
             delta_pages: 1024,
             fetch_pages: limits::PAGES_PER_ROW as usize,
@@ -70,7 +68,8 @@ impl Default for StoreTuning {
             writeback_bytes: 16 << 10,
             headroom_bytes: 2 << 20,
             bypass_bytes_min: Some(8 << 10),
-            defrag_seeks_min: 2,
+            // Not everywhere, or no damage would stay unnoticed for long.
+            cleans_eagerly: ogee_common::rng::share() < 0.4,
             delta_pages: 16,
             fetch_pages: 16,
             ..real

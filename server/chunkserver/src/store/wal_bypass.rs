@@ -6,7 +6,7 @@
 //! refused. [`super::reservations`] keeps its blocks for as long as the log needs them. Without
 //! free blocks the whole entry goes into the log.
 
-use super::block_pool::{BlockPool, BlockRequest, Priority};
+use super::block_pool::BlockPool;
 use super::copyset_store::{CopysetStore, WriteGuard};
 use super::error::{ChunkStoreError, Result};
 use super::extent::{Extent, byte_count};
@@ -19,7 +19,6 @@ use super::write::pages_of;
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use ogee_common::checksum::{crc32c_append, crc32c_append_page, fragment_crcs};
-use ogee_common::limits::PAGES_PER_ROW;
 use ogee_proto::data::{Command, Opcode, WriteHeader};
 use ogee_raft::api::{LogPos, WalBypass};
 use parking_lot::Mutex;
@@ -79,10 +78,7 @@ fn write_shadow_data(
     let mut written = vec![];
     for (batch, jobs) in batches.into_iter().enumerate() {
         for job in jobs {
-            pool.top_up()?;
-            let blocks = job.header.crcs.len() as u64;
-            if let Ok(fresh) = pool.allocate(BlockRequest { blocks, priority: Priority::Optional })
-            {
+            if let Some(fresh) = pool.allocate_large(job.header.crcs.len() as u64)? {
                 job.write(pool, fresh.extents())?;
                 written.push((batch, job, fresh));
             }
@@ -276,9 +272,6 @@ impl CopysetStore {
         self.reservations.lock().note_applied(Arc::clone(shadow));
         let mut state = self.state();
         self.set_pages(guard, &mut state, shadow.pos.index, target, &pages, &loaded);
-        if pages.len() < PAGES_PER_ROW as usize || shadow.extents.len() > 1 {
-            state.scattered.insert(target.at, true);
-        }
         Ok(())
     }
 

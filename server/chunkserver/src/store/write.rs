@@ -283,8 +283,6 @@ impl CopysetStore {
         self.set_pages(guard, &mut state, index, target, &states, &loaded);
         if needed < replaced {
             state.want_checkpoint();
-        } else if needed > 0 {
-            state.scattered.insert(target.at, true);
         }
         Ok(())
     }

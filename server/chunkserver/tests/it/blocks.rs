@@ -1,7 +1,7 @@
-//! The data blocks: reuse by another copyset, defragmentation, and block files that get lost.
+//! The data blocks: reuse by another copyset, and block files that get lost.
 
 use crate::support::neighbour::Neighbour;
-use crate::support::ops::{block_of, is_corrupt, version, with_pages, write};
+use crate::support::ops::{block_of, twin_of_sevens, version, with_pages, write};
 use crate::support::replica::Replica;
 use crate::support::run;
 use futures_util::FutureExt as _;
@@ -9,7 +9,6 @@ use ogee_chunkserver::store::{
     BLOCKS_FOLDER, ChunkStoreError, CopysetBypass, ReadChain, ReadOutcome, ReadRange,
     block_location,
 };
-use ogee_common::checksum::crc32c;
 use ogee_common::id::VolumeSeq;
 use ogee_disk::DiskOp;
 use ogee_raft::api::WalBypass as _;
@@ -17,17 +16,13 @@ use ogee_raft::api::WalBypass as _;
 /// Overwrites page 0, which is full of sevens, with eights. Another copyset then fills its old
 /// block with other bytes that have the same checksum.
 async fn reuse_first_block(replica: &mut Replica) {
-    const CRC32C_POLYNOMIAL: [u8; 5] = [0xF1, 0x76, 0xEC, 0x05, 0x01];
-    let mut twin = vec![7; 4096];
-    twin[..5].copy_from_slice(&CRC32C_POLYNOMIAL.map(|byte| byte ^ 7));
-    assert_eq!(crc32c(&twin), crc32c(&[7; 4096]));
     let old = block_of(&replica.store(), 1, 0).await;
     replica.apply(&write(1, 0, vec![8; 4096])).await;
     replica.checkpoint().await;
     let mut neighbour = Neighbour::of(replica).await;
     let mut taken = vec![];
     for page in 0..2 {
-        neighbour.apply(write(1, page * 4096, twin.clone())).await;
+        neighbour.apply(write(1, page * 4096, twin_of_sevens())).await;
         taken.push(block_of(&neighbour.store, 1, page).await);
     }
     assert!(taken.contains(&old), "{old:?} is not among {taken:?}");
@@ -82,40 +77,6 @@ fn a_reference_never_gives_the_bytes_of_its_blocks_next_owner() {
         let bypass = CopysetBypass::new(replica.store());
         assert_eq!(overtaken(&mut replica, bypass.read_back(reference.clone())).await, None);
         assert_eq!(bypass.read_back(reference).await, None, "nor in a later read");
-    });
-}
-
-#[test]
-fn defragmentation_puts_the_newest_content_in_one_run_and_changes_no_read() {
-    run(async {
-        let mut replica = with_pages().await;
-        replica.apply(&write(2, 4096, vec![8; 4096])).await;
-        let before = replica.read_at(2, 0, 4 * 4096).await.expect("read");
-        let store = replica.store();
-        let at = version(1).at;
-        assert_eq!(store.take_scattered(), [], "it was written lately");
-        assert_eq!(store.take_scattered(), [at]);
-        assert_eq!(store.defragment(at, 0).await.expect("defragment"), 4);
-        let first = block_of(&store, 1, 0).await.expect("a block");
-        for (seq, page) in [(2, 1), (1, 2), (1, 3)] {
-            assert_eq!(block_of(&store, seq, page).await, Some(first + u64::from(page)));
-        }
-        assert_eq!(store.defragment(at, 0).await.expect("defragment"), 0);
-        assert_eq!(replica.read_at(2, 0, 4 * 4096).await.expect("read"), before);
-        assert_eq!(replica.read_at(1, 0, 4 * 4096).await.expect("read"), [7; 4 * 4096]);
-        replica.check_no_leaks().await;
-    });
-}
-
-#[test]
-fn defragmentation_leaves_a_rotten_row_to_the_repair() {
-    run(async {
-        let mut replica = with_pages().await;
-        replica.apply(&write(1, 4096, vec![8; 4096])).await;
-        replica.rot(1, 0).await;
-        assert_eq!(replica.store().defragment(version(1).at, 0).await.expect("defragment"), 0);
-        assert_eq!(replica.store().rows_awaiting_repair(), 1);
-        assert!(is_corrupt(&replica.read_at(1, 0, 4096).await, 0));
     });
 }
 

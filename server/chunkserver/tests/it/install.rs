@@ -1,5 +1,5 @@
 //! Raft snapshots: onto an empty and onto a lagging replica, while the sender goes on applying,
-//! with failures and crashes in the middle, and with defragmentation and checkpoints from other
+//! with failures and crashes in the middle, and with the cleaner and checkpoints from other
 //! tasks; checked against the oracle.
 
 use crate::support;

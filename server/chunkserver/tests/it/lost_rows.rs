@@ -236,6 +236,7 @@ async fn history(seed: u64, mut world: World) {
                 let sender = Other(Some(own.store()));
                 copy.install(own.snapshot().await, &sender).await.expect("install");
             }
+            10 => _ = own.clean().await,
             _ => {}
         }
     }

@@ -4,6 +4,7 @@ mod bad_pages;
 mod blocks;
 mod bounds;
 mod catch_up;
+mod cleaner;
 mod compare;
 mod copy_up;
 mod damage;

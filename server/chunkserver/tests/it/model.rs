@@ -1,6 +1,6 @@
 //! The whole store against an oracle: random writes, zeros, snapshots, clones, merges and
 //! deletions, with crashes at any point and replay from the last checkpoint. Some checkpoints are
-//! finished only after further entries were applied, or never. Other tasks defragment and
+//! finished only after further entries were applied, or never. Other tasks clean and
 //! checkpoint beside the entries.
 
 use crate::support;

@@ -1,13 +1,11 @@
-//! Background work on the data blocks: freeing them, resizing the pool, and defragmentation.
+//! Background work on the data blocks: freeing them, resizing the pool, and cleaning.
 //!
 //! Invariant: none of it goes through Raft, so a stalled copyset cannot hold it up.
 
+use crate::limits::LONG_STEP;
 use crate::store::block_pool::unless_full;
-use crate::store::error::Result;
-use crate::store::{ChunkStore, CopysetStore, Throttle};
-use ogee_common::checksum::PAGE;
-use ogee_common::limits::ROWS_PER_CHUNK;
-use ogee_common::sim;
+use crate::store::{ChunkStore, CleanerStep, CopysetStore};
+use ogee_common::{clock, sim};
 use ogee_jobs::Jobs;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
@@ -16,21 +14,25 @@ const TICK: Duration = Duration::from_millis(500);
 /// Empty slabs are kept for this many ticks: writing a block again is cheaper than writing a new one.
 const SURPLUS_TICKS: usize = 20;
 /// Slabs given back in a tick. A file system that sends discards stalls all flushes meanwhile.
-const SHRINK_SLABS_MAX: u64 = 32;
-/// A chunk is defragmented once nobody has written to it for this long.
-const DEFRAG_DELAY: Duration = Duration::from_secs(10);
+const SHRINK_SLABS: u64 = 32;
+/// The same when terabytes wait.
+const SHRINK_SLABS_MAX: u64 = 256;
+/// How often a resting cleaner looks for work.
+const CLEANER_TICK: Duration = Duration::from_secs(1);
 /// The same in simulations, which last only seconds.
-const DEFRAG_DELAY_SIMULATED: Duration = Duration::from_millis(300);
-/// The rate of defragmentation on an idle chunkserver.
-const DEFRAG_BYTES_PER_SECOND: u64 = 64 << 20;
-/// Beside guests the rate is this many times lower.
-const DEFRAG_SLOWDOWN: usize = 32;
-/// Bytes charged to that rate for looking at a row.
-const ROW_COST_BYTES: usize = 1 << 10;
+const CLEANER_TICK_SIMULATED: Duration = Duration::from_millis(300);
+/// The most that the cleaner moves.
+const CLEANER_BYTES_PER_SECOND: u64 = 128 << 20;
+/// Beside guests it pauses for this multiple of a step's time, so it gets a sixteenth of any disk.
+const CLEANER_REST: u32 = 15;
+/// The longest such pause.
+const CLEANER_REST_MAX: Duration = Duration::from_secs(10);
+/// The shortest step, for the pause after it.
+const CLEANER_STEP_MIN: Duration = Duration::from_millis(1);
 
 /// Runs until dropped. The store notes its own errors, and stops the replica or the process.
 pub(crate) async fn run(store: Arc<ChunkStore>, jobs: Jobs) {
-    tokio::join!(free_blocks(&store, &jobs), resize(&store, &jobs), defragment(&store, &jobs));
+    tokio::join!(free_blocks(&store, &jobs), resize(&store, &jobs), clean(&store, &jobs));
 }
 
 /// Weak references, so that a long round does not keep a replica from closing.
@@ -60,51 +62,52 @@ async fn resize(store: &ChunkStore, jobs: &Jobs) {
     for tick in (0..SURPLUS_TICKS).cycle() {
         tokio::time::sleep(TICK).await;
         surplus[tick] = store.pool.surplus_slabs();
-        let idle = surplus.into_iter().fold(SHRINK_SLABS_MAX, u64::min);
+        let most = (surplus[tick] / SHRINK_SLABS_MAX).clamp(SHRINK_SLABS, SHRINK_SLABS_MAX);
+        let idle = surplus.into_iter().fold(most, u64::min);
         surplus = surplus.map(|slabs| slabs - idle);
         let work = store.on_pool(move |pool| {
             pool.files.verify()?;
             unless_full(pool.write_back())?;
-            pool.shrink(pool.reserve_deficit_slabs()?.clamp(idle, SHRINK_SLABS_MAX))?;
+            pool.shrink(pool.reserve_deficit_slabs()?.clamp(idle, most))?;
             pool.top_up()
         });
         let _ = jobs.begin("block-pool").end(unless_full(work.await));
     }
 }
 
-async fn defragment(store: &ChunkStore, jobs: &Jobs) {
-    let throttle = Throttle::new(DEFRAG_BYTES_PER_SECOND);
-    let delay = if sim::running() { DEFRAG_DELAY_SIMULATED } else { DEFRAG_DELAY };
+async fn clean(store: &ChunkStore, jobs: &Jobs) {
+    let tick = if sim::running() { CLEANER_TICK_SIMULATED } else { CLEANER_TICK };
+    let mut pause = tick;
     loop {
-        tokio::time::sleep(delay).await;
-        for copyset in copysets(store) {
-            let _ = defragment_copyset(store, &copyset, &throttle, jobs).await;
-        }
+        let served = store.guests.count();
+        tokio::time::sleep(pause).await;
+        let began = clock::now();
+        let step = jobs.begin("cleaner").may_take(LONG_STEP);
+        pause = match step.end(Box::pin(store.clean()).await) {
+            Ok(CleanerStep::Worked { moved_bytes }) => {
+                pause_after(moved_bytes, began.elapsed(), store.guests.count() != served)
+            }
+            Ok(CleanerStep::Resting) | Err(_) => tick,
+        };
     }
 }
 
-async fn defragment_copyset(
-    store: &ChunkStore,
-    copyset: &Weak<CopysetStore>,
-    throttle: &Throttle,
-    jobs: &Jobs,
-) -> Result<()> {
-    let chunks = if_healthy(copyset).map(|copyset| copyset.take_scattered()).unwrap_or_default();
-    let mut served = store.guests.count();
-    let mut slowdown = DEFRAG_SLOWDOWN;
-    for at in chunks {
-        throttle.pass(ROWS_PER_CHUNK as usize * ROW_COST_BYTES * slowdown).await;
-        let is_idle = std::mem::replace(&mut served, store.guests.count()) == served;
-        slowdown = if is_idle { 1 } else { DEFRAG_SLOWDOWN };
-        for row in (0..).take(ROWS_PER_CHUNK as usize) {
-            let Some(copyset) = if_healthy(copyset) else { return Ok(()) };
-            let step = jobs.begin_on("defragment", format!("copyset {}", copyset.id().0));
-            let pages = step.end(copyset.defragment(at, row).await)?;
-            drop(copyset);
-            if pages > 0 {
-                throttle.pass(pages * PAGE * slowdown).await;
-            }
-        }
+fn pause_after(moved_bytes: u64, took: Duration, has_guests: bool) -> Duration {
+    let at_full_rate = Duration::from_micros(moved_bytes * 1_000_000 / CLEANER_BYTES_PER_SECOND);
+    let time = at_full_rate.max(took).max(CLEANER_STEP_MIN);
+    if has_guests { (time * CLEANER_REST).min(CLEANER_REST_MAX) } else { time - took }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_cleaner_gives_way_to_guests_but_does_not_starve() {
+        let ms = Duration::from_millis;
+        assert_eq!(pause_after(16 << 20, ms(25), false), ms(100));
+        assert_eq!(pause_after(1 << 20, ms(100), false), ms(0));
+        assert_eq!(pause_after(1 << 20, ms(100), true), ms(1500));
+        assert_eq!(pause_after(1 << 20, ms(60_000), true), CLEANER_REST_MAX);
     }
-    Ok(())
 }

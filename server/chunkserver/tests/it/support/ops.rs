@@ -9,7 +9,7 @@ use ogee_chunkserver::store::{
     ChunkKey, ChunkView, CopysetStore, ReadChain, ReadError, ReadOutcome, ReadRange, VersionKey,
     block_location,
 };
-use ogee_common::checksum::fragment_crcs;
+use ogee_common::checksum::{crc32c, fragment_crcs};
 use ogee_common::id::{AttachEpoch, ChunkIndex, LayerId, Term, VolumeSeq};
 use ogee_disk::{Batch, DiskOp, Durability, Fault, FaultRule, MetaStore, Table};
 use ogee_proto::data::{
@@ -175,6 +175,15 @@ pub async fn with_pages() -> Replica {
     replica.apply(&open()).await;
     replica.apply(&write(1, 0, vec![7; 4 * 4096])).await;
     replica
+}
+
+/// Another page with the checksum of one that is full of sevens.
+pub fn twin_of_sevens() -> Vec<u8> {
+    const CRC32C_POLYNOMIAL: [u8; 5] = [0xF1, 0x76, 0xEC, 0x05, 0x01];
+    let mut twin = vec![7; 4096];
+    twin[..5].copy_from_slice(&CRC32C_POLYNOMIAL.map(|byte| byte ^ 7));
+    assert_eq!(crc32c(&twin), crc32c(&[7; 4096]));
+    twin
 }
 
 pub fn is_corrupt(result: &Result<Vec<u8>, ReadError>, page: u32) -> bool {

@@ -11,8 +11,9 @@ use ogee_chunkserver::store::check::{CheckReport, check};
 use ogee_chunkserver::store::pages::PageSet;
 use ogee_chunkserver::store::row::Row;
 use ogee_chunkserver::store::{
-    ChunkKey, ChunkStore, ChunkStoreError, ChunkView, CopysetBypass, CopysetStore, LayerSpace,
-    ReadChain, ReadError, ReadOutcome, ReadRange, RowKey, SpaceCache, StoreTuning, Throttle,
+    ChunkKey, ChunkStore, ChunkStoreError, ChunkView, CleanerStep, CopysetBypass, CopysetStore,
+    LayerSpace, ReadChain, ReadError, ReadOutcome, ReadRange, RowKey, SpaceCache, StoreTuning,
+    Throttle,
 };
 use ogee_common::checksum::fragment_crcs;
 use ogee_common::id::{AttachEpoch, ChunkIndex, LayerId, Term, VolumeSeq};
@@ -77,7 +78,7 @@ pub fn tiny() -> StoreTuning {
         space_reserve_bytes: 0,
         headroom_bytes: 1 << 20,
         bypass_bytes_min: Some(0),
-        defrag_seeks_min: 1,
+        cleans_eagerly: true,
         fold_pages: 2,
         no_space_pause: Duration::from_millis(1),
         ..StoreTuning::default()
@@ -95,16 +96,14 @@ pub fn varied(rng: &mut Rng) -> StoreTuning {
     }
 }
 
-/// Starts what the daemon does beside the log: defragmentation, a checkpoint, or both at once.
+/// Starts what the daemon does beside the log: cleaning, a checkpoint, or both at once.
 pub fn spawn_maintenance(store: Arc<CopysetStore>, rng: &mut Rng) -> tokio::task::JoinHandle<()> {
-    let (defragments, checkpoints) = rng.pick(&[(true, false), (false, true), (true, true)]);
-    let versions = store.versions();
-    let chunk = (defragments && !versions.is_empty()).then(|| rng.pick(&versions).at);
+    let (cleans, checkpoints) = rng.pick(&[(true, false), (false, true), (true, true)]);
+    let steps = if cleans { rng.pick(&[1, 3, 10]) } else { 0 };
     tokio::spawn(async move {
-        let defragment = async {
-            let Some(at) = chunk else { return };
-            for row in [0, 1, 15] {
-                store.defragment(at, row).await.expect("defragment");
+        let clean = async {
+            for _ in 0..steps {
+                store.process().clean().await.expect("clean");
             }
         };
         let checkpoint = async {
@@ -112,7 +111,7 @@ pub fn spawn_maintenance(store: Arc<CopysetStore>, rng: &mut Rng) -> tokio::task
                 store.checkpoint().await.expect("checkpoint");
             }
         };
-        tokio::join!(defragment, checkpoint);
+        tokio::join!(clean, checkpoint);
     })
 }
 
@@ -127,11 +126,15 @@ pub async fn end_process(process: Arc<ChunkStore>) {
 
 impl Replica {
     pub async fn new(tuning: StoreTuning) -> Self {
+        Self::with_faults(tuning, FaultPlan::new()).await
+    }
+
+    pub async fn with_faults(tuning: StoreTuning, faults: Arc<FaultPlan>) -> Self {
         let temp = tempfile::tempdir().expect("temp dir");
         let mut replica = Self {
             temp,
             meta: Arc::default(),
-            faults: FaultPlan::new(),
+            faults,
             tuning,
             log: Log::default(),
             begun: None,
@@ -274,6 +277,23 @@ impl Replica {
     pub async fn checkpoint(&mut self) {
         let applied = self.parts().machine.checkpoint().await.expect("checkpoint");
         assert_eq!(applied, self.store().applied());
+    }
+
+    /// Runs the cleaner until it rests, which it must. Returns how many pages it has moved.
+    pub async fn clean(&self) -> u64 {
+        let mut moved = 0;
+        let mut rests = 0;
+        for _ in 0..2000 {
+            match self.store().process().clean().await.expect("clean") {
+                CleanerStep::Worked { moved_bytes } => {
+                    moved += moved_bytes / 4096;
+                    rests = 0;
+                }
+                CleanerStep::Resting if rests == 3 => return moved,
+                CleanerStep::Resting => rests += 1,
+            }
+        }
+        panic!("the cleaner does not come to rest; it has moved {moved} pages");
     }
 
     pub fn has_begun(&self) -> bool {

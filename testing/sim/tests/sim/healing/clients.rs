@@ -159,7 +159,7 @@ pub(super) async fn guest(board: Board, seed: u64) -> Result<()> {
 impl Guest {
     async fn work(self, row: usize, mut rng: StdRng) -> Result<()> {
         let large_share = if self.board.lock().has_large_writes { 0.3 } else { 0.0 };
-        // The pace is even. After a long pause, a defragmentation would find all damage in the row.
+        // The pace is even. After a long pause, the cleaner would find all damage in the row.
         let pause = PAGE_PAUSE.mul_f64(1.0 + large_share * f64::from(LARGE_PAGES_MAX) / 2.0);
         let mut next = clock::now();
         while !self.board.lock().stops {

@@ -1,0 +1,349 @@
+//! [`SlabEmptier`]: decides when to empty slabs, and moves their pages into the gaps of others.
+//!
+//! Nothing maps a block to its page. So a *pass* picks many victims, and searches the index once.
+//! Invariants: a pass begins only if it can gain a fixed share of the data, which pays for the
+//! search. After one that gained little, the next waits until others have freed as much as it moved.
+
+use super::moves::MoveOutcome;
+use crate::store::block_pool::{BlockPool, unless_full};
+use crate::store::copyset_store::CopysetStore;
+use crate::store::error::Result;
+use crate::store::extent::{BLOCK_BYTES, SLAB_BLOCKS};
+use crate::store::index;
+use crate::store::key::{RowKey, TABLE_CLEANER};
+use crate::store::process::ChunkStore;
+use ogee_common::id::CopysetId;
+use ogee_common::limits::PAGES_PER_ROW;
+use ogee_disk::{Batch, MetaStore};
+use std::collections::VecDeque;
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+
+/// A pass must be able to gain one block for this many used ones.
+const GAIN_SHARE: u64 = 64;
+/// It moves at most this many times that least gain, because slabs get empty only near its end.
+const PASS_GAINS: u64 = 8;
+/// Gaining a block may cost up to this many moved ones.
+const COST_MAX: u64 = 15;
+/// Gaps are given back once the data has shrunk by one block for this many remaining ones.
+const SHRUNK_SHARE: u64 = 4;
+/// One block of gaps then stays for this many used ones. The last gaps are the shortest.
+const KEPT_SHARE: u64 = 8;
+/// Rows that one step searches.
+const SEARCHED_ROWS: usize = 128;
+/// A pass ends if this many checkpoints in a row have made no room for its next row.
+const ATTEMPTS_MAX: u32 = 8;
+/// In [`TABLE_CLEANER`]: the [`SpaceDebt`].
+const DEBT_KEY: &[u8] = b"debt";
+
+/// Tells the gaps that deletions leave from those of overwrites, which the next ones will fill.
+#[derive(Debug, Clone, Copy, Default)]
+struct SpaceDebt {
+    /// The most used blocks since `owed` was set, plus those that were taken for long runs.
+    peak: u64,
+    /// The blocks of gaps that should go back to the file system.
+    owed: u64,
+}
+
+impl SpaceDebt {
+    fn encode(self) -> Vec<u8> {
+        [self.peak, self.owed].map(u64::to_le_bytes).concat()
+    }
+
+    fn decode(record: &[u8]) -> Option<Self> {
+        let (&[peak, owed], []) = record.as_chunks() else { return None };
+        Some(Self { peak: u64::from_le_bytes(peak), owed: u64::from_le_bytes(owed) })
+    }
+
+    fn update(&mut self, now: &PoolCounts) {
+        let excess = (now.gaps + now.released).saturating_sub(now.used / KEPT_SHARE);
+        self.peak = self.peak.max(now.used);
+        // The rest of a slow deletion counts too.
+        let share = if self.owed > 0 { 0 } else { now.used / SHRUNK_SHARE };
+        if self.peak - now.used >= share.max(now.gain_min) {
+            *self = Self { peak: now.used, owed: excess };
+        }
+        self.owed = Some(self.owed.min(excess)).filter(|owed| *owed >= now.gain_min).unwrap_or(0);
+    }
+}
+
+/// The pool at one moment, in blocks.
+#[derive(Debug, Clone, Copy)]
+struct PoolCounts {
+    used: u64,
+    released: u64,
+    /// Free, in slabs that are not empty.
+    gaps: u64,
+    /// Ever freed.
+    freed: u64,
+    /// The least that is worth a pass.
+    gain_min: u64,
+}
+
+impl PoolCounts {
+    fn of(store: &ChunkStore) -> Self {
+        let usage = store.pool.usage();
+        let used = usage.used_bytes / BLOCK_BYTES;
+        let headroom = store.tuning.headroom_bytes / BLOCK_BYTES;
+        let allocator = store.pool.allocator();
+        Self {
+            used,
+            released: usage.released_bytes / BLOCK_BYTES,
+            gaps: allocator.free_blocks() - allocator.empty_slabs() * SLAB_BLOCKS,
+            freed: allocator.freed_blocks(),
+            gain_min: (used / GAIN_SHARE).max(headroom + SLAB_BLOCKS),
+        }
+    }
+}
+
+struct Pass {
+    before: PoolCounts,
+    /// The size of its victims, in blocks.
+    planned: u64,
+    moved: u64,
+    /// The copysets that are left. The last one has its turn.
+    copysets: Vec<CopysetId>,
+    /// The last row searched in it.
+    cursor: Option<RowKey>,
+    /// Its searched rows with pages to move.
+    owners: VecDeque<RowKey>,
+    /// How often the first of them has found no room.
+    attempts: u32,
+    /// It has left a row alone, because no gap holds one of its long runs.
+    has_left_runs: bool,
+}
+
+#[derive(Default)]
+pub(super) struct SlabEmptier {
+    debt: SpaceDebt,
+    stored_debt: SpaceDebt,
+    /// The blocks that were not free at the last look.
+    allocated: u64,
+    /// No pass begins before [`PoolCounts::freed`] reaches this, or one of `skipped` is ready.
+    resumes_at: u64,
+    /// The copysets whose pages the last pass could not move.
+    skipped: Vec<CopysetId>,
+    /// The last pass has failed because it kept long runs whole.
+    may_split: bool,
+    pass: Option<Pass>,
+}
+
+impl SlabEmptier {
+    pub(super) fn load(meta: &dyn MetaStore, pool: &BlockPool) -> Result<Self> {
+        let record = meta.get(TABLE_CLEANER, DEBT_KEY).map_err(Into::into);
+        let record = index::unless_unreadable(record)?.flatten();
+        let stored = record.and_then(|record| SpaceDebt::decode(&record));
+        let allocator = pool.allocator();
+        // Without a record, any gap may come from a deletion.
+        let unknown = SpaceDebt { peak: allocator.used_blocks() + allocator.gap_blocks(), owed: 0 };
+        let debt = stored.unwrap_or(unknown);
+        Ok(Self { debt, stored_debt: stored.unwrap_or_default(), ..Self::default() })
+    }
+
+    pub(super) const fn is_running(&self) -> bool {
+        self.pass.is_some()
+    }
+
+    /// Ordered pages leave gaps, as deleted ones do.
+    pub(super) const fn note_ordered(&mut self, pages: u64) {
+        self.debt.peak = self.debt.peak.saturating_add(pages);
+    }
+
+    /// Begins a pass if one is due. Ordering empties slabs too, so only a shortage interrupts it.
+    pub(super) async fn plan(&mut self, store: &ChunkStore, is_ordering: bool) -> Result<()> {
+        let now = PoolCounts::of(store);
+        if !store.pool.is_freeing() {
+            self.note_ordered(store.pool.grown_for_runs.swap(0, Ordering::Relaxed));
+            self.debt.update(&now);
+        }
+        let SpaceDebt { peak, owed } = self.stored_debt;
+        if peak.abs_diff(self.debt.peak).max(owed.abs_diff(self.debt.owed)) >= now.gain_min {
+            self.stored_debt = self.debt;
+            let mut batch = Batch::new();
+            batch.put(TABLE_CLEANER, DEBT_KEY, &self.debt.encode());
+            store.remember(batch).await?;
+        }
+        // A running deletion may still empty the slabs for free.
+        let before = std::mem::replace(&mut self.allocated, now.used + now.released);
+        let is_shrinking = self.allocated + SLAB_BLOCKS < before;
+        let is_ready = |id: &CopysetId| store.movable_copyset(*id).is_some();
+        if self.is_running()
+            || is_shrinking
+            || (now.freed < self.resumes_at && !self.skipped.iter().any(is_ready))
+        {
+            return Ok(());
+        }
+        let owed = if is_ordering { 0 } else { self.debt.owed };
+        let wanted = owed.max(store.pool.shortage_blocks()?);
+        let possible = now.gaps.saturating_sub(now.used / GAIN_SHARE);
+        let planned = if store.tuning.cleans_eagerly {
+            u64::from(store.pool.allocator().add_victim(SLAB_BLOCKS)) * SLAB_BLOCKS
+        } else if wanted > 0 && possible >= now.gain_min {
+            let wanted = wanted.clamp(now.gain_min, possible);
+            store.on_pool(move |pool| Ok(pick_victims(pool, wanted, now.gain_min))).await?
+        } else {
+            return Ok(());
+        };
+        self.skipped.clear();
+        self.pass = Some(Pass {
+            before: now,
+            planned,
+            moved: 0,
+            copysets: store.copysets.lock().keys().rev().copied().collect(),
+            cursor: None,
+            owners: VecDeque::new(),
+            attempts: 0,
+            has_left_runs: false,
+        });
+        Ok(())
+    }
+
+    /// Goes on with the pass. Returns how many pages it moved; `None` if there is no pass.
+    pub(super) async fn step(&mut self, store: &ChunkStore) -> Result<Option<u64>> {
+        let Some(pass) = &mut self.pass else { return Ok(None) };
+        let goes_on = store.pool.allocator().victim_slabs() > 0 && pass.attempts < ATTEMPTS_MAX;
+        let Some(&id) = pass.copysets.last().filter(|_| goes_on) else {
+            return self.end_pass(store).await.map(|()| Some(0));
+        };
+        let Some(copyset) = store.movable_copyset(id) else {
+            self.skipped.push(id);
+            pass.leave_copyset();
+            return Ok(Some(0));
+        };
+        if pass.owners.is_empty() {
+            let rows = copyset.rows_after(pass.cursor, SEARCHED_ROWS);
+            pass.cursor = rows.last().copied();
+            if rows.is_empty() {
+                pass.leave_copyset();
+                if copyset.state().released_blocks() > 0 {
+                    copyset.checkpoint().await?;
+                }
+                return Ok(Some(0));
+            }
+            pass.owners = copyset.owners_of_victims(rows).await?;
+        }
+        pass.evacuate(&copyset, self.may_split).await.map(Some)
+    }
+
+    async fn end_pass(&mut self, store: &ChunkStore) -> Result<()> {
+        let Some(Pass { before, planned, moved, has_left_runs, .. }) = self.pass.take() else {
+            return Ok(());
+        };
+        let spared = store.on_pool(|pool| Ok(spare_victims(pool))).await?;
+        let now = PoolCounts::of(store);
+        let gained = before.gaps.saturating_sub(now.gaps);
+        tracing::debug!(planned, spared, moved, gained, "a pass of the cleaner has ended");
+        let is_retried = has_left_runs || !self.skipped.is_empty();
+        let paid = if is_retried { planned - spared } else { planned };
+        self.debt.owed = self.debt.owed.saturating_sub(paid);
+        self.allocated = now.used + now.released;
+        let gain_min = if store.tuning.cleans_eagerly { 1 } else { before.gain_min };
+        let has_paid_off = gained >= (before.gain_min / 4).max(moved / COST_MAX);
+        self.may_split = has_left_runs && !has_paid_off;
+        // Its own moves have freed blocks too.
+        self.resumes_at = if has_paid_off || self.may_split {
+            0
+        } else {
+            before.freed + moved + moved.max(gain_min)
+        };
+        Ok(())
+    }
+}
+
+/// Marks the emptiest slabs as victims: up to `wanted` blocks of them, or none if they would be far
+/// from `gain_min`. Returns their size in blocks. Takes the allocator's lock for one slab at a time.
+fn pick_victims(pool: &BlockPool, wanted: u64, gain_min: u64) -> u64 {
+    let mut picked = 0;
+    while picked + SLAB_BLOCKS <= wanted {
+        let mut allocator = pool.allocator();
+        if allocator.victim_blocks() >= PASS_GAINS * gain_min
+            || !allocator.add_victim(SLAB_BLOCKS * COST_MAX / (COST_MAX + 1))
+        {
+            break;
+        }
+        picked += SLAB_BLOCKS;
+    }
+    if picked < gain_min / 2 { picked - spare_victims(pool) } else { picked }
+}
+
+/// Makes all victims normal slabs again, and returns their size in blocks.
+fn spare_victims(pool: &BlockPool) -> u64 {
+    std::iter::from_fn(|| pool.allocator().spare_victim().then_some(SLAB_BLOCKS)).sum()
+}
+
+impl Pass {
+    fn leave_copyset(&mut self) {
+        self.copysets.pop();
+        self.cursor = None;
+        self.owners.clear();
+    }
+
+    /// Moves about a row's worth of pages. Returns how many.
+    async fn evacuate(&mut self, copyset: &Arc<CopysetStore>, may_split: bool) -> Result<u64> {
+        let store = &copyset.process;
+        let before = self.moved;
+        while self.moved - before < PAGES_PER_ROW.into()
+            && let Some(key) = self.owners.pop_front()
+        {
+            let pages = match copyset.evacuate(key, may_split).await? {
+                MoveOutcome::Moved(pages) => pages,
+                MoveOutcome::WouldSplit => {
+                    self.has_left_runs = true;
+                    continue;
+                }
+                MoveOutcome::Postponed => {
+                    self.owners.push_front(key);
+                    self.attempts += 1;
+                    store.free_some_blocks().await?;
+                    break;
+                }
+            };
+            self.attempts = 0;
+            self.moved += pages;
+            store.counters.evacuated_pages.fetch_add(pages, Ordering::Relaxed);
+        }
+        Ok(self.moved - before)
+    }
+}
+
+impl ChunkStore {
+    /// Makes the checkpoint that frees the most blocks.
+    async fn free_some_blocks(&self) -> Result<()> {
+        unless_full(self.on_pool(|pool| pool.write_back()).await)?;
+        let healthy = self.open_copysets().into_iter().filter(|copyset| copyset.fault().is_none());
+        let holder = healthy.max_by_key(|copyset| copyset.state().released_blocks());
+        match holder.filter(|copyset| copyset.state().released_blocks() > 0) {
+            Some(copyset) => copyset.checkpoint().await.map(drop),
+            None => Ok(()),
+        }
+    }
+}
+
+impl CopysetStore {
+    /// Those of these rows that seem to have blocks in a victim. It leaves the cache to the guests,
+    /// and unreadable rows to the scrub.
+    async fn owners_of_victims(self: &Arc<Self>, keys: Vec<RowKey>) -> Result<VecDeque<RowKey>> {
+        self.process.counters.searched_rows.fetch_add(keys.len() as u64, Ordering::Relaxed);
+        let dirty: Vec<_> =
+            keys.iter().map(|key| self.state().dirty_rows.get(key).cloned()).collect();
+        let meta = Arc::clone(&self.process.meta);
+        let id = self.id;
+        let search = self.process.on_pool(move |pool| {
+            let mut owners = VecDeque::new();
+            for (key, mut row) in keys.into_iter().zip(dirty) {
+                if row.is_none() {
+                    let stored = index::unless_unreadable(index::read_row(&*meta, id, key))?;
+                    row = stored.flatten().map(Arc::new);
+                }
+                // A row is smaller than a slab, so a run touches at most two.
+                let is_owner = row.iter().flat_map(|row| row.extents()).any(|run| {
+                    let allocator = pool.allocator();
+                    allocator.is_in_victim(run.start) || allocator.is_in_victim(run.end - 1)
+                });
+                owners.extend(is_owner.then_some(key));
+            }
+            Ok(owners)
+        });
+        search.await
+    }
+}
