@@ -7,6 +7,12 @@
 //! Invariant: a crash keeps a prefix of the batches that includes all synced ones. Damage to those
 //! is an error, not silent loss.
 //!
+//! # Reads
+//!
+//! Every table stays open, with its index and its filter in memory. So a read takes one small block
+//! from the disk, however large the store. In the block cache they would push each other out, and
+//! each read would load a whole index again.
+//!
 //! # Recovery
 //!
 //! No recovery mode of RocksDB 11.8 gives that by itself. After a power cut, ext4 may show the
@@ -57,11 +63,20 @@ use std::thread::JoinHandle;
 use std::time::Duration;
 
 const BLOCK_CACHE_BYTES: usize = 32 << 20;
+/// The same if it must hold the indexes and filters too: see [`open_with`].
+const DAMAGED_BLOCK_CACHE_BYTES: usize = 256 << 20;
+/// A block ends with the record that fills this. Blocks are not aligned, so one of 4 KiB would
+/// take two or three pages from the device.
+const BLOCK_BYTES: usize = 2 << 10;
+/// An index stores one whole key for this many blocks, and differences for the others.
+const INDEX_RESTART_BLOCKS: i32 = 16;
+/// A sync reads the whole manifest if that has changed.
+const MANIFEST_BYTES_MAX: usize = 4 << 20;
 /// One write buffer, bytes (16 MiB); two exist while one is flushed.
 const WRITE_BUFFER_BYTES: usize = 16 << 20;
 /// Size limit of RocksDB's own log. It bounds the recovery time.
 const LOG_BYTES_MAX: u64 = 64 << 20;
-const OPEN_FILES_MAX: i32 = 256;
+const DAMAGED_OPEN_FILES_MAX: i32 = 256;
 /// The watermark until the first [`RocksStore::open`] returns. No manifest has the number 0.
 const CREATING: WatermarkValue = [0; 3];
 /// How long a new table may lack its parity.
@@ -147,7 +162,8 @@ impl RocksStore {
                 tables.retain(&live_tables(&check_recovery(&options, path, synced.into())?)?);
             }
         }
-        let db = DB::open(&options, path).map_err(|e| error("open", e))?;
+        let db =
+            open_with(&options, |options| DB::open(options, path)).map_err(|e| error("open", e))?;
         // Opening has flushed all recovered batches to a table file.
         let synced = Manifest::current(path)?.sync_point(db.latest_sequence_number())?;
         let watermark =
@@ -316,12 +332,15 @@ impl RocksStore {
         let applied = slot.take().ok_or_else(lost)?.latest_sequence_number();
         let mut options = options();
         options.create_if_missing(false);
-        let open = || DB::open(&options, &self.path).map_err(|e| error("open", e));
+        let open = || {
+            open_with(&options, |options| DB::open(options, &self.path))
+                .map_err(|e| error("open", e))
+        };
         let (db, outcome) = match with_repaired(tables, open) {
             Ok(db) => (db, Ok(())),
             Err(full) if full.kind() == StoreErrorKind::NoSpace => {
                 self.count_if_full(&full);
-                let db = DB::open_for_read_only(&options, &self.path, false);
+                let db = open_for_reading(&options, &self.path);
                 (db.map_err(|e| error("open", e))?, Err(full))
             }
             Err(other) => return Err(other),
@@ -515,14 +534,14 @@ fn check_recovery(options: &Options, path: &Path, synced: SyncPoint) -> Result<D
     let lost = |what: String| StoreError::new(StoreErrorKind::Corrupt, "open", what.into());
     let (manifest, synced_bytes) = check_manifest(path, synced)?;
     let content = manifest.read()?;
-    let trial = match DB::open_for_read_only(options, path, false) {
+    let trial = match open_for_reading(options, path) {
         Err(e) if e.kind() == ErrorKind::Corruption && e.as_ref().contains("MANIFEST") => {
             // RocksDB has no recovery mode for a manifest, but takes a last record that is too
             // short. So cut off unsynced sectors of zeros.
             let used = content.iter().rposition(|byte| *byte != 0).map_or(0, |last| last + 1);
             let keep = used.next_multiple_of(512).clamp(synced_bytes, content.len());
             manifest.file.set_len(keep as u64).map_err(|e| manifest_error(path, e))?;
-            DB::open_for_read_only(options, path, false)
+            open_for_reading(options, path)
         }
         other => other,
     };
@@ -559,21 +578,51 @@ fn disk_error(op: &'static str, e: DiskError) -> StoreError {
     StoreError::new(kind, op, Box::new(e))
 }
 
-fn options() -> Options {
+/// Opening reads the index of every table. If one is damaged, this opens the store so that indexes
+/// are read on demand. The damage then fails only the reads of its table.
+fn open_with(
+    options: &Options,
+    open: impl Fn(&Options) -> Result<DB, rocksdb::Error>,
+) -> Result<DB, rocksdb::Error> {
+    open(options).or_else(|e| {
+        if !e.as_ref().contains(".sst") || error("open", e.clone()).kind != StoreErrorKind::Corrupt
+        {
+            return Err(e);
+        }
+        let mut table = table_options(DAMAGED_BLOCK_CACHE_BYTES);
+        table.set_cache_index_and_filter_blocks(true);
+        let mut on_demand = options.clone();
+        on_demand.set_block_based_table_factory(&table);
+        on_demand.set_max_open_files(DAMAGED_OPEN_FILES_MAX);
+        open(&on_demand)
+    })
+}
+
+fn open_for_reading(options: &Options, path: &Path) -> Result<DB, rocksdb::Error> {
+    open_with(options, |options| DB::open_for_read_only(options, path, false))
+}
+
+fn table_options(cache_bytes: usize) -> BlockBasedOptions {
     let mut table = BlockBasedOptions::default();
-    table.set_block_cache(&Cache::new_lru_cache(BLOCK_CACHE_BYTES));
-    table.set_cache_index_and_filter_blocks(true);
+    table.set_block_cache(&Cache::new_lru_cache(cache_bytes));
+    table.set_block_size(BLOCK_BYTES);
+    table.set_index_block_restart_interval(INDEX_RESTART_BLOCKS);
     table.set_bloom_filter(10.0, false);
+    table
+}
+
+fn options() -> Options {
     // On a nearly full ext4, preallocation for one file takes all that the others need.
     let mut options = Options::default()
         .get_options_from_string("allow_fallocate=false")
         .expect("RocksDB has this option");
     options.create_if_missing(true);
-    options.set_block_based_table_factory(&table);
+    options.set_block_based_table_factory(&table_options(BLOCK_CACHE_BYTES));
     options.set_write_buffer_size(WRITE_BUFFER_BYTES);
     options.set_max_write_buffer_number(2);
     options.set_max_total_wal_size(LOG_BYTES_MAX);
-    options.set_max_open_files(OPEN_FILES_MAX);
+    options.set_max_open_files(-1);
+    options.set_max_manifest_file_size(MANIFEST_BYTES_MAX);
     options.set_compression_type(DBCompressionType::Lz4);
     options.set_paranoid_checks(true);
     // Fail if a log that the manifest records as complete is missing or truncated.
@@ -786,6 +835,53 @@ mod tests {
         let (store, table) = with_damaged_table(folder.path());
         assert!(store.tables.lock().repair(table));
         assert!(store.get(TABLE, b"key").unwrap().is_some());
+    }
+
+    /// Keys that differ only at their end, so that few rows make a large index.
+    fn long_key(number: u32) -> Vec<u8> {
+        [&[7; 2000][..], &number.to_be_bytes()].concat()
+    }
+
+    /// Makes a closed store with one table in its last level, and returns that file.
+    fn write_table(path: &Path, rows: u32) -> PathBuf {
+        let store = RocksStore::open(path).unwrap();
+        let mut batch = Batch::new();
+        (0..rows).for_each(|number| batch.put(TABLE, &long_key(number), &[1; 1100]));
+        store.write(batch, Durability::Synced).unwrap();
+        let db = store.db().unwrap();
+        db.compact_range::<&[u8], &[u8]>(None, None);
+        path.join(format!("{:06}.sst", live_tables(&db).unwrap().first().unwrap()))
+    }
+
+    #[test]
+    fn a_read_loads_one_block_however_large_the_index() {
+        use rocksdb::perf::{PerfContext, PerfMetric, PerfStatsLevel, set_perf_stats};
+        let folder = tempfile::tempdir().unwrap();
+        write_table(folder.path(), 5000);
+        for open in [RocksStore::open, RocksStore::open_read_only] {
+            let store = open(folder.path()).unwrap();
+            set_perf_stats(PerfStatsLevel::EnableCount);
+            let mut counts = PerfContext::default();
+            counts.reset();
+            (0..100).for_each(|n| assert!(store.get(TABLE, &long_key(n * 50)).unwrap().is_some()));
+            assert_eq!(counts.metric(PerfMetric::BlockReadCount), 100);
+        }
+    }
+
+    #[test]
+    fn an_index_that_is_damaged_beyond_repair_costs_only_its_table() {
+        let folder = tempfile::tempdir().unwrap();
+        let table = write_table(folder.path(), 5000);
+        write_row(folder.path());
+        fs::remove_file(table.with_extension("parity")).unwrap();
+        // Only the properties and the footer follow the index.
+        let at = table.metadata().unwrap().len() - 4096;
+        File::options().write(true).open(&table).unwrap().write_all_at(b"rot", at).unwrap();
+        for open in [RocksStore::open_read_only, RocksStore::open] {
+            let store = open(folder.path()).unwrap();
+            assert_eq!(store.get(TABLE, &long_key(0)).unwrap_err().kind, StoreErrorKind::Corrupt);
+            assert!(store.get(TABLE, b"key").unwrap().is_some());
+        }
     }
 
     #[test]
