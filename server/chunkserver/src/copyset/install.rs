@@ -72,7 +72,8 @@ pub(crate) async fn install(
 ) -> Result<(), InstallError> {
     let manifest = Manifest::decode(&snapshot.manifest)?;
     let target = snapshot.applied.pos.ok_or(ChunkStoreError::Fetch { what: "position" })?;
-    if store.newest_position().is_some_and(|own| manifest.terms.excludes(own)) {
+    let revives = store.state().deleted_layers().any(|layer| !manifest.layers.is_gone(layer));
+    if revives || store.newest_position().is_some_and(|own| manifest.terms.excludes(own)) {
         return Err(store.diverged().into());
     }
     let began_index = store.progress.lock().begin(target.index);
@@ -164,6 +165,7 @@ impl<S: SnapshotSource> Install<'_, S> {
 
     /// Brings the first of `columns` up to date, if there is room.
     async fn transfer(&self, columns: Columns, pass: Pass) -> Result<Step, InstallError> {
+        let columns = self.store.state().window(&columns);
         let request = self.store.delta_request(columns);
         let first = DeltaPart::decode(&self.ask(FetchRequest::Delta(request.clone())).await?)?;
         let transfer = first.transfer;
@@ -185,6 +187,7 @@ impl<S: SnapshotSource> Install<'_, S> {
         let delta = self.whole_delta(request, first).await?;
         let columns = request.columns.start..delta.end;
         let mut draft = store.draft(delta, &columns).await?;
+        let columns = columns.start..draft.delta.end;
         let weight = if pass == Pass::Copy { draft.delta.weight } else { 0 };
         store.progress.lock().plan(weight, self.old_bytes(&draft.wanted));
         failpoint::hit_async("install-delta").await;
@@ -318,18 +321,31 @@ impl CopysetStore {
     }
 
     /// Drops what a delta says about columns that are newer here. Returns the versions to remove.
+    /// If those are many, the delta ends earlier.
     fn narrow(&self, delta: &mut Delta, columns: &Columns) -> BTreeSet<VersionKey> {
         let state = self.state();
         let is_behind = |chunk| state.position_of(chunk) < Some(delta.pos);
-        delta.rows.retain(|key, _| is_behind(key.version.at.chunk));
         let listed: Vec<_> = match delta.lists_all {
             true => state.columns(columns.clone()).map(|(chunk, _)| chunk).collect(),
             false => delta.remaining.keys().copied().collect(),
         };
-        let listed = listed.into_iter().filter(|chunk| is_behind(*chunk));
-        let ours = listed.flat_map(|chunk| state.column_after(chunk, None)).map(|(key, _)| key);
-        ours.filter(|key| delta.remaining.get(&key.at.chunk).is_none_or(|all| !all.contains(key)))
-            .collect()
+        let mut removed = BTreeSet::new();
+        let mut rows = 0;
+        for chunk in listed.into_iter().filter(|chunk| is_behind(*chunk)) {
+            if rows >= self.process.tuning.delta_pages {
+                delta.end = chunk.0.into();
+                break;
+            }
+            for (key, version) in state.column_after(chunk, None) {
+                if delta.remaining.get(&chunk).is_none_or(|all| !all.contains(&key)) {
+                    removed.insert(key);
+                    rows += version.record.rows.count_ones() as usize;
+                }
+            }
+        }
+        let is_wanted = |chunk| is_behind(chunk) && u64::from(chunk.0) < delta.end;
+        delta.rows.retain(|key, _| is_wanted(key.version.at.chunk));
+        removed
     }
 
     /// Gives a delta's pages the blocks that we have of them, and lists the others.
@@ -402,8 +418,8 @@ impl CopysetStore {
         let Draft { delta, removed, donors, donated, .. } = draft;
         let guard = self.write_lock.lock().await;
         let mut loaded = LoadedRows::new();
-        for donor in &donors {
-            loaded.extend(self.rows_to_change(*donor, 0..PAGES_PER_CHUNK).await?);
+        for version in &removed {
+            loaded.extend(self.rows_to_change(*version, 0..PAGES_PER_CHUNK).await?);
         }
         for key in delta.rows.keys() {
             loaded.extend(self.rows_to_change(key.version, pages_of_row(key.row)).await?);
@@ -413,7 +429,7 @@ impl CopysetStore {
         let mut released = unused;
         let mut suspect = BTreeSet::new();
         for version in removed.difference(&donors) {
-            self.delete_version(&guard, &mut state, *version);
+            self.delete_version(&guard, &mut state, *version, &loaded);
         }
         for donor in donors {
             for (number, row) in self.detach_version(&guard, &mut state, donor, &loaded) {

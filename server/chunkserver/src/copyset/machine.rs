@@ -112,7 +112,7 @@ impl CopysetMachine {
             },
             Command::Zero(header) => store.zero(guard, pos.index, header).await?,
             Command::CopyUp(header, data) => store.copy_up(guard, pos.index, header, data).await?,
-            Command::DropLayers(ids) => store.drop_layers(guard, ids),
+            Command::DropLayers(ids) => store.state().hide_deleted(ids, pos.index),
             Command::Flatten(header) => store.flatten(guard, pos.index, header).await?,
             Command::Merge(header) => store.merge(guard, pos.index, header).await?,
             Command::Reclaim(header) => store.reclaim(guard, pos.index, header).await?,

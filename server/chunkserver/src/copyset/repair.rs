@@ -29,7 +29,7 @@ use crate::store::CopysetStore;
 use crate::store::error::{ChunkStoreError, ChunkStoreErrorKind, Result};
 use crate::store::key::{RowKey, VersionKey, first_page, pages_of_row, row_of};
 use crate::store::lookup::ChunkView;
-use crate::store::page_io::{block_runs, blocks_of};
+use crate::store::page_io::{PagesRead, block_runs, blocks_of};
 use crate::store::pages::PageSet;
 use crate::store::row::{PageState, Row, UNSETTLED};
 use crate::store::write::{NewPage, rows_touched};
@@ -41,6 +41,7 @@ use ogee_common::id::LayerId;
 use ogee_proto::data::{LayerHeader, ReadHeader};
 use ogee_raft::api::SnapshotSource;
 use std::error::Error;
+use std::ops::RangeInclusive;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
@@ -406,12 +407,14 @@ impl CopysetStore {
         self.state().rows_after(after, limit)
     }
 
-    /// Counts the metadata rows of the layers that `meant` selects. Visits every version.
-    #[must_use]
-    pub fn row_count(&self, meant: impl Fn(LayerId) -> bool) -> u64 {
-        let state = self.state();
-        let versions = state.all_versions().filter(|(key, _)| meant(key.at.layer));
-        versions.map(|(_, v)| u64::from(v.record.rows.count_ones())).sum()
+    /// Counts the metadata rows of these layers.
+    pub async fn row_count(&self, layers: RangeInclusive<LayerId>) -> u64 {
+        let mut rows = 0;
+        let walk = self.walk_chunks(layers, |_, _, versions| {
+            rows += versions.iter().map(|v| u64::from(v.record.rows.count_ones())).sum::<u64>();
+        });
+        walk.await;
+        rows
     }
 
     /// Verifies the pages of a row and repairs bad ones from `others`. Returns `None` if the
@@ -424,8 +427,7 @@ impl CopysetStore {
         if !self.state().may_rewrite() {
             return Ok(None);
         }
-        self.evict(key).await?;
-        let read = self.read_pages(&ChunkView::Version(key.version), pages_of_row(key.row)).await?;
+        let read = self.verify_row(key).await?;
         let pages = read.sources.iter().filter(|source| !source.is_zero()).count();
         let count = |n: usize| u32::try_from(n).expect("a row has 256 pages");
         let mut done = RowScrubbed { pages: count(pages), bad: count(read.bad.len()), repaired: 0 };
@@ -465,8 +467,23 @@ impl CopysetStore {
         Ok(Some(done))
     }
 
+    /// Reads a row from the device. If no page is bad, the result has only those with data: the
+    /// zeros between them would be most of the work on a thin volume.
+    pub(super) async fn verify_row(self: &Arc<Self>, key: RowKey) -> Result<PagesRead> {
+        self.evict(key).await?;
+        let view = ChunkView::Version(key.version);
+        let checkpoints = self.state().checkpoints;
+        let mut sources = self.sources_of(&view, pages_of_row(key.row)).await?;
+        sources.retain(|source| !source.is_zero());
+        let read = self.fill(sources).await?;
+        if read.bad.is_empty() && self.state().checkpoints == checkpoints {
+            return Ok(read);
+        }
+        self.read_pages_locked(&self.write_lock.lock().await, &view, pages_of_row(key.row)).await
+    }
+
     /// Drops the clean pages of a row from the page cache.
-    pub(super) async fn evict(self: &Arc<Self>, key: RowKey) -> Result<()> {
+    async fn evict(self: &Arc<Self>, key: RowKey) -> Result<()> {
         let view = ChunkView::Version(key.version);
         let sources = self.sources_of(&view, pages_of_row(key.row)).await?;
         let evict = self.process.on_pool(move |pool| {

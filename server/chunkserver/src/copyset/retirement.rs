@@ -8,7 +8,7 @@ use crate::store::error::{ChunkStoreError, Result};
 use crate::store::key::pages_of_row;
 use crate::store::pages::PageSet;
 use crate::store::record::{FORMAT, FieldReader, seal, unseal};
-use crate::store::{ChunkView, CopysetStore, RowKey, VersionKey};
+use crate::store::{CopysetStore, RowKey, VersionKey};
 use bytes::Bytes;
 use ogee_common::clock;
 use ogee_common::id::{CopysetId, ReplicaId};
@@ -125,9 +125,7 @@ impl CopysetStore {
     async fn bad_pages_of(self: &Arc<Self>, key: RowKey) -> Result<PageSet> {
         self.process.serving.pass(0).await;
         let _batch = self.process.serving.work(&self.process.guests);
-        self.evict(key).await?;
-        let read = self.read_pages(&ChunkView::Version(key.version), pages_of_row(key.row)).await?;
-        Ok(read.bad_in_row())
+        Ok(self.verify_row(key).await?.bad_in_row())
     }
 
     async fn take_over_row(

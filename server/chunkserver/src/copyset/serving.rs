@@ -446,7 +446,7 @@ impl CopysetStore {
                 return Ok(self.digests(after, to).await?.encode());
             }
             FetchRequest::Copies(pages) => return Ok(self.copies_of(&pages).await?.encode()),
-            FetchRequest::Weight(request) => encode_weight(self.delta_weight(&request)),
+            FetchRequest::Weight(request) => encode_weight(self.delta_weight(&request).await),
             FetchRequest::Delta(request) => self.delta_part(self.open_transfer(request), 0).await?,
             FetchRequest::DeltaPart { transfer, offset } => {
                 self.delta_part(transfer, offset).await?

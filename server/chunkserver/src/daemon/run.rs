@@ -12,7 +12,7 @@ use super::config::ChunkserverConfig;
 use super::disk::identity::{Identity as DiskIdentity, Registration, StartOptions};
 use super::disk::older_copy::HighWaterMark;
 use super::disk::superblock::Superblock;
-use super::disk::{ballast_keeping, block_keeping, damage};
+use super::disk::{ballast_keeping, block_keeping, damage, deleting};
 use super::error::{Cause, DaemonError, DaemonErrorKind as Kind, DaemonErrorReason};
 use super::heartbeat::control::Control;
 use super::heartbeat::load::LoadMeter;
@@ -236,6 +236,7 @@ impl Process {
                 jobs.clone(),
             ));
         }
+        tasks.spawn(deleting::run(store.clone(), jobs.clone()));
         tasks.spawn(self.maintenance.run());
         tasks.spawn(control.scrub.clone().run());
         tasks.spawn(control.compare.clone().run());
@@ -301,7 +302,7 @@ async fn open_chunk_store(
 
 /// Opens every replica. Marks the disk as damaged if the metadata store is corrupt.
 async fn open_replicas(
-    copysets: &Copysets,
+    copysets: &Arc<Copysets>,
     store: &ChunkStore,
     dir: &DataDir,
     path: &std::path::Path,

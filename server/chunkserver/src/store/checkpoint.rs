@@ -9,21 +9,21 @@
 
 use super::bad_pages::BadPages;
 use super::copyset_store::{CopysetStore, WriteGuard};
+use super::deletion::{self, DeletionStep, VersionRows};
 use super::error::{ChunkStoreError, Result, blocking};
-use super::extent::{BlockSet, Extent};
+use super::extent::Extent;
 use super::index;
 use super::key::{
-    KIND_APPLIED, KIND_BAD_PAGES, KIND_RECOVERY, RowKey, TABLE_COPYSET, TABLE_LAYER, TABLE_ROW,
-    TABLE_VERSION, VersionKey, copyset_key, layer_key,
+    KIND_APPLIED, KIND_BAD_PAGES, KIND_RECOVERY, RowKey, TABLE_COPYSET, TABLE_LAYER, TABLE_VERSION,
+    VersionKey, copyset_key, layer_key,
 };
 use super::layers::LayerInfo;
 use super::process::count;
 use super::record::{RecoveryRecord, VersionRecord, encode_applied};
 use super::row::{Row, RowForm};
-use super::state::{CopysetState, RemovedVersion, rows_of};
+use super::state::CopysetState;
 use ogee_common::id::LayerId;
 use ogee_common::sim::{self, InjectedBug};
-use ogee_disk::Batch;
 use ogee_raft::api::Applied;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -38,7 +38,9 @@ struct CheckpointWork {
     versions: Vec<(VersionKey, VersionRecord)>,
     /// `None` for a record that a tombstone has replaced.
     layers: Vec<(LayerId, Option<LayerInfo>)>,
-    removed: Vec<(VersionKey, RemovedVersion)>,
+    removed: Vec<VersionRows>,
+    /// Versions of deleted layers. The checkpoint deletes the first few.
+    deleted: Vec<VersionRows>,
     /// Blocks that rows have gained, through the write buffer and by shadow writes.
     taken: Vec<Extent>,
     shadowed: Vec<Extent>,
@@ -119,20 +121,16 @@ impl CopysetStore {
         }
         let store = Arc::clone(self);
         let gathered = Arc::clone(work);
-        let (batch, taken, released) = blocking(move || {
-            let mut batch = Batch::new();
-            let mut released = store.put_removals(&mut batch, &gathered.removed)?;
-            released.extend(gathered.released.iter().cloned());
-            store.put_changes(&mut batch, &gathered);
+        let (DeletionStep { batch, versions, blocks }, taken) = blocking(move || {
             let taken = gathered.taken.iter().chain(&gathered.shadowed).cloned().collect();
-            Ok((batch, taken, released))
+            Ok((store.prepare(&gathered)?, taken))
         })
         .await?;
-        let released = process.commit(batch, taken, released).await?;
+        let released = process.commit(batch, taken, blocks).await?;
         count(&process.counters.checkpoints);
         // The holder of the write lock relies on dirty rows staying dirty, and blocks allocated.
         let guard = self.write_lock.lock().await;
-        self.clean(&guard, work);
+        self.clean(&guard, work, &work.deleted[..versions]);
         let unused = self.reservations.lock().end(work.applied.pos.map_or(0, |pos| pos.index));
         drop(guard);
         let released = self.transfers.lock().withhold(released);
@@ -143,41 +141,29 @@ impl CopysetStore {
         Ok(())
     }
 
-    /// Deletes versions, and returns the blocks of those rows that were not in memory. Blocks.
-    fn put_removals(
-        &self,
-        batch: &mut Batch,
-        removed: &[(VersionKey, RemovedVersion)],
-    ) -> Result<BlockSet> {
-        let mut released = BlockSet::default();
-        for (key, version) in removed {
-            batch.delete(TABLE_VERSION, &key.encode(self.id));
-            for row in rows_of(version.rows) {
-                batch.delete(TABLE_ROW, &key.row(row).encode(self.id));
-                batch.delete(TABLE_ROW, &key.row(row).encode_patch(self.id));
-            }
-            for row in rows_of(version.unreleased_rows) {
-                match self.read_row(key.row(row))? {
-                    Some(row) => released.extend(row.extents()),
-                    None => index::request_bitmap_rebuild(batch),
-                }
-            }
+    /// The next step of the deletions, with all other changes and released blocks added. Blocks.
+    fn prepare(&self, work: &CheckpointWork) -> Result<DeletionStep> {
+        // RocksDB also inserts sorted keys faster.
+        let mut rows: Vec<_> = work.rows.iter().collect();
+        rows.sort_unstable_by_key(|(key, ..)| *key);
+        let dirty = |key| Some(&*rows[rows.binary_search_by_key(&key, |row| row.0).ok()?].1);
+        let mut step = self.process.deletion_step(self.id, &work.deleted, dirty)?;
+        step.blocks.extend(work.released.iter().cloned());
+        let deleted = &work.deleted[..step.versions];
+        let stays = |key: &VersionKey| deleted.binary_search_by_key(key, |(key, _)| *key).is_err();
+        let batch = &mut step.batch;
+        for (key, rows) in &work.removed {
+            index::delete_version(batch, self.id, *key, *rows);
         }
-        Ok(released)
-    }
-
-    fn put_changes(&self, batch: &mut Batch, work: &CheckpointWork) {
         if self.state().has_lost_rows {
             index::request_bitmap_rebuild(batch);
         }
-        // RocksDB inserts sorted keys faster.
-        let mut rows: Vec<_> = work.rows.iter().collect();
-        rows.sort_unstable_by_key(|(key, ..)| *key);
+        rows.retain(|(key, ..)| stays(&key.version));
         let forgotten = usize::from(sim::injected(InjectedBug::ForgetRow));
         for (key, row, form) in rows.into_iter().skip(forgotten) {
             index::put_row(batch, self.id, *key, row, *form);
         }
-        for (key, record) in &work.versions {
+        for (key, record) in work.versions.iter().filter(|(key, _)| stays(key)) {
             let key = key.encode(self.id);
             batch.put(TABLE_VERSION, &key, &record.encode(&key));
         }
@@ -196,11 +182,16 @@ impl CopysetStore {
         batch.put(TABLE_COPYSET, &key, &encode_applied(&key, &work.applied));
         let key = copyset_key(self.id, KIND_RECOVERY);
         batch.put(TABLE_COPYSET, &key, &work.recovery.encode(&key));
+        Ok(step)
     }
 
-    /// Marks checkpointed rows as clean, unless they have changed since.
-    fn clean(&self, _guard: &WriteGuard<'_>, work: &CheckpointWork) {
+    /// Marks checkpointed rows as clean, unless they have changed since, and forgets `deleted`.
+    fn clean(&self, _guard: &WriteGuard<'_>, work: &CheckpointWork, deleted: &[VersionRows]) {
         let mut state = self.state();
+        for (key, rows) in deleted {
+            self.uncache(*key, *rows);
+            state.note_deleted(*key);
+        }
         state.checkpointed = work.applied.clone();
         state.checkpoints += 1;
         state.taken.drain(..work.taken.len());
@@ -236,6 +227,7 @@ impl CheckpointWork {
             versions: versions.filter_map(|key| Some((key, state.record_to_store(key)?))).collect(),
             layers: layers.map(|id| (id, state.layers.get(id).cloned())).collect(),
             removed: std::mem::take(&mut state.removed).into_iter().collect(),
+            deleted: deletion::next_versions(state),
             taken: state.taken.clone(),
             shadowed,
             released: std::mem::take(&mut state.released),

@@ -3,7 +3,7 @@
 //!
 //! # Merge
 //!
-//! Applies Merge and DropLayers entries, and splits the MDS's DropVersion into Merges.
+//! Applies Merge entries, and splits the MDS's DropVersion into Merges.
 //!
 //! The *sources* are the versions in `(after, seq]`; the *target* is the oldest in `(seq, next]`.
 //! Newest first, each source hands the target the pages that it lacks, and is then removed. Only
@@ -124,9 +124,9 @@ impl CopysetStore {
         let state = self.state();
         let mut spans = vec![];
         let mut first = Some(deleted.start().0);
-        for at in state.chunks_in(deleted) {
-            spans.extend(first.zip(at.layer.0.checked_sub(1)));
-            first = at.layer.0.checked_add(1);
+        for layer in state.layers_with_data(deleted) {
+            spans.extend(first.zip(layer.0.checked_sub(1)));
+            first = layer.0.checked_add(1);
         }
         spans.extend(first.map(|first| (first, deleted.end().0)));
         let spans = spans.into_iter().map(|(first, last)| LayerId(first)..=LayerId(last));
@@ -134,25 +134,16 @@ impl CopysetStore {
         useful.map(Command::DropLayers).collect()
     }
 
-    /// Deletes every version of these layers.
-    pub(crate) fn drop_layers(&self, guard: &WriteGuard<'_>, ids: &RangeInclusive<LayerId>) {
-        let mut state = self.state();
-        for at in state.chunks_in(ids) {
-            let seqs: Vec<_> = state.versions(at).iter().map(|v| v.seq).collect();
-            for seq in seqs {
-                self.delete_version(guard, &mut state, VersionKey { at, seq });
-            }
-        }
-    }
-
     /// Splits an order into a sequence of Merges. The list is complete once this replica has
     /// applied everything admitted before the order.
-    #[must_use]
-    pub fn merges(&self, order: &DropVersionHeader) -> Vec<MergeHeader> {
-        let state = self.state();
-        let mut chunks = state.chunks_of(order.layer);
-        chunks.retain(|at| merging(&state, *at, order).is_some());
-        chunks.into_iter().map(|at| MergeHeader { order: *order, chunk: at.chunk }).collect()
+    pub async fn merges(&self, order: &DropVersionHeader) -> Vec<MergeHeader> {
+        let mut merges = vec![];
+        let walk = self.walk_chunks(order.layer..=order.layer, |state, at, _| {
+            let header = MergeHeader { order: *order, chunk: at.chunk };
+            merges.extend(merging(state, at, order).map(|_| header));
+        });
+        walk.await;
+        merges
     }
 
     /// Applies an admitted Merge entry.
@@ -173,6 +164,7 @@ impl CopysetStore {
         for source in sources {
             for (row, old) in self.detach_version(guard, &mut state, source, &loaded) {
                 let new = self.known_row(&state, &loaded, target.row(row)).loaded();
+                let is_new = new.is_none();
                 let sets = new.map(|new| (new.held(), new.unsettled().minus(new.mapped())));
                 let (held, unsettled) = sets.unwrap_or_default();
                 // An unsettled page may really be absent, and then the source's block is right.
@@ -181,13 +173,24 @@ impl CopysetStore {
                 for block in held.minus(kept).iter().filter_map(|page| old.page(page).block()) {
                     state.release(block..block + 1);
                 }
-                let pages: Vec<_> =
-                    moved.iter().map(|p| (first_page(row) + p, old.page(p))).collect();
-                self.set_pages(guard, &mut state, index, target, &pages, &loaded);
-                let birth =
-                    |p| Some((p, old.birth(p)? | if kept.contains(p) { UNSETTLED } else { 0 }));
-                let births: Vec<_> = moved.iter().filter_map(birth).collect();
-                inherit_births(&mut state, target.row(row), index, &births);
+                if is_new && !moved.is_empty() {
+                    // Most rows of a large volume move as a whole.
+                    state.change_row(target.row(row), Arc::default, |new| {
+                        *new = old.only(moved);
+                        new.last_index = index;
+                        new.inherited_index = index;
+                    });
+                    state.record_digest(target.row(row), index);
+                    self.recount(&mut state);
+                } else {
+                    let pages: Vec<_> =
+                        moved.iter().map(|p| (first_page(row) + p, old.page(p))).collect();
+                    self.set_pages(guard, &mut state, index, target, &pages, &loaded);
+                    let birth =
+                        |p| Some((p, old.birth(p)? | if kept.contains(p) { UNSETTLED } else { 0 }));
+                    let births: Vec<_> = moved.iter().filter_map(birth).collect();
+                    inherit_births(&mut state, target.row(row), index, &births);
+                }
                 self.note_fill(&mut state, index, target.row(row), &loaded);
                 state.bad_pages.follow_merge(source.row(row), target.row(row), moved);
                 if state.note_repaired(source.row(row)) {
@@ -251,9 +254,16 @@ fn reclaim_header(VersionKey { at, seq }: VersionKey, pages: ReclaimPages) -> Re
 
 impl CopysetStore {
     /// Takes the chunks that may hold hidden pages. A chunk is listed again only after it changes.
-    #[must_use]
-    pub fn take_unswept(&self) -> BTreeSet<ChunkKey> {
-        std::mem::take(&mut self.state().unswept)
+    pub async fn take_unswept(&self) -> BTreeSet<ChunkKey> {
+        let mut chunks = std::mem::take(&mut self.state().unswept);
+        let layers = std::mem::take(&mut self.state().unswept_layers);
+        for layer in layers {
+            let walk = self.walk_chunks(layer..=layer, |_, at, versions| {
+                chunks.extend((versions.len() > 1).then_some(at));
+            });
+            walk.await;
+        }
+        chunks
     }
 
     /// Queues a chunk for another sweep.
@@ -301,10 +311,20 @@ impl CopysetStore {
         versions: &[VersionKey],
         of: impl Fn(&Row) -> PageSet,
     ) -> Result<ChunkSet> {
+        self.pages_in_rows(versions, u16::MAX, of).await
+    }
+
+    /// Like [`CopysetStore::pages_now`], for only the rows of a mask.
+    pub(super) async fn pages_in_rows(
+        self: &Arc<Self>,
+        versions: &[VersionKey],
+        mask: u16,
+        of: impl Fn(&Row) -> PageSet,
+    ) -> Result<ChunkSet> {
         self.with_loaded_rows(|rows| {
             let mut found = vec![PageSet::EMPTY; ROWS_PER_CHUNK as usize];
             for key in versions {
-                for row in rows_of(rows.state.version(*key).map_or(0, |v| v.record.rows)) {
+                for row in rows_of(rows.state.version(*key).map_or(0, |v| v.record.rows & mask)) {
                     let all = &mut found[usize::from(row)];
                     if let Some(known) = rows.get(key.row(row)) {
                         *all = all.union(of(&known));
@@ -317,14 +337,15 @@ impl CopysetStore {
     }
 
     /// The entries that free all versions above the last seq that is still read.
-    #[must_use]
-    pub fn unread_behind(&self, order: &DropVersionHeader) -> Vec<ReclaimHeader> {
-        let state = self.state();
-        let chunks = state.chunks_of(order.layer);
-        let versions =
-            chunks.iter().flat_map(|at| state.versions(*at).iter().map(|v| (*at, v.seq)));
-        let header = |(at, seq)| reclaim_header(VersionKey { at, seq }, ReclaimPages::Version);
-        versions.filter(|(_, seq)| *seq > order.after).map(header).collect()
+    pub async fn unread_behind(&self, order: &DropVersionHeader) -> Vec<ReclaimHeader> {
+        let mut headers = vec![];
+        let walk = self.walk_chunks(order.layer..=order.layer, |_, at, versions| {
+            for seq in versions.iter().map(|v| v.seq).filter(|seq| *seq > order.after) {
+                headers.push(reclaim_header(VersionKey { at, seq }, ReclaimPages::Version));
+            }
+        });
+        walk.await;
+        headers
     }
 
     pub(crate) async fn reclaim(
@@ -337,10 +358,12 @@ impl CopysetStore {
         if self.state().version(version).is_none() {
             return Ok(());
         }
+        let loaded = self.rows_to_change(version, 0..PAGES_PER_CHUNK).await?;
         match &header.pages {
-            ReclaimPages::Version => self.delete_version(guard, &mut self.state(), version),
+            ReclaimPages::Version => {
+                self.delete_version(guard, &mut self.state(), version, &loaded)
+            }
             ReclaimPages::Rows(rows) => {
-                let loaded = self.rows_to_change(version, 0..PAGES_PER_CHUNK).await?;
                 let mut pages = vec![];
                 for (row, listed) in rows {
                     // Absent pages too: a replica that has lost the row cannot tell them apart.
@@ -390,21 +413,18 @@ fn ancestors_view(chain: &[Ancestor], chunk: ChunkIndex) -> Option<ChunkView> {
 }
 
 impl CopysetStore {
-    /// The rows that the layer inherits from its ancestors, in order. The list is complete once
+    /// For each chunk, the mask of the rows that the layer inherits. The list is complete once
     /// this replica has applied the order's entry without pages.
-    #[must_use]
-    pub fn flatten_rows(&self, order: &FlattenOrder) -> Vec<(ChunkIndex, u8)> {
-        let state = self.state();
+    pub async fn flatten_rows(&self, order: &FlattenOrder) -> BTreeMap<ChunkIndex, u16> {
         let mut rows: BTreeMap<ChunkIndex, u16> = BTreeMap::new();
         for ancestor in order.chain.iter() {
-            for at in state.chunks_of(ancestor.layer) {
-                let shown = state.versions(at).iter().filter(|v| v.seq <= ancestor.seq);
+            let walk = self.walk_chunks(ancestor.layer..=ancestor.layer, |_, at, versions| {
+                let shown = versions.iter().filter(|v| v.seq <= ancestor.seq);
                 *rows.entry(at.chunk).or_default() |= shown.fold(0, |mask, v| mask | v.record.rows);
-            }
+            });
+            walk.await;
         }
-        rows.into_iter()
-            .flat_map(|(chunk, mask)| rows_of(mask).map(move |row| (chunk, row)))
-            .collect()
+        rows
     }
 
     /// The pages of a row that still need copying. Tries to repair bad ones from `others` first.

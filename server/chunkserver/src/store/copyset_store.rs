@@ -6,10 +6,11 @@
 //! holder can see. A reader takes it only for a second attempt, so a normal read never waits.
 
 use super::bad_pages::BadPages;
-use super::error::{ChunkStoreError, ChunkStoreErrorKind, Result, blocking};
+use super::error::{ChunkStoreError, ChunkStoreErrorKind, Result, blocking, drop_large};
 use super::index;
 use super::key::{
-    KIND_BAD_PAGES, RowKey, TABLE_COPYSET, TABLE_LAYER, TABLE_VERSION, VersionKey, copyset_key,
+    ALL_LAYERS, ChunkKey, KIND_BAD_PAGES, RowKey, TABLE_COPYSET, TABLE_LAYER, TABLE_VERSION,
+    VersionKey, copyset_key,
 };
 use super::layers::{LayerInfo, LayerRefusal};
 use super::process::{ChunkStore, SpaceState, count};
@@ -18,22 +19,30 @@ use super::record::VersionRecord;
 use super::reservations::Reservations;
 use super::room::FollowerRoom;
 use super::row::Row;
-use super::state::{CopysetState, RowStamp, rows_of};
+use super::state::{CopysetState, RowStamp, Version, rows_of};
 use super::throttle::Throttle;
 use super::transfers::Transfers;
 use ogee_common::id::{CopysetId, LayerId, Term};
-use ogee_common::limits::COPYSETS_PER_CHUNKSERVER_MAX;
+use ogee_common::limits::{COPYSETS_PER_CHUNKSERVER_MAX, PAGES_PER_ROW};
 use ogee_proto::data::{DropVersionHeader, LayerHeader};
 use ogee_raft::api::{Applied, LogPos};
 use parking_lot::{Mutex, MutexGuard};
 use std::collections::HashMap;
 use std::error::Error;
+use std::ops::RangeInclusive;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 /// A checkpoint that the store wants waits this long for more of its kind.
 const WANTED_CHECKPOINT_DELAY: Duration = Duration::from_secs(1);
+/// Entries wait for a checkpoint beyond this many released extents. Each may add a record of the
+/// bitmap to its batch, which must fit on a full disk.
+const RELEASED_EXTENTS_MAX: usize = 1 << 17;
+/// The keys of a removed version take as much of a batch as this many extents.
+const EXTENTS_PER_VERSION: usize = 8;
+/// A walk yields after this many versions.
+pub(super) const WALK_VERSIONS: usize = 1024;
 
 /// The chunks of one copyset.
 #[derive(Debug)]
@@ -121,6 +130,17 @@ impl RowReader<'_> {
         }
         known.loaded()
     }
+
+    /// Whether a row that was just asked for likely hides the older ones, so that the first attempt
+    /// should not load those.
+    pub(crate) fn awaits_dense_row(&self, key: RowKey) -> bool {
+        let is_dense = |VersionRecord { rows, blocks, .. }| {
+            2 * u32::from(blocks) >= rows.count_ones() * PAGES_PER_ROW
+        };
+        self.missing.last() == Some(&key)
+            && self.loaded.is_empty()
+            && self.state.version(key.version).is_some_and(|version| is_dense(version.record))
+    }
 }
 
 /// Purges the copyset from the process-wide counters and caches. The next replica of this copyset
@@ -138,6 +158,8 @@ impl Drop for CopysetStore {
         self.process.pool.allocator().free(&self.transfers.get_mut().withheld);
         let own = self.id;
         self.process.rows.lock().retain(|(copyset, _)| *copyset != own);
+        let size = state.size();
+        drop_large(std::mem::take(state), size);
     }
 }
 
@@ -267,9 +289,36 @@ impl CopysetStore {
         self.state().layers.get(layer).cloned()
     }
 
-    /// Every chunk version, in order of layer, chunk, seq; for reports and tests.
+    /// Every chunk version, in order of layer, chunk, seq; for tests.
     pub fn versions(&self) -> Vec<VersionKey> {
         self.state().all_versions().map(|(key, _)| key).collect()
+    }
+
+    /// Visits the chunks of these layers in order, and lets other tasks run in between.
+    pub(crate) async fn walk_chunks(
+        &self,
+        layers: RangeInclusive<LayerId>,
+        mut visit: impl FnMut(&CopysetState, ChunkKey, &[Version]),
+    ) {
+        let (mut from, last) = ChunkKey::all_of(&layers).into_inner();
+        let mut step = |from| {
+            let state = self.state();
+            let mut visited = 0;
+            for (at, versions) in state.chunks(from..=last) {
+                if visited >= WALK_VERSIONS {
+                    return Some(at);
+                }
+                visit(&state, at, versions);
+                visited += versions.len();
+            }
+            None
+        };
+        while let Some(next) = step(from) {
+            from = next;
+            tokio::task::yield_now().await;
+        }
+        // The caller may walk through many small layers.
+        tokio::task::consume_budget().await;
     }
 
     /// Loads the last checkpoint and returns its position. Call once.
@@ -317,6 +366,7 @@ impl CopysetStore {
             state.layers.restore(LayerId(u64::from_be_bytes(*id)), info);
             Ok(())
         })?;
+        state.hide_deleted(&ALL_LAYERS, 0);
         // Only status needs this record, so its damage must not stop the replica.
         let key = copyset_key(self.id, KIND_BAD_PAGES);
         if let Ok(Some(record)) = meta.get(TABLE_COPYSET, &key) {
@@ -440,28 +490,25 @@ impl CopysetStore {
         Ok(index::unless_unreadable(index::read_row(&*self.process.meta, self.id, key))?.flatten())
     }
 
-    /// Removes a version. The next checkpoint deletes its rows and frees its blocks.
+    /// Removes a version whose rows are all loaded. The next checkpoint frees its blocks.
     pub(crate) fn delete_version(
         &self,
         guard: &WriteGuard<'_>,
         state: &mut CopysetState,
         key: VersionKey,
+        loaded: &LoadedRows,
     ) {
-        let mut clean_rows = 0;
-        for row in rows_of(state.version(key).map_or(0, |v| v.record.rows)) {
-            match state.take_dirty_row(key.row(row)) {
-                Some(dirty) => dirty.extents().into_iter().for_each(|extent| state.release(extent)),
-                None => clean_rows |= 1 << row,
-            }
+        for (_, row) in self.detach_version(guard, state, key, loaded) {
+            row.extents().into_iter().for_each(|extent| state.release(extent));
         }
-        self.remove_version(guard, state, key, clean_rows);
+        self.recount(state);
     }
 
     /// Removes a version whose rows are all loaded, and returns them. The caller must release each
     /// of their blocks, or give it to another row.
     pub(crate) fn detach_version(
         &self,
-        guard: &WriteGuard<'_>,
+        _guard: &WriteGuard<'_>,
         state: &mut CopysetState,
         key: VersionKey,
         loaded: &LoadedRows,
@@ -469,22 +516,16 @@ impl CopysetStore {
         let get = |row| self.known_row(state, loaded, key.row(row)).loaded().expect("it is loaded");
         let mask = state.version(key).map_or(0, |v| v.record.rows);
         let rows = rows_of(mask).map(|row| (row, get(row))).collect();
-        self.remove_version(guard, state, key, 0);
+        self.uncache(key, mask);
+        state.remove_version(key);
+        self.recount(state);
         rows
     }
 
-    fn remove_version(
-        &self,
-        _guard: &WriteGuard<'_>,
-        state: &mut CopysetState,
-        key: VersionKey,
-        unreleased_rows: u16,
-    ) {
-        for row in rows_of(state.version(key).map_or(0, |v| v.record.rows)) {
-            self.process.rows.lock().remove(&(self.id, key.row(row)));
-        }
-        state.remove_version(key, unreleased_rows);
-        self.recount(state);
+    /// Takes the rows of a mask out of the cache.
+    pub(super) fn uncache(&self, key: VersionKey, rows: u16) {
+        let mut cache = self.process.rows.lock();
+        rows_of(rows).for_each(|row| cache.remove(&(self.id, key.row(row))));
     }
 
     /// Updates the process-wide counts of dirty bytes and released blocks.
@@ -498,9 +539,16 @@ impl CopysetStore {
     }
 
     /// Whether the process has too many dirty rows and this copyset holds more than its share.
-    /// When the process is over the limit, at least the dirtiest copyset qualifies.
+    /// When the process is over the limit, at least the dirtiest copyset qualifies. Also if the next
+    /// checkpoint has too much to free.
     pub fn checkpoint_due(&self) -> bool {
         self.is_dirtier_than(self.process.tuning.dirty_row_bytes)
+            || self.frees_more_than(RELEASED_EXTENTS_MAX)
+    }
+
+    fn frees_more_than(&self, extents: usize) -> bool {
+        let state = self.state();
+        state.released.len() + EXTENTS_PER_VERSION * state.removed.len() > extents
     }
 
     fn is_dirtier_than(&self, limit: u64) -> bool {
@@ -517,5 +565,6 @@ impl CopysetStore {
         let since = self.state().checkpoint_wanted_since;
         since.is_some_and(|since| since.elapsed() >= WANTED_CHECKPOINT_DELAY)
             || self.is_dirtier_than(self.process.tuning.dirty_row_bytes / 4 * 3)
+            || self.frees_more_than(RELEASED_EXTENTS_MAX / 2)
     }
 }

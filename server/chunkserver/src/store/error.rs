@@ -135,3 +135,11 @@ pub(crate) async fn blocking<T: Send + 'static>(
 ) -> Result<T> {
     ogee_common::sim::spawn_blocking(work).await.map_err(|_| ChunkStoreError::Stopped)?
 }
+
+/// Drops a collection with `items` allocations. A large one would hold up the event loop.
+pub(crate) fn drop_large<T: Send + 'static>(collection: T, items: usize) {
+    const ITEMS_MAX: usize = 4096;
+    if items > ITEMS_MAX && tokio::runtime::Handle::try_current().is_ok() {
+        ogee_common::sim::spawn_blocking(move || drop(collection));
+    }
+}

@@ -111,8 +111,13 @@ impl BlockSet {
             let slab = extent.start / SLAB_BLOCKS;
             let end = extent.end.min((slab + 1) * SLAB_BLOCKS);
             let bits = self.0.entry(slab).or_default();
-            (extent.start..end).for_each(|block| bits.insert(block));
-            extent.start = end;
+            while extent.start < end {
+                let shift = extent.start % 64;
+                let blocks = (end - extent.start).min(64 - shift);
+                let word = &mut bits.0[(extent.start % SLAB_BLOCKS / 64) as usize];
+                *word |= u64::MAX >> (64 - blocks) << shift;
+                extent.start += blocks;
+            }
         }
     }
 
@@ -133,7 +138,7 @@ impl BlockSet {
     }
 
     /// The slabs with at least one block, in order.
-    pub(crate) fn slabs(&self) -> impl Iterator<Item = (u64, &SlabBits)> {
+    pub(crate) fn slabs(&self) -> impl ExactSizeIterator<Item = (u64, &SlabBits)> {
         self.0.iter().map(|(slab, bits)| (*slab, &**bits))
     }
 

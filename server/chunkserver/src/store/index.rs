@@ -17,10 +17,10 @@ use super::state::rows_of;
 use ogee_common::id::CopysetId;
 use ogee_disk::{Batch, Durability, KeyValue, MetaStore, Table};
 use ogee_raft::api::Applied;
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound;
 
-/// Records per scan.
+/// Records per scan, and per batch of a rebuild.
 const SCAN_RECORDS: usize = 4096;
 /// In [`TABLE_BITMAP`]: the bitmap may have blocks that no row refers to.
 const REBUILD_KEY: &[u8] = b"rebuild";
@@ -81,16 +81,54 @@ pub fn checkpoint_index(meta: &dyn MetaStore, copyset: CopysetId) -> Result<u64>
 /// Reads a row with its patch. That takes two steps, so the result is void if a checkpoint wrote
 /// the row meanwhile.
 pub fn read_row(meta: &dyn MetaStore, copyset: CopysetId, key: RowKey) -> Result<Option<Row>> {
+    decode_row(copyset, key, |key| Ok(meta.get(TABLE_ROW, key)?))
+}
+
+fn decode_row(
+    copyset: CopysetId,
+    key: RowKey,
+    mut get: impl FnMut(&[u8]) -> Result<Option<Vec<u8>>>,
+) -> Result<Option<Row>> {
     let row_key = key.encode(copyset);
-    let Some(record) = meta.get(TABLE_ROW, &row_key)? else { return Ok(None) };
+    let Some(record) = get(&row_key)? else { return Ok(None) };
     let mut row = Row::decode(&row_key, &record)?;
     let patch_key = key.encode_patch(copyset);
     if row.takes_patches()
-        && let Some(patch) = meta.get(TABLE_ROW, &patch_key)?
+        && let Some(patch) = get(&patch_key)?
     {
         row.apply_patch(&Row::decode(&patch_key, &patch)?);
     }
     Ok(Some(row))
+}
+
+/// Reads the rows of a mask, like [`read_row`]. One that is missing or unreadable gives `None`.
+pub(crate) fn read_version(
+    meta: &dyn MetaStore,
+    copyset: CopysetId,
+    version: VersionKey,
+    rows: u16,
+) -> Result<Vec<(RowKey, Option<Row>)>> {
+    // A scan is cheaper than many single reads, but those lose less to damage.
+    let scan = || Ok(meta.scan_prefix(TABLE_ROW, &version.encode(copyset), usize::MAX)?);
+    let scanned = if rows.count_ones() > 2 { unless_unreadable(scan())? } else { None };
+    let mut scanned = scanned.map(BTreeMap::from_iter);
+    let read = |key| {
+        let row = match &mut scanned {
+            Some(records) => decode_row(copyset, key, |key| Ok(records.remove(key))),
+            None => read_row(meta, copyset, key),
+        };
+        Ok((key, unless_unreadable(row)?.flatten()))
+    };
+    rows_of(rows).map(|row| version.row(row)).map(read).collect()
+}
+
+/// Deletes a version's record, and the rows of a mask.
+pub(crate) fn delete_version(batch: &mut Batch, copyset: CopysetId, key: VersionKey, rows: u16) {
+    batch.delete(TABLE_VERSION, &key.encode(copyset));
+    for row in rows_of(rows) {
+        batch.delete(TABLE_ROW, &key.row(row).encode(copyset));
+        batch.delete(TABLE_ROW, &key.row(row).encode_patch(copyset));
+    }
 }
 
 pub(crate) fn put_row(
@@ -116,7 +154,10 @@ pub(crate) fn put_row(
     }
 }
 
-fn decode_version(key: &[u8], record: &[u8]) -> Option<(CopysetId, VersionKey, VersionRecord)> {
+pub(super) fn decode_version(
+    key: &[u8],
+    record: &[u8],
+) -> Option<(CopysetId, VersionKey, VersionRecord)> {
     let copyset = CopysetId(u32::from_be_bytes(*key.first_chunk()?));
     Some((copyset, VersionKey::decode(key)?, VersionRecord::decode(key, record).ok()?))
 }
@@ -135,8 +176,8 @@ pub fn visit_rows(
             damaged += 1;
             return Ok(());
         };
-        for key in rows_of(record.rows).map(|row| version.row(row)) {
-            match unless_unreadable(read_row(meta, copyset, key))?.flatten() {
+        for (key, row) in read_version(meta, copyset, version, record.rows)? {
+            match row {
                 Some(row) => visit(copyset, key, &row),
                 None => damaged += 1,
             }
@@ -208,14 +249,22 @@ pub(crate) fn rebuild_bitmap(meta: &dyn MetaStore) -> Result<BlockSet> {
     tracing::warn!("rebuilding the allocation bitmap from the index");
     let mut blocks = BlockSet::default();
     let mut batch = Batch::new();
+    // Until the last batch, a crash leads to another rebuild.
+    request_bitmap_rebuild(&mut batch);
+    let write_if_large = |batch: &mut Batch| -> Result<()> {
+        if batch.len() >= SCAN_RECORDS {
+            meta.write(std::mem::take(batch), Durability::Deferred)?;
+        }
+        Ok(())
+    };
     scan(meta, TABLE_VERSION, &[], |(key, record)| {
         let Some((copyset, version, stored)) = decode_version(&key, &record) else {
             // The rescue at the next start finds its rows, so their blocks must not be reused.
             return Err(ChunkStoreError::Record { what: "version record" });
         };
         let mut record = VersionRecord { blocks: 0, ..stored };
-        for key in rows_of(stored.rows).map(|row| version.row(row)) {
-            if let Some(row) = unless_unreadable(read_row(meta, copyset, key))?.flatten() {
+        for (key, row) in read_version(meta, copyset, version, stored.rows)? {
+            if let Some(row) = row {
                 blocks.extend(row.extents());
                 record.blocks += u16::try_from(row.mapped().len()).expect("a row has 256 pages");
             } else {
@@ -227,10 +276,15 @@ pub(crate) fn rebuild_bitmap(meta: &dyn MetaStore) -> Result<BlockSet> {
         if record != stored {
             batch.put(TABLE_VERSION, &key, &record.encode(&key));
         }
-        Ok(())
+        write_if_large(&mut batch)
     })?;
     batch.delete_prefix(TABLE_BITMAP, &[]);
-    blocks.slabs().for_each(|(slab, bits)| put_bitmap(&mut batch, slab, bits));
+    request_bitmap_rebuild(&mut batch);
+    for (slab, bits) in blocks.slabs() {
+        put_bitmap(&mut batch, slab, bits);
+        write_if_large(&mut batch)?;
+    }
+    batch.delete(TABLE_BITMAP, REBUILD_KEY);
     meta.write(batch, Durability::Synced)?;
     Ok(blocks)
 }

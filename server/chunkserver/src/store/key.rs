@@ -9,7 +9,7 @@ use super::pages::PageSet;
 use ogee_common::id::{ChunkIndex, CopysetId, LayerId, VolumeSeq};
 use ogee_common::limits::{PAGES_PER_ROW, ROWS_PER_CHUNK};
 use ogee_disk::Table;
-use std::ops::Range;
+use std::ops::{Range, RangeInclusive};
 
 /// Per copyset: [`KIND_APPLIED`], [`KIND_RECOVERY`] and [`KIND_BAD_PAGES`].
 pub const TABLE_COPYSET: Table = Table::new(16, "copyset");
@@ -32,6 +32,9 @@ pub const KIND_APPLIED: u8 = 0;
 pub const KIND_RECOVERY: u8 = 1;
 /// Second part of a [`TABLE_COPYSET`] key: the pages that could not be repaired.
 pub const KIND_BAD_PAGES: u8 = 4;
+
+/// Every layer id.
+pub const ALL_LAYERS: RangeInclusive<LayerId> = LayerId(0)..=LayerId(u64::MAX);
 
 /// A chunk of a layer.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -58,6 +61,16 @@ pub struct RowKey {
     pub version: VersionKey,
     /// The row, 0 to 15.
     pub row: u8,
+}
+
+impl ChunkKey {
+    /// All chunks of these layers.
+    pub(crate) const fn all_of(layers: &RangeInclusive<LayerId>) -> RangeInclusive<Self> {
+        Self { layer: *layers.start(), chunk: ChunkIndex(0) }..=Self {
+            layer: *layers.end(),
+            chunk: ChunkIndex(u32::MAX),
+        }
+    }
 }
 
 impl VersionKey {

@@ -20,6 +20,7 @@
 //! | `unfilled` | pages of a restore or import that a salvage finds missing |
 //! | `wal_bypass`, `reservations` | data of large writes, written before their entry is committed |
 //! | `checkpoint` | making changes durable, and freeing blocks |
+//! | `deletion` | deleting layers and replicas, in steps |
 //! | `positions`, `delta`, `transfers`, `progress` | copying columns to another replica |
 //! | `backpressure` | waiting for a slow or full disk |
 //! | `bad_pages` | what could not be repaired, for status |
@@ -37,6 +38,7 @@ pub(crate) mod checkpoint;
 mod cleaner;
 pub mod compaction;
 pub(crate) mod copyset_store;
+mod deletion;
 pub mod delta;
 pub mod error;
 pub mod extent;

@@ -135,7 +135,7 @@ impl CopysetStore {
                 if let Some(known) = rows.get(version.row(row)) {
                     wanted = resolve(wanted, *version, &known, first, &mut out[found..]);
                 }
-                if wanted.is_empty() {
+                if wanted.is_empty() || rows.awaits_dense_row(version.row(row)) {
                     break;
                 }
             }

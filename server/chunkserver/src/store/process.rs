@@ -12,7 +12,7 @@ use super::copyset_store::CopysetStore;
 use super::error::{ChunkStoreError, ChunkStoreErrorKind, Result, blocking, with_causes};
 use super::extent::BlockSet;
 use super::index;
-use super::key::{RowKey, TABLE_COPYSET, TABLE_LAYER, TABLE_ROW, TABLE_VERSION};
+use super::key::RowKey;
 use super::reservations::Reservations;
 use super::row::Row;
 use super::throttle::{GuestActivity, Throttle};
@@ -131,7 +131,9 @@ pub struct ChunkStore {
     pub(crate) throttle: Throttle,
     /// Throttles replies to other replicas' installs.
     pub(crate) serving: Throttle,
-    /// The guest activity that both throttles yield to.
+    /// Held during each step of the removal of a replica.
+    pub(super) removing: tokio::sync::Mutex<Throttle>,
+    /// The guest activity that the throttles yield to.
     pub(crate) guests: GuestActivity,
     pub(crate) unread: UnreadBytes,
     pub(super) cleaner: tokio::sync::Mutex<Cleaner>,
@@ -195,6 +197,7 @@ impl ChunkStore {
             throttle: Throttle::new(tuning.install_bytes_per_second),
             tuning,
             serving: Throttle::new(0),
+            removing: Throttle::new(0).into(),
             guests: GuestActivity::default(),
             damage: watch::Sender::new(None),
             failure: watch::Sender::new(None),
@@ -218,30 +221,8 @@ impl ChunkStore {
 
     /// Deletes a closed replica whose log is gone, durably, and frees its blocks. Safe to repeat
     /// after a crash. Only the end of the process may cancel it.
-    pub async fn remove_copyset(&self, copyset: CopysetId) -> Result<()> {
-        let meta = Arc::clone(&self.meta);
-        let found = blocking(move || {
-            let mut blocks = BlockSet::default();
-            let add = |_, _, row: &Row| blocks.extend(row.extents());
-            Ok((index::visit_rows(&*meta, Some(copyset), add)?, blocks))
-        });
-        let (damaged, blocks) = found.await.inspect_err(|error| self.note(error))?;
-        let mut batch = Batch::new();
-        for table in [TABLE_COPYSET, TABLE_LAYER, TABLE_VERSION, TABLE_ROW] {
-            batch.delete_prefix(table, &copyset.0.to_be_bytes());
-        }
-        if damaged > 0 {
-            index::request_bitmap_rebuild(&mut batch);
-        }
-        let none = BlockSet::default;
-        match index::unless_damaged(self.commit(batch.clone(), none(), blocks).await)? {
-            Some(blocks) => self.pool.free(&blocks).await,
-            // Its addresses are wrong, so some may be those of other replicas.
-            None => {
-                index::request_bitmap_rebuild(&mut batch);
-                self.commit(batch, none(), none()).await?;
-            }
-        }
+    pub async fn remove_copyset(self: &Arc<Self>, copyset: CopysetId) -> Result<()> {
+        self.delete_records(copyset).await?;
         self.copysets.lock().remove(&copyset);
         let reservations = self.reservations.lock().remove(&copyset).unwrap_or_default();
         reservations.lock().forget_applied();

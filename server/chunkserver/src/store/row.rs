@@ -116,6 +116,24 @@ impl Row {
         row
     }
 
+    /// A row that the entry at `index` has filled, in the consecutive blocks from `first_block` on.
+    pub fn filled(index: u64, first_block: u64, crcs: &[u32; PAGES_PER_ROW as usize]) -> Self {
+        let mut row = Self { last_index: index, ..Self::default() };
+        row.write(0, PageState::Data { crc: crcs[0], block: first_block }, index);
+        Self { mapped: PageSet::ALL, crcs: SmallVec::from_slice(crcs), ..row }
+    }
+
+    /// Like a [`Row::write`] of zeros to every page. Returns the blocks that they had.
+    pub(crate) fn zero_all(&mut self, birth: u64) -> Vec<Extent> {
+        let old = std::mem::take(self);
+        self.write(0, PageState::Zero, birth);
+        self.zero = PageSet::ALL;
+        self.last_index = old.last_index;
+        self.inherited_index = old.inherited_index;
+        self.patched = old.patched.map(|_| PageSet::ALL);
+        old.extents()
+    }
+
     /// Pages whose true state this replica does not know.
     pub const fn unsettled(&self) -> PageSet {
         self.unsettled
@@ -267,8 +285,11 @@ impl Row {
     /// The data blocks, in the order of their pages.
     pub fn extents(&self) -> Vec<Extent> {
         let mut extents = vec![];
-        for block in self.mapped.iter().filter_map(|page| self.block(page)) {
-            push_extent(&mut extents, block..block + 1);
+        let ends = self.extent_starts.iter().skip(1).map(|page| self.mapped.rank(page));
+        let mut done = 0;
+        for (first, end) in self.addresses.iter().zip(ends.chain([self.crcs.len()])) {
+            push_extent(&mut extents, *first..first + (end - done) as u64);
+            done = end;
         }
         extents
     }
@@ -579,6 +600,10 @@ mod tests {
                 prop_assert!(row.changed_from(index / 2 + 1).iter().eq(newer));
                 prop_assert!((0..256).map(|page| row.page(page)).eq(plain));
                 prop_assert_eq!(row.addresses.len(), row.extents().len());
+                let (mut at_once, mut by_page) = (row.clone(), row.clone());
+                let blocks = (0..256).filter_map(|page| by_page.write(page, PageState::Zero, index));
+                prop_assert!(at_once.zero_all(index).into_iter().flatten().eq(blocks));
+                prop_assert_eq!(at_once, by_page);
                 if checkpoints {
                     let mut batch = Batch::new();
                     let form = row.begin_store();

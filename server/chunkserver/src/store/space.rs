@@ -5,14 +5,14 @@
 //! | --- | --- |
 //! | newest | data visible at the newest seq |
 //! | older | data visible only at older seqs: to snapshots and the layers based on them |
-//! | unread | hidden data that is freed soon ([`super::compaction`]) |
+//! | unread | hidden data ([`super::compaction`]) and deleted layers; both are freed soon |
 //!
-//! Invariant: the three add up to exactly the blocks of the layer's rows. A chunk with one version
-//! costs no IO. Other chunks' rows are reread only when a [`CountedVersion`] differs.
+//! Invariant: the three add up to exactly the blocks of the layer's rows. A row that only one
+//! version has costs no IO. Others are reread only when a [`CountedVersion`] differs.
 
 use super::copyset_store::CopysetStore;
-use super::error::Result;
-use super::key::{ChunkKey, VersionKey};
+use super::error::{Result, drop_large};
+use super::key::{ALL_LAYERS, ChunkKey, VersionKey};
 use super::layers::LayerInfo;
 use super::merged::MergedSeqs;
 use super::pages::{PageSet, each, page_count};
@@ -20,7 +20,7 @@ use super::row::Row;
 use super::throttle::Throttle;
 use ogee_common::id::{ChunkIndex, LayerId, VolumeSeq};
 use ogee_common::limits::{PAGE_BYTES, ROWS_PER_CHUNK};
-use std::collections::{BTreeMap, HashMap};
+use std::collections::BTreeMap;
 use std::ops::AddAssign;
 use std::sync::Arc;
 
@@ -61,9 +61,11 @@ impl AddAssign for LayerSpace {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 struct CountedVersion {
     seq: VolumeSeq,
+    /// The mask of its rows.
+    rows: u16,
     /// The size of its data blocks.
     bytes: u64,
-    /// [`super::state::Version::reshaped`] before the rows were read; 0 if the version is gone.
+    /// [`super::state::Version::reshaped`] before the rows were read.
     reshaped: u64,
     /// The first seq from `seq` on that is still readable.
     read_at: VolumeSeq,
@@ -71,28 +73,40 @@ struct CountedVersion {
 
 /// Cached usage of chunks with several versions. A cache is valid for one [`CopysetStore`].
 #[derive(Debug, Default)]
-pub struct SpaceCache(HashMap<ChunkKey, (Vec<CountedVersion>, LayerSpace)>);
+pub struct SpaceCache(BTreeMap<ChunkKey, (Vec<CountedVersion>, LayerSpace)>);
+
+impl Drop for SpaceCache {
+    fn drop(&mut self) {
+        let chunks = self.0.len();
+        drop_large(std::mem::take(&mut self.0), chunks);
+    }
+}
 
 fn pages(set: &[PageSet]) -> u64 {
     page_count(set) as u64 * u64::from(PAGE_BYTES)
 }
 
+/// The rows that are in more than one of these masks.
+fn shared_rows(masks: impl Iterator<Item = u16>) -> u16 {
+    masks.fold((0, 0), |(seen, shared), mask| (seen | mask, shared | (seen & mask))).1
+}
+
 impl CopysetStore {
     /// Every layer that is known here or has data here.
-    pub fn inventory(&self) -> BTreeMap<LayerId, LayerInventory> {
+    pub async fn inventory(&self) -> BTreeMap<LayerId, LayerInventory> {
+        let mut layers: BTreeMap<LayerId, LayerInventory> = BTreeMap::new();
+        let walk = self.walk_chunks(ALL_LAYERS, |_, at, versions| {
+            let layer = layers.entry(at.layer).or_default();
+            layer.newest_seq = versions.iter().map(|v| v.seq).fold(layer.newest_seq, Ord::max);
+            layer.chunks.push(at.chunk);
+        });
+        walk.await;
         let state = self.state();
-        let known = |(id, info): (LayerId, &LayerInfo)| {
-            let newest_seq = info.merged.next();
-            (id, LayerInventory { info: info.clone(), newest_seq, ..LayerInventory::default() })
-        };
-        let mut layers: BTreeMap<LayerId, LayerInventory> =
-            state.layers.iter().map(known).collect();
-        for (key, _) in state.all_versions() {
-            let layer = layers.entry(key.at.layer).or_default();
-            layer.newest_seq = layer.newest_seq.max(key.seq);
-            if layer.chunks.last() != Some(&key.at.chunk) {
-                layer.chunks.push(key.at.chunk);
-            }
+        layers.retain(|id, _| !state.layers.is_gone(*id));
+        for (id, info) in state.layers.iter() {
+            let layer = layers.entry(id).or_default();
+            layer.info = info.clone();
+            layer.newest_seq = layer.newest_seq.max(info.merged.next());
         }
         layers
     }
@@ -103,15 +117,22 @@ impl CopysetStore {
         cache: &mut SpaceCache,
         throttle: &Throttle,
     ) -> Result<BTreeMap<LayerId, LayerSpace>> {
-        let all = self.versions();
         let mut layers: BTreeMap<LayerId, LayerSpace> = BTreeMap::new();
-        let mut counted = HashMap::new();
-        for keys in all.chunk_by(|a, b| a.at == b.at) {
-            let at = keys[0].at;
-            let versions: Vec<_> = keys.iter().map(|key| self.counted(*key)).collect();
-            let space = match (&versions[..], cache.0.remove(&at)) {
-                ([only], _) => LayerSpace { newest_bytes: only.bytes, ..LayerSpace::default() },
-                (_, Some((before, space))) if before == versions => space,
+        let mut overlapping = vec![];
+        let walk = self.walk_chunks(ALL_LAYERS, |_, at, versions| {
+            if shared_rows(versions.iter().map(|v| v.record.rows)) != 0 {
+                return overlapping.push(at);
+            }
+            let blocks: u64 = versions.iter().map(|v| u64::from(v.record.blocks)).sum();
+            layers.entry(at.layer).or_default().newest_bytes += blocks * u64::from(PAGE_BYTES);
+        });
+        walk.await;
+        let mut counted = SpaceCache::default();
+        for at in overlapping {
+            let versions = self.counted(at);
+            let space = match cache.0.remove(&at) {
+                Some((before, space)) if before == versions => space,
+                _ if versions.is_empty() => LayerSpace::default(),
                 _ => {
                     let batch = throttle.work(&self.process.guests);
                     let space = self.space_of(at, &versions).await?;
@@ -121,23 +142,31 @@ impl CopysetStore {
                 }
             };
             *layers.entry(at.layer).or_default() += space;
-            if versions.len() > 1 {
-                counted.insert(at, (versions, space));
-            }
+            counted.0.insert(at, (versions, space));
             tokio::task::consume_budget().await;
         }
-        cache.0 = counted;
+        *cache = counted;
+        // The MDS purges no trash for room that is on its way.
+        let deleted: Vec<_> = self.state().deleted_layers().collect();
+        for layer in deleted {
+            let unread_bytes = self.deleted_blocks(layer).await * u64::from(PAGE_BYTES);
+            layers.insert(layer, LayerSpace { unread_bytes, ..LayerSpace::default() });
+        }
         Ok(layers)
     }
 
-    fn counted(&self, key: VersionKey) -> CountedVersion {
+    fn counted(&self, at: ChunkKey) -> Vec<CountedVersion> {
         let state = self.state();
         let none = MergedSeqs::default();
-        let merged = state.layers.get(key.at.layer).map_or(&none, |info| &info.merged);
-        let reshaped = state.version(key).map_or(0, |version| version.reshaped);
-        let blocks = state.version(key).map_or(0, |version| version.record.blocks);
-        let bytes = u64::from(blocks) * u64::from(PAGE_BYTES);
-        CountedVersion { seq: key.seq, bytes, reshaped, read_at: merged.readable_from(key.seq) }
+        let merged = state.layers.get(at.layer).map_or(&none, |info| &info.merged);
+        let versions = state.versions(at).iter().map(|version| CountedVersion {
+            seq: version.seq,
+            rows: version.record.rows,
+            bytes: u64::from(version.record.blocks) * u64::from(PAGE_BYTES),
+            reshaped: version.reshaped,
+            read_at: merged.readable_from(version.seq),
+        });
+        versions.collect()
     }
 
     /// The usage of a chunk. Its versions come oldest first.
@@ -147,9 +176,10 @@ impl CopysetStore {
         versions: &[CountedVersion],
     ) -> Result<LayerSpace> {
         let key = |version: &CountedVersion| VersionKey { at, seq: version.seq };
+        let shared = shared_rows(versions.iter().map(|version| version.rows));
         let mut held = vec![];
         for version in versions {
-            held.push(self.pages_now(&[key(version)], Row::held).await?);
+            held.push(self.pages_in_rows(&[key(version)], shared, Row::held).await?);
             // Reading cached rows never yields, so let guest IO run.
             tokio::task::yield_now().await;
         }
@@ -161,11 +191,11 @@ impl CopysetStore {
             let hidden = held[n + 1..][..hiding]
                 .iter()
                 .fold(none.clone(), |all, set| each(&all, set, PageSet::union));
-            let data = self.pages_now(&[key(version)], Row::mapped).await?;
+            let data = self.pages_in_rows(&[key(version)], shared, Row::mapped).await?;
             let newer = pages(&each(&data, &over, PageSet::intersection));
             let unread = pages(&each(&data, &hidden, PageSet::intersection));
             space += LayerSpace {
-                newest_bytes: pages(&data) - newer,
+                newest_bytes: version.bytes.saturating_sub(newer),
                 older_bytes: newer - unread,
                 unread_bytes: unread,
             };

@@ -8,10 +8,14 @@
 //! - A block that a row loses is in `released`, unless another row has gained it.
 //! - A checkpoint drains `dirty_versions`, `removed` and the changed layers when it starts.
 //! - A row that is clean at two moments with the same [`RowStamp`] did not change in between.
+//! - The versions of a deleted layer never change, and only [`super::deletion`] sees them.
+//!
+//! A copyset may have millions of versions. So the event loop goes through them only in steps, with
+//! [`super::CopysetStore::walk_chunks`] or [`CopysetState::window`].
 
 use super::bad_pages::BadPages;
 use super::extent::{Extent, block_count, push_extent};
-use super::key::{ChunkKey, RowKey, VersionKey};
+use super::key::{ALL_LAYERS, ChunkKey, RowKey, VersionKey};
 use super::layers::LayerTable;
 use super::lookup::ChunkView;
 use super::positions::{ColumnPositions, Columns};
@@ -34,6 +38,8 @@ const REPAIR_QUEUE_ROWS_MAX: usize = 65_536;
 const LOST_ROWS_MAX: usize = 256;
 /// Queued rows to try before moving on to the next copyset. A hung replica costs seconds per row.
 const REPAIR_BATCH_ROWS: usize = 4;
+/// Columns that one step of an install looks at.
+const WINDOW_COLUMNS: usize = 4096;
 
 /// A chunk version in memory.
 #[derive(Debug, Clone)]
@@ -69,7 +75,7 @@ pub(crate) struct ColumnMarks {
     /// Index of the last change to a row.
     pub(crate) last_change: u64,
     /// Index of the last removal of a version, if above [`CopysetState::removals_known_after`].
-    pub(crate) last_removal: u64,
+    last_removal: u64,
 }
 
 /// Detects whether a clean row may have changed since it was read.
@@ -77,15 +83,6 @@ pub(crate) struct ColumnMarks {
 pub(crate) struct RowStamp {
     created_at: u64,
     checkpoints: u64,
-}
-
-/// A version for the next checkpoint to delete. Bit r of each mask stands for row r.
-#[derive(Debug, Clone, Copy, Default)]
-pub(crate) struct RemovedVersion {
-    pub(crate) rows: u16,
-    /// The checkpoint must read these rows to free their blocks. So deleting a large layer does not
-    /// hold up other entries.
-    pub(crate) unreleased_rows: u16,
 }
 
 /// For some rows, their [`Row::digest`] after each entry that changed them, by the entry's index.
@@ -116,6 +113,8 @@ pub(crate) struct CopysetState {
     pub(crate) layers: LayerTable,
     pub(super) bad_pages: BadPages,
     chunks: BTreeMap<ChunkKey, SmallVec<[Version; 1]>>,
+    /// The deleted layers that still have `chunks`, each with the index of its deletion.
+    deleted: BTreeMap<LayerId, u64>,
     /// The keys of `chunks`, by column.
     by_column: BTreeSet<(ChunkIndex, LayerId)>,
     /// For each column that has had a version in this process.
@@ -126,7 +125,8 @@ pub(crate) struct CopysetState {
     pub(crate) dirty_versions: BTreeSet<VersionKey>,
     /// The memory of `dirty_rows`.
     pub(crate) dirty_bytes: u64,
-    pub(crate) removed: BTreeMap<VersionKey, RemovedVersion>,
+    /// Versions for the next checkpoint to delete, each with the mask of its rows.
+    pub(crate) removed: BTreeMap<VersionKey, u16>,
     /// Blocks that rows have gained since the last durable checkpoint, except by shadow writes.
     pub(crate) taken: Vec<Extent>,
     /// Blocks that rows have lost since the last checkpoint started.
@@ -137,6 +137,8 @@ pub(crate) struct CopysetState {
     pub(crate) checkpoint_wanted_since: Option<Instant>,
     /// Chunks in which a version may hold pages that nobody can read ([`super::compaction`]).
     pub(crate) unswept: BTreeSet<ChunkKey>,
+    /// Layers in which any chunk may.
+    pub(crate) unswept_layers: BTreeSet<LayerId>,
     clock: u64,
     /// Raised whenever dirty rows become clean, and before blocks are freed.
     pub(crate) checkpoints: u64,
@@ -146,6 +148,9 @@ pub(crate) struct CopysetState {
 
 impl CopysetState {
     pub(crate) fn versions(&self, at: ChunkKey) -> &[Version] {
+        if self.deleted.contains_key(&at.layer) {
+            return &[];
+        }
         self.chunks.get(&at).map_or(&[], |v| v.as_slice())
     }
 
@@ -172,6 +177,7 @@ impl CopysetState {
     }
 
     pub(crate) fn ensure_version(&mut self, key: VersionKey, record: VersionRecord) {
+        assert!(!self.deleted.contains_key(&key.at.layer), "a deleted layer never changes");
         self.clock += 1;
         let created_at = self.clock;
         let versions = self.chunks.entry(key.at).or_default();
@@ -196,16 +202,61 @@ impl CopysetState {
 
     /// Queues a layer's chunks for a sweep after some of its seqs became unreadable.
     pub(crate) fn sweep_layer(&mut self, layer: LayerId) {
-        let mut chunks = self.chunks_of(layer);
-        chunks.retain(|at| self.versions(*at).len() > 1);
-        self.unswept.extend(chunks);
+        if self.has_chunks(layer) {
+            self.unswept_layers.insert(layer);
+        }
     }
 
-    /// Forgets a version; the next checkpoint deletes it. The caller answers for its blocks, except
-    /// for those of `unreleased_rows`, which must be clean.
-    pub(crate) fn remove_version(&mut self, key: VersionKey, unreleased_rows: u16) {
-        let Some(versions) = self.chunks.get_mut(&key.at) else { return };
-        let Ok(i) = versions.binary_search_by_key(&key.seq, |v| v.seq) else { return };
+    fn has_chunks(&self, layer: LayerId) -> bool {
+        self.chunks.range(ChunkKey::all_of(&(layer..=layer))).next().is_some()
+    }
+
+    /// Hides the versions of those of these layers that have a tombstone, as of the entry at
+    /// `index`. Checkpoints then delete them.
+    pub(crate) fn hide_deleted(&mut self, ids: &RangeInclusive<LayerId>, index: u64) {
+        for layer in self.layers_with_data(ids) {
+            if self.layers.is_gone(layer) {
+                self.deleted.insert(layer, index);
+                self.want_checkpoint();
+            }
+        }
+    }
+
+    /// The deleted layers that still have versions, in order.
+    pub(crate) fn deleted_layers(&self) -> impl Iterator<Item = LayerId> {
+        self.deleted.keys().copied()
+    }
+
+    /// The versions of a deleted layer from this one on, in order.
+    pub(super) fn deleted_versions(
+        &self,
+        from: VersionKey,
+    ) -> impl Iterator<Item = (VersionKey, VersionRecord)> {
+        let chunks =
+            self.chunks.range(from.at..=ChunkKey { chunk: ChunkIndex(u32::MAX), ..from.at });
+        let all = chunks.flat_map(|(at, all)| {
+            all.iter().map(|v| (VersionKey { at: *at, seq: v.seq }, v.record))
+        });
+        all.skip_while(move |(key, _)| *key < from)
+    }
+
+    /// Forgets a version of a deleted layer, which a checkpoint has deleted.
+    pub(super) fn note_deleted(&mut self, key: VersionKey) {
+        self.forget_version(key, self.deleted[&key.at.layer]);
+    }
+
+    /// Forgets a version; the next checkpoint deletes it. The caller answers for its blocks.
+    pub(crate) fn remove_version(&mut self, key: VersionKey) {
+        // The entry that is being applied.
+        let Some(rows) = self.forget_version(key, self.applied_index() + 1) else { return };
+        *self.removed.entry(key).or_default() |= rows;
+        self.want_checkpoint();
+    }
+
+    /// Returns the mask of its rows.
+    fn forget_version(&mut self, key: VersionKey, index: u64) -> Option<u16> {
+        let versions = self.chunks.get_mut(&key.at)?;
+        let i = versions.binary_search_by_key(&key.seq, |v| v.seq).ok()?;
         let version = versions.remove(i);
         if versions.is_empty() {
             self.chunks.remove(&key.at);
@@ -217,13 +268,21 @@ impl CopysetState {
             self.take_dirty_row(key.row(row));
         }
         self.dirty_versions.remove(&key);
-        // The entry that is being applied.
-        let index = self.applied_index() + 1;
-        self.marks.entry(key.at.chunk).or_default().last_removal = index;
-        let removed = self.removed.entry(key).or_default();
-        removed.rows |= version.record.rows;
-        removed.unreleased_rows |= unreleased_rows;
-        self.want_checkpoint();
+        if !self.has_chunks(key.at.layer) {
+            self.deleted.remove(&key.at.layer);
+            self.unswept_layers.remove(&key.at.layer);
+        }
+        let marks = self.marks.entry(key.at.chunk).or_default();
+        marks.last_removal = marks.last_removal.max(index);
+        Some(version.record.rows)
+    }
+
+    /// The index at which a column last lost a version, if above [`Self::removals_known_after`].
+    pub(crate) fn last_removal(&self, chunk: ChunkIndex, marks: ColumnMarks) -> u64 {
+        let Some(first) = self.deleted_layers().next() else { return marks.last_removal };
+        let layers = self.by_column.range((chunk, first)..=(chunk, LayerId(u64::MAX)));
+        let deletions = layers.filter_map(|(_, layer)| self.deleted.get(layer).copied());
+        deletions.fold(marks.last_removal, u64::max)
     }
 
     pub(crate) fn take_dirty_row(&mut self, key: RowKey) -> Option<Arc<Row>> {
@@ -292,7 +351,7 @@ impl CopysetState {
 
     /// Whether a checkpoint may free blocks.
     pub(crate) fn frees_blocks(&self) -> bool {
-        self.released_blocks > 0 || !self.removed.is_empty()
+        self.released_blocks > 0 || !self.deleted.is_empty()
     }
 
     /// Asks for a checkpoint soon, whatever the log does.
@@ -300,23 +359,48 @@ impl CopysetState {
         self.checkpoint_wanted_since.get_or_insert_with(clock::now);
     }
 
-    /// Chunks of a layer, in order.
-    pub(crate) fn chunks_of(&self, layer: LayerId) -> Vec<ChunkKey> {
-        self.chunks_in(&(layer..=layer))
-    }
-
-    /// Chunks of a span of layers, in order.
-    pub(crate) fn chunks_in(&self, ids: &RangeInclusive<LayerId>) -> Vec<ChunkKey> {
-        let from = ChunkKey { layer: *ids.start(), chunk: ChunkIndex(0) };
-        let chunks = self.chunks.range(from..).map(|(at, _)| *at);
-        chunks.take_while(|at| at.layer <= *ids.end()).collect()
-    }
-
-    /// Every version, in order of layer, chunk, seq.
-    pub(crate) fn all_versions(&self) -> impl Iterator<Item = (VersionKey, &Version)> {
-        self.chunks.iter().flat_map(|(at, versions)| {
-            versions.iter().map(|v| (VersionKey { at: *at, seq: v.seq }, v))
+    /// Those of these chunks that have versions, in order.
+    pub(crate) fn chunks(
+        &self,
+        keys: RangeInclusive<ChunkKey>,
+    ) -> impl Iterator<Item = (ChunkKey, &[Version])> {
+        let (first, last) = keys.into_inner();
+        let mut rest = self.chunks.range(first..);
+        std::iter::from_fn(move || {
+            loop {
+                let (at, versions) = rest.next().filter(|(at, _)| **at <= last)?;
+                if !self.deleted.contains_key(&at.layer) {
+                    return Some((*at, versions.as_slice()));
+                }
+                let end = ChunkKey { chunk: ChunkIndex(u32::MAX), ..*at };
+                rest = self.chunks.range((Bound::Excluded(end), Bound::Unbounded));
+            }
         })
+    }
+
+    /// Those of these layers that have versions, in order.
+    pub(crate) fn layers_with_data(&self, ids: &RangeInclusive<LayerId>) -> Vec<LayerId> {
+        let from = |id| Some(self.chunks(ChunkKey::all_of(&(id..=*ids.end()))).next()?.0.layer);
+        let next = |layer: &LayerId| from(LayerId(layer.0.checked_add(1)?));
+        std::iter::successors(from(*ids.start()), next).collect()
+    }
+
+    /// Every version, in order of layer, chunk, seq. Not for the event loop.
+    pub(crate) fn all_versions(&self) -> impl Iterator<Item = (VersionKey, &Version)> {
+        self.chunks(ChunkKey::all_of(&ALL_LAYERS)).flat_map(|(at, versions)| {
+            versions.iter().map(move |v| (VersionKey { at, seq: v.seq }, v))
+        })
+    }
+
+    /// About how many entries its largest map has.
+    pub(super) fn size(&self) -> usize {
+        self.chunks.len().max(self.marks.len())
+    }
+
+    /// As many of the first of `columns` as one step may look at.
+    pub(crate) fn window(&self, columns: &Columns) -> Columns {
+        let beyond = self.columns(columns.clone()).nth(WINDOW_COLUMNS);
+        columns.start..beyond.map_or(columns.end, |(chunk, _)| chunk.0.into())
     }
 
     /// Those of `columns` that have or had a version, in order.
@@ -366,9 +450,9 @@ impl CopysetState {
 
     /// The first `limit` rows after `after`, in order of layer, chunk, seq, row.
     pub(crate) fn rows_after(&self, after: Option<RowKey>, limit: usize) -> Vec<RowKey> {
-        let from = after
-            .map_or(ChunkKey { layer: LayerId(0), chunk: ChunkIndex(0) }, |key| key.version.at);
-        let versions = self.chunks.range(from..).flat_map(|(at, all)| all.iter().map(|v| (*at, v)));
+        let (first, last) = ChunkKey::all_of(&ALL_LAYERS).into_inner();
+        let chunks = self.chunks(after.map_or(first, |key| key.version.at)..=last);
+        let versions = chunks.flat_map(|(at, all)| all.iter().map(move |v| (at, v)));
         let rows = versions.flat_map(|(at, v)| {
             let version = VersionKey { at, seq: v.seq };
             rows_of(v.record.rows).map(move |row| version.row(row))
@@ -452,10 +536,10 @@ impl CopysetState {
         self.repair_queue.len()
     }
 
-    /// A version's record, with up-to-date flags.
-    pub(crate) fn record_to_store(&self, key: VersionKey) -> Option<VersionRecord> {
+    /// A version's record, with up-to-date flags. A deleted layer needs it too, until it is gone.
+    pub(crate) fn record_to_store(&mut self, key: VersionKey) -> Option<VersionRecord> {
         let needs_repair = self.awaits_repair(key);
-        Some(VersionRecord { needs_repair, ..self.version(key)?.record })
+        Some(VersionRecord { needs_repair, ..self.version_mut(key)?.record })
     }
 
     /// Tells running comparisons that the entry at `index` has changed a row.
@@ -507,6 +591,7 @@ impl CopysetState {
     pub(crate) fn is_dirty(&self) -> bool {
         self.applied != self.checkpointed
             || !self.removed.is_empty()
+            || !self.deleted.is_empty()
             || !self.dirty_versions.is_empty()
             || self.layers.is_dirty()
             || self.bad_pages.is_dirty

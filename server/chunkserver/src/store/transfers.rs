@@ -145,15 +145,25 @@ fn changes_of(rows: &mut RowReader<'_>, key: VersionKey, from_index: u64) -> Ver
 
 impl CopysetStore {
     /// The sum of the weights of the deltas that would answer `request` now.
-    pub(crate) fn delta_weight(&self, request: &DeltaRequest) -> u64 {
-        let state = self.state();
-        let changed = changed_versions(&state, request, &request.columns, None);
-        changed.map(|(_, version)| u64::from(version.record.blocks)).sum()
+    pub(crate) async fn delta_weight(&self, request: &DeltaRequest) -> u64 {
+        let mut weight = 0;
+        let mut rest = request.columns.clone();
+        loop {
+            let window = self.state().window(&rest);
+            weight += changed_versions(&self.state(), request, &window, None)
+                .map(|(_, version)| u64::from(version.record.blocks))
+                .sum::<u64>();
+            rest.start = window.end;
+            if rest.is_empty() {
+                return weight;
+            }
+            tokio::task::yield_now().await;
+        }
     }
 
     /// Opens a transfer and returns its id.
     pub(crate) fn open_transfer(&self, request: DeltaRequest) -> u64 {
-        let columns = request.columns.clone();
+        let columns = self.state().window(&request.columns);
         let versions = BTreeMap::new();
         let gathering = Gathering { request, columns, cursor: None, versions, pages: 0 };
         let mut transfers = self.transfers.lock();
@@ -291,7 +301,8 @@ impl CopysetStore {
                 end = chunk.0.into();
                 break;
             }
-            if lists_all || (1..=marks.last_removal).contains(&request.first_missing(chunk)) {
+            let last_removal = state.last_removal(chunk, marks);
+            if lists_all || (1..=last_removal).contains(&request.first_missing(chunk)) {
                 let all: BTreeSet<_> =
                     state.column_after(chunk, None).map(|(key, _)| key).collect();
                 listed += all.len().max(1);

@@ -36,6 +36,8 @@ pub struct StoreTuning {
     pub cleans_eagerly: bool,
     /// A version with at most this many needed pages is merged into the next one.
     pub fold_pages: usize,
+    /// A step of a deletion ends with the version at which it reaches this many rows.
+    pub deletion_rows: u32,
     /// A delta for an install ends with the column in which it reaches this many pages; at least 1.
     pub delta_pages: usize,
     /// Pages in one answer to an install; 1 to 256.
@@ -56,6 +58,7 @@ impl Default for StoreTuning {
             bypass_bytes_min: None,
             cleans_eagerly: false,
             fold_pages: FOLD_PAGES,
+            deletion_rows: 4096,
             delta_pages: 1024,
             fetch_pages: limits::PAGES_PER_ROW as usize,
             install_bytes_per_second: crate::limits::INSTALL_BYTES_PER_SECOND,
@@ -70,6 +73,7 @@ impl Default for StoreTuning {
             bypass_bytes_min: Some(8 << 10),
             // Not everywhere, or no damage would stay unnoticed for long.
             cleans_eagerly: ogee_common::rng::share() < 0.4,
+            deletion_rows: 2,
             delta_pages: 16,
             fetch_pages: 16,
             ..real

@@ -27,6 +27,7 @@ use super::block_pool::{BlockRequest, Priority};
 use super::compaction::BASE_SEQ;
 use super::copyset_store::{CopysetStore, LoadedRows, RowLookup, WriteGuard};
 use super::error::{ChunkStoreError, Result};
+use super::extent::Extent;
 use super::key::{ChunkKey, RowKey, VersionKey, first_page, pages_of_row, row_of};
 use super::lookup::{ChunkView, PageSource};
 use super::pages::PageSet;
@@ -333,21 +334,26 @@ impl CopysetStore {
         pages: &[(u32, PageState)],
         loaded: &LoadedRows,
     ) {
-        let mut old_blocks = SmallVec::<[u64; 4]>::new();
+        let mut old_blocks = SmallVec::<[Extent; 4]>::new();
         for (row, in_row) in by_row(pages) {
             let key = target.row(row);
             let clean = || self.take_clean_row(loaded, key);
             state.change_row(key, clean, |row: &mut Row| {
                 row.changed_by(index);
+                // A discard of a whole volume has millions of these.
+                let is_whole = index > 0 && in_row.len() == PAGES_PER_ROW as usize;
+                if is_whole && in_row.iter().all(|(_, new)| *new == PageState::Zero) {
+                    return old_blocks.extend(row.zero_all(index));
+                }
                 for (page, new) in in_row {
                     let page = row_of(*page).1;
                     let birth = if index == 0 { row.birth(page).unwrap_or(0) } else { index };
-                    old_blocks.extend(row.write(page, *new, birth));
+                    old_blocks.extend(row.write(page, *new, birth).map(|block| block..block + 1));
                 }
             });
             state.record_digest(key, index);
         }
-        let released = old_blocks.iter().map(|block| *block..block + 1);
+        let released = old_blocks.iter().cloned();
         if sim::injected(InjectedBug::EarlyBlockReuse) {
             self.process.pool.allocator().free(&released.clone().collect());
         }

@@ -10,6 +10,7 @@ mod copy_up;
 mod damage;
 mod formats;
 mod install;
+mod large;
 mod lost_rows;
 mod many_layers;
 mod merge;

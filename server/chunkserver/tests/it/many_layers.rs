@@ -214,7 +214,8 @@ fn a_follower_forgets_that_it_should_sweep_a_deleted_layer() {
         let mut disk = Disk::new().await;
         let newer = crate::support::ops::write(2, 0, vec![1; 4096]);
         disk.apply(&[open(1, []), write(1), newer, delete(1)]).await;
-        assert!(disk.store.take_unswept().is_empty());
+        disk.machine.checkpoint().await.expect("checkpoint");
+        assert!(disk.store.take_unswept().await.is_empty());
     });
 }
 

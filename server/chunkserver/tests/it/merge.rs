@@ -144,9 +144,9 @@ fn a_merge_reads_and_writes_no_data() {
         replica.fail(DiskOp::Write, libc::EIO, u64::MAX);
         let [after, seq, next] = [0, 3, 4].map(VolumeSeq);
         let order = DropVersionHeader { layer: LAYER, after, seq, next };
-        let [step] = store.merges(&order)[..] else { panic!("one entry for the chunk") };
+        let [step] = store.merges(&order).await[..] else { panic!("one entry for the chunk") };
         replica.apply(&Command::Merge(step)).await;
-        assert_eq!(store.merges(&order), [], "nothing is left");
+        assert_eq!(store.merges(&order).await, [], "nothing is left");
         assert_eq!(replica.allocated(), 6 * 4096, "the checkpoint still has the hidden pages");
         replica.checkpoint().await;
         assert_eq!(replica.allocated(), 3 * 4096);

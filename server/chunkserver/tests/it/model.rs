@@ -80,7 +80,7 @@ async fn history(seed: u64, events: u32, mut world: World) {
 pub(crate) async fn hidden(replica: &Replica) -> Vec<Command> {
     let store = replica.store();
     let mut found = vec![];
-    for at in store.take_unswept() {
+    for at in store.take_unswept().await {
         found.extend(store.hidden(at).await.expect("rows"));
     }
     found

@@ -21,7 +21,7 @@ async fn delete(replica: &mut Replica, (after, seq, next): (u64, u64, u64)) {
 /// The leader's periodic sweep.
 async fn sweep(replica: &mut Replica) {
     let store = replica.store();
-    for at in store.take_unswept() {
+    for at in store.take_unswept().await {
         for entry in store.hidden(at).await.expect("rows") {
             replica.apply(&entry).await;
         }
@@ -87,7 +87,7 @@ fn a_replay_reads_what_was_not_hidden_yet() {
         replica.checkpoint().await;
         let mut log = vec![write(3, 512, vec![3; 512])];
         replica.apply(&log[0]).await;
-        for at in replica.store().take_unswept() {
+        for at in replica.store().take_unswept().await {
             log.extend(replica.store().hidden(at).await.expect("rows"));
         }
         assert!(log.len() > 1, "page 0 of seq 2 is hidden, the others are needed");
@@ -146,7 +146,7 @@ fn what_lies_behind_the_last_snapshot_of_an_old_head_is_given_back() {
             next: NOBODY_READS,
         };
         replica.apply(&merge_chunk(order)).await;
-        for header in replica.store().unread_behind(&order) {
+        for header in replica.store().unread_behind(&order).await {
             replica.apply(&Command::Reclaim(header)).await;
         }
         replica.checkpoint().await;

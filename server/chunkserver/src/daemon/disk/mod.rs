@@ -6,6 +6,7 @@
 pub(super) mod ballast_keeping;
 pub(super) mod block_keeping;
 pub(super) mod damage;
+pub(super) mod deleting;
 pub(super) mod identity;
 pub(super) mod older_copy;
 pub(super) mod replica_tables;

@@ -257,7 +257,11 @@ impl Control {
             ),
             protocol: u32::from(PROTOCOL_MAX),
             full: self.refresh_space() == SpaceState::Full,
-            lacking_bytes: self.store.lacking_bytes(free).saturating_add(owed),
+            lacking_bytes: match self.copysets.is_dropping() {
+                // Room is on its way, so the MDS must not purge the trash.
+                true => 0,
+                false => self.store.lacking_bytes(free).saturating_add(owed),
+            },
             low_space: self.store.space_state() >= SpaceState::Low,
             encrypted: self.dir.is_encrypted(),
             seen: self.witness.seen(),

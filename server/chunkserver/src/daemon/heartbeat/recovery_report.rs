@@ -50,7 +50,7 @@ impl Control {
         }];
         let mut bytes = 0;
         for hosted in self.copysets.all() {
-            for layer in layers_of(&hosted) {
+            for layer in layers_of(&hosted).await {
                 let pairs = layer.chain.len() + layer.merged.len();
                 bytes += LAYER_BYTES + 4 * layer.chunks.len() + PAIR_BYTES * pairs;
                 parts.last_mut().expect("there is one").layers.push(layer);
@@ -138,7 +138,7 @@ fn replica(hosted: &HostedReplica, behind: &[CopysetId], is_salvaging: bool) -> 
     }
 }
 
-fn layers_of(hosted: &HostedReplica) -> Vec<mds::LayerFacts> {
+async fn layers_of(hosted: &HostedReplica) -> Vec<mds::LayerFacts> {
     let layer = |(id, LayerInventory { info, newest_seq, chunks, .. }): (LayerId, _)| {
         let chain = info.chain.iter().map(|a| mds::Ancestor { layer: a.layer.0, seq: a.seq.0 });
         let spans = info.merged.spans();
@@ -157,5 +157,5 @@ fn layers_of(hosted: &HostedReplica) -> Vec<mds::LayerFacts> {
                 .collect(),
         }
     };
-    hosted.store.inventory().into_iter().map(layer).collect()
+    hosted.store.inventory().await.into_iter().map(layer).collect()
 }

@@ -55,7 +55,7 @@ impl Control {
         }
         // Merges queue behind those of other copysets, so leave out what is done.
         for merge in merges {
-            if is_done(hosted, &merge) {
+            if is_done(hosted, &merge).await {
                 continue;
             }
             let merge = LayerWork::Merge(merge);
@@ -111,12 +111,12 @@ async fn mark_unfilled(
     Some(())
 }
 
-fn is_done(hosted: &HostedReplica, merge: &DropVersionHeader) -> bool {
+async fn is_done(hosted: &HostedReplica, merge: &DropVersionHeader) -> bool {
     let store = &hosted.store;
     let is_empty = if merge.next == NOBODY_READS {
-        store.unread_behind(merge).is_empty()
+        store.unread_behind(merge).await.is_empty()
     } else {
-        store.merges(merge).is_empty()
+        store.merges(merge).await.is_empty()
     };
     is_empty && store.is_merged(merge)
 }

@@ -12,6 +12,7 @@ use crate::daemon::config::ChunkserverConfig;
 use crate::daemon::replicas::copysets::HostedReplica;
 use crate::store::FlattenOrder;
 use crate::store::pages::PageSet;
+use crate::store::state::rows_of;
 use crate::store::throttle::Throttle;
 use ogee_common::id::{ChunkIndex, LayerId, VolumeSeq};
 use ogee_common::limits::PAGE_BYTES;
@@ -155,7 +156,8 @@ impl Copying {
         if !goes_on() || !propose(ChunkIndex(0), 0, PageSet::EMPTY).await {
             return CopyOutcome::Broken;
         }
-        for (chunk, row) in hosted.store.flatten_rows(order) {
+        let chunks = hosted.store.flatten_rows(order).await.into_iter();
+        for (chunk, row) in chunks.flat_map(|(at, mask)| rows_of(mask).map(move |row| (at, row))) {
             let Some(pages) = self.pages(hosted, task, order, (chunk, row), &mut turn).await else {
                 return CopyOutcome::Broken;
             };
@@ -197,7 +199,7 @@ impl Copying {
         if order.next == NOBODY_READS {
             return self.free_behind(hosted, order, &goes_on).await;
         }
-        for header in hosted.store.merges(order) {
+        for header in hosted.store.merges(order).await {
             let batch = self.throttle.work(&hosted.store.process().guests);
             if !goes_on() || !proposed(hosted, Command::Merge(header)).await {
                 return CopyOutcome::Broken;
@@ -216,7 +218,7 @@ impl Copying {
         order: &DropVersionHeader,
         goes_on: &impl Fn() -> bool,
     ) -> CopyOutcome {
-        for header in hosted.store.unread_behind(order) {
+        for header in hosted.store.unread_behind(order).await {
             if !goes_on() || !proposed(hosted, Command::Reclaim(header)).await {
                 return CopyOutcome::Broken;
             }

@@ -32,7 +32,7 @@ pub(crate) async fn run(copysets: Arc<Copysets>, copying: Arc<Copying>) {
 /// Sweeps a copyset's chunks. After the first failure, requeues the rest.
 async fn sweep(copysets: &Copysets, hosted: &HostedReplica, copying: &Copying) {
     let mut goes_on = true;
-    for at in hosted.store.take_unswept() {
+    for at in hosted.store.take_unswept().await {
         if goes_on {
             // This may wait for a long merge, which is no fault of the step.
             let turn = copying.merges.lock().await;
@@ -44,6 +44,7 @@ async fn sweep(copysets: &Copysets, hosted: &HostedReplica, copying: &Copying) {
         }
         if !goes_on {
             hosted.store.sweep_again(at);
+            tokio::task::consume_budget().await;
         }
     }
 }

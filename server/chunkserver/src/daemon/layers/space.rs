@@ -111,7 +111,10 @@ async fn count(
             Ok(counted) => {
                 let bytes = copyset_bytes.entry(hosted.copyset.0).or_default();
                 for (layer, space) in counted {
-                    *bytes += space.newest_bytes + space.older_bytes + space.unread_bytes;
+                    // No other replica would get a deleted layer.
+                    if !hosted.store.state().layers.is_gone(layer) {
+                        *bytes += space.newest_bytes + space.older_bytes + space.unread_bytes;
+                    }
                     *layers.entry(layer).or_default() += space;
                 }
             }

@@ -47,6 +47,8 @@ const CLOSE_POLL: std::time::Duration = std::time::Duration::from_millis(20);
 /// Time budget per heartbeat for creating replicas. Each takes several flushes and delays the next
 /// heartbeat, and the MDS must not mistake a slow disk for a dead one.
 const CREATE_BUDGET: std::time::Duration = std::time::Duration::from_secs(1);
+/// Deleting a large, scattered replica beside guests is stuck after this.
+const DELETION_TIME_MAX: std::time::Duration = std::time::Duration::from_hours(6);
 /// More rows than a chunkserver may ever have.
 const ROWS_MAX: usize = 65_536;
 
@@ -181,6 +183,11 @@ impl Copysets {
         self.table.lock().salvaging.contains(&copyset)
     }
 
+    /// Whether a replica is being deleted, or opened again under a new id.
+    pub(crate) fn is_dropping(&self) -> bool {
+        !self.table.lock().dropping.is_empty()
+    }
+
     /// Every open replica, in order.
     pub(crate) fn all(&self) -> Vec<HostedReplica> {
         self.table.lock().open.values().cloned().collect()
@@ -227,14 +234,18 @@ impl Copysets {
             || hosted.group.log_divergence().is_some()
     }
 
-    pub(crate) async fn open_all(&self) -> Result<()> {
+    pub(crate) async fn open_all(self: &Arc<Self>) -> Result<()> {
         let rows = |table, verb| {
             self.meta.scan_prefix(table, &[], ROWS_MAX).map_err(|e| self.fail(verb, e))
         };
         let bad_row = || self.fail("decode replica row in", BadRow);
         for (key, value) in rows(TABLE_DROPPING, "list deleted replicas in")? {
             let (copyset, replica) = decode_row(&key, &value).ok_or_else(bad_row)?;
-            self.delete(copyset, replica).await?;
+            self.table.lock().dropping.insert(copyset);
+            let this = Arc::clone(self);
+            tokio::spawn(async move {
+                this.run_deletion(copyset, replica, this.delete(copyset, replica)).await;
+            });
         }
         let quarantined = older_copy::quarantined(&*self.meta)
             .map_err(|e| self.fail("list quarantined replicas in", e))?;
@@ -576,8 +587,17 @@ impl Copysets {
             replica: replica.0,
             damaged,
         });
-        let step = self.step("delete-replicas", copyset).may_take(LONG_STEP);
-        if let Err(error) = self.take_down(copyset, replica, hosted).await {
+        self.run_deletion(copyset, replica, self.take_down(copyset, replica, hosted)).await;
+    }
+
+    async fn run_deletion(
+        &self,
+        copyset: CopysetId,
+        replica: ReplicaId,
+        deletion: impl Future<Output = Result<()>>,
+    ) {
+        let step = self.step("delete-replicas", copyset).may_take(DELETION_TIME_MAX);
+        if let Err(error) = deletion.await {
             let error = &error as &dyn std::error::Error;
             tracing::error!(%copyset, %replica, error, "delete replica; will retry at the next start");
             step.give_up(error);

@@ -17,6 +17,8 @@
 use super::copysets::{Copysets, HostedReplica};
 use crate::daemon::config::ChunkserverConfig;
 use crate::limits::LONG_STEP;
+use crate::store::error::blocking;
+use crate::store::key::ALL_LAYERS;
 use crate::store::throttle::Throttle;
 use crate::store::{ChunkStoreError, RowKey, VersionKey};
 use ogee_common::clock::{self, Instant};
@@ -181,16 +183,12 @@ impl Scrub {
         } else {
             self.begin(order.id, order.layers.clone());
         }
-        self.keep();
         self.wake.notify_one();
     }
 
     fn begin(&self, order: u64, mut layers: Vec<u64>) {
         layers.sort_unstable();
         layers.dedup();
-        let meant =
-            |layer: LayerId| self.depth != Depth::Volume || layers.binary_search(&layer.0).is_ok();
-        let total_rows = self.copysets.all().iter().map(|h| h.store.row_count(meant)).sum();
         let mut p = self.progress.lock();
         let finished_unix_ms = p.finished_unix_ms;
         let started_unix_ms = clock::unix_ms();
@@ -199,11 +197,31 @@ impl Scrub {
             running: true,
             started_unix_ms,
             finished_unix_ms,
-            total_rows,
             layers,
             ..ScrubProgress::default()
         };
-        tracing::info!(target: "scrub", depth = ?self.depth, order, total_rows, "scrub begins");
+        tracing::info!(target: "scrub", depth = ?self.depth, order, "scrub begins");
+    }
+
+    /// Counts the rows of a scrub that has just begun.
+    async fn count_rows(&self, order: u64) {
+        let spans: Vec<_> =
+            match self.progress_of(order).filter(|p| p.copyset == 0 && p.total_rows == 0) {
+                None => return,
+                Some(p) if self.depth == Depth::Volume => {
+                    p.layers.iter().map(|id| LayerId(*id)..=LayerId(*id)).collect()
+                }
+                Some(_) => vec![ALL_LAYERS],
+            };
+        let mut rows = 0;
+        for hosted in self.copysets.all() {
+            for layers in &spans {
+                rows += hosted.store.row_count(layers.clone()).await;
+            }
+        }
+        if let Some(mut p) = self.progress_of(order) {
+            p.total_rows = rows;
+        }
     }
 
     fn is_due(&self) -> bool {
@@ -212,18 +230,20 @@ impl Scrub {
         !self.interval.is_zero() && since >= self.interval
     }
 
-    fn keep(&self) {
+    /// Saves the progress. RocksDB may hold writes back while it compacts.
+    async fn keep(&self) {
         let mut value = vec![FORMAT];
         value.extend(postcard::to_stdvec(&*self.progress.lock()).expect("numbers always encode"));
         let mut batch = Batch::new();
         batch.put(TABLE_SCRUB, self.depth.key(), &value);
-        if let Err(error) = self.meta.write(batch, Durability::Deferred) {
+        let meta = Arc::clone(&self.meta);
+        if let Err(error) = blocking(move || Ok(meta.write(batch, Durability::Deferred)?)).await {
             tracing::warn!(
                 error = &error as &dyn std::error::Error,
                 "save the progress of the scrub"
             );
             // A compaction may have found damage that no read has met.
-            self.copysets.store.note(&error.into());
+            self.copysets.store.note(&error);
         }
     }
 
@@ -231,7 +251,12 @@ impl Scrub {
     pub(crate) async fn run(self: Arc<Self>) {
         let mut kept = clock::now();
         let mut waiting: Option<Instant> = None;
+        let mut kept_order = self.progress.lock().order;
         loop {
+            let ordered = self.progress.lock().order;
+            if std::mem::replace(&mut kept_order, ordered) != ordered {
+                self.keep().await;
+            }
             if !self.progress.lock().running {
                 if self.is_due() {
                     let order = self.progress.lock().order;
@@ -245,6 +270,7 @@ impl Scrub {
                 }
             }
             let order = self.progress.lock().order;
+            self.count_rows(order).await;
             match self.step(order).await {
                 _ if self.progress_of(order).is_none() => waiting = None,
                 ScrubStep::Done => waiting = None,
@@ -259,11 +285,11 @@ impl Scrub {
                 }
                 ScrubStep::End => {
                     self.finish();
-                    self.keep();
+                    self.keep().await;
                 }
             }
             if kept.elapsed() >= KEEP {
-                self.keep();
+                self.keep().await;
                 kept = clock::now();
             }
         }

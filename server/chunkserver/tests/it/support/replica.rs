@@ -92,6 +92,7 @@ pub fn varied(rng: &mut Rng) -> StoreTuning {
         bypass_bytes_min: rng.pick(&[Some(0), Some(0), Some(12 << 10)]),
         delta_pages: rng.pick(&[1, 1, 1000]),
         fetch_pages: rng.pick(&[7, 256]),
+        deletion_rows: rng.pick(&[1, 1000]),
         ..tiny()
     }
 }
@@ -423,7 +424,7 @@ impl Replica {
                     .push((version.seq.0, map.data.contains(page)));
             }
         }
-        self.check_counted(&held).await;
+        self.check_counted(world, &held).await;
         for ((layer, chunk, page), seqs) in held {
             let layer = &world.layers[&layer.0];
             for (i, (seq, _)) in seqs.iter().enumerate().filter(|(_, (_, is_data))| *is_data) {
@@ -451,7 +452,7 @@ impl Replica {
     }
 
     /// Checks that every block is counted, and that data only snapshots read counts as older.
-    async fn check_counted(&self, held: &HeldPages) {
+    async fn check_counted(&self, world: &World, held: &HeldPages) {
         for (layer, space) in self.count_space().await {
             let pages = held.iter().filter(|((of, ..), _)| *of == layer).map(|(_, seqs)| seqs);
             let mut newest = 0;
@@ -462,7 +463,8 @@ impl Replica {
                 newest += 4096 * is_newest;
                 older += 4096 * (data - is_newest);
             }
-            let expected = LayerSpace { newest_bytes: newest, older_bytes: older, unread_bytes: 0 };
+            let unread_bytes = if world.layers[&layer.0].gone { space.unread_bytes } else { 0 };
+            let expected = LayerSpace { newest_bytes: newest, older_bytes: older, unread_bytes };
             assert_eq!(space, expected, "of {layer:?}");
         }
     }

@@ -1,0 +1,36 @@
+//! Makes the checkpoints that free the data of deleted layers (`crate::store::deletion`).
+//!
+//! Invariants: it takes one step at a time, and gives way to guests. It needs no leader.
+
+use crate::store::{ChunkStore, Throttle};
+use ogee_jobs::Jobs;
+use std::sync::Arc;
+use std::time::Duration;
+
+/// Pause between two rounds through the copysets.
+const PAUSE: Duration = Duration::from_secs(1);
+/// Steps of one copyset in a round. RocksDB compacts one long range more cheaply than many.
+const STEPS_IN_TURN: usize = 128;
+
+/// Runs until dropped. The store notes its own errors, and stops the replica or the process.
+pub(crate) async fn run(store: Arc<ChunkStore>, jobs: Jobs) {
+    let throttle = Throttle::new(0);
+    loop {
+        tokio::time::sleep(PAUSE).await;
+        // A long round must not keep a replica from closing.
+        let copysets: Vec<_> = store.open_copysets().iter().map(Arc::downgrade).collect();
+        for copyset in copysets {
+            for _ in 0..STEPS_IN_TURN {
+                let due = copyset.upgrade().filter(|c| c.fault().is_none() && c.is_deleting());
+                let Some(copyset) = due else { break };
+                let work = throttle.work(&store.guests);
+                let step = jobs.begin_on("free-blocks", format!("copyset {}", copyset.id().0));
+                if step.end(copyset.checkpoint().await).is_err() {
+                    break;
+                }
+                drop((work, copyset));
+                throttle.pass(0).await;
+            }
+        }
+    }
+}
