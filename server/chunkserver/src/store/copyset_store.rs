@@ -41,6 +41,8 @@ const WANTED_CHECKPOINT_DELAY: Duration = Duration::from_secs(1);
 const RELEASED_EXTENTS_MAX: usize = 1 << 17;
 /// The keys of a removed version take as much of a batch as this many extents.
 const EXTENTS_PER_VERSION: usize = 8;
+/// A load of more rows gets a thread of its own.
+const SHORT_LOAD_ROWS_MAX: usize = 2;
 /// A walk yields after this many versions.
 pub(super) const WALK_VERSIONS: usize = 1024;
 
@@ -459,10 +461,17 @@ impl CopysetStore {
             let state = self.state();
             wanted.into_iter().filter_map(|key| Some((key, state.stamp(key.version)?))).collect()
         };
-        let store = Arc::clone(self);
-        let read = move |(key, stamp)| Ok((key, stamp, store.read_row(key)?));
-        let rows = blocking(move || stamps.into_iter().map(read).collect::<Result<Vec<_>>>());
-        let rows = rows.await.inspect_err(|e| self.note(e))?;
+        // A read may outlast the runtime in the queue, which the process owns.
+        let store = Arc::downgrade(self);
+        let is_short = stamps.len() <= SHORT_LOAD_ROWS_MAX;
+        let load = move || {
+            let store = store.upgrade().ok_or(ChunkStoreError::Stopped)?;
+            let read = |(key, stamp)| Ok((key, stamp, store.read_row(key)?));
+            stamps.into_iter().map(read).collect::<Result<Vec<_>>>()
+        };
+        let rows =
+            if is_short { self.process.row_reads.run(load).await } else { blocking(load).await };
+        let rows = rows.inspect_err(|e| self.note(e))?;
         let mut state = self.state();
         for (key, stamp, row) in rows {
             if state.stamp(key.version) != Some(stamp) || state.dirty_rows.contains_key(&key) {

@@ -11,7 +11,7 @@
 //! | `block_pool`, `allocator`, `block_files`, `write_buffer`, `bad_sectors` | the data blocks |
 //! | `index`, `check` | rows and allocation bitmap as they are stored; the offline check |
 //! | `rescue` | copying what is readable of a damaged index |
-//! | `process`, `cache`, `tuning` | what all copysets of a process share |
+//! | `process`, `cache`, `short_reads`, `tuning` | what all copysets of a process share |
 //! | `copyset_store`, `state` | one copyset: memory, loading |
 //! | `lookup`, `page_io` | which version a page is read from; verified reads |
 //! | `write` | the effects of writes, zeros and copy-ups |
@@ -57,6 +57,7 @@ pub mod rescue;
 pub(crate) mod reservations;
 mod room;
 pub mod row;
+mod short_reads;
 mod space;
 pub(crate) mod state;
 pub(crate) mod throttle;

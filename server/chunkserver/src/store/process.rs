@@ -15,6 +15,7 @@ use super::index;
 use super::key::RowKey;
 use super::reservations::Reservations;
 use super::row::Row;
+use super::short_reads::ShortReads;
 use super::throttle::{GuestActivity, Throttle};
 use super::tuning::StoreTuning;
 use super::unread::UnreadBytes;
@@ -123,6 +124,7 @@ pub struct ChunkStore {
     pub(crate) cold_reads: ColdReads,
     pub(crate) tuning: StoreTuning,
     pub(crate) rows: Mutex<ClockCache<(CopysetId, RowKey), Arc<Row>>>,
+    pub(super) row_reads: Arc<ShortReads>,
     /// The memory of all dirty rows.
     pub(crate) dirty_bytes: AtomicU64,
     pub(crate) copysets: Mutex<BTreeMap<CopysetId, Weak<CopysetStore>>>,
@@ -191,6 +193,7 @@ impl ChunkStore {
             is_writing_back: false.into(),
             is_closing: false.into(),
             rows: Mutex::new(ClockCache::new(tuning.row_cache_bytes)),
+            row_reads: Arc::default(),
             dirty_bytes: 0.into(),
             copysets: Mutex::default(),
             space: Mutex::new(SpaceState::Available),
