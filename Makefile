@@ -250,6 +250,11 @@ bench: $(if $(OGEE_BINARY),,build) ## Ogee beside Ceph; writes BENCHMARKS.md (ro
 		--ogee "$(or $(OGEE_BINARY),$(RELEASE_DIR)/ogee)" $(BENCH_ARGS)
 	python3 -B testing/bench/render.py
 
+# OGEE_BINARY=path measures that binary. GIB=1000 is the volume's size.
+bench-large-disk: deps programs ## small IO and a deletion on a full disk of 8 TB (root, 8 GiB free)
+	$(SUDO) env OGEE_BIN="$(or $(OGEE_BINARY),$(DEV_DIR)/ogee)" FILL_DISK="$(DEV_DIR)/fill-disk" \
+		python3 -B testing/operations/large_disk.py $(GIB)
+
 # OGEE_BINARY=path measures that binary, and nothing is compiled. MIB=4096 is the volume's size.
 bench-healing: $(if $(OGEE_BINARY),,deps programs) ## the bytes that a catch-up and a rebuild send (root)
 	$(SUDO) env OGEE_BIN="$(or $(OGEE_BINARY),$(DEV_DIR)/ogee)" \
