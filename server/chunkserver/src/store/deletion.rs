@@ -52,6 +52,13 @@ pub(super) fn next_versions(state: &CopysetState) -> Vec<VersionRows> {
 }
 
 impl ChunkStore {
+    /// Whether a layer or a replica is being deleted.
+    pub(super) fn is_deleting(&self) -> bool {
+        let deletes =
+            |copyset: &Arc<CopysetStore>| copyset.fault().is_none() && copyset.is_deleting();
+        self.removing.try_lock().is_err() || self.open_copysets().iter().any(deletes)
+    }
+
     /// Deletes the first few of `versions`, which are in order and whose layers go as a whole.
     /// `dirty` has the rows that differ from the stored ones. Blocks.
     pub(super) fn deletion_step<'a>(

@@ -173,7 +173,7 @@ impl SlabEmptier {
         {
             return Ok(());
         }
-        let owed = if is_ordering { 0 } else { self.debt.owed };
+        let owed = if is_ordering || store.is_deleting() { 0 } else { self.debt.owed };
         let wanted = owed.max(store.pool.shortage_blocks()?);
         let possible = now.gaps.saturating_sub(now.used / GAIN_SHARE);
         let planned = if store.tuning.cleans_eagerly {
