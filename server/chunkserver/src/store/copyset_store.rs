@@ -548,8 +548,8 @@ impl CopysetStore {
     }
 
     /// Whether the process has too many dirty rows and this copyset holds more than its share.
-    /// When the process is over the limit, at least the dirtiest copyset qualifies. Also if the next
-    /// checkpoint has too much to free.
+    /// When the process is over the limit, at least the dirtiest copyset qualifies. Also if the
+    /// next checkpoint has too much to free.
     pub fn checkpoint_due(&self) -> bool {
         self.is_dirtier_than(self.process.tuning.dirty_row_bytes)
             || self.frees_more_than(RELEASED_EXTENTS_MAX)

@@ -601,7 +601,7 @@ mod tests {
                 prop_assert!((0..256).map(|page| row.page(page)).eq(plain));
                 prop_assert_eq!(row.addresses.len(), row.extents().len());
                 let (mut at_once, mut by_page) = (row.clone(), row.clone());
-                let blocks = (0..256).filter_map(|page| by_page.write(page, PageState::Zero, index));
+                let blocks = (0..256).filter_map(|p| by_page.write(p, PageState::Zero, index));
                 prop_assert!(at_once.zero_all(index).into_iter().flatten().eq(blocks));
                 prop_assert_eq!(at_once, by_page);
                 if checkpoints {
