@@ -255,6 +255,14 @@ bench-large-disk: deps programs ## small IO and a deletion on a full disk of 8 T
 	$(SUDO) env OGEE_BIN="$(or $(OGEE_BINARY),$(DEV_DIR)/ogee)" FILL_DISK="$(DEV_DIR)/fill-disk" \
 		python3 -B testing/operations/large_disk.py $(GIB)
 
+# OLD=path is the build to compare with. OGEE_BINARY=path is the new one, and nothing is compiled.
+# make bench-network OLD=/tmp/ogee BENCH_ARGS='--only three --rounds 1 --seconds 3'
+bench-network: $(if $(OGEE_BINARY),,build) ## two builds on thin links and beside neighbours (root, idle machine)
+	@testing/bench/install-deps.sh --network
+	@scripts/moto.sh
+	@$(SUDO) env OGEE_MOTO="$(or $(OGEE_MOTO),$(HOME)/.cache/ogee-moto)" python3 -B \
+		testing/bench/network.py $(OLD) "$(or $(OGEE_BINARY),$(RELEASE_DIR)/ogee)" $(BENCH_ARGS)
+
 # OGEE_BINARY=path measures that binary, and nothing is compiled. MIB=4096 is the volume's size.
 bench-healing: $(if $(OGEE_BINARY),,deps programs) ## the bytes that a catch-up and a rebuild send (root)
 	$(SUDO) env OGEE_BIN="$(or $(OGEE_BINARY),$(DEV_DIR)/ogee)" \

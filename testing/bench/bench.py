@@ -27,7 +27,7 @@ from harness.namespaces import is_isolated, run_isolated, try_lock
 from harness.waiting import eventually
 from render import DATA
 from systems import SOCKET, Ceph, LocalFile, Ogee
-from testbed import CACHE, CHROOT, IN_CHROOT, LOGS, PACKAGES, WORK
+from testbed import CACHE, CHROOT, IN_CHROOT, LOGS, PACKAGES, WORK, disk_read_bytes
 
 SECONDS = 60
 SIZE_MIB = 2048
@@ -61,12 +61,6 @@ LOADS = {
     "read-scattered": Load("1 MiB sequential reads, depth 16, scattered, from disk",
                            "read", "1M", 16, "cold"),
 }
-
-
-def disk_read_bytes():
-    """What the processes of this run have read from the disk. /proc shows no others."""
-    return sum(int(re.search(r"read_bytes: (\d+)", path.read_text())[1])
-               for path in Path("/proc").glob("[0-9]*/io"))
 
 
 def disk_written_bytes():

@@ -2,6 +2,7 @@
 # Installs the Debian packages that the benchmarks need. `make test` does not run this script.
 #
 #   testing/bench/install-deps.sh            for `make bench`, which gets its Ceph in a chroot
+#   testing/bench/install-deps.sh --network  for `make bench-network`
 #   testing/bench/install-deps.sh --radosgw  for `make test-radosgw`: Ceph and its S3 gateway
 #
 # If nothing is missing, it uses neither the network nor apt's locks. Debian's Ceph packages start
@@ -11,6 +12,7 @@ set -euo pipefail
 packages=(iproute2 python3)
 case "${1:-}" in
     --radosgw) packages+=(ceph-mon ceph-mgr ceph-osd ceph-common ceph-mgr-modules-core radosgw curl) ;;
+    --network) packages+=(python3-venv) ;;
     *) packages+=(mmdebstrap) ;;
 esac
 

@@ -7,8 +7,6 @@ import contextlib
 import json
 import os
 import shutil
-import threading
-from concurrent.futures import ThreadPoolExecutor
 
 from harness import Failure
 from harness.cli import binary, text
@@ -17,7 +15,7 @@ from harness.commands import run
 from harness.daemons import Daemon
 from harness.namespaces import SUBNET, on_host
 from harness.waiting import eventually, wait_for
-from testbed import CLIENT, HERE, IN_CHROOT, LOGS, STORAGE_HOSTS, WORK, running
+from testbed import CLIENT, HERE, IN_CHROOT, LOGS, STORAGE_HOSTS, WORK, running, uncached
 
 SOCKET = WORK / "vhost.sock"
 # Each shard of the cache must hold its uneven share of the volume. Most of it stays unused.
@@ -66,31 +64,8 @@ class Ogee:
     def serve(self, _variant):
         return back_end("vhost-blk", binary(), "vhost-blk", "data", "--socket", SOCKET)
 
-    @contextlib.contextmanager
     def uncached(self):
-        done = threading.Event()
-        paths = [path for host in self.hosts for path in host.disk.data.glob("blocks/*")]
-
-        def drop():
-            for path in paths:
-                with open(path) as file:
-                    os.posix_fadvise(file.fileno(), 0, 0, os.POSIX_FADV_DONTNEED)
-
-        def keep_dropping():
-            while not done.wait(0.1):
-                drop()
-
-        if not paths:
-            raise Failure("found no block files to drop from the cache")
-        run(["sync", *paths])
-        drop()
-        with ThreadPoolExecutor() as pool:
-            dropping = pool.submit(keep_dropping)
-            try:
-                yield
-            finally:
-                done.set()
-            dropping.result()
+        return uncached(WORK / "ogee")
 
 
 class Ceph:

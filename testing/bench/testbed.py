@@ -9,8 +9,11 @@ import os
 import re
 import statistics
 import sys
+import threading
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
+from harness import Failure
 from harness.commands import run
 from harness.daemons import Daemon
 from harness.namespaces import OWN_IP, SUBNET, add_host, on_host
@@ -72,3 +75,37 @@ def delayed():
 def round_trip_ms():
     said = run([*on_host(CLIENT), *IN_CHROOT, "ping", "-nc21", "-i0.005", f"{SUBNET}.1"])
     return statistics.median(map(float, re.findall(r"time=([\d.]+)", said)))
+
+
+def disk_read_bytes():
+    """What the processes of this run have read from the disk. /proc shows no others."""
+    return sum(int(re.search(r"read_bytes: (\d+)", path.read_text())[1])
+               for path in Path("/proc").glob("[0-9]*/io"))
+
+
+@contextlib.contextmanager
+def uncached(folder):
+    """Keeps the block files of all chunkservers below a folder out of the page cache."""
+    done = threading.Event()
+    paths = list(folder.glob("**/blocks/*"))
+
+    def drop():
+        for path in paths:
+            with open(path) as file:
+                os.posix_fadvise(file.fileno(), 0, 0, os.POSIX_FADV_DONTNEED)
+
+    def keep_dropping():
+        while not done.wait(0.1):
+            drop()
+
+    if not paths:
+        raise Failure("found no block files to drop from the cache")
+    run(["sync", *paths])
+    drop()
+    with ThreadPoolExecutor() as pool:
+        dropping = pool.submit(keep_dropping)
+        try:
+            yield
+        finally:
+            done.set()
+        dropping.result()

@@ -1,0 +1,116 @@
+"""The clusters of network.py: where their processes run, and which links are thin."""
+
+import contextlib
+import json
+import os
+import shutil
+from pathlib import Path
+from typing import NamedTuple
+
+from harness import Failure
+from harness.cli import attempt, command, text
+from harness.cluster import Host, dev_up, listed
+from harness.commands import run
+from harness.daemons import Daemon
+from harness.namespaces import add_host, make_lan, on_host
+from harness.waiting import eventually
+from testbed import CLIENT, STORAGE_HOSTS
+
+S3_HOST = 5
+HOSTS = [*STORAGE_HOSTS, CLIENT, S3_HOST]
+
+
+class Layout(NamedTuple):
+    # The host of the clients. None: they and all servers share one loopback device.
+    client: int | None
+    # Whether guests go through the host daemon, and not straight through the SDK.
+    has_daemon: bool = False
+
+
+APART = Layout(CLIENT)
+THREE_HOSTS = Layout(1, has_daemon=True)
+ONE_HOST = Layout(None)
+
+
+def make_network():
+    make_lan()
+    for host in HOSTS:
+        add_host(host)
+        run(f"ip link set node{host} master lan")
+
+
+@contextlib.contextmanager
+def shaped(hosts, mbit, queue_ms):
+    """Limits the links of some hosts, in both directions."""
+    ends = [end for n in hosts for end in (("tc", f"node{n}"), (f"tc -n node{n}", "eth0"))]
+    for tc, device in ends:
+        run(f"{tc} qdisc add dev {device} root tbf rate {mbit}mbit burst 96k latency {queue_ms}ms")
+    yield
+    for tc, device in ends:
+        run(f"{tc} qdisc del dev {device} root")
+
+
+def link_bytes(hosts, directions=("rx", "tx")):
+    """What the bridge has got from these hosts (rx) and sent to them (tx)."""
+    links = {link["ifname"]: link["stats64"] for link in json.loads(run("ip -j -s link"))}
+    return sum(links[f"node{host}"][way]["bytes"] for host in hosts for way in directions)
+
+
+class Cluster:
+    """Three replicas with TLS, run by the current binary. The ExitStack `cleanup` removes it."""
+
+    def __init__(self, layout, options, cleanup):
+        self.layout, self.options, self.cleanup = layout, options, cleanup
+        self.home = Path("cluster").absolute()
+        self.home.mkdir()
+        cleanup.callback(shutil.rmtree, self.home)
+        self.volumes, self.servers = set(), []
+        if layout.client is None:
+            dev_up(self.home / "dev")
+            cleanup.callback(os.environ.pop, "OGEE_DIR")
+            cleanup.callback(text, "dev down")
+        else:
+            hosts = [Host(number, 1, folder=self.home) for number in STORAGE_HOSTS]
+            self.servers = [cleanup.enter_context(s.start()) for h in hosts for s in h.servers]
+            listed(hosts)
+            text("pool create default")
+        if layout.has_daemon:
+            # Builds before 0.1.0 have the other name.
+            self.daemon = "host" if attempt("host serve --help").returncode == 0 else "vhost-blk"
+            self.start("host", f"{self.daemon} serve --control {self.home}/control")
+        eventually(self.check_balance)
+
+    def check_balance(self):
+        text("status --exit-code")
+        leaders = [disk["leaders"] for disk in json.loads(text("--json cluster chunkservers"))]
+        if max(leaders) - min(leaders) > 1:
+            raise Failure(f"the chunkservers lead {leaders} copysets")
+
+    def client(self, line):
+        """The words of an `ogee` command on the clients' host."""
+        return [*(on_host(self.layout.client) if self.layout.client else []), *command(line)]
+
+    def start(self, name, line):
+        return self.cleanup.enter_context(Daemon(name, self.client(line)))
+
+    def volume(self, name, mib):
+        """Returns the arguments of `ogee bench` for a full volume. The first call makes it."""
+        socket = self.home / f"{name}.sock"
+        if name not in self.volumes:
+            self.volumes.add(name)
+            text(f"volume create {name} --size {mib}M")
+            text(f"bench {name} --rw write --bs 1M --iodepth 4 --number-ios {mib} --runtime 1d")
+            if self.layout.has_daemon:
+                attach = f"attach {name} --control {self.home}/control --socket {socket}"
+                eventually(lambda: text(f"{self.daemon} {attach}"))
+        if self.layout.has_daemon:
+            return f"--vhost-socket {socket}"
+        # `ogee bench` finds the processes of a dev cluster by itself.
+        return name + "".join(f" --pids {server.name}={server.pid}" for server in self.servers)
+
+    def import_noise(self, name, mib):
+        """Makes a volume that a backup can neither compress nor deduplicate."""
+        image = self.home / "noise"
+        image.write_bytes(os.urandom(mib << 20))
+        text(f"image import {image} {name} --format raw")
+        image.unlink()
