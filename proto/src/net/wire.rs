@@ -6,7 +6,7 @@
 use std::cell::RefCell;
 use std::fmt::Debug;
 use std::io;
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll};
@@ -34,6 +34,11 @@ pub trait Wire: Send + Sync + Debug {
 
     /// Listens. Fails if the address is in use.
     fn listen(&self, at: SocketAddr) -> io::Result<Box<dyn Port>>;
+
+    /// Whether the process runs on the host with this address.
+    fn is_own_address(&self, _ip: IpAddr) -> bool {
+        false
+    }
 }
 
 thread_local! {

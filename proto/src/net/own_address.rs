@@ -1,0 +1,34 @@
+//! Tells whether an address belongs to this host, which here means this network namespace.
+//!
+//! Invariant: the answer only chooses the shortest way. It never proves who a peer is.
+
+use super::wire;
+use std::net::{IpAddr, Ipv6Addr, UdpSocket};
+
+/// Whether packets to `ip` stay on this host. Takes a few system calls, and sends nothing.
+pub fn is_own_address(ip: IpAddr) -> bool {
+    if let Some(wire) = wire::current() {
+        return wire.is_own_address(ip);
+    }
+    let ip = ip.to_canonical();
+    // With `ip_nonlocal_bind`, any address can be bound. But IPv4 finds no route from a foreign
+    // one, and IPv6 chooses the destination as the source only if it is ours.
+    let from = if ip.is_ipv4() { ip } else { Ipv6Addr::UNSPECIFIED.into() };
+    let source = UdpSocket::bind((from, 0)).and_then(|socket| {
+        socket.connect((ip, 9))?;
+        socket.local_addr()
+    });
+    source.is_ok_and(|source| source.ip() == ip)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn loopback_is_ours_and_an_address_for_documentation_is_not() {
+        let is_own = |ip: &str| is_own_address(ip.parse().unwrap());
+        assert!(is_own("127.0.0.1") && is_own("127.3.2.1") && is_own("::ffff:127.0.0.1"));
+        assert!(!is_own("203.0.113.77") && !is_own("2001:db8::77"));
+    }
+}
