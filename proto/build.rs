@@ -31,6 +31,7 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
         .bytes(".")
         .btree_map("labels")
         .btree_map("set")
+        .btree_map("zones")
         .compile_fds(files)?;
     Ok(())
 }

@@ -13,6 +13,7 @@ pub(crate) mod fence;
 pub(crate) mod held_ticket;
 pub(crate) mod layout;
 pub(crate) mod profile;
+pub(crate) mod read_indexes;
 pub(crate) mod space_queues;
 pub(crate) mod types;
 pub(crate) mod write_order;
@@ -22,6 +23,7 @@ use crate::attachment::fence::FenceTable;
 use crate::attachment::held_ticket::HeldTicket;
 use crate::attachment::layout::LayoutCache;
 use crate::attachment::profile::ProfileRecorder;
+use crate::attachment::read_indexes::ReadIndexes;
 use crate::attachment::space_queues::SpaceQueues;
 use crate::attachment::types::AttachInfo;
 use crate::attachment::write_order::WriteOrder;
@@ -57,6 +59,7 @@ pub(crate) struct Attachment {
     pub(crate) order: Arc<WriteOrder>,
     pub(crate) layout: LayoutCache,
     pub(crate) fences: FenceTable,
+    pub(crate) read_indexes: ReadIndexes,
     pub(crate) ticket: HeldTicket,
     pub(crate) space_queues: SpaceQueues,
     pub(crate) size: watch::Sender<u64>,
@@ -90,6 +93,7 @@ impl Attachment {
             order: Arc::default(),
             layout,
             fences: FenceTable::default(),
+            read_indexes: ReadIndexes::default(),
             ticket: HeldTicket::default(),
             space_queues: SpaceQueues::default(),
             size: watch::Sender::new(size_bytes),
@@ -133,6 +137,11 @@ impl Attachment {
 
     pub(crate) fn is_read_only(&self) -> bool {
         self.info.epoch.0 == 0
+    }
+
+    /// Whether this client only reads a volume that others may write.
+    pub(crate) fn is_live_reader(&self) -> bool {
+        self.is_read_only() && self.info.name.snapshot.is_none()
     }
 
     /// The layers that reads search, nearest first, each with the seq it is read at.
@@ -218,7 +227,7 @@ impl Attachment {
             return;
         }
         match self.cluster.mds.get_copysets(GetCopysetsRequest { ids }).await {
-            Ok(list) => self.cluster.learn_copysets(&list.copysets),
+            Ok(list) => self.cluster.learn_copysets(&list),
             Err(error) => tracing::debug!(target: "controlpath", %error, "get copysets"),
         }
     }

@@ -9,6 +9,7 @@ pub(crate) mod certificate;
 pub(crate) mod config;
 pub(crate) mod health;
 pub(crate) mod keep_alive;
+pub(crate) mod locality;
 pub(crate) mod replicas;
 pub(crate) mod reported;
 pub(crate) mod routing;
@@ -72,6 +73,7 @@ impl Cluster {
             client,
             contact: Default::default(),
             routes,
+            locality: Default::default(),
             volumes: OpenVolumes::default(),
             refused: RefusedVolumes::default(),
             blocks: Arc::default(),

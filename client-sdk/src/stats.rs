@@ -3,6 +3,7 @@
 //! The IO path updates them with relaxed atomics; the command line reads them. Only the gauge
 //! `inflight` ever decreases. To get rates or percentiles, subtract two samples.
 
+use crate::cluster::locality::Distance;
 use crate::failed_reads::FailedRanges;
 use ogee_common::clock;
 use ogee_common::id::{ChunkserverId, CopysetId};
@@ -90,6 +91,14 @@ pub struct VolumeStats {
     pub transit_micros: u64,
     /// Microseconds that requests spent in chunkservers.
     pub server_micros: u64,
+    /// Bytes read from chunkservers on this host.
+    pub local_read_bytes: u64,
+    /// Bytes read from other hosts of this zone.
+    pub zone_read_bytes: u64,
+    /// Bytes read from all other chunkservers.
+    pub remote_read_bytes: u64,
+    /// Reads that were meant for a nearby follower, but went to the leader.
+    pub follower_misses: u64,
 }
 
 #[derive(Debug, Default)]
@@ -129,6 +138,9 @@ pub(crate) struct Stats {
     retry_micros: AtomicU64,
     transit_micros: AtomicU64,
     server_micros: AtomicU64,
+    /// By [`Distance`].
+    read_bytes: [AtomicU64; 3],
+    pub(crate) follower_misses: AtomicU64,
     /// The IOs that wait for the cluster, counted by when they began to.
     waiting: Mutex<BTreeMap<clock::Instant, u32>>,
     /// Samples that are running. Without one, `by_leader` is not touched.
@@ -166,6 +178,10 @@ impl Stats {
                 .or_default();
             *sum = combine(times, sum, u64::saturating_add);
         }
+    }
+
+    pub(crate) fn read_from(&self, distance: Distance, bytes: u32) {
+        self.read_bytes[distance as usize].fetch_add(bytes.into(), Ordering::Relaxed);
     }
 
     /// Watches the IO for `time`, for `ogee why`. Samples may overlap; do not cancel one.
@@ -241,6 +257,10 @@ impl Stats {
             retry_micros: get(&self.retry_micros),
             transit_micros: get(&self.transit_micros),
             server_micros: get(&self.server_micros),
+            local_read_bytes: get(&self.read_bytes[Distance::Host as usize]),
+            zone_read_bytes: get(&self.read_bytes[Distance::Zone as usize]),
+            remote_read_bytes: get(&self.read_bytes[Distance::Far as usize]),
+            follower_misses: get(&self.follower_misses),
         }
     }
 }

@@ -374,7 +374,7 @@ impl Volume {
     /// so that the futures of plain volumes stay small.
     fn backed(&self) -> Option<BackedDevice<'_>> {
         let backup = self.backup.as_deref().filter(|backup| !backup.is_complete())?;
-        Some(BackedDevice { plain: self.path(), backup })
+        Some(BackedDevice { plain: DataPath { is_backed: true, ..self.path() }, backup })
     }
 
     fn size(&self) -> u64 {

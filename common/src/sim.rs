@@ -48,6 +48,10 @@ pub enum InjectedBug {
     IgnoreKeepAlives,
     /// The MDS lets others have a volume during its migration.
     IgnoreMigration,
+    /// A fence does not wait for a follower that has a read lease and does not answer.
+    SkipLeaseWait,
+    /// A follower serves a read without having applied the index that it names.
+    IgnoreReadIndex,
 }
 
 /// The replica ids of a membership's voters. Only a joint membership uses the second set. Unused
@@ -122,6 +126,11 @@ pub enum SimEvent {
         index: u64,
         /// The new voters.
         voters: VoterSets,
+    },
+    /// A follower has served a client's read.
+    FollowerRead {
+        /// The group.
+        group: u64,
     },
     /// The replica is about to be deleted with its data.
     Deleted {

@@ -39,7 +39,11 @@ const OF_KIND: [Counter<OpStats>; 3] = [
 ];
 
 /// Counters of a volume as a whole.
-const OF_VOLUME: [Counter<VolumeStats>; 6] = [
+const OF_VOLUME: [Counter<VolumeStats>; 10] = [
+    ("volume_local_read_bytes", "Bytes read from this host", |s| s.local_read_bytes),
+    ("volume_zone_read_bytes", "Bytes read from other hosts of this zone", |s| s.zone_read_bytes),
+    ("volume_remote_read_bytes", "Bytes read from other zones", |s| s.remote_read_bytes),
+    ("volume_follower_misses", "Reads that a follower left to the leader", |s| s.follower_misses),
     ("volume_retries", "Unsuccessful attempts, including redirects", |s| s.retries),
     ("volume_redirects", "Attempts answered by a chunkserver that is not the leader", |s| {
         s.redirects

@@ -17,6 +17,7 @@ use parking_lot::Mutex;
 use std::collections::BTreeMap;
 use std::ops::Range;
 use std::sync::Arc;
+use std::time::Duration;
 use tokio::sync::oneshot;
 
 #[derive(Debug)]
@@ -71,6 +72,19 @@ impl WriteOrder {
         self.wait_below(next, |write| write.blocks_reads && write.overlaps(&range)).await;
     }
 
+    /// Whether the present writes that overlap `range`, if there are any, end within `patience`.
+    pub(crate) async fn ends_within(&self, range: &Range<u64>, patience: Duration) -> bool {
+        let next = {
+            let state = self.0.lock();
+            if !state.active.values().any(|write| write.overlaps(range)) {
+                return true;
+            }
+            state.next
+        };
+        let ended = self.wait_below(next, |write| write.overlaps(range));
+        !patience.is_zero() && tokio::time::timeout(patience, ended).await.is_ok()
+    }
+
     /// Waits for all writes that are queued now. It holds up no later one.
     pub fn drained(self: &Arc<Self>) -> impl Future<Output = ()> + use<> {
         let order = Arc::clone(self);
@@ -94,6 +108,10 @@ impl WriteOrder {
         let mut state = self.0.lock();
         let (_, entry) = state.active.range_mut(..number).find(|(_, entry)| blocks(entry))?;
         let (sender, receiver) = oneshot::channel();
+        // A write may wait for space for hours, while reads come and give up.
+        if entry.waiters.len() == entry.waiters.capacity() {
+            entry.waiters.retain(|waiter| !waiter.is_closed());
+        }
         entry.waiters.push(sender);
         Some(receiver)
     }

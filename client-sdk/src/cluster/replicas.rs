@@ -29,7 +29,7 @@ pub(crate) async fn refresh(cluster: &ClusterState, ids: Vec<u32>) {
     let limit = REFRESH_TIMEOUT + cluster.mds.slack();
     let request = GetCopysetsRequest { ids };
     match tokio::time::timeout(limit, cluster.mds.get_copysets(request)).await {
-        Ok(Ok(list)) => cluster.learn_copysets(&list.copysets),
+        Ok(Ok(list)) => cluster.learn_copysets(&list),
         Ok(Err(error)) => tracing::debug!(target: "controlpath", %error, "refresh replicas"),
         Err(_) => tracing::debug!(target: "controlpath", "refresh replicas: no answer"),
     }

@@ -3,6 +3,7 @@
 use crate::cluster::block_cache::BlockCache;
 use crate::cluster::config::ClusterConfig;
 use crate::cluster::keep_alive::MdsContact;
+use crate::cluster::locality::Locality;
 use crate::cluster::reported::{OpenVolumes, RefusedVolumes};
 use crate::cluster::routing::RouteTable;
 use crate::control::RuntimeThread;
@@ -17,6 +18,7 @@ pub(crate) struct ClusterState {
     pub(crate) client: u64,
     pub(crate) contact: MdsContact,
     pub(crate) routes: RouteTable,
+    pub(crate) locality: Locality,
     pub(crate) volumes: OpenVolumes,
     pub(crate) refused: RefusedVolumes,
     /// Backup blocks cached for lazily restored volumes.
@@ -26,7 +28,9 @@ pub(crate) struct ClusterState {
 
 impl ClusterState {
     /// Stores where the replicas of these copysets are. Each can relay to the others.
-    pub(crate) fn learn_copysets(&self, copysets: &[ogee_proto::mds::Copyset]) {
+    pub(crate) fn learn_copysets(&self, list: &ogee_proto::mds::CopysetList) {
+        let copysets = &list.copysets;
+        self.locality.learn(list);
         self.routes.install(copysets);
         for copyset in copysets {
             let addrs: Vec<String> = copyset.replicas.iter().map(|r| r.addr.clone()).collect();

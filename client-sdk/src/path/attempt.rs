@@ -60,22 +60,33 @@ pub(crate) struct DataPath<'a> {
     pub(crate) session: &'a Arc<ClientSession>,
     /// The oldest layout query that can tell this IO that a segment is unplaced.
     pub(crate) oldest_query: LayoutQuery,
+    /// A lazy restore goes on. Others copy up pages, and we do not know the indexes of those.
+    pub(crate) is_backed: bool,
 }
 
 impl<'a> DataPath<'a> {
     /// The path of an IO that begins now.
     pub(crate) fn new(at: &'a Attachment, session: &'a Arc<ClientSession>) -> Self {
-        Self { at, session, oldest_query: at.layout.oldest_trusted() }
+        Self { at, session, oldest_query: at.layout.oldest_trusted(), is_backed: false }
     }
 
     /// Retries until the outcome is final. Writes pass `account` to track attempts that may land.
-    pub(crate) async fn run(
+    pub(crate) fn run(
         &self,
+        request: &mut Request,
+        account: Option<&mut UnsettledAttempts<'_>>,
+    ) -> impl Future<Output = Result<RequestOutcome>> {
+        self.run_since(clock::now(), request, account)
+    }
+
+    /// Like [`Self::run`]. The time since `began` counts as spent on retries.
+    pub(super) async fn run_since(
+        &self,
+        began: Instant,
         request: &mut Request,
         mut account: Option<&mut UnsettledAttempts<'_>>,
     ) -> Result<RequestOutcome> {
         let mut pauses = RetryBackoff::new();
-        let began = clock::now();
         loop {
             self.at.admission.check()?;
             // 1. On first use of the copyset, raise its fence: it then refuses earlier clients.
@@ -112,7 +123,8 @@ impl<'a> DataPath<'a> {
                 && let Some(frame) = &sent.answer
                 && let Some(outcome) = verified(request, frame)
             {
-                self.count(request.copyset, sent.target.chunkserver, frame, began..sent_at);
+                request.record_index(self.at, sent.target.term, frame);
+                self.count(request, sent.target.chunkserver, frame, began..sent_at);
                 return Ok(outcome);
             }
             if next != AttemptVerdict::ShowTicket {
@@ -153,18 +165,27 @@ impl<'a> DataPath<'a> {
     }
 
     /// Records where the time of a successful request went. `retries` ends with its last attempt.
-    fn count(&self, copyset: CopysetId, to: ChunkserverId, reply: &Frame, retries: Range<Instant>) {
+    pub(super) fn count(
+        &self,
+        request: &Request,
+        to: ChunkserverId,
+        reply: &Frame,
+        retries: Range<Instant>,
+    ) {
         let round_trip = clock::micros(retries.end.elapsed());
         let server = reply.header.service.micros().map_or(round_trip, |n| n.min(round_trip));
         let times = RequestTimes {
-            copyset: copyset.0,
+            copyset: request.copyset.0,
             chunkserver: to.0,
             transit_micros: round_trip - server,
             retry_micros: clock::micros(retries.end - retries.start),
             ..RequestTimes::default()
         };
         self.at.stats.answered(match reply.header.opcode {
-            Opcode::Read => RequestTimes { reads: 1, read_micros: server, ..times },
+            Opcode::Read | Opcode::FollowerRead => {
+                self.at.stats.read_from(self.at.cluster.locality.distance(to), request.span.len);
+                RequestTimes { reads: 1, read_micros: server, ..times }
+            }
             Opcode::Write | Opcode::Zero => {
                 RequestTimes { writes: 1, write_micros: server, ..times }
             }
@@ -173,7 +194,7 @@ impl<'a> DataPath<'a> {
     }
 
     /// Raises the copyset's fence if necessary and returns its round, or 0 if no fence is needed.
-    async fn fence_round(&self, request: &Request, floor: VolumeSeq) -> Result<u64> {
+    pub(super) async fn fence_round(&self, request: &Request, floor: VolumeSeq) -> Result<u64> {
         if self.at.is_read_only()
             || matches!(request.action, CopysetAction::Open | CopysetAction::CopyUp { .. })
         {

@@ -85,8 +85,9 @@ impl ChunkDevice for DataPath<'_> {
 
     async fn read_span(&self, copyset: CopysetId, span: ChunkSpan) -> Result<ReadPiece> {
         let _in_flight = self.session.admit(span.len).await;
+        let source = self.read_source(copyset, span.len);
         let mut request = Request { copyset, span, action: CopysetAction::Read };
-        Ok(self.run(&mut request, None).await?.into_piece(span.len))
+        self.read_from(source, &mut request).await
     }
 
     async fn zero_span(

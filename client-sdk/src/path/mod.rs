@@ -6,6 +6,8 @@
 //!                                ├ layout       ├ request, verdict, fence, abandoned
 //!                                └ full_pool    └ routing, resolve
 //! ```
+//! A read may try a follower first (`nearby`).
+//!
 //! The steps here keep no state between IOs. [`crate::attachment`] has that of the volume
 //! (admission, write order, layout, fences, abandoned writes), and [`crate::cluster`] the routes.
 //! Nothing here reads a backup; [`crate::backed`] lies on top.
@@ -14,6 +16,7 @@ pub(crate) mod attempt;
 pub(crate) mod extents;
 pub(crate) mod full_pool;
 pub(crate) mod io;
+pub(crate) mod nearby;
 pub(crate) mod pages;
 pub(crate) mod request;
 pub(crate) mod resolve;

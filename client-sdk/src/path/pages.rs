@@ -98,7 +98,7 @@ impl DataPath<'_> {
         let _in_flight = self.session.admit(PAGE_MAP_BYTES).await;
         Ok(match self.run(&mut Request { copyset, span: whole(chunk), action }, None).await? {
             RequestOutcome::PageMap(map) => Some(*map),
-            RequestOutcome::Done | RequestOutcome::Read(_) | RequestOutcome::Thin(..) => None,
+            _ => None,
         })
     }
 }

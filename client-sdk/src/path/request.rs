@@ -3,15 +3,18 @@
 //! Invariant: the data of a reply is returned only if it matches its checksums.
 
 use crate::attachment::Attachment;
+use crate::attachment::read_indexes::ReadIndex;
+use crate::attachment::types::AttachInfo;
 use crate::block_device::{ReadPiece, SnapshotPosition};
 use crate::cluster::routing::LeaderTarget;
 use bytes::Bytes;
 use ogee_common::checksum::fragment_crcs;
 use ogee_common::geometry::{ChunkSpan, page_fragments};
-use ogee_common::id::{CopysetId, LayerId, VolumeSeq};
+use ogee_common::id::{CopysetId, LayerId, Term, VolumeSeq};
 use ogee_proto::data::{
-    Ancestor, CopyUpHeader, CopyUpPages, Frame, LayerHeader, Opcode, OpenLayerHeader,
-    PageMapHeader, PageMapReply, ReadHeader, ReadReply, ThinReply, WriteHeader, ZeroHeader,
+    Ancestor, CopyUpHeader, CopyUpPages, FollowerReadHeader, Frame, LayerHeader, Opcode,
+    OpenLayerHeader, PageMapHeader, PageMapReply, ReadHeader, ReadIndexReply, ReadReply,
+    StatusHeader, ThinReply, WriteHeader, ZeroHeader,
 };
 use smallvec::SmallVec;
 
@@ -28,6 +31,8 @@ pub(crate) enum CopysetAction {
     Open,
     /// Read the span.
     Read,
+    /// Ask how far the leader has applied its log.
+    ReadIndex,
     /// Get the chunk's page map, optionally with the pages that may have changed since a position.
     PageMap(Option<SnapshotPosition>),
     /// Read the span and report its missing pages.
@@ -52,6 +57,7 @@ impl CopysetAction {
 pub(crate) enum RequestOutcome {
     Done,
     Read(ReadPiece),
+    ReadIndex(ReadIndexReply),
     /// The data, and for each page whether it is missing.
     Thin(ReadPiece, Vec<bool>),
     PageMap(Box<PageMapReply>),
@@ -62,9 +68,14 @@ impl RequestOutcome {
     pub(crate) fn into_piece(self, len: u32) -> ReadPiece {
         match self {
             Self::Read(piece) | Self::Thin(piece, _) => piece,
-            Self::Done | Self::PageMap(_) => ReadPiece::Zeros(len),
+            Self::Done | Self::ReadIndex(_) | Self::PageMap(_) => ReadPiece::Zeros(len),
         }
     }
+}
+
+/// The ancestry that a read names. The copyset knows a writer's.
+fn chain(attach: &Attachment) -> Vec<Ancestor> {
+    if attach.is_read_only() { attach.chain.clone() } else { Vec::new() }
 }
 
 impl Request {
@@ -79,6 +90,33 @@ impl Request {
         }
     }
 
+    fn layer_header(&self, attach: &Attachment, term: Term, seq: VolumeSeq) -> LayerHeader {
+        let Self { copyset, span: ChunkSpan { chunk, offset, len, .. }, .. } = *self;
+        let AttachInfo { layer, epoch, .. } = attach.info;
+        LayerHeader { copyset, chunk, layer, seq, epoch, term, offset, len }
+    }
+
+    /// The head of a FollowerRead of the span.
+    pub(super) fn encode_for_follower(&self, attach: &Attachment, needed: ReadIndex) -> Bytes {
+        let at = self.layer_header(attach, needed.term, attach.admission.seq());
+        let read = ReadHeader { at, reports_missing: false, chain: chain(attach) };
+        FollowerReadHeader { min_applied: needed.index, read }.encode()
+    }
+
+    /// Records the log index in a leader's successful reply to a change.
+    pub(super) fn record_index(&self, attach: &Attachment, term: Term, reply: &Frame) {
+        // Without an index, no follower is ever far enough.
+        let index = reply.op_header().try_into().map_or(u64::MAX, u64::from_le_bytes);
+        let at = ReadIndex { term, index };
+        match self.action {
+            CopysetAction::Open => attach.read_indexes.opened(self.copyset, at),
+            CopysetAction::Write { .. } | CopysetAction::Zero { .. } => {
+                attach.read_indexes.written(self.copyset, &self.span, at);
+            }
+            _ => {}
+        }
+    }
+
     /// The opcode, head and payload of one attempt.
     pub(super) fn encode(
         &self,
@@ -86,17 +124,20 @@ impl Request {
         target: &LeaderTarget,
         seq: VolumeSeq,
     ) -> (Opcode, Bytes, SmallVec<[Bytes; 2]>) {
-        let Request { copyset, span: ChunkSpan { chunk, offset, len, .. }, .. } = *self;
-        let layer = attach.info.layer;
-        let epoch = attach.info.epoch;
-        let term = target.term;
-        let at = LayerHeader { copyset, chunk, layer, seq, epoch, term, offset, len };
+        let at = self.layer_header(attach, target.term, seq);
+        let LayerHeader { copyset, chunk, layer, epoch, term, .. } = at;
         let none = SmallVec::new();
-        let chain = || if attach.is_read_only() { attach.chain.clone() } else { Vec::new() };
         match &self.action {
             CopysetAction::Read | CopysetAction::ReadThin => {
                 let reports_missing = matches!(self.action, CopysetAction::ReadThin);
-                (Opcode::Read, ReadHeader { at, reports_missing, chain: chain() }.encode(), none)
+                (
+                    Opcode::Read,
+                    ReadHeader { at, reports_missing, chain: chain(attach) }.encode(),
+                    none,
+                )
+            }
+            CopysetAction::ReadIndex => {
+                (Opcode::ReadIndex, StatusHeader { copyset }.encode(), none)
             }
             CopysetAction::CopyUp { layer, pages, data } => {
                 let header =
@@ -106,7 +147,7 @@ impl Request {
             CopysetAction::PageMap(since) => {
                 let since =
                     since.map(|position| Ancestor { layer: position.layer, seq: position.seq });
-                (Opcode::PageMap, PageMapHeader { at, since, chain: chain() }.encode(), none)
+                (Opcode::PageMap, PageMapHeader { at, since, chain: chain(attach) }.encode(), none)
             }
             CopysetAction::Zero { masks } => {
                 (Opcode::Zero, ZeroHeader { at, masks: *masks }.encode(), none)
@@ -140,11 +181,14 @@ pub(super) fn verified(request: &Request, frame: &Frame) -> Option<RequestOutcom
         CopysetAction::PageMap(_) => PageMapReply::decode(frame.op_header())
             .ok()
             .map(|map| RequestOutcome::PageMap(Box::new(map))),
+        CopysetAction::ReadIndex => {
+            ReadIndexReply::decode(frame.op_header()).ok().map(RequestOutcome::ReadIndex)
+        }
         _ => Some(RequestOutcome::Done),
     }
 }
 
-fn read_data(request: &Request, frame: &Frame, crcs: &[u32]) -> Option<ReadPiece> {
+pub(super) fn read_data(request: &Request, frame: &Frame, crcs: &[u32]) -> Option<ReadPiece> {
     let data = frame.payload();
     if crcs.is_empty() && data.is_empty() {
         return Some(ReadPiece::Zeros(request.span.len));

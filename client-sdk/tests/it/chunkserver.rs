@@ -10,9 +10,9 @@ use ogee_common::checksum::{PAGE, fragment_crcs};
 use ogee_common::geometry::page_fragments;
 use ogee_common::id::Term;
 use ogee_proto::data::{
-    Ancestor, ChunkPages, Command, Frame, HelloHeader, LayerHeader, Opcode, OpenLayerHeader,
-    PageMapHeader, PageMapReply, ReadHeader, ReadReply, Redirect, Status, StatusHeader,
-    StatusReply, ThinReply, WriteHeader, ZeroHeader,
+    Ancestor, ChunkPages, Command, FollowerReadHeader, FollowerReadReply, Frame, HelloHeader,
+    LayerHeader, Opcode, OpenLayerHeader, PageMapHeader, PageMapReply, ReadHeader, ReadIndexReply,
+    ReadReply, Redirect, Status, StatusHeader, StatusReply, ThinReply, WriteHeader, ZeroHeader,
 };
 use ogee_proto::link::{Handler, Responder, serve};
 use ogee_proto::net;
@@ -105,6 +105,10 @@ pub(crate) struct State {
     pub(crate) keep_alives: usize,
     /// Dropping one would answer it.
     unanswered: Vec<Responder>,
+    /// The index of the last change, in any copyset.
+    pub(crate) applied: u64,
+    /// The index that followers claim to have, if it is another.
+    pub(crate) followers_applied: Option<u64>,
     /// Never forgotten, so that what a connection holds back outlives its socket.
     connections: Vec<Arc<Conn>>,
     /// By chunkserver. Each task owns the sockets that it has accepted.
@@ -171,7 +175,16 @@ impl Chunkservers {
 
     /// Listens for chunkserver `id` on a new address. Closes its old listener and connections.
     pub(crate) async fn listen(self: &Arc<Self>, id: u32) {
-        let listener = crate::listen().await;
+        self.serve(id, crate::listen().await);
+    }
+
+    /// Moves a chunkserver to the client's host.
+    pub(crate) async fn make_local(self: &Arc<Self>, id: u32) {
+        let addr = (ogee_test_network::OWN_IP, ogee_test_network::new_address().port());
+        self.serve(id, net::listen(addr.into()).await.expect("listen"));
+    }
+
+    fn serve(self: &Arc<Self>, id: u32, listener: net::Listener) {
         self.addrs
             .lock()
             .expect("no test panics under the lock")
@@ -408,7 +421,7 @@ impl Conn {
     fn execute_and_reply(&self, frame: &Frame, responder: Option<Responder>, damage: bool) {
         let (status, header, mut payload) = {
             let mut state = self.all.state();
-            let reply = execute(&mut state, self.chunkserver, frame);
+            let reply = execute_with_index(&mut state, self.chunkserver, frame);
             let (_, seq, _) = summary(frame);
             let chunkserver = self.chunkserver;
             let opcode = frame.header.opcode;
@@ -450,6 +463,44 @@ type Reply = (Status, Bytes, Vec<u8>);
 
 fn bare(status: Status) -> Reply {
     (status, Bytes::new(), Vec::new())
+}
+
+fn execute_with_index(state: &mut State, me: u32, frame: &Frame) -> Reply {
+    let applied = state.applied;
+    match frame.header.opcode {
+        Opcode::ReadIndex => {
+            let header = StatusHeader::decode(frame.op_header()).expect("a status header");
+            let term = Term(state.copysets[&header.copyset.0].term);
+            (Status::Ok, ReadIndexReply { term, applied, visible: applied }.encode(), vec![])
+        }
+        Opcode::FollowerRead => {
+            let header = FollowerReadHeader::decode(frame.op_header()).expect("a read header");
+            let visible = state.followers_applied.unwrap_or(applied);
+            let c = &state.copysets[&header.read.at.copyset.0];
+            let hint = Redirect { leader: c.leader, term: Term(c.term) };
+            match read(c, &header.read) {
+                _ if header.read.at.term != hint.term => (Status::NotLeader, hint.encode(), vec![]),
+                _ if visible < header.min_applied => bare(Status::NotReady),
+                (Status::Ok, head, data) => {
+                    let read = ReadReply::decode(&head).expect("a read reply");
+                    (
+                        Status::Ok,
+                        FollowerReadReply { visible, waited_micros: 0, read }.encode(),
+                        data,
+                    )
+                }
+                refusal => refusal,
+            }
+        }
+        Opcode::Write | Opcode::Zero | Opcode::OpenLayer => match execute(state, me, frame) {
+            (Status::Ok, ..) => {
+                state.applied += 1;
+                (Status::Ok, Bytes::copy_from_slice(&state.applied.to_le_bytes()), vec![])
+            }
+            refusal => refusal,
+        },
+        _ => execute(state, me, frame),
+    }
 }
 
 fn execute(state: &mut State, me: u32, frame: &Frame) -> Reply {

@@ -14,6 +14,7 @@ mod io_errors;
 mod lazy;
 mod limits;
 mod mds;
+mod nearby;
 mod oracle;
 mod order;
 mod quiesce;

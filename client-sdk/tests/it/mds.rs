@@ -519,7 +519,8 @@ impl AttachService for Node {
             let copyset =
                 |id: u32| Copyset { id, replicas: replicas.clone(), ..Default::default() };
             let copysets = r.into_inner().ids.into_iter().map(copyset).collect();
-            reply(inner, "get_copysets", CopysetList { copysets })
+            let zones = addrs.keys().map(|id| (*id, format!("zone-{}", id % 2))).collect();
+            reply(inner, "get_copysets", CopysetList { copysets, zones })
         })
     }
 }

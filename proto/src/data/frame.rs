@@ -62,6 +62,10 @@ opcodes! {
     Ticket = 0x09,
     /// A client that cannot reach the MDS says that it lives.
     KeepAlive = 0x0A,
+    /// Ask a leader how far a follower must be to serve reads.
+    ReadIndex = 0x0D,
+    /// Read from a chunk on a follower.
+    FollowerRead = 0x0E,
     /// Ask for a sign of life. [`crate::link`] answers it itself.
     Ping = 0x0F,
     /// Only in the Raft log: refuse writes below a seq.
@@ -94,6 +98,10 @@ opcodes! {
     FetchPages = 0x25,
     /// Heartbeats of all groups between two processes.
     RaftHeartbeat = 0x26,
+    /// A follower asks its leader for a read lease.
+    RaftReadLease = 0x2A,
+    /// A leader raises the floor of a read lease.
+    RaftReadFloor = 0x2B,
 }
 
 /// The fixed part of a frame.

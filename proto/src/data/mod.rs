@@ -10,6 +10,7 @@ mod buffers;
 mod codec;
 mod command;
 mod copy_up;
+mod follower_read;
 mod frame;
 mod headers;
 mod page_map;
@@ -23,6 +24,7 @@ pub use command::{
     ReclaimHeader, ReclaimPages, SEALED_FOR_GOOD, SealHeader,
 };
 pub use copy_up::{CopyUpHeader, CopyUpPages};
+pub use follower_read::{FollowerReadHeader, FollowerReadReply, ReadIndexReply, read_patience};
 pub use frame::{
     Frame, FrameHeader, HEADER_BYTES, MAGIC, Opcode, OutFrame, PROTOCOL_MAX, PROTOCOL_MIN,
     ServiceTime, VERSION,

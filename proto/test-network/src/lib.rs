@@ -11,7 +11,7 @@ use ogee_proto::net::{Connecting, Pipe, Port, Wire, use_wire};
 use parking_lot::Mutex;
 use std::collections::BTreeMap;
 use std::io::{self, ErrorKind};
-use std::net::SocketAddr;
+use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::pin::Pin;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU16, Ordering};
@@ -23,6 +23,9 @@ use tokio::sync::mpsc;
 const WINDOW_BYTES: usize = 1 << 20;
 /// Connections that may wait for a listener to accept them.
 const BACKLOG: usize = 1024;
+
+/// The only address that counts as being on the host of the caller.
+pub const OWN_IP: IpAddr = IpAddr::V4(Ipv4Addr::new(127, 0, 0, 2));
 
 /// Gives this thread a new in-memory network: `ogee_proto::net` then opens no sockets on it. The
 /// test's crate must enable the feature `test-hooks` of `ogee-common`.
@@ -40,6 +43,10 @@ pub fn new_address() -> SocketAddr {
 struct MemoryNetwork(Mutex<BTreeMap<SocketAddr, mpsc::Sender<DuplexStream>>>);
 
 impl Wire for MemoryNetwork {
+    fn is_own_address(&self, ip: IpAddr) -> bool {
+        ip == OWN_IP
+    }
+
     fn connect(&self, to: SocketAddr) -> Connecting {
         let listener = self.0.lock().get(&to).cloned();
         Box::pin(async move {

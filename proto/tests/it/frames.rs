@@ -10,10 +10,11 @@ use ogee_common::id::{
 };
 use ogee_proto::data::{
     Ancestor, ChunkPages, Command, CopyUpHeader, CopyUpPages, DropVersionHeader, FlattenHeader,
-    Frame, FrameHeader, FrameReader, HEADER_BYTES, HelloHeader, HelloReply, LayerHeader,
-    MarkLostHeader, MergeHeader, Opcode, OpenLayerHeader, OutFrame, PageMapHeader, PageMapReply,
-    RaftHeader, ReadHeader, ReadReply, ReclaimHeader, ReclaimPages, Redirect, Role, SealHeader,
-    Status, StatusHeader, StatusReply, ThinReply, WriteHeader, ZeroHeader,
+    FollowerReadHeader, FollowerReadReply, Frame, FrameHeader, FrameReader, HEADER_BYTES,
+    HelloHeader, HelloReply, LayerHeader, MarkLostHeader, MergeHeader, Opcode, OpenLayerHeader,
+    OutFrame, PageMapHeader, PageMapReply, RaftHeader, ReadHeader, ReadIndexReply, ReadReply,
+    ReclaimHeader, ReclaimPages, Redirect, Role, SealHeader, Status, StatusHeader, StatusReply,
+    ThinReply, WriteHeader, ZeroHeader,
 };
 use proptest::prelude::*;
 use std::path::PathBuf;
@@ -199,12 +200,15 @@ fn all_frames() -> Vec<(&'static str, OutFrame)> {
         ("raft_snapshot", Opcode::RaftSnapshot),
         ("raft_transfer", Opcode::RaftTransfer),
         ("fetch_pages", Opcode::FetchPages),
+        ("raft_read_lease", Opcode::RaftReadLease),
+        ("raft_read_floor", Opcode::RaftReadFloor),
     ] {
         frames.push((
             name,
             OutFrame::request(opcode, 8, &raft().encode(), Bytes::from_static(b"payload")),
         ));
     }
+    frames.extend(follower_read_frames());
     let since = Some(Ancestor { layer: LayerId(3), seq: VolumeSeq(1) });
     let changed = PageMapReply { changed: Some(ChunkPages::all()), ..page_map_reply() };
     for (name, frame) in [
@@ -329,6 +333,26 @@ fn golden_frames() {
     for (name, command) in all_commands() {
         check_golden(name, &command.encode());
     }
+}
+
+fn follower_read_frames() -> [(&'static str, OutFrame); 4] {
+    let read = ReadHeader { at: at(512, 4096), reports_missing: false, chain: chain() };
+    let read = FollowerReadHeader { min_applied: 70, read };
+    assert_eq!(FollowerReadHeader::decode(&read.encode()).as_ref(), Ok(&read));
+    let zeros =
+        FollowerReadReply { visible: 71, waited_micros: 5, read: ReadReply { crcs: vec![] } };
+    assert_eq!(FollowerReadReply::decode(&zeros.encode()).as_ref(), Ok(&zeros));
+    let index = ReadIndexReply { term: Term(9), applied: 72, visible: 73 };
+    assert_eq!(ReadIndexReply::decode(&index.encode()), Ok(index));
+    let request = |opcode, header: Bytes| OutFrame::request(opcode, 4, &header, Bytes::new());
+    let reply =
+        |opcode, header: Bytes| OutFrame::reply(opcode, Status::Ok, 4, &header, Bytes::new());
+    [
+        ("follower_read", request(Opcode::FollowerRead, read.encode())),
+        ("follower_read_reply", reply(Opcode::FollowerRead, zeros.encode())),
+        ("read_index", request(Opcode::ReadIndex, StatusHeader { copyset: CopysetId(6) }.encode())),
+        ("read_index_reply", reply(Opcode::ReadIndex, index.encode())),
+    ]
 }
 
 #[test]

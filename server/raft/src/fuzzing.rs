@@ -11,6 +11,8 @@ pub fn raft_messages(data: &[u8]) {
     let _ = codec::decode_append(message, &Bytes::copy_from_slice(payload), None);
     let _ = codec::decode_append_reply(data, None);
     let _ = codec::decode_transfer(data);
+    let _ = codec::ReadLeaseRequest::decode(data);
+    let _ = codec::ReadLease::decode(data);
     let _ = codec::decode_stored_membership(data);
     let _ = codec::SnapshotPart::decode(message, Bytes::copy_from_slice(payload));
     let _ = codec::decode_fetch_reply(message, payload);

@@ -1,6 +1,7 @@
 //! [`RaftGroup`], the owner's handle to a replica: proposals, reads, checkpoints, administration.
 
 use crate::api::{LeaderHint, LogPos, Members, Proposed, RaftError};
+use crate::follower_reads::{self, FollowerReadPermit};
 use crate::propose;
 use crate::replica::{LeaseRead, Replica};
 use crate::snapshot::ReplicaSource;
@@ -102,6 +103,35 @@ impl RaftGroup {
         }
     }
 
+    /// Allows a read if this replica follows in `term`, and has applied `index` and everything that
+    /// [`RaftGroup::fence_followers`] has covered. It waits up to `patience` for those entries, and
+    /// briefly for a read lease. Fails with `NotLeader` in another term or role, with `NoQuorum` if
+    /// it is behind or has no lease, and with `Stopped`.
+    pub async fn follower_barrier(
+        &self,
+        term: Term,
+        index: u64,
+        patience: Duration,
+    ) -> Result<FollowerReadPermit, RaftError> {
+        follower_reads::barrier(&self.0, term, index, patience).await
+    }
+
+    /// Returns when no follower can pass its barrier without the commands that this replica has
+    /// proposed and applied. That takes no time if no follower serves reads, one round trip if
+    /// those answer, and else less than a lease.
+    pub fn fence_followers(&self) -> BoxFuture<'_, ()> {
+        Box::pin(async move {
+            // A sole survivor needs no votes, and has forgotten the leases that it granted.
+            if clock::now() < self.0.votes_from {
+                tokio::time::sleep_until(self.0.votes_from).await;
+            }
+            self.0
+                .granted_leases
+                .raise_floor(&self.0.links, self.0.group, self.applied_index())
+                .await;
+        })
+    }
+
     /// Waits for a read of the state machine from the disk. If that takes long, the log writes an
     /// empty record. Otherwise nobody would notice a disk that hangs while clients only read.
     pub async fn watch_disk_read<F: Future + Unpin>(&self, mut read: F) -> F::Output {
@@ -166,6 +196,11 @@ impl RaftGroup {
     /// Index of the last entry applied here; 0 if none.
     pub fn applied_index(&self) -> u64 {
         self.0.machine.applied_prefix().index()
+    }
+
+    /// Like [`RaftGroup::applied_index`], but includes the entries that are being applied.
+    pub fn visible_index(&self) -> u64 {
+        self.0.machine.applied_prefix().visible()
     }
 
     /// The last entry of the log, committed or not.
@@ -279,9 +314,7 @@ impl RaftGroup {
             if let Some(term) = term
                 && to != self.0.id
             {
-                self.0.give_up_lease(term);
-                // An error means that the replica has stopped, so it no longer leads anyway.
-                let _ = self.0.raft.trigger().transfer_leader(to.0).await;
+                self.0.clone().transfer_leader(term, to.0).await;
             }
         })
     }

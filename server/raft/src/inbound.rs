@@ -11,6 +11,7 @@
 use crate::api::{FETCH_REPLY_BYTES_MAX, FetchHandler};
 use crate::codec;
 use crate::election::grants::PendingVote;
+use crate::follower_reads;
 use crate::poll_once;
 use crate::replica::Replica;
 use crate::snapshot;
@@ -57,6 +58,20 @@ pub(crate) fn dispatch(
         Opcode::RaftSnapshot => match codec::SnapshotPart::decode(&head.message, payload) {
             Ok(part) => {
                 tokio::spawn(snapshot::receive(replica.clone(), part, responder));
+            }
+            Err(error) => refuse(replica, opcode, &error, responder),
+        },
+        Opcode::RaftReadLease => match codec::ReadLeaseRequest::decode(&head.message) {
+            Ok(request) => match follower_reads::grant(replica, request) {
+                Some(lease) => responder.send(Status::Ok, &lease.encode(), Bytes::new()),
+                None => responder.status(Status::NotReady),
+            },
+            Err(error) => refuse(replica, opcode, &error, responder),
+        },
+        Opcode::RaftReadFloor => match codec::ReadFloor::decode(&head.message) {
+            Ok(floor) => {
+                replica.held_lease.lock().raise_floor(floor);
+                responder.status(Status::Ok);
             }
             Err(error) => refuse(replica, opcode, &error, responder),
         },

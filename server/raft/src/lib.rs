@@ -13,7 +13,8 @@
 //! | modules | what |
 //! | --- | --- |
 //! | `process`, `ticker`, `heartbeat` | all replicas of a process |
-//! | `group`, `propose`, `inbound`, `snapshot`, `replica` | one replica |
+//! | `group`, `propose`, `inbound`, `snapshot`, `follower_reads`, `replica` | one replica |
+//! | `read_lease` | which followers may serve reads |
 //! | `transport` | connections and outgoing requests |
 //! | `steady` | the fast path (`docs/internals/fast-path.md`) |
 //! | `state`, `storage`, `election` | status, log and state machine, timers and leases |
@@ -23,6 +24,7 @@ pub mod api;
 mod budget;
 mod codec;
 mod election;
+mod follower_reads;
 #[doc(hidden)]
 pub mod fuzzing;
 mod group;
@@ -35,6 +37,7 @@ mod own_log;
 mod poll_once;
 mod process;
 mod propose;
+mod read_lease;
 mod replica;
 mod room;
 mod snapshot;
@@ -47,6 +50,7 @@ mod tuning;
 pub mod types;
 
 pub use api::*;
+pub use follower_reads::FollowerReadPermit;
 pub use group::RaftGroup;
 pub use ogee_wal::{Wal, WalError, WalErrorKind, WalOptions, WalPressure};
 pub use process::{OpenError, PeerConnection, RaftProcess};

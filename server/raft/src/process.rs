@@ -270,6 +270,9 @@ impl RaftProcess {
                 tuning: self.tuning.clone(),
                 lease: net.lease,
                 grants: Arc::default(),
+                granted_leases: Default::default(),
+                held_lease: Default::default(),
+                on_lease: Notify::new(),
                 heartbeats: HeartbeatCount::default(),
                 quorum_seen: parking_lot::Mutex::new(None),
                 tolerant_until: parking_lot::Mutex::new(now),
@@ -339,6 +342,8 @@ impl RaftProcess {
                 | Opcode::RaftSnapshot
                 | Opcode::RaftTransfer
                 | Opcode::RaftHeartbeat
+                | Opcode::RaftReadLease
+                | Opcode::RaftReadFloor
                 | Opcode::FetchPages
         )
     }

@@ -13,6 +13,7 @@ use crate::election::lease::LeaseClock;
 use crate::election::timer::{ElectionTimer, Tick};
 use crate::hung_disk::DiskHealth;
 use crate::poll_once;
+use crate::read_lease::{GrantedLeases, HeldLease};
 use crate::state::{FailureCause, GroupFailure, GroupState, GroupStatus};
 use crate::steady::deferred::DeferredAppends;
 use crate::steady::lazy::LazyReplication;
@@ -37,11 +38,13 @@ use std::collections::{BTreeSet, HashMap};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
-use tokio::sync::watch;
+use tokio::sync::{Notify, watch};
 
 /// See [`Replica::ignores`]. Several elections fit into the first.
 const IGNORE_WITHOUT_QUORUM: Duration = Duration::from_secs(6);
 const TOLERATE_FOR: Duration = Duration::from_secs(60);
+/// How long replicas stay in step after one has fetched from another.
+const IN_STEP_FOR: Duration = Duration::from_secs(1);
 
 /// The replicas of a process, by group. `None` while a group is being opened.
 #[derive(Default)]
@@ -73,6 +76,10 @@ pub(crate) struct Replica {
     pub(crate) timer: Arc<ElectionTimer>,
     pub(crate) lease: Arc<LeaseClock>,
     pub(crate) grants: Arc<LeaseGrants>,
+    pub(crate) granted_leases: GrantedLeases,
+    pub(crate) held_lease: Mutex<HeldLease>,
+    /// A request for a read lease has ended.
+    pub(crate) on_lease: Notify,
     /// `None` without deferred appends.
     pub(crate) deferred: Option<DeferredAppends>,
     pub(crate) lazy: Arc<LazyReplication>,
@@ -123,7 +130,11 @@ impl Replica {
 
     /// Ends all batching for a moment, so that the replicas apply the same entries.
     pub(crate) fn keep_in_step(&self) {
-        self.lazy.keep_in_step();
+        self.keep_in_step_for(IN_STEP_FOR);
+    }
+
+    pub(crate) fn keep_in_step_for(&self, time: Duration) {
+        self.lazy.keep_in_step_for(time);
         if let Some(proposals) = &self.proposals {
             proposals.sync_core();
         }
@@ -308,7 +319,7 @@ impl Replica {
     }
 
     /// Checks this replica's timers.
-    pub(crate) fn tick(&self, tick: Tick) {
+    pub(crate) fn tick(self: &Arc<Self>, tick: Tick) {
         let state = self.metrics.borrow_watched().state;
         match state {
             ServerState::Leader if tick.heartbeat => {
@@ -336,19 +347,27 @@ impl Replica {
         }
     }
 
-    /// Call this before a leadership transfer: followers vote for the new leader despite the lease.
-    pub(crate) fn give_up_lease(&self, term: u64) {
+    /// Passes on the leadership of `term`. Followers then vote despite the leader's lease, so that
+    /// lease and the read leases within it must end first.
+    pub(crate) async fn transfer_leader(self: Arc<Self>, term: u64, to: u64) {
+        self.granted_leases.recall(&self.links, self.group, term).await;
+        if self.leader().term.0 != term {
+            return;
+        }
         self.handed_over.store(term, Ordering::Release);
         self.keep_in_step();
+        // An error means that the replica has stopped, so it no longer leads anyway.
+        let _ = self.raft.trigger().transfer_leader(to).await;
     }
 
     /// Makes a leader hand over, if the other voters are a majority. Otherwise it stays, and
     /// serves what it can from memory.
-    fn hand_over(&self) {
+    fn hand_over(self: &Arc<Self>) {
         let Some((term, successor)) = self.successor() else { return };
-        self.give_up_lease(term);
         // If the core is blocked, it sends no heartbeats either, and the followers time out.
-        let _ = poll_once::ready(self.raft.trigger().transfer_leader(successor));
+        if let Err(pending) = poll_once::start(self.clone().transfer_leader(term, successor)) {
+            tokio::spawn(pending);
+        }
     }
 
     /// The term in which this replica leads, and the most up-to-date voter that answers it.

@@ -3,9 +3,9 @@
 //! values must round-trip.
 use bytes::Bytes;
 use ogee_proto::data::{
-    Command, CopyUpHeader, FrameReader, HelloHeader, HelloReply, Opcode, OpenLayerHeader, OutFrame,
-    PageMapHeader, PageMapReply, RaftHeader, ReadHeader, ReadReply, Redirect, StatusHeader,
-    StatusReply, ThinReply, WriteHeader, ZeroHeader,
+    Command, CopyUpHeader, FollowerReadHeader, FollowerReadReply, FrameReader, HelloHeader,
+    HelloReply, Opcode, OpenLayerHeader, OutFrame, PageMapHeader, PageMapReply, RaftHeader,
+    ReadHeader, ReadReply, Redirect, StatusHeader, StatusReply, ThinReply, WriteHeader, ZeroHeader,
 };
 
 fn headers(header: &[u8]) {
@@ -20,6 +20,12 @@ fn headers(header: &[u8]) {
     }
     if let Ok(v) = WriteHeader::decode(header) {
         assert_eq!(WriteHeader::decode(&v.encode()), Ok(v));
+    }
+    if let Ok(v) = FollowerReadHeader::decode(header) {
+        assert_eq!(FollowerReadHeader::decode(&v.encode()), Ok(v));
+    }
+    if let Ok(v) = FollowerReadReply::decode(header) {
+        assert_eq!(FollowerReadReply::decode(&v.encode()), Ok(v));
     }
     if let Ok(v) = ReadHeader::decode(header) {
         assert_eq!(ReadHeader::decode(&v.encode()), Ok(v));

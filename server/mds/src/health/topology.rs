@@ -11,7 +11,7 @@ use ogee_common::id::{ChunkserverId, CopysetId};
 use ogee_mds_machine::row::{ChunkserverRow, CopysetRow, LostCopysetRow, MoveRow, OutRow};
 use ogee_mds_machine::topology;
 use ogee_proto::mds;
-use std::collections::HashMap;
+use std::collections::{BTreeSet, HashMap};
 use std::sync::Arc;
 
 /// Maximum copysets per call: enough for many segments.
@@ -50,6 +50,10 @@ impl Topology {
             Ok(rows)
         })?;
         let mut list = self.copysets(&rows)?;
+        let replicas = rows.iter().flat_map(|(_, row)| &row.replicas);
+        for id in replicas.map(|replica| replica.chunkserver).collect::<BTreeSet<_>>() {
+            list.zones.extend(self.core.row::<ChunkserverRow>(&id)?.map(|row| (id.0, row.zone)));
+        }
         let lost = self.core.rows::<LostCopysetRow>()?.into_iter().map(|(id, _)| id.0);
         let asked = lost.filter(|id| r.ids.contains(id));
         list.copysets.extend(asked.map(|id| mds::Copyset { id, ..Default::default() }));
@@ -132,6 +136,6 @@ impl Topology {
     fn copysets(&self, rows: &[(CopysetId, CopysetRow)]) -> Result<mds::CopysetList> {
         let addrs = self.core.shared.addresses()?;
         let copysets = rows.iter().map(|(id, row)| self.copyset(*id, row, &addrs.all)).collect();
-        Ok(mds::CopysetList { copysets })
+        Ok(mds::CopysetList { copysets, ..Default::default() })
     }
 }

@@ -58,7 +58,11 @@ impl ObservedReplicas {
     /// `ids`.
     pub(crate) fn sighted(&self, ids: &[u32], refused: CallError) -> Result<mds::CopysetList> {
         let copysets: Vec<_> = ids.iter().filter_map(|id| self.copyset(*id)).collect();
-        if copysets.is_empty() { Err(refused) } else { Ok(mds::CopysetList { copysets }) }
+        if copysets.is_empty() {
+            Err(refused)
+        } else {
+            Ok(mds::CopysetList { copysets, ..Default::default() })
+        }
     }
 }
 

@@ -8,11 +8,13 @@
 mod append;
 mod heartbeat;
 mod messages;
+mod read_lease;
 mod reader;
 
 pub(crate) use append::*;
 pub(crate) use heartbeat::*;
 pub(crate) use messages::*;
+pub(crate) use read_lease::*;
 pub(crate) use reader::{CodecError, decode_stored_membership, encode_stored_membership};
 
 #[cfg(test)]

@@ -102,6 +102,13 @@ impl LeaseGrants {
         sure
     }
 
+    /// Makes a leader keep its own part of the lease that began at `since`, even if it steps down.
+    /// A follower's read lease relies on that.
+    pub(crate) fn withhold_vote(&self, since: Instant) {
+        let mut inner = self.0.lock();
+        inner.made = inner.made.max(Some(since));
+    }
+
     /// Whether this replica, as leader of `term`, has certainly not voted in a later term.
     pub(crate) fn may_lead(&self, term: u64) -> bool {
         let inner = self.0.lock();

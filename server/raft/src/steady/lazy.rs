@@ -25,8 +25,6 @@ const LATE_AFTER: Duration = Duration::from_millis(1);
 /// No follower is lazy if proposals usually take longer. Under such load entries travel in batches
 /// anyway, and on slow disks the faster of two followers is worth more than the CPU time.
 const USUAL_MAX: Duration = Duration::from_millis(2);
-/// How long replicas stay in step after one has fetched from another.
-const IN_STEP_FOR: Duration = Duration::from_secs(1);
 
 /// Whether so much is worth sending at once.
 pub(crate) const fn fills_batch(entries: usize, bytes: usize) -> bool {
@@ -85,13 +83,21 @@ impl LazyReplication {
     }
 
     /// Suspends lazy replication and [`crate::steady::deferred`] for a moment. Replicas that repair
-    /// or compare busy rows need to have applied the same entries.
-    pub(crate) fn keep_in_step(&self) {
-        self.0.lock().in_step_until = Some(clock::now() + IN_STEP_FOR);
+    /// or compare busy rows need to have applied the same entries, and so does a follower that
+    /// serves a read of new data.
+    pub(crate) fn keep_in_step_for(&self, time: Duration) {
+        let mut state = self.0.lock();
+        state.in_step_until = state.in_step_until.max(Some(clock::now() + time));
+        drop(state);
         self.end();
     }
 
-    /// Whether [`Self::keep_in_step`] is in force.
+    /// Ready while [`Self::keep_in_step_for`] is in force.
+    pub(crate) fn poll_in_step(&self, cx: &Context<'_>) -> Poll<()> {
+        if self.is_in_step() { Poll::Ready(()) } else { self.poll_ended(self.current(), cx) }
+    }
+
+    /// Whether [`Self::keep_in_step_for`] is in force.
     pub(crate) fn is_in_step(&self) -> bool {
         self.0.lock().in_step_until.is_some_and(|until| clock::now() < until)
     }

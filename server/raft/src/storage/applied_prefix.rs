@@ -14,6 +14,8 @@ use std::sync::atomic::{AtomicU64, Ordering};
 #[derive(Debug, Default)]
 pub(crate) struct AppliedPrefix {
     applied: AtomicU64,
+    /// The last index of the newest batch, which may be only partly applied.
+    begun: AtomicU64,
     /// The last index that openraft knows to be applied. A leader's `applied` may be higher.
     confirmed: AtomicU64,
     /// Index of the last installed snapshot. Log entries up to it may be stale and prove nothing.
@@ -34,6 +36,15 @@ impl AppliedPrefix {
     /// The last applied index; 0 if none.
     pub(crate) fn index(&self) -> u64 {
         self.applied.load(Ordering::Acquire)
+    }
+
+    pub(crate) fn begin_batch(&self, last: u64) {
+        self.begun.store(last, Ordering::Release);
+    }
+
+    /// The last index whose effect a reader may have seen.
+    pub(crate) fn visible(&self) -> u64 {
+        self.begun.load(Ordering::Acquire).max(self.index())
     }
 
     pub(crate) fn install(&self, last: Option<LogId>) {

@@ -238,6 +238,7 @@ impl SharedMachine {
         let positions: Vec<LogPos> = batch.iter().map(|entry| pos_of(&entry.log_id)).collect();
         if let Some(last) = positions.last() {
             inner.is_broken = true;
+            self.applied_prefix.begin_batch(last.index);
             let entries = batch.into_iter().map(|entry| self.convert(&mut inner, entry)).collect();
             replies = inner.machine.apply(entries).await?;
             if replies.len() != positions.len() {

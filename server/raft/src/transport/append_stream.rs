@@ -212,6 +212,9 @@ where
         if self.held.is_none() {
             return Poll::Pending;
         }
+        if self.peer.net.lazy.poll_in_step(cx).is_ready() {
+            return Poll::Ready(());
+        }
         poll_after(&mut self.hold_timer, COMMIT_HOLD, cx)
     }
 

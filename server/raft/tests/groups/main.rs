@@ -3,6 +3,7 @@
 
 mod failover;
 mod fast_path;
+mod follower_reads;
 mod frames;
 mod harness;
 mod hung_disk;

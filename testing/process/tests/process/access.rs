@@ -12,8 +12,8 @@ use ogee_common::limits::CHUNK_BYTES;
 use ogee_common::name::VolumeRef;
 use ogee_common::rng;
 use ogee_proto::data::{
-    Ancestor, CopyUpHeader, CopyUpPages, HelloHeader, LayerHeader, Opcode, OpenLayerHeader,
-    PageMapHeader, ReadHeader, Role, Status, WriteHeader, ZeroHeader,
+    Ancestor, CopyUpHeader, CopyUpPages, FollowerReadHeader, HelloHeader, LayerHeader, Opcode,
+    OpenLayerHeader, PageMapHeader, ReadHeader, Role, Status, WriteHeader, ZeroHeader,
 };
 use ogee_proto::link::Link;
 use ogee_proto::mds::{self as m, CertificateLife};
@@ -28,9 +28,15 @@ const DAY: Duration = Duration::from_hours(24);
 const PAGE: [u8; 4096] = [7; 4096];
 /// No chunkserver has it, so a request that is let through does nothing.
 const NO_COPYSET: CopysetId = CopysetId(9999);
-const READER: &[Opcode] = &[Opcode::Read, Opcode::PageMap];
-const WRITER: &[Opcode] =
-    &[Opcode::Write, Opcode::Zero, Opcode::Read, Opcode::OpenLayer, Opcode::PageMap];
+const READER: &[Opcode] = &[Opcode::Read, Opcode::PageMap, Opcode::FollowerRead];
+const WRITER: &[Opcode] = &[
+    Opcode::Write,
+    Opcode::Zero,
+    Opcode::Read,
+    Opcode::OpenLayer,
+    Opcode::PageMap,
+    Opcode::FollowerRead,
+];
 const NOTHING: &[Opcode] = &[];
 
 fn run(cluster: &Cluster, commands: &str) -> Result<String> {
@@ -118,6 +124,10 @@ async fn send(
         Opcode::Write => WriteHeader { at, crcs: fragment_crcs(0, &PAGE).collect() }.encode(),
         Opcode::Zero => ZeroHeader { at, masks: false }.encode(),
         Opcode::Read => ReadHeader { at, reports_missing: false, chain }.encode(),
+        Opcode::FollowerRead => {
+            let read = ReadHeader { at, reports_missing: false, chain };
+            FollowerReadHeader { min_applied: 0, read }.encode()
+        }
         Opcode::PageMap => {
             PageMapHeader { at: LayerHeader { len: CHUNK_BYTES, ..at }, since: None, chain }
                 .encode()

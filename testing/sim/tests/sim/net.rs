@@ -98,6 +98,7 @@ struct State {
     next: u64,
     trace: u64,
     spikes: f64,
+    has_local_clients: bool,
     /// Bytes that each link carries in a step, in each direction.
     step_bytes: Option<usize>,
     links: Option<Links>,
@@ -221,10 +222,18 @@ impl Net {
             next: 1,
             trace: 0xcbf2_9ce4_8422_2325,
             spikes,
+            has_local_clients: false,
             step_bytes: None,
             links: None,
             traffic: BTreeMap::new(),
         })))
+    }
+
+    /// Each client takes one of the first three chunkservers to be on its own host, and reads from
+    /// it. Their link can still fail like any other.
+    pub(crate) fn with_local_clients(self) -> Self {
+        self.lock().has_local_clients = true;
+        self
     }
 
     fn lock(&self) -> MutexGuard<'_, State> {
@@ -450,6 +459,10 @@ struct HostWire {
 }
 
 impl Wire for HostWire {
+    fn is_own_address(&self, ip: IpAddr) -> bool {
+        self.net.lock().has_local_clients && ip == addr(11 + self.host % 3).ip()
+    }
+
     fn connect(&self, to: SocketAddr) -> Connecting {
         let net = self.net.clone();
         let from = self.host;

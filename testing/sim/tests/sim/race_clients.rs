@@ -183,10 +183,12 @@ impl Actor {
             tokio::time::sleep(RETRY).await;
             return Ok(());
         };
+        // A guest reads from its own host. Small reads of an onlooker always go to the leader.
+        let sectors = if mode == OpenMode::ReadOnly { HOT / 4 } else { HOT };
         let mut good = 0;
         let mut raced = false;
         loop {
-            match disk.read(0, HOT).await? {
+            match disk.read(0, sectors).await? {
                 Ok(()) => good += 1,
                 Err(error) if goes_on(&error)? => {}
                 Err(_) => break,

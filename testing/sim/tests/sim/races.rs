@@ -4,6 +4,7 @@
 //! | race | what the driver does | what it is for |
 //! | --- | --- | --- |
 //! | old leader | the chunkserver that serves a reader is cut off from everybody else, and the reader from all other servers; meanwhile another client attaches and writes through a new leader | leases, fences of readers that hear of no takeover |
+//! | old follower | the same, if the reader reads from a follower; the leader then stays | read leases |
 //! | slow writes | all that a writer sends to chunkservers is in flight for long, then a snapshot is taken and read, then the writes arrive, then it is read again | quiesces, seals |
 //!
 //! Those who read, write and take snapshots are the two actors (`race_clients.rs`), with a volume

@@ -9,7 +9,7 @@
 use crate::disasters::Profile;
 use crate::faults::Faults;
 use crate::healing;
-use crate::invariants::flushed;
+use crate::invariants::{FOLLOWER_READS, flushed};
 use crate::{links, overload, world};
 use anyhow::{Context, Result, bail, ensure};
 use clap::Parser;
@@ -26,12 +26,14 @@ const SEEDS: u64 = 200;
 const FAULT_SEEDS: u64 = 10;
 const DISASTER_SEEDS: u64 = 3;
 /// The injected bugs: name, and the profile in which they are looked for.
-const BUGS: [(&str, InjectedBug, Profile); 17] = [
+const BUGS: [(&str, InjectedBug, Profile); 19] = [
     ("ack-before-flush", InjectedBug::AckBeforeFlush, Profile::Faults),
     ("skip-fence", InjectedBug::SkipFence, Profile::Faults),
     ("forget-row", InjectedBug::ForgetRow, Profile::Faults),
     ("early-block-reuse", InjectedBug::EarlyBlockReuse, Profile::Faults),
     ("ignore-lease", InjectedBug::IgnoreLease, Profile::Faults),
+    ("skip-lease-wait", InjectedBug::SkipLeaseWait, Profile::Faults),
+    ("ignore-read-index", InjectedBug::IgnoreReadIndex, Profile::Faults),
     ("stale-vote", InjectedBug::StaleVote, Profile::Faults),
     ("unflushed-copy", InjectedBug::UnflushedCopy, Profile::Faults),
     ("early-quiesce-ack", InjectedBug::EarlyQuiesceAck, Profile::Faults),
@@ -188,6 +190,7 @@ fn one(seed: u64, (profile, bug): (Profile, Option<InjectedBug>)) -> Result<()> 
     }
     match result {
         Ok(summary) => {
+            println!("follower reads {}", FOLLOWER_READS.load(Ordering::Relaxed));
             println!(
                 "trace {:016x} operations {} snapshots {} ms {} faults {:?}",
                 summary.trace, summary.operations, summary.snapshots, summary.steps, summary.faults
@@ -265,6 +268,7 @@ fn run_seeds(from: u64, seeds: u64, jobs: u64, names: &[&str]) -> Result<BTreeMa
     let traces = Mutex::new(BTreeMap::new());
     let operations = AtomicU64::new(0);
     let done = AtomicU64::new(0);
+    let with_follower_reads = AtomicU64::new(0);
     for_each_seed(from, seeds, jobs, names, &|seed, passed, text| {
         if let Some(trace) = trace_of(text).filter(|_| passed) {
             traces.lock().unwrap_or_else(PoisonError::into_inner).insert(seed, trace);
@@ -273,6 +277,8 @@ fn run_seeds(from: u64, seeds: u64, jobs: u64, names: &[&str]) -> Result<BTreeMa
                 .nth(1)
                 .and_then(|t| t.split(' ').next())
                 .and_then(|t| t.parse().ok());
+            let has_any = !text.contains("follower reads 0\n");
+            with_follower_reads.fetch_add(has_any.into(), Ordering::Relaxed);
             operations.fetch_add(count.unwrap_or(0), Ordering::Relaxed);
         } else {
             println!(
@@ -290,6 +296,9 @@ fn run_seeds(from: u64, seeds: u64, jobs: u64, names: &[&str]) -> Result<BTreeMa
     let failed: Vec<u64> =
         failed.into_inner().unwrap_or_else(PoisonError::into_inner).into_keys().collect();
     ensure!(failed.is_empty(), "{} of {seeds} seeds failed: {failed:?}", failed.len());
+    if seeds >= FAULT_SEEDS && parse_names(names)?.0 == Profile::Faults {
+        ensure!(2 * with_follower_reads.into_inner() > seeds, "followers hardly served reads");
+    }
     println!("{seeds} seeds from {from}: no violation in {} operations", operations.into_inner());
     Ok(traces.into_inner().unwrap_or_else(PoisonError::into_inner))
 }

@@ -479,7 +479,7 @@ pub(crate) fn run(
         script: Arc::new(Script::new(plan.race_kind)),
         tasks: Arc::default(),
     });
-    let hosts = Hosts::new(Net::new(rng.random()), root.to_owned());
+    let hosts = Hosts::new(Net::new(rng.random()).with_local_clients(), root.to_owned());
     sim::set_ns(hosts.now);
     let began = hosts.now;
     let mut world = World { hosts, shared, invariants: Invariants::default(), began };

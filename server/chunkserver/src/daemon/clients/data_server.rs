@@ -2,7 +2,8 @@
 //!
 //! Invariants: a connection's writes are proposed in arrival order, because [`Handler::handle`]
 //! queues the proposal before the next frame is handled. A payload that fails its checksums never
-//! reaches the log. Every client read passes the lease barrier first.
+//! reaches the log. Every client read passes the leader's or the follower's barrier first. An
+//! OpenLayer is answered only when no follower serves earlier attaches any more (ADR 0034).
 
 use super::sessions::{SessionGuard, Sessions};
 use super::tickets::{Rights, Withdrawals};
@@ -15,11 +16,12 @@ use ogee_common::checksum::fragment_crcs;
 use ogee_common::clock;
 use ogee_common::id::{CopysetId, LayerId, Term, VolumeSeq};
 use ogee_common::limits::PAGE_BYTES;
+use ogee_common::sim::{self, InjectedBug};
 use ogee_proto::access::{CopyUpRight, TicketExtension};
 use ogee_proto::data::{
-    Command, CopyUpHeader, DecodeError, Frame, HelloHeader, KeepAliveHeader, Opcode,
-    OpenLayerHeader, PageMapHeader, ReadHeader, ReadReply, Redirect, Role, Status, StatusHeader,
-    StatusReply, ThinReply, ZeroHeader,
+    Command, CopyUpHeader, DecodeError, FollowerReadHeader, FollowerReadReply, Frame, HelloHeader,
+    KeepAliveHeader, Opcode, OpenLayerHeader, PageMapHeader, ReadHeader, ReadIndexReply, ReadReply,
+    Redirect, Role, Status, StatusHeader, StatusReply, ThinReply, ZeroHeader, read_patience,
 };
 use ogee_proto::link::{Handler, Responder};
 use ogee_proto::net::Peer;
@@ -69,6 +71,8 @@ impl Handler for Connection {
             Opcode::Zero => self.zero(&frame, responder),
             Opcode::OpenLayer => self.open_layer(&frame, responder),
             Opcode::Read => self.read(&frame, responder),
+            Opcode::FollowerRead => self.follower_read(&frame, responder),
+            Opcode::ReadIndex => self.read_index(&frame, responder),
             Opcode::PageMap => self.page_map(&frame, responder),
             Opcode::CopyUp => self.copy_up(&frame, responder),
             Opcode::Ticket => responder.status(self.rights.show(&frame, self.server.cluster)),
@@ -142,11 +146,18 @@ impl Connection {
         term: Option<Term>,
         responder: Responder,
     ) {
+        let is_fence = command.first() == Some(&(Opcode::OpenLayer as u8));
         let proposal = hosted.group.propose(command, term);
         let group = hosted.group.clone();
         let server = self.server.clone();
         tokio::spawn(async move {
             match proposal.await {
+                Ok(Proposed { reply, pos }) if reply[..] == Status::Ok.code().to_le_bytes() => {
+                    if is_fence {
+                        group.fence_followers().await;
+                    }
+                    responder.send(Status::Ok, &pos.index.to_le_bytes(), Bytes::new());
+                }
                 Ok(Proposed { reply, .. }) => {
                     answer_applied(
                         &server.with_extension(&reply, layer).unwrap_or(reply),
@@ -235,6 +246,43 @@ impl Connection {
             return;
         };
         tokio::spawn(read(hosted, header, responder));
+    }
+
+    fn follower_read(&self, frame: &Frame, responder: Responder) {
+        let Some((header, responder)) =
+            Self::decoded(FollowerReadHeader::decode(frame.op_header()), responder)
+        else {
+            return;
+        };
+        let allows = self.rights.may_read(&header.read.at, &header.read.chain);
+        let Some((hosted, responder)) = self.hosted(header.read.at.copyset, allows, responder)
+        else {
+            return;
+        };
+        tokio::spawn(follower_read(hosted, header, responder));
+    }
+
+    /// Needs no ticket, because it tells no more than a Status.
+    fn read_index(&self, frame: &Frame, responder: Responder) {
+        let Some((header, responder)) =
+            Self::decoded(StatusHeader::decode(frame.op_header()), responder)
+        else {
+            return;
+        };
+        let Some((hosted, responder)) = self.hosted(header.copyset, true, responder) else {
+            return;
+        };
+        let group = hosted.group;
+        tokio::spawn(async move {
+            match group.read_barrier().await {
+                Ok(term) => {
+                    let applied = group.applied_index();
+                    let reply = ReadIndexReply { term, applied, visible: group.visible_index() };
+                    responder.send(Status::Ok, &reply.encode(), Bytes::new());
+                }
+                Err(error) => answer_error(error, group.leader(), responder),
+            }
+        });
     }
 
     fn page_map(&self, frame: &Frame, responder: Responder) {
@@ -373,9 +421,7 @@ async fn read(hosted: HostedReplica, header: ReadHeader, mut responder: Responde
     if let Err(error) = hosted.group.read_barrier().await {
         return answer_error(error, hosted.group.leader(), responder);
     }
-    // The store reads whole pages.
-    let bytes = (header.at.offset % PAGE_BYTES + header.at.len).next_multiple_of(PAGE_BYTES);
-    if responder.reserve(bytes).await.is_err() {
+    if responder.reserve(buffer_bytes(&header)).await.is_err() {
         return;
     }
     let began = clock::now();
@@ -387,17 +433,10 @@ async fn read(hosted: HostedReplica, header: ReadHeader, mut responder: Responde
         }
         other => other,
     };
-    let counters = &hosted.store.process().counters;
-    counters.reads.fetch_add(1, Relaxed);
-    counters.read_micros.fetch_add(clock::micros(began.elapsed()), Relaxed);
-    counters.read_bytes.fetch_add(header.at.len.into(), Relaxed);
+    count_read(&hosted, &header, began);
     match outcome {
         Ok(ReadAnswer { outcome, missing }) => {
-            let (crcs, bytes) = match outcome {
-                ReadOutcome::AllZero => (vec![], Bytes::new()),
-                ReadOutcome::Data { bytes, crcs } => (crcs, bytes),
-            };
-            let read = ReadReply { crcs };
+            let (read, bytes) = read_reply(outcome);
             let reply = if header.reports_missing {
                 ThinReply { read, missing }.encode()
             } else {
@@ -406,6 +445,60 @@ async fn read(hosted: HostedReplica, header: ReadHeader, mut responder: Responde
             responder.send(Status::Ok, &reply, bytes);
         }
         Err(error) => refuse(&hosted, &error, responder),
+    }
+}
+
+/// A bad page is repaired in the background, while the client asks the leader.
+async fn follower_read(
+    hosted: HostedReplica,
+    header: FollowerReadHeader,
+    mut responder: Responder,
+) {
+    let FollowerReadHeader { min_applied, read: header } = header;
+    let index = if sim::injected(InjectedBug::IgnoreReadIndex) { 0 } else { min_applied };
+    let group = &hosted.group;
+    let patience = read_patience(header.at.len);
+    let arrived = clock::now();
+    let permit = match group.follower_barrier(header.at.term, index, patience).await {
+        Ok(permit) => permit,
+        Err(error) => return answer_error(error, group.leader(), responder),
+    };
+    if responder.reserve(buffer_bytes(&header)).await.is_err() {
+        return;
+    }
+    let began = clock::now();
+    let answer = group.watch_disk_read(pin!(hosted.store.read(&header))).await;
+    count_read(&hosted, &header, began);
+    match answer {
+        Ok(answer) if permit.is_valid() => {
+            sim::record(|| sim::SimEvent::FollowerRead { group: group.group() });
+            let (read, bytes) = read_reply(answer.outcome);
+            let waited_micros = clock::micros(began - arrived);
+            let reply = FollowerReadReply { visible: group.visible_index(), waited_micros, read };
+            responder.send(Status::Ok, &reply.encode(), bytes);
+        }
+        Ok(_) => responder.status(Status::NotReady),
+        Err(error) => refuse(&hosted, &error, responder),
+    }
+}
+
+/// The store reads whole pages.
+const fn buffer_bytes(header: &ReadHeader) -> u32 {
+    (header.at.offset % PAGE_BYTES + header.at.len).next_multiple_of(PAGE_BYTES)
+}
+
+fn count_read(hosted: &HostedReplica, header: &ReadHeader, began: clock::Instant) {
+    let counters = &hosted.store.process().counters;
+    counters.reads.fetch_add(1, Relaxed);
+    counters.read_micros.fetch_add(clock::micros(began.elapsed()), Relaxed);
+    counters.read_bytes.fetch_add(header.at.len.into(), Relaxed);
+}
+
+/// The header and the payload.
+fn read_reply(outcome: ReadOutcome) -> (ReadReply, Bytes) {
+    match outcome {
+        ReadOutcome::AllZero => (ReadReply { crcs: vec![] }, Bytes::new()),
+        ReadOutcome::Data { bytes, crcs } => (ReadReply { crcs }, bytes),
     }
 }
 

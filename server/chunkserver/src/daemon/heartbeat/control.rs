@@ -318,7 +318,7 @@ impl Control {
         task: u64,
         work: LayerWork,
     ) -> CopyOutcome {
-        match work {
+        let outcome = match work {
             LayerWork::Flatten(order) => self.copying.flatten(hosted, task, &order).await,
             LayerWork::Merge(order) => self.copying.merge(hosted, task, &order).await,
             LayerWork::Propose(command) => {
@@ -332,7 +332,12 @@ impl Control {
                     }
                 }
             }
+        };
+        // Once the MDS hears of a fence or a deletion, followers must refuse its readers too.
+        if outcome == CopyOutcome::Done {
+            hosted.group.fence_followers().await;
         }
+        outcome
     }
 
     pub(crate) fn end_task(&self, hosted: &HostedReplica, task: u64, outcome: CopyOutcome) {

@@ -54,7 +54,7 @@ const SET_UP_MS: u64 = 20_000;
 pub(crate) fn run(root: &Path, faults: &mut Faults, mut rng: StdRng) -> Result<RunSummary> {
     let left_out = FaultKind::left_out()?;
     let has = |kind| !left_out.contains(&kind);
-    let hosts = Hosts::new(Net::new(rng.random()), root.to_owned());
+    let hosts = Hosts::new(Net::new(rng.random()).with_local_clients(), root.to_owned());
     sim::set_ns(hosts.now);
     let model = Model::new(rng.random_bool(0.5) && has(FaultKind::EqualChecksums));
     let board = Board::new(model, has(FaultKind::LargeWrites));

@@ -18,6 +18,10 @@ pub(crate) mod one_leader;
 
 use anyhow::Result;
 use ogee_common::sim::SimEvent;
+use std::sync::atomic::{AtomicU64, Ordering};
+
+/// Reads that followers have served in this process, which runs one world.
+pub(crate) static FOLLOWER_READS: AtomicU64 = AtomicU64::new(0);
 
 /// Those that look at every event.
 #[derive(Debug, Default)]
@@ -34,6 +38,9 @@ impl Invariants {
     /// # Errors
     /// The violation.
     pub(crate) fn record(&mut self, event: SimEvent) -> Result<()> {
+        if matches!(event, SimEvent::FollowerRead { .. }) {
+            FOLLOWER_READS.fetch_add(1, Ordering::Relaxed);
+        }
         self.leaders.record(event)?;
         self.committed.record(event)?;
         self.flushed.record(event)?;
@@ -67,6 +74,7 @@ pub(crate) fn parts(event: &SimEvent) -> [u64; 4] {
         SimEvent::Flushed { group, term, index, .. } => [4, group, term, index],
         SimEvent::MembersAppended { group, term, index, .. } => [5, group, term, index],
         SimEvent::Committed { group, term, index, .. } => [6, group, term, index],
+        SimEvent::FollowerRead { group } => [7, group, 0, 0],
         SimEvent::Applied { group, index, term, crc, replica } => {
             [group, index, (term << 32) | u64::from(crc), replica]
         }

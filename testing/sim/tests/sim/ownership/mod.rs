@@ -65,7 +65,7 @@ struct OwnershipScript<'a> {
 /// # Errors
 /// A violation.
 pub(crate) fn run(root: &Path, faults: &mut Faults, mut rng: StdRng) -> Result<RunSummary> {
-    let hosts = Hosts::new(Net::new(rng.random()), root.to_owned());
+    let hosts = Hosts::new(Net::new(rng.random()).with_local_clients(), root.to_owned());
     sim::set_ns(hosts.now);
     let mut script = OwnershipScript {
         hosts,

@@ -1,0 +1,192 @@
+//! Reads from a follower that is nearer than the leader. ADR 0034 proves that this is linearizable.
+//!
+//! Invariants:
+//! - The data is no older than what a leader may have shown before the read began.
+//! - It is no newer than what a leader shows after the read has ended. A follower can be ahead.
+//! - A follower gets one attempt, and its errors never reach the caller. The leader then decides.
+
+use crate::attachment::read_indexes::ReadIndex;
+use crate::block_device::ReadPiece;
+use crate::cluster::locality::{FollowerFault, ReadSource};
+use crate::cluster::routing::{HintSource, ReplicaAddr};
+use crate::failure::Result;
+use crate::path::attempt::DataPath;
+use crate::path::request::{CopysetAction, Request, RequestOutcome, read_data};
+use crate::path::ticket;
+use crate::path::verdict::{AttemptVerdict, classify};
+use crate::stats::bump;
+use futures_util::future::BoxFuture;
+use ogee_common::clock;
+use ogee_common::id::{ChunkserverId, CopysetId, Term};
+use ogee_common::limits::CHUNK_BYTES;
+use ogee_proto::data::{FollowerReadReply, Frame, Opcode, ReadIndexReply, Status, read_patience};
+use smallvec::SmallVec;
+use std::time::Duration;
+
+/// A follower that takes longer counts as silent. The connection stays, for the other requests.
+const FOLLOWER_TIMEOUT: Duration = Duration::from_millis(500);
+
+/// What a follower has answered.
+struct FollowerData {
+    frame: Frame,
+    piece: ReadPiece,
+    reply: FollowerReadReply,
+}
+
+impl DataPath<'_> {
+    /// Where a read of `len` bytes should go.
+    pub(crate) fn read_source(&self, copyset: CopysetId, len: u32) -> ReadSource {
+        // A live reader must ask the leader anyway, so a small read would gain nothing.
+        if self.is_backed || (self.at.is_live_reader() && read_patience(len).is_zero()) {
+            return ReadSource::default();
+        }
+        self.at.cluster.locality.choose(&self.at.cluster.routes, copyset)
+    }
+
+    /// Runs a plain read.
+    pub(crate) async fn read_from(
+        &self,
+        source: ReadSource,
+        request: &mut Request,
+    ) -> Result<ReadPiece> {
+        let began = clock::now();
+        let mut nearby = None;
+        if let Some((follower, term)) = source.follower {
+            // Boxed to keep an IO's future small.
+            nearby = Box::pin(self.try_follower(follower, term, request)).await?;
+            if nearby.is_none() {
+                bump(&self.at.stats.follower_misses);
+            }
+        }
+        let piece = match nearby {
+            Some(piece) => piece,
+            None => self.run_since(began, request, None).await?.into_piece(request.span.len),
+        };
+        if let ReadSource { follower: None, avoided: Some(avoided) } = source {
+            self.at.cluster.locality.served_instead(avoided, began, request.span.len);
+        }
+        Ok(piece)
+    }
+
+    /// `None` if the leader must serve the read.
+    async fn try_follower(
+        &self,
+        follower: ReplicaAddr,
+        term: Term,
+        request: &Request,
+    ) -> Result<Option<ReadPiece>> {
+        let began = clock::now();
+        let Some(needed) = self.needed_index(request, term).await? else { return Ok(None) };
+        let locality = &self.at.cluster.locality;
+        let sent = clock::now();
+        let answer = tokio::time::timeout(FOLLOWER_TIMEOUT, self.ask(follower, request, needed));
+        let data = match answer.await.unwrap_or(Err(FollowerFault::Silent)) {
+            Ok(data) => data,
+            Err(fault) => {
+                locality.failed(follower.chunkserver, request.copyset, sent, fault);
+                return Ok(None);
+            }
+        };
+        // `ogee why` must not blame the follower's disk or link for a wait for the leader.
+        let own_time =
+            sent.elapsed().saturating_sub(Duration::from_micros(data.reply.waited_micros));
+        if !self.leader_has_applied(request, needed, data.reply.visible).await? {
+            return Ok(None);
+        }
+        locality.served(follower.chunkserver, request.copyset, began, request.span.len);
+        self.count(request, follower.chunkserver, &data.frame, began..clock::now() - own_time);
+        Ok(Some(data.piece))
+    }
+
+    /// What a follower must have applied. `None` if a write in flight leaves that open.
+    async fn needed_index(&self, request: &Request, term: Term) -> Result<Option<ReadIndex>> {
+        if !self.overlapping_writes_end(request).await {
+            return Ok(None);
+        }
+        // Each of those writes has recorded its index, has ended the attach, or is settled here.
+        self.at.admission.check()?;
+        self.fence_round(request, self.at.admission.floor()).await?;
+        let indexes = &self.at.read_indexes;
+        let known = indexes.needed(request.copyset, &request.span);
+        if known.is_some_and(|known| known.term >= term) && !self.at.is_live_reader() {
+            return Ok(known);
+        }
+        let leader = self.read_index(request).await?;
+        indexes.learn(request.copyset, leader);
+        Ok(indexes.needed(request.copyset, &request.span))
+    }
+
+    /// Whether the leader has certainly applied each write that a follower's data may show.
+    async fn leader_has_applied(
+        &self,
+        request: &Request,
+        needed: ReadIndex,
+        visible: u64,
+    ) -> Result<bool> {
+        if self.at.is_live_reader() {
+            if self
+                .at
+                .read_indexes
+                .is_applied(request.copyset, ReadIndex { index: visible, ..needed })
+            {
+                return Ok(true);
+            }
+            let leader = self.read_index(request).await?;
+            return Ok(leader.term == needed.term && leader.applied >= visible);
+        }
+        Ok(self.overlapping_writes_end(request).await
+            && self.at.admission.abandoned.of(request.copyset).is_empty())
+    }
+
+    async fn overlapping_writes_end(&self, Request { span, .. }: &Request) -> bool {
+        let start = u64::from(span.chunk.0) * u64::from(CHUNK_BYTES) + u64::from(span.offset);
+        let range = start..start + u64::from(span.len);
+        self.at.order.ends_within(&range, read_patience(span.len)).await
+    }
+
+    /// Asks the leader where it stands. Boxed because it is rare.
+    fn read_index(&self, read: &Request) -> BoxFuture<'_, Result<ReadIndexReply>> {
+        let action = CopysetAction::ReadIndex;
+        let mut request = Request { copyset: read.copyset, span: read.span, action };
+        Box::pin(async move {
+            match self.run(&mut request, None).await? {
+                RequestOutcome::ReadIndex(reply) => Ok(reply),
+                other => unreachable!("a ReadIndex was decoded as {other:?}"),
+            }
+        })
+    }
+
+    async fn ask(
+        &self,
+        follower: ReplicaAddr,
+        request: &Request,
+        needed: ReadIndex,
+    ) -> std::result::Result<FollowerData, FollowerFault> {
+        let connection = self.session.connect(follower).await.map_err(|_| FollowerFault::Silent)?;
+        let header = request.encode_for_follower(self.at, needed);
+        let call = || connection.link.call(Opcode::FollowerRead, &header, SmallVec::new());
+        let mut frame = call().await.map_err(|_| FollowerFault::Silent)?;
+        if frame.header.status == Status::NoTicket.code()
+            && Box::pin(ticket::show(self.at, &connection)).await.is_ok()
+        {
+            frame = call().await.map_err(|_| FollowerFault::Silent)?;
+        }
+        match classify(Status::parse(frame.header.status), frame.op_header()) {
+            AttemptVerdict::Done => {
+                if let Ok(reply) = FollowerReadReply::decode(frame.op_header())
+                    && let Some(piece) = read_data(request, &frame, &reply.read.crcs)
+                {
+                    return Ok(FollowerData { frame, piece, reply });
+                }
+                bump(&self.at.stats.checksum_mismatches);
+            }
+            // A leader that was elected again serves reads without telling of its new term.
+            AttemptVerdict::Moved(Some(hint)) => {
+                let leader = ChunkserverId(hint.leader);
+                self.at.cluster.routes.learn(request.copyset, leader, hint.term, HintSource::Other);
+            }
+            _ => {}
+        }
+        Err(FollowerFault::Refused)
+    }
+}

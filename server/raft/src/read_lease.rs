@@ -1,0 +1,151 @@
+//! The read leases that a replica has granted as leader, and the one that it holds as follower.
+//!
+//! [`crate::follower_reads`] grants and uses them, and ADR 0034 has the proof. Invariants: a floor
+//! never falls. A leader knows each holder for at least as long as that one uses its lease.
+
+use crate::codec::{ReadFloor, ReadLease};
+use crate::transport::links::{Lane, Links};
+use futures_util::future::join_all;
+use ogee_common::clock::{self, Instant};
+use ogee_common::sim::{self, InjectedBug};
+use ogee_proto::data::{Frame, Opcode, RaftHeader, Status};
+use parking_lot::Mutex;
+use smallvec::SmallVec;
+use std::sync::Arc;
+
+/// A follower with a lease.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct LeaseHolder {
+    pub(crate) replica: u64,
+    pub(crate) process: u32,
+    pub(crate) until: Instant,
+}
+
+#[derive(Debug, Default)]
+struct GrantedState {
+    floor: ReadFloor,
+    holders: Vec<LeaseHolder>,
+}
+
+/// The leader's side.
+#[derive(Debug, Default)]
+pub(crate) struct GrantedLeases(Mutex<GrantedState>);
+
+impl GrantedLeases {
+    /// Records a lease and returns its floor, unless the leases of this term are recalled. The
+    /// first floor of a term is what the leader has `applied`, which covers all earlier fences.
+    pub(crate) fn grant(&self, mut holder: LeaseHolder, applied: ReadFloor) -> Option<ReadFloor> {
+        let mut state = self.0.lock();
+        if applied.term > state.floor.term {
+            *state = GrantedState { floor: applied, holders: vec![] };
+        }
+        if applied.term < state.floor.term || state.floor.index == ReadFloor::NEVER {
+            return None;
+        }
+        if let Some(at) = state.holders.iter().position(|known| known.replica == holder.replica) {
+            holder.until = holder.until.max(state.holders.swap_remove(at).until);
+        }
+        state.holders.push(holder);
+        Some(state.floor)
+    }
+
+    /// Returns when no lease of this leader lets a follower serve without having applied `index`.
+    pub(crate) async fn raise_floor(&self, links: &Arc<Links>, group: u64, index: u64) {
+        let term = self.0.lock().floor.term;
+        self.announce(links, group, ReadFloor { term, index }).await;
+    }
+
+    /// Returns when no follower uses a lease of `term`, or ever will.
+    pub(crate) async fn recall(&self, links: &Arc<Links>, group: u64, term: u64) {
+        self.announce(links, group, ReadFloor { term, index: ReadFloor::NEVER }).await;
+    }
+
+    /// Waits until each holder knows of `floor`, or has lost the lease that it has now.
+    async fn announce(&self, links: &Arc<Links>, group: u64, floor: ReadFloor) {
+        let holders = {
+            let mut state = self.0.lock();
+            state.floor = state.floor.max(floor);
+            state.holders.retain(|holder| clock::now() < holder.until);
+            state.holders.clone()
+        };
+        let tell = |holder: LeaseHolder| {
+            let head = RaftHeader { group, target: holder.replica, message: floor.encode() };
+            let links = links.clone();
+            tokio::time::timeout_at(holder.until, async move {
+                if call(&links, holder.process, Opcode::RaftReadFloor, head).await.is_none() {
+                    // A holder that we cannot reach may still serve its own host.
+                    std::future::pending::<()>().await;
+                }
+            })
+        };
+        let told = join_all(holders.into_iter().map(tell));
+        if sim::injected(InjectedBug::SkipLeaseWait) {
+            tokio::spawn(told);
+        } else {
+            told.await;
+        }
+    }
+}
+
+/// The follower's side.
+#[derive(Debug, Default)]
+pub(crate) struct HeldLease {
+    floor: ReadFloor,
+    /// The term of the lease, and its end.
+    until: Option<(u64, Instant)>,
+    /// The last read. `None` while no task renews the lease.
+    pub(crate) used: Option<Instant>,
+    /// The last urgent request.
+    pub(crate) urged: Option<Instant>,
+    /// The last request brought no lease, so reads do not wait for one.
+    pub(crate) is_refused: bool,
+}
+
+impl HeldLease {
+    pub(crate) fn raise_floor(&mut self, floor: ReadFloor) {
+        self.floor = self.floor.max(floor);
+    }
+
+    /// Takes the answer to a request that was `sent` at that time.
+    pub(crate) fn renew(&mut self, sent: Instant, lease: ReadLease) {
+        self.raise_floor(lease.floor);
+        self.until = self.until.max(Some((lease.floor.term, sent + lease.duration)));
+    }
+
+    /// The index that a read needs at least. `None` without a lease of `term`.
+    pub(crate) fn floor(&self, term: u64, now: Instant) -> Option<u64> {
+        let is_valid = self.until.is_some_and(|(of, until)| of == term && now < until);
+        (is_valid && self.floor.term == term).then_some(self.floor.index)
+    }
+}
+
+/// Sends a message about a lease. `None` unless the peer agrees.
+pub(crate) async fn call(
+    links: &Arc<Links>,
+    process: u32,
+    opcode: Opcode,
+    head: RaftHeader,
+) -> Option<Frame> {
+    let link = links.acquire(process, Lane::Control).await.ok()?;
+    let reply = link.call(opcode, &head.encode(), SmallVec::new()).await.ok()?;
+    (reply.header.status == Status::Ok.code()).then_some(reply)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use std::time::Duration;
+
+    #[test]
+    fn a_late_lease_neither_lowers_the_floor_nor_serves_another_term() {
+        let now = clock::now();
+        let duration = Duration::from_millis(500);
+        let lease = |term, index| ReadLease { floor: ReadFloor { term, index }, duration };
+        let mut held = HeldLease::default();
+        held.raise_floor(ReadFloor { term: 3, index: 20 });
+        held.renew(now, lease(2, 30));
+        assert_eq!((held.floor(2, now), held.floor(3, now)), (None, None));
+        held.renew(now, lease(3, 10));
+        assert_eq!((held.floor(3, now), held.floor(3, now + duration)), (Some(20), None));
+    }
+}
