@@ -14,6 +14,8 @@
 use super::failure::{Result, TaskFailure};
 use super::task::TaskNote;
 use crate::limits::SERVICE_TASK_RENEW;
+use futures_util::StreamExt;
+use futures_util::stream::FuturesUnordered;
 use ogee_client::MdsClient;
 use ogee_common::clock::{self, Instant};
 use ogee_common::limits::SERVICE_TASK_GIVE_UP;
@@ -40,7 +42,7 @@ pub(super) struct Lease {
     note: Mutex<TaskNote>,
     done: AtomicU64,
     total: AtomicU64,
-    heard: Mutex<Instant>,
+    term: LeaseTerm,
     standing: watch::Sender<LeaseState>,
 }
 
@@ -63,7 +65,7 @@ impl Lease {
             note: Mutex::new(note),
             done: AtomicU64::new(0),
             total: AtomicU64::new(task.total),
-            heard: Mutex::new(asked),
+            term: LeaseTerm(Mutex::new(asked)),
             standing: watch::Sender::new(first),
         }
     }
@@ -119,24 +121,20 @@ impl Lease {
         if *self.standing.borrow() == LeaseState::Lost {
             return Err(TaskFailure::Lost);
         }
-        let asked = clock::now();
-        let until = *self.heard.lock() + SERVICE_TASK_GIVE_UP;
         let request = m::RenewServiceTaskRequest {
             holder: Some(self.holder),
             done: self.done.load(Relaxed),
             total: self.total.load(Relaxed),
         };
-        let answer = tokio::time::timeout_at(until, self.mds.renew_service_task(request)).await;
-        match answer {
-            Ok(Ok(task)) => {
-                *self.heard.lock() = asked;
+        match self.term.renew(self.mds.renew_service_task(request)).await {
+            Some(Ok(task)) => {
                 if task.state() == m::TaskState::Cancelling {
                     self.worsen(LeaseState::Cancelling);
                 }
                 Ok(())
             }
             // Other errors say nothing about who owns the task.
-            Ok(Err(e)) if !is_gone(e.kind) && clock::now() < until => {
+            Some(Err(e)) if !is_gone(e.kind) && clock::now() < self.term.end() => {
                 Err(TaskFailure::Passing(format!("renew task {}: {}", self.holder.id, e.message)))
             }
             _ => {
@@ -148,12 +146,7 @@ impl Lease {
 
     /// Renews until the task is lost.
     pub(super) async fn keep(&self) {
-        loop {
-            tokio::time::sleep(SERVICE_TASK_RENEW).await;
-            if let Err(TaskFailure::Lost) = self.check().await {
-                return;
-            }
-        }
+        renew_until_lost(|| async { matches!(self.check().await, Err(TaskFailure::Lost)) }).await;
     }
 
     /// Records a step in the MDS before it starts, so that the next owner can find it. Fails if the
@@ -195,7 +188,74 @@ impl Lease {
     }
 }
 
+/// When the latest successful renewal was sent.
+#[derive(Debug)]
+struct LeaseTerm(Mutex<Instant>);
+
+impl LeaseTerm {
+    fn end(&self) -> Instant {
+        *self.0.lock() + SERVICE_TASK_GIVE_UP
+    }
+
+    /// Sends a renewal. Returns `None` if the term ends first; other renewals may extend it.
+    async fn renew<T, E>(&self, call: impl Future<Output = Result<T, E>>) -> Option<Result<T, E>> {
+        let asked = clock::now();
+        let mut call = std::pin::pin!(call);
+        loop {
+            match tokio::time::timeout_at(self.end(), &mut call).await {
+                Ok(answer) => {
+                    if answer.is_ok() {
+                        let mut sent = self.0.lock();
+                        *sent = asked.max(*sent);
+                    }
+                    return Some(answer);
+                }
+                Err(_) if clock::now() >= self.end() => return None,
+                Err(_) => {}
+            }
+        }
+    }
+}
+
+/// Starts a renewal every [`SERVICE_TASK_RENEW`], until one returns `true`. It does not wait for
+/// the one before, because on a full link each takes seconds.
+async fn renew_until_lost<F: Future<Output = bool>>(is_lost: impl Fn() -> F) {
+    let mut renewals = FuturesUnordered::new();
+    let mut due = clock::now() + SERVICE_TASK_RENEW;
+    loop {
+        tokio::select! {
+            () = tokio::time::sleep_until(due) => {
+                due = clock::now() + SERVICE_TASK_RENEW;
+                renewals.push(is_lost());
+            }
+            Some(is_lost) = renewals.next() => if is_lost { return },
+        }
+    }
+}
+
 /// Whether the error means that we no longer own the task.
 fn is_gone(kind: MdsErrorKind) -> bool {
     matches!(kind, MdsErrorKind::Fenced | MdsErrorKind::NotFound)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use std::time::Duration;
+
+    #[tokio::test(start_paused = true)]
+    async fn slow_renewals_keep_the_lease_and_it_ends_on_time_when_they_hang() {
+        let began = clock::now();
+        let last_answered = Duration::from_secs(60);
+        let term = LeaseTerm(Mutex::new(began));
+        let call = || async {
+            if began.elapsed() > last_answered {
+                std::future::pending::<()>().await;
+            }
+            tokio::time::sleep(Duration::from_millis(3500)).await;
+            Ok::<(), ()>(())
+        };
+        renew_until_lost(|| async { term.renew(call()).await.is_none() }).await;
+        assert_eq!(began.elapsed(), last_answered + SERVICE_TASK_GIVE_UP);
+    }
 }
