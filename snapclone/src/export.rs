@@ -230,6 +230,8 @@ async fn export_leaf<D: BlockDevice>(
             }
         };
         progress(u64::from(len));
+        // On a thin link, a leaf takes longer than garbage collection waits for a heartbeat.
+        run.refresh().await?;
         Ok::<_, TransferError>(block)
     };
     stream::iter(plan).map(copy).buffered(BACKUP_BLOCKS_PARALLEL).try_collect().await

@@ -149,6 +149,7 @@ impl Run {
         // Read the marks before the indexes: collection deletes them in the opposite order.
         let removed = self.repo.removed_keys().await?;
         for base in self.record.bases.iter().filter(|base| !removed.contains(base)) {
+            self.refresh().await?;
             let index = match self.repo.index(base).await {
                 Ok(Some(index)) if index.block_bytes == self.repo.block_bytes => index,
                 Err(e) if e.kind != RepoErrorKind::Corrupt => return Err(e),
@@ -190,6 +191,9 @@ impl Run {
     }
 
     /// Stores a block unless it is all zeros or already stored, and returns its reference.
+    ///
+    /// Of concurrent calls with equal content, one stores it, and the others return at once. So the
+    /// run may publish only if every call has succeeded.
     pub(crate) fn store<'a>(
         self: &'a Arc<Self>,
         content: Bytes,
@@ -215,6 +219,9 @@ impl Run {
                 // Only `start` learns blocks of other runs, so the second round is the last.
                 self.known.lock().remove(&known.address);
             };
+            if self.known.lock().insert(block.address, block.run) == Some(block.run) {
+                return Ok(block);
+            }
             let bytes = object.len() as u64;
             throttle.pass(bytes).await;
             if self.repo.backend.create(&block.key(), object).await? {
@@ -222,7 +229,6 @@ impl Run {
                 self.added.stored_bytes.fetch_add(bytes, Relaxed);
                 self.added.blocks.fetch_add(1, Relaxed);
             }
-            self.known.lock().insert(block.address, block.run);
             Ok(block)
         })
     }

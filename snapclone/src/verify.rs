@@ -79,14 +79,18 @@ pub async fn verify(
             (len, repo.check_block(block, usize::try_from(len).unwrap_or(usize::MAX)).await)
         };
         let mut reads = stream::iter(chosen).map(read).buffer_unordered(BACKUP_BLOCKS_PARALLEL);
+        let mut skipped_bytes = leaf_bytes(index, leaf);
         while let Some((len, result)) = reads.next().await {
+            // A task that reported only whole leaves would seem stuck on a thin link.
+            progress(u64::from(len));
+            skipped_bytes -= u64::from(len);
             report.blocks += 1;
             match result {
                 Ok(()) => report.bytes += u64::from(len),
                 Err(e) => report.note(e)?,
             }
         }
-        progress(leaf_bytes(index, leaf));
+        progress(skipped_bytes);
     }
     if whole && let Err(error) = merkle.check(index) {
         report.note(error)?;

@@ -501,3 +501,27 @@ async fn a_volume_named_like_the_start_of_an_id_never_gets_that_backup() {
     assert_eq!(repo.find(&format!("{name}@s")).await.expect("by snapshot"), own.index);
     assert_eq!(repo.find(&other.id).await.expect("by id"), other);
 }
+
+#[tokio::test(start_paused = true)]
+async fn slow_work_shows_that_it_lives_and_sends_equal_blocks_once() {
+    let folder = folder();
+    let repo = open(Backend::directory(folder.path()), None).await.expect("opened");
+    let device = device(&patterned(4 * BLOCK, 1).repeat(4));
+    // 64 s for each block.
+    let throttle = Throttle::new(4096);
+    let began = ogee_common::clock::now();
+    let heartbeat = async {
+        tokio::time::sleep(Duration::from_secs(10)).await;
+        let (record, _) = files(&folder.path().join("runs")).pop().expect("a record");
+        std::fs::write(&record, "").expect("emptied");
+        tokio::time::sleep(Duration::from_secs(100)).await;
+        assert!(!std::fs::read(&record).expect("read").is_empty(), "no heartbeat within a leaf");
+    };
+    let (made, ()) =
+        tokio::join!(export(&repo, &device, source(1, "s"), &throttle, |_| ()), heartbeat);
+    assert_eq!(began.elapsed().as_secs() / 64, 4, "blocks sent");
+    let steps = std::cell::RefCell::new(vec![]);
+    let step = |bytes| steps.borrow_mut().push(bytes / BLOCK as u64);
+    let report = verify(&repo, &made.expect("made").index, 1, step).await.expect("read");
+    assert_eq!((report.damaged, steps.take()), (0, vec![1, 1, 1, 1, 12]));
+}
