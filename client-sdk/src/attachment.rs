@@ -29,6 +29,7 @@ use crate::attachment::types::AttachInfo;
 use crate::attachment::write_order::WriteOrder;
 use crate::block_device::{IoErrorKind, SnapshotPosition};
 use crate::cluster::config::LimitsPolicy;
+use crate::cluster::config::Workload;
 use crate::cluster::reported::ReportedVolume;
 use crate::cluster::state::ClusterState;
 use crate::failure::{IoFailure, Result};
@@ -128,6 +129,9 @@ impl Attachment {
     ) -> Result<T> {
         match self.cluster.config.io_timeout {
             None => io.await,
+            Some(limit) if self.cluster.config.workload == Workload::Bulk => {
+                self.cluster.backlog.until_stalled(limit, std::pin::pin!(io)).await
+            }
             Some(limit) => match tokio::time::timeout(limit, io).await {
                 Ok(result) => result,
                 Err(_) => Err(IoErrorKind::TimedOut.into()),

@@ -11,6 +11,7 @@ use ogee_common::limits::{BACKUP_BLOCK_BYTES_MAX, BACKUP_BLOCK_BYTES_MIN, VOLUME
 use ogee_proto::mds;
 use std::fmt::Debug;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 
 /// The backup from which a layer reads its missing pages.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -97,6 +98,22 @@ pub struct BackupError {
 /// Identifies a block's content within its repository. `None` means all zeros.
 pub type BlockDigest = Option<[u8; 32]>;
 
+/// Whether a guest waits for a block. That may begin during a prefetch, so clones share the flag.
+#[derive(Debug, Clone, Default)]
+pub struct Urgency(Arc<AtomicBool>);
+
+impl Urgency {
+    /// Says that a guest waits.
+    pub fn raise(&self) {
+        self.0.store(true, Ordering::Relaxed);
+    }
+
+    /// Whether the fetch should go before background work.
+    pub fn is_raised(&self) -> bool {
+        self.0.load(Ordering::Relaxed)
+    }
+}
+
 /// An open backup. Each call makes one attempt; the caller retries.
 pub trait BackupSource: Debug + Send + Sync {
     /// A block's digest, if it is known without asking the repository. Never blocks.
@@ -106,7 +123,14 @@ pub trait BackupSource: Debug + Send + Sync {
     fn digest(&self, block: u64) -> BoxFuture<'_, Result<BlockDigest, BackupError>>;
 
     /// Fetches and verifies a block of [`BackupParent::block_len`] bytes. `None` means all zeros.
-    fn block(&self, block: u64) -> BoxFuture<'_, Result<Option<Bytes>, BackupError>>;
+    fn block(
+        &self,
+        block: u64,
+        urgency: Urgency,
+    ) -> BoxFuture<'_, Result<Option<Bytes>, BackupError>>;
+
+    /// A count that grows while data arrives. It tells a slow repository from a hung one.
+    fn received_bytes(&self) -> u64;
 
     /// The blocks that a boot is likely to read, in order. Empty if the backup has no boot profile.
     fn profile(&self) -> BoxFuture<'_, Result<Vec<u64>, BackupError>>;

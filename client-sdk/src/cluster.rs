@@ -4,6 +4,7 @@
 //! identity. All volumes and threads share one table of copyset leaders, in which terms never
 //! decrease (`cluster/routing.rs`).
 
+pub(crate) mod backlog;
 pub(crate) mod block_cache;
 pub(crate) mod certificate;
 pub(crate) mod config;
@@ -76,6 +77,7 @@ impl Cluster {
             locality: Default::default(),
             volumes: OpenVolumes::default(),
             refused: RefusedVolumes::default(),
+            backlog: Default::default(),
             blocks: Arc::default(),
             control,
         });

@@ -55,7 +55,7 @@ pub use attachment::write_order::{QueuedWrite, WriteOrder};
 pub use backed::layer::BackupLayer;
 pub use backup_source::{
     BackupError, BackupErrorKind, BackupOpener, BackupParent, BackupSource, BlockDigest,
-    UnknownRepository,
+    UnknownRepository, Urgency,
 };
 pub use block_device::{
     Arrival, BlockDevice, DeviceInfo, Extent, ExtentKind, IoError, IoErrorKind, IoFuture, ReadData,

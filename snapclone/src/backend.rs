@@ -11,6 +11,7 @@ use crate::error::{RepoError, RepoErrorKind, Result, if_found};
 use crate::repository::{NewRepository, Repository};
 use crate::s3::{S3Backend, S3Options};
 use futures_util::future::BoxFuture;
+use ogee_client::Urgency;
 use serde::Deserialize;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -43,6 +44,21 @@ impl Backend {
         match &self.0 {
             BackendKind::Dir(dir) => dir.url(),
             BackendKind::S3(s3) => s3.url(),
+        }
+    }
+
+    /// Lets the reads of this handle go before others while `urgency` is raised.
+    pub(crate) fn set_urgency(&mut self, urgency: Urgency) {
+        if let BackendKind::S3(s3) = &mut self.0 {
+            s3.set_urgency(urgency);
+        }
+    }
+
+    /// Bytes of objects, whole or not, that this process has received from the server, if any.
+    pub(crate) fn received_bytes(&self) -> u64 {
+        match &self.0 {
+            BackendKind::Dir(_) => 0,
+            BackendKind::S3(s3) => s3.received_bytes(),
         }
     }
 

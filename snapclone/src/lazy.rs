@@ -16,13 +16,13 @@ use crate::error::{RepoError, RepoErrorKind, Result};
 use crate::index::{BackupId, Index, Merkle};
 use crate::layout::{BlockRef, REPOSITORY, unhex};
 use crate::limits::{BACKUP_LEAF_BLOCKS, BACKUP_RECORD_BYTES_MAX};
-use crate::repository::Repository;
+use crate::repository::{Repository, StoredBlock};
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use futures_util::{FutureExt, TryStreamExt};
 use ogee_client::{
     BackupError, BackupErrorKind, BackupOpener, BackupParent, BackupSource, BlockDigest,
-    UnknownRepository,
+    UnknownRepository, Urgency,
 };
 use ogee_common::id::LayerId;
 use ogee_proto::mds;
@@ -189,14 +189,20 @@ impl RepositoryBackup {
         }
     }
 
-    async fn read(&self, block: u64) -> Result<Option<Bytes>, BackupError> {
+    /// Reads a block; `None` means all zeros.
+    pub(crate) async fn read(
+        &self,
+        block: u64,
+        urgency: Urgency,
+    ) -> Result<Option<StoredBlock>, BackupError> {
         let block_ref = self.ref_of(block).await?;
         if block_ref.is_zeros() {
             return Ok(None);
         }
-        let (repo, _) = self.open().await?;
-        let read = repo.block(block_ref, self.parent.block_len(block)).await;
-        Ok(Some(Bytes::from(self.judged(repo, read).await?)))
+        let mut repo = self.open().await?.0.clone();
+        repo.backend.set_urgency(urgency);
+        let read = repo.stored_block(block_ref, self.parent.block_len(block)).await;
+        self.judged(&repo, read).await.map(Some)
     }
 
     /// Passes all leaves to `each` in order, then verifies the Merkle root.
@@ -266,8 +272,16 @@ impl BackupSource for RepositoryBackup {
         async move { self.ref_of(block).await.map(digest_of) }.boxed()
     }
 
-    fn block(&self, block: u64) -> BoxFuture<'_, Result<Option<Bytes>, BackupError>> {
-        self.read(block).boxed()
+    fn block(
+        &self,
+        block: u64,
+        urgency: Urgency,
+    ) -> BoxFuture<'_, Result<Option<Bytes>, BackupError>> {
+        async move { Ok(self.read(block, urgency).await?.map(|read| read.content.into())) }.boxed()
+    }
+
+    fn received_bytes(&self) -> u64 {
+        self.opened.get().map_or(0, |(repo, _)| repo.backend.received_bytes())
     }
 
     fn profile(&self) -> BoxFuture<'_, Result<Vec<u64>, BackupError>> {

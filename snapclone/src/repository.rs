@@ -216,7 +216,12 @@ impl Repository {
 
     /// Reads a block and verifies its length and address.
     pub(crate) fn block(&self, block: BlockRef, len: usize) -> BoxFuture<'_, Result<Vec<u8>>> {
-        Box::pin(async move { twice(|| self.block_once(block, len)).await })
+        Box::pin(async move { Ok(self.stored_block(block, len).await?.content) })
+    }
+
+    /// Like [`Repository::block`], with the size of its object.
+    pub(crate) async fn stored_block(&self, block: BlockRef, len: usize) -> Result<StoredBlock> {
+        twice(|| self.block_once(block, len)).await
     }
 
     /// Checks that the storage has a block intact. Bypasses the page cache, which keeps data that
@@ -228,7 +233,7 @@ impl Repository {
         })
     }
 
-    async fn block_once(&self, block: BlockRef, len: usize) -> Result<Vec<u8>> {
+    async fn block_once(&self, block: BlockRef, len: usize) -> Result<StoredBlock> {
         let name = block.key();
         let object = match self.backend.get(&name, len + BACKUP_OBJECT_OVERHEAD).await {
             Err(e) if e.kind == RepoErrorKind::NotFound => {
@@ -243,7 +248,7 @@ impl Repository {
             if content.len() != len || codec.address(&[&content]) != block.address {
                 return Err(RepoError::corrupt(&name, "its content does not match its hash"));
             }
-            Ok(content)
+            Ok(StoredBlock { content, stored_bytes: object.len() })
         });
         opened.await.map_err(|e| RepoError::thread("read", &block.key(), e))?
     }
@@ -291,6 +296,13 @@ impl Repository {
         }
         Ok(())
     }
+}
+
+/// A verified block.
+#[derive(Debug)]
+pub(crate) struct StoredBlock {
+    pub content: Vec<u8>,
+    pub stored_bytes: usize,
 }
 
 /// The object under a run's index key.

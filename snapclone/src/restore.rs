@@ -46,7 +46,7 @@ pub async fn restore<D: BlockDevice>(
     }
     let mut report = RestoreReport::default();
     let window_blocks = (WINDOW_BYTES / index.block_bytes).max(1) as usize;
-    // More reads at once would time out on a slow line.
+    // The rest of the window is for blocks that wait for the device.
     let reads = Semaphore::new(BACKUP_BLOCKS_PARALLEL);
     let mut merkle = Merkle::new(&repo.codec);
     let mut leaves = std::pin::pin!(repo.leaves(index));

@@ -1,6 +1,7 @@
 //! A repository in a bucket of any S3-compatible server that honours `If-None-Match: *`.
 //!
-//! Invariants: every request has bounded time and attempts ([`RetryPolicy`]). An object is created
+//! Invariants: a request times out only without progress, and has bounded attempts
+//! ([`RetryPolicy`]). Blocks wait for a [`TransferWindow`]; nothing else does. An object is created
 //! by one conditional put, never a multipart upload. Reads stop at the caller's size limit. A 404
 //! may refer to the bucket, so an object is missing only if the server says `NoSuchKey` or a
 //! listing omits it. Only probes are written or deleted until the server has passed the
@@ -9,8 +10,15 @@
 //!
 //! Credentials come from the named profile, else the environment, else the default profile.
 
+mod http;
+#[cfg(test)]
+mod slow_tests;
+mod window;
+
+use self::http::RequestWatch;
+use self::window::{Requester, Slot, TransferWindow};
 use crate::error::{RepoError, RepoErrorKind, Result};
-use crate::layout::{PROBES, parse_probe, probe_key};
+use crate::layout::{BLOCKS, PROBES, parse_probe, probe_key};
 use crate::secret_file::read_secret;
 use aws_sdk_s3::Client;
 use aws_sdk_s3::config::http::HttpResponse;
@@ -18,28 +26,35 @@ use aws_sdk_s3::config::retry::RetryConfig;
 use aws_sdk_s3::config::timeout::TimeoutConfig;
 use aws_sdk_s3::config::{
     BehaviorVersion, Builder, Credentials, Region, RequestChecksumCalculation,
-    ResponseChecksumValidation,
+    ResponseChecksumValidation, StalledStreamProtectionConfig,
 };
 use aws_sdk_s3::error::{ProvideErrorMetadata, SdkError};
 use aws_sdk_s3::operation::list_objects_v2::ListObjectsV2Output;
 use aws_sdk_s3::operation::put_object::PutObjectError;
 use aws_sdk_s3::primitives::ByteStream;
-use aws_smithy_http_client::tls::rustls_provider::CryptoMode;
-use aws_smithy_http_client::tls::{Provider, TlsContext, TrustStore};
 use bytes::Bytes;
+use ogee_client::Urgency;
 use ogee_common::{clock, rng};
-use std::collections::HashMap;
+use parking_lot::Mutex;
+use std::collections::{BTreeMap, HashMap};
 use std::env;
 use std::error::Error;
 use std::path::PathBuf;
-use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 use tokio::sync::OnceCell;
+use tokio::task::JoinSet;
 
-/// Timeout for one attempt of an S3 request.
-const S3_ATTEMPT_TIMEOUT: Duration = Duration::from_secs(30);
-/// Timeout for an S3 request, including all retries.
+/// An attempt of an S3 request ends after this long without progress.
+const S3_STALL_TIMEOUT: Duration = Duration::from_secs(30);
+/// Fewer bytes are not progress, so that a server cannot hold a request by a trickle.
+const S3_PROGRESS_BYTES: u64 = 1024;
+/// How often an attempt looks for progress.
+const S3_PROGRESS_POLL: Duration = Duration::from_secs(1);
+/// Reads of at most this many bytes pass the window. They are leaves, for which many blocks wait.
+const S3_SMALL_READ_BYTES: usize = 64 << 10;
+/// An S3 request fails after this much time without progress, summed over its attempts and pauses.
 const S3_CALL_TIMEOUT: Duration = Duration::from_secs(120);
 /// Attempts per S3 request. The pauses total 40 to 81 s, enough to outlast a 30 s outage.
 const S3_ATTEMPTS: u32 = 32;
@@ -82,12 +97,35 @@ pub(crate) struct S3Backend {
     bucket: String,
     prefix: String,
     retry_policy: RetryPolicy,
+    path: Arc<ServerPath>,
+    requester: Requester,
     /// Set once the server has passed the create-if-absent probe.
     is_sound: Arc<OnceCell<()>>,
 }
 
+/// The way to one server, which all tasks of the process share.
+#[derive(Debug, Default)]
+struct ServerPath {
+    uploads: TransferWindow,
+    downloads: TransferWindow,
+    received_bytes: AtomicU64,
+}
+
+impl ServerPath {
+    /// `server` is an endpoint, or a region of Amazon's.
+    fn to(server: &str) -> Arc<Self> {
+        static PATHS: Mutex<BTreeMap<String, Weak<ServerPath>>> = Mutex::new(BTreeMap::new());
+        let mut paths = PATHS.lock();
+        paths.retain(|_, path| path.strong_count() > 0);
+        let path = paths.get(server).and_then(Weak::upgrade).unwrap_or_default();
+        paths.insert(server.to_owned(), Arc::downgrade(&path));
+        path
+    }
+}
+
 /// A server that says this is the right one, and worth waiting for.
 const BUSY: &str = "the server is busy, after all retries";
+const STALLED: &str = "the request timed out, after all retries";
 const IGNORES: &str = "the S3 server ignores If-None-Match and overwrites objects, so backups would get lost; nothing was changed. \
     Use another server or a folder; existing backups can be copied to it";
 const REFUSES: &str = "the S3 server does not support If-None-Match on PUT, \
@@ -97,27 +135,35 @@ const REFUSES: &str = "the S3 server does not support If-None-Match on PUT, \
 impl S3Backend {
     pub(crate) fn new(options: &S3Options) -> Result<Self> {
         let region = options.region.clone().or_else(|| variable("AWS_REGION"));
-        let timeouts = TimeoutConfig::builder()
-            .connect_timeout(S3_ATTEMPT_TIMEOUT / 3)
-            .operation_attempt_timeout(S3_ATTEMPT_TIMEOUT)
-            .build();
+        let region = region.unwrap_or_else(|| "us-east-1".to_owned());
+        let path = ServerPath::to(options.endpoint.as_ref().unwrap_or(&region));
         let mut builder = Builder::new()
             .behavior_version(BehaviorVersion::latest())
-            .region(Region::new(region.unwrap_or_else(|| "us-east-1".to_owned())))
+            .region(Region::new(region))
             .credentials_provider(credentials(options)?)
             .force_path_style(!options.virtual_hosts)
             .retry_config(RetryConfig::disabled())
-            .timeout_config(timeouts)
+            .timeout_config(TimeoutConfig::disabled())
+            .stalled_stream_protection(StalledStreamProtectionConfig::disabled())
             // Many servers do not support the newer checksums, and our objects carry their own.
             .request_checksum_calculation(RequestChecksumCalculation::WhenRequired)
             .response_checksum_validation(ResponseChecksumValidation::WhenRequired)
-            .http_client(http_client(options)?);
+            .http_client(http::client(options.ca.as_deref())?);
         builder.set_endpoint_url(options.endpoint.clone());
         let prefix =
             if options.prefix.is_empty() { String::new() } else { format!("{}/", options.prefix) };
         let client = Client::from_conf(builder.build());
-        let (retry_policy, is_sound) = Default::default();
-        Ok(Self { client, bucket: options.bucket.clone(), prefix, retry_policy, is_sound })
+        let (retry_policy, requester, is_sound) = Default::default();
+        let bucket = options.bucket.clone();
+        Ok(Self { client, bucket, prefix, retry_policy, path, requester, is_sound })
+    }
+
+    pub(crate) fn set_urgency(&mut self, urgency: Urgency) {
+        self.requester.urgency = urgency;
+    }
+
+    pub(crate) fn received_bytes(&self) -> u64 {
+        self.path.received_bytes.load(Relaxed)
     }
 
     fn name(&self, key: &str) -> String {
@@ -130,25 +176,44 @@ impl S3Backend {
 
     pub(crate) async fn create(&self, key: &str, object: Vec<u8>) -> Result<bool> {
         self.sound().await?;
-        let body = Bytes::from(object);
+        in_own_task("write", key, self.clone().upload(key.to_owned(), object.into())).await
+    }
+
+    async fn upload(self, key: String, body: Bytes) -> Result<bool> {
+        let key = key.as_str();
+        let mut slot = None;
+        if key.starts_with(BLOCKS) {
+            let entered = self.path.uploads.enter(&self.requester, Some(body.len() as u64)).await;
+            slot = Some(entered.map_err(|why| unavailable("write", key, why))?);
+        }
+        let is_unanswered = AtomicBool::new(false);
         let attempt = || async {
-            match self.put_once(key, body.clone(), true).await {
-                // A server may refuse before it has read the body, and reset the connection
-                // (SeaweedFS and MinIO do). The reset can destroy the refusal in every attempt.
-                Err(e) if matches!(status(&e), None | Some(502)) && self.is_listed(key).await => {
-                    Ok(false)
-                }
-                done => done.map_err(|e| failed("write", key, *e)),
+            // The last put may have arrived. Also, a server may refuse before it has read the body,
+            // and reset the connection (SeaweedFS and MinIO do). That can destroy every refusal.
+            if is_unanswered.swap(false, Relaxed) && self.is_listed(key).await.unwrap_or(false) {
+                return Ok(false);
             }
+            is_unanswered.store(true, Relaxed);
+            self.put_once(key, body.clone(), true).await.map_err(|e| {
+                is_unanswered.store(matches!(status(&e), None | Some(502)), Relaxed);
+                failed("write", key, *e)
+            })
         };
-        self.retry_policy.call("write", key, attempt).await
+        let is_new = self.retry_policy.call_in(slot.as_ref(), "write", key, attempt).await?;
+        if let Some(slot) = slot.filter(|_| is_new) {
+            slot.deliver();
+        }
+        Ok(is_new)
     }
 
     /// Whether one attempt finds the object. A key sorts before all keys that start with it.
-    async fn is_listed(&self, key: &str) -> bool {
+    async fn is_listed(&self, key: &str) -> Result<bool> {
         let name = self.name(key);
-        let page = self.page(key, None).await;
-        page.is_ok_and(|page| page.contents().iter().any(|o| o.key() == Some(&name)))
+        let page = self.page(key, None).await?;
+        if page.contents().is_empty() && page.is_truncated() == Some(true) {
+            return Err(unavailable("list", key, "the listing begins with an empty page"));
+        }
+        Ok(page.contents().iter().any(|o| o.key() == Some(&name)))
     }
 
     pub(crate) async fn replace(&self, key: &str, object: Vec<u8>) -> Result<()> {
@@ -229,20 +294,39 @@ impl S3Backend {
     }
 
     pub(crate) async fn get(&self, key: &str, max: usize) -> Result<Vec<u8>> {
-        self.retry_policy.call("read", key, || self.get_once(key, max)).await
+        in_own_task("read", key, self.clone().download(key.to_owned(), max)).await
     }
 
-    async fn get_once(&self, key: &str, max: usize) -> Result<Vec<u8>> {
+    async fn download(self, key: String, max: usize) -> Result<Vec<u8>> {
+        let key = key.as_str();
+        let mut slot = None;
+        if key.starts_with(BLOCKS) && max > S3_SMALL_READ_BYTES {
+            let entered = self.path.downloads.enter(&self.requester, None).await;
+            slot = Some(entered.map_err(|why| unavailable("read", key, why))?);
+        }
+        let attempt = || self.get_once(key, max, slot.as_ref());
+        let object = self.retry_policy.call_in(slot.as_ref(), "read", key, attempt).await?;
+        if let Some(slot) = slot {
+            slot.resize(object.len() as u64);
+            slot.deliver();
+        }
+        Ok(object)
+    }
+
+    async fn get_once(&self, key: &str, max: usize, slot: Option<&Slot<'_>>) -> Result<Vec<u8>> {
         let get = self.client.get_object().bucket(&self.bucket).key(self.name(key));
-        let mut body = match get.send().await {
-            Ok(answer) => answer.body,
+        let mut answer = match get.send().await {
+            Ok(answer) => answer,
             Err(e) if status(&e) == Some(404) && !says_what_is_missing(&e) => {
                 return Err(self.not_found(key).await);
             }
             Err(e) => return Err(failed("read", key, e)),
         };
+        if let Some(slot) = slot {
+            slot.resize(answer.content_length.map_or(u64::MAX, i64::unsigned_abs).min(max as u64));
+        }
         let mut object = Vec::new();
-        while let Some(part) = body.next().await {
+        while let Some(part) = answer.body.next().await {
             let why = "the response ended early";
             let cut =
                 |e| RepoError::new(RepoErrorKind::Unavailable, "read all of", key, why).because(e);
@@ -250,6 +334,7 @@ impl S3Backend {
             if object.len() + part.len() > max {
                 return Err(RepoError::corrupt(key, "object too large"));
             }
+            self.path.received_bytes.fetch_add(part.len() as u64, Relaxed);
             object.extend_from_slice(&part);
         }
         Ok(object)
@@ -257,7 +342,7 @@ impl S3Backend {
 
     /// Resolves an ambiguous 404: the object is missing only if its bucket exists.
     async fn not_found(&self, key: &str) -> RepoError {
-        let (kind, why) = match self.exists(key).await {
+        let (kind, why) = match self.is_listed(key).await {
             Ok(false) => (RepoErrorKind::NotFound, "it does not exist"),
             Ok(true) => (RepoErrorKind::Unavailable, "the server lists it but cannot find it"),
             Err(error) => return error,
@@ -336,6 +421,25 @@ impl S3Backend {
     }
 }
 
+/// Runs a transfer even while its caller is not polled, as in a stream that reads ahead. Dropping
+/// the future cancels it.
+fn in_own_task<T: Send + 'static>(
+    verb: &'static str,
+    key: &str,
+    transfer: impl Future<Output = Result<T>> + Send + 'static,
+) -> impl Future<Output = Result<T>> {
+    let mut task = JoinSet::new();
+    task.spawn(transfer);
+    async move {
+        let ended = task.join_next().await.expect("it was spawned");
+        ended.map_err(|e| RepoError::thread(verb, key, e))?
+    }
+}
+
+fn unavailable(verb: &'static str, key: &str, why: &'static str) -> RepoError {
+    RepoError::new(RepoErrorKind::Unavailable, verb, key, why)
+}
+
 fn status<E>(error: &SdkError<E, HttpResponse>) -> Option<u16> {
     error.raw_response().map(|r| r.status().as_u16())
 }
@@ -394,22 +498,6 @@ where
     failure.because(std::io::Error::other(format!("the server says {code:?}{message}")))
 }
 
-fn http_client(options: &S3Options) -> Result<aws_sdk_s3::config::SharedHttpClient> {
-    let tls =
-        aws_smithy_http_client::Builder::new().tls_provider(Provider::Rustls(CryptoMode::Ring));
-    let Some(path) = &options.ca else { return Ok(tls.build_https()) };
-    let name = path.display().to_string();
-    let unusable = |why| RepoError::new(RepoErrorKind::Unusable, "read certificates", &name, why);
-    let pem = std::fs::read(path).map_err(|e| RepoError::file("read certificates", &name, e))?;
-    if !pem.windows(27).any(|w| w == b"-----BEGIN CERTIFICATE-----") {
-        return Err(unusable("no PEM certificate found"));
-    }
-    let store = TrustStore::empty().with_pem_certificate(pem);
-    let context = TlsContext::builder().with_trust_store(store).build();
-    let context = context.map_err(|e| unusable("invalid certificates").because(e))?;
-    Ok(tls.tls_context(context).build_https())
-}
-
 /// An environment variable, unless it is empty.
 fn variable(name: &str) -> Option<String> {
     env::var(name).ok().filter(|v| !v.is_empty())
@@ -456,7 +544,7 @@ fn profile_keys(text: &str, profile: &str) -> Option<Credentials> {
 /// The S3 library's retries share one budget per process. A burst of errors drains it, and then
 /// calls fail at once that would have succeeded a second later. This loop replaces those retries.
 ///
-/// Invariants: each call has bounded attempts and time, independent of other calls. Backoff is
+/// Invariants: each call has bounded attempts, and bounded time without progress. Backoff is
 /// exponential, with jitter. Permanent errors are not retried. Retries outlast an outage of 30 s if
 /// the server has answered before or says that it is busy. Otherwise they take a few seconds.
 #[derive(Debug, Clone, Default)]
@@ -474,21 +562,39 @@ impl RetryPolicy {
         key: &str,
         attempt: impl Fn() -> F,
     ) -> Result<T> {
-        let until = clock::now() + S3_CALL_TIMEOUT;
+        self.call_in(None, verb, key, attempt).await
+    }
+
+    /// Like [`RetryPolicy::call`], for a request that may have a place in a window.
+    async fn call_in<T, F: Future<Output = Result<T>>>(
+        &self,
+        slot: Option<&Slot<'_>>,
+        verb: &'static str,
+        key: &str,
+        attempt: impl Fn() -> F,
+    ) -> Result<T> {
+        let mut wasted = Duration::ZERO;
+        let mut stall_timeout = S3_STALL_TIMEOUT;
         let mut attempts = 0;
         let mut before: Option<Box<dyn Error + Send + Sync>> = None;
         loop {
+            // A proxy or a tunnel may buffer a whole block, and so hide its progress.
+            let expected = slot.map(Slot::begin_attempt).unwrap_or_default();
+            let limit = stall_timeout.max(expected * 2).min(S3_CALL_TIMEOUT * 3 / 4);
             // Boxed because the future is large and many calls run concurrently.
-            let error = match tokio::time::timeout_at(until, Box::pin(attempt())).await {
-                Ok(Err(error)) if error.kind == RepoErrorKind::Unavailable => error,
-                Ok(done) => {
+            let (outcome, silence) =
+                until_stalled(limit.min(S3_CALL_TIMEOUT - wasted), Box::pin(attempt())).await;
+            let error = match outcome {
+                Some(Err(error)) if error.kind == RepoErrorKind::Unavailable => error,
+                Some(done) => {
                     self.has_answered.store(true, Relaxed);
                     return done;
                 }
-                Err(_) => {
-                    let why = "the request timed out, after all retries";
-                    let error = RepoError::new(RepoErrorKind::Unavailable, verb, key, why);
-                    return Err(RepoError { source: before, ..error });
+                None => {
+                    if slot.is_some() {
+                        stall_timeout = S3_STALL_TIMEOUT * 2;
+                    }
+                    RepoError { source: before.take(), ..unavailable(verb, key, STALLED) }
                 }
             };
             self.has_answered.fetch_or(error.why == BUSY, Relaxed);
@@ -496,15 +602,44 @@ impl RetryPolicy {
             let most =
                 if self.has_answered.load(Relaxed) { S3_ATTEMPTS } else { S3_FIRST_ATTEMPTS };
             let pause = rng::jitter(pause(attempts));
-            if attempts >= most || clock::now() + pause >= until {
+            wasted += silence + pause;
+            if attempts >= most || wasted >= S3_CALL_TIMEOUT {
+                if let Some(slot) = slot {
+                    slot.give_up(wasted, error.why);
+                }
                 return Err(error);
             }
             if attempts == S3_FIRST_ATTEMPTS {
                 let why: &dyn std::error::Error = &error;
                 tracing::warn!(target: "controlpath", error = why, "a request to the backup storage failed; retrying");
             }
-            before = Some(Box::new(error));
+            before = if error.why == STALLED { error.source } else { Some(Box::new(error)) };
             tokio::time::sleep(pause).await;
+        }
+    }
+}
+
+/// Runs an attempt, or ends it after `limit` without progress. Also returns the time since its last
+/// progress.
+async fn until_stalled<F: Future>(limit: Duration, attempt: F) -> (Option<F::Output>, Duration) {
+    let watch = RequestWatch::default();
+    let mut attempt = std::pin::pin!(watch.over(attempt));
+    let mut moved_at = clock::now();
+    let mut seen_bytes = None;
+    loop {
+        let wait = limit.saturating_sub(moved_at.elapsed()).min(S3_PROGRESS_POLL);
+        if let Ok(done) = tokio::time::timeout(wait, &mut attempt).await {
+            return (Some(done), moved_at.elapsed());
+        }
+        // The count starts anew if the attempt goes on with another connection.
+        if let Some(bytes) = watch.moved_bytes()
+            && bytes.abs_diff(*seen_bytes.get_or_insert(bytes)) >= S3_PROGRESS_BYTES
+        {
+            seen_bytes = Some(bytes);
+            moved_at = clock::now();
+        } else if moved_at.elapsed() >= limit {
+            watch.reset();
+            return (None, limit);
         }
     }
 }

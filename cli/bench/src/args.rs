@@ -121,7 +121,7 @@ pub struct BenchArgs {
     /// Write the whole working set once before the run
     #[arg(long)]
     pub(crate) prefill: bool,
-    /// Fail an IO after this long (30s, 5m)
+    /// Fail an IO after this long without progress (30s, 5m)
     #[arg(long, value_name = "DURATION", default_value_t = 60)]
     #[arg(value_parser = duration::SECONDS.parser::<u32>(1..=u32::MAX))]
     io_timeout: u32,

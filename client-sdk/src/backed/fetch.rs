@@ -25,6 +25,7 @@ use crate::backed::hints::PrefetchHints;
 use crate::backup_source::{BackupError, BackupErrorKind, BackupParent, BackupSource, BlockDigest};
 use crate::block_device::IoErrorKind;
 use crate::cluster::block_cache::{BlockCache, BlockKey};
+use crate::cluster::config::Workload;
 use crate::cluster::state::ClusterState;
 use crate::control::AbortOnDrop;
 use crate::failure::{IoFailure, Result};
@@ -156,11 +157,16 @@ impl LazyBackup {
             return Ok(BackupAnswer::Held(content));
         }
         let _others_yield = self.ahead.wait();
-        self.fetch(at, block).await
+        self.fetch(at, block, at.cluster.config.workload).await
     }
 
-    /// Like `block`, but does not slow down prefetching.
-    pub(crate) async fn fetch(&self, at: &Attachment, block: u64) -> Result<BackupAnswer<Block>> {
+    /// Like `block`, but does not slow down prefetching. A guest's fetch goes before others.
+    pub(crate) async fn fetch(
+        &self,
+        at: &Attachment,
+        block: u64,
+        workload: Workload,
+    ) -> Result<BackupAnswer<Block>> {
         let digest = match self.digest(at, block).await? {
             BackupAnswer::Held(Some(digest)) => digest,
             BackupAnswer::Held(None) => return Ok(BackupAnswer::Held(None)),
@@ -168,9 +174,12 @@ impl LazyBackup {
         };
         let key = self.key(block, digest);
         let fetch_lock = self.cache.fetch_lock(&key);
+        if workload == Workload::Guest {
+            fetch_lock.urgency.raise();
+        }
         let _one_at_a_time = tokio::select! {
             biased;
-            mine = fetch_lock.lock() => mine,
+            mine = fetch_lock.turn.lock() => mine,
             // Another volume fetches it, and may need the backup for longer than this one.
             complete = Box::pin(self.until_complete(at)) => {
                 complete?;
@@ -180,8 +189,11 @@ impl LazyBackup {
         if let Some(content) = self.cache.get(&key) {
             return Ok(BackupAnswer::Held(Some(content)));
         }
-        let answer =
-            self.with_retries(at, block, |source| async move { source.block(block).await }).await?;
+        let read = |source: Arc<dyn BackupSource>| {
+            let urgency = fetch_lock.urgency.clone();
+            async move { source.block(block, urgency).await }
+        };
+        let answer = self.with_retries(at, block, read).await?;
         if let BackupAnswer::Held(Some(content)) = &answer {
             self.cache.insert(key, content.clone());
         }
@@ -272,10 +284,15 @@ impl LazyBackup {
         }
     }
 
-    /// Waits until the MDS says that the layer is complete.
+    /// Waits until the MDS says that the layer is complete. Notes the repository's progress.
     async fn until_complete(&self, at: &Attachment) -> Result<()> {
+        let mut received_bytes = self.source.received_bytes();
         loop {
             tokio::time::sleep(LAZY_ASK_EVERY).await;
+            let before = std::mem::replace(&mut received_bytes, self.source.received_bytes());
+            if received_bytes > before {
+                at.cluster.backlog.note_progress();
+            }
             if self.restore_status(at, clock::now() - LAZY_ASK_EVERY).await?
                 == RestoreStatus::Complete
             {

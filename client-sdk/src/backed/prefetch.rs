@@ -16,6 +16,7 @@ use crate::attachment::layout::chunk_at;
 use crate::backed::device::BackedDevice;
 use crate::backed::fetch::{BackupAnswer, LazyBackup};
 use crate::backed::layer::is_present;
+use crate::cluster::config::Workload;
 use crate::failure::Result;
 use crate::path::attempt::DataPath;
 use crate::path::io::{ChunkDevice, Unplaced};
@@ -23,13 +24,14 @@ use crate::session::ClientSession;
 use futures_util::stream::FuturesUnordered;
 use futures_util::{StreamExt, stream};
 use std::collections::VecDeque;
+use std::pin::pin;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 use tokio::sync::mpsc;
 
 /// Blocks that an open volume copies up concurrently in the background.
 const LAZY_COPY_UPS_PARALLEL: usize = 4;
-/// A block that was offered must be copied up within this time.
+/// A prefetch or a copy-up is dropped after this long without progress.
 const LAZY_COPY_UP_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Fetches and copies up until the layer is complete. Closing the volume aborts the task.
@@ -57,8 +59,8 @@ async fn one(at: &Weak<Attachment>, lazy: &LazyBackup, session: &Arc<ClientSessi
     if block >= lazy.parent.blocks() || !lazy.reserve(block) {
         return;
     }
-    let filled = Box::pin(fill(DataPath::new(&at, session), lazy, block));
-    if !matches!(tokio::time::timeout(LAZY_COPY_UP_TIMEOUT, filled).await, Ok(Ok(()))) {
+    let mut filled = Box::pin(fill(DataPath::new(&at, session), lazy, block));
+    if at.cluster.backlog.until_stalled(LAZY_COPY_UP_TIMEOUT, filled.as_mut()).await.is_err() {
         lazy.unreserve(block);
         tracing::debug!(target: "datapath", block, "cannot prefetch a block");
     }
@@ -71,7 +73,8 @@ async fn fill(path: DataPath<'_>, lazy: &LazyBackup, block: u64) -> Result<()> {
     if is_present(&lazy.parent, &map.data.union(&map.zero), block) {
         return Ok(());
     }
-    let BackupAnswer::Held(Some(content)) = lazy.fetch(path.at, block).await? else {
+    let BackupAnswer::Held(Some(content)) = lazy.fetch(path.at, block, Workload::Bulk).await?
+    else {
         return Ok(());
     };
     BackedDevice { plain: path, backup: lazy }.copy_up(copyset, (block, &content), |_| true).await
@@ -99,7 +102,7 @@ pub(crate) async fn copy_up_offers(
             }
         };
         // The timeout stops a copyset without quorum from keeping an unused volume alive.
-        if !matches!(tokio::time::timeout(LAZY_COPY_UP_TIMEOUT, copy_up).await, Ok(Ok(()))) {
+        if at.cluster.backlog.until_stalled(LAZY_COPY_UP_TIMEOUT, pin!(copy_up)).await.is_err() {
             tracing::debug!(target: "datapath", block, "an offered block was not copied up");
         }
     };

@@ -8,6 +8,7 @@
 //! - Only one task fetches a given block. If it gives up, the next waiter takes over.
 //! - The cache is emptied when the last volume closes or no longer needs its backup.
 
+use crate::backup_source::Urgency;
 use bytes::Bytes;
 use ogee_common::limits::BACKUP_BLOCK_BYTES_MAX;
 use parking_lot::Mutex;
@@ -68,13 +69,18 @@ impl BlockLru {
     }
 }
 
-/// Locked by the task that fetches a block.
-pub(crate) type FetchLock = Arc<tokio::sync::Mutex<()>>;
+/// What all who need a block share while it is fetched.
+#[derive(Debug, Default)]
+pub(crate) struct FetchLock {
+    /// Locked by the task that fetches.
+    pub(crate) turn: tokio::sync::Mutex<()>,
+    pub(crate) urgency: Urgency,
+}
 
 #[derive(Debug, Default)]
 pub(crate) struct BlockCache {
     kept: Mutex<BlockLru>,
-    fetching: Mutex<HashMap<BlockKey, Weak<tokio::sync::Mutex<()>>>>,
+    fetching: Mutex<HashMap<BlockKey, Weak<FetchLock>>>,
 }
 
 impl BlockCache {
@@ -107,13 +113,13 @@ impl BlockCache {
     }
 
     /// The lock to take before fetching a block. Check the cache again after taking it.
-    pub(crate) fn fetch_lock(&self, key: &BlockKey) -> FetchLock {
+    pub(crate) fn fetch_lock(&self, key: &BlockKey) -> Arc<FetchLock> {
         let mut fetching = self.fetching.lock();
         if let Some(fetch_lock) = fetching.get(key).and_then(Weak::upgrade) {
             return fetch_lock;
         }
         fetching.retain(|_, fetch_lock| fetch_lock.strong_count() > 0);
-        let fetch_lock = FetchLock::default();
+        let fetch_lock = Arc::<FetchLock>::default();
         fetching.insert(key.clone(), Arc::downgrade(&fetch_lock));
         fetch_lock
     }

@@ -43,7 +43,7 @@ pub struct ClusterConfig {
     /// set this only if the previous process with this id is known to be dead.
     pub client: Option<NonZeroU64>,
     /// An IO that takes longer fails with [`crate::IoErrorKind::TimedOut`]; `None` retries for
-    /// ever.
+    /// ever. With [`Workload::Bulk`], the time counts from the last progress of any slow IO.
     pub io_timeout: Option<Duration>,
     /// How a write behaves when the cluster is full.
     pub workload: Workload,

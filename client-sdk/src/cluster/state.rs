@@ -1,5 +1,6 @@
 //! What all volumes and background tasks of one client share.
 
+use crate::cluster::backlog::Backlog;
 use crate::cluster::block_cache::BlockCache;
 use crate::cluster::config::ClusterConfig;
 use crate::cluster::keep_alive::MdsContact;
@@ -21,6 +22,7 @@ pub(crate) struct ClusterState {
     pub(crate) locality: Locality,
     pub(crate) volumes: OpenVolumes,
     pub(crate) refused: RefusedVolumes,
+    pub(crate) backlog: Backlog,
     /// Backup blocks cached for lazily restored volumes.
     pub(crate) blocks: Arc<BlockCache>,
     pub(super) control: RuntimeThread,

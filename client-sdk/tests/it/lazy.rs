@@ -11,7 +11,7 @@ use futures_util::future::BoxFuture;
 use ogee_client::{
     BackupError, BackupErrorKind, BackupLayer, BackupOpener, BackupParent, BackupSource,
     BlockDevice, BlockDigest, Cluster, ClusterConfig, ExtentKind, IoErrorKind, OpenError, OpenMode,
-    UnknownRepository, Volume,
+    UnknownRepository, Urgency, Volume, Workload,
 };
 use ogee_common::name::VolumeRef;
 use ogee_proto::MdsErrorKind;
@@ -42,6 +42,10 @@ struct Store {
     damaged: bool,
     /// All requests hang.
     hangs: bool,
+    /// A block arrives bit by bit over this many seconds.
+    block_seconds: u64,
+    received_bytes: u64,
+    urgencies: BTreeMap<u64, Urgency>,
 }
 
 #[derive(Debug, Clone, Default)]
@@ -102,9 +106,23 @@ impl BackupSource for Repo {
         .boxed()
     }
 
-    fn block(&self, block: u64) -> BoxFuture<'_, Result<Option<Bytes>, BackupError>> {
+    fn received_bytes(&self) -> u64 {
+        self.store().received_bytes
+    }
+
+    fn block(
+        &self,
+        block: u64,
+        urgency: Urgency,
+    ) -> BoxFuture<'_, Result<Option<Bytes>, BackupError>> {
         async move {
             self.attempt(block).await?;
+            self.store().urgencies.insert(block, urgency);
+            let seconds = self.store().block_seconds;
+            for _ in 0..seconds {
+                tokio::time::sleep(Duration::from_secs(1)).await;
+                self.store().received_bytes += BLOCK / seconds;
+            }
             let from = block * BLOCK;
             let to = ((block + 1) * BLOCK).min(HELD);
             let range = usize::try_from(from).expect("small")..usize::try_from(to).expect("small");
@@ -256,6 +274,33 @@ async fn a_profile_is_fetched_and_copied_up_before_the_guest_asks() {
     is_read(&reader, 0, 4096).await;
     until_async("a copy-up", || copied_up(&f) == 1).await;
     assert_eq!(repo.store().fetched.get(&2), Some(&1));
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_slow_prefetch_is_not_repeated_and_becomes_urgent_when_the_guest_needs_it() {
+    let (f, repo) = lazy(|_| ()).await;
+    repo.store().profile = vec![0, 2];
+    repo.store().block_seconds = 45;
+    let v = f.open().await;
+    tokio::time::sleep(Duration::from_secs(40)).await;
+    v.read(0, 4096).await.expect("read");
+    let store = repo.store();
+    assert_eq!(store.fetched[&0], 1);
+    assert!(store.urgencies[&0].is_raised() && !store.urgencies[&2].is_raised());
+}
+
+#[tokio::test(start_paused = true)]
+async fn bulk_work_waits_for_a_slow_repository_but_not_for_a_hung_one() {
+    let (f, repo) = lazy(|config| {
+        config.workload = Workload::Bulk;
+        config.io_timeout = Some(Duration::from_secs(5));
+    })
+    .await;
+    repo.store().block_seconds = 20;
+    let v = f.open().await;
+    v.read(0, 4096).await.expect("slow");
+    repo.store().hangs = true;
+    assert_eq!(v.read(2 * BLOCK, 4096).await.expect_err("hung").kind, IoErrorKind::TimedOut);
 }
 
 #[tokio::test(start_paused = true)]
@@ -429,7 +474,8 @@ async fn fill(f: &Fixture) {
     let layer =
         BackupLayer::new(&f.cluster, CLUSTER, BackupParent::of(&parent()).expect("a good parent"));
     for block in [0, 2] {
-        let content = Repo::default().block(block).await.expect("read").expect("data");
+        let content =
+            Repo::default().block(block, Urgency::default()).await.expect("read").expect("data");
         within(layer.copy_up(block, &content)).await.expect("copied up");
     }
     f.mds.inner().volumes.get_mut("vol").expect("the volume").backup = None;

@@ -3,7 +3,9 @@
 //! Guests share the repository and the chunkservers, and suffer when either slows down, whatever
 //! the cause. Like TCP, the hydrator halves its window when latency is far above the recent
 //! minimum, and otherwise adds one block per round. With a window below one block, it pauses after
-//! each. The bandwidth throttle applies separately.
+//! each. The bandwidth throttle applies separately. Only requests of a similar size are compared:
+//! on a thin link, a block that compresses well is much quicker than the others. Reads and
+//! copy-ups have a window each, so that busy chunkservers do not leave such a link idle.
 //!
 //! Invariants: the hydrator never stops. Latency is averaged over about eight replies, which
 //! smooths out a single slow one. The minimum expires after one to two [`FLOOR_LASTS`], so
@@ -12,6 +14,7 @@
 use crate::limits::HYDRATE_BLOCKS_PARALLEL;
 use ogee_common::clock::{self, Instant};
 use parking_lot::Mutex;
+use std::collections::HashMap;
 use std::time::Duration;
 use tokio::sync::Notify;
 
@@ -26,16 +29,7 @@ const WINDOW_MIN: f64 = 0.125;
 /// The longest pause after a block.
 const PAUSE_MAX: Duration = Duration::from_secs(2);
 
-/// The service that a timed request went to.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum LatencySource {
-    /// A block read.
-    Repository,
-    /// A copy-up.
-    Chunkservers,
-}
-
-/// Latency statistics of one service.
+/// Latency statistics of requests of one size.
 #[derive(Debug, Default)]
 struct LatencyStats {
     mean: Option<Duration>,
@@ -45,7 +39,7 @@ struct LatencyStats {
 }
 
 impl LatencyStats {
-    /// Records a sample and returns whether the mean latency is high.
+    /// Records a sample and returns whether both it and the mean latency are high.
     fn are_late(&mut self, took: Duration, now: Instant) -> bool {
         let since = *self.since.get_or_insert(now);
         if now.saturating_duration_since(since) >= FLOOR_LASTS {
@@ -56,7 +50,7 @@ impl LatencyStats {
         let floor = self.quickest.into_iter().flatten().min().unwrap_or(took);
         let mean = self.mean.map_or(took, |mean| (mean * 7 + took) / 8);
         self.mean = Some(mean);
-        mean > floor * LATE_FACTOR + LATE_SLACK
+        mean.min(took) > floor * LATE_FACTOR + LATE_SLACK
     }
 }
 
@@ -65,20 +59,16 @@ struct WindowState {
     /// Blocks allowed in flight.
     window: f64,
     in_flight: u32,
-    repository: LatencyStats,
-    chunkservers: LatencyStats,
+    /// By size, rounded up to a power of two.
+    latencies: HashMap<usize, LatencyStats>,
     halved: Option<Instant>,
 }
 
 impl WindowState {
-    fn note(&mut self, asked: LatencySource, took: Duration, now: Instant) {
-        let answers = match asked {
-            LatencySource::Repository => &mut self.repository,
-            LatencySource::Chunkservers => &mut self.chunkservers,
-        };
+    fn note(&mut self, bytes: usize, took: Duration, now: Instant) {
+        let answers = self.latencies.entry(bytes.next_power_of_two()).or_default();
         if !answers.are_late(took, now) {
-            // Each block yields two samples.
-            let step = if self.window < 1.0 { WINDOW_MIN / 2.0 } else { 0.5 / self.window };
+            let step = if self.window < 1.0 { WINDOW_MIN } else { 1.0 / self.window };
             self.window = (self.window + step).min(HYDRATE_BLOCKS_PARALLEL as f64);
             return;
         }
@@ -141,21 +131,17 @@ impl CongestionWindow {
             ended.await;
         }
     }
-
-    /// Runs `ask` and records its latency.
-    pub(super) async fn timed<T>(&self, asked: LatencySource, ask: impl Future<Output = T>) -> T {
-        let begun = clock::now();
-        let answer = ask.await;
-        let now = clock::now();
-        self.state.lock().note(asked, now.saturating_duration_since(begun), now);
-        answer
-    }
 }
 
 impl InFlight<'_> {
-    /// Completes the block, after a pause if the window is below one.
-    pub(super) async fn end(self) {
-        let pause = self.congestion.state.lock().pause(self.begun.elapsed());
+    /// Completes a request that moved `bytes`, after a pause if the window is below one.
+    pub(super) async fn end(self, bytes: usize) {
+        let took = self.begun.elapsed();
+        let pause = {
+            let mut state = self.congestion.state.lock();
+            state.note(bytes, took, clock::now());
+            state.pause(took)
+        };
         if !pause.is_zero() {
             tokio::time::sleep(pause).await;
         }
@@ -169,7 +155,7 @@ mod tests {
 
     const QUICK: Duration = Duration::from_millis(20);
 
-    /// Feeds `answers` consecutive chunkserver samples of `took` and returns the window.
+    /// Feeds `answers` consecutive samples of `took` and returns the window.
     fn after(
         congestion: &CongestionWindow,
         now: &mut Instant,
@@ -178,7 +164,7 @@ mod tests {
     ) -> f64 {
         for _ in 0..answers {
             *now += took;
-            congestion.state.lock().note(LatencySource::Chunkservers, took, *now);
+            congestion.state.lock().note(1, took, *now);
         }
         congestion.state.lock().window
     }
@@ -202,26 +188,26 @@ mod tests {
     }
 
     #[test]
-    fn a_slow_repository_is_not_measured_by_quick_chunkservers() {
-        let congestion = CongestionWindow::new();
+    fn large_blocks_are_not_measured_by_a_small_one() {
+        let mut state = CongestionWindow::new().state.into_inner();
         let mut now = clock::now();
+        state.note(1000, QUICK, now);
         for _ in 0..100 {
-            now += QUICK;
-            congestion.state.lock().note(LatencySource::Chunkservers, QUICK / 10, now);
-            congestion.state.lock().note(LatencySource::Repository, QUICK * 10, now);
+            now += QUICK * 50;
+            state.note(1 << 20, QUICK * 50, now);
         }
-        assert_eq!(congestion.state.lock().window, HYDRATE_BLOCKS_PARALLEL as f64);
+        assert_eq!(state.window, HYDRATE_BLOCKS_PARALLEL as f64);
     }
 
     #[tokio::test]
     async fn no_more_than_the_window_is_in_flight() {
         let congestion = CongestionWindow::new();
-        congestion.state.lock().window = 2.9;
+        congestion.state.lock().window = 2.1;
         let first = congestion.begin().await;
         let _second = congestion.begin().await;
         let mut third = Box::pin(congestion.begin());
         assert!(third.as_mut().now_or_never().is_none());
-        first.end().await;
+        first.end(1).await;
         let _third = third.await;
         assert_eq!(congestion.state.lock().in_flight, 2);
     }

@@ -17,7 +17,7 @@
 //! rises (`congestion.rs`), and a guest's client copies up the blocks it reads, and their
 //! neighbours, itself.
 
-use super::congestion::{CongestionWindow, LatencySource};
+use super::congestion::CongestionWindow;
 use super::daemon::Job;
 use super::failure::{Result, TaskFailure, chain};
 use super::maintenance::release_pins;
@@ -25,14 +25,17 @@ use crate::export::first_block;
 use crate::layout::BlockRef;
 use crate::lazy::RepositoryBackup;
 use crate::limits::HYDRATE_BLOCKS_PARALLEL;
+use crate::run::is_zero;
 use crate::throttle::Throttle;
+use bytes::Bytes;
 use futures_util::{StreamExt, TryStreamExt, stream};
 use ogee_client::{
     BackupError, BackupErrorKind, BackupLayer, BackupParent, BackupSource, IoError, IoErrorKind,
+    Urgency,
 };
 use ogee_common::backoff::Backoff;
 use ogee_common::failpoint;
-use ogee_common::limits::{LAZY_RETRY_MAX, LAZY_RETRY_MIN};
+use ogee_common::limits::{LAZY_RETRY_MAX, LAZY_RETRY_MIN, PAGE_BYTES};
 use ogee_common::rng;
 use ogee_proto::mds::{self as m, HydrateTask};
 use serde_json::{Value, json};
@@ -68,7 +71,8 @@ struct Hydrator<'a> {
     source: RepositoryBackup,
     data: DataBlocks,
     throttle: Throttle,
-    congestion: CongestionWindow,
+    reads: CongestionWindow,
+    copy_ups: CongestionWindow,
     read_bytes: AtomicU64,
     /// Whether a pause for lack of space was logged.
     has_paused: AtomicBool,
@@ -97,11 +101,12 @@ async fn fill_layer(job: &Job<'_>, task: &HydrateTask) -> Result<Value> {
         tracing::warn!(target: "controlpath", layer = task.layer, error = chain(&e), "a boot profile is not used");
         vec![]
     });
-    let congestion = CongestionWindow::new();
+    let reads = CongestionWindow::new();
+    let copy_ups = CongestionWindow::new();
     let read_bytes = AtomicU64::new(0);
     let has_paused = AtomicBool::new(false);
     let filling =
-        Hydrator { job, layer, source, data, throttle, congestion, read_bytes, has_paused };
+        Hydrator { job, layer, source, data, throttle, reads, copy_ups, read_bytes, has_paused };
     let done = || Ok(result(task, filling.read_bytes.load(Ordering::Relaxed)));
     match filling.first(wanted).await {
         Err(PassError::Gone) => return Ok(result(task, 0)),
@@ -233,7 +238,9 @@ impl Hydrator<'_> {
         let wanted = blocks.into_iter().filter(|block| self.data.contains(*block));
         let filled =
             stream::iter(wanted).map(|block| self.fill(block)).buffered(HYDRATE_BLOCKS_PARALLEL);
-        filled.try_collect::<()>().await
+        let parent = self.layer.parent();
+        self.job.lease.begin(parent.size_bytes);
+        filled.map_ok(|len| self.job.lease.advance(len)).try_collect().await
     }
 
     /// Checks every data block and copies up the missing ones. Returns how many it copied up.
@@ -274,26 +281,26 @@ impl Hydrator<'_> {
         lacking.retain(|block| self.data.contains(*block));
         let count = lacking.len() as u64;
         let fills = stream::iter(lacking).map(|block| self.fill(block));
-        fills.buffer_unordered(HYDRATE_BLOCKS_PARALLEL).try_collect::<()>().await?;
+        fills.buffer_unordered(HYDRATE_BLOCKS_PARALLEL).map_ok(drop).try_collect::<()>().await?;
         Ok(count)
     }
 
-    async fn fill(&self, block: u64) -> Result<(), PassError> {
+    /// Copies up a block, and returns its length.
+    async fn fill(&self, block: u64) -> Result<u64, PassError> {
         let len = self.layer.parent().block_len(block) as u64;
         self.throttle.pass(len).await;
-        let mut in_flight = self.congestion.begin().await;
-        let read = self
-            .congestion
-            .timed(LatencySource::Repository, with_retries(|| self.source.block(block)));
+        let reading = self.reads.begin().await;
+        let read = with_retries(|| self.source.read(block, Urgency::default()));
         // The block should hold data. If it is all zeros anyway, there is nothing to copy up.
-        if let Some(content) = read.await.map_err(PassError::Failed)? {
+        if let Some(read) = read.await.map_err(PassError::Failed)? {
             self.read_bytes.fetch_add(len, Ordering::Relaxed);
-            let copy_up = || {
-                self.congestion
-                    .timed(LatencySource::Chunkservers, self.layer.copy_up(block, &content))
-            };
+            reading.end(read.stored_bytes).await;
+            let content = Bytes::from(read.content);
+            let pages = content.chunks(PAGE_BYTES as usize);
+            let sent_bytes = pages.filter(|page| !is_zero(page)).map(<[u8]>::len).sum();
+            let mut in_flight = self.copy_ups.begin().await;
             // The volume needs this task, so it outwaits a lack of space.
-            while let Err(error) = copy_up().await {
+            while let Err(error) = self.layer.copy_up(block, &content).await {
                 if error.kind != IoErrorKind::NoSpace {
                     return Err(error.into());
                 }
@@ -304,11 +311,11 @@ impl Hydrator<'_> {
                 // The pause must not count as the time that the block took.
                 drop(in_flight);
                 tokio::time::sleep(LAZY_RETRY_MAX).await;
-                in_flight = self.congestion.begin().await;
+                in_flight = self.copy_ups.begin().await;
             }
+            in_flight.end(sent_bytes).await;
         }
-        in_flight.end().await;
-        Ok(())
+        Ok(len)
     }
 }
 

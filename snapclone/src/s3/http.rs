@@ -1,0 +1,211 @@
+//! The HTTP client below the S3 library. Unlike the library's own, it shows a request's progress.
+//!
+//! A socket's buffer takes a whole block at once, and a thin link then needs minutes to send it. So
+//! only the kernel knows whether an upload moves. Invariant: a connection carries one request at a
+//! time (HTTP/1.1), so its counters are those of that request.
+
+use crate::error::{RepoError, RepoErrorKind, Result};
+use aws_sdk_s3::config::SharedHttpClient;
+use aws_sdk_s3::config::http::{HttpRequest, HttpResponse};
+use aws_sdk_s3::error::{BoxError, ConnectorError};
+use aws_sdk_s3::primitives::SdkBody;
+use aws_smithy_runtime_api::client::http::{
+    HttpConnector, HttpConnectorFuture, SharedHttpConnector, http_client_fn,
+};
+use hyper::Uri;
+use hyper::http::Extensions;
+use hyper::rt::{Read, ReadBufCursor, Write};
+use hyper_rustls::{HttpsConnector, MaybeHttpsStream};
+use hyper_util::client::legacy::Client;
+use hyper_util::client::legacy::connect::{
+    self, CaptureConnection, Connected, Connection, capture_connection,
+};
+use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
+use parking_lot::Mutex;
+use rustls::pki_types::CertificateDer;
+use rustls::pki_types::pem::PemObject;
+use rustls::{ClientConfig, RootCertStore};
+use std::io::{self, IoSlice};
+use std::net::Shutdown;
+use std::os::fd::AsRawFd;
+use std::path::Path;
+use std::pin::Pin;
+use std::sync::{Arc, LazyLock, Weak};
+use std::task::{Context, Poll};
+use std::time::Duration;
+use tokio::net::TcpStream;
+use tower::ServiceExt;
+use tower::util::BoxCloneSyncService;
+
+/// Timeout for TCP's handshake.
+const S3_CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
+/// The pool goes on with a handshake or a write after its request is gone. This ends a hung one.
+const S3_ORPHAN_TIMEOUT: Duration = Duration::from_secs(120);
+
+tokio::task_local! {
+    static WATCH: RequestWatch;
+}
+
+/// Follows the connection of the latest request that a future has made.
+#[derive(Debug, Clone, Default)]
+pub(super) struct RequestWatch(Arc<Mutex<Option<CaptureConnection>>>);
+
+impl RequestWatch {
+    /// Runs `requests` under this watch.
+    pub(super) fn over<F: Future>(&self, requests: F) -> impl Future<Output = F::Output> + use<F> {
+        WATCH.scope(self.clone(), requests)
+    }
+
+    /// Bytes that the server has acknowledged or sent on the connection, if there is one.
+    pub(super) fn moved_bytes(&self) -> Option<u64> {
+        let info = tcp_info(self.socket()?.lock().inner())?;
+        Some(info.tcpi_bytes_acked + info.tcpi_bytes_received)
+    }
+
+    /// Resets the connection. After a mere close, the kernel would send the rest beside the retry.
+    pub(super) fn reset(&self) {
+        let Some(socket) = self.socket() else { return };
+        let socket = socket.lock();
+        let socket = socket2::SockRef::from(socket.inner());
+        // These fail only if the connection is broken already.
+        let _ = socket.set_linger(Some(Duration::ZERO));
+        let _ = socket.shutdown(Shutdown::Both);
+    }
+
+    fn socket(&self) -> Option<Arc<Socket>> {
+        let mut extras = Extensions::new();
+        self.0.lock().as_ref()?.connection_metadata().as_ref()?.get_extras(&mut extras);
+        extras.get::<Weak<Socket>>()?.upgrade()
+    }
+}
+
+#[allow(unsafe_code)]
+fn tcp_info(socket: &TcpStream) -> Option<libc::tcp_info> {
+    let mut len = libc::socklen_t::try_from(size_of::<libc::tcp_info>()).ok()?;
+    let fd = socket.as_raw_fd();
+    // SAFETY: the structure has only integers, and the kernel writes at most `len` bytes of it.
+    unsafe {
+        let mut info: libc::tcp_info = std::mem::zeroed();
+        let to = (&raw mut info).cast();
+        let result = libc::getsockopt(fd, libc::IPPROTO_TCP, libc::TCP_INFO, to, &raw mut len);
+        (result == 0).then_some(info)
+    }
+}
+
+/// Builds a client that trusts the certificates in the file `ca`, or else the system's.
+pub(super) fn client(ca: Option<&Path>) -> Result<SharedHttpClient> {
+    let provider = Arc::new(rustls::crypto::ring::default_provider());
+    let tls = ClientConfig::builder_with_provider(provider)
+        .with_safe_default_protocol_versions()
+        .expect("ring supports the default versions")
+        .with_root_certificates(roots(ca)?)
+        .with_no_client_auth();
+    let mut tcp = connect::HttpConnector::new();
+    tcp.enforce_http(false);
+    tcp.set_nodelay(true);
+    tcp.set_connect_timeout(Some(S3_CONNECT_TIMEOUT));
+    tcp.set_tcp_user_timeout(Some(S3_ORPHAN_TIMEOUT));
+    let tcp = tcp.map_response(|socket| WatchedSocket(Arc::new(Mutex::new(socket))));
+    let https = HttpsConnector::from((tcp, tls)).map_future(|handshake| async move {
+        let done = tokio::time::timeout(S3_ORPHAN_TIMEOUT, handshake).await;
+        done.unwrap_or_else(|elapsed| Err(BoxError::from(elapsed)))
+    });
+    let pool = Client::builder(TokioExecutor::new())
+        .pool_timer(TokioTimer::new())
+        .build(Dialer::new(https));
+    let pool = SharedHttpConnector::new(ConnectionPool(pool));
+    Ok(http_client_fn(move |_, _| pool.clone()))
+}
+
+fn roots(ca: Option<&Path>) -> Result<Arc<RootCertStore>> {
+    static SYSTEM: LazyLock<Arc<RootCertStore>> = LazyLock::new(|| {
+        let mut roots = RootCertStore::empty();
+        // Unreadable certificates are skipped; servers that need them fail verification.
+        roots.add_parsable_certificates(rustls_native_certs::load_native_certs().certs);
+        Arc::new(roots)
+    });
+    let Some(path) = ca else { return Ok(SYSTEM.clone()) };
+    let name = path.display().to_string();
+    let unusable = |why| RepoError::new(RepoErrorKind::Unusable, "read certificates", &name, why);
+    let pem = std::fs::read(path).map_err(|e| RepoError::file("read certificates", &name, e))?;
+    let mut roots = RootCertStore::empty();
+    for certificate in CertificateDer::pem_slice_iter(&pem) {
+        let certificate = certificate.map_err(|e| unusable("invalid PEM").because(e))?;
+        roots.add(certificate).map_err(|e| unusable("invalid certificates").because(e))?;
+    }
+    if roots.is_empty() {
+        return Err(unusable("no PEM certificate found"));
+    }
+    Ok(Arc::new(roots))
+}
+
+type Socket = Mutex<TokioIo<TcpStream>>;
+type Dialer = BoxCloneSyncService<Uri, MaybeHttpsStream<WatchedSocket>, BoxError>;
+
+#[derive(Debug)]
+struct ConnectionPool(Client<Dialer, SdkBody>);
+
+impl HttpConnector for ConnectionPool {
+    fn call(&self, request: HttpRequest) -> HttpConnectorFuture {
+        let mut request = match request.try_into_http1x() {
+            Ok(request) => request,
+            Err(e) => return HttpConnectorFuture::ready(Err(ConnectorError::user(e.into()))),
+        };
+        WATCH.with(|watch| *watch.0.lock() = Some(capture_connection(&mut request)));
+        let response = self.0.request(request);
+        HttpConnectorFuture::new(async move {
+            let response = response.await.map_err(|e| ConnectorError::io(e.into()))?;
+            HttpResponse::try_from(response.map(SdkBody::from_body_1_x))
+                .map_err(|e| ConnectorError::other(e.into(), None))
+        })
+    }
+}
+
+/// A socket that a [`RequestWatch`] can reach for as long as it is open.
+struct WatchedSocket(Arc<Socket>);
+
+impl Connection for WatchedSocket {
+    fn connected(&self) -> Connected {
+        Connected::new().extra(Arc::downgrade(&self.0))
+    }
+}
+
+impl Read for WatchedSocket {
+    fn poll_read(
+        self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        to: ReadBufCursor<'_>,
+    ) -> Poll<io::Result<()>> {
+        Pin::new(&mut *self.0.lock()).poll_read(cx, to)
+    }
+}
+
+impl Write for WatchedSocket {
+    fn poll_write(
+        self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        bytes: &[u8],
+    ) -> Poll<io::Result<usize>> {
+        Pin::new(&mut *self.0.lock()).poll_write(cx, bytes)
+    }
+
+    fn poll_write_vectored(
+        self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        parts: &[IoSlice<'_>],
+    ) -> Poll<io::Result<usize>> {
+        Pin::new(&mut *self.0.lock()).poll_write_vectored(cx, parts)
+    }
+
+    fn is_write_vectored(&self) -> bool {
+        true
+    }
+
+    fn poll_flush(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        Pin::new(&mut *self.0.lock()).poll_flush(cx)
+    }
+
+    fn poll_shutdown(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        Pin::new(&mut *self.0.lock()).poll_shutdown(cx)
+    }
+}
