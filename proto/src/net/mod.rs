@@ -2,7 +2,8 @@
 //! it.
 //!
 //! [`Network`] connects and accepts over plain TCP or mutual TLS 1.3 (`tls`). Invariants: once a
-//! certificate is configured, no plaintext is exchanged, not even on loopback. `upkeep` renews
+//! certificate is configured, no plaintext passes TCP, not even on loopback. Within one host, the
+//! data plane moves to a UNIX socket after the handshake (`same_host`). `upkeep` renews
 //! certificates, and `sessions` ends the connections of revoked peers.
 //! `routes` finds broken links, and `relay` leads around them. `delays` knows the slow ones.
 
@@ -13,6 +14,7 @@ mod delays;
 mod own_address;
 mod relay;
 mod routes;
+mod same_host;
 mod serve;
 mod sessions;
 mod stream;
@@ -32,6 +34,7 @@ pub use wire::{Connecting, Pipe, Port, Wire, use_wire};
 
 use crate::access::Invitation;
 use futures_util::future::BoxFuture;
+use same_host::Place;
 use std::io;
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -136,8 +139,8 @@ impl Network {
         match &self.tls {
             None => Ok(Stream::tunnel(outer, relay)),
             Some(tls) => {
-                tls.connect(outer, Server::of(host), plane, |inner| Stream::tunnel(inner, relay))
-                    .await
+                let wrap = |inner| Stream::tunnel(inner, relay);
+                tls.connect(outer, Server::of(host), plane, None, wrap).await
             }
         }
     }
@@ -169,9 +172,9 @@ impl Network {
         match &self.tls {
             None => Ok(Stream::plain(stream)),
             Some(tls) => {
-                let stream = tls::buffered(stream);
-                Box::pin(tls.connect(stream, server, plane, |inner| Stream::tls(inner, plane)))
-                    .await
+                let place = Place::of(stream.local_addr()?, addr);
+                let wrap = |inner| Stream::tls(inner, plane);
+                Box::pin(tls.connect(tls::buffered(stream), server, plane, place, wrap)).await
             }
         }
     }

@@ -1,5 +1,6 @@
 //! [`Stream`]: a connection, plain or under TLS, and its two halves.
 
+use super::same_host::LocalSocket;
 use super::sessions::Session;
 use super::{Pipe, Plane, relay};
 use crate::access::{Certificate, Holder, Principal};
@@ -45,6 +46,8 @@ impl std::fmt::Display for Peer {
 enum StreamKind {
     Plain(TcpStream),
     Tls(Box<TlsStream<BufReader<TcpStream>>>, Plane),
+    /// Of the data plane. TLS has authenticated its peer.
+    Local(Box<LocalSocket>),
     Wire(Box<dyn Pipe>),
     /// Outgoing, through this relay.
     Tunnel(Box<dyn Transport>, Weak<str>),
@@ -83,6 +86,18 @@ impl Stream {
         Self { peer, session, ..self }
     }
 
+    /// Goes on over `socket`, if there is one, with the same peer and session.
+    pub(super) fn move_to(&mut self, socket: Option<LocalSocket>) {
+        if let Some(socket) = socket {
+            self.kind = StreamKind::Local(Box::new(socket));
+        }
+    }
+
+    /// Whether it is a UNIX socket within this host.
+    pub fn is_local(&self) -> bool {
+        matches!(self.kind, StreamKind::Local(_))
+    }
+
     /// Breaks an ended session, and a tunnel whose relay is no longer in use.
     fn check_write(&self, cx: &Context<'_>) -> io::Result<()> {
         if let Some(session) = &self.session {
@@ -113,6 +128,7 @@ impl Stream {
         match &mut self.kind {
             StreamKind::Tunnel(..) => Err(io::ErrorKind::Unsupported.into()),
             StreamKind::Tls(_, plane) => Ok(Some(*plane)),
+            StreamKind::Local(_) => Ok(Some(Plane::Data)),
             StreamKind::Wire(pipe) => {
                 let first = std::future::poll_fn(|cx| pipe.poll_first(cx)).await?;
                 Ok(first.map(plane_of))
@@ -133,7 +149,7 @@ impl Stream {
                 (Box::new(read), Box::new(write))
             }
             StreamKind::Wire(pipe) => split(pipe),
-            StreamKind::Tls(..) | StreamKind::Tunnel(..) => split(self),
+            StreamKind::Tls(..) | StreamKind::Local(_) | StreamKind::Tunnel(..) => split(self),
         }
     }
 
@@ -141,6 +157,7 @@ impl Stream {
         let transport: &mut dyn Transport = match &mut self.get_mut().kind {
             StreamKind::Plain(stream) => stream,
             StreamKind::Tls(stream, _) => stream,
+            StreamKind::Local(socket) => socket,
             StreamKind::Wire(pipe) => pipe,
             StreamKind::Tunnel(stream, _) => stream,
         };
@@ -206,7 +223,7 @@ impl AsyncWrite for Stream {
         self.transport().poll_write_vectored(cx, bufs)
     }
 
-    // Both TCP and TLS support vectored writes.
+    // All sockets and TLS support vectored writes.
     fn is_write_vectored(&self) -> bool {
         true
     }

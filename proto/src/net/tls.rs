@@ -9,17 +9,19 @@
 //! one byte, its [`Verdict`], and a refused client can say why.
 
 use super::certificates::{Identity, TlsError, Watched};
+use super::same_host::{self, Place};
 use super::sessions::Sessions;
 use super::{Peer, Plane, Stream};
 use crate::access::{Authority, Certificate, Holder, Invitation, Principal, Role};
 use parking_lot::Mutex;
 use rustls::client::Resumption;
+use rustls::crypto::CryptoProvider;
 use rustls::pki_types::{CertificateDer, PrivatePkcs8KeyDer, ServerName, UnixTime};
 use rustls::server::danger::ClientCertVerifier;
 use rustls::server::{NoServerSessionStorage, WebPkiClientVerifier};
 use rustls::{
-    AlertDescription, CertificateError, ClientConfig, CommonState, RootCertStore, ServerConfig,
-    version,
+    AlertDescription, CertificateError, CipherSuite, ClientConfig, CommonState, RootCertStore,
+    ServerConfig, version,
 };
 use serde::{Deserialize, Serialize};
 use std::io;
@@ -76,6 +78,13 @@ pub(super) fn buffered(stream: TcpStream) -> BufReader<TcpStream> {
     BufReader::with_capacity(64 << 10, stream)
 }
 
+/// Prefers AES-128-GCM, which is the cheapest, and as strong as our keys and key exchange.
+fn provider() -> Arc<CryptoProvider> {
+    let mut provider = rustls::crypto::ring::default_provider();
+    provider.cipher_suites.sort_by_key(|s| s.suite() != CipherSuite::TLS13_AES_128_GCM_SHA256);
+    Arc::new(provider)
+}
+
 fn refusal(why: &str) -> io::Error {
     io::Error::new(io::ErrorKind::InvalidData, format!("TLS: {why}"))
 }
@@ -124,8 +133,7 @@ impl Presented {
 fn verifier(
     roots: &Arc<RootCertStore>,
 ) -> Result<Arc<dyn ClientCertVerifier>, rustls::server::VerifierBuilderError> {
-    let provider = Arc::new(rustls::crypto::ring::default_provider());
-    WebPkiClientVerifier::builder_with_provider(roots.clone(), provider).build()
+    WebPkiClientVerifier::builder_with_provider(roots.clone(), provider()).build()
 }
 
 #[derive(Debug)]
@@ -175,12 +183,13 @@ impl Tls {
         }
     }
 
-    /// `wrap` makes a [`Stream`] of the encrypted connection.
+    /// `wrap` makes a [`Stream`] of the encrypted connection. A tunnel has no `place`.
     pub(super) async fn connect<S: AsyncRead + AsyncWrite + Unpin>(
         &self,
         stream: S,
         server: Server,
         plane: Plane,
+        place: Option<Place>,
         wrap: impl FnOnce(TlsStream<S>) -> Stream,
     ) -> io::Result<Stream> {
         let loaded = self.current();
@@ -203,8 +212,15 @@ impl Tls {
         let session =
             self.sessions.open(peer, &loaded).ok_or_else(|| refusal("the server is revoked"))?;
         match stream.read_u8().await.map_err(explain)? {
-            verdict if verdict == Verdict::Admitted as u8 => Ok(wrap(TlsStream::Client(stream))
-                .with_peer(Peer { addr: None, certificate }, Some(session))),
+            verdict if verdict == Verdict::Admitted as u8 => {
+                let mut stream = wrap(TlsStream::Client(stream))
+                    .with_peer(Peer { addr: None, certificate }, Some(session));
+                if plane == Plane::Data {
+                    let socket = same_host::answer(&mut stream, place).await?;
+                    stream.move_to(socket);
+                }
+                Ok(stream)
+            }
             verdict if verdict == Verdict::Revoked as u8 => Err(refusal(
                 "our name is revoked; join under another one: ogee access invite --help",
             )),
@@ -216,6 +232,7 @@ impl Tls {
 
     pub(super) async fn accept(&self, stream: TcpStream, addr: SocketAddr) -> io::Result<Stream> {
         let loaded = self.current();
+        let own_addr = stream.local_addr()?;
         let mut stream = TlsAcceptor::from(loaded.server.clone())
             .accept(buffered(stream))
             .await
@@ -239,7 +256,13 @@ impl Tls {
         let peer = Peer { addr: Some(addr), certificate: Some(certificate) };
         match verdict {
             Verdict::Admitted => {
-                Ok(Stream::tls(TlsStream::Server(stream), plane).with_peer(peer, session))
+                let mut stream =
+                    Stream::tls(TlsStream::Server(stream), plane).with_peer(peer, session);
+                if plane == Plane::Data {
+                    let socket = same_host::offer(&mut stream, Place::of(addr, own_addr)).await?;
+                    stream.move_to(socket);
+                }
+                Ok(stream)
             }
             Verdict::Revoked => Err(refusal(&format!("{peer} is revoked"))),
             Verdict::Outsider => Err(refusal("the peer's certificate has no role in the cluster")),
@@ -279,7 +302,7 @@ impl LoadedConfigs {
         let own =
             Presented::new(&chain[0]).ok_or_else(|| TlsError::unusable(dir, "it is malformed"))?;
         let authority = own.is_storage().then(|| Authority::load(dir).map(Arc::new)).transpose()?;
-        let provider = Arc::new(rustls::crypto::ring::default_provider());
+        let provider = provider();
         let verifier = verifier(&roots).map_err(|e| TlsError::unusable(dir, e))?;
         let server = ServerConfig::builder_with_provider(provider.clone())
             .with_protocol_versions(&[&version::TLS13])

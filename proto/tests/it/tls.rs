@@ -106,7 +106,13 @@ async fn many_and_large_frames_pass_both_ways() {
     crate::freeze_clock();
     let authority = Authority::new();
     let addr = start(authority.network(&["127.0.0.1"], DAEMON)).await;
-    let link = connect(&authority.network(&[], CLIENT), addr).await.expect("connect");
+    // Over a UNIX socket, and over TLS.
+    for addr in [addr, tap(addr).await.0] {
+        echo_many(&connect(&authority.network(&[], CLIENT), addr).await.expect("connect")).await;
+    }
+}
+
+async fn echo_many(link: &Link) {
     let big = Bytes::from((0..1u32 << 20).map(|i| (i % 251).to_le_bytes()[0]).collect::<Vec<_>>());
     let payload = |i: u32| {
         if i.is_multiple_of(50) { big.clone() } else { Bytes::copy_from_slice(&i.to_le_bytes()) }
@@ -196,6 +202,7 @@ async fn the_plane_and_the_peer_are_known_before_a_byte_is_sent() {
             (Some(plane), CLIENT.to_owned())
         );
         assert_eq!(other.peer().to_string(), DAEMON);
+        assert_eq!([stream.is_local(), other.is_local()], [plane == Plane::Data; 2]);
     }
     let name = format!("localhost:{}", addr.port());
     let admitted = async { server.admit(net::accept(&listener).await.expect("accept")).await };
@@ -221,7 +228,7 @@ async fn tap(to: SocketAddr) -> (SocketAddr, Arc<Mutex<Vec<u8>>>) {
                 sw.write_all(&buffer[..n]).await.expect("sent on");
             }
         };
-        tokio::join!(up, async { tokio::io::copy(&mut sr, &mut cw).await.expect("sent back") });
+        tokio::select! { () = up => {}, _ = tokio::io::copy(&mut sr, &mut cw) => {} }
     });
     (addr, seen)
 }
@@ -243,6 +250,19 @@ async fn nothing_readable_passes_the_wire() {
         let found = seen.lock().expect("no panics").windows(SECRET.len()).any(|w| w == SECRET);
         assert_eq!(found, readable);
     }
+}
+
+#[tokio::test]
+async fn a_connection_through_a_proxy_on_this_host_stays_there_and_prefers_aes_128() {
+    crate::freeze_clock();
+    let authority = Authority::new();
+    let (addr, seen) = tap(start(authority.network(&["127.0.0.1"], DAEMON)).await).await;
+    let link = connect(&authority.network(&[], CLIENT), addr).await.expect("connect");
+    link.call(Opcode::Status, b"", smallvec![vec![7; 1 << 16].into()]).await.expect("a reply");
+    let seen = seen.lock().expect("no panics");
+    assert!(seen.len() > 1 << 16);
+    // The ClientHello's first cipher suite follows its session id (RFC 8446, 4.1.2 and B.4).
+    assert_eq!(seen[46 + usize::from(seen[43])..][..2], [0x13, 0x01]);
 }
 
 #[tokio::test]
@@ -300,9 +320,11 @@ async fn a_revoked_name_loses_its_connections_and_stays_out_after_a_restart() {
     let addr = start(server.clone()).await;
     let revoked = authority.network(&[], "host:hv1");
     let lost = connect(&revoked, addr).await.expect("connect");
+    let remote = connect(&revoked, tap(addr).await.0).await.expect("connect");
     let kept = connect(&authority.network(&[], "host:hv2"), addr).await.expect("connect");
     server.revoke(vec!["hv1".to_owned()]).await.expect("stored");
     echo(&lost).await.expect_err("it is closed");
+    echo(&remote).await.expect_err("also under TLS");
     echo(&kept).await.expect("others go on");
     for addr in [addr, start(load(dir.path())).await] {
         let error = connect(&revoked, addr).await.expect_err("revoked");
@@ -456,6 +478,7 @@ async fn a_relay_leads_only_to_its_peers_and_lends_nobody_its_certificate() {
         while client.broken_links().is_empty() {
             tokio::task::yield_now().await;
         }
+        assert!(!client.connect(target, Plane::Data).await.expect("a tunnel").is_local());
         let link = connect(&client, target).await.expect("connect through the relay");
         let big = Bytes::from(vec![7; 1 << 20]);
         let reply = link.call(Opcode::Status, b"", smallvec![big.clone()]).await;
