@@ -47,6 +47,21 @@ pub fn fragment_crcs(offset: u32, bytes: &[u8]) -> impl Iterator<Item = u32> + '
     crate::geometry::page_fragments(offset, bytes.len()).map(|f| crc32c(&bytes[f.range]))
 }
 
+/// Whether `crcs` are the [`fragment_crcs`] of `bytes`.
+///
+/// Many whole pages get one pass, because a pass for each defeats the CPU's prefetcher (ADR 0035).
+/// That finds damage as one CRC32C over all of them does. But wrong checksums can be made to cancel
+/// out, so compare those that a client sends one by one.
+pub fn is_undamaged(offset: u32, bytes: &[u8], crcs: impl ExactSizeIterator<Item = u32>) -> bool {
+    const ONE_PASS_PAGES_MIN: usize = 8;
+    let is_whole = offset.is_multiple_of(PAGE_BYTES) && bytes.len() == crcs.len() * PAGE;
+    if is_whole && crcs.len() >= ONE_PASS_PAGES_MIN {
+        crc32c(bytes) == crcs.fold(0, crc32c_append_page)
+    } else {
+        fragment_crcs(offset, bytes).eq(crcs)
+    }
+}
+
 /// The page size as `usize`.
 pub const PAGE: usize = PAGE_BYTES as usize;
 
@@ -66,6 +81,26 @@ mod tests {
             page in proptest::collection::vec(proptest::num::u8::ANY, PAGE),
         ) {
             assert_eq!(crc32c_append_page(before, crc32c(&page)), crc32c_append(before, &page));
+        }
+    }
+
+    #[test]
+    fn a_flipped_bit_swapped_pages_and_a_missing_checksum_are_damage() {
+        for (offset, len) in [(0, 2 * PAGE), (4096, 9 * PAGE), (512, 9 * PAGE), (0, 9 * PAGE + 512)]
+        {
+            let data: Vec<u8> = (0..251).cycle().take(len).collect();
+            let crcs: Vec<_> = fragment_crcs(offset, &data).collect();
+            let passes =
+                |data: &[u8], crcs: &[u32]| is_undamaged(offset, data, crcs.iter().copied());
+            assert!(passes(&data, &crcs) && !passes(&data, &crcs[..crcs.len() - 1]));
+            for at in (511..len).step_by(512) {
+                let mut flipped = data.clone();
+                flipped[at] ^= 1;
+                assert!(!passes(&flipped, &crcs));
+            }
+            let mut swapped = data;
+            swapped[..2 * PAGE].rotate_left(PAGE);
+            assert!(!passes(&swapped, &crcs));
         }
     }
 

@@ -8,7 +8,7 @@ use crate::attachment::types::AttachInfo;
 use crate::block_device::{ReadPiece, SnapshotPosition};
 use crate::cluster::routing::LeaderTarget;
 use bytes::Bytes;
-use ogee_common::checksum::fragment_crcs;
+use ogee_common::checksum::{fragment_crcs, is_undamaged};
 use ogee_common::geometry::{ChunkSpan, page_fragments};
 use ogee_common::id::{CopysetId, LayerId, Term, VolumeSeq};
 use ogee_proto::data::{
@@ -194,6 +194,6 @@ pub(super) fn read_data(request: &Request, frame: &Frame, crcs: &[u32]) -> Optio
         return Some(ReadPiece::Zeros(request.span.len));
     }
     let matches = data.len() == request.span.len as usize
-        && fragment_crcs(request.span.offset, &data).eq(crcs.iter().copied());
+        && is_undamaged(request.span.offset, &data, crcs.iter().copied());
     matches.then_some(ReadPiece::Data(data))
 }

@@ -18,7 +18,7 @@ use super::row::PageState;
 use super::write::pages_of;
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
-use ogee_common::checksum::{crc32c_append, crc32c_append_page, fragment_crcs};
+use ogee_common::checksum::{crc32c_append, crc32c_append_page, is_undamaged};
 use ogee_proto::data::{Command, Opcode, WriteHeader};
 use ogee_raft::api::{LogPos, WalBypass};
 use parking_lot::Mutex;
@@ -239,7 +239,7 @@ impl CopysetStore {
     /// replica as damaged, and the daemon soon stops it.
     fn fail_if_damaged(&self, index: u64, command: &Bytes) -> bool {
         let Ok(Command::Write(header, data)) = Command::decode(command) else { return false };
-        let is_damaged = !fragment_crcs(header.at.offset, &data).eq(header.crcs);
+        let is_damaged = !is_undamaged(header.at.offset, &data, header.crcs.into_iter());
         if is_damaged {
             self.note(&ChunkStoreError::Entry { index });
         }
