@@ -5,11 +5,11 @@
 //! page by page. The pool is LIFO, because a recently used buffer is still in the CPU cache. It is
 //! process-wide, because one thread often frees a frame that another allocated.
 //!
-//! A buffer ends at a page boundary. The data of a write is last in its frame, so whole pages of
-//! data are aligned for direct IO.
+//! A large buffer ends at a page boundary. The data of a write is last in its frame, so whole
+//! pages of data are aligned for direct IO.
 
 use super::arena::FrameArena;
-use bytes::BytesMut;
+use bytes::{Bytes, BytesMut};
 use ogee_common::checksum::PAGE;
 use ogee_common::limits::WAL_CACHE_BYTES;
 use parking_lot::Mutex;
@@ -22,6 +22,8 @@ const FRAME_MEMORY_KEPT_BYTES: usize = 16 << 20;
 /// holds up to `WAL_CACHE_BYTES` of frames for a slow follower, and releases them in bursts.
 const FRAME_MEMORY_TENDED_BYTES: usize = WAL_CACHE_BYTES;
 
+/// Shorter buffers come from the allocator.
+const POOLED_BYTES_MIN: usize = 32 << 10;
 /// Lengths are rounded up to this, so that frames of similar length can reuse a buffer.
 const UNIT_BYTES: usize = 64 << 10;
 /// A pooled buffer is skipped if it is more than this many times larger than needed.
@@ -100,25 +102,57 @@ pub fn release_idle_frames(mut release: impl FnMut(&mut [u8])) {
     }
 }
 
-/// A fixed-length buffer with arbitrary initial content. Its memory is reused after the drop.
+/// A fixed-length buffer with arbitrary initial content. That may be another tenant's data, so
+/// overwrite all of it. Its memory is reused after the drop.
 #[derive(Debug)]
-pub(super) struct Buffer {
+pub struct Buffer {
     memory: BytesMut,
     used: Range<usize>,
 }
 
 impl Buffer {
-    pub(super) fn take(len: usize) -> Self {
+    /// A buffer of `len` bytes. From 32 KiB on, it ends at a page boundary.
+    pub fn take(len: usize) -> Self {
+        if len < POOLED_BYTES_MIN {
+            return Self { memory: BytesMut::zeroed(len), used: 0..len };
+        }
         let found = KEPT.lock().take(len);
-        let memory = found.unwrap_or_else(|| BytesMut::zeroed(pooled_size(len)));
+        Self::within(found.unwrap_or_else(|| BytesMut::zeroed(pooled_size(len))), len)
+    }
+
+    fn within(memory: BytesMut, len: usize) -> Self {
         let start = (memory.as_ptr().addr() + len).wrapping_neg() % PAGE;
         Self { memory, used: start..start + len }
+    }
+
+    /// Moves a short buffer, if need be, so that it ends at a page boundary too.
+    pub fn align(&mut self) {
+        if !self.as_ptr_range().end.addr().is_multiple_of(PAGE) {
+            let mut moved = Self::within(BytesMut::zeroed(self.len() + PAGE), self.len());
+            moved.copy_from_slice(self);
+            *self = moved;
+        }
+    }
+
+    /// Makes it immutable and shared, without a copy.
+    pub fn freeze(mut self) -> Bytes {
+        if self.is_pooled() {
+            Bytes::from_owner(self)
+        } else {
+            std::mem::take(&mut self.memory).freeze().slice(self.used.clone())
+        }
+    }
+
+    fn is_pooled(&self) -> bool {
+        self.used.len() >= POOLED_BYTES_MIN
     }
 }
 
 impl Drop for Buffer {
     fn drop(&mut self) {
-        let _surplus = KEPT.lock().put(std::mem::take(&mut self.memory));
+        if self.is_pooled() {
+            let _surplus = KEPT.lock().put(std::mem::take(&mut self.memory));
+        }
     }
 }
 
@@ -146,6 +180,17 @@ impl AsRef<[u8]> for Buffer {
 mod tests {
     use super::*;
     use ogee_common::limits::HUGE_PAGE_BYTES;
+
+    #[test]
+    fn a_buffer_of_any_length_can_be_aligned_and_keeps_its_bytes() {
+        for len in [1, PAGE, POOLED_BYTES_MIN - PAGE, POOLED_BYTES_MIN, ARENA_BYTES_MIN] {
+            let mut buffer = Buffer::take(len);
+            buffer.fill(7);
+            buffer.align();
+            assert!(buffer.as_ptr_range().end.addr().is_multiple_of(PAGE));
+            assert!(buffer.freeze() == vec![7; len]);
+        }
+    }
 
     #[test]
     fn the_pool_stands_in_while_the_arena_is_full() {

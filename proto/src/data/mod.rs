@@ -17,7 +17,7 @@ mod page_map;
 mod reader;
 mod reply;
 
-pub use buffers::{release_idle_frames, use_frame_arena};
+pub use buffers::{Buffer, release_idle_frames, use_frame_arena};
 pub use codec::DecodeError;
 pub use command::{
     Command, DropVersionHeader, FlattenHeader, MarkLostHeader, MergeHeader, NOBODY_READS,

@@ -10,7 +10,7 @@
 use super::buffers::Buffer;
 use super::codec::DecodeError;
 use super::frame::{Frame, FrameHeader, HEADER_BYTES};
-use bytes::{BufMut, Bytes, BytesMut};
+use bytes::{BufMut, BytesMut};
 use ogee_common::checksum::crc32c;
 use std::io;
 use tokio::io::{AsyncRead, AsyncReadExt};
@@ -80,7 +80,7 @@ impl<R: AsyncRead + Unpin> FrameReader<R> {
             }
             if let Some(Large { header, body, .. }) = self.large.take() {
                 self.read_bytes = READ_BYTES_BEHIND_LARGE;
-                let frame = Frame { header, body: Bytes::from_owner(body) };
+                let frame = Frame { header, body: body.freeze() };
                 return checked(frame).map(Some).map_err(invalid);
             }
             match self.cut().map_err(invalid)? {

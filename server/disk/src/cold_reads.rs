@@ -1,38 +1,47 @@
 //! [`ColdReads`] serves data file reads that miss the page cache, without waking a thread for each.
 //!
-//! Short reads use one io_uring on the caller's tokio loop, and the kernel copies the data on that
-//! thread. Long reads would stall the loop, so they use the blocking pool. So do all reads without
-//! io_uring, in a simulation, or on a disk with a fault plan. A part that the ring does not read in
-//! full is retried on the pool, which reports the error.
+//! Short reads and direct reads use one io_uring on the caller's tokio loop. The reads of one turn
+//! of the loop reach the device together. Copying a long read from the page cache would stall the
+//! loop, so that uses the blocking pool. So do all reads without io_uring, in a simulation, or on a
+//! disk with a fault plan. A part that the ring does not read in full is retried on the pool,
+//! through the page cache, which reports the error. ADR 0035 has the measurements.
 //!
 //! Invariant: the ring owns the buffer and the files from submission until every part has
 //! completed, even if the caller stops waiting.
 #![allow(unsafe_code)]
 
+use crate::admission::CacheAdmission;
+use crate::aligned::ALIGN;
 use crate::data_file::DataFile;
 use crate::error::DiskError;
 use crate::io::{signalled, watched_uring};
-use bytes::BytesMut;
 use io_uring::{IoUring, opcode, types};
 use ogee_common::sim;
 use parking_lot::Mutex;
 use std::collections::HashMap;
 use std::fs::File;
 use std::io;
-use std::ops::Range;
+use std::ops::{DerefMut, Range};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 use tokio::io::unix::AsyncFd;
-use tokio::sync::oneshot;
+use tokio::sync::{Notify, Semaphore, oneshot};
 
 /// Size of the submission queue. The completion queue is twice as large.
-const RING_ENTRIES: u32 = 256;
+const RING_ENTRIES: u32 = 512;
 /// Maximum parts in flight. Further reads use the pool.
-const PARTS_MAX: usize = 512;
+const PARTS_MAX: usize = 1024;
 /// Maximum parts per read: `user_data` holds the read's id and one byte for the part.
 const READ_PARTS_MAX: usize = 256;
-/// Longer reads go to the pool.
-const READ_BYTES_MAX: usize = 64 << 10;
+/// The miss score rises by one for each short read that waits for the device, and falls by this for
+/// each that does not. So it stays high while less than a quarter of them hit the page cache.
+const HIT_SCORE: usize = 3;
+/// From this miss score on, short reads may be direct. The score ends at twice as much.
+const COLD_SCORE: usize = 32;
+/// A *long* read, of at least this size, does well without the kernel's read-ahead.
+const LONG_BYTES_MIN: usize = 256 << 10;
+/// The limit of a *short* read. Longer reads through the page cache go to the pool.
+const SHORT_BYTES_MAX: usize = 64 << 10;
 /// Delay before retrying a submission for which the kernel had no memory.
 const SUBMIT_PAUSE: Duration = Duration::from_millis(1);
 
@@ -52,32 +61,108 @@ pub struct Part {
 #[error("the runtime has ended")]
 pub struct RuntimeEnded;
 
-/// The reader of one process. Its first read binds it to the calling runtime.
-#[derive(Debug, Default)]
-pub struct ColdReads {
-    ring: OnceLock<Option<ReadRing>>,
+/// How the parts of a read are best fetched.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum ReadRoute {
+    /// With [`DataFile::read_nowait`] first. [`ColdReads::read`] gets the parts that miss.
+    Cached,
+    /// All with [`ColdReads::read`], through the page cache. They will probably miss it, and a
+    /// miss of [`DataFile::read_nowait`] would go to the device alone.
+    Batched,
+    /// All with [`ColdReads::read`], past the page cache. The buffer should be page-aligned.
+    Direct,
 }
 
-impl ColdReads {
+/// Memory that a read fills. It must give the same bytes each time.
+pub trait ReadBuffer: DerefMut<Target = [u8]> + Send + 'static {}
+impl<B: DerefMut<Target = [u8]> + Send + 'static> ReadBuffer for B {}
+
+/// The reader of one process. Its first read binds it to the calling runtime.
+#[derive(Debug)]
+pub struct ColdReads<B> {
+    ring: OnceLock<Option<ReadRing<B>>>,
+    admission: Mutex<CacheAdmission>,
+    /// Room for the parts of long reads. They leave the rest of the ring to short reads.
+    long_parts: Semaphore,
+}
+
+impl<B> Default for ColdReads<B> {
+    fn default() -> Self {
+        let long_parts = Semaphore::new(READ_PARTS_MAX);
+        Self { ring: OnceLock::new(), admission: Mutex::default(), long_parts }
+    }
+}
+
+fn bytes_of(parts: &[Part]) -> usize {
+    parts.iter().map(|part| part.range.len()).sum()
+}
+
+fn suits_ring(parts: &[Part]) -> bool {
+    (1..=READ_PARTS_MAX).contains(&parts.len())
+        && !sim::running()
+        && !parts.iter().any(|part| part.file.has_faults())
+}
+
+impl<B: ReadBuffer> ColdReads<B> {
+    /// Chooses the route for parts of whole pages, and counts the read. Never waits for the device.
+    pub fn route(&self, parts: &[Part]) -> ReadRoute {
+        match bytes_of(parts) {
+            ..=SHORT_BYTES_MAX => {
+                let ring = self.ring.get().and_then(Option::as_ref);
+                match (ring.map_or(0, |ring| ring.core.lock().miss_score), parts) {
+                    (0, _) => ReadRoute::Cached,
+                    (COLD_SCORE.., [part]) if self.is_short_read_cold(part) => ReadRoute::Direct,
+                    _ => ReadRoute::Batched,
+                }
+            }
+            LONG_BYTES_MIN..
+                if suits_ring(parts) && self.is_long_read_cold(parts) && self.ring().is_some() =>
+            {
+                ReadRoute::Direct
+            }
+            _ => ReadRoute::Cached,
+        }
+    }
+
+    fn is_short_read_cold(&self, Part { file, offset, range }: &Part) -> bool {
+        let Some(fd) = file.direct_fd() else { return false };
+        let is_cached = file.may_be_cached(*offset);
+        !self.admission.lock().admits_short(fd, *offset..offset + range.len() as u64, is_cached)
+    }
+
+    /// Judges by one page of the longest part.
+    fn is_long_read_cold(&self, parts: &[Part]) -> bool {
+        let Some(part) = parts.iter().max_by_key(|part| part.range.len()) else { return false };
+        let Some(fd) = part.file.direct_fd() else { return false };
+        // The page before a round offset, so that reads with other bounds mostly choose it too.
+        let len = part.range.len() as u64;
+        let page = ((part.offset + len) >> len.ilog2() << len.ilog2()) - ALIGN as u64;
+        let is_cached = part.file.may_be_cached(page);
+        !self.admission.lock().admits_long((fd, page), is_cached)
+    }
+
     /// Fills the given parts of `buf`, which must not overlap. Returns the buffer and the error of
     /// each part that failed.
     pub async fn read(
         &self,
-        buf: BytesMut,
+        buf: B,
         parts: Vec<Part>,
-    ) -> Result<(BytesMut, Vec<(Range<usize>, DiskError)>), RuntimeEnded> {
-        let bytes: usize = parts.iter().map(|part| part.range.len()).sum();
-        let short = !parts.is_empty()
-            && bytes <= READ_BYTES_MAX
-            && parts.len() <= READ_PARTS_MAX
-            && !sim::running();
-        let ring = (short && !parts.iter().any(|part| part.file.has_faults())).then(|| self.ring());
-        let (mut buf, parts) = match ring.flatten() {
+        route: ReadRoute,
+    ) -> Result<(B, Vec<(Range<usize>, DiskError)>), RuntimeEnded> {
+        let is_direct = route == ReadRoute::Direct;
+        let is_short = bytes_of(&parts) <= SHORT_BYTES_MAX;
+        let uses_ring = suits_ring(&parts) && (is_direct || is_short);
+        let (mut buf, parts) = match uses_ring.then(|| self.ring()).flatten() {
             None => (buf, parts),
-            Some(ring) => match ring.submit(buf, parts) {
-                Ok(answer) => answer.await.map_err(|_| RuntimeEnded)?,
-                Err(undone) => undone,
-            },
+            Some(ring) => {
+                let count = u32::try_from(parts.len()).expect("it suits the ring");
+                let _room =
+                    if is_short { None } else { self.long_parts.acquire_many(count).await.ok() };
+                match ring.submit(buf, parts, is_direct) {
+                    Ok(answer) => answer.await.map_err(|_| RuntimeEnded)?,
+                    Err(undone) => undone,
+                }
+            }
         };
         if parts.is_empty() {
             return Ok((buf, vec![]));
@@ -93,7 +178,7 @@ impl ColdReads {
         rest.await.map_err(|_| RuntimeEnded)
     }
 
-    fn ring(&self) -> Option<&ReadRing> {
+    fn ring(&self) -> Option<&ReadRing<B>> {
         let make = || match ReadRing::new() {
             Ok(ring) => Some(ring),
             Err(error) => {
@@ -106,57 +191,73 @@ impl ColdReads {
 }
 
 /// A buffer with the parts that are not read yet.
-type UnreadParts = (BytesMut, Vec<Part>);
+type UnreadParts<B> = (B, Vec<Part>);
 
-struct PendingRead {
-    buf: BytesMut,
+struct PendingRead<B> {
+    /// Boxed, so that its bytes never move.
+    buf: Box<B>,
     parts: Vec<Part>,
     /// Indexes of the parts that were not read in full.
     missing: Vec<usize>,
     /// Number of parts still in flight.
     open: usize,
     /// `None` after the watcher task has ended.
-    done: Option<oneshot::Sender<UnreadParts>>,
+    done: Option<oneshot::Sender<UnreadParts<B>>>,
 }
 
-struct ReadRingState {
+struct ReadRingState<B> {
     uring: IoUring,
-    reads: HashMap<u64, PendingRead>,
+    reads: HashMap<u64, PendingRead<B>>,
     next: u64,
     /// Parts in flight across all reads.
     open: usize,
+    /// The short reads of this turn of the loop.
+    batch: Vec<u64>,
+    /// See [`HIT_SCORE`].
+    miss_score: usize,
     /// The watcher task has ended.
     ended: bool,
 }
 
-/// The ring and the task that reaps its completions.
+/// The ring and the task that submits its reads and reaps them.
 #[derive(Debug)]
-struct ReadRing {
-    core: Arc<Mutex<ReadRingState>>,
+struct ReadRing<B> {
+    core: Arc<Mutex<ReadRingState<B>>>,
+    queued: Arc<Notify>,
     watcher: tokio::task::AbortHandle,
 }
 
-impl std::fmt::Debug for ReadRingState {
+impl<B> std::fmt::Debug for ReadRingState<B> {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.debug_struct("Core").field("open", &self.open).finish_non_exhaustive()
     }
 }
 
-impl ReadRing {
+impl<B: ReadBuffer> ReadRing<B> {
     fn new() -> io::Result<Self> {
         let (uring, event) = watched_uring(RING_ENTRIES)?;
-        let state = ReadRingState { uring, reads: HashMap::new(), next: 0, open: 0, ended: false };
+        let state = ReadRingState {
+            uring,
+            reads: HashMap::new(),
+            next: 0,
+            open: 0,
+            batch: vec![],
+            miss_score: 0,
+            ended: false,
+        };
         let core = Arc::new(Mutex::new(state));
-        let watcher = tokio::spawn(watch(WatcherGuard(Arc::clone(&core)), event)).abort_handle();
-        Ok(Self { core, watcher })
+        let queued = Arc::new(Notify::new());
+        let watcher = tokio::spawn(watch(WatcherGuard(Arc::clone(&core)), event, queued.clone()));
+        Ok(Self { core, queued, watcher: watcher.abort_handle() })
     }
 
-    /// Submits a read. The channel yields the parts left unread. `Err` means nothing was submitted.
+    /// Queues a read. The channel yields the parts left unread. `Err` means nothing was queued.
     fn submit(
         &self,
-        mut buf: BytesMut,
+        buf: B,
         parts: Vec<Part>,
-    ) -> Result<oneshot::Receiver<UnreadParts>, UnreadParts> {
+        is_direct: bool,
+    ) -> Result<oneshot::Receiver<UnreadParts<B>>, UnreadParts<B>> {
         let mut core = self.core.lock();
         if core.ended
             || core.open + parts.len() > PARTS_MAX
@@ -167,9 +268,11 @@ impl ReadRing {
         let (done, answer) = oneshot::channel();
         let id = core.next;
         core.next += 1;
+        core.batch.extend((bytes_of(&parts) <= SHORT_BYTES_MAX).then_some(id));
+        let mut buf = Box::new(buf);
         let entries: Vec<_> = (0..)
             .zip(&parts)
-            .map(|(number, part)| entry(&mut buf, part, id << 8 | number))
+            .map(|(number, part)| entry(&mut buf, part, is_direct, id << 8 | number))
             .collect();
         let open = parts.len();
         core.open += open;
@@ -185,23 +288,36 @@ impl ReadRing {
                 core.flush();
             }
         }
-        core.flush();
-        // Reads that hit the page cache after all have already completed.
-        core.reap();
+        // The watcher runs after the tasks that are ready now, which may add their reads.
+        self.queued.notify_one();
         Ok(answer)
     }
 }
 
-fn entry(buf: &mut BytesMut, part: &Part, user_data: u64) -> io_uring::squeue::Entry {
+fn entry(buf: &mut [u8], part: &Part, is_direct: bool, user_data: u64) -> io_uring::squeue::Entry {
     let into = &mut buf[part.range.clone()];
-    let len = u32::try_from(into.len()).expect("short reads only");
-    opcode::Read::new(types::Fd(part.file.raw_fd()), into.as_mut_ptr(), len)
+    let len = u32::try_from(into.len()).expect("a read is at most a chunk");
+    let fd = part.file.direct_fd().filter(|_| is_direct).unwrap_or(part.file.raw_fd());
+    opcode::Read::new(types::Fd(fd), into.as_mut_ptr(), len)
         .offset(part.offset)
         .build()
         .user_data(user_data)
 }
 
-impl ReadRingState {
+impl<B> ReadRingState<B> {
+    /// Submits the reads of one turn of the loop.
+    fn submit_batch(&mut self) {
+        self.flush();
+        // Reads that hit the page cache have already completed.
+        self.reap();
+        for id in self.batch.drain(..) {
+            self.miss_score = match self.reads.contains_key(&id) {
+                true => (self.miss_score + 1).min(2 * COLD_SCORE),
+                false => self.miss_score.saturating_sub(HIT_SCORE),
+            };
+        }
+    }
+
     /// Hands everything queued to the kernel.
     fn flush(&mut self) {
         while !self.uring.submission().is_empty() {
@@ -234,13 +350,13 @@ impl ReadRingState {
                 let missing =
                     read.missing.iter().map(|number| read.parts[*number].clone()).collect();
                 // The caller may have stopped waiting.
-                let _ = read.done.map(|done| done.send((read.buf, missing)));
+                let _ = read.done.map(|done| done.send((*read.buf, missing)));
             }
         }
     }
 }
 
-impl Drop for ReadRingState {
+impl<B> Drop for ReadRingState<B> {
     fn drop(&mut self) {
         while self.open > 0 {
             if let Err(error) = self.uring.submit_and_wait(1)
@@ -254,34 +370,43 @@ impl Drop for ReadRingState {
     }
 }
 
-impl Drop for ReadRing {
+impl<B> Drop for ReadRing<B> {
     fn drop(&mut self) {
         self.watcher.abort();
     }
 }
 
 /// The watcher task's reference to the ring.
-struct WatcherGuard(Arc<Mutex<ReadRingState>>);
+struct WatcherGuard<B>(Arc<Mutex<ReadRingState<B>>>);
 
-impl Drop for WatcherGuard {
+impl<B> Drop for WatcherGuard<B> {
     fn drop(&mut self) {
         let mut core = self.0.lock();
         core.ended = true;
+        core.miss_score = 0;
         // Fail all waiters, but keep the buffers until the kernel is done with them.
         core.reads.values_mut().for_each(|read| read.done = None);
     }
 }
 
-async fn watch(ring: WatcherGuard, event: AsyncFd<File>) {
-    while signalled(&event).await.is_ok() {
-        ring.0.lock().reap();
+async fn watch<B>(ring: WatcherGuard<B>, event: AsyncFd<File>, queued: Arc<Notify>) {
+    loop {
+        tokio::select! {
+            biased;
+            () = queued.notified() => {}
+            signal = signalled(&event) => if signal.is_err() { return },
+        }
+        ring.0.lock().submit_batch();
     }
 }
 
 #[cfg(test)]
 mod tests {
+    use super::ReadRoute::{Batched, Cached, Direct};
     use super::*;
+    use crate::AlignedBuf;
     use crate::data_dir::DataDir;
+    use bytes::BytesMut;
 
     const PAGE: usize = 4096;
 
@@ -294,7 +419,7 @@ mod tests {
         }
         file.sync_data().expect("flush");
         evict(&file);
-        Arc::new(file)
+        Arc::new(file.with_direct_reads())
     }
 
     fn evict(file: &DataFile) {
@@ -328,7 +453,7 @@ mod tests {
                 let parts = vec![part(&a, i * 2, 2), part(&b, 511 - i, 0)];
                 tokio::spawn(async move {
                     let (buf, failed) =
-                        reads.read(BytesMut::zeroed(3 * PAGE), parts).await.expect("read");
+                        reads.read(BytesMut::zeroed(3 * PAGE), parts, Cached).await.expect("read");
                     assert!(
                         failed.is_empty()
                             && holds(&buf, 2, i * 2)
@@ -354,7 +479,7 @@ mod tests {
         let dir = DataDir::open(temp.path()).expect("open");
         let file = cold(&dir, "a", 4);
         let (buf, failed) = ColdReads::default()
-            .read(BytesMut::zeroed(2 * PAGE), vec![part(&file, 3, 0), part(&file, 4, 1)])
+            .read(BytesMut::zeroed(2 * PAGE), vec![part(&file, 3, 0), part(&file, 4, 1)], Cached)
             .await
             .expect("read");
         assert!(holds(&buf, 0, 3));
@@ -374,8 +499,11 @@ mod tests {
         let reads = ColdReads::default();
         for round in 0..50 {
             evict(&file);
-            let mut read =
-                Box::pin(reads.read(BytesMut::zeroed(PAGE), vec![part(&file, round * 5, 0)]));
+            let mut read = Box::pin(reads.read(
+                BytesMut::zeroed(PAGE),
+                vec![part(&file, round * 5, 0)],
+                Cached,
+            ));
             // One poll submits; then the future is dropped.
             std::future::poll_fn(|cx| {
                 let _ = read.as_mut().poll(cx);
@@ -385,10 +513,84 @@ mod tests {
         }
         let all = Part { file: Arc::clone(&file), offset: 0, range: 0..256 * PAGE };
         let (buf, failed) =
-            reads.read(BytesMut::zeroed(256 * PAGE), vec![all]).await.expect("read");
+            reads.read(BytesMut::zeroed(256 * PAGE), vec![all], Cached).await.expect("read");
         assert!(
             failed.is_empty() && (0..256).all(|i| holds(&buf, i, u32::try_from(i).expect("small")))
         );
+    }
+
+    fn aligned(pages: usize) -> AlignedBuf {
+        let mut buf = AlignedBuf::with_capacity(pages * PAGE);
+        buf.set_len(pages * PAGE);
+        buf
+    }
+
+    #[tokio::test]
+    async fn a_long_read_enters_the_page_cache_only_when_it_is_repeated() {
+        let temp = tempfile::tempdir().expect("temp dir");
+        let file = cold(&DataDir::open(temp.path()).expect("open"), "a", 64);
+        let reads = ColdReads::default();
+        let first = if file.direct_fd().is_some() { Direct } else { Cached };
+        for route in [first, Cached, Cached] {
+            let parts = vec![Part { file: Arc::clone(&file), offset: 0, range: 0..64 * PAGE }];
+            assert_eq!(reads.route(&parts), route);
+            let (buf, failed) = reads.read(aligned(64), parts, route).await.expect("read");
+            assert!(failed.is_empty() && (0..64).all(|page| holds(&buf, page as usize, page)));
+            assert_eq!(file.may_be_cached(63 * PAGE as u64), route == Cached);
+        }
+    }
+
+    #[tokio::test]
+    async fn direct_reads_see_dirty_pages_and_take_any_buffer_and_many_parts() {
+        let temp = tempfile::tempdir().expect("temp dir");
+        let file = cold(&DataDir::open(temp.path()).expect("open"), "a", 255);
+        file.reserve(255 * PAGE as u64, PAGE as u64).expect("reserve");
+        file.write_at(&[9; 2 * PAGE], 254 * PAGE as u64).expect("over old data, and over none");
+        let reads = Arc::new(ColdReads::default());
+        let mut tasks = tokio::task::JoinSet::new();
+        for skew in [0, 0, 0, 0, 0, 1] {
+            let mut parts: Vec<_> = (0..256).map(|at| part(&file, 255 - at, at as usize)).collect();
+            parts.iter_mut().for_each(|p| p.range = p.range.start + skew..p.range.end + skew);
+            let reads = Arc::clone(&reads);
+            tasks.spawn(async move {
+                let (buf, failed) = reads.read(aligned(257), parts, Direct).await.expect("read");
+                assert!(failed.is_empty() && buf[skew..][..2 * PAGE] == [9; 2 * PAGE]);
+                assert!((2..256).all(|at| holds(&buf[skew..], at as usize, 255 - at)));
+            });
+        }
+        tasks.join_all().await;
+    }
+
+    #[tokio::test]
+    async fn short_reads_are_batched_while_they_have_to_wait() {
+        // Unlike a fast disk, an empty pipe is sure to make a read wait.
+        let (from, mut to) = io::pipe().expect("a pipe");
+        let from = std::os::fd::OwnedFd::from(from).into();
+        let file = Arc::new(DataFile::new(from, "pipe".into(), None, Arc::default()));
+        let parts = vec![part(&file, 0, 0)];
+        let reads = ColdReads::default();
+        assert_eq!(reads.route(&parts), Cached);
+        let ring = reads.ring().expect("this kernel has io_uring");
+        let waiting = [(); 3].map(|()| ring.submit(aligned(1), parts.clone(), false));
+        let queued = ring.core.lock().uring.submission().len();
+        ring.core.lock().submit_batch();
+        for answer in waiting {
+            io::Write::write_all(&mut to, &[0; PAGE]).expect("write");
+            drop(answer);
+        }
+        assert_eq!((queued, reads.route(&parts)), (3, Batched));
+
+        let temp = tempfile::tempdir().expect("temp dir");
+        let file = cold(&DataDir::open(temp.path()).expect("open"), "a", 1);
+        file.write_at(&[1; PAGE], 0).expect("it is cached");
+        reads.read(aligned(1), vec![part(&file, 0, 0)], Batched).await.expect("read");
+        assert_eq!(reads.route(&parts), Cached);
+
+        ring.core.lock().miss_score = COLD_SCORE;
+        file.set_size(1 << 20).expect("size");
+        let first = if file.direct_fd().is_some() { Direct } else { Batched };
+        let routes = [0, 200, 200].map(|page| reads.route(&[part(&file, page, 0)]));
+        assert_eq!(routes, [Batched, first, Batched], "cached, cold, repeated");
     }
 
     #[test]
@@ -402,7 +604,7 @@ mod tests {
                 .enable_all()
                 .build()
                 .expect("runtime");
-            let read = reads.read(BytesMut::zeroed(PAGE), vec![part(&file, page, 0)]);
+            let read = reads.read(BytesMut::zeroed(PAGE), vec![part(&file, page, 0)], Cached);
             let (buf, failed) = runtime.block_on(read).expect("read");
             assert!(failed.is_empty() && holds(&buf, 0, page));
         }

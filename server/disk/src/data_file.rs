@@ -2,16 +2,16 @@
 //!
 //! Writes go to the page cache and are durable only after [`DataFile::sync_data`]. Until then the
 //! caller must keep the log entries that replay them. Every function except
-//! [`DataFile::append_nowait`] may block. Locking and checksums are up to the chunk store.
+//! [`DataFile::read_nowait`] may block. Locking and checksums are up to the chunk store.
 
 use crate::aligned::{ALIGN, AlignedBuf};
 use crate::error::{DiskError, Result};
 use crate::fault::{self, DiskOp, Faults};
-use bytes::BytesMut;
 use rustix::fs::{FallocateFlags, FsWord, OFlags, fallocate, fcntl_getfl, fcntl_setfl, fstatfs};
+use rustix::io::{ReadWriteFlags, preadv2};
 use std::fs::File;
-use std::io;
 use std::io::ErrorKind::{InvalidInput, Unsupported, WouldBlock};
+use std::io::{self, IoSliceMut};
 use std::os::fd::{AsRawFd as _, RawFd};
 use std::os::unix::fs::{FileExt as _, MetadataExt as _, OpenOptionsExt as _};
 use std::path::PathBuf;
@@ -38,6 +38,8 @@ pub struct DataCounters {
 #[derive(Debug)]
 pub struct DataFile {
     file: File,
+    /// The same file for direct reads, which are a mode of the handle.
+    direct: Option<File>,
     path: PathBuf,
     faults: Faults,
     counters: Arc<DataCounters>,
@@ -50,7 +52,33 @@ impl DataFile {
         faults: Faults,
         counters: Arc<DataCounters>,
     ) -> Self {
-        Self { file, path, faults, counters }
+        Self { file, direct: None, path, faults, counters }
+    }
+
+    /// Lets [`crate::ColdReads`] read it past the page cache, if the file system is ext4 or XFS with
+    /// blocks of at most a page. These write a dirty range back before they read it directly.
+    #[must_use]
+    pub fn with_direct_reads(self) -> Self {
+        let has_small_blocks = fstatfs(&self.file).is_ok_and(|found| found.f_bsize <= 4096);
+        Self {
+            direct: self.open_direct().filter(|_| has_small_blocks && self.mixes_direct_io()),
+            ..self
+        }
+    }
+
+    fn open_direct(&self) -> Option<File> {
+        let own = File::options().read(true).custom_flags(libc::O_DIRECT).open(&self.path);
+        own.ok().filter(|_| self.has_its_name())
+    }
+
+    /// Like [`DataFile::raw_fd`], for direct reads.
+    pub(crate) fn direct_fd(&self) -> Option<RawFd> {
+        self.direct.as_ref().map(File::as_raw_fd)
+    }
+
+    /// Whether the page cache holds the byte at `offset`, or the kernel does not tell.
+    pub(crate) fn may_be_cached(&self, offset: u64) -> bool {
+        crate::io::is_cached(&self.file, offset).unwrap_or(true)
     }
 
     /// The descriptor, valid only until the file is dropped.
@@ -86,9 +114,7 @@ impl DataFile {
         if let Some(device) = fault::device(&self.faults) {
             device.read_direct(&self.path, offset, buf.len() as u64).map_err(self.fail(op))?;
         }
-        // Direct IO is a mode of the handle, and other readers share ours.
-        let own = File::options().read(true).custom_flags(libc::O_DIRECT).open(&self.path);
-        if let Some(own) = own.ok().filter(|_| self.has_its_name()) {
+        if let Some(own) = self.open_direct() {
             let mut aligned = AlignedBuf::with_capacity(buf.len());
             aligned.set_len(buf.len());
             match own.read_exact_at(&mut aligned, offset) {
@@ -100,25 +126,21 @@ impl DataFile {
         self.file.read_exact_at(buf, offset).map_err(self.fail(op))
     }
 
-    /// Reads `len` bytes at `offset` and appends them to `buf` without waiting for the device.
-    /// Returns `Ok(false)` if some are not in the page cache, and appends zeros in their place.
-    pub fn append_nowait(&self, buf: &mut BytesMut, len: usize, offset: u64) -> Result<bool> {
+    /// Fills `buf` from byte `offset` without waiting for the device. Returns `Ok(false)` if some
+    /// bytes are not in the page cache. The kernel then starts to read them into it.
+    pub fn read_nowait(&self, buf: &mut [u8], offset: u64) -> Result<bool> {
         let op = "read data file";
-        let end = buf.len() + len;
+        let len = buf.len();
         if fault::device(&self.faults).is_some_and(|d| !d.is_cached(&self.path, offset, len as u64))
         {
-            buf.resize(end, 0);
             return Ok(false);
         }
-        let checked = fault::check(&self.faults, DiskOp::Read, op, &self.path);
-        let read =
-            checked.and_then(|()| match crate::io::append_nowait(&self.file, buf, len, offset) {
-                Ok(read) => Ok(read == len),
-                Err(e) if matches!(e.kind(), WouldBlock | Unsupported) => Ok(false),
-                Err(e) => Err(self.fail(op)(e)),
-            });
-        buf.resize(end, 0);
-        read
+        fault::check(&self.faults, DiskOp::Read, op, &self.path)?;
+        match preadv2(&self.file, &mut [IoSliceMut::new(buf)], offset, ReadWriteFlags::NOWAIT) {
+            Ok(read) => Ok(read == len),
+            Err(e) if matches!(e.kind(), WouldBlock | Unsupported) => Ok(false),
+            Err(e) => Err(self.fail(op)(e.into())),
+        }
     }
 
     /// Writes `buf` at `offset` to the page cache. Fails with `NoSpace` or `Io`. A part of `buf`
@@ -279,7 +301,6 @@ mod tests {
     use crate::error::DiskErrorKind;
     use crate::fault::{DiskOp, Fault, FaultPlan, FaultRule};
     use crate::{DataDir, DataFile, SimulatedDevice};
-    use bytes::BytesMut;
     use std::sync::Arc;
 
     fn file(plan: Option<Arc<FaultPlan>>) -> (tempfile::TempDir, DataFile) {
@@ -298,15 +319,10 @@ mod tests {
         f.start_writeback(8192, 16384).expect("write back");
         f.sync_data().expect("flush");
         assert_eq!(f.allocated_bytes().expect("stat"), 16384);
-        let mut found = BytesMut::new();
-        assert!(
-            f.append_nowait(&mut found, 4096, 8192).expect("read"),
-            "a page just written is cached"
-        );
-        assert_eq!(found, [7; 4096][..]);
-        let behind = f.append_nowait(&mut found, 4096, (16 << 20) - 100).expect("read");
-        assert_eq!((behind, &found[4096..]), (false, &[0; 4096][..]), "what is not there is zeros");
         let mut buf = [1u8; 4096];
+        assert!(!f.read_nowait(&mut buf, (16 << 20) - 100).expect("read"), "the file ends there");
+        assert!(f.read_nowait(&mut buf, 8192).expect("read"), "a page just written is cached");
+        assert_eq!(buf, [7; 4096]);
         f.punch_hole(8192, 8192).expect("punch");
         f.sync_data().expect("flush");
         assert_eq!(f.allocated_bytes().expect("stat"), 8192);
@@ -358,7 +374,7 @@ mod tests {
         let reads =
             |at| [f.read_at(&mut [0; 4096], at).is_ok(), f.read_direct(&mut [0; 4096], at).is_ok()];
         assert_eq!([8192, 0, 1 << 20].map(reads), [[false, false], [false, true], [true, true]]);
-        assert!(!f.append_nowait(&mut BytesMut::new(), 4096, 0).expect("not cached"));
+        assert!(!f.read_nowait(&mut [0; 4096], 0).expect("not cached"));
         f.write_at(&[8; 4096], 8192).expect("write");
         assert_eq!([8192, 0].map(reads), [[true, true]; 2]);
     }

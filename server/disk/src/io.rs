@@ -6,7 +6,6 @@
 #![allow(unsafe_code)]
 
 use crate::aligned::AlignedBuf;
-use bytes::BytesMut;
 use io_uring::{IoUring, opcode, types};
 use rustix::event::{EventfdFlags, eventfd};
 use rustix::fs::{FallocateFlags, fallocate};
@@ -76,26 +75,27 @@ fn advise(memory: &mut [u8], advice: libc::c_int) {
     unsafe { libc::madvise(rest.as_mut_ptr().cast(), rest.len() / page * page, advice) };
 }
 
-/// Appends up to `len` bytes from the page cache and returns their number. Fails with `WouldBlock`
-/// if the first byte is not cached.
-pub(crate) fn append_nowait(
-    file: &File,
-    buf: &mut BytesMut,
-    len: usize,
-    offset: u64,
-) -> io::Result<usize> {
-    let offset = offset_of(offset)?;
-    buf.reserve(len);
-    let spare = &mut buf.spare_capacity_mut()[..len];
-    let iov = libc::iovec { iov_base: spare.as_mut_ptr().cast(), iov_len: spare.len() };
-    // SAFETY: the iovec describes a part of `buf` that is borrowed exclusively until the call
-    // returns.
-    let rc =
-        unsafe { libc::preadv2(file.as_raw_fd(), &raw const iov, 1, offset, libc::RWF_NOWAIT) };
-    let read = usize::try_from(rc).map_err(|_| io::Error::last_os_error())?;
-    // SAFETY: the kernel initialized `read` bytes of the `len` that were reserved in `buf`.
-    unsafe { buf.set_len(buf.len() + read) };
-    Ok(read)
+/// Whether the page cache holds the byte at `offset`. Unlike a read with `RWF_NOWAIT`, this starts
+/// no IO. (`cachestat` would be simpler, but needs Linux 6.5.)
+pub(crate) fn is_cached(file: &File, offset: u64) -> io::Result<bool> {
+    // SAFETY: sysconf takes no pointers.
+    let page = unsafe { libc::sysconf(libc::_SC_PAGESIZE) };
+    let start = offset_of(offset)? / page * page;
+    let anywhere = std::ptr::null_mut();
+    let mut state = 0;
+    // SAFETY: the mapping is new, is never accessed, and ends here. It has one page, so mincore
+    // writes one byte.
+    unsafe {
+        let map =
+            libc::mmap64(anywhere, 1, libc::PROT_NONE, libc::MAP_SHARED, file.as_raw_fd(), start);
+        if map == libc::MAP_FAILED {
+            return Err(io::Error::last_os_error());
+        }
+        let rc = libc::mincore(map, 1, &raw mut state);
+        let found = if rc == 0 { Ok(state & 1 == 1) } else { Err(io::Error::last_os_error()) };
+        libc::munmap(map, 1);
+        found
+    }
 }
 
 /// Creates an io_uring and registers its completion eventfd with the calling tokio runtime.
@@ -296,28 +296,5 @@ mod tests {
         let mut found = page(0, 256);
         file.read_exact_at(&mut found, 0).expect("read");
         assert!(found.iter().all(|b| *b == 77), "dropping the ring waits for the kernel");
-    }
-
-    #[test]
-    fn nowait_declines_what_is_not_cached() {
-        let temp = tempfile::tempdir().expect("temp dir");
-        let path = temp.path().join("x");
-        std::fs::write(&path, vec![7u8; 1 << 20]).expect("create");
-        let file = File::open(&path).expect("open");
-        file.sync_all().expect("flush");
-        let mut buf = BytesMut::from(&[1u8; 3][..]);
-        assert_eq!(append_nowait(&file, &mut buf, 4096, 8192).expect("cached"), 4096);
-        assert_eq!((buf.len(), &buf[..3], &buf[3..]), (4099, &[1; 3][..], &[7; 4096][..]));
-        assert_eq!(
-            append_nowait(&file, &mut buf, 4096, (1 << 20) - 100).expect("cached"),
-            100,
-            "the file ends there"
-        );
-        assert_eq!(buf.len(), 4199);
-        // SAFETY: posix_fadvise takes no pointers.
-        let rc = unsafe { libc::posix_fadvise(file.as_raw_fd(), 0, 0, libc::POSIX_FADV_DONTNEED) };
-        assert_eq!(rc, 0);
-        let e = append_nowait(&file, &mut buf, 4096, 8192).expect_err("not cached");
-        assert_eq!(e.kind(), io::ErrorKind::WouldBlock);
     }
 }

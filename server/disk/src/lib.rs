@@ -7,6 +7,7 @@
 //! Invariants: a failure always carries its kind, operation and path. A directory has at most one
 //! owner ([`DataDir`] holds a lock). Only `io.rs` and `cold_reads.rs` contain unsafe code.
 
+mod admission;
 pub mod aligned;
 mod ballast;
 pub mod cold_reads;
@@ -26,7 +27,7 @@ mod watermark;
 
 pub use aligned::{ALIGN, AlignedBuf, huge_pages};
 pub use ballast::Ballast;
-pub use cold_reads::{ColdReads, Part};
+pub use cold_reads::{ColdReads, Part, ReadRoute};
 pub use data_dir::{DataDir, DiskUsage};
 pub use data_file::{DataCounters, DataFile};
 pub use device::SimulatedDevice;

@@ -35,7 +35,7 @@ impl CopysetStore {
                         let read =
                             self.read_pages_locked(&guard, &view, id.page..id.page + 1).await?;
                         let is_good = read.bad.is_empty() && read.sources[0].block().is_some();
-                        found = is_good.then(|| (crc32c(&read.bytes), read.bytes.freeze()));
+                        found = is_good.then(|| (crc32c(&read.bytes), read.bytes));
                     }
                 }
                 pages.push(found);

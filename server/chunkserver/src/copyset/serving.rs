@@ -6,7 +6,7 @@
 //! INV: every page is verified against its checksum before it is returned. A mismatch yields
 //! [`ReadError::Corrupt`], and [`super::repair`] then fetches the page from another replica. With
 //! pages and rows cached, a read costs only copies and checksums. Otherwise it adds one hand-off to
-//! the blocking pool for rows and one for pages.
+//! the blocking pool for rows, and pages come from [`ogee_disk::ColdReads`].
 //!
 //! # Page maps
 //!
@@ -238,7 +238,7 @@ impl CopysetStore {
         let first = range.offset / PAGE_BYTES;
         let pages = first..(range.offset + range.len).div_ceil(PAGE_BYTES);
         self.note_client_read(&view, &pages);
-        let read = self.read_pages(&view, pages).await.map_err(ReadError::of_store)?;
+        let read = self.read_for_client(&view, pages).await.map_err(ReadError::of_store)?;
         if let Some((page, source)) = read.bad_pages(first).next() {
             if !self.servable() {
                 return Err(ReadError::NotReady);
@@ -258,7 +258,7 @@ fn outcome(range: &ReadRange, read: PagesRead) -> ReadOutcome {
     }
     let start = (range.offset - first * PAGE_BYTES) as usize;
     let len = range.len as usize;
-    let bytes = read.bytes.freeze().slice(start..start + len);
+    let bytes = read.bytes.slice(start..start + len);
     let crcs =
         page_fragments(range.offset, len).map(|f| match read.sources[(f.page - first) as usize] {
             PageSource::Data { crc, .. } if f.range.len() == PAGE => crc,
@@ -481,7 +481,6 @@ impl CopysetStore {
 
     async fn transferred_pages(&self, transfer: u64, pages: &[PageId]) -> Result<PagesAnswer> {
         let PagesRead { sources, bytes, bad } = self.read_transferred(transfer, pages).await?;
-        let bytes = bytes.freeze();
         let page = |(i, source)| match source {
             PageSource::Data { crc, .. } if !bad.contains(&i) => {
                 Some((crc, bytes.slice(i * PAGE..(i + 1) * PAGE)))

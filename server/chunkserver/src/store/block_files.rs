@@ -77,7 +77,7 @@ impl BlockFiles {
     }
 
     fn open_file(&self, number: u64) -> Result<()> {
-        let data = Arc::new(self.dir.open_data(&file_name(number))?);
+        let data = Arc::new(self.dir.open_data(&file_name(number))?.with_direct_reads());
         // Whoever created it may have died before this step.
         self.dir.sync_dir_of(&file_name(number))?;
         let bytes = data.size()?.into();

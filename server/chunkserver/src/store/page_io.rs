@@ -10,10 +10,11 @@ use super::error::{ChunkStoreError, Result};
 use super::key::{first_page, row_of};
 use super::lookup::{ChunkView, PageSource, resolve};
 use super::pages::PageSet;
-use bytes::BytesMut;
-use ogee_common::checksum::{PAGE, crc32c};
+use bytes::Bytes;
+use ogee_common::checksum::{PAGE, ZERO_PAGE_CRC, crc32c, is_undamaged};
 use ogee_common::limits::PAGES_PER_ROW;
-use ogee_disk::Part;
+use ogee_disk::{Part, ReadRoute};
+use ogee_proto::data::Buffer;
 use smallvec::SmallVec;
 use std::error::Error;
 use std::ops::Range;
@@ -25,7 +26,7 @@ pub(crate) struct PagesRead {
     /// Where each page came from.
     pub(crate) sources: Vec<PageSource>,
     /// The pages; zeros where the source says so.
-    pub(crate) bytes: BytesMut,
+    pub(crate) bytes: Bytes,
     /// Indexes of pages that failed verification.
     pub(crate) bad: Vec<usize>,
 }
@@ -73,6 +74,25 @@ impl CopysetStore {
         }
         // A checkpoint may have freed our blocks meanwhile. A bad page is read again too.
         self.read_pages_locked(&self.write_lock.lock().await, view, pages).await
+    }
+
+    /// Like [`CopysetStore::read_pages`], but cold pages need not enter the page cache.
+    pub(crate) async fn read_for_client(
+        self: &Arc<Self>,
+        view: &ChunkView,
+        pages: Range<u32>,
+    ) -> Result<PagesRead> {
+        let checkpoints = self.state().checkpoints;
+        let sources = self.sources_of(view, pages.clone()).await?;
+        let read = self.fill_by(sources, |parts| self.process.cold_reads.route(parts)).await?;
+        if !read.bad.is_empty() {
+            Box::pin(self.read_pages_locked(&self.write_lock.lock().await, view, pages)).await
+        } else if self.state().checkpoints != checkpoints {
+            // Not yet under the lock: after a direct read, writes would wait for the device.
+            Box::pin(self.read_pages(view, pages)).await
+        } else {
+            Ok(read)
+        }
     }
 
     /// Like [`CopysetStore::read_pages`], but no block can be freed, so a good read is final.
@@ -146,41 +166,58 @@ impl CopysetStore {
 
     /// Reads the bytes of planned pages and verifies them.
     pub(crate) async fn fill(&self, sources: Vec<PageSource>) -> Result<PagesRead> {
+        self.fill_by(sources, |_| ReadRoute::Cached).await
+    }
+
+    async fn fill_by(
+        &self,
+        sources: Vec<PageSource>,
+        route: impl FnOnce(&[Part]) -> ReadRoute,
+    ) -> Result<PagesRead> {
         let pool = &self.process.pool;
-        let mut bytes = BytesMut::with_capacity(sources.len() * PAGE);
-        let mut buffered = vec![];
+        // It holds old data. Each page is zeroed here, or read in full, or wiped as bad.
+        let mut bytes = Buffer::take(sources.len() * PAGE);
+        for (page, source) in bytes.chunks_exact_mut(PAGE).zip(&sources) {
+            if source.block().is_none() {
+                page.fill(0);
+            }
+        }
         let runs = {
             let buffer = pool.buffer();
             block_runs(blocks_of(&sources).filter(|(i, block)| {
-                let page = buffer.get(*block);
-                buffered.extend(page.map(|page| (*i, page.to_vec())));
-                page.is_none()
+                let Some(page) = buffer.get(*block) else { return true };
+                bytes[i * PAGE..][..PAGE].copy_from_slice(page);
+                false
             }))
         };
-        let mut cold = vec![];
+        let mut cold = SmallVec::<[Part; 2]>::new();
         let mut failed = vec![];
         let mut singly = vec![];
         for BlockRun { first, range } in runs {
-            // Zero-fill only the gaps between reads.
-            bytes.resize(range.start, 0);
             if pool.files.bad_sectors.lock().is_near(&(first..first + (range.len() / PAGE) as u64))
             {
                 singly.push(range);
                 continue;
             }
             let (file, offset) = pool.files.locate(first)?;
-            match file.append_nowait(&mut bytes, range.len(), offset) {
-                Ok(true) => {}
-                Ok(false) => cold.push(Part { file, offset, range }),
-                Err(error) => failed.push((range, error)),
-            }
+            cold.push(Part { file, offset, range });
         }
-        bytes.resize(sources.len() * PAGE, 0);
-        for (i, page) in buffered {
-            bytes[i * PAGE..][..PAGE].copy_from_slice(&page);
+        let route = route(&cold);
+        if route == ReadRoute::Direct {
+            bytes.align();
+        } else if route == ReadRoute::Cached {
+            cold.retain(|Part { file, offset, range }| {
+                match file.read_nowait(&mut bytes[range.clone()], *offset) {
+                    Ok(is_read) => !is_read,
+                    Err(error) => {
+                        failed.push((range.clone(), error));
+                        false
+                    }
+                }
+            });
         }
         if !cold.is_empty() {
-            let read = self.process.cold_reads.read(bytes, cold).await;
+            let read = self.process.cold_reads.read(bytes, cold.into_vec(), route).await;
             let (read, unread) = read.map_err(|_| ChunkStoreError::Stopped)?;
             bytes = read;
             failed.extend(unread);
@@ -193,22 +230,29 @@ impl CopysetStore {
             );
             singly.push(range);
         }
-        // An unreadable page is bad even if the zeros in the buffer happen to match its checksum.
+        // An unreadable page is bad even if the old bytes in the buffer happen to match its checksum.
         let mut unread = vec![];
         for range in singly {
             let pages = range.start / PAGE..range.end / PAGE;
             unread.extend(Box::pin(self.read_singly(&sources, pages, &mut bytes)).await?);
         }
+        let crcs = sources.iter().map(|source| match source {
+            PageSource::Data { crc, .. } => *crc,
+            _ => ZERO_PAGE_CRC,
+        });
+        // Mostly holes are cheaper to skip than to verify.
+        let is_dense = 2 * blocks_of(&sources).count() > sources.len();
+        let all_match = is_dense && is_undamaged(0, &bytes, crcs);
         let is_bad = |i: &usize| match sources[*i] {
             PageSource::Data { crc, .. } => {
-                unread.contains(i) || crc32c(&bytes[i * PAGE..][..PAGE]) != crc
+                unread.contains(i) || (!all_match && crc32c(&bytes[i * PAGE..][..PAGE]) != crc)
             }
             PageSource::Damaged { .. } => true,
             PageSource::Absent | PageSource::Zero => false,
         };
         let bad: Vec<usize> = (0..sources.len()).filter(is_bad).collect();
         bad.iter().for_each(|i| bytes[i * PAGE..][..PAGE].fill(0));
-        Ok(PagesRead { sources, bytes, bad })
+        Ok(PagesRead { sources, bytes: bytes.freeze(), bad })
     }
 
     /// Reads the pages of a failed read one by one into `bytes`, and returns those that fail again.

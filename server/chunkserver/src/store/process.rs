@@ -121,7 +121,7 @@ pub struct ChunkStore {
     /// They outlive a [`CopysetStore`], as its log does.
     reservations: Mutex<BTreeMap<CopysetId, Arc<Mutex<Reservations>>>>,
     pub(crate) meta: Arc<dyn MetaStore>,
-    pub(crate) cold_reads: ColdReads,
+    pub(crate) cold_reads: ColdReads<ogee_proto::data::Buffer>,
     pub(crate) tuning: StoreTuning,
     pub(crate) rows: Mutex<ClockCache<(CopysetId, RowKey), Arc<Row>>>,
     pub(super) row_reads: Arc<ShortReads>,

@@ -69,6 +69,18 @@ fn a_read_that_is_overtaken_by_the_reuse_of_its_block_reads_again() {
 }
 
 #[test]
+fn holes_never_show_what_an_earlier_read_has_left_in_its_buffer() {
+    run(async {
+        const LEN: u32 = 256 << 10;
+        let mut replica = with_pages().await;
+        replica.apply(&write(1, LEN, vec![9; LEN as usize + 4096])).await;
+        replica.read_at(1, LEN, LEN).await.expect("read");
+        let sparse = replica.read_at(1, 2 * LEN, LEN).await.expect("read");
+        assert!(sparse[..4096] == [9; 4096] && sparse[4096..].iter().all(|byte| *byte == 0));
+    });
+}
+
+#[test]
 fn a_reference_never_gives_the_bytes_of_its_blocks_next_owner() {
     run(async {
         let mut replica = with_pages().await;
