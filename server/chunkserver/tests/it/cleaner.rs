@@ -313,6 +313,13 @@ fn the_newest_content_is_ordered_whichever_version_holds_it() {
     });
 }
 
+/// Like [`run`], with one thread for blocking work, which [`suspended`] can hold up.
+fn run_stepwise(test: impl Future<Output = ()>) {
+    let mut builder = tokio::runtime::Builder::new_current_thread();
+    builder.enable_all().start_paused(true).max_blocking_threads(1);
+    builder.build().expect("runtime").block_on(test);
+}
+
 /// Starts the cleaner, and suspends it at its `waits`th wait. Returns the rest of its work.
 async fn suspended(replica: &Replica, waits: u64) -> impl Future<Output = ()> + use<> {
     let process = Arc::clone(replica.store().process());
@@ -323,20 +330,24 @@ async fn suspended(replica: &Replica, waits: u64) -> impl Future<Output = ()> + 
     };
     let mut work = Box::pin(futures_util::future::maybe_done(work));
     for _ in 0..waits {
+        // Quick work could end before the cleaner waits for it.
+        let (release, released) = tokio::sync::oneshot::channel::<()>();
+        tokio::task::spawn_blocking(move || released.blocking_recv());
         work.as_mut().now_or_never();
+        drop(release);
         // The paused clock waits for the disk.
         tokio::time::sleep(Duration::from_millis(1)).await;
     }
     work
 }
 
-/// More than five steps take.
+/// Enough to get through a move and its checkpoint.
 const WAITS: u64 = 16;
 
 #[test]
 fn a_page_that_returns_to_its_block_with_the_same_checksum_keeps_its_new_content() {
     for waits in 0..WAITS {
-        run(async {
+        run_stepwise(async {
             let mut replica = scattered().await;
             replica.apply(&write(2, 0, vec![7; 4096])).await;
             let rest = suspended(&replica, waits).await;
@@ -355,7 +366,7 @@ fn a_merge_a_failed_write_or_a_crash_may_come_at_any_point_of_a_move() {
     let [after, seq, next] = [0, 1, 2].map(VolumeSeq);
     let merge = merge_chunk(DropVersionHeader { layer: LAYER, after, seq, next });
     for (waits, event) in (0..WAITS).flat_map(|waits| (0..3).map(move |event| (waits, event))) {
-        run(async {
+        run_stepwise(async {
             let mut replica = scattered().await;
             let rest = suspended(&replica, waits).await;
             match event {
