@@ -18,7 +18,9 @@ MIB = 1 << 20
 MKFS = {"ext4": "mkfs.ext4 -m 0 -E lazy_itable_init=0,lazy_journal_init=0", "xfs": "mkfs.xfs",
         "btrfs": "mkfs.btrfs -m single"}[sys.argv[1] if len(sys.argv) > 1 else "ext4"]
 DISK_MIB, VOLUME_MIB, MEASURED_MIB = 1000, 560, 64
-REQUESTS_RATIO_MAX, USED_SHARE_MAX = 3, 0.75
+REQUESTS_RATIO_MAX = 3
+# Of the discarded data. The pool keeps some gaps, and twice its headroom.
+RETURNED_SHARE_MIN = 2 / 3
 # Longer than the store keeps empty slabs.
 QUIET_SECONDS = 15
 
@@ -89,16 +91,18 @@ def story():
         small(100, seed + 1)
     disk.rest()
     large("aged", "write", start=VOLUME_MIB // 2)
+    free = shutil.disk_usage(disk.data).free
     fio("discard half", f"--rw=trim --bs=8M --offset={VOLUME_MIB // 2}M")
     disk.rest()
+    returned = (shutil.disk_usage(disk.data).free - free) / (VOLUME_MIB // 2 * MIB)
     large("half empty, first", "read")
     disk.rest()
     aged = large("half empty, second", "read")
-    used = disk.used_share()
     large("half empty", "write", start=VOLUME_MIB // 2)
     small(4, 9)
     disk.rest()
-    assert aged <= REQUESTS_RATIO_MAX * fresh and used <= USED_SHARE_MAX, (fresh, aged, used)
+    assert aged <= REQUESTS_RATIO_MAX * fresh, (fresh, aged)
+    assert returned >= RETURNED_SHARE_MIN, returned
 
 
 scenario(story)
