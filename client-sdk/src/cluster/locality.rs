@@ -110,6 +110,7 @@ struct KnownChunkserver {
     is_local: bool,
     zone: Option<String>,
     distance: Distance,
+    last_served: Option<Instant>,
     pause: Pause,
     replica_pauses: BTreeMap<CopysetId, Pause>,
     own_speed: SpeedSample,
@@ -202,14 +203,21 @@ impl Locality {
     pub(crate) fn served(&self, by: ChunkserverId, copyset: CopysetId, began: Instant, len: u32) {
         let now = clock::now();
         let mut all = self.0.lock();
-        let Some(known) = all.get_mut(&by).filter(|known| !known.pause.covers(began)) else {
+        let Some(known) = all.get_mut(&by) else { return };
+        known.last_served = Some(now);
+        if known.pause.covers(began) {
             return;
-        };
+        }
         known.replica_pauses.remove(&copyset);
         known.own_speed.add(began, now, len);
         if known.own_speed.reads >= SAMPLE_READS && known.own_speed.age(now) >= Some(SAMPLE_TIME) {
             known.judge_speed(now);
         }
+    }
+
+    pub(crate) fn has_served_within(&self, chunkserver: ChunkserverId, time: Duration) -> bool {
+        let last = self.0.lock().get(&chunkserver).and_then(|known| known.last_served);
+        last.is_some_and(|at| at.elapsed() < time)
     }
 
     /// Records a read that has avoided a chunkserver.

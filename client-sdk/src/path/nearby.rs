@@ -23,8 +23,10 @@ use ogee_proto::data::{FollowerReadReply, Frame, Opcode, ReadIndexReply, Status,
 use smallvec::SmallVec;
 use std::time::Duration;
 
-/// A follower that takes longer counts as silent. The connection stays, for the other requests.
-const FOLLOWER_TIMEOUT: Duration = Duration::from_millis(500);
+/// A follower that serves no read for this long counts as silent. Its connection stays open.
+const FOLLOWER_SILENCE: Duration = Duration::from_millis(500);
+/// A read that is stuck behind a bad sector gives up after this time, although others succeed.
+const FOLLOWER_READ_MAX: Duration = Duration::from_secs(3);
 
 /// What a follower has answered.
 struct FollowerData {
@@ -79,8 +81,17 @@ impl DataPath<'_> {
         let Some(needed) = self.needed_index(request, term).await? else { return Ok(None) };
         let locality = &self.at.cluster.locality;
         let sent = clock::now();
-        let answer = tokio::time::timeout(FOLLOWER_TIMEOUT, self.ask(follower, request, needed));
-        let data = match answer.await.unwrap_or(Err(FollowerFault::Silent)) {
+        let mut asking = std::pin::pin!(self.ask(follower, request, needed));
+        let answer = loop {
+            match tokio::time::timeout(FOLLOWER_SILENCE, &mut asking).await {
+                Ok(answer) => break answer,
+                Err(_)
+                    if sent.elapsed() < FOLLOWER_READ_MAX
+                        && locality.has_served_within(follower.chunkserver, FOLLOWER_SILENCE) => {}
+                Err(_) => break Err(FollowerFault::Silent),
+            }
+        };
+        let data = match answer {
             Ok(data) => data,
             Err(fault) => {
                 locality.failed(follower.chunkserver, request.copyset, sent, fault);

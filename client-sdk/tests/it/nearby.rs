@@ -152,3 +152,11 @@ async fn a_slow_follower_is_kept_if_the_leader_is_no_faster() {
     follower_percent(&f, &v, 20).await;
     assert!(v.stats().local_read_bytes > v.stats().read.bytes * 95 / 100);
 }
+
+#[tokio::test(start_paused = true)]
+async fn a_read_waits_its_turn_while_the_follower_serves_others() {
+    let (f, v) = beside(&[1]).await;
+    (1..=4).for_each(|turn| f.data.script(Opcode::FollowerRead, 1, delay(300 * turn)));
+    futures_util::future::join_all((0..4).map(|_| read(&v, 0, SMALL))).await;
+    assert_eq!(v.stats().follower_misses, 0);
+}
