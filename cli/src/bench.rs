@@ -8,7 +8,7 @@ use std::time::Duration;
 
 impl BenchContext for Context {
     fn cluster(&self, io_timeout: Duration) -> Result<Cluster> {
-        self.cluster_with_timeout(io_timeout)
+        self.benchmark_cluster(io_timeout)
     }
 
     fn daemons(&self) -> Result<Vec<Process>> {

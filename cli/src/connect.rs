@@ -111,9 +111,13 @@ impl Context {
         connect(ClusterConfig { limits: LimitsPolicy::Ignore, ..config })
     }
 
-    /// Like [`Context::cluster`], with another IO timeout.
-    pub(crate) fn cluster_with_timeout(&self, io_timeout: Duration) -> Result<Cluster> {
-        connect(ClusterConfig { io_timeout: Some(io_timeout), ..self.config()? })
+    /// Connects for a benchmark, with its own IO timeout.
+    pub(crate) fn benchmark_cluster(&self, io_timeout: Duration) -> Result<Cluster> {
+        connect(ClusterConfig {
+            io_timeout: Some(io_timeout),
+            is_benchmark: true,
+            ..self.config()?
+        })
     }
 
     /// Connects for a daemon that serves guests, with a given client id. Without `io_timeout`, IO

@@ -32,6 +32,7 @@ use crate::cluster::config::LimitsPolicy;
 use crate::cluster::config::Workload;
 use crate::cluster::reported::ReportedVolume;
 use crate::cluster::state::ClusterState;
+use crate::congestion::Windows;
 use crate::failure::{IoFailure, Result};
 use crate::mds_client::MdsCallError;
 use crate::qos::throttle::Throttle;
@@ -57,6 +58,7 @@ pub(crate) struct Attachment {
     pub(crate) recorder: OnceLock<ProfileRecorder>,
     pub(crate) admission: Admission,
     pub(crate) throttle: Throttle,
+    pub(crate) windows: Arc<Windows>,
     pub(crate) order: Arc<WriteOrder>,
     pub(crate) layout: LayoutCache,
     pub(crate) fences: FenceTable,
@@ -91,6 +93,7 @@ impl Attachment {
             recorder: OnceLock::new(),
             admission: Admission::new(seq),
             throttle: Throttle::default(),
+            windows: Windows::new(),
             order: Arc::default(),
             layout,
             fences: FenceTable::default(),

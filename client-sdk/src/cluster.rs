@@ -75,6 +75,7 @@ impl Cluster {
             contact: Default::default(),
             routes,
             locality: Default::default(),
+            neighbours: Default::default(),
             volumes: OpenVolumes::default(),
             refused: RefusedVolumes::default(),
             backlog: Default::default(),

@@ -23,7 +23,7 @@
 //! | `session` | one thread's connections to chunkservers |
 //! | `cluster` | the state and the background tasks of one client |
 //! | `mds_calls`, `mds_client` | calls to the MDS |
-//! | `block_device`, `qos`, `stats` and the rest | shared types |
+//! | `block_device`, `congestion`, `qos`, `stats` and the rest | shared types |
 
 mod any_device;
 mod attachment;
@@ -31,6 +31,7 @@ mod backed;
 mod backup_source;
 mod block_device;
 mod cluster;
+mod congestion;
 mod control;
 pub mod discovery;
 mod extent_walk;

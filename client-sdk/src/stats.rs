@@ -85,6 +85,8 @@ pub struct VolumeStats {
     pub throttled: u64,
     /// Microseconds that IOs waited for the volume's limits.
     pub limit_micros: u64,
+    /// Microseconds that requests waited in the client because their path was full.
+    pub queue_micros: u64,
     /// Microseconds that requests spent on finding the leader and on failed attempts.
     pub retry_micros: u64,
     /// Microseconds that requests and replies were on their way.
@@ -135,6 +137,7 @@ pub(crate) struct Stats {
     pub(crate) throttled: AtomicU64,
     pub(crate) failed_reads: FailedRanges,
     limit_micros: AtomicU64,
+    queue_micros: AtomicU64,
     retry_micros: AtomicU64,
     transit_micros: AtomicU64,
     server_micros: AtomicU64,
@@ -184,6 +187,11 @@ impl Stats {
         self.read_bytes[distance as usize].fetch_add(bytes.into(), Ordering::Relaxed);
     }
 
+    /// Counts a wait for room in a congestion window.
+    pub(crate) fn was_queued(&self, time: Duration) {
+        self.queue_micros.fetch_add(clock::micros(time), Ordering::Relaxed);
+    }
+
     /// Watches the IO for `time`, for `ogee why`. Samples may overlap; do not cancel one.
     pub(crate) async fn sample(&self, time: Duration) -> ClientSample {
         let began = clock::now();
@@ -214,6 +222,7 @@ impl Stats {
             in_flight: now.inflight,
             io_micros: grown(|o| o.micros),
             limit_micros: now.limit_micros - before.limit_micros,
+            queue_micros: now.queue_micros - before.queue_micros,
             requests: requests.filter(|times| times.reads + times.writes > 0).collect(),
         }
     }
@@ -254,6 +263,7 @@ impl Stats {
             quiesces: get(&self.quiesces),
             throttled: get(&self.throttled),
             limit_micros: get(&self.limit_micros),
+            queue_micros: get(&self.queue_micros),
             retry_micros: get(&self.retry_micros),
             transit_micros: get(&self.transit_micros),
             server_micros: get(&self.server_micros),

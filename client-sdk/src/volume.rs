@@ -38,6 +38,7 @@ use ogee_common::owner::DiskId;
 use ogee_common::qos::VolumeLimits;
 use ogee_proto::MdsErrorKind;
 use ogee_proto::mds::{DetachVolumeRequest, MarkFilledRequest};
+use std::pin::pin;
 use std::sync::Arc;
 
 /// Why a volume could not be detached.
@@ -75,8 +76,9 @@ impl BlockDevice for Volume {
                     Some(backed) => Box::pin(io::write(&backed, &permit, offset, data)).await,
                 }
             };
-            // Waits for the volume's rate limits, then runs `io`.
-            self.timed(IoKind::Write, offset, len, io).await
+            // Waits for the volume's rate limits, then runs `io`. It is pinned here, or each
+            // wrapper would hold a copy of it.
+            self.timed(IoKind::Write, offset, len, pin!(io)).await
         })
     }
 
@@ -107,7 +109,7 @@ impl BlockDevice for Volume {
                     Some(backed) => Box::pin(io::read(&backed, offset, len)).await,
                 }
             };
-            self.timed(IoKind::Read, offset, u64::from(len), io).await
+            self.timed(IoKind::Read, offset, u64::from(len), pin!(io)).await
         })
     }
 
@@ -401,7 +403,7 @@ impl Volume {
                 Some(backed) => Box::pin(io::zero(&backed, &permit, offset, len)).await,
             }
         };
-        self.timed(kind, offset, len, io).await
+        self.timed(kind, offset, len, pin!(io)).await
     }
 
     /// Applies the rate limits, even to IO that will be refused. Zeroing unplaced segments is

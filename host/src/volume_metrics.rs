@@ -136,6 +136,7 @@ fn fill_latencies(by_name: &StatsByName<'_>, page: &mut Page<'_>) -> std::fmt::R
     let stages = by_name.iter().flat_map(|(volume, stats)| {
         [
             (volume.and("limits"), sum(stats, |s| s.limit_micros)),
+            (volume.and("queue"), sum(stats, |s| s.queue_micros)),
             (volume.and("retries"), sum(stats, |s| s.retry_micros)),
             (volume.and("network"), sum(stats, |s| s.transit_micros)),
             (volume.and("chunkserver"), sum(stats, |s| s.server_micros)),

@@ -11,6 +11,7 @@ pub mod limits;
 pub mod link;
 pub mod load;
 pub mod metadata_copy;
+pub mod neighbours;
 pub mod net;
 mod owner;
 mod qos;

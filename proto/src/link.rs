@@ -13,7 +13,7 @@ mod progress;
 
 use crate::data::{
     DecodeError, Frame, FrameReader, HelloHeader, HelloReply, Opcode, OutFrame, PROTOCOL_MAX,
-    PROTOCOL_MIN, Role, ServiceTime, Status,
+    PROTOCOL_MIN, ReplyFields, Role, ServiceTime, Status,
 };
 use crate::limits::CONNECTION_REPLY_BYTES_MAX;
 use crate::net::{Network, Plane, Stream, WriteHalf};
@@ -485,6 +485,7 @@ pub struct Responder {
     opcode: Opcode,
     request: u64,
     received: Instant,
+    has_neighbours: bool,
     /// `None` after the reply.
     permit: Option<OwnedSemaphorePermit>,
     reserved: Option<OwnedSemaphorePermit>,
@@ -510,6 +511,13 @@ impl Responder {
         Ok(())
     }
 
+    /// Sets [`crate::data::FrameHeader::has_neighbours`] of the reply.
+    #[must_use]
+    pub fn with_neighbours(mut self, has_neighbours: bool) -> Self {
+        self.has_neighbours = has_neighbours;
+        self
+    }
+
     /// Sends the reply.
     pub fn send(mut self, status: Status, op_header: &[u8], payload: Bytes) {
         self.reply(status, op_header, payload);
@@ -517,7 +525,8 @@ impl Responder {
 
     fn reply(&mut self, status: Status, op_header: &[u8], payload: Bytes) {
         let took = ServiceTime::from_micros(clock::micros(self.received.elapsed()));
-        let reply = Some((status, took));
+        let reply =
+            Some(ReplyFields { status, service: took, has_neighbours: self.has_neighbours });
         let payload = smallvec::smallvec![payload];
         let frame = OutFrame::build(self.opcode, reply, self.request, op_header, payload);
         let permits = [self.permit.take(), self.reserved.take()];
@@ -653,7 +662,15 @@ async fn serve_requests<H: Handler>(
         let request = frame.header.request;
         let queue = queue.clone();
         let received = clock::now();
-        let responder = Responder { queue, opcode, request, received, permit, reserved: None };
+        let responder = Responder {
+            queue,
+            opcode,
+            request,
+            received,
+            has_neighbours: false,
+            permit,
+            reserved: None,
+        };
         match opcode {
             Opcode::Ping => responder.status(Status::Ok),
             _ => handler.handle(frame, responder),
@@ -685,6 +702,7 @@ mod tests {
             opcode: Opcode::Read,
             request: 1,
             received: clock::now(),
+            has_neighbours: false,
             permit: queue.budget.requests.clone().try_acquire_owned().ok(),
             reserved: None,
         }

@@ -4,6 +4,7 @@
 //! estimated from what the chunkservers measured meanwhile:
 //! - A late event loop delays all that passes through it, so its part is taken out first.
 //! - A write waits for a majority. Only the slowest replica of the fastest majority counts.
+//! - An IO in the queue of a congestion window waits for whatever delays the requests in flight.
 //!
 //! Invariant: the parts add up to the IOs' time, apart from rounding.
 
@@ -119,11 +120,12 @@ pub fn latency_breakdown(sample: &IoSample, client: &ClientSample) -> Vec<(Delay
     let rest = client.io_micros - limits;
     let attributed = ledger.micros.values().sum::<u64>();
     // The requests of a large IO overlap.
-    for micros in ledger.micros.values_mut().filter(|_| attributed > rest) {
-        let scaled = u128::from(*micros) * u128::from(rest) / u128::from(attributed);
+    let explained = if attributed > 0 { rest.min(attributed + client.queue_micros) } else { 0 };
+    for micros in ledger.micros.values_mut().filter(|_| attributed > 0) {
+        let scaled = u128::from(*micros) * u128::from(explained) / u128::from(attributed);
         *micros = u64::try_from(scaled).unwrap_or(rest);
     }
-    let own = rest.saturating_sub(attributed);
+    let own = rest - explained;
     let own = ledger.take(DelayCause::ClientHost, lag_percent(lag, client.ios, own), own);
     ledger.add(DelayCause::Client, own);
     ledger.add(DelayCause::Limits, limits);
@@ -138,6 +140,7 @@ mod tests {
     use ogee_proto::mds::{Chunkserver, Copyset, Replica};
 
     /// One write of `millis`, led by chunkserver 1, on disks that flush in so many ms (0: down).
+    /// It first waited nine times as long for its window.
     fn first_cause(millis: u64, disks: [u64; 3]) -> DelayCause {
         let load = |ms| DiskLoad {
             micros: 3_000_000,
@@ -165,7 +168,8 @@ mod tests {
         };
         let client = ClientSample {
             ios: 1,
-            io_micros: 1000 * millis + 50,
+            io_micros: 10_000 * millis + 50,
+            queue_micros: 9000 * millis,
             requests: vec![write],
             ..ClientSample::default()
         };

@@ -97,6 +97,13 @@ fn notes(sample: &m::IoSample, client: &m::ClientSample) -> Vec<String> {
     if client.errors > 0 {
         notes.push(format!("{} of {} IOs failed", client.errors, client.ios));
     }
+    let queued = (100 * client.queue_micros / client.io_micros.max(1)).min(100);
+    if queued >= NOTABLE_PERCENT {
+        notes.push(format!(
+            "the guest sends more than its share of the path carries: \
+             IO spends {queued} % of its time in the client's queue"
+        ));
+    }
     for c in sample.chunkservers.iter().filter(|c| used.contains(&c.id)) {
         let copied = ByteLen(copy_rate(c));
         let troubles = [

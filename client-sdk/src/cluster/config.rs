@@ -14,7 +14,8 @@ pub enum Workload {
     #[default]
     Guest,
     /// Work that can be repeated, such as an import. Its writes fail with
-    /// [`crate::IoErrorKind::NoSpace`] while there is still space for guests.
+    /// [`crate::IoErrorKind::NoSpace`] while there is still space for guests. It gives way to
+    /// guests on a busy link or disk.
     Bulk,
 }
 
@@ -47,6 +48,8 @@ pub struct ClusterConfig {
     pub io_timeout: Option<Duration>,
     /// How a write behaves when the cluster is full.
     pub workload: Workload,
+    /// A benchmark stands for a guest. So it does not give way, whatever its workload.
+    pub is_benchmark: bool,
     /// Whether this client enforces rate limits.
     pub limits: LimitsPolicy,
     /// The repositories this client can read. If `None`, the MDS refuses it any volume that still

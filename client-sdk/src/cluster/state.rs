@@ -9,6 +9,7 @@ use crate::cluster::reported::{OpenVolumes, RefusedVolumes};
 use crate::cluster::routing::RouteTable;
 use crate::control::RuntimeThread;
 use crate::mds_client::MdsClient;
+use ogee_proto::neighbours::Neighbours;
 use std::sync::Arc;
 use tokio::runtime::Handle;
 
@@ -20,6 +21,8 @@ pub(crate) struct ClusterState {
     pub(crate) contact: MdsContact,
     pub(crate) routes: RouteTable,
     pub(crate) locality: Locality,
+    /// Volumes on different chunkservers still share this host's link.
+    pub(crate) neighbours: Neighbours,
     pub(crate) volumes: OpenVolumes,
     pub(crate) refused: RefusedVolumes,
     pub(crate) backlog: Backlog,

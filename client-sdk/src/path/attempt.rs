@@ -172,6 +172,9 @@ impl<'a> DataPath<'a> {
         reply: &Frame,
         retries: Range<Instant>,
     ) {
+        if reply.header.has_neighbours {
+            self.at.windows.note_neighbours();
+        }
         let round_trip = clock::micros(retries.end.elapsed());
         let server = reply.header.service.micros().map_or(round_trip, |n| n.min(round_trip));
         let times = RequestTimes {

@@ -11,6 +11,7 @@ use crate::attachment::admission::UnsettledAttempts;
 use crate::attachment::space_queues::{SpaceNeed, SpaceQueue};
 use crate::block_device::IoErrorKind;
 use crate::cluster::config::Workload;
+use crate::congestion::WindowPermit;
 use crate::failure::Result;
 use crate::limits::SPACE_PROBE_INTERVAL;
 use crate::path::attempt::DataPath;
@@ -69,18 +70,24 @@ impl<'a> SpaceWait<'a> {
 }
 
 impl DataPath<'_> {
-    /// Runs a request that changes a copyset. Its payload has `bytes`.
+    /// Runs a request that changes a copyset. Its payload has `bytes`. It gives up its `room`
+    /// before it waits for space.
     pub(crate) async fn change(
         &self,
         request: &mut Request,
         bytes: u32,
+        room: WindowPermit,
         mut account: Option<&mut UnsettledAttempts<'_>>,
     ) -> Result<()> {
         let mut space = SpaceWait::new(*self, SpaceNeed::Copyset(request.copyset));
+        let mut room = Some(room);
         loop {
             let in_flight = self.session.admit(bytes).await;
             let result = self.run(request, account.as_deref_mut()).await.map(drop);
             drop(in_flight);
+            if let Some(room) = room.take().filter(|_| result.is_ok()) {
+                room.succeeded();
+            }
             if space.is_final(&result) {
                 return result;
             }

@@ -1,7 +1,8 @@
 //! Splits one IO at chunk boundaries and runs the parts concurrently on a [`ChunkDevice`].
 //!
 //! Called by `volume.rs`. `write` looks up each part's copyset in the cached layout. The plain
-//! device's `write_span` then hands the part to `run` in `attempt.rs`. Invariants:
+//! device's `write_span` then takes the part through its congestion window (`pieces.rs`) to `run`
+//! in `attempt.rs`. Invariants:
 //! - A request's payload is a slice of the caller's buffer, never a copy.
 //! - An IO with a single part is a plain future, without a `FuturesUnordered`.
 //! - All parts of a write finish even if one fails, so none is still running when the call returns.
@@ -11,11 +12,13 @@ use crate::attachment::admission::WritePermit;
 use crate::attachment::layout::{LayoutLookup, chunk_at};
 use crate::attachment::space_queues::SpaceNeed;
 use crate::block_device::{IoErrorKind, ReadData, ReadPiece, SnapshotPosition};
+use crate::congestion::{Traffic, WindowPermit};
 use crate::failure::Result;
 use crate::limits::{RETRY_BACKOFF_MAX, RETRY_BACKOFF_MIN};
 use crate::mds_client::MdsCallError;
 use crate::path::attempt::DataPath;
 use crate::path::full_pool::SpaceWait;
+use crate::path::pieces::{joined, piece_of, range_of};
 use crate::path::request::{CopysetAction, Request};
 use bytes::Bytes;
 use futures_util::stream::FuturesUnordered;
@@ -73,10 +76,18 @@ impl ChunkDevice for DataPath<'_> {
         span: ChunkSpan,
         data: Bytes,
     ) -> Result<()> {
-        // This computes a checksum for each page.
-        let mut request =
-            Request { copyset, span, action: CopysetAction::write(span.offset, data) };
-        self.change(&mut request, span.len, Some(&mut permit.part(self.session, copyset))).await
+        let data = &data;
+        let write = |room: WindowPermit| async move {
+            let piece = piece_of(span, &room);
+            let start = (piece.offset - span.offset) as usize;
+            // This computes a checksum for each page.
+            let action =
+                CopysetAction::write(piece.offset, data.slice(start..start + piece.len as usize));
+            let mut request = Request { copyset, span: piece, action };
+            let mut account = permit.part(self.session, copyset);
+            self.change(&mut request, piece.len, room, Some(&mut account)).await
+        };
+        self.in_pieces(Traffic::Write, copyset, None, range_of(span), write).await.map(drop)
     }
 
     fn plain(&self) -> DataPath<'_> {
@@ -84,10 +95,20 @@ impl ChunkDevice for DataPath<'_> {
     }
 
     async fn read_span(&self, copyset: CopysetId, span: ChunkSpan) -> Result<ReadPiece> {
-        let _in_flight = self.session.admit(span.len).await;
         let source = self.read_source(copyset, span.len);
-        let mut request = Request { copyset, span, action: CopysetAction::Read };
-        self.read_from(source, &mut request).await
+        let follower = source.follower.map(|(replica, _)| replica.chunkserver);
+        let read = |room: WindowPermit| async move {
+            let span = piece_of(span, &room);
+            let _in_flight = self.session.admit(span.len).await;
+            let mut request = Request { copyset, span, action: CopysetAction::Read };
+            // The follower may have fallen silent meanwhile.
+            let source = if room.was_queued { self.read_source(copyset, span.len) } else { source };
+            let piece = self.read_from(source, &mut request).await?;
+            room.succeeded();
+            Ok(piece)
+        };
+        let pieces = self.in_pieces(Traffic::Read, copyset, follower, range_of(span), read).await?;
+        Ok(joined(pieces, span.len))
     }
 
     async fn zero_span(

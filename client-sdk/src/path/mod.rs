@@ -4,6 +4,7 @@
 //!  admission ──> write_order ──> io ──────────> attempt ────────────> session
 //!  quiesces      overlaps        splits it      sends and retries     connections
 //!                                ├ layout       ├ request, verdict, fence, abandoned
+//!                                ├ pieces       │
 //!                                └ full_pool    └ routing, resolve
 //! ```
 //! A read may try a follower first (`nearby`).
@@ -18,6 +19,7 @@ pub(crate) mod full_pool;
 pub(crate) mod io;
 pub(crate) mod nearby;
 pub(crate) mod pages;
+pub(crate) mod pieces;
 pub(crate) mod request;
 pub(crate) mod resolve;
 pub(crate) mod space;

@@ -7,14 +7,17 @@
 use crate::attachment::admission::WritePermit;
 use crate::attachment::layout::chunk_at;
 use crate::block_device::ReadPiece;
+use crate::congestion::{PIECE_BYTES_MIN, Traffic, WindowPermit};
 use crate::failure::Result;
 use crate::path::attempt::DataPath;
+use crate::path::pieces::{Pieces, joined, piece_of, range_of};
 use crate::path::request::{CopysetAction, Request, RequestOutcome};
 use bytes::{Bytes, BytesMut};
 use ogee_common::geometry::ChunkSpan;
 use ogee_common::id::{ChunkIndex, CopysetId, LayerId};
 use ogee_common::limits::{CHUNK_BYTES, PAGE_BYTES, PAGES_PER_ROW};
 use ogee_proto::data::{CopyUpPages, PageMapReply};
+use std::ops::Range;
 
 /// A page map query counts as this many bytes in flight, for its reply.
 const PAGE_MAP_BYTES: u32 = 4096;
@@ -49,6 +52,22 @@ impl CopyUp {
     }
 }
 
+/// The pages whose data is the bytes `piece` of the payload. The first piece also has the zeros.
+fn pages_of_piece(all: &CopyUpPages, piece: Range<u32>) -> CopyUpPages {
+    let ranks = (piece.start / PAGE_BYTES) as usize..(piece.end / PAGE_BYTES) as usize;
+    let mut pages = CopyUpPages {
+        row: all.row,
+        data: Default::default(),
+        zero: if piece.start == 0 { all.zero } else { Default::default() },
+        crcs: all.crcs[ranks.clone()].to_vec(),
+    };
+    let has_data = |page: &usize| all.data[page / 8] & (1 << (page % 8)) != 0;
+    for page in (0..PAGES_PER_ROW as usize).filter(has_data).take(ranks.end).skip(ranks.start) {
+        pages.data[page / 8] |= 1 << (page % 8);
+    }
+    pages
+}
+
 impl DataPath<'_> {
     /// Reads a span, and tells for each of its pages whether it is missing.
     pub(crate) async fn read_sparse(
@@ -56,12 +75,21 @@ impl DataPath<'_> {
         copyset: CopysetId,
         span: ChunkSpan,
     ) -> Result<(ReadPiece, Vec<bool>)> {
-        let _in_flight = self.session.admit(span.len).await;
-        let mut request = Request { copyset, span, action: CopysetAction::ReadThin };
-        Ok(match self.run(&mut request, None).await? {
-            RequestOutcome::Thin(piece, missing) => (piece, missing),
-            other => (other.into_piece(span.len), vec![]),
-        })
+        let read = |room: WindowPermit| async move {
+            let span = piece_of(span, &room);
+            let _in_flight = self.session.admit(span.len).await;
+            let mut request = Request { copyset, span, action: CopysetAction::ReadThin };
+            let outcome = self.run(&mut request, None).await?;
+            room.succeeded();
+            Ok(match outcome {
+                RequestOutcome::Thin(piece, missing) => (piece, missing),
+                other => (other.into_piece(span.len), vec![]),
+            })
+        };
+        let answers = self.in_pieces(Traffic::Read, copyset, None, range_of(span), read).await?;
+        // No two pieces share a page.
+        let (pieces, missing): (Pieces<_>, Vec<_>) = answers.into_iter().unzip();
+        Ok((joined(pieces, span.len), missing.concat()))
     }
 
     /// Zeroes a span. Unless it `masks`, missing pages may stay missing.
@@ -72,8 +100,13 @@ impl DataPath<'_> {
         span: ChunkSpan,
         masks: bool,
     ) -> Result<()> {
-        let mut request = Request { copyset, span, action: CopysetAction::Zero { masks } };
-        self.change(&mut request, 0, Some(&mut permit.part(self.session, copyset))).await
+        let zero = |room: WindowPermit| async move {
+            let mut request = Request { copyset, span, action: CopysetAction::Zero { masks } };
+            self.change(&mut request, 0, room, Some(&mut permit.part(self.session, copyset))).await
+        };
+        // A whole chunk counts as the smallest piece, so this is never cut.
+        let cost = span.len / (CHUNK_BYTES / PIECE_BYTES_MIN);
+        self.in_pieces(Traffic::Zero, copyset, None, 0..cost, zero).await.map(drop)
     }
 
     /// Fills those pages of `layer` that are still missing.
@@ -84,8 +117,15 @@ impl DataPath<'_> {
         CopyUp { chunk, pages, data }: CopyUp,
     ) -> Result<()> {
         let bytes = u32::try_from(data.len()).unwrap_or(u32::MAX);
-        let action = CopysetAction::CopyUp { layer, pages: Box::new(pages), data };
-        self.change(&mut Request { copyset, span: whole(chunk), action }, bytes, None).await
+        let send = |room: WindowPermit| {
+            let Range { start, end } = room.piece;
+            let pages = Box::new(pages_of_piece(&pages, start..end));
+            let data = data.slice(start as usize..end as usize);
+            let action = CopysetAction::CopyUp { layer, pages, data };
+            let mut request = Request { copyset, span: whole(chunk), action };
+            async move { self.change(&mut request, end - start, room, None).await }
+        };
+        self.in_pieces(Traffic::Write, copyset, None, 0..bytes, send).await.map(drop)
     }
 
     /// Sends an `action` whose reply is a page map.
@@ -122,6 +162,9 @@ mod tests {
             pages.matches(&data) && data[4096 + 99] == 2 && data[4096 + 100] == 0,
             "the last page is filled up with zeros"
         );
+        let [head, tail] = [0..4096, 4096..8192].map(|piece| pages_of_piece(&pages, piece));
+        assert_eq!([head.data[8], head.zero[8], tail.data[8], tail.zero[8]], [1, 2, 4, 0]);
+        assert!(head.matches(&data[..4096]) && tail.matches(&data[4096..]));
         let one = CopyUp::new(start, &content, |page| page == 65).expect("a page");
         assert_eq!((one.pages.zero[8], one.data.len()), (0b010, 0));
         assert!(CopyUp::new(start, &content, |_| false).is_none());

@@ -42,6 +42,27 @@ pub(crate) enum Reaction {
     Delay(Duration),
     /// Executes it and damages the payload of the reply.
     Damage,
+    /// Executes it when it has passed a bottleneck.
+    Queue(Arc<Bottleneck>),
+}
+
+/// Serves one request at a time, in order. Each takes at least a millisecond.
+pub(crate) struct Bottleneck {
+    bytes_per_ms: u32,
+    turn: tokio::sync::Mutex<()>,
+}
+
+impl Bottleneck {
+    pub(crate) fn new(bytes_per_ms: u32) -> Arc<Self> {
+        Arc::new(Self { bytes_per_ms, turn: Default::default() })
+    }
+
+    async fn pass(&self, frame: &Frame) {
+        let read = ReadHeader::decode(frame.op_header());
+        let bytes = read.map_or(frame.header.payload_len, |read| read.at.len);
+        let _turn = self.turn.lock().await;
+        tokio::time::sleep(Duration::from_millis((bytes / self.bytes_per_ms).max(1).into())).await;
+    }
 }
 
 struct Rule {
@@ -102,6 +123,8 @@ pub(crate) struct State {
     generations: HashMap<(u64, u32), u64>,
     /// A fault: what older connections hold back is not dropped.
     pub(crate) ignores_generations: bool,
+    /// What replies say.
+    pub(crate) has_neighbours: bool,
     pub(crate) keep_alives: usize,
     /// Dropping one would answer it.
     unanswered: Vec<Responder>,
@@ -404,6 +427,13 @@ impl Conn {
                     this.execute_and_reply(&frame, Some(responder), false);
                 });
             }
+            Some(Reaction::Queue(bottleneck)) => {
+                let this = self.clone();
+                tokio::spawn(async move {
+                    bottleneck.pass(&frame).await;
+                    this.execute_and_reply(&frame, Some(responder), false);
+                });
+            }
             Some(Reaction::Wait(notify)) => {
                 let this = self.clone();
                 tokio::spawn(async move {
@@ -433,6 +463,7 @@ impl Conn {
             payload[0] ^= 1;
         }
         if let Some(responder) = responder {
+            let responder = responder.with_neighbours(self.all.state().has_neighbours);
             responder.send(status, &header, Bytes::from(payload));
         }
     }

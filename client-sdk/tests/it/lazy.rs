@@ -192,6 +192,22 @@ async fn is_read(v: &Volume, offset: u64, len: u32) {
     );
 }
 
+#[tokio::test(start_paused = true)]
+async fn beside_neighbours_reads_and_copy_ups_work_in_pieces() {
+    let (f, repo) = lazy(|_| ()).await;
+    f.data.state().has_neighbours = true;
+    let v = f.open().await;
+    write(&v, 40 * PAGE, pattern(9, 4096)).await;
+    let mut all = expected(0, 1 << 20);
+    all[40 * 4096..41 * 4096].copy_from_slice(&pattern(9, 4096));
+    assert!(read(&v, 512, (1 << 20) - 512).await == all[512..]);
+    tokio::time::sleep(Duration::from_secs(1)).await;
+    assert!(repo.fetched() > 0 && copied_up(&f) > 2);
+    let (v, repo, _cluster) = other(&f).await;
+    assert!(read(&v, 0, 256 << 10).await == all[..256 << 10]);
+    assert_eq!(repo.fetched(), 0);
+}
+
 /// Requests of a kind that were carried out.
 fn executed(f: &Fixture, wanted: Opcode) -> usize {
     f.data

@@ -15,6 +15,7 @@ mod lazy;
 mod limits;
 mod mds;
 mod nearby;
+mod neighbours;
 mod oracle;
 mod order;
 mod quiesce;

@@ -32,7 +32,8 @@ async fn stalled_handles_do_not_fill_a_shared_connection() {
         }
     }
     run_until_idle().await;
-    assert_eq!(f.data.arrived(Opcode::Read), 3 * INFLIGHT_REQUESTS_MAX);
+    // Each has filled its congestion window.
+    assert_eq!(f.data.arrived(Opcode::Read), 3 * 768);
     assert_eq!(time_of(write(&writer, 0, pattern(2, 4096))).await, Duration::ZERO);
     assert_eq!(sessions(&f), 1);
 }

@@ -111,6 +111,8 @@ pub struct FrameHeader {
     pub opcode: Opcode,
     /// Whether this answers a request.
     pub is_reply: bool,
+    /// In a reply: several volumes use the chunkserver, so the client should keep queues short.
+    pub has_neighbours: bool,
     /// [`Status`] of a reply; 0 in a request.
     pub status: u16,
     /// In a reply, how long the server had the request. Zero in requests.
@@ -150,7 +152,8 @@ impl FrameHeader {
         let mut b = &mut out[..];
         b.put_u16_le(MAGIC);
         b.put_u8(VERSION);
-        b.put_u8(self.opcode as u8 | if self.is_reply { 0x80 } else { 0 });
+        let flags = (u8::from(self.is_reply) << 7) | (u8::from(self.has_neighbours) << 6);
+        b.put_u8(self.opcode as u8 | flags);
         b.put_u16_le(self.status);
         b.put_u16_le(self.service.0);
         b.put_u64_le(self.request);
@@ -178,8 +181,9 @@ impl FrameHeader {
         }
         let op = r.u8("opcode")?;
         let header = Self {
-            opcode: Opcode::parse(op & 0x7f)?,
+            opcode: Opcode::parse(op & 0x3f)?,
             is_reply: op & 0x80 != 0,
+            has_neighbours: op & 0x40 != 0,
             status: r.u16("status")?,
             service: ServiceTime(r.u16("service time")?),
             request: r.u64("request")?,
@@ -220,6 +224,14 @@ impl Frame {
     }
 }
 
+/// The fields of a [`FrameHeader`] that only a reply uses.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct ReplyFields {
+    pub(crate) status: Status,
+    pub(crate) service: ServiceTime,
+    pub(crate) has_neighbours: bool,
+}
+
 /// A frame to send: both headers in one buffer, the payload apart, so that it is never copied.
 #[derive(Debug, Clone)]
 pub struct OutFrame {
@@ -243,14 +255,15 @@ impl OutFrame {
         op_header: &[u8],
         payload: Bytes,
     ) -> Self {
-        let reply = Some((status, ServiceTime::default()));
+        let reply =
+            Some(ReplyFields { status, service: ServiceTime::default(), has_neighbours: false });
         Self::build(opcode, reply, request, op_header, smallvec![payload])
     }
 
     /// A request, or with `reply` a reply. The payload may lie in several buffers.
     pub(crate) fn build(
         opcode: Opcode,
-        reply: Option<(Status, ServiceTime)>,
+        reply: Option<ReplyFields>,
         request: u64,
         op_header: &[u8],
         payload: SmallVec<[Bytes; 2]>,
@@ -261,8 +274,9 @@ impl OutFrame {
         let header = FrameHeader {
             opcode,
             is_reply: reply.is_some(),
-            status: reply.map_or(0, |(status, _)| status.code()),
-            service: reply.map(|(_, service)| service).unwrap_or_default(),
+            has_neighbours: reply.is_some_and(|reply| reply.has_neighbours),
+            status: reply.map_or(0, |reply| reply.status.code()),
+            service: reply.map(|reply| reply.service).unwrap_or_default(),
             request,
             op_header_len: fits(op_header.len()),
             payload_len: fits(payload_bytes),

@@ -562,6 +562,7 @@ fn lengths_beyond_the_limit_are_refused_before_allocation() {
     let mut header = FrameHeader {
         opcode: Opcode::Write,
         is_reply: false,
+        has_neighbours: false,
         status: 0,
         service: Default::default(),
         request: 0,

@@ -41,7 +41,7 @@ impl CopysetStore {
                 pages.push(found);
             }
         }
-        Ok(PagesAnswer { pages })
+        Ok(PagesAnswer { pages, ..PagesAnswer::default() })
     }
 
     /// Repairs those `bad` pages of a row that a peer has in any version, and returns them. Fails

@@ -104,8 +104,12 @@ pub struct DeltaPart {
 }
 
 /// Answer to [`FetchRequest::Pages`] and [`FetchRequest::Copies`].
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct PagesAnswer {
+    /// Whether guests use the sender. Only for an install.
+    pub has_guests: bool,
+    /// Microseconds that the request spent in the sender. Only for an install.
+    pub service_micros: u64,
     /// For each requested page its CRC32C and its 4 KiB; `None` if the sender's copy is bad.
     pub pages: Vec<Option<(u32, Bytes)>>,
 }
@@ -287,8 +291,10 @@ impl DeltaPart {
 impl PagesAnswer {
     /// Encodes the answer.
     pub fn encode(&self) -> Bytes {
-        let mut out = Vec::with_capacity(16 + self.pages.len() * (5 + PAGE));
+        let mut out = Vec::with_capacity(32 + self.pages.len() * (5 + PAGE));
         out.push(FORMAT);
+        out.push(u8::from(self.has_guests));
+        put_varint(self.service_micros, &mut out);
         put_varint(self.pages.len() as u64, &mut out);
         for page in &self.pages {
             out.push(u8::from(page.is_some()));
@@ -310,7 +316,9 @@ impl PagesAnswer {
             let bytes = message.slice_ref(f.take(PAGE)?);
             if crc32c(&bytes) == crc { Ok(Some((crc, bytes))) } else { Err(f.error()) }
         };
-        open("pages", message, |f| Ok(Self { pages: f.list(page)? }))
+        open("pages", message, |f| {
+            Ok(Self { has_guests: f.u8()? == 1, service_micros: f.varint()?, pages: f.list(page)? })
+        })
     }
 }
 

@@ -13,6 +13,7 @@
 //! - Rate limits apply only to pages from before the copy began, so guests cannot outrun it.
 
 use super::fetch::{DeltaPart, FetchRequest, Manifest, PagesAnswer, decode_weight};
+use super::fetch_pace::FetchPace;
 use crate::store::CopysetStore;
 use crate::store::block_pool::{Allocation, BlockRequest, Priority};
 use crate::store::copyset_store::LoadedRows;
@@ -28,6 +29,7 @@ use ogee_common::limits::PAGES_PER_CHUNK;
 use ogee_common::sim::{self, InjectedBug};
 use ogee_common::{clock, failpoint};
 use ogee_raft::api::{Applied, LogPos, RaftSnapshot, SnapshotSource, StateMachineError};
+use parking_lot::Mutex;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -77,7 +79,8 @@ pub(crate) async fn install(
         return Err(store.diverged().into());
     }
     let began_index = store.progress.lock().begin(target.index);
-    let copied = Install { store, source, target, began_index }.copy_all().await;
+    let pace = Mutex::new(FetchPace::new(store.process().tuning.fetch_pages));
+    let copied = Install { store, source, target, began_index, pace }.copy_all().await;
     store.progress.lock().end();
     copied?;
     store.finish_install(&snapshot.applied, manifest).await;
@@ -91,6 +94,7 @@ struct Install<'a, S> {
     target: LogPos,
     /// Pages with a later birth are new writes.
     began_index: u64,
+    pace: Mutex<FetchPace>,
 }
 
 /// Why a delta is fetched.
@@ -123,7 +127,9 @@ struct Draft {
 
 impl<S: SnapshotSource> Install<'_, S> {
     async fn ask(&self, request: FetchRequest) -> Result<Bytes, InstallError> {
+        let began = clock::now();
         let answer = self.source.fetch(request.encode()).await.map_err(InstallError::Source)?;
+        self.pace.lock().note_round_trip(began.elapsed());
         let counter = &self.store.process().counters.copied_in_bytes;
         counter.fetch_add(answer.len() as u64, Ordering::Relaxed);
         Ok(answer)
@@ -199,7 +205,13 @@ impl<S: SnapshotSource> Install<'_, S> {
             fresh => fresh?,
         };
         let mut unused = fresh.extents().to_vec().into_iter().flatten();
-        for pages in draft.wanted.chunks(store.process().tuning.fetch_pages) {
+        let mut rest = &draft.wanted[..];
+        while !rest.is_empty() {
+            let count = match pass {
+                Pass::Copy => self.pace.lock().pages(),
+                Pass::Follow => store.process().tuning.fetch_pages,
+            };
+            let pages = rest.split_off(..count.min(rest.len())).expect("it has so many");
             let answer = self.fetch_pages(transfer, pages).await?;
             let process = store.process();
             let _batch =
@@ -256,9 +268,17 @@ impl<S: SnapshotSource> Install<'_, S> {
         if is_paced {
             self.store.move_throttle.pass(old_bytes).await;
             self.store.process().throttle.pass(old_bytes).await;
+            let interval = self.pace.lock().interval(old_bytes / PAGE);
+            self.store.process().link_share.take_turn(interval).await;
         }
         let request = FetchRequest::Pages { transfer, is_paced, pages: pages.to_vec() };
-        let mut answer = PagesAnswer::decode(&self.ask(request).await?)?;
+        let began = clock::now();
+        let encoded = self.ask(request).await?;
+        let took = began.elapsed();
+        let mut answer = PagesAnswer::decode(&encoded)?;
+        let transit = took.saturating_sub(Duration::from_micros(answer.service_micros));
+        let has_guests = answer.has_guests || self.store.process().guests.is_recent();
+        self.pace.lock().note_pages(pages.len(), transit, has_guests);
         if answer.pages.len() != pages.len() {
             return Err(ChunkStoreError::Fetch { what: "pages" }.into());
         }

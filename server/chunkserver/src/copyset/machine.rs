@@ -18,6 +18,7 @@ use crate::store::wal_bypass::CopysetBypass;
 use crate::store::{CopysetStore, LayerRefusal, ReplicaFault};
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
+use ogee_common::clock;
 use ogee_common::id::{ChunkIndex, CopysetId};
 use ogee_proto::data::{Command, MergeHeader, Status, WriteHeader, ZeroHeader};
 use ogee_raft::api::{
@@ -95,8 +96,11 @@ impl CopysetMachine {
         if let Err(refusal) = self.admit(command, pos) {
             return Ok(refusal.reply().into());
         }
-        if matches!(command, Command::Write(..) | Command::Zero(_)) {
+        if let Command::Write(WriteHeader { at, .. }, _) | Command::Zero(ZeroHeader { at, .. }) =
+            command
+        {
             store.process().guests.served();
+            store.process().neighbours.note(at.layer, at.epoch, clock::now());
         }
         // An install may have brought the entry's effects already.
         if column_of(command)

@@ -8,6 +8,7 @@
 pub mod compare;
 mod copies;
 pub mod fetch;
+mod fetch_pace;
 pub mod install;
 mod lost_rows;
 pub mod machine;

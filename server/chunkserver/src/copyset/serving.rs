@@ -56,6 +56,7 @@ use crate::store::{CopysetStore, LayerRefusal, PageSource};
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use ogee_common::checksum::{PAGE, ZERO_PAGE_CRC, crc32c};
+use ogee_common::clock;
 use ogee_common::geometry::page_fragments;
 use ogee_common::id::{AttachEpoch, LayerId, VolumeSeq};
 use ogee_common::limits::{PAGE_BYTES, ROWS_PER_CHUNK};
@@ -453,11 +454,15 @@ impl CopysetStore {
             }
             FetchRequest::Pages { transfer, is_paced, pages } => {
                 let process = self.process();
+                let began = clock::now();
                 if is_paced {
                     process.serving.pass(0).await;
                 }
                 let _batch = is_paced.then(|| process.serving.work(&process.guests));
-                self.transferred_pages(transfer, &pages).await?.encode()
+                let pages = self.transferred_pages(transfer, &pages).await?;
+                let service_micros = clock::micros(began.elapsed());
+                PagesAnswer { has_guests: process.guests.is_recent(), service_micros, pages }
+                    .encode()
             }
             FetchRequest::Close { transfer } => {
                 self.close_transfer(transfer);
@@ -479,7 +484,11 @@ impl CopysetStore {
         Ok(part.encode())
     }
 
-    async fn transferred_pages(&self, transfer: u64, pages: &[PageId]) -> Result<PagesAnswer> {
+    async fn transferred_pages(
+        &self,
+        transfer: u64,
+        pages: &[PageId],
+    ) -> Result<Vec<Option<(u32, Bytes)>>> {
         let PagesRead { sources, bytes, bad } = self.read_transferred(transfer, pages).await?;
         let page = |(i, source)| match source {
             PageSource::Data { crc, .. } if !bad.contains(&i) => {
@@ -487,7 +496,7 @@ impl CopysetStore {
             }
             _ => None,
         };
-        Ok(PagesAnswer { pages: sources.into_iter().enumerate().map(page).collect() })
+        Ok(sources.into_iter().enumerate().map(page).collect())
     }
 
     /// A row as it is between two entries, with those of the `wanted` pages that are good.

@@ -23,6 +23,7 @@ use super::wal_bypass::ShadowQueue;
 use bytes::Bytes;
 use ogee_common::id::CopysetId;
 use ogee_disk::{Batch, ColdReads, DataDir, DiskUsage, Durability, MetaStore};
+use ogee_proto::neighbours::Neighbours;
 use parking_lot::Mutex;
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -137,6 +138,10 @@ pub struct ChunkStore {
     pub(super) removing: tokio::sync::Mutex<Throttle>,
     /// The guest activity that the throttles yield to.
     pub(crate) guests: GuestActivity,
+    /// Spaces the fetches of our installs while guests need the link.
+    pub(crate) link_share: Throttle,
+    /// Sees the requests of clients, and the writes that followers apply.
+    pub(crate) neighbours: Neighbours,
     pub(crate) unread: UnreadBytes,
     pub(super) cleaner: tokio::sync::Mutex<Cleaner>,
     pub(super) sequential_reads: Mutex<SequentialReads>,
@@ -202,6 +207,8 @@ impl ChunkStore {
             serving: Throttle::new(0),
             removing: Throttle::new(0).into(),
             guests: GuestActivity::default(),
+            link_share: Throttle::new(0),
+            neighbours: Neighbours::default(),
             damage: watch::Sender::new(None),
             failure: watch::Sender::new(None),
             counters: StoreCounters::default(),

@@ -20,15 +20,28 @@ const BACKGROUND_REST_MAX: Duration = Duration::from_millis(500);
 
 /// Counts the guest requests that this process served: reads, and writes on all its replicas.
 #[derive(Debug, Default)]
-pub(crate) struct GuestActivity(AtomicU64);
+pub(crate) struct GuestActivity {
+    requests: AtomicU64,
+    /// The last count that [`Self::is_recent`] saw, and when it first did.
+    seen: Mutex<(u64, Option<Instant>)>,
+}
 
 impl GuestActivity {
     pub(crate) fn served(&self) {
-        self.0.fetch_add(1, Ordering::Relaxed);
+        self.requests.fetch_add(1, Ordering::Relaxed);
     }
 
     pub(crate) fn count(&self) -> u64 {
-        self.0.load(Ordering::Relaxed)
+        self.requests.load(Ordering::Relaxed)
+    }
+
+    /// Whether a call within the last second, or this one, found new requests.
+    pub(crate) fn is_recent(&self) -> bool {
+        let (count, since) = &mut *self.seen.lock();
+        if std::mem::replace(count, self.count()) != *count {
+            *since = Some(clock::now());
+        }
+        since.is_some_and(|since| since.elapsed() < Duration::from_secs(1))
     }
 }
 
@@ -74,7 +87,12 @@ impl Throttle {
     pub(crate) async fn pass(&self, bytes: usize) {
         let rate = self.bytes_per_second.load(Ordering::Relaxed);
         let micros = (bytes as u64).saturating_mul(1_000_000).checked_div(rate);
-        let start = self.reserve(Duration::from_micros(micros.unwrap_or(0)));
+        self.take_turn(Duration::from_micros(micros.unwrap_or(0))).await;
+    }
+
+    /// Waits for the caller's turn, which lasts `time`.
+    pub(crate) async fn take_turn(&self, time: Duration) {
+        let start = self.reserve(time);
         if start > clock::now() {
             tokio::time::sleep_until(start).await;
         }

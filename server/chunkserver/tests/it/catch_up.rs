@@ -96,6 +96,39 @@ async fn install(sender: &mut Replica, receiver: &mut Replica) -> Result<(), Sta
     receiver.install(sender.snapshot().await, &Other(Some(sender.store()))).await
 }
 
+/// A link that takes a millisecond for four pages. It records how long each answer took.
+struct ThinLink {
+    sender: Metered,
+    answers: Mutex<Vec<Duration>>,
+}
+
+impl SnapshotSource for ThinLink {
+    async fn fetch(&self, request: Bytes) -> Result<Bytes, StateMachineError> {
+        let answer = self.sender.fetch(request).await?;
+        let time = Duration::from_millis((answer.len() / (4 * PAGE)) as u64);
+        tokio::time::sleep(time).await;
+        self.answers.lock().await.push(time);
+        Ok(answer)
+    }
+}
+
+#[test]
+fn beside_guests_an_install_takes_a_part_of_the_link_in_short_answers() {
+    run(async {
+        let mut replica = after((0..6).map(|row| write_pages(0, row * 256, 256, 1))).await;
+        let snapshot = replica.snapshot().await;
+        let link = ThinLink { sender: Metered::new(replica), answers: Mutex::default() };
+        let began = clock::now();
+        link.sender.0.lock().await.guest = Some((began, Duration::from_millis(100)));
+        after([]).await.install(snapshot, &link).await.expect("install");
+        let answers = link.answers.into_inner();
+        let busy: Duration = answers.iter().sum();
+        assert!((2 * busy..4 * busy).contains(&began.elapsed()), "{:?}", began.elapsed());
+        let long = answers.iter().filter(|time| time.as_millis() > 5);
+        assert_eq!(long.count(), 1, "only the first, which measures the link");
+    });
+}
+
 #[test]
 fn a_returning_replica_keeps_the_last_good_copy_and_repairs_the_sender() {
     let clone = LayerId(2);

@@ -309,9 +309,12 @@ fn deltas() {
 #[test]
 fn answers() {
     let zeros = "00".repeat(4096);
-    let pages =
-        |byte| PagesAnswer { pages: vec![None, Some((ZERO_PAGE_CRC, vec![byte; 4096].into()))] };
-    golden(&[], &pages(0).encode(), &format!("01 02 00 01 8941f998 {zeros}"));
+    let pages = |byte| PagesAnswer {
+        has_guests: true,
+        service_micros: 5,
+        pages: vec![None, Some((ZERO_PAGE_CRC, vec![byte; 4096].into()))],
+    };
+    golden(&[], &pages(0).encode(), &format!("01 01 05 02 00 01 8941f998 {zeros}"));
     assert_eq!(PagesAnswer::decode(&pages(0).encode()).expect("decode"), pages(0));
     PagesAnswer::decode(&pages(1).encode()).expect_err("the page fails its checksum");
 

@@ -14,7 +14,7 @@ use crate::store::SpaceState;
 use bytes::Bytes;
 use ogee_common::checksum::fragment_crcs;
 use ogee_common::clock;
-use ogee_common::id::{CopysetId, LayerId, Term, VolumeSeq};
+use ogee_common::id::{AttachEpoch, CopysetId, LayerId, Term, VolumeSeq};
 use ogee_common::limits::PAGE_BYTES;
 use ogee_common::sim::{self, InjectedBug};
 use ogee_proto::access::{CopyUpRight, TicketExtension};
@@ -123,6 +123,7 @@ impl Connection {
         let counters = &hosted.store.process().counters;
         counters.writes.fetch_add(1, Relaxed);
         counters.write_bytes.fetch_add(data.len() as u64, Relaxed);
+        let responder = note_sender(&hosted, header.at.layer, header.at.epoch, responder);
         // The frame's body becomes the log entry as it is. The fence is checked when it is applied.
         self.propose(&hosted, header.at.layer, frame.body.clone(), Some(header.at.term), responder);
     }
@@ -207,6 +208,7 @@ impl Connection {
         if hosted.store.is_quiesced(&header.at) || hosted.store.has_too_many_versions(&header.at) {
             return responder.status(Status::Overloaded);
         }
+        let responder = note_sender(&hosted, header.at.layer, header.at.epoch, responder);
         self.propose(
             &hosted,
             header.at.layer,
@@ -245,6 +247,7 @@ impl Connection {
         let Some((hosted, responder)) = self.hosted(header.at.copyset, allows, responder) else {
             return;
         };
+        let responder = note_sender(&hosted, header.at.layer, header.at.epoch, responder);
         tokio::spawn(read(hosted, header, responder));
     }
 
@@ -259,6 +262,8 @@ impl Connection {
         else {
             return;
         };
+        let at = &header.read.at;
+        let responder = note_sender(&hosted, at.layer, at.epoch, responder);
         tokio::spawn(follower_read(hosted, header, responder));
     }
 
@@ -319,6 +324,7 @@ impl Connection {
         if !self.may_allocate(&hosted) {
             return responder.status(Status::NoSpace);
         }
+        let responder = note_sender(&hosted, layer, AttachEpoch(0), responder);
         self.propose(&hosted, layer, frame.body.clone(), None, responder);
     }
 
@@ -337,6 +343,16 @@ impl Connection {
         let reply = StatusReply { at, applied: hosted.group.applied_index() };
         responder.send(Status::Ok, &reply.encode(), Bytes::new());
     }
+}
+
+/// Counts a request of an attach. Its reply will say whether others use this chunkserver too.
+fn note_sender(
+    hosted: &HostedReplica,
+    layer: LayerId,
+    epoch: AttachEpoch,
+    responder: Responder,
+) -> Responder {
+    responder.with_neighbours(hosted.store.process().neighbours.note(layer, epoch, clock::now()))
 }
 
 /// The state machine's reply is the status (2 bytes) and the head of the reply.

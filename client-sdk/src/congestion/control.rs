@@ -1,0 +1,206 @@
+//! The control law: how large a window should be, judged by its requests' latency. Pure.
+//!
+//! A window is the measured rate times a target latency, plus a few bytes. The target is the
+//! latency of the empty path, its *base*, plus a short queue. ADR 0033 gives the reasons.
+//!
+//! Times are microseconds. Instants count from the Unix epoch, so that all clients probe together.
+
+/// The queue of a volume without neighbours: it rides out pauses, and is far below any timeout.
+const QUEUE_ALONE: u64 = 200_000;
+/// Bounds of the queue of a guest with neighbours.
+const QUEUE_SHARED_MIN: u64 = 4_000;
+const QUEUE_SHARED_MAX: u64 = 80_000;
+/// The window before anything is measured.
+const INITIAL_BYTES_ALONE: u64 = 3 << 20;
+const INITIAL_BYTES_SHARED: u64 = 256 << 10;
+/// The fastest of so many probes in a row counts. The first may meet queues that still drain.
+const PROBES: u32 = 2;
+/// The base is measured after about this many target latencies, within the following bounds.
+const PROBE_AFTER_TARGETS: u64 = 24;
+const PROBE_PERIOD_MIN: u64 = 1 << 20;
+const PROBE_PERIOD_MAX: u64 = 1 << 24;
+/// A guest's smallest window. Fewer requests tend to travel together, and leave each hop idle in turn.
+const GUEST_UNITS_MIN: u64 = 3;
+const SECOND: u64 = 1_000_000;
+
+/// Whom a window must leave room for.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Sharing {
+    /// No other volume is active.
+    Alone,
+    /// A guest with neighbours.
+    Equal,
+    /// Bulk work with neighbours.
+    Yielding,
+}
+
+/// A request, as of when it entered the window.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct Sent {
+    pub(crate) at: u64,
+    pub(crate) bytes: u64,
+    /// Including this request.
+    pub(crate) in_flight: u64,
+    /// Set by [`WindowControl::sending`].
+    pub(crate) round: u64,
+    /// It travels alone, to measure the base.
+    pub(crate) is_probe: bool,
+}
+
+/// Sums over the answered requests that were sent since the window last changed.
+#[derive(Debug, Default)]
+struct Round {
+    number: u64,
+    requests: u64,
+    bytes: u64,
+    latency: u64,
+    /// The most bytes in flight. Their mean at sending would miss half of each batch.
+    peak: u64,
+}
+
+#[derive(Debug)]
+pub(crate) struct WindowControl {
+    /// The smallest window, in bytes.
+    unit: u64,
+    pub(crate) sharing: Sharing,
+    /// Bytes per second in the last two rounds. The higher counts, so one slow flush is ignored.
+    rates: Option<[u64; 2]>,
+    /// The mean of the last round.
+    latency: Option<u64>,
+    base: Option<u64>,
+    /// The probes of the present series, and their lowest latency.
+    probes: u32,
+    fastest_probe: u64,
+    probed_at: u64,
+    round: Round,
+}
+
+impl WindowControl {
+    pub(crate) fn new(unit: u64) -> Self {
+        Self {
+            unit,
+            sharing: Sharing::Alone,
+            rates: None,
+            latency: None,
+            base: None,
+            probes: 0,
+            fastest_probe: u64::MAX,
+            probed_at: 0,
+            round: Round::default(),
+        }
+    }
+
+    /// How long requests took lately.
+    pub(crate) fn latency(&self) -> u64 {
+        self.latency.unwrap_or(QUEUE_ALONE)
+    }
+
+    fn rate(&self) -> Option<u64> {
+        self.rates.map(|[older, newer]| older.max(newer))
+    }
+
+    fn target(&self) -> u64 {
+        let base = self.base.unwrap_or(0);
+        // A write also waits for the flushes in progress, so the queue must grow with the base. But
+        // not with the time that the probe's own bytes took.
+        let transfer = self.rate().map_or(0, |rate| self.unit * SECOND / rate.max(1));
+        let shared =
+            (2 * base.saturating_sub(transfer * 5 / 4)).clamp(QUEUE_SHARED_MIN, QUEUE_SHARED_MAX);
+        base + match self.sharing {
+            Sharing::Alone => 2 * base + QUEUE_ALONE,
+            Sharing::Equal => shared,
+            Sharing::Yielding => shared / 2,
+        }
+    }
+
+    /// The bytes that may be in flight.
+    pub(crate) fn window(&self) -> u64 {
+        let Some(rate) = self.rate() else {
+            let is_alone = self.sharing == Sharing::Alone;
+            return if is_alone { INITIAL_BYTES_ALONE } else { INITIAL_BYTES_SHARED };
+        };
+        let carried = rate.saturating_mul(self.target()) / SECOND;
+        // A small window gains more from this than a large one. So rivals converge.
+        let extra = carried.saturating_mul(self.unit).isqrt() / 2;
+        let units_min = if self.sharing == Sharing::Yielding { 1 } else { GUEST_UNITS_MIN };
+        (carried + extra).max(units_min * self.unit)
+    }
+
+    /// Whether the window should drain now, and then send a probe.
+    pub(crate) fn wants_probe(&self, now: u64, in_flight: u64) -> bool {
+        if self.probes > 0 {
+            return true;
+        }
+        let Some(latency) = self.latency else { return false };
+        let target = self.target();
+        let has_queue = match self.sharing {
+            Sharing::Alone => latency > target,
+            Sharing::Equal | Sharing::Yielding => latency > target.min(QUEUE_SHARED_MIN),
+        };
+        // A volume with little in flight is not held back, whatever its base.
+        if !has_queue || in_flight < self.unit {
+            return false;
+        }
+        let period = (PROBE_AFTER_TARGETS * target).next_power_of_two();
+        let period = period.clamp(PROBE_PERIOD_MIN, PROBE_PERIOD_MAX);
+        let is_due = now / period > self.probed_at / period && now % period < 2 * latency;
+        // The path has become slower, and this window may be idle whenever the others probe.
+        let is_squeezed = 2 * latency > 3 * target
+            && self.window() <= GUEST_UNITS_MIN * self.unit
+            && now > self.probed_at + period / 2;
+        is_due || is_squeezed || self.base.is_none()
+    }
+
+    /// Makes a request a part of the present round.
+    pub(crate) fn sending(&mut self, sent: &mut Sent) {
+        sent.round = self.round.number;
+        self.round.peak = self.round.peak.max(sent.in_flight);
+    }
+
+    /// Learns from a request that has succeeded.
+    pub(crate) fn answered(&mut self, sent: &Sent, now: u64) {
+        let latency = now.saturating_sub(sent.at).max(1);
+        if sent.is_probe {
+            return self.probe_answered(latency, now);
+        }
+        // Only a little of this request's speed can have been luck.
+        self.base = self.base.map(|base| base.min(latency * 3 / 2));
+        let round = &mut self.round;
+        if sent.round != round.number {
+            return;
+        }
+        round.requests += 1;
+        round.bytes += sent.bytes;
+        round.latency += latency;
+        if round.bytes >= round.peak {
+            self.end_round();
+        }
+    }
+
+    fn end_round(&mut self) {
+        let number = self.round.number + 1;
+        let round = std::mem::replace(&mut self.round, Round { number, ..Round::default() });
+        let latency = round.latency / round.requests;
+        // Little's law.
+        let rate = round.peak * SECOND / latency;
+        let last = self.rates.map_or(rate, |[_, newer]| newer);
+        // Without a queue, a lower rate only means that less was asked for.
+        self.rates = Some([last, if latency < self.target() { rate.max(last) } else { rate }]);
+        self.latency = Some(latency);
+    }
+
+    fn probe_answered(&mut self, latency: u64, now: u64) {
+        self.fastest_probe = self.fastest_probe.min(latency);
+        self.probes = (self.probes + 1) % PROBES;
+        if self.probes > 0 {
+            return;
+        }
+        let probed = std::mem::replace(&mut self.fastest_probe, u64::MAX);
+        // It rises slowly, because probes may have met the queues of others.
+        self.base = Some(match self.base {
+            Some(base) if probed > base => (3 * base + probed) / 4,
+            _ => probed,
+        });
+        self.probed_at = now;
+    }
+}

@@ -1,0 +1,37 @@
+//! Notices whether several volumes use a chunkserver or a client at the same time (ADR 0033).
+//!
+//! They do if their requests alternate. A volume that only follows another has no neighbour.
+
+use ogee_common::clock::Instant;
+use ogee_common::id::{AttachEpoch, LayerId};
+use parking_lot::Mutex;
+use std::time::Duration;
+
+/// Requests alternate if their sender changed twice within this time.
+const RECENT: Duration = Duration::from_secs(1);
+
+#[derive(Debug, Default)]
+struct Senders {
+    /// A layer, and whether its writer sent the request. A backup is a neighbour of its own volume.
+    last: Option<(LayerId, bool)>,
+    changed_at: Option<Instant>,
+    alternated_at: Option<Instant>,
+}
+
+/// Watches who sends requests. Its size does not depend on their number.
+#[derive(Debug, Default)]
+pub struct Neighbours(Mutex<Senders>);
+
+impl Neighbours {
+    /// Counts a request of an attach. Returns whether attaches alternated within the last second.
+    pub fn note(&self, layer: LayerId, epoch: AttachEpoch, now: Instant) -> bool {
+        let is_recent = |at: Option<Instant>| at.is_some_and(|at| now < at + RECENT);
+        let mut senders = self.0.lock();
+        let sender = (layer, epoch.0 != 0);
+        let has_changed = senders.last.replace(sender).is_some_and(|last| last != sender);
+        if has_changed && is_recent(senders.changed_at.replace(now)) {
+            senders.alternated_at = Some(now);
+        }
+        is_recent(senders.alternated_at)
+    }
+}
