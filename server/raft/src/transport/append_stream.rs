@@ -112,7 +112,6 @@ where
     }
 
     pub(crate) fn new(peer: &'a PeerClient, link: Link, first: AppendRequest, requests: S) -> Self {
-        let first = peer.without_installed(first);
         let (reading_back, waiting) = if read_back::has_references(&first) {
             (Some(read_back::whole(peer, first).boxed()), SmallVec::new())
         } else {

@@ -10,6 +10,7 @@ use crate::storage::machine::{MarkerSnapshot, SnapshotMarker};
 use crate::transport::append_stream::AppendStream;
 use crate::transport::core_heartbeat;
 use crate::transport::links::Lane;
+use crate::transport::matching;
 use crate::transport::peer::{GroupNetwork, PeerClient, PeerRefused, unreachable};
 use crate::types::{
     AppendRequest, AppendResponse, PeerNode, RpcError, TransferRequest, TransferResponse,
@@ -97,6 +98,12 @@ impl RaftNetworkV2<TypeConfig> for PeerClient {
                 tokio::time::sleep(self.net.links.slack(self.process).min(NO_ROOM_PAUSE)).await;
             }
             let link = self.acquire(Lane::Log).await?;
+            let mut first = self.without_installed(first);
+            if !matching::skip_known(self, &mut first).await {
+                // This gets the conflict, which ends the stream.
+                first.entries.clear();
+                return Ok(AppendStream::new(self, link, first, stream::empty()).boxed());
+            }
             Ok(AppendStream::new(self, link, first, input).boxed())
         })
     }

@@ -7,10 +7,9 @@
 //! ([`crate::transport::append_stream`]).
 
 use crate::codec::{self, AppendFrame};
-use crate::transport::links::Lane;
-use crate::transport::peer::{ANSWER_TIMEOUT, PeerClient};
-use crate::types::{AppendRequest, AppendResponse, Command, CommandForm, Entry, LogId, form_of};
-use ogee_proto::data::Opcode;
+use crate::transport::matching::has;
+use crate::transport::peer::PeerClient;
+use crate::types::{AppendRequest, Command, CommandForm, Entry, form_of};
 use openraft::EntryPayload;
 use smallvec::SmallVec;
 
@@ -27,7 +26,7 @@ pub(crate) fn has_references(request: &AppendRequest) -> bool {
 pub(crate) async fn whole(peer: &PeerClient, mut request: AppendRequest) -> AppendRequest {
     let last = request.entries.iter().rfind(|entry| is_reference(entry));
     let Some(last) = last.map(|entry| entry.log_id) else { return request };
-    if has(peer, &request, last).await {
+    if has(peer, request.vote, last).await == Some(true) {
         return request;
     }
     for entry in &mut request.entries {
@@ -42,28 +41,6 @@ pub(crate) async fn whole(peer: &PeerClient, mut request: AppendRequest) -> Appe
         }
     }
     request
-}
-
-/// Asks the follower whether it has an entry. An error or timeout counts as no.
-async fn has(peer: &PeerClient, request: &AppendRequest, entry: LogId) -> bool {
-    let question = AppendRequest {
-        vote: request.vote,
-        prev_log_id: Some(entry),
-        entries: vec![],
-        leader_commit: None,
-    };
-    let message = codec::encode_append(question, None).remove(0).message;
-    let Ok(link) = peer.acquire(Lane::Log).await else { return false };
-    let reply = tokio::select! {
-        biased;
-        reply = link.call(Opcode::RaftAppend, &peer.head(message), SmallVec::new()) => reply,
-        () = link.overdue(ANSWER_TIMEOUT) => return false,
-    };
-    let Ok(frame) = peer.answer(reply) else { return false };
-    matches!(
-        codec::decode_append_reply(frame.op_header(), Some(&entry)),
-        Ok(AppendResponse::Success)
-    )
 }
 
 /// Encodes a request, omitting all entries up to and including the last reference.

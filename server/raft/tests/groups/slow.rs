@@ -43,6 +43,24 @@ fn entries_cross_a_thin_link_once() {
 }
 
 #[test]
+fn a_new_leader_sends_only_what_a_follower_lacks() {
+    shape(1000 * MIB, Duration::ZERO);
+    let mut cluster = RaftHarness::start(Setup::default());
+    let old = cluster.leader(1);
+    let behind = old % 3 + 1;
+    let commands = large(4);
+    propose_all(&cluster, old, &commands[..3]);
+    cluster.converged(1, &commands[..3]);
+    cluster.kill(behind);
+    propose_all(&cluster, old, &commands[3..]);
+    cluster.kill(old);
+    take_carried();
+    cluster.boot(behind);
+    cluster.converged(1, &commands);
+    assert_eq!(take_carried() / MIB, 1);
+}
+
+#[test]
 fn a_leader_stays_while_buffers_fill() {
     shape(RATE, Duration::ZERO);
     let cluster = RaftHarness::start(Setup::default());
