@@ -110,7 +110,7 @@ async fn probes_do_not_take_deep_buffers_for_a_broken_link() {
     });
     let network = Network::default().with_probes(tokio::runtime::Handle::current());
     network.monitor(&[addr].into());
-    for round_trip in [0, 500, 1500] {
+    for round_trip in [0, 500, 1500, 0, 1500] {
         shape(RATE, Duration::from_millis(round_trip));
         for _ in 0..100 {
             sleep(Duration::from_millis(500)).await;

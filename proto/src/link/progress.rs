@@ -91,7 +91,10 @@ impl Watchdog {
             }
             network.suspect(addr);
             let has_new_route = network.relay_to(addr).as_deref() != self.relay.as_deref();
-            if has_new_route || silence >= self.silence_max + network.extra_silence(addr) {
+            // A link that has only just filled loses packets before it has earned slack.
+            let least = if queued.is_zero() { Duration::ZERO } else { self.silence_max * 2 };
+            if has_new_route || silence >= self.silence_max + network.extra_silence(addr).max(least)
+            {
                 tracing::info!(target: "datapath", addr, ?silence, "closing a silent connection");
                 network.note_silence(addr, silence);
                 return false;

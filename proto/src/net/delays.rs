@@ -46,6 +46,11 @@ pub(super) struct Delays {
     silences: Peaks,
 }
 
+/// The slack that a path with this round trip needs.
+pub(super) fn slack_for(round_trip: Duration) -> Duration {
+    (round_trip * ROUND_TRIPS).saturating_sub(SPARE).min(SLACK_MAX)
+}
+
 fn host_of(addr: &str) -> &str {
     addr.rsplit_once(':').map_or(addr, |(host, _)| host)
 }
@@ -58,7 +63,8 @@ impl Network {
 
     /// Records a round trip that was spent on the way, not in the peer.
     pub(crate) fn note_round_trip(&self, addr: &str, time: Duration) {
-        if let Some(slack) = (time * ROUND_TRIPS).checked_sub(SPARE) {
+        let slack = slack_for(time);
+        if !slack.is_zero() {
             self.delays.slack.raise(host_of(addr), slack);
         }
     }

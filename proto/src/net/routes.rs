@@ -14,7 +14,7 @@
 //! Invariants: nothing here changes the cluster, so a client with a bad link harms nobody else.
 //! Safety never depends on a verdict. The reasons are in ADR 0026.
 
-use super::delays::SLACK_MAX;
+use super::delays::{SLACK_MAX, slack_for};
 use super::relay::{ECHO, ask};
 use super::{Network, Plane, Stream};
 use crate::mds::BrokenLink;
@@ -31,6 +31,8 @@ use tokio::task::JoinSet;
 /// The pause between probes, and the time for one on a fast link.
 const PROBE_INTERVAL: Duration = Duration::from_secs(1);
 const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
+/// On a slow link the pause is ten times a probe, up to this. Probes would take much of such a link.
+const PROBE_INTERVAL_MAX: Duration = Duration::from_secs(5);
 /// More than a jumbo frame holds.
 static LARGE_ECHO: [u8; 10 << 10] = [0; 10 << 10];
 /// So that a flapping link does not interrupt IO again and again.
@@ -151,29 +153,35 @@ async fn watch_link(network: Network, routes: Weak<Routes>, addr: String) {
         // A firewall may block only new connections. But a TLS handshake is costly, so the whole
         // process makes about one in a second.
         let renew_every = routes.state.lock().monitored.len().max(2);
-        let old = kept.take().filter(|_| !round.is_multiple_of(renew_every));
+        let old = kept.take_if(|_| !round.is_multiple_of(renew_every));
         let began = clock::now();
         let mut probes = JoinSet::new();
-        start_probe(&mut probes, &network, &addr, old);
+        let first = start_probe(&mut probes, &network, &addr, old);
+        let timing: JoinSet<_> =
+            kept.take().map(|old| time_echoes(old, first.clone())).into_iter().collect();
         let mut passed = first_pass(&mut probes, PROBE_TIMEOUT).await;
         let mut relay = None;
         let mut fault = LinkFault::Unreachable;
         if passed.is_none() {
             relay = find_relay(&network, &routes, &addr).await;
             // The peer may only have restarted or paused. The first probe goes on too.
-            let awaits_large_echo = start_probe(&mut probes, &network, &addr, None);
+            let second = start_probe(&mut probes, &network, &addr, None);
             passed = first_pass(&mut probes, PROBE_TIMEOUT).await;
-            if passed.is_none() {
-                passed = first_pass(&mut probes, network.slack(&addr)).await;
+            // The slack may grow meanwhile.
+            let late = clock::now();
+            let slack = || network.slack(&addr).max(slack_for(*first.slowest_echo.lock()));
+            while passed.is_none() && !probes.is_empty() && late.elapsed() < slack() {
+                passed = first_pass(&mut probes, slack().saturating_sub(late.elapsed())).await;
             }
-            if awaits_large_echo.load(Ordering::Relaxed) {
+            if second.awaits_large_echo.load(Ordering::Relaxed) {
                 fault = LinkFault::DropsLargePackets;
             }
         }
+        drop(timing);
         // One slow round may be a pause of the peer.
         let took = if passed.is_some() { began.elapsed() } else { Duration::ZERO };
-        network.note_round_trip(&addr, took.min(last_took) / 2);
-        last_took = took;
+        let usual = took.min(std::mem::replace(&mut last_took, took));
+        network.note_round_trip(&addr, usual / 2);
         while stragglers.try_join_next().is_some() {}
         if passed.is_none() && stragglers.is_empty() {
             stragglers = probes;
@@ -184,22 +192,47 @@ async fn watch_link(network: Network, routes: Weak<Routes>, addr: String) {
         }
         kept = passed;
         drop(routes);
-        tokio::time::sleep(PROBE_INTERVAL).await;
+        tokio::time::sleep((usual * 10).clamp(PROBE_INTERVAL, PROBE_INTERVAL_MAX)).await;
     }
 }
 
 /// Probes of one link. One that passes yields its connection.
 type Probes = JoinSet<Option<Stream>>;
 
-/// Starts a direct probe. The flag is set while it waits for the large echo after a quick small one.
+/// What a probe has found so far.
+#[derive(Default)]
+struct ProbeProgress {
+    /// Of the small echoes.
+    slowest_echo: Mutex<Duration>,
+    /// The small echo was quick, and the large one has not returned.
+    awaits_large_echo: AtomicBool,
+}
+
+impl ProbeProgress {
+    async fn small_echo(&self, stream: &mut Stream) -> Option<Duration> {
+        let took = echo(stream, &[]).await?;
+        let mut slowest = self.slowest_echo.lock();
+        *slowest = took.max(*slowest);
+        Some(took)
+    }
+}
+
+/// While a new connection is late, the old one shows whether the link has become slow.
+async fn time_echoes(mut old: Stream, progress: Arc<ProbeProgress>) -> Option<()> {
+    loop {
+        tokio::time::sleep(PROBE_TIMEOUT / 8).await;
+        progress.small_echo(&mut old).await?;
+    }
+}
+
 fn start_probe(
     probes: &mut Probes,
     network: &Network,
     addr: &str,
     old: Option<Stream>,
-) -> Arc<AtomicBool> {
-    let flag = Arc::new(AtomicBool::new(false));
-    let awaits_large_echo = flag.clone();
+) -> Arc<ProbeProgress> {
+    let shared = Arc::<ProbeProgress>::default();
+    let progress = shared.clone();
     let network = network.clone();
     let addr = addr.to_owned();
     let echoes = async move {
@@ -208,16 +241,16 @@ fn start_probe(
             Some(stream) => stream,
             None => network.connect_host(&addr, Plane::Relay).await.ok()?,
         };
-        let small = echo(&mut stream, &[]).await?;
+        let small = progress.small_echo(&mut stream).await?;
         // If even the small echo is slow, the cause is a busy peer, not the size of the packets.
-        awaits_large_echo.store(began.elapsed() < PROBE_TIMEOUT / 4, Ordering::Relaxed);
+        progress.awaits_large_echo.store(began.elapsed() < PROBE_TIMEOUT / 4, Ordering::Relaxed);
         let large = echo(&mut stream, &LARGE_ECHO).await;
-        awaits_large_echo.store(false, Ordering::Relaxed);
+        progress.awaits_large_echo.store(false, Ordering::Relaxed);
         network.note_round_trip(&addr, small.min(large?));
         Some(stream)
     };
     probes.spawn(async move { tokio::time::timeout(SLACK_MAX * 2, echoes).await.ok()? });
-    flag
+    shared
 }
 
 /// The round trip of one echo.

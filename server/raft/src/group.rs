@@ -135,10 +135,15 @@ impl RaftGroup {
     /// Waits for a read of the state machine from the disk. If that takes long, the log writes an
     /// empty record. Otherwise nobody would notice a disk that hangs while clients only read.
     pub async fn watch_disk_read<F: Future + Unpin>(&self, mut read: F) -> F::Output {
+        let mut is_slow = false;
         loop {
             if let Ok(output) = tokio::time::timeout(READ_SUSPECT_AFTER, &mut read).await {
+                if is_slow {
+                    self.0.disk.note_slow_io();
+                }
                 return output;
             }
+            is_slow = true;
             if self.0.is_running() {
                 self.0.wal.probe(self.0.group);
             }

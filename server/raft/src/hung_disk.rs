@@ -8,11 +8,15 @@
 //! Invariant: a wrong verdict costs an election, never data. Raft allows a leadership transfer and
 //! the loss of a request at any time.
 
+use ogee_common::clock::{self, Instant};
+use parking_lot::Mutex;
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::Duration;
 
 /// A log that has work and completes none of it for this long is on a hung disk.
 const HUNG_AFTER: Duration = Duration::from_secs(2);
+/// The log may wait this long behind other work that the disk does complete.
+const STARVED_AFTER: Duration = Duration::from_secs(30);
 /// This many ticks in a row must agree. A process that was stopped needs a moment to see that its
 /// write has long been complete.
 const TICKS_TO_CONFIRM: u32 = 4;
@@ -21,6 +25,7 @@ const TICKS_TO_CONFIRM: u32 = 4;
 #[derive(Debug, Default)]
 pub(crate) struct DiskHealth {
     late_ticks: AtomicU32,
+    last_slow_io: Mutex<Option<Instant>>,
 }
 
 impl DiskHealth {
@@ -28,11 +33,19 @@ impl DiskHealth {
         self.late_ticks.load(Ordering::Relaxed) >= TICKS_TO_CONFIRM
     }
 
+    /// Records that a slow read or write has ended: the disk works through a long queue. A fast one
+    /// proves nothing, because a cache may have served it.
+    pub(crate) fn note_slow_io(&self) {
+        *self.last_slow_io.lock() = Some(clock::now());
+    }
+
     /// Takes, on each tick, the time for which the log has waited for the disk.
     pub(crate) fn observe(&self, waited: Duration) {
+        let is_busy = self.last_slow_io.lock().is_some_and(|at| at.elapsed() < HUNG_AFTER);
+        let limit = if is_busy { STARVED_AFTER } else { HUNG_AFTER };
         let was_hung = self.is_hung();
         let late_ticks = self.late_ticks.load(Ordering::Relaxed).saturating_add(1);
-        self.late_ticks.store(if waited < HUNG_AFTER { 0 } else { late_ticks }, Ordering::Relaxed);
+        self.late_ticks.store(if waited < limit { 0 } else { late_ticks }, Ordering::Relaxed);
         match (was_hung, self.is_hung()) {
             (false, true) => {
                 tracing::warn!(target: "controlpath", "the disk hangs; its replicas pause");

@@ -132,10 +132,11 @@ impl RaftProcess {
         let this = Arc::new_cyclic(|this: &Weak<Self>| {
             let events: Weak<dyn LinkEvents> = this.clone();
             let links = Links::new(identity, book, events);
+            let disk = Arc::<DiskHealth>::default();
             Self {
                 wal,
-                disk: Arc::default(),
-                bypass_budget: BypassBudget::default(),
+                disk: disk.clone(),
+                bypass_budget: BypassBudget::new(disk),
                 links,
                 tuning: tuning.clone(),
                 groups: Replicas::default(),

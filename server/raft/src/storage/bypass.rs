@@ -8,26 +8,35 @@
 //! entry is released, even if the replica closes, so later records never wait forever.
 
 use crate::api::{LogPos, WalBypass};
+use crate::hung_disk::DiskHealth;
 use crate::storage::catch_up::CatchUp;
 use bytes::Bytes;
+use ogee_common::clock;
 use ogee_wal::Wal;
 use parking_lot::Mutex;
 use std::sync::Arc;
+use std::time::Duration;
 use tokio::sync::Semaphore;
 
 /// What all replicas of a process write at a time. A slow disk must complete something every two
 /// seconds, or it counts as hung ([`crate::hung_disk`]).
 const WRITING_BYTES_MAX: usize = 16 << 20;
+/// A replica's batches start small, and double until one is slow.
+const BATCH_BYTES_MIN: usize = 1 << 20;
+const SLOW_BATCH: Duration = Duration::from_millis(250);
 const BATCH_BYTES_MAX: usize = WRITING_BYTES_MAX / 2;
 const _: () = assert!(crate::limits::RAFT_COMMAND_BYTES_MAX <= BATCH_BYTES_MAX);
 
-/// One permit for each byte of [`WRITING_BYTES_MAX`]. Clones share them.
+/// What the replicas of a process share.
 #[derive(Clone)]
-pub(crate) struct BypassBudget(Arc<Semaphore>);
+pub(crate) struct BypassBudget {
+    bytes: Arc<Semaphore>,
+    disk: Arc<DiskHealth>,
+}
 
-impl Default for BypassBudget {
-    fn default() -> Self {
-        Self(Arc::new(Semaphore::new(WRITING_BYTES_MAX)))
+impl BypassBudget {
+    pub(crate) fn new(disk: Arc<DiskHealth>) -> Self {
+        Self { bytes: Arc::new(Semaphore::new(WRITING_BYTES_MAX)), disk }
     }
 }
 
@@ -75,27 +84,35 @@ impl BypassWriter {
         }
     }
 
-    fn next(&self) -> Option<Vec<HeldEntry>> {
+    fn next(&self, bytes_max: usize) -> Option<Vec<HeldEntry>> {
         let mut queue = self.queue.lock();
         queue.is_served = !queue.held.is_empty();
         let mut bytes = 0;
         let fitting = queue.held.iter().take_while(|held| {
             bytes += held.command.len();
-            bytes <= BATCH_BYTES_MAX
+            bytes <= bytes_max
         });
         let count = fitting.count().max(1);
         queue.is_served.then(|| queue.held.drain(..count).collect())
     }
 
     async fn serve(self, wal: Wal, group: u64) {
-        while let Some(held) = self.next() {
+        let mut bytes_max = BATCH_BYTES_MIN;
+        while let Some(held) = self.next(bytes_max) {
             let bytes: usize = held.iter().map(|held| held.command.len()).sum();
             let bytes = u32::try_from(bytes).expect("a batch is small");
-            let _writing = self.budget.0.acquire_many(bytes).await;
+            let _writing = self.budget.bytes.acquire_many(bytes).await;
             let (stamps, commands): (Vec<u64>, Vec<_>) =
                 held.into_iter().map(|h| (h.stamp, (h.pos, h.command))).unzip();
             self.bypass.leads(self.catch_up.is_leader());
+            let began = clock::now();
             let mut references = self.bypass.write_data(commands).await;
+            bytes_max = if began.elapsed() < SLOW_BATCH {
+                (bytes_max * 2).min(BATCH_BYTES_MAX)
+            } else {
+                self.budget.disk.note_slow_io();
+                (bytes_max / 2).max(BATCH_BYTES_MIN)
+            };
             references.resize(stamps.len(), None);
             wal.release_held(group, stamps.into_iter().zip(references).collect());
         }
