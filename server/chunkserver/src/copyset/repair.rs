@@ -38,6 +38,7 @@ use futures_util::stream::FuturesUnordered;
 use ogee_common::checksum::crc32c;
 use ogee_common::clock;
 use ogee_common::id::LayerId;
+use ogee_disk::ReadRoute;
 use ogee_proto::data::{LayerHeader, ReadHeader};
 use ogee_raft::api::SnapshotSource;
 use std::error::Error;
@@ -472,11 +473,9 @@ impl CopysetStore {
     pub(super) async fn verify_row(self: &Arc<Self>, key: RowKey) -> Result<PagesRead> {
         self.evict(key).await?;
         let view = ChunkView::Version(key.version);
-        let checkpoints = self.state().checkpoints;
-        let mut sources = self.sources_of(&view, pages_of_row(key.row)).await?;
-        sources.retain(|source| !source.is_zero());
-        let read = self.fill(sources).await?;
-        if read.bad.is_empty() && self.state().checkpoints == checkpoints {
+        let pages = pages_of_row(key.row);
+        let read = self.try_read(&view, pages, |source| !source.is_zero(), |_| ReadRoute::Cached);
+        if let Some(read) = read.await? {
             return Ok(read);
         }
         self.read_pages_locked(&self.write_lock.lock().await, &view, pages_of_row(key.row)).await

@@ -133,6 +133,7 @@ impl CopysetStore {
         self.clean(&guard, work, &work.deleted[..versions]);
         let unused = self.reservations.lock().end(work.applied.pos.map_or(0, |pos| pos.index));
         drop(guard);
+        self.reads.void(&released);
         let released = self.transfers.lock().withhold(released);
         if !sim::injected(InjectedBug::EarlyBlockReuse) {
             process.pool.free(&released).await;
@@ -193,14 +194,13 @@ impl CopysetStore {
             state.note_deleted(*key);
         }
         state.checkpointed = work.applied.clone();
-        state.checkpoints += 1;
         state.taken.drain(..work.taken.len());
         state.note_freed(&work.released);
         let mut cache = self.process.rows.lock();
         for (key, row, _) in &work.rows {
             // Rows are copy-on-write, so a changed row has a new pointer.
             if state.dirty_rows.get(key).is_some_and(|now| Arc::ptr_eq(now, row)) {
-                state.take_dirty_row(*key);
+                state.note_stored(*key);
                 cache.insert((self.id, *key), Arc::clone(row), row.memory_bytes());
             }
         }

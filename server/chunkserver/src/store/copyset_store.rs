@@ -3,7 +3,7 @@
 //!
 //! `state` is a short, uncontended lock that is never held across an await or disk IO. `write_lock`
 //! is an async lock around each entry and every other change to the rows. No block is freed that its
-//! holder can see. A reader takes it only for a second attempt, so a normal read never waits.
+//! holder can see. A reader takes it only for its last attempt, so a normal read never waits.
 
 use super::bad_pages::BadPages;
 use super::error::{ChunkStoreError, ChunkStoreErrorKind, Result, blocking, drop_large};
@@ -19,6 +19,7 @@ use super::record::VersionRecord;
 use super::reservations::Reservations;
 use super::room::FollowerRoom;
 use super::row::Row;
+use super::running_reads::RunningReads;
 use super::state::{CopysetState, RowStamp, Version, rows_of};
 use super::throttle::Throttle;
 use super::transfers::Transfers;
@@ -74,6 +75,7 @@ pub struct CopysetStore {
     pub(crate) move_throttle: Throttle,
     pub(crate) progress: Mutex<CopyProgress>,
     pub(super) transfers: Mutex<Transfers>,
+    pub(super) reads: RunningReads,
 }
 
 /// The right to change a copyset's rows. Only [`CopysetStore::new`] makes one.
@@ -189,6 +191,7 @@ impl CopysetStore {
             move_throttle: Throttle::new(0),
             progress: Mutex::default(),
             transfers: Mutex::default(),
+            reads: RunningReads::default(),
         })
     }
 

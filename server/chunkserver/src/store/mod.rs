@@ -13,7 +13,7 @@
 //! | `rescue` | copying what is readable of a damaged index |
 //! | `process`, `cache`, `short_reads`, `tuning` | what all copysets of a process share |
 //! | `copyset_store`, `state` | one copyset: memory, loading |
-//! | `lookup`, `page_io` | which version a page is read from; verified reads |
+//! | `lookup`, `page_io`, `running_reads` | which version a page is read from; verified reads |
 //! | `write` | the effects of writes, zeros and copy-ups |
 //! | `compaction` | merges, reclaims, flattens: they change no read |
 //! | `cleaner` | empties slabs, and orders what is read in sequence |
@@ -57,6 +57,7 @@ pub mod rescue;
 pub(crate) mod reservations;
 mod room;
 pub mod row;
+mod running_reads;
 mod short_reads;
 mod space;
 pub(crate) mod state;

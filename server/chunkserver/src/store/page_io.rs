@@ -7,6 +7,7 @@
 use super::block_files::FILE_BLOCKS;
 use super::copyset_store::{CopysetStore, RowReader, WriteGuard};
 use super::error::{ChunkStoreError, Result};
+use super::extent::Extent;
 use super::key::{first_page, row_of};
 use super::lookup::{ChunkView, PageSource, resolve};
 use super::pages::PageSet;
@@ -19,6 +20,9 @@ use smallvec::SmallVec;
 use std::error::Error;
 use std::ops::Range;
 use std::sync::Arc;
+
+/// Attempts before a read takes the write lock, which makes all writes wait for the device.
+const UNLOCKED_ATTEMPTS: usize = 2;
 
 /// Pages as they were at one moment.
 #[derive(Debug)]
@@ -37,6 +41,12 @@ pub(crate) struct BlockRun {
     pub(crate) range: Range<usize>,
 }
 
+impl BlockRun {
+    fn extent(&self) -> Extent {
+        self.first..self.first + (self.range.len() / PAGE) as u64
+    }
+}
+
 /// Groups blocks into runs. Each comes with the index of its page in the buffer.
 pub(crate) fn block_runs(blocks: impl Iterator<Item = (usize, u64)>) -> SmallVec<[BlockRun; 2]> {
     let mut runs = SmallVec::<[BlockRun; 2]>::new();
@@ -44,7 +54,7 @@ pub(crate) fn block_runs(blocks: impl Iterator<Item = (usize, u64)>) -> SmallVec
         match runs.last_mut() {
             Some(run)
                 if run.range.end == i * PAGE
-                    && run.first + (run.range.len() / PAGE) as u64 == block
+                    && run.extent().end == block
                     && !block.is_multiple_of(FILE_BLOCKS) =>
             {
                 run.range.end += PAGE;
@@ -67,13 +77,10 @@ impl CopysetStore {
         view: &ChunkView,
         pages: Range<u32>,
     ) -> Result<PagesRead> {
-        let checkpoints = self.state().checkpoints;
-        let read = self.fill(self.sources_of(view, pages.clone()).await?).await?;
-        if read.bad.is_empty() && self.state().checkpoints == checkpoints {
-            return Ok(read);
+        match self.try_read(view, pages.clone(), |_| true, |_| ReadRoute::Cached).await? {
+            Some(read) => Ok(read),
+            None => self.read_pages_locked(&self.write_lock.lock().await, view, pages).await,
         }
-        // A checkpoint may have freed our blocks meanwhile. A bad page is read again too.
-        self.read_pages_locked(&self.write_lock.lock().await, view, pages).await
     }
 
     /// Like [`CopysetStore::read_pages`], but cold pages need not enter the page cache.
@@ -82,17 +89,38 @@ impl CopysetStore {
         view: &ChunkView,
         pages: Range<u32>,
     ) -> Result<PagesRead> {
-        let checkpoints = self.state().checkpoints;
-        let sources = self.sources_of(view, pages.clone()).await?;
-        let read = self.fill_by(sources, |parts| self.process.cold_reads.route(parts)).await?;
-        if !read.bad.is_empty() {
-            Box::pin(self.read_pages_locked(&self.write_lock.lock().await, view, pages)).await
-        } else if self.state().checkpoints != checkpoints {
-            // Not yet under the lock: after a direct read, writes would wait for the device.
-            Box::pin(self.read_pages(view, pages)).await
-        } else {
-            Ok(read)
+        let route = |parts: &[Part]| self.process.cold_reads.route(parts);
+        match self.try_read(view, pages.clone(), |_| true, route).await? {
+            Some(read) => Ok(read),
+            None => {
+                Box::pin(self.read_pages_locked(&self.write_lock.lock().await, view, pages)).await
+            }
         }
+    }
+
+    /// Reads the wanted pages without the write lock. Returns `None` if one is bad, or if
+    /// checkpoints keep freeing their blocks. The caller then reads under the lock.
+    pub(crate) async fn try_read(
+        self: &Arc<Self>,
+        view: &ChunkView,
+        pages: Range<u32>,
+        is_wanted: fn(&PageSource) -> bool,
+        route: impl Fn(&[Part]) -> ReadRoute,
+    ) -> Result<Option<PagesRead>> {
+        for _ in 0..UNLOCKED_ATTEMPTS {
+            let planned = self.with_loaded_rows(|rows| {
+                let mut sources = Self::plan(rows, view, pages.clone());
+                sources.retain(is_wanted);
+                let runs = block_runs(blocks_of(&sources));
+                (sources, self.reads.begin(runs.iter().map(BlockRun::extent)))
+            });
+            let (sources, running) = planned.await?;
+            let read = self.fill_by(sources, &route).await?;
+            if running.is_valid() {
+                return Ok(read.bad.is_empty().then_some(read));
+            }
+        }
+        Ok(None)
     }
 
     /// Like [`CopysetStore::read_pages`], but no block can be freed, so a good read is final.

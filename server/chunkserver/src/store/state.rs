@@ -46,8 +46,7 @@ const WINDOW_COLUMNS: usize = 4096;
 pub(crate) struct Version {
     pub(crate) seq: VolumeSeq,
     pub(crate) record: VersionRecord,
-    /// Logical creation time. Distinguishes this version from a later one with the same key.
-    pub(crate) created_at: u64,
+    stamp: RowStamp,
     /// Logical time of the last change to which pages hold data or zeros. Overwrites leave it.
     pub(crate) reshaped: u64,
     /// Logical time of the last change to a row, even if only to an address.
@@ -78,12 +77,10 @@ pub(crate) struct ColumnMarks {
     last_removal: u64,
 }
 
-/// Detects whether a clean row may have changed since it was read.
+/// Detects whether a clean row may have changed since it was read. It is the logical time at which
+/// the version was created, or one of its rows last became clean.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct RowStamp {
-    created_at: u64,
-    checkpoints: u64,
-}
+pub(crate) struct RowStamp(u64);
 
 /// For some rows, their [`Row::digest`] after each entry that changed them, by the entry's index.
 pub(crate) type DigestHistory = BTreeMap<RowKey, BTreeMap<u64, Option<u32>>>;
@@ -140,8 +137,6 @@ pub(crate) struct CopysetState {
     /// Layers in which any chunk may.
     pub(crate) unswept_layers: BTreeSet<LayerId>,
     clock: u64,
-    /// Raised whenever dirty rows become clean, and before blocks are freed.
-    pub(crate) checkpoints: u64,
     /// This copyset's share of the process-wide counts of dirty bytes and released blocks.
     pub(crate) counted: [u64; 2],
 }
@@ -173,7 +168,7 @@ impl CopysetState {
 
     /// The stamp of a version's rows; `None` when there is no such version.
     pub(crate) fn stamp(&self, key: VersionKey) -> Option<RowStamp> {
-        Some(RowStamp { created_at: self.version(key)?.created_at, checkpoints: self.checkpoints })
+        Some(self.version(key)?.stamp)
     }
 
     pub(crate) fn ensure_version(&mut self, key: VersionKey, record: VersionRecord) {
@@ -185,7 +180,7 @@ impl CopysetState {
             let version = Version {
                 seq: key.seq,
                 record,
-                created_at,
+                stamp: RowStamp(created_at),
                 reshaped: created_at,
                 changed_at: created_at,
                 row_indexes: None,
@@ -285,7 +280,15 @@ impl CopysetState {
         deletions.fold(marks.last_removal, u64::max)
     }
 
-    pub(crate) fn take_dirty_row(&mut self, key: RowKey) -> Option<Arc<Row>> {
+    /// Makes a dirty row clean. A load that began before may have read its old record.
+    pub(super) fn note_stored(&mut self, key: RowKey) {
+        self.take_dirty_row(key);
+        self.clock += 1;
+        let stamp = RowStamp(self.clock);
+        self.version_mut(key.version).expect("a dirty row has a version").stamp = stamp;
+    }
+
+    fn take_dirty_row(&mut self, key: RowKey) -> Option<Arc<Row>> {
         self.dirty_rows.remove(&key).inspect(|row| self.dirty_bytes -= row.memory_bytes() as u64)
     }
 

@@ -12,6 +12,8 @@ use ogee_chunkserver::store::{
 use ogee_common::id::VolumeSeq;
 use ogee_disk::DiskOp;
 use ogee_raft::api::WalBypass as _;
+use std::sync::atomic::Ordering;
+use std::time::Duration;
 
 /// Overwrites page 0, which is full of sevens, with eights. Another copyset then fills its old
 /// block with other bytes that have the same checksum.
@@ -30,6 +32,15 @@ async fn reuse_first_block(replica: &mut Replica) {
 
 /// Lets `read` look up page 0, and holds back its disk IO until the block has been reused.
 async fn overtaken<T>(replica: &mut Replica, read: impl Future<Output = T>) -> T {
+    held_back(replica, read, reuse_first_block).await
+}
+
+/// Starts `read`, and holds back its disk IO until `meanwhile` has ended.
+async fn held_back<T>(
+    replica: &mut Replica,
+    read: impl Future<Output = T>,
+    meanwhile: impl AsyncFnOnce(&mut Replica),
+) -> T {
     let slow = tokio::runtime::Builder::new_current_thread().max_blocking_threads(1).build();
     let slow = slow.expect("runtime");
     let (release, released) = tokio::sync::oneshot::channel::<()>();
@@ -44,11 +55,60 @@ async fn overtaken<T>(replica: &mut Replica, read: impl Future<Output = T>) -> T
         assert!(read.as_mut().now_or_never().is_none(), "it waits for the only thread");
     }
     std::fs::write(path, content).expect("restore");
-    reuse_first_block(replica).await;
+    meanwhile(replica).await;
     drop(release);
     let result = read.await;
     slow.shutdown_background();
     result
+}
+
+fn first_page() -> ReadRange {
+    ReadRange {
+        at: version(1).at,
+        seq: VolumeSeq(1),
+        chain: ReadChain::Known,
+        offset: 0,
+        len: 4096,
+    }
+}
+
+#[test]
+fn a_checkpoint_that_frees_other_blocks_repeats_no_read() {
+    run(async {
+        let mut replica = with_pages().await;
+        let store = replica.store();
+        let range = first_page();
+        let meanwhile = async |replica: &mut Replica| {
+            replica.apply(&write(1, 4096, vec![8; 4096])).await;
+            replica.checkpoint().await;
+            // A second attempt would see this.
+            replica.apply(&write(1, 0, vec![8; 4096])).await;
+        };
+        let read = held_back(&mut replica, store.read_range(&range), meanwhile).await;
+        assert!(matches!(read, Ok(ReadOutcome::Data { bytes, .. }) if bytes[..] == [7; 4096]));
+    });
+}
+
+#[test]
+fn a_checkpoint_voids_the_load_of_a_row_only_if_it_stores_that_version() {
+    for (seq, fill, loads) in [(2, 7, 1), (1, 8, 2)] {
+        run(async {
+            let mut replica = with_pages().await;
+            replica.checkpoint().await;
+            replica.kill().await;
+            let store = replica.store();
+            let range = first_page();
+            let mut read = Box::pin(store.read_range(&range));
+            assert!(read.as_mut().now_or_never().is_none(), "it loads the row");
+            // The paused clock waits for that.
+            tokio::time::sleep(Duration::from_millis(1)).await;
+            replica.apply(&write(seq, 0, vec![8; 4096])).await;
+            replica.checkpoint().await;
+            let read = read.await.expect("read");
+            assert!(matches!(read, ReadOutcome::Data { bytes, .. } if bytes[..] == [fill; 4096]));
+            assert_eq!(store.process().counters.row_loads.load(Ordering::Relaxed), loads);
+        });
+    }
 }
 
 #[test]
@@ -56,13 +116,7 @@ fn a_read_that_is_overtaken_by_the_reuse_of_its_block_reads_again() {
     run(async {
         let mut replica = with_pages().await;
         let store = replica.store();
-        let range = ReadRange {
-            at: version(1).at,
-            seq: VolumeSeq(1),
-            chain: ReadChain::Known,
-            offset: 0,
-            len: 4096,
-        };
+        let range = first_page();
         let read = overtaken(&mut replica, store.read_range(&range)).await.expect("read");
         assert!(matches!(read, ReadOutcome::Data { bytes, .. } if bytes[..] == [8; 4096]));
     });
