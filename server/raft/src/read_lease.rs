@@ -12,6 +12,11 @@ use ogee_proto::data::{Frame, Opcode, RaftHeader, Status};
 use parking_lot::Mutex;
 use smallvec::SmallVec;
 use std::sync::Arc;
+use std::time::Duration;
+
+/// The floor follows the leader up to three times this late. Otherwise a tenant could ask a stuck
+/// follower for data that was erased long before the tenant got the volume.
+const FLOOR_DELAY: Duration = Duration::from_secs(10);
 
 /// A follower with a lease.
 #[derive(Debug, Clone, Copy)]
@@ -24,7 +29,22 @@ pub(crate) struct LeaseHolder {
 #[derive(Debug, Default)]
 struct GrantedState {
     floor: ReadFloor,
+    /// What the leader had applied, and when.
+    next_floor: Option<(ReadFloor, Instant)>,
     holders: Vec<LeaseHolder>,
+}
+
+impl GrantedState {
+    /// See [`FLOOR_DELAY`].
+    fn follow(&mut self, applied: ReadFloor) {
+        let floor = match self.next_floor {
+            Some((_, at)) if at.elapsed() < FLOOR_DELAY => return,
+            Some((earlier, at)) if at.elapsed() < 2 * FLOOR_DELAY => earlier,
+            _ => applied,
+        };
+        self.floor = self.floor.max(floor);
+        self.next_floor = Some((applied, clock::now()));
+    }
 }
 
 /// The leader's side.
@@ -37,7 +57,7 @@ impl GrantedLeases {
     pub(crate) fn grant(&self, mut holder: LeaseHolder, applied: ReadFloor) -> Option<ReadFloor> {
         let mut state = self.0.lock();
         if applied.term > state.floor.term {
-            *state = GrantedState { floor: applied, holders: vec![] };
+            *state = GrantedState { floor: applied, ..GrantedState::default() };
         }
         if applied.term < state.floor.term || state.floor.index == ReadFloor::NEVER {
             return None;
@@ -46,6 +66,7 @@ impl GrantedLeases {
             holder.until = holder.until.max(state.holders.swap_remove(at).until);
         }
         state.holders.push(holder);
+        state.follow(applied);
         Some(state.floor)
     }
 
@@ -134,7 +155,21 @@ pub(crate) async fn call(
 #[cfg(test)]
 mod tests {
     use super::*;
-    use std::time::Duration;
+
+    #[tokio::test(start_paused = true)]
+    async fn the_floor_follows_the_leader_with_and_without_pauses() {
+        let granted = GrantedLeases::default();
+        let began = clock::now();
+        // The leader applies one entry a second.
+        for pause in [[1; 40], [19; 40], [3600; 40]].concat() {
+            let index = began.elapsed().as_secs();
+            let holder = LeaseHolder { replica: 2, process: 2, until: clock::now() };
+            let floor = granted.grant(holder, ReadFloor { term: 1, index }).expect("not recalled");
+            assert!(index < floor.index + 30, "{floor:?} at {index}");
+            assert!(pause > 1 || floor.index <= index.saturating_sub(10), "a follower may lag");
+            tokio::time::sleep(Duration::from_secs(pause)).await;
+        }
+    }
 
     #[test]
     fn a_late_lease_neither_lowers_the_floor_nor_serves_another_term() {

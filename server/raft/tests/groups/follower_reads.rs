@@ -1,7 +1,9 @@
 //! Read leases of followers: none outlasts a fence or its leader, and none delays them for long.
 
+use crate::frames::{offer_snapshot, votes};
 use crate::harness::{RaftHarness, Setup, advance, now, numbered, propose_all, replica, wait};
 use ogee_common::id::Term;
+use ogee_proto::data::Status;
 use std::time::Duration;
 
 /// A few messages, and no timer.
@@ -111,6 +113,41 @@ fn no_lease_outlasts_the_restart_of_its_leader() {
     assert!(group.serves());
     group.cluster.leader_among(1, &[group.leader, group.other]);
     assert!(!group.serves());
+}
+
+#[test]
+fn a_deposed_leader_withholds_its_vote_until_the_lease_is_over() {
+    let mut group = Leased::start();
+    group.isolate_holder();
+    group.cluster.kill(group.other);
+    let Leased { cluster, leader, term: Term(term), .. } = &group;
+    assert!(votes(cluster, *leader, term + 1, true), "this deposes it");
+    assert!(group.serves() && !votes(cluster, *leader, term + 2, false));
+    advance(cluster.setup.tuning.election_max);
+    assert!(!group.serves() && votes(cluster, *leader, term + 2, false));
+}
+
+#[test]
+fn a_holder_delays_neither_a_failover_nor_the_next_leaders_fence() {
+    let mut group = Leased::start();
+    let tuning = group.cluster.setup.tuning.clone();
+    group.cluster.kill(group.leader);
+    let began = now();
+    group.leader = group.cluster.leader_among(1, &[group.holder, group.other]);
+    assert!(began.elapsed() < tuning.election_max + tuning.election_min);
+    assert!(!group.serves() && group.fence() < AT_ONCE);
+}
+
+#[test]
+fn an_install_during_a_read_makes_it_void() {
+    let Leased { cluster, holder, term, .. } = Leased::start();
+    let node = cluster.node(holder);
+    let group = node.group(1);
+    let permit = node.run(async move { group.follower_barrier(term, 0, Duration::ZERO).await });
+    let permit = permit.expect("it has a lease");
+    assert!(permit.is_valid());
+    assert_eq!(offer_snapshot(&cluster, holder, term.0 + 1, 1_000_000), Status::Ok);
+    assert!(!permit.is_valid());
 }
 
 #[test]

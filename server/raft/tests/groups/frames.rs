@@ -12,6 +12,9 @@ use ogee_raft::AddressBook as _;
 use smallvec::smallvec;
 use std::sync::atomic::Ordering;
 
+/// The reply to a vote request starts with the voter's own vote.
+const GRANTED_AT: usize = 17;
+
 /// A vote that the leader itself would have authorized, so that no lease stands in its way, from an
 /// address that has everything (`docs/internals/formats/raft.md`).
 fn vote(term: u64, candidate: u64) -> Bytes {
@@ -29,6 +32,14 @@ fn vote_with_log(term: u64, candidate: u64, last: (u64, u64)) -> Bytes {
     message.put_u64_le(last.1);
     message.put_u8(1);
     message.freeze()
+}
+
+/// Whether `process` votes for a stranger that has everything.
+pub(crate) fn votes(cluster: &RaftHarness, process: u32, term: u64, is_transfer: bool) -> bool {
+    let target = replica(1, process).0;
+    let mut request = vote(term, target + 50).to_vec();
+    *request.last_mut().expect("the flag comes last") = is_transfer.into();
+    call(cluster, process, Opcode::RaftVote, target, request.into()).op_header()[GRANTED_AT] == 1
 }
 
 fn ask(cluster: &RaftHarness, process: u32, opcode: Opcode, target: u64, message: Bytes) -> Status {
@@ -92,8 +103,6 @@ fn a_frame_for_another_replica_of_the_group_is_refused() {
 /// The follower's core has usually not seen the entry yet when the request arrives.
 #[test]
 fn a_follower_gives_no_vote_to_a_candidate_that_lacks_what_it_has_just_acknowledged() {
-    /// The reply starts with the voter's own vote.
-    const GRANTED_AT: usize = 17;
     let mut cluster = RaftHarness::start(Setup::default());
     let leader = cluster.leader(1);
     let follower = leader % 3 + 1;
@@ -113,7 +122,7 @@ fn a_follower_gives_no_vote_to_a_candidate_that_lacks_what_it_has_just_acknowled
 }
 
 /// Offers `process` an empty state at `index` of `term`, from a leader of that term.
-fn offer_snapshot(cluster: &RaftHarness, process: u32, term: u64, index: u64) -> Status {
+pub(crate) fn offer_snapshot(cluster: &RaftHarness, process: u32, term: u64, index: u64) -> Status {
     let sender = process % 3 + 1;
     let no_parts = Bytes::from_static(&[0; 8]);
     let mut message = BytesMut::new();
