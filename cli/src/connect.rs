@@ -139,6 +139,7 @@ impl Context {
         Ok(ClusterConfig {
             mds,
             network,
+            zone: self.discovery().zone()?,
             description,
             io_timeout,
             backups,

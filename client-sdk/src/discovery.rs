@@ -112,6 +112,14 @@ impl Discovery {
         Ok(load_host_conf()?.get(name).map(str::to_owned))
     }
 
+    /// The zone that `OGEE_ZONE` names, in the environment or else in the host's configuration.
+    pub fn zone(&self) -> Result<Option<String>> {
+        match std::env::var("OGEE_ZONE") {
+            Ok(zone) if !zone.is_empty() => Ok(Some(zone)),
+            _ => self.host_setting("OGEE_ZONE"),
+        }
+    }
+
     /// The addresses of the MDS nodes.
     pub fn mds_addrs(&self) -> Result<Vec<String>> {
         if !self.mds.is_empty() {

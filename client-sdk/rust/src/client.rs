@@ -60,6 +60,7 @@ impl Client {
         let config = ClusterConfig {
             mds: config.discovery.mds_addrs().map_err(invalid)?,
             network: config.discovery.network().map_err(invalid)?,
+            zone: config.discovery.zone().map_err(invalid)?,
             description: format!("{} {program} {}", host_name(), std::process::id()),
             io_timeout: config.io_timeout,
             ..ClusterConfig::default()

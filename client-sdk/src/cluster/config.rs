@@ -38,6 +38,8 @@ pub struct ClusterConfig {
     pub is_behind_proxy: bool,
     /// The transport: plain TCP by default, or TLS.
     pub network: Network,
+    /// Reads prefer replicas in this zone. A host with a chunkserver is in that one's zone anyway.
+    pub zone: Option<String>,
     /// Describes this client in `volume info`: host, program, pid.
     pub description: String,
     /// The client id; `None` picks a new one. A client can take over its own attach immediately, so

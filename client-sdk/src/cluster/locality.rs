@@ -2,7 +2,7 @@
 //!
 //! A chunkserver is on this host if it has one of our addresses, and its zone is then ours. A
 //! replica that refuses reads is avoided for a while. So is a chunkserver that is silent, or much
-//! slower than the leaders. The pause doubles for as long as the trouble lasts.
+//! slower than the others, even where it leads. The pause doubles for as long as the trouble lasts.
 //!
 //! Invariant: the choice affects only speed. `path/nearby.rs` makes any choice safe.
 
@@ -17,19 +17,22 @@ use std::net::SocketAddr;
 use std::time::Duration;
 
 const PAUSE_MAX: Duration = Duration::from_secs(10);
-/// The first pause of a chunkserver. It is long enough to measure the leaders.
+/// The first pause of a chunkserver. It is long enough to measure the others.
 const CHUNKSERVER_PAUSE_MIN: Duration = Duration::from_millis(100);
 /// The first pause of a replica. Single refusals are normal under a write load.
 const REPLICA_PAUSE_MIN: Duration = Duration::from_micros(100);
-/// Speed is judged over at least this time and this many reads.
-const SAMPLE_TIME: Duration = Duration::from_millis(250);
-const SAMPLE_READS: u32 = 8;
-/// A read is *fast* within this time, plus the time for its bytes.
-const FAST_READ: Duration = Duration::from_millis(2);
-const FAST_BYTE: Duration = Duration::from_nanos(10);
-/// A chunkserver that is not fast is avoided if the leaders are this many times faster.
-const SLOW_FACTOR: f64 = 3.0;
-/// After this time the leaders are measured again.
+/// A silent chunkserver is asked this often whether it is back.
+const CHECK_INTERVAL: Duration = Duration::from_secs(1);
+/// Speed is judged after a chunkserver has had reads for this long.
+const SAMPLE_TIME: Duration = Duration::from_millis(500);
+/// Each read counts as this many more bytes, so that loads of different sizes can be compared.
+const READ_OVERHEAD_BYTES: u32 = 16 << 10;
+/// A chunkserver is *fast* with this mean latency, or at this rate.
+const FAST_LATENCY: Duration = Duration::from_millis(2);
+const FAST_BYTES_PER_SECOND: f64 = 100e6;
+/// A chunkserver that is not fast is avoided if the others are this many times faster.
+const SLOW_FACTOR: f64 = 2.0;
+/// After this time the others are measured again.
 const COMPARISON_LIFE: Duration = Duration::from_secs(30);
 
 /// How far away a chunkserver is.
@@ -46,8 +49,15 @@ pub(crate) enum Distance {
 pub(crate) struct ReadSource {
     /// A follower and its leader's term. `None` stands for the leader.
     pub(crate) follower: Option<(ReplicaAddr, Term)>,
-    /// A nearby chunkserver that is being avoided. A read from the leader shows whether that pays.
-    pub(crate) avoided: Option<ChunkserverId>,
+    /// What the read's time will tell.
+    pub(crate) measures: Option<SpeedOf>,
+}
+
+/// One side of the comparison between a nearby chunkserver and the others.
+#[derive(Debug, Clone, Copy)]
+pub(crate) enum SpeedOf {
+    Nearest(ChunkserverId),
+    OthersThan(ChunkserverId),
 }
 
 /// Why a follower did not serve a read.
@@ -80,27 +90,37 @@ impl Pause {
 /// The times of some reads.
 #[derive(Debug, Default)]
 struct SpeedSample {
-    first: Option<Instant>,
+    first_end: Option<Instant>,
+    last_end: Option<Instant>,
+    /// The time during which any read was in flight.
+    busy: Duration,
+    latencies: Duration,
     reads: u32,
-    took: Duration,
-    if_fast: Duration,
+    bytes: f64,
 }
 
 impl SpeedSample {
     fn add(&mut self, began: Instant, now: Instant, len: u32) {
-        self.first.get_or_insert(now);
+        self.first_end.get_or_insert(now);
+        self.busy += now - self.last_end.replace(now).map_or(began, |last| last.max(began));
+        self.latencies += now - began;
         self.reads += 1;
-        self.took += now - began;
-        self.if_fast += FAST_READ + FAST_BYTE * len;
+        self.bytes += f64::from(len + READ_OVERHEAD_BYTES);
     }
 
-    fn age(&self, now: Instant) -> Option<Duration> {
-        self.first.map(|first| now - first)
+    /// Reads that were in flight together may end together, and belong in one sample.
+    fn is_complete_before(&self, began: Instant) -> bool {
+        self.busy >= SAMPLE_TIME && self.first_end <= Some(began)
     }
 
-    /// Up to 1 for fast reads, whatever their size.
-    fn slowness(&self) -> f64 {
-        self.took.div_duration_f64(self.if_fast)
+    /// Unlike the latency, this does not get worse with a deep queue.
+    fn bytes_per_second(&self) -> f64 {
+        self.bytes / self.busy.as_secs_f64()
+    }
+
+    fn is_fast(&self) -> bool {
+        self.latencies <= FAST_LATENCY * self.reads
+            || self.bytes_per_second() >= FAST_BYTES_PER_SECOND
     }
 }
 
@@ -111,27 +131,46 @@ struct KnownChunkserver {
     zone: Option<String>,
     distance: Distance,
     last_served: Option<Instant>,
+    /// Set while it is silent.
+    next_check: Option<Instant>,
     pause: Pause,
     replica_pauses: BTreeMap<CopysetId, Pause>,
     own_speed: SpeedSample,
-    /// Of the reads that went to leaders in its last pause.
-    leaders_speed: SpeedSample,
+    /// Of the reads that went elsewhere in its last pause.
+    others_speed: SpeedSample,
 }
 
 impl KnownChunkserver {
     fn avoid(&mut self, at_least: Duration) {
         self.pause.begin(at_least.max(CHUNKSERVER_PAUSE_MIN));
         self.own_speed = SpeedSample::default();
-        self.leaders_speed = SpeedSample::default();
+        self.others_speed = SpeedSample::default();
     }
 
-    /// A deep queue also makes reads slow. Only the leaders, under the same load, show which it is.
+    /// Calls `check` if it is time to ask a silent chunkserver again.
+    fn is_avoided(&mut self, now: Instant, check: impl FnOnce()) -> bool {
+        if self.next_check.is_some_and(|at| at <= now) {
+            self.next_check = Some(now + CHECK_INTERVAL);
+            check();
+        }
+        self.next_check.is_some() || self.pause.covers(now)
+    }
+
+    fn refuses(&self, copyset: CopysetId, now: Instant) -> bool {
+        self.replica_pauses.get(&copyset).is_some_and(|pause| pause.covers(now))
+    }
+
+    /// All disks may be slow, or this host busy. Only the others, under the same load, show that.
     fn judge_speed(&mut self, now: Instant) {
-        let slowness = std::mem::take(&mut self.own_speed).slowness();
-        let is_compared = self.leaders_speed.age(now).is_some_and(|age| age < COMPARISON_LIFE);
-        let tolerated = if is_compared { SLOW_FACTOR * self.leaders_speed.slowness() } else { 0.0 };
-        if slowness > tolerated.max(1.0) {
+        let next = SpeedSample { last_end: self.own_speed.last_end, ..SpeedSample::default() };
+        let own = std::mem::replace(&mut self.own_speed, next);
+        let others = &self.others_speed;
+        if own.is_fast() {
+            self.pause.length = Duration::ZERO;
+        } else if others.last_end.is_none_or(|at| now >= at + COMPARISON_LIFE) {
             self.avoid(Duration::ZERO);
+        } else if others.bytes_per_second() > SLOW_FACTOR * own.bytes_per_second() {
+            self.avoid(own.busy * 2);
         } else {
             self.pause.length = Duration::ZERO;
         }
@@ -143,7 +182,8 @@ impl KnownChunkserver {
 pub(crate) struct Locality(Mutex<BTreeMap<ChunkserverId, KnownChunkserver>>);
 
 impl Locality {
-    pub(crate) fn learn(&self, list: &CopysetList) {
+    /// `own_zone` counts beside the zones of this host's chunkservers.
+    pub(crate) fn learn(&self, list: &CopysetList, own_zone: Option<&str>) {
         let mut all = self.0.lock();
         for replica in list.copysets.iter().flat_map(|copyset| &copyset.replicas) {
             let known = all.entry(ChunkserverId(replica.chunkserver)).or_default();
@@ -157,7 +197,11 @@ impl Locality {
             all.entry(ChunkserverId(*id)).or_default().zone = Some(zone.clone());
         }
         let local = all.values().filter(|known| known.is_local);
-        let own_zones: BTreeSet<String> = local.filter_map(|known| known.zone.clone()).collect();
+        let own_zones: BTreeSet<String> = local
+            .filter_map(|known| known.zone.as_deref())
+            .chain(own_zone)
+            .map(Into::into)
+            .collect();
         for known in all.values_mut() {
             known.distance = match &known.zone {
                 _ if known.is_local => Distance::Host,
@@ -171,60 +215,88 @@ impl Locality {
         self.0.lock().get(&chunkserver).map_or(Distance::Far, |known| known.distance)
     }
 
-    /// A follower is chosen only if it is nearer than the leader.
-    pub(crate) fn choose(&self, routes: &RouteTable, copyset: CopysetId) -> ReadSource {
+    /// The leader serves if all replicas are equally near. No read waits for a chunkserver that was
+    /// silent: `check` must ask it in the background, and call [`Self::heard`] if it answers.
+    pub(crate) fn choose(
+        &self,
+        routes: &RouteTable,
+        copyset: CopysetId,
+        check: impl Fn(ReplicaAddr),
+    ) -> ReadSource {
         let Some(leader) = routes.target(copyset) else { return ReadSource::default() };
-        let mut nearest = self.distance(leader.chunkserver);
-        let mut source = ReadSource::default();
-        if nearest == Distance::Host {
-            return source;
-        }
         let replicas = routes.replicas(copyset);
-        let all = self.0.lock();
-        for replica in replicas {
-            let nearer = all.get(&replica.chunkserver).filter(|known| known.distance < nearest);
-            let Some(known) = nearer else { continue };
-            let now = clock::now();
-            if known.pause.covers(now) {
-                source.avoided = Some(replica.chunkserver);
-                // Another follower is no yardstick: it may be just as slow.
-                if known.leaders_speed.reads < SAMPLE_READS {
-                    return ReadSource { follower: None, ..source };
-                }
-            } else if !known.replica_pauses.get(&copyset).is_some_and(|pause| pause.covers(now)) {
-                nearest = known.distance;
-                source.follower = Some((replica, leader.term));
-            }
+        let mut all = self.0.lock();
+        let distance = |id| all.get(&id).map_or(Distance::Far, |known| known.distance);
+        let leaders_distance = distance(leader.chunkserver);
+        if replicas.iter().all(|replica| distance(replica.chunkserver) == leaders_distance) {
+            return ReadSource::default();
         }
-        source
+        let follows = |replica: &ReplicaAddr| replica.chunkserver != leader.chunkserver;
+        let nearest = replicas.iter().min_by_key(|r| (distance(r.chunkserver), follows(r)));
+        let Some((&nearest, known)) = nearest.and_then(|r| Some((r, all.get_mut(&r.chunkserver)?)))
+        else {
+            return ReadSource::default();
+        };
+        let now = clock::now();
+        if !known.is_avoided(now, || check(nearest)) {
+            if follows(&nearest) && known.refuses(copyset, now) {
+                return ReadSource::default();
+            }
+            return ReadSource {
+                follower: follows(&nearest).then_some((nearest, leader.term)),
+                measures: Some(SpeedOf::Nearest(nearest.chunkserver)),
+            };
+        }
+        let measures = Some(SpeedOf::OthersThan(nearest.chunkserver));
+        if follows(&nearest) {
+            return ReadSource { follower: None, measures };
+        }
+        let stand_in = replicas.into_iter().filter(follows).find(|replica| {
+            all.get_mut(&replica.chunkserver).is_some_and(|known| {
+                !known.is_avoided(now, || check(*replica)) && !known.refuses(copyset, now)
+            })
+        });
+        stand_in.map_or_else(ReadSource::default, |replica| ReadSource {
+            follower: Some((replica, leader.term)),
+            measures,
+        })
     }
 
-    /// Records that a follower has served a read of `len` bytes.
-    pub(crate) fn served(&self, by: ChunkserverId, copyset: CopysetId, began: Instant, len: u32) {
-        let now = clock::now();
-        let mut all = self.0.lock();
-        let Some(known) = all.get_mut(&by) else { return };
-        known.last_served = Some(now);
-        if known.pause.covers(began) {
-            return;
+    /// Records that a silent chunkserver has answered.
+    pub(crate) fn heard(&self, chunkserver: ChunkserverId) {
+        if let Some(known) = self.0.lock().get_mut(&chunkserver) {
+            known.next_check = None;
         }
-        known.replica_pauses.remove(&copyset);
-        known.own_speed.add(began, now, len);
-        if known.own_speed.reads >= SAMPLE_READS && known.own_speed.age(now) >= Some(SAMPLE_TIME) {
+    }
+
+    /// Records that the chosen replica has served a read of `len` bytes.
+    pub(crate) fn served(&self, source: ReadSource, copyset: CopysetId, began: Instant, len: u32) {
+        let Some(side @ (SpeedOf::Nearest(nearest) | SpeedOf::OthersThan(nearest))) =
+            source.measures
+        else {
+            return;
+        };
+        let mut all = self.0.lock();
+        let now = clock::now();
+        if let Some(follower) = source.follower.and_then(|(at, _)| all.get_mut(&at.chunkserver)) {
+            follower.last_served = Some(now);
+            follower.replica_pauses.remove(&copyset);
+        }
+        let Some(known) = all.get_mut(&nearest) else { return };
+        if matches!(side, SpeedOf::OthersThan(_)) {
+            return known.others_speed.add(began, now, len);
+        }
+        known.last_served = Some(now);
+        if known.own_speed.is_complete_before(began) {
             known.judge_speed(now);
         }
-    }
-
-    pub(crate) fn has_served_within(&self, chunkserver: ChunkserverId, time: Duration) -> bool {
-        let last = self.0.lock().get(&chunkserver).and_then(|known| known.last_served);
-        last.is_some_and(|at| at.elapsed() < time)
-    }
-
-    /// Records a read that has avoided a chunkserver.
-    pub(crate) fn served_instead(&self, of: ChunkserverId, began: Instant, len: u32) {
-        if let Some(known) = self.0.lock().get_mut(&of) {
-            known.leaders_speed.add(began, clock::now(), len);
+        if !known.pause.covers(began) {
+            known.own_speed.add(began, now, len);
         }
+    }
+
+    pub(crate) fn has_served_since(&self, chunkserver: ChunkserverId, time: Instant) -> bool {
+        self.0.lock().get(&chunkserver).is_some_and(|known| known.last_served > Some(time))
     }
 
     /// Begins a pause of at least the time that was lost. Reads that fail together count once.
@@ -240,6 +312,7 @@ impl Locality {
             return;
         };
         if fault == FollowerFault::Silent {
+            known.next_check = Some(clock::now());
             return known.avoid(began.elapsed() * 2);
         }
         let pause = known.replica_pauses.entry(copyset).or_default();

@@ -35,7 +35,7 @@ impl ClusterState {
     /// Stores where the replicas of these copysets are. Each can relay to the others.
     pub(crate) fn learn_copysets(&self, list: &ogee_proto::mds::CopysetList) {
         let copysets = &list.copysets;
-        self.locality.learn(list);
+        self.locality.learn(list, self.config.zone.as_deref());
         self.routes.install(copysets);
         for copyset in copysets {
             let addrs: Vec<String> = copyset.replicas.iter().map(|r| r.addr.clone()).collect();

@@ -1,4 +1,4 @@
-//! Reads from a follower that is nearer than the leader. ADR 0034 proves that this is linearizable.
+//! Reads from a follower instead of the leader. ADR 0034 proves that this is linearizable.
 //!
 //! Invariants:
 //! - The data is no older than what a leader may have shown before the read began.
@@ -12,8 +12,9 @@ use crate::cluster::routing::{HintSource, ReplicaAddr};
 use crate::failure::Result;
 use crate::path::attempt::DataPath;
 use crate::path::request::{CopysetAction, Request, RequestOutcome, read_data};
-use crate::path::ticket;
 use crate::path::verdict::{AttemptVerdict, classify};
+use crate::path::{resolve, ticket};
+use crate::session::Connection;
 use crate::stats::bump;
 use futures_util::future::BoxFuture;
 use ogee_common::clock;
@@ -21,12 +22,15 @@ use ogee_common::id::{ChunkserverId, CopysetId, Term};
 use ogee_common::limits::CHUNK_BYTES;
 use ogee_proto::data::{FollowerReadReply, Frame, Opcode, ReadIndexReply, Status, read_patience};
 use smallvec::SmallVec;
+use std::sync::Arc;
 use std::time::Duration;
 
-/// A follower that serves no read for this long counts as silent. Its connection stays open.
-const FOLLOWER_SILENCE: Duration = Duration::from_millis(500);
-/// A read that is stuck behind a bad sector gives up after this time, although others succeed.
-const FOLLOWER_READ_MAX: Duration = Duration::from_secs(3);
+/// A read waits this long for a connection. A slower one is then made in the background.
+const CONNECT_WAIT: Duration = Duration::from_millis(500);
+/// A follower that has a read for this long and serves none is silent. Time on the way is left out.
+const FOLLOWER_SILENCE: Duration = Duration::from_secs(1);
+/// A read that is stuck behind a bad sector gives up after so many of those, although others succeed.
+const FOLLOWER_WAITS_MAX: u32 = 5;
 
 /// What a follower has answered.
 struct FollowerData {
@@ -42,13 +46,22 @@ impl DataPath<'_> {
         if self.is_backed || (self.at.is_live_reader() && read_patience(len).is_zero()) {
             return ReadSource::default();
         }
-        self.at.cluster.locality.choose(&self.at.cluster.routes, copyset)
+        let cluster = &self.at.cluster;
+        cluster.locality.choose(&cluster.routes, copyset, |silent| {
+            let cluster = Arc::downgrade(cluster);
+            let question = resolve::ask(cluster.clone(), self.session.clone(), copyset, silent);
+            tokio::spawn(async move {
+                if let Some(cluster) = question.await.and_then(|()| cluster.upgrade()) {
+                    cluster.locality.heard(silent.chunkserver);
+                }
+            });
+        })
     }
 
     /// Runs a plain read.
     pub(crate) async fn read_from(
         &self,
-        source: ReadSource,
+        mut source: ReadSource,
         request: &mut Request,
     ) -> Result<ReadPiece> {
         let began = clock::now();
@@ -58,15 +71,14 @@ impl DataPath<'_> {
             nearby = Box::pin(self.try_follower(follower, term, request)).await?;
             if nearby.is_none() {
                 bump(&self.at.stats.follower_misses);
+                source = ReadSource::default();
             }
         }
         let piece = match nearby {
             Some(piece) => piece,
             None => self.run_since(began, request, None).await?.into_piece(request.span.len),
         };
-        if let ReadSource { follower: None, avoided: Some(avoided) } = source {
-            self.at.cluster.locality.served_instead(avoided, began, request.span.len);
-        }
+        self.at.cluster.locality.served(source, request.copyset, began, request.span.len);
         Ok(piece)
     }
 
@@ -81,17 +93,7 @@ impl DataPath<'_> {
         let Some(needed) = self.needed_index(request, term).await? else { return Ok(None) };
         let locality = &self.at.cluster.locality;
         let sent = clock::now();
-        let mut asking = std::pin::pin!(self.ask(follower, request, needed));
-        let answer = loop {
-            match tokio::time::timeout(FOLLOWER_SILENCE, &mut asking).await {
-                Ok(answer) => break answer,
-                Err(_)
-                    if sent.elapsed() < FOLLOWER_READ_MAX
-                        && locality.has_served_within(follower.chunkserver, FOLLOWER_SILENCE) => {}
-                Err(_) => break Err(FollowerFault::Silent),
-            }
-        };
-        let data = match answer {
+        let data = match self.ask(follower, request, needed).await {
             Ok(data) => data,
             Err(fault) => {
                 locality.failed(follower.chunkserver, request.copyset, sent, fault);
@@ -104,7 +106,6 @@ impl DataPath<'_> {
         if !self.leader_has_applied(request, needed, data.reply.visible).await? {
             return Ok(None);
         }
-        locality.served(follower.chunkserver, request.copyset, began, request.span.len);
         self.count(request, follower.chunkserver, &data.frame, began..clock::now() - own_time);
         Ok(Some(data.piece))
     }
@@ -173,12 +174,35 @@ impl DataPath<'_> {
         request: &Request,
         needed: ReadIndex,
     ) -> std::result::Result<FollowerData, FollowerFault> {
-        let connection = self.session.connect(follower).await.map_err(|_| FollowerFault::Silent)?;
+        let connecting = tokio::time::timeout(CONNECT_WAIT, self.session.connect(follower));
+        let Ok(Ok(connection)) = connecting.await else { return Err(FollowerFault::Silent) };
+        let stuck = async {
+            for _ in 0..FOLLOWER_WAITS_MAX {
+                let since = clock::now();
+                connection.link.overdue(FOLLOWER_SILENCE).await;
+                if !self.at.cluster.locality.has_served_since(follower.chunkserver, since) {
+                    break;
+                }
+            }
+        };
+        tokio::select! {
+            biased;
+            answer = self.exchange(&connection, request, needed) => answer,
+            () = stuck => Err(FollowerFault::Silent),
+        }
+    }
+
+    async fn exchange(
+        &self,
+        connection: &Connection,
+        request: &Request,
+        needed: ReadIndex,
+    ) -> std::result::Result<FollowerData, FollowerFault> {
         let header = request.encode_for_follower(self.at, needed);
         let call = || connection.link.call(Opcode::FollowerRead, &header, SmallVec::new());
         let mut frame = call().await.map_err(|_| FollowerFault::Silent)?;
         if frame.header.status == Status::NoTicket.code()
-            && Box::pin(ticket::show(self.at, &connection)).await.is_ok()
+            && Box::pin(ticket::show(self.at, connection)).await.is_ok()
         {
             frame = call().await.map_err(|_| FollowerFault::Silent)?;
         }

@@ -134,7 +134,8 @@ fn ask_replicas(
     }
 }
 
-async fn ask(
+/// Asks one replica who leads. `None` if it does not say.
+pub(super) async fn ask(
     cluster: Weak<ClusterState>,
     session: Arc<ClientSession>,
     copyset: CopysetId,

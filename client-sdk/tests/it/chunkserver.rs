@@ -58,7 +58,10 @@ impl Bottleneck {
     }
 
     async fn pass(&self, frame: &Frame) {
-        let read = ReadHeader::decode(frame.op_header());
+        let read = match frame.header.opcode {
+            Opcode::FollowerRead => FollowerReadHeader::decode(frame.op_header()).map(|h| h.read),
+            _ => ReadHeader::decode(frame.op_header()),
+        };
         let bytes = read.map_or(frame.header.payload_len, |read| read.at.len);
         let _turn = self.turn.lock().await;
         tokio::time::sleep(Duration::from_millis((bytes / self.bytes_per_ms).max(1).into())).await;
@@ -207,7 +210,15 @@ impl Chunkservers {
         self.serve(id, net::listen(addr.into()).await.expect("listen"));
     }
 
-    fn serve(self: &Arc<Self>, id: u32, listener: net::Listener) {
+    /// The chunkserver's address takes connections, but nothing answers there.
+    pub(crate) async fn hang(&self, id: u32) -> net::Listener {
+        let task = self.state().listeners.remove(&id).expect("it listens");
+        task.abort();
+        task.await.expect_err("it was aborted");
+        net::listen(self.addrs()[&id]).await.expect("listen")
+    }
+
+    pub(crate) fn serve(self: &Arc<Self>, id: u32, listener: net::Listener) {
         self.addrs
             .lock()
             .expect("no test panics under the lock")
@@ -523,13 +534,15 @@ fn execute_with_index(state: &mut State, me: u32, frame: &Frame) -> Reply {
                 refusal => refusal,
             }
         }
-        Opcode::Write | Opcode::Zero | Opcode::OpenLayer => match execute(state, me, frame) {
-            (Status::Ok, ..) => {
-                state.applied += 1;
-                (Status::Ok, Bytes::copy_from_slice(&state.applied.to_le_bytes()), vec![])
+        Opcode::Write | Opcode::Zero | Opcode::OpenLayer | Opcode::CopyUp => {
+            match execute(state, me, frame) {
+                (Status::Ok, ..) => {
+                    state.applied += 1;
+                    (Status::Ok, Bytes::copy_from_slice(&state.applied.to_le_bytes()), vec![])
+                }
+                refusal => refusal,
             }
-            refusal => refusal,
-        },
+        }
         _ => execute(state, me, frame),
     }
 }

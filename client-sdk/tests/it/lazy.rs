@@ -604,6 +604,26 @@ async fn the_state_of_the_attach_tells_that_the_layer_is_complete() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_follower_serves_a_restored_volume_only_with_all_copy_ups() {
+    let (f, _repo) = lazy(|_| ()).await;
+    f.data.make_local(1).await;
+    let v = f.open_watched().await;
+    // Behind the backup's end. The index of such a read would not cover later copy-ups.
+    read(&v, 8 * BLOCK, 4096).await;
+    let applied = f.data.state().applied;
+    f.data.state().followers_applied = Some(applied);
+    fill(&f).await;
+    f.mds.send_state();
+    for local_bytes in [0, 4096] {
+        tokio::time::sleep(Duration::from_secs(1)).await;
+        let before = v.stats().local_read_bytes;
+        is_read(&v, 0, 4096).await;
+        assert_eq!(v.stats().local_read_bytes - before, local_bytes);
+        f.data.state().followers_applied = None;
+    }
+}
+
+#[tokio::test(start_paused = true)]
 async fn nothing_is_made_up_while_the_mds_says_nothing_or_the_volume_is_gone() {
     let (f, repo) = lazy(|_| ()).await;
     let v = f.open_watched().await;

@@ -1,11 +1,13 @@
 //! Which replica serves a read. Chunkserver 2 leads the first chunk; 1 and 3 share a zone.
 
-use crate::chunkserver::Reaction;
-use crate::{Fixture, pattern, read, run_until_idle, write};
+use crate::chunkserver::{Bottleneck, Reaction};
+use crate::{Fixture, pattern, read, run_until_idle, time_of, write};
 use bytes::Bytes;
+use futures_util::future::join_all;
 use ogee_client::{BlockDevice, OpenMode, Volume};
 use ogee_common::clock;
 use ogee_proto::data::{Opcode, Status};
+use ogee_test_network::{shape, take_carried};
 use std::time::Duration;
 
 const SMALL: u32 = 512;
@@ -58,21 +60,49 @@ async fn the_leader_is_asked_once_in_each_term() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_local_leader_serves_everything() {
+async fn among_equally_near_replicas_the_leader_serves_everything() {
     let (f, v) = beside(&[1, 2, 3]).await;
+    f.data.script(Opcode::Read, usize::MAX, delay(100));
     assert_eq!((follower_percent(&f, &v, 1).await, f.data.arrived(Opcode::ReadIndex)), (0, 0));
 }
 
 #[tokio::test(start_paused = true)]
-async fn the_zone_comes_after_the_host() {
+async fn the_zone_is_that_of_the_configuration_and_comes_after_the_host() {
+    let f = Fixture::with(|config| config.zone = Some("zone-1".into())).await;
+    let v = f.open().await;
+    write(&v, 0, pattern(1, 512)).await;
+    assert_eq!(follower_percent(&f, &v, 1).await, 100);
+    assert_eq!(v.stats().zone_read_bytes, v.stats().read.bytes);
+    f.data.make_local(3).await;
+    tokio::time::sleep(ogee_client::limits::REPLICAS_INTERVAL).await;
+    assert!(is_local(&v, 0, SMALL).await);
+}
+
+#[tokio::test(start_paused = true)]
+async fn reads_from_the_zone_cross_a_thin_link_once() {
+    shape(64 << 10, Duration::from_millis(20));
+    let f = Fixture::with(|config| config.zone = Some("zone-1".into())).await;
+    let v = f.open().await;
+    write(&v, 0, pattern(1, 1 << 20)).await;
+    take_carried();
+    join_all((0..4).map(|_| read(&v, 0, 1 << 20))).await;
+    assert_eq!((v.stats().follower_misses, take_carried() >> 20), (0, 4));
+    assert!(v.stats().zone_read_bytes > 0);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_write_counts_if_its_answer_is_lost_and_its_retries_are_refused() {
     let (f, v) = beside(&[1]).await;
-    f.data.script(Opcode::FollowerRead, 1, Reaction::Close);
-    // The leader gets the read that fails, and eight more for comparison.
-    for _ in 0..9 {
-        read(&v, 0, SMALL).await;
+    let applied = f.data.state().applied;
+    f.data.state().followers_applied = Some(applied);
+    // After the second answer, the first attempt no longer counts as unsettled.
+    let stale = Reaction::Reply(Status::StaleSeq, Bytes::copy_from_slice(&99u64.to_le_bytes()));
+    for reaction in [Reaction::CloseAfter, stale, Reaction::Reply(Status::BadRequest, Bytes::new())]
+    {
+        f.data.script(Opcode::Write, 1, reaction);
     }
-    read(&v, 0, LARGE).await;
-    assert_eq!((v.stats().remote_read_bytes, v.stats().zone_read_bytes), (9 * 512, LARGE.into()));
+    v.write(0, pattern(2, 512)).await.expect_err("it is refused");
+    assert!(!is_local(&v, 0, SMALL).await);
 }
 
 #[tokio::test(start_paused = true)]
@@ -156,7 +186,55 @@ async fn a_slow_follower_is_kept_if_the_leader_is_no_faster() {
 #[tokio::test(start_paused = true)]
 async fn a_read_waits_its_turn_while_the_follower_serves_others() {
     let (f, v) = beside(&[1]).await;
-    (1..=4).for_each(|turn| f.data.script(Opcode::FollowerRead, 1, delay(300 * turn)));
-    futures_util::future::join_all((0..4).map(|_| read(&v, 0, SMALL))).await;
+    (1..=4).for_each(|turn| f.data.script(Opcode::FollowerRead, 1, delay(900 * turn)));
+    join_all((0..4).map(|_| read(&v, 0, SMALL))).await;
     assert_eq!(v.stats().follower_misses, 0);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_slow_leader_on_this_host_is_avoided_until_it_is_well() {
+    let (f, v) = beside(&[2]).await;
+    assert_eq!(follower_percent(&f, &v, 1).await, 0);
+    f.data.script(Opcode::Read, usize::MAX, delay(30));
+    follower_percent(&f, &v, 10).await;
+    assert!(follower_percent(&f, &v, 10).await >= 90);
+    f.data.clear_rules();
+    tokio::time::sleep(Duration::from_secs(10)).await;
+    assert_eq!(follower_percent(&f, &v, 1).await, 0);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_deep_queue_leaves_this_host_only_if_its_disk_is_slow() {
+    // In reads per second, of 64 KiB each. The leader manages 200.
+    for (rate, local_percent) in [(250, 95..=100), (25, 0..=15)] {
+        let (f, v) = beside(&[1]).await;
+        let queue = |rate: u32| Reaction::Queue(Bottleneck::new(LARGE * rate / 1000));
+        f.data.script(Opcode::FollowerRead, usize::MAX, queue(rate));
+        f.data.script(Opcode::Read, usize::MAX, queue(200));
+        let began = clock::now();
+        let reader = || async {
+            while began.elapsed().as_secs() < 8 {
+                read(&v, 0, LARGE).await;
+            }
+        };
+        join_all((0..32).map(|_| reader())).await;
+        let percent = 100 * v.stats().local_read_bytes / v.stats().read.bytes;
+        assert!(local_percent.contains(&percent), "{percent} % at {rate} reads a second");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_hung_chunkserver_delays_reads_only_once() {
+    let (f, v) = beside(&[1]).await;
+    let listener = f.data.hang(1).await;
+    let mut delayed = 0;
+    for _ in 0..30 {
+        tokio::time::sleep(Duration::from_secs(1)).await;
+        let took = time_of(async { drop(read(&v, 0, SMALL).await) }).await;
+        delayed += u32::from(!took.is_zero());
+    }
+    assert_eq!(delayed, 1);
+    f.data.serve(1, listener);
+    follower_percent(&f, &v, 5).await;
+    assert!(is_local(&v, 0, SMALL).await);
 }

@@ -133,10 +133,11 @@ impl Daemon {
         let locations: BTreeMap<String, RepoLocation> =
             config.repositories.into_iter().map(|r| (r.name, r.location)).collect();
         let tls_dir = config.tls.map(|tls| tls.dir);
-        let network = Discovery { mds: config.mds.clone(), dev_dir: None, tls_dir }.network()?;
+        let discovery = Discovery { mds: config.mds.clone(), dev_dir: None, tls_dir };
         let cluster = Cluster::connect_lazy(ClusterConfig {
             mds: config.mds,
-            network,
+            network: discovery.network()?,
+            zone: discovery.zone()?,
             description: format!("{} snapclone {}", host_name(), std::process::id()),
             io_timeout: Some(IO_TIMEOUT),
             workload: Workload::Bulk,
