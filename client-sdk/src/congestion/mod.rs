@@ -133,9 +133,13 @@ impl Windows {
         let place = Place { windows: self.clone(), key, stream };
         let mut table = self.table.lock();
         if now >= table.next_look {
+            let had_neighbours = table.shared_until > table.next_look;
             table.next_look = now + LOOK_INTERVAL;
             if has_neighbours() {
                 table.shared_until = now + NEIGHBOURS_REMEMBERED;
+            } else if had_neighbours {
+                // An idle volume hears nothing. Its next burst must wait for replies to tell.
+                table.shared_until = table.shared_until.max(table.next_look);
             }
         }
         table.last_number += 1;

@@ -102,3 +102,18 @@ async fn a_volume_that_follows_another_sends_whole_requests() {
     read(&f.open_as("vol", OpenMode::ReadOnly).await, 0, MIB).await;
     assert_eq!([Opcode::Write, Opcode::Read].map(|opcode| f.data.arrived(opcode)), [1, 1]);
 }
+
+#[tokio::test(start_paused = true)]
+async fn a_volume_forgets_its_neighbours_by_replies_and_not_by_a_pause() {
+    let f = Fixture::new().await;
+    f.data.state().has_neighbours = true;
+    let volume = f.open().await;
+    write(&volume, 0, pattern(1, 4096)).await;
+    f.data.state().has_neighbours = false;
+    tokio::time::sleep(5 * SECOND).await;
+    write(&volume, 0, pattern(2, MIB as usize)).await;
+    assert!(f.data.arrived(Opcode::Write) > 4, "the burst goes in pieces");
+    tokio::time::sleep(SECOND).await;
+    read(&volume, 0, MIB).await;
+    assert_eq!(f.data.arrived(Opcode::Read), 1);
+}
