@@ -7,20 +7,28 @@
 
 /// The queue of a volume without neighbours: it rides out pauses, and is far below any timeout.
 const QUEUE_ALONE: u64 = 200_000;
-/// Bounds of the queue of a guest with neighbours.
-const QUEUE_SHARED_MIN: u64 = 4_000;
+/// The lowest target of a guest with neighbours. On a short path, rivals thus have the same target,
+/// whatever their probes say.
+const TARGET_SHARED_MIN: u64 = 8_000;
+/// A fast path needs no more queue than this, so its target may be lower still.
+const QUEUE_BYTES_ENOUGH: u64 = 2 << 20;
+/// The longest queue of a guest with neighbours.
 const QUEUE_SHARED_MAX: u64 = 80_000;
 /// The window before anything is measured.
 const INITIAL_BYTES_ALONE: u64 = 3 << 20;
 const INITIAL_BYTES_SHARED: u64 = 256 << 10;
 /// The fastest of so many probes in a row counts. The first may meet queues that still drain.
 const PROBES: u32 = 2;
-/// The base is measured after about this many target latencies, within the following bounds.
-const PROBE_AFTER_TARGETS: u64 = 24;
+/// The base is measured after about this many times its length, within the following bounds. Most
+/// paths get the shortest period, so that no rival keeps its queue while the others probe.
+const PROBE_AFTER_BASES: u64 = 16;
 const PROBE_PERIOD_MIN: u64 = 1 << 20;
 const PROBE_PERIOD_MAX: u64 = 1 << 24;
-/// A guest's smallest window. Fewer requests tend to travel together, and leave each hop idle in turn.
-const GUEST_UNITS_MIN: u64 = 3;
+/// A guest's smallest window, which admits three pieces. Fewer tend to travel together, and leave
+/// each hop idle in turn.
+const GUEST_HALF_UNITS_MIN: u64 = 5;
+/// A window of so few units may suffer from a base that is too low.
+const SQUEEZED_UNITS: u64 = 4;
 const SECOND: u64 = 1_000_000;
 
 /// Whom a window must leave room for.
@@ -101,13 +109,14 @@ impl WindowControl {
 
     fn target(&self) -> u64 {
         let base = self.base.unwrap_or(0);
+        let time_of = |bytes| bytes * SECOND / self.rate().unwrap_or(0).max(1);
         // A write also waits for the flushes in progress, so the queue must grow with the base. But
         // not with the time that the probe's own bytes took.
-        let transfer = self.rate().map_or(0, |rate| self.unit * SECOND / rate.max(1));
-        let shared =
-            (2 * base.saturating_sub(transfer * 5 / 4)).clamp(QUEUE_SHARED_MIN, QUEUE_SHARED_MAX);
+        let flushes = 2 * base.saturating_sub(time_of(self.unit) * 5 / 4);
+        let least = TARGET_SHARED_MIN.saturating_sub(base).min(time_of(QUEUE_BYTES_ENOUGH));
+        let shared = flushes.clamp(least, QUEUE_SHARED_MAX);
         base + match self.sharing {
-            Sharing::Alone => 2 * base + QUEUE_ALONE,
+            Sharing::Alone => flushes + QUEUE_ALONE,
             Sharing::Equal => shared,
             Sharing::Yielding => shared / 2,
         }
@@ -122,33 +131,28 @@ impl WindowControl {
         let carried = rate.saturating_mul(self.target()) / SECOND;
         // A small window gains more from this than a large one. So rivals converge.
         let extra = carried.saturating_mul(self.unit).isqrt() / 2;
-        let units_min = if self.sharing == Sharing::Yielding { 1 } else { GUEST_UNITS_MIN };
-        (carried + extra).max(units_min * self.unit)
+        let half_units = if self.sharing == Sharing::Yielding { 2 } else { GUEST_HALF_UNITS_MIN };
+        (carried + extra).max(half_units * self.unit / 2)
     }
 
-    /// Whether the window should drain now, and then send a probe.
-    pub(crate) fn wants_probe(&self, now: u64, in_flight: u64) -> bool {
+    /// Whether the window should drain now, and then send a probe. One that is not full holds
+    /// nothing back, and so needs no base.
+    ///
+    /// Even the first probe waits for a period to begin. At any other time it would take the queue
+    /// of others for the base, and the window would then add to that queue.
+    pub(crate) fn wants_probe(&self, now: u64, is_full: bool) -> bool {
         if self.probes > 0 {
             return true;
         }
-        let Some(latency) = self.latency else { return false };
-        let target = self.target();
-        let has_queue = match self.sharing {
-            Sharing::Alone => latency > target,
-            Sharing::Equal | Sharing::Yielding => latency > target.min(QUEUE_SHARED_MIN),
+        let Some(latency) = self.latency.filter(|_| is_full) else { return false };
+        let period = match (self.sharing, self.base) {
+            (Sharing::Alone, _) if latency < QUEUE_ALONE => return false,
+            (_, None) => PROBE_PERIOD_MIN,
+            (Sharing::Alone, _) => PROBE_PERIOD_MAX,
+            (_, Some(base)) => (PROBE_AFTER_BASES * base).next_power_of_two(),
         };
-        // A volume with little in flight is not held back, whatever its base.
-        if !has_queue || in_flight < self.unit {
-            return false;
-        }
-        let period = (PROBE_AFTER_TARGETS * target).next_power_of_two();
         let period = period.clamp(PROBE_PERIOD_MIN, PROBE_PERIOD_MAX);
-        let is_due = now / period > self.probed_at / period && now % period < 2 * latency;
-        // The path has become slower, and this window may be idle whenever the others probe.
-        let is_squeezed = 2 * latency > 3 * target
-            && self.window() <= GUEST_UNITS_MIN * self.unit
-            && now > self.probed_at + period / 2;
-        is_due || is_squeezed || self.base.is_none()
+        now / period > self.probed_at / period && now % period < 2 * latency
     }
 
     /// Makes a request a part of the present round.
@@ -196,8 +200,11 @@ impl WindowControl {
             return;
         }
         let probed = std::mem::replace(&mut self.fastest_probe, u64::MAX);
-        // It rises slowly, because probes may have met the queues of others.
+        // It rises slowly, because probes may have met the queues of others. A path that has really
+        // become much longer also squeezes the window.
+        let is_squeezed = self.window() <= SQUEEZED_UNITS * self.unit;
         self.base = Some(match self.base {
+            Some(base) if probed > 2 * base && !is_squeezed => base,
             Some(base) if probed > base => (3 * base + probed) / 4,
             _ => probed,
         });

@@ -90,3 +90,24 @@ fn the_window_follows_a_path_that_becomes_longer_and_shorter() {
     model.hardware = THIN;
     assert_percent(model.measure(34..38)[1], near[1], 70);
 }
+
+#[test]
+fn the_queue_grows_no_faster_than_the_number_of_busy_volumes() {
+    let [a, b, c, d] = [0, 1, 2, 3].map(|n| Writer { starts_at: n * SECOND * 3 / 10, ..COPY });
+    for hardware in [THIN, SLOW_DISK] {
+        let [beside_one, one] = scores(hardware, [QUIET, a]);
+        let [beside_four, four @ ..] = scores(hardware, [QUIET, a, b, c, d]);
+        assert_percent(beside_four, beside_one, 20);
+        for each in four {
+            assert_percent(each, one, 20);
+        }
+    }
+}
+
+#[test]
+fn guests_with_32_small_requests_lose_nothing() {
+    let guests = [Writer { depth: 32, ..QUIET }; 2];
+    let [with, without] = [guests, guests.map(unlimited)].map(|all| scores(SLOW_FLUSH, all));
+    assert_percent(with[0], without[0], 97);
+    assert_percent(with[1], without[1], 97);
+}

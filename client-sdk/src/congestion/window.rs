@@ -143,13 +143,15 @@ impl Window {
                 _ => in_flight += stream.in_flight,
             }
         }
-        if self.draining_since.is_none() && self.control.wants_probe(now, in_flight) {
+        let window = self.control.window();
+        let is_full = in_flight + u64::from(rest.end - rest.start) > window;
+        if self.draining_since.is_none() && self.control.wants_probe(now, is_full) {
             self.draining_since = Some(now);
         }
         let is_probe = self.draining_since.is_some() && in_flight == 0;
         // A request that hangs postpones the probe, not the other requests.
         let must_drain = self.draining_since.is_some_and(|since| now < since + self.stall_after());
-        let window = if must_drain || is_probe { 0 } else { self.control.window() };
+        let window = if must_drain || is_probe { 0 } else { window };
         let piece = first_piece(rest, window / PIECES_PER_WINDOW);
         let bytes = u64::from((piece.end - piece.start).max(REQUEST_BYTES_MIN));
         let sent = Sent { at: now, bytes, in_flight: in_flight + bytes, round: 0, is_probe };
