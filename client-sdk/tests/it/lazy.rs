@@ -609,7 +609,9 @@ async fn a_follower_serves_a_restored_volume_only_with_all_copy_ups() {
     f.data.make_local(1).await;
     let v = f.open_watched().await;
     // Behind the backup's end. The index of such a read would not cover later copy-ups.
-    read(&v, 8 * BLOCK, 4096).await;
+    for _ in 0..2 {
+        read(&v, 8 * BLOCK, 4096).await;
+    }
     let applied = f.data.state().applied;
     f.data.state().followers_applied = Some(applied);
     fill(&f).await;

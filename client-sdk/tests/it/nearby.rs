@@ -97,10 +97,9 @@ async fn a_write_counts_if_its_answer_is_lost_and_its_retries_are_refused() {
     f.data.state().followers_applied = Some(applied);
     // After the second answer, the first attempt no longer counts as unsettled.
     let stale = Reaction::Reply(Status::StaleSeq, Bytes::copy_from_slice(&99u64.to_le_bytes()));
-    for reaction in [Reaction::CloseAfter, stale, Reaction::Reply(Status::BadRequest, Bytes::new())]
-    {
-        f.data.script(Opcode::Write, 1, reaction);
-    }
+    f.data.script(Opcode::Write, 1, Reaction::CloseAfter);
+    f.data.script(Opcode::Write, 1, stale);
+    f.data.script(Opcode::OpenLayer, 1, Reaction::Reply(Status::BadRequest, Bytes::new()));
     v.write(0, pattern(2, 512)).await.expect_err("it is refused");
     assert!(!is_local(&v, 0, SMALL).await);
 }
@@ -214,7 +213,8 @@ async fn a_deep_queue_leaves_this_host_only_if_its_disk_is_slow() {
         let began = clock::now();
         let reader = || async {
             while began.elapsed().as_secs() < 8 {
-                read(&v, 0, LARGE).await;
+                // Zeros are cheap to serve.
+                v.read(LARGE.into(), LARGE).await.expect("the read succeeds");
             }
         };
         join_all((0..32).map(|_| reader())).await;
