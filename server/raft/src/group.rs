@@ -181,9 +181,8 @@ impl RaftGroup {
     /// Whether `replica` has answered this leader within the last lease, or is this one.
     pub fn hears(&self, replica: ReplicaId) -> bool {
         let term = self.0.metrics.borrow_watched().current_term;
-        let now = clock::now();
-        let heard = self.0.lease.held(term, self.0.id.0, &[BTreeSet::from([replica.0])], now);
-        heard.is_some_and(|at| now < at + self.0.tuning.lease())
+        let silence = self.0.lease.silence(term, replica.0);
+        replica == self.0.id || silence.is_some_and(|time| time < self.0.tuning.lease())
     }
 
     /// Whether this replica has seen a leader with a majority within the last three seconds.

@@ -309,6 +309,19 @@ impl Replica {
                 .is_some_and(|at| now < at + self.tuning.lease())
     }
 
+    /// Whether a majority answers this leader. On a slow path the answers are too old for a lease.
+    fn hears_majority(&self) -> bool {
+        let metrics = self.metrics.borrow_watched();
+        let term = metrics.current_term;
+        let is_heard = |id: &&u64| {
+            **id == self.id.0
+                || self.lease.silence(term, **id).is_some_and(|time| time < self.tuning.lease())
+        };
+        let mut configs = metrics.membership_config.get_joint_config().iter();
+        self.handed_over.load(Ordering::Acquire) != term
+            && configs.all(|voters| 2 * voters.iter().filter(is_heard).count() > voters.len())
+    }
+
     /// Whether the leader's core needs a heartbeat to renew its own lease. This comes as late as
     /// possible while leaving time for one retry.
     fn wants_heartbeat(&self) -> bool {
@@ -324,13 +337,14 @@ impl Replica {
         match state {
             ServerState::Leader if tick.heartbeat => {
                 self.timer.heard();
-                if self.leads_surely(tick.now) {
+                if self.hears_majority() {
                     *self.quorum_seen.lock() = Some(tick.now);
                 }
                 if self.disk.is_hung() {
                     self.hand_over();
                 }
-                if self.wants_heartbeat() {
+                // A core whose lease has run out falls silent, so a short pause would depose it.
+                if tick.is_starved || self.wants_heartbeat() {
                     // If the core's queue is full, it is busy enough not to need a heartbeat.
                     let _ = poll_once::ready(self.raft.trigger().heartbeat());
                 }

@@ -15,6 +15,8 @@ use std::time::Duration;
 /// Replicas are maintained on each tick for this long after the last entry. Deferred entries are
 /// due much sooner.
 const MAINTAIN_FOR: Duration = Duration::from_millis(200);
+/// A process counts as starved for this long after it has missed half a heartbeat interval.
+const STARVED_FOR: Duration = Duration::from_secs(10);
 
 pub(crate) struct Ticker {
     tuning: RaftTuning,
@@ -24,12 +26,21 @@ pub(crate) struct Ticker {
     quiet_until: Instant,
     activity: u64,
     active_at: Instant,
+    starved_until: Instant,
 }
 
 impl Ticker {
     pub(crate) fn new(tuning: RaftTuning) -> Self {
         let now = clock::now();
-        Self { tuning, last: now, heartbeat_at: now, quiet_until: now, activity: 0, active_at: now }
+        Self {
+            tuning,
+            last: now,
+            heartbeat_at: now,
+            quiet_until: now,
+            activity: 0,
+            active_at: now,
+            starved_until: now,
+        }
     }
 
     /// Runs one tick. `activity` grows whenever a replica gets entries or learns of a commit.
@@ -43,6 +54,10 @@ impl Ticker {
         let now = clock::now();
         // After this process stalls, the leader's heartbeats may still be unread in the sockets.
         let has_stalled = now.saturating_duration_since(self.last) > self.tuning.heartbeat;
+        if now > self.last + self.tuning.heartbeat / 2 {
+            self.starved_until = now + STARVED_FOR;
+        }
+        let is_starved = now < self.starved_until;
         if self.activity != activity {
             self.activity = activity;
             self.active_at = now;
@@ -62,7 +77,7 @@ impl Ticker {
         }
         self.quiet_until = now + self.tuning.lease();
         replicas.for_each(|replica| {
-            replica.tick(Tick { now, heartbeat, has_stalled });
+            replica.tick(Tick { now, heartbeat, has_stalled, is_starved });
             self.quiet_until = self.quiet_until.min(replica.timer.quiet_until());
         });
         if heartbeat {

@@ -87,11 +87,11 @@ impl LeaseClock {
         inner.contacts.get(&replica).filter(|_| inner.term == term).map(Instant::elapsed)
     }
 
-    /// The replicas that have answered, in `term`, a frame that is younger than `age`.
+    /// The replicas whose last answer in `term` arrived less than `age` ago. That is no lease.
     pub(crate) fn answering(&self, term: u64, age: std::time::Duration) -> Vec<u64> {
         let inner = self.0.lock();
         let recent =
-            inner.answered.iter().filter(|(_, at)| inner.term == term && at.elapsed() < age);
+            inner.contacts.iter().filter(|(_, at)| inner.term == term && at.elapsed() < age);
         recent.map(|(replica, _)| *replica).collect()
     }
 

@@ -152,6 +152,8 @@ pub(crate) struct Tick {
     pub(crate) heartbeat: bool,
     /// The process did not run for a while.
     pub(crate) has_stalled: bool,
+    /// Ticks have lately been late, so the next one may be too.
+    pub(crate) is_starved: bool,
 }
 
 #[cfg(test)]

@@ -27,6 +27,9 @@ use tokio::sync::Notify;
 
 /// Initial pause before reopening a lost Raft connection.
 const RAFT_RECONNECT_MIN: Duration = Duration::from_millis(20);
+/// After so many failures in a row to connect [`Lane::Log`], we close [`Lane::Control`] too.
+/// Otherwise a leader that cannot replicate would keep its followers from replacing it.
+const LOG_FAILURES_MAX: u32 = 3;
 
 /// What a connection carries. Requests keep their order only within a lane.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
@@ -184,7 +187,7 @@ impl Links {
                             return Err(PeerDown::NoAddress(process));
                         }
                         *state = PeerState::Connecting { failures: *failures };
-                        tokio::spawn(self.clone().connect(peer.clone()));
+                        tokio::spawn(self.clone().connect(peer.clone(), lane));
                     }
                     PeerState::Connecting { .. } => {}
                 }
@@ -195,7 +198,7 @@ impl Links {
     }
 
     /// Makes a connection and then watches it until it ends.
-    async fn connect(self: Arc<Self>, peer: Arc<Peer>) {
+    async fn connect(self: Arc<Self>, peer: Arc<Peer>, lane: Lane) {
         let link = match self.attempt(peer.process).await {
             Ok(link) => link,
             Err(error) => {
@@ -209,7 +212,15 @@ impl Links {
                         tracing::info!(process = peer.process, error, "cannot connect to peer");
                     }
                 }
+                let is_broken =
+                    matches!(*state, PeerState::Down { failures: LOG_FAILURES_MAX.., .. });
                 drop(state);
+                if is_broken && lane == Lane::Log {
+                    let control = self.peer(peer.process, Lane::Control);
+                    if let PeerState::Up(link) = &*control.state.lock() {
+                        link.close();
+                    }
+                }
                 peer.changed.notify_waiters();
                 return;
             }

@@ -72,6 +72,35 @@ fn a_leader_stays_while_buffers_fill() {
         commit_in_one_term(&cluster, leader, &numbered(0..1));
     }
     assert_eq!(cluster.node(leader).read(1), term);
+    // Status and moves depend on these.
+    let group = cluster.node(leader).group(1);
+    let follower = crate::harness::replica(1, leader % 3 + 1);
+    assert!(cluster.node(leader).run(async move { group.has_quorum() && group.hears(follower) }));
+}
+
+#[test]
+fn a_leader_stays_on_a_host_that_is_short_of_cpu() {
+    let cluster = RaftHarness::start(Setup::default());
+    let leader = cluster.node(cluster.leader(1));
+    let term = leader.read(1);
+    for round in 0..12 {
+        let pause = leader.hang();
+        advance(Duration::from_millis(if round == 0 { 120 } else { 500 }));
+        drop(pause);
+        advance(Duration::from_millis(250 + 50 * round));
+    }
+    assert_eq!(leader.read(1), term);
+}
+
+#[test]
+fn a_leader_that_can_send_only_heartbeats_is_replaced() {
+    let cluster = RaftHarness::start(Setup::default());
+    let old = cluster.leader(1);
+    advance(Duration::from_secs(1));
+    cluster.net.firewalled.store(old, Ordering::Relaxed);
+    drop(cluster.node(old).submit(1, Bytes::from_static(b"never arrives")));
+    advance(Duration::from_secs(5));
+    assert_ne!(cluster.leader(1), old);
 }
 
 #[test]

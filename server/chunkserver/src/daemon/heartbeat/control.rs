@@ -166,7 +166,9 @@ impl Control {
         for order in &reply.hand_over {
             let copyset = CopysetId(order.copyset);
             let heir = ReplicaId(order.replica);
-            if let Some(hosted) = self.copysets.get(copyset).filter(|h| h.group.is_leader()) {
+            // The MDS takes seconds to notice that the heir hangs.
+            let may_hand_over = |h: &HostedReplica| h.group.is_leader() && h.group.hears(heir);
+            if let Some(hosted) = self.copysets.get(copyset).filter(may_hand_over) {
                 tracing::info!(%copyset, to = %heir, "transferring leadership");
                 tokio::spawn(async move { hosted.group.transfer_leader(heir).await });
             }

@@ -11,7 +11,7 @@ use bytes::Bytes;
 use machine::{Machine, Parts, Watched};
 use ogee_common::id::{ReplicaId, Term};
 use ogee_disk::{DataDir, FaultPlan, LogEngine};
-use ogee_proto::data::{Frame, Role};
+use ogee_proto::data::{Frame, Opcode, Role, Status};
 use ogee_proto::link::{self, Handler, Responder};
 use ogee_proto::net::{self, Network};
 use ogee_raft::{
@@ -22,9 +22,10 @@ use std::collections::{BTreeMap, HashMap, HashSet};
 use std::future::Future;
 use std::net::SocketAddr;
 use std::rc::Rc;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicU32, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 use time::{Hang, VirtualProcess};
+use tokio::sync::Notify;
 
 pub use time::{ELECTION_MESSAGES, STEP, VirtualInstant, advance, now, wait};
 
@@ -37,6 +38,8 @@ pub struct Net {
     blocked: Mutex<HashSet<(u32, u32)>>,
     /// Blocked requests. Dropping one would answer it.
     swallowed: Mutex<Vec<Responder>>,
+    /// This process loses each connection that carries entries, and can open no new one.
+    pub firewalled: AtomicU32,
     pub frames: AtomicU64,
     pub connections: AtomicU64,
     /// Each attempt to connect looks the address up twice.
@@ -74,12 +77,16 @@ struct Filter {
     inner: PeerConnection,
     from: u32,
     to: u32,
+    reset: Arc<Notify>,
 }
 
 impl Handler for Filter {
     fn handle(&self, frame: Frame, responder: Responder) {
         self.net.frames.fetch_add(1, Ordering::Relaxed);
-        if self.net.blocked.lock().expect("lock").contains(&(self.from, self.to)) {
+        let has_entries = frame.header.opcode == Opcode::RaftAppend && !frame.payload().is_empty();
+        if has_entries && self.net.firewalled.load(Ordering::Relaxed) == self.from {
+            self.reset.notify_one();
+        } else if self.net.blocked.lock().expect("lock").contains(&(self.from, self.to)) {
             self.net.swallowed.lock().expect("lock").push(responder);
         } else {
             self.inner.handle(frame, responder);
@@ -344,11 +351,23 @@ async fn serve(listener: net::Listener, process: u32, net: Arc<Net>, raft: Arc<R
         net.connections.fetch_add(1, Ordering::Relaxed);
         let net = net.clone();
         let raft = raft.clone();
-        tokio::spawn(link::serve(stream, process, move |hello| {
+        let reset = Arc::new(Notify::new());
+        let on_reset = reset.clone();
+        let serving = link::serve(stream, process, move |hello| {
+            if net.firewalled.load(Ordering::Relaxed) == hello.process {
+                return Err(Status::NotReady);
+            }
             assert_eq!((hello.target, hello.cluster), (process, CLUSTER));
             let inner = PeerConnection::new(raft, hello.process);
-            Ok(Filter { net, inner, from: hello.process, to: process })
-        }));
+            Ok(Filter { net, inner, from: hello.process, to: process, reset })
+        });
+        tokio::spawn(async move {
+            tokio::select! {
+                biased;
+                () = on_reset.notified() => {}
+                _ = serving => {}
+            }
+        });
     }
 }
 
