@@ -251,16 +251,25 @@ impl MdsClient {
         let mut is_answered = false;
         let mut may_be_tls = false;
         let mut older = 0;
+        let mut late_nodes: Vec<String> = vec![];
         let kind = loop {
             if clock::now() >= deadline {
                 break MdsErrorKind::Unavailable;
             }
-            let verdict = match self.current() {
+            let node = self.current();
+            // The same timeout would fail again on a slow path. A dead connection ends by itself.
+            let limit = if node.as_ref().is_some_and(|(addr, _)| late_nodes.contains(addr)) {
+                (deadline - clock::now()).min(MDS_SLOW_ATTEMPT_TIMEOUT).max(attempt)
+            } else {
+                attempt
+            };
+            let verdict = match node {
                 None => MdsVerdict::Redirect(None),
-                Some((addr, channel)) => match ask(channel, attempt + self.slack()).await {
+                Some((addr, channel)) => match ask(channel, limit + self.slack()).await {
                     Ok(reply) => return Ok(reply.into_inner()),
                     Err(status) if is_timeout(&status) => {
                         self.0.network.suspect(&addr);
+                        late_nodes.push(addr);
                         MdsVerdict::Unknown
                     }
                     Err(status) if is_answer(&status) => {

@@ -1,13 +1,10 @@
 //! gRPC channels whose connections are made by [`Network`].
 
-use super::{Network, Plane};
+use super::{GrpcStream, Network, Plane};
 use hyper_util::rt::TokioIo;
 use std::io;
 use std::time::Duration;
 use tonic::transport::{Channel, Endpoint, Uri};
-
-/// Ping interval on an idle connection. A dead host is detected within two intervals.
-const KEEP_ALIVE: Duration = Duration::from_secs(2);
 
 /// HTTP/2's window for a connection; a call gets half. Pings and small calls wait behind this much.
 pub const GRPC_WINDOW_BYTES: u32 = 128 << 10;
@@ -25,14 +22,15 @@ pub fn channel(network: &Network, host: &str, connect_timeout: Duration) -> Opti
         async move {
             let limit = connect_timeout + network.slack(&host);
             let stream = tokio::time::timeout(limit, network.connect_host(&host, Plane::Control));
-            Ok::<_, io::Error>(TokioIo::new(stream.await??))
+            let stream = stream.await??;
+            Ok::<_, io::Error>(TokioIo::new(GrpcStream::new(stream, &network, host)))
         }
     });
     let endpoint = endpoint
         .initial_stream_window_size(GRPC_WINDOW_BYTES / 2)
         .initial_connection_window_size(GRPC_WINDOW_BYTES)
-        .http2_keep_alive_interval(KEEP_ALIVE)
-        .keep_alive_timeout(KEEP_ALIVE)
+        .http2_keep_alive_interval(GrpcStream::PING_INTERVAL)
+        .keep_alive_timeout(GrpcStream::PING_TIMEOUT)
         .keep_alive_while_idle(true);
     Some(endpoint.connect_with_connector_lazy(connector))
 }

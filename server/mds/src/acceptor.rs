@@ -8,7 +8,7 @@
 use crate::nodes::roster_store::{RosterStore, link_identity};
 use ogee_proto::data::{Role, Status};
 use ogee_proto::link;
-use ogee_proto::net::{self, Accepted, Listener, Network, Plane, Stream};
+use ogee_proto::net::{self, Accepted, GrpcStream, Listener, Network, Plane, Stream};
 use ogee_raft::{PeerConnection, RaftProcess};
 use std::io;
 use std::sync::Arc;
@@ -39,12 +39,12 @@ impl Acceptor {
     pub(crate) fn open(
         self,
         listener: Arc<Listener>,
-    ) -> (mpsc::Receiver<io::Result<Stream>>, impl Future<Output = ()>) {
+    ) -> (mpsc::Receiver<io::Result<GrpcStream>>, impl Future<Output = ()>) {
         let (grpc, waiting) = mpsc::channel(WAITING_MAX);
         (waiting, self.run(listener, grpc))
     }
 
-    async fn run(self, listener: Arc<Listener>, grpc: mpsc::Sender<io::Result<Stream>>) {
+    async fn run(self, listener: Arc<Listener>, grpc: mpsc::Sender<io::Result<GrpcStream>>) {
         let mut connections = JoinSet::new();
         loop {
             while connections.try_join_next().is_some() {}
@@ -63,7 +63,7 @@ impl Acceptor {
         }
     }
 
-    async fn sort(self, accepted: Accepted, grpc: mpsc::Sender<io::Result<Stream>>) {
+    async fn sort(self, accepted: Accepted, grpc: mpsc::Sender<io::Result<GrpcStream>>) {
         let from = accepted.addr();
         let mut stream = match self.network.admit(accepted).await {
             Ok(stream) => stream,
@@ -72,6 +72,7 @@ impl Acceptor {
         match tokio::time::timeout(FIRST_BYTE_TIMEOUT, stream.plane()).await {
             Ok(Ok(Some(Plane::Data))) => self.serve_peer(stream).await,
             Ok(Ok(Some(Plane::Control))) => {
+                let stream = GrpcStream::new(stream, &self.network, from.to_string());
                 // An error means that gRPC has stopped; the accept loop is about to stop too.
                 let _ = grpc.send(Ok(stream)).await;
             }

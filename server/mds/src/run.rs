@@ -31,7 +31,7 @@ use ogee_jobs::Jobs;
 use ogee_mds_machine::{MdsMachine, SharedRows};
 use ogee_proto::data::Role;
 use ogee_proto::grpc::MdsServer;
-use ogee_proto::net::{self, Address, Listener, Network, Stream};
+use ogee_proto::net::{self, Address, GrpcStream, Listener, Network};
 use ogee_proto::service_manager::notify_ready;
 use ogee_raft::{
     FastPath, GroupStatus, Identity, Members, RaftGroup, RaftProcess, RaftTuning, Wal, WalOptions,
@@ -55,8 +55,6 @@ const CHECKPOINT_ENTRIES: u64 = 4096;
 const CHECKPOINT_POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// How often to check that the data directory is still whole.
 const DIRECTORY_POLL_INTERVAL: Duration = Duration::from_secs(1);
-/// Ping interval and timeout for gRPC. The stream of a dead host closes within twice this time.
-const KEEP_ALIVE: Duration = Duration::from_secs(2);
 /// Grace period for calls in flight at shutdown.
 const STOP_TIMEOUT: Duration = Duration::from_secs(2);
 /// A stopping leader waits this long for another node to take the lead.
@@ -198,7 +196,7 @@ async fn settle(
 /// Answers calls until told to stop.
 async fn serve_calls(
     service: MdsService,
-    incoming: mpsc::Receiver<io::Result<Stream>>,
+    incoming: mpsc::Receiver<io::Result<GrpcStream>>,
     stopped: oneshot::Receiver<()>,
 ) -> Result<(), tonic::transport::Error> {
     let service = MdsServer::new(service);
@@ -206,8 +204,8 @@ async fn serve_calls(
     Server::builder()
         .initial_stream_window_size(net::GRPC_WINDOW_BYTES / 2)
         .initial_connection_window_size(net::GRPC_WINDOW_BYTES)
-        .http2_keepalive_interval(Some(KEEP_ALIVE))
-        .http2_keepalive_timeout(Some(KEEP_ALIVE))
+        .http2_keepalive_interval(Some(GrpcStream::PING_INTERVAL))
+        .http2_keepalive_timeout(Some(GrpcStream::PING_TIMEOUT))
         // A dropped sender also means stop.
         .serve_with_incoming_shutdown(service, incoming, stopped.map(drop))
         .await
