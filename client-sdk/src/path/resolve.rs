@@ -33,10 +33,14 @@ const ROUND_INTERVAL: Duration = Duration::from_millis(10);
 const STRAGGLER_GRACE: Duration = Duration::from_millis(50);
 /// The MDS is asked again for the replicas of a copyset without leader after this time.
 const REFRESH_INTERVAL: Duration = Duration::from_millis(500);
+/// After this time a request is late. An older one may then have found a new leader already.
+const LATE_AFTER: Duration = Duration::from_millis(500);
 /// A late request looks at the route this often. Its session asks the replicas and the MDS less often.
-const LATE_POLL_INTERVAL: Duration = Duration::from_millis(100);
+const LATE_POLL_INTERVAL: Duration = Duration::from_millis(50);
 const LATE_ROUND_INTERVAL: Duration = Duration::from_millis(300);
 const LATE_REFRESH_INTERVAL: Duration = Duration::from_secs(3);
+/// By now a hung leader is usually replaced. Until then, the replicas are asked at every look.
+const ELECTED_AFTER: Duration = Duration::from_secs(2);
 
 /// The leader of `copyset`, or `None` if no replica currently names one.
 pub(crate) async fn resolve(
@@ -84,22 +88,26 @@ pub(crate) async fn while_leader<T>(
     target: &LeaderTarget,
     mut work: Pin<&mut impl Future<Output = T>>,
 ) -> Option<T> {
-    let mut pause = ATTEMPT_TIMEOUT;
+    let mut waited = Duration::ZERO;
     loop {
+        let pause = if waited.is_zero() { LATE_AFTER } else { LATE_POLL_INTERVAL };
         if let Ok(output) = tokio::time::timeout(pause, &mut work).await {
             return Some(output);
         }
         if at.admission.check().is_err() || at.cluster.routes.is_outdated(copyset, target) {
             return None;
         }
-        if let Ok(mut last) = session.round(copyset).try_lock()
-            && last.checked.is_none_or(|at| at.elapsed() >= LATE_ROUND_INTERVAL)
+        waited += pause;
+        let interval =
+            if waited < ELECTED_AFTER { LATE_POLL_INTERVAL } else { LATE_ROUND_INTERVAL };
+        if waited >= ATTEMPT_TIMEOUT
+            && let Ok(mut last) = session.round(copyset).try_lock()
+            && last.checked.is_none_or(|at| at.elapsed() >= interval)
         {
             refresh_after(LATE_REFRESH_INTERVAL, &at.cluster, copyset, &mut last);
             ask_replicas(&at.cluster, session, copyset, &mut last);
             last.checked = Some(clock::now());
         }
-        pause = LATE_POLL_INTERVAL;
     }
 }
 
