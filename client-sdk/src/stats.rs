@@ -19,6 +19,8 @@ use std::time::Duration;
 /// Buckets of a latency histogram. Bucket `i` counts IOs that took `[2^i, 2^(i+1))` microseconds;
 /// the last bucket has no upper bound.
 pub const LATENCY_BUCKETS: usize = 26;
+/// A request that succeeds after this long shows that a queue moves. A quick one has passed none.
+const QUEUED_AFTER: Duration = Duration::from_secs(1);
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum IoKind {
@@ -146,6 +148,8 @@ pub(crate) struct Stats {
     pub(crate) follower_misses: AtomicU64,
     /// The IOs that wait for the cluster, counted by when they began to.
     waiting: Mutex<BTreeMap<clock::Instant, u32>>,
+    /// When a request last succeeded after a long time in queues.
+    queue_moved: Mutex<Option<clock::Instant>>,
     /// Samples that are running. Without one, `by_leader` is not touched.
     sampling: AtomicU64,
     by_leader: Mutex<BTreeMap<(CopysetId, ChunkserverId), RequestTimes>>,
@@ -243,6 +247,18 @@ impl Stats {
     /// How long the oldest IO has waited. Time spent on the volume's limits does not count.
     pub(crate) fn longest_wait(&self) -> Option<Duration> {
         self.waiting.lock().keys().next().map(clock::Instant::elapsed)
+    }
+
+    /// Takes the time after which a request has succeeded.
+    pub(crate) fn note_success(&self, after: Duration) {
+        if after >= QUEUED_AFTER {
+            *self.queue_moved.lock() = Some(clock::now());
+        }
+    }
+
+    /// Whether a request has left a long queue within that time.
+    pub(crate) fn has_queue_moved(&self, within: Duration) -> bool {
+        self.queue_moved.lock().is_some_and(|at| at.elapsed() < within)
     }
 
     /// Samples the counters one by one, not atomically.

@@ -64,7 +64,7 @@ groups:
         expr: >-
           max by (kind) (ogee_mds_problems{
             kind=~"link-broken|client-silent|guest-refused|shared-failure-domain|clock-skew"}
-            or ogee_mds_problems{kind="replicas-differ"}) > 0
+            or ogee_mds_problems{kind=~"replicas-differ|io-slow"}) > 0
         for: 5m
         labels: {severity: ticket}
         annotations:

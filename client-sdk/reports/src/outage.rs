@@ -30,7 +30,7 @@ impl Trouble {
 }
 
 /// What each trouble means for a guest; worst first.
-const STATES: [(Trouble, &str); 12] = [
+const STATES: [(Trouble, &str); 13] = [
     (Trouble::Copyset(CopysetState::Stopped), "IO waits"),
     (Trouble::Copyset(CopysetState::Full), "no new data"),
     (Trouble::Problem(ProblemKind::IoWaits), "IO waits"),
@@ -43,6 +43,7 @@ const STATES: [(Trouble, &str); 12] = [
     (Trouble::Problem(ProblemKind::ClientSilent), "its client does not report"),
     (Trouble::Copyset(CopysetState::AtRisk), "next failure stops IO"),
     (Trouble::Problem(ProblemKind::LinkBroken), "its client has a broken link"),
+    (Trouble::Problem(ProblemKind::IoSlow), "IO is slow"),
 ];
 const CALLS_AT_ONCE: usize = 8;
 

@@ -179,8 +179,10 @@ impl WhyView {
         // A link cannot be the reason for these.
         let is_explained = matches!(self.culprit, Some(DelayCause::Limits | DelayCause::Disk(_)));
         let causes: Vec<&m::Problem> = sample.problems.iter().filter(is_cause).collect();
-        let is_stalled =
-            sample.problems.iter().any(|p| p.kind() == m::ProblemKind::IoWaits && is_own(p));
+        let has = |kind| sample.problems.iter().any(|p| p.kind() == kind && is_own(p));
+        // A client on a slow path takes longer to call it a stall.
+        let is_stalled = has(m::ProblemKind::IoWaits)
+            || (has(m::ProblemKind::IoSlow) && pool_has(m::CopysetState::Stopped));
         let main = causes
             .iter()
             .find(|cause| is_stalled || (is_own(cause) && !is_explained))

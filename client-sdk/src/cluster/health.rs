@@ -15,12 +15,17 @@ use std::collections::BTreeSet;
 use std::sync::Weak;
 use std::time::Duration;
 
-/// An IO that has waited this long counts as stalled. A failover takes less.
+/// An IO that has waited this long counts as stalled, unless its queue moves. A failover takes less.
 const IO_STALLED_AFTER: Duration = Duration::from_secs(5);
 
-fn waiting_io(volume: &ReportedVolume) -> Option<WaitingIo> {
+fn waiting_io(cluster: &ClusterState, volume: &ReportedVolume) -> Option<WaitingIo> {
     let waited = volume.stats.longest_wait().filter(|waited| *waited >= IO_STALLED_AFTER)?;
-    Some(WaitingIo { volume: volume.id.0, seconds: waited.as_secs() })
+    // On a slow path, a single request may take seconds.
+    let addrs = cluster.routes.chunkservers().into_iter().map(|(_, addr)| addr.to_string());
+    let slack = addrs.map(|addr| cluster.config.network.slack(&addr)).max().unwrap_or_default();
+    let limit = IO_STALLED_AFTER + slack;
+    let is_moving = waited < limit || volume.stats.has_queue_moved(limit);
+    Some(WaitingIo { volume: volume.id.0, seconds: waited.as_secs(), is_moving })
 }
 
 fn failed_reads(volume: &ReportedVolume) -> Option<FailedReads> {
@@ -33,7 +38,7 @@ fn report_of(cluster: &ClusterState) -> ClientReport {
     ClientReport {
         client: cluster.client,
         description: cluster.config.description.clone(),
-        waiting: cluster.volumes.all().iter().filter_map(|volume| waiting_io(volume)).collect(),
+        waiting: cluster.volumes.all().iter().filter_map(|v| waiting_io(cluster, v)).collect(),
         failed_reads: cluster.volumes.all().iter().filter_map(|v| failed_reads(v)).collect(),
         refused: cluster.refused.all(),
         certificate: cluster.config.network.certificate().map(|own| own.life),
@@ -85,7 +90,8 @@ pub(crate) async fn log_stalls(weak: Weak<ClusterState>) {
     loop {
         tokio::time::sleep(CLIENT_REPORT_INTERVAL).await;
         let Some(cluster) = weak.upgrade() else { return };
-        let stalled = cluster.volumes.all().into_iter().filter(|v| waiting_io(v).is_some());
+        let stalled =
+            cluster.volumes.all().into_iter().filter(|v| waiting_io(&cluster, v).is_some());
         let now: BTreeSet<String> = stalled.map(|volume| volume.name.to_string()).collect();
         for volume in now.difference(&before) {
             let links = cluster.config.network.broken_links();

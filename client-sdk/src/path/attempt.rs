@@ -176,6 +176,7 @@ impl<'a> DataPath<'a> {
             self.at.windows.note_neighbours();
         }
         let round_trip = clock::micros(retries.end.elapsed());
+        self.at.stats.note_success(Duration::from_micros(round_trip));
         let server = reply.header.service.micros().map_or(round_trip, |n| n.min(round_trip));
         let times = RequestTimes {
             copyset: request.copyset.0,

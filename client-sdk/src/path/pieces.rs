@@ -11,7 +11,7 @@ use crate::failure::Result;
 use crate::path::attempt::DataPath;
 use bytes::{BufMut, BytesMut};
 use futures_util::stream::FuturesUnordered;
-use futures_util::{FutureExt, StreamExt};
+use futures_util::{FutureExt, StreamExt, TryFutureExt};
 use ogee_common::clock;
 use ogee_common::geometry::ChunkSpan;
 use ogee_common::id::{ChunkserverId, CopysetId};
@@ -68,6 +68,7 @@ impl DataPath<'_> {
         send: impl Fn(WindowPermit) -> F,
     ) -> Result<Pieces<T>> {
         let began = clock::now();
+        let note = |_: &T| self.at.stats.note_success(began.elapsed());
         let mut running = FuturesUnordered::new();
         let mut results: BTreeMap<u32, Result<T>> = BTreeMap::new();
         let mut is_all_sent = false;
@@ -78,7 +79,7 @@ impl DataPath<'_> {
                 room = queued.next() => {
                     let start = room.piece.start;
                     is_all_sent = room.piece.end == end;
-                    running.push(send(room).map(move |result| (start, result)));
+                    running.push(send(room).inspect_ok(note).map(move |result| (start, result)));
                 }
             }
         }

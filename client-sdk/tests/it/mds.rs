@@ -53,6 +53,7 @@ pub(crate) struct Inner {
     pub(crate) acks: Vec<u64>,
     /// Those in the last report of a client.
     pub(crate) failed_reads: Vec<FailedReads>,
+    pub(crate) waiting: Vec<WaitingIo>,
     pub(crate) snapshots: Vec<Snapshot>,
     /// Of each detach, whether it gave writes up.
     pub(crate) detaches: Vec<bool>,
@@ -537,7 +538,9 @@ impl HealthService for Node {
     }
 
     fn report_client(&self, r: Request<ClientReport>) -> Call<'_, ClientReportReply> {
-        self.shared.inner().failed_reads = r.into_inner().failed_reads;
+        let report = r.into_inner();
+        self.shared.inner().failed_reads = report.failed_reads;
+        self.shared.inner().waiting = report.waiting;
         Box::pin(async move { Ok(tonic::Response::new(ClientReportReply::default())) })
     }
 }

@@ -118,3 +118,77 @@ async fn probes_do_not_take_deep_buffers_for_a_broken_link() {
         }
     }
 }
+
+#[tokio::test(start_paused = true)]
+async fn the_stream_from_the_mds_survives_deep_buffers() {
+    let (f, _v) = on_thin_link().await;
+    for round_trip in [1000, 1800, 2500, 3500] {
+        shape(RATE, Duration::from_millis(round_trip));
+        sleep(Duration::from_secs(40)).await;
+        within(f.cluster.mds().cluster_status()).await.expect("an answer");
+        assert_eq!(f.mds.inner().subscriptions, 1, "at {round_trip} ms");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_silent_connection_to_the_mds_is_replaced() {
+    let (f, _v) = on_thin_link().await;
+    // Whatever is sent meanwhile blocks its connection for good.
+    shape(RATE, Duration::from_secs(3600));
+    sleep(Duration::from_millis(1500)).await;
+    shape(RATE, Duration::ZERO);
+    sleep(Duration::from_millis(3500)).await;
+    assert_eq!(f.mds.inner().subscriptions, 2);
+}
+
+#[tokio::test(start_paused = true)]
+async fn the_usual_election_is_noticed_at_once() {
+    let f = Fixture::new().await;
+    let v = f.open().await;
+    f.data.script(Opcode::Write, 1, Reaction::Wait(Default::default()));
+    let elect = async {
+        sleep(Duration::from_millis(1620)).await;
+        f.data.move_leaders();
+    };
+    let (took, ()) = tokio::join!(time_of(write(&v, 0, pattern(1, 4096))), elect);
+    assert!(took <= Duration::from_millis(1750), "{took:?}");
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_young_request_follows_an_older_one_to_the_new_leader() {
+    let f = Fixture::new().await;
+    let v = f.open().await;
+    f.data.script(Opcode::Write, 2, Reaction::Wait(Default::default()));
+    let young = async {
+        sleep(ATTEMPT_TIMEOUT * 2 / 3).await;
+        write(&v, 4096, pattern(2, 4096)).await;
+    };
+    let elect = async {
+        sleep(ATTEMPT_TIMEOUT * 5 / 6).await;
+        f.data.move_leaders();
+    };
+    let (took, ..) = tokio::join!(time_of(young), write(&v, 0, pattern(1, 4096)), elect);
+    assert!(took <= ATTEMPT_TIMEOUT + RETRY_BACKOFF_MAX, "{took:?}");
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_report_tells_a_queue_that_moves_from_a_stall() {
+    let (f, v) = on_thin_link().await;
+    let is_moving = async || {
+        sleep(Duration::from_secs(20)).await;
+        f.mds.inner().waiting[0].is_moving
+    };
+    assert!(tokio::join!(write_many(&v), is_moving()).1);
+
+    f.data.script(Opcode::Write, 1, Reaction::Wait(Default::default()));
+    let quick_reads = async {
+        loop {
+            read(&v, MIB, 4096).await;
+        }
+    };
+    tokio::select! {
+        () = write(&v, 0, pattern(2, 4096)) => panic!("it hangs"),
+        () = quick_reads => {}
+        is_moving = is_moving() => assert!(!is_moving),
+    }
+}

@@ -82,6 +82,7 @@ kinds! {
     SharedFailureDomain AtRisk,
     MdsAtRisk AtRisk,
     ClientSilent AtRisk,
+    IoSlow AtRisk,
     CertificateExpiring AtRisk,
     JobFailing AtRisk,
     BackupsFailing AtRisk,
@@ -198,11 +199,16 @@ impl HealthFacts {
         if let Some(link) = link_problem(&name, &client.broken_links, daemons) {
             found.push(Problem { volumes: [&client.volumes[..], &waiting].concat(), ..link });
         }
-        if let Some(seconds) = client.waiting.iter().map(|io| io.seconds).max() {
-            let paths = self.paths_of(&waiting);
-            let text =
-                format!("IO of {paths} has waited for {seconds} s at {name} (ogee why VOLUME)");
-            found.push(Problem { volumes: waiting, ..ProblemKind::IoWaits.about(&name, text) });
+        for (kind, is_moving, what) in [
+            (ProblemKind::IoWaits, false, "has waited for"),
+            (ProblemKind::IoSlow, true, "goes on, but queues for"),
+        ] {
+            let ios = || client.waiting.iter().filter(|io| io.is_moving == is_moving);
+            let Some(seconds) = ios().map(|io| io.seconds).max() else { continue };
+            let volumes: Vec<u64> = ios().map(|io| io.volume).collect();
+            let paths = self.paths_of(&volumes);
+            let text = format!("IO of {paths} {what} {seconds} s at {name} (ogee why VOLUME)");
+            found.push(Problem { volumes, ..kind.about(&name, text) });
         }
         if !client.refused.is_empty() {
             let text = format!(

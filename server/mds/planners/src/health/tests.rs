@@ -116,7 +116,9 @@ fn many_bad_sectors_are_a_problem_and_a_few_are_not() {
 #[test]
 fn a_client_that_waits_outweighs_healthy_daemons() {
     let mut facts = healthy();
-    facts.clients[0].waiting = vec![WaitingIo { volume: 7, seconds: 9 }];
+    facts.clients[0].waiting = vec![WaitingIo { volume: 7, seconds: 9, is_moving: true }];
+    facts.assert_says(Severity::AtRisk, "IO of vm1 goes on, but queues for 9 s");
+    facts.clients[0].waiting[0].is_moving = false;
     facts.assert_says(Severity::Stalled, "IO of vm1 has waited for 9 s");
     facts.outdated_by = Some(ChunkserverId(1));
     facts.assert_says(Severity::Stalled, "ogee mds recover");
@@ -321,7 +323,7 @@ fn nothing_may_stop_while_a_guest_waits_or_is_not_heard() {
     assert!(facts.may_stop().is_empty());
     facts.clients[0].volumes.clear();
     assert_eq!(facts.may_stop(), [1, 2, 3], "it has detached and ended");
-    facts.clients[0].waiting = vec![WaitingIo { volume: 7, seconds: 9 }];
+    facts.clients[0].waiting = vec![WaitingIo { volume: 7, seconds: 9, is_moving: false }];
     assert!(facts.may_stop().is_empty());
 }
 

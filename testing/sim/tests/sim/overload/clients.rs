@@ -19,12 +19,13 @@ use tokio::time::sleep;
 
 const STATUS_INTERVAL: Duration = Duration::from_millis(500);
 /// Load alone must cause none of these.
-const OUTAGES: [ProblemKind; 7] = [
+const OUTAGES: [ProblemKind; 8] = [
     ProblemKind::ChunkserverSilent,
     ProblemKind::ClientSilent,
     ProblemKind::CopysetsStopped,
     ProblemKind::DiskFailed,
     ProblemKind::DiskLost,
+    ProblemKind::IoWaits,
     ProblemKind::LinkBroken,
     ProblemKind::MdsNodeSilent,
 ];
