@@ -30,8 +30,7 @@ class Disk:
         host = LanHost(1, 1, reserve=30 * MIB)
         self.data = host.disk.data
         run(f"""mkdir image; mount -t tmpfs none image; truncate -s {DISK_MIB}M image/disk
-            {MKFS} -q image/disk; mount -o loop image/disk {self.data}
-            rm -rf {self.data}/lost+found""")
+            {MKFS} -q image/disk; mount -o loop image/disk {self.data}""")
         device = Path(run(f"findmnt -n -o SOURCE {self.data}")).name
         self.stat = Path(f"/sys/block/{device}/stat")
         host.start().listed()

@@ -16,7 +16,6 @@ def story():
     hosts = [LanHost(number, 1) for number in (1, 2, 3)]
     disks = {host: LoopDisk(host.disk.data, 2) for host in hosts}
     for host in hosts:
-        (host.disk.data / "lost+found").rmdir()
         host.start().listed()
     ogee("pool create default --copysets 3")
     ogee("volume create vm1 --size 1G")

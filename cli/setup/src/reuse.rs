@@ -27,7 +27,8 @@ pub(crate) async fn check(
     user: u32,
 ) -> Result<()> {
     let mds_dir = std::fs::read_dir(within(root, &plan.mds_dir));
-    let has_mds_data = mds_dir.is_ok_and(|mut files| files.next().is_some());
+    let has_mds_data =
+        mds_dir.is_ok_and(|files| files.flatten().any(|file| file.file_name() != "lost+found"));
     let is_alone = plan.nodes.len() == 1 && (plan.is_new_host || !has_mds_data);
     let mut old_nodes = plan.former_nodes.clone();
     let mut first = None;

@@ -21,6 +21,8 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 const LOCK_NAME: &str = "LOCK";
+/// An empty directory may hold these. The root of every ext4 has the second.
+const IGNORED_NAMES: [&str; 2] = [LOCK_NAME, "lost+found"];
 
 /// How long [`DataDir::open`] waits for a former owner.
 const LOCK_LIMIT: Duration = Duration::from_secs(3);
@@ -80,12 +82,14 @@ impl DataDir {
         Self::open_with_faults(root, crate::simulated::faults())
     }
 
-    /// Whether `root` is missing or holds only the lock file. Changes nothing, so that the mount
-    /// point of an unmounted disk stays untouched.
+    /// Whether `root` is missing or holds only the lock file and `lost+found`. Changes nothing, so
+    /// that the mount point of an unmounted disk stays untouched.
     #[must_use]
     pub fn is_vacant(root: &Path) -> bool {
         match fs::read_dir(root) {
-            Ok(mut entries) => entries.all(|entry| entry.is_ok_and(|e| e.file_name() == LOCK_NAME)),
+            Ok(mut entries) => entries.all(|entry| {
+                entry.is_ok_and(|e| IGNORED_NAMES.iter().any(|name| e.file_name() == *name))
+            }),
             Err(error) => error.kind() == io::ErrorKind::NotFound,
         }
     }
@@ -148,8 +152,8 @@ impl DataDir {
         self.attempt(DiskOp::Create, "create directory", &path, || create_dirs(&path))
     }
 
-    /// Names in a subdirectory (empty: the directory itself), sorted; the lock file is left out.
-    /// Fails with `NotFound` or `Io`.
+    /// Names in a subdirectory (empty: the directory itself), sorted, without the lock file and
+    /// `lost+found`. Fails with `NotFound` or `Io`.
     pub fn list(&self, name: &str) -> Result<Vec<String>> {
         let path = self.path(name);
         let fail = |e| DiskError::new("list directory", &path, e);
@@ -157,7 +161,7 @@ impl DataDir {
         for entry in fs::read_dir(&path).map_err(fail)? {
             let file_name = entry.map_err(fail)?.file_name();
             if let Some(n) = file_name.to_str()
-                && n != LOCK_NAME
+                && !IGNORED_NAMES.contains(&n)
             {
                 names.push(n.to_owned());
             }

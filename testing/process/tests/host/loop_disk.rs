@@ -24,11 +24,7 @@ impl LoopDisk {
         client("truncate", &["--size", size, &image])?;
         client(mkfs[0], &[&mkfs[1..], &[image.as_str()]].concat())?;
         client("mount", &["-o", "loop", &image, &root.display().to_string()])?;
-        let disk = Self { root: root.to_owned() };
-        if mkfs == EXT4 {
-            fs::remove_dir(root.join("lost+found"))?;
-        }
-        Ok(disk)
+        Ok(Self { root: root.to_owned() })
     }
 
     fn others(&self) -> Result<PathBuf> {

@@ -192,6 +192,15 @@ mod tests {
     }
 
     #[test]
+    fn the_root_of_a_new_ext4_counts_as_empty() {
+        let tmp = tempfile::tempdir().expect("a temporary directory");
+        std::fs::create_dir(tmp.path().join("lost+found")).expect("a folder");
+        assert!(DataDir::is_vacant(tmp.path()));
+        let dir = DataDir::open(tmp.path()).expect("open");
+        Superblock::load_or_create(&dir, tmp.path(), Superblock::fresh()).expect("create");
+    }
+
+    #[test]
     fn a_directory_of_an_older_format_is_refused_and_not_changed() {
         let tmp = tempfile::tempdir().expect("a temporary directory");
         let mut older = example().encode();
