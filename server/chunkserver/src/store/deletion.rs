@@ -14,6 +14,7 @@ use super::key::{RowKey, TABLE_COPYSET, TABLE_LAYER, TABLE_ROW, TABLE_VERSION, V
 use super::process::ChunkStore;
 use super::row::Row;
 use super::state::{CopysetState, rows_of};
+use ogee_common::failpoint;
 use ogee_common::id::{ChunkIndex, CopysetId, LayerId, VolumeSeq};
 use ogee_disk::Batch;
 use ogee_disk::meta::prefix_end;
@@ -131,6 +132,7 @@ impl ChunkStore {
                 }
             }
         }
+        failpoint::hit_async("replica-deletion").await;
         for table in [TABLE_COPYSET, TABLE_LAYER, TABLE_VERSION, TABLE_ROW] {
             last_batch.delete_prefix(table, &prefix);
         }

@@ -1,6 +1,7 @@
 //! The cleaner: when it works, what that gains and costs, and what may happen during a move.
 
 use crate::support::Rng;
+use crate::support::neighbour::Neighbour;
 use crate::support::ops::{
     LAYER, Other, at, block_of, is_corrupt, merge_chunk, open, twin_of_sevens, version, write, zero,
 };
@@ -386,6 +387,47 @@ fn a_merge_a_failed_write_or_a_crash_may_come_at_any_point_of_a_move() {
                 }
             }
             expect_pages(&replica, 2, [7, 8, 7, 7]).await;
+            replica.check_no_leaks().await;
+        });
+    }
+}
+
+#[test]
+fn a_deletion_may_come_at_any_point_of_a_move() {
+    for (waits, is_freed) in (0..WAITS).flat_map(|waits| [(waits, false), (waits, true)]) {
+        run_stepwise(async {
+            let mut replica = scattered().await;
+            let rest = suspended(&replica, waits).await;
+            replica.apply(&Command::DropLayers(LAYER..=LAYER)).await;
+            if is_freed {
+                replica.checkpoint().await;
+            }
+            let mut neighbour = Neighbour::of(&replica).await;
+            let data = twin_of_sevens().repeat(12);
+            neighbour.write_durably(data.clone()).await;
+            rest.await;
+            assert!(neighbour.read(12 * 4096).await == data);
+            neighbour.store.checkpoint().await.expect("checkpoint");
+            drop(neighbour);
+            replica.check_no_leaks().await;
+            assert_eq!(replica.checked_blocks(), 12);
+        });
+    }
+}
+
+#[test]
+fn an_install_may_come_at_any_point_of_a_move() {
+    for waits in 0..WAITS {
+        run_stepwise(async {
+            let mut sender = scattered().await;
+            sender.apply(&write(2, 4096, vec![9; 2 * 4096])).await;
+            let snapshot = sender.snapshot().await;
+            let source = Other(Some(sender.store()));
+            let mut replica = scattered().await;
+            let rest = suspended(&replica, waits).await;
+            tokio::join!(replica.install(snapshot, &source), rest).0.expect("install");
+            expect_pages(&replica, 1, [7; 4]).await;
+            expect_pages(&replica, 2, [7, 9, 9, 7]).await;
             replica.check_no_leaks().await;
         });
     }

@@ -203,6 +203,31 @@ fn a_replica_is_removed_in_steps() {
     });
 }
 
+#[test]
+fn a_replica_that_is_removed_while_it_deletes_a_layer_comes_back_empty() {
+    run(async {
+        let mut disk = Disk::with(chunks(LAYER, 130), 16, in_one_run).await;
+        disk.apply(&write_to(129)).await;
+        disk.apply(&DELETE).await;
+        disk.checkpoint().await;
+        let Disk { machine, store, meta, temp } = disk;
+        let process = Arc::clone(store.process());
+        drop((machine, store));
+        process.remove_copyset(COPYSET).await.expect("remove");
+        assert_eq!((process.block_usage().used_bytes, checked_rows(&meta)), (0, 0));
+        end_process(process).await;
+
+        // Its new rows have the keys of deleted ones.
+        let mut disk = Disk::start(temp, meta).await;
+        for command in [open(), write_to(0), write_to(129)] {
+            disk.apply(&command).await;
+        }
+        disk.checkpoint().await;
+        let disk = disk.kill().await;
+        assert_eq!((disk.space().await.newest_bytes, checked_rows(&disk.meta)), (2 * 4096, 2));
+    });
+}
+
 /// Notes the receiver's rows at each request.
 struct WatchedSender {
     sender: Other,

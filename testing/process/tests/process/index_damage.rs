@@ -84,6 +84,14 @@ async fn with_last_copies(name: &str) -> Result<Cluster> {
     Ok(cluster)
 }
 
+fn break_first_replica(cluster: &Cluster) -> Result<()> {
+    let meta = RocksStore::open(&data(cluster, 1).join("meta"))?;
+    let (position, _) = meta.scan_prefix(TABLE_COPYSET, &[], 1)?.pop().context("a position")?;
+    let mut batch = Batch::new();
+    batch.put(TABLE_COPYSET, &position, b"rot");
+    Ok(meta.write(batch, Durability::Synced)?)
+}
+
 /// Waits until `count` replicas were deleted, and reads the three pages.
 async fn check_pages_outlive(cluster: &Cluster, count: usize) -> Result<()> {
     wait::for_value("the deletion of replicas", || {
@@ -101,13 +109,28 @@ async fn check_pages_outlive(cluster: &Cluster, count: usize) -> Result<()> {
 #[ignore = "system test"]
 async fn a_replica_that_cannot_start_passes_on_the_last_good_copy_of_a_page() -> Result<()> {
     let mut cluster = with_last_copies("last-copy-broken").await?;
-    let meta = RocksStore::open(&data(&cluster, 1).join("meta"))?;
-    let (position, _) = meta.scan_prefix(TABLE_COPYSET, &[], 1)?.pop().context("a position")?;
-    let mut batch = Batch::new();
-    batch.put(TABLE_COPYSET, &position, b"rot");
-    meta.write(batch, Durability::Synced)?;
-    drop(meta);
+    break_first_replica(&cluster)?;
     cluster.revive()?;
+    check_pages_outlive(&cluster, 1).await?;
+    cluster.shut_down()
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "system test"]
+async fn a_start_resumes_the_deletion_of_a_replica_and_does_not_wait_for_it() -> Result<()> {
+    let mut cluster = with_last_copies("deletion-resumes").await?;
+    break_first_replica(&cluster)?;
+    let pause = cluster.path("pause");
+    let failpoints = format!("replica-deletion=1*return(pause:{})", pause.display());
+    for crashes in [true, false] {
+        cluster.revive_with(&[("FAILPOINTS", &failpoints)])?;
+        wait::for_value("the deletion", || Ok(pause.exists().then_some(())))?;
+        wait::for_value("cs-1 to serve", || Ok(cluster.metrics("cs-1").ok()))?;
+        if crashes {
+            cluster.kill("cs-1")?;
+        }
+        std::fs::remove_file(&pause)?;
+    }
     check_pages_outlive(&cluster, 1).await?;
     cluster.shut_down()
 }

@@ -22,6 +22,7 @@ use crate::daemon::disk::replica_tables::{
 use crate::daemon::error::{Cause, DaemonError, DaemonErrorKind, Result};
 use crate::limits::LONG_STEP;
 use crate::store::error::with_causes;
+use crate::store::extent::BlockSet;
 use crate::store::{
     ChunkStore, ChunkStoreError, ChunkStoreErrorKind, CopysetStore, FullDiskRole, ReplicaFault,
     SpaceState,
@@ -618,7 +619,7 @@ impl Copysets {
         let mut batch = Batch::new();
         batch.delete(TABLE_REPLICA, &key);
         batch.put(TABLE_DROPPING, &key, &value);
-        self.write(batch, "record deleted replica in")?;
+        self.record_deletion(batch).await?;
         self.close(copyset, hosted).await;
         self.delete(copyset, replica).await
     }
@@ -646,7 +647,13 @@ impl Copysets {
         batch.delete(TABLE_DROPPING, &key);
         batch.delete(TABLE_QUARANTINED, &key);
         batch.delete(TABLE_SALVAGING, &key);
-        self.write(batch, "record deleted replica in")
+        self.record_deletion(batch).await
+    }
+
+    /// Waits if the disk is full. Giving up would keep the replica's space until the next start.
+    async fn record_deletion(&self, batch: Batch) -> Result<()> {
+        let written = self.store.commit(batch, BlockSet::default(), BlockSet::default()).await;
+        written.map(drop).map_err(|e| self.fail("record deleted replica in", e))
     }
 
     async fn create(&self, copyset: CopysetId, replica: ReplicaId) -> Result<HostedReplica> {
