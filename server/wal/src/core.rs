@@ -125,6 +125,8 @@ pub(super) struct WalCore {
     /// The disk was full when the log last tried to grow.
     pub(super) no_space: bool,
     pub(super) has_plenty_of_space: bool,
+    /// No freed segment is kept, except as the next one.
+    pub(super) returns_spares: bool,
     /// Bytes of a segment that was prepared for the next roll.
     pub(super) prepared_bytes: u64,
     /// The replica id of each group. Empty outside a simulation.

@@ -300,6 +300,13 @@ impl Wal {
         }
     }
 
+    /// Whether freed segments go back to the file system. The log always keeps its next segment.
+    pub fn set_returns_spares(&self, returns: bool) {
+        if !std::mem::replace(&mut self.shared().lock().returns_spares, returns) && returns {
+            self.shared().less_space.notify_one();
+        }
+    }
+
     /// Waits until the queue has room for more appends. Fails with `Poisoned` or `Closed`.
     pub async fn queue_room(&self) -> Result<()> {
         loop {

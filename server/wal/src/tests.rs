@@ -278,6 +278,8 @@ async fn with_plenty_of_space_a_log_that_has_shrunk_keeps_more_segments() {
     wal.set_plenty_of_space(false);
     until_async("four, although the log is idle", || segment_files(temp.path()).len() == 2 + 4)
         .await;
+    wal.set_returns_spares(true);
+    until_async("none", || segment_files(temp.path()).len() == 2).await;
 }
 
 /// Else a gigabyte of log would stand for more data than the disk has.

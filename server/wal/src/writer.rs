@@ -273,7 +273,7 @@ impl WalWriter {
             let core = shared.lock();
             let late = core.tail.as_ref().is_some_and(|t| t.covers(t.file.bytes() / 2));
             let kept = self.options.spare_segments << u32::from(core.has_plenty_of_space);
-            (core.freed.len(), late, kept)
+            (core.freed.len(), late, if core.returns_spares { 0 } else { kept })
         };
         if self.ready.is_none() && (freed > 0 || (late && self.retry_at.is_none())) {
             self.start_prepare(shared);

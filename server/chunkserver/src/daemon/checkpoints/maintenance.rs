@@ -54,6 +54,9 @@ impl Maintenance {
             let is_quiet =
                 std::mem::replace(&mut written, records) == records && space != SpaceState::Full;
             quiet = if is_quiet { quiet.wrapping_add(1) } else { 0 };
+            // Not on a full disk: other files could take the space, and the log may need it again.
+            let is_low = self.control.store.space_state() == SpaceState::Low;
+            self.wal.set_returns_spares(is_low && quiet >= QUIET_TICKS);
             if quiet > QUIET_TICKS && !quiet.is_multiple_of(QUIET_TICKS) {
                 continue;
             }
