@@ -127,6 +127,8 @@ pub(super) struct WalCore {
     pub(super) has_plenty_of_space: bool,
     /// No freed segment is kept, except as the next one.
     pub(super) returns_spares: bool,
+    /// See [`crate::Wal::set_budget`].
+    pub(super) budget_bytes: Option<u64>,
     /// Bytes of a segment that was prepared for the next roll.
     pub(super) prepared_bytes: u64,
     /// The replica id of each group. Empty outside a simulation.
@@ -330,6 +332,16 @@ impl WalCore {
         let Some(first) = self.queue.front() else { return true };
         let need = self.head_bytes(tail.offset) + record_bytes(first.payload.len());
         tail.offset + need.next_multiple_of(ALIGN) as u64 <= tail.file.bytes()
+    }
+
+    /// Whether it is time to prepare the next segment, even if that takes a new file.
+    pub(super) fn wants_segment(&self) -> bool {
+        let Some(tail) = &self.tail else { return false };
+        let half = tail.file.bytes() / 2;
+        let segments = self.segments.len() as u64;
+        let is_over = self.budget_bytes.is_some_and(|max| segments * tail.file.bytes() > max);
+        // Trimming never frees the tail.
+        if is_over && segments > 1 { tail.offset >= half } else { tail.covers(half) }
     }
 
     /// Whether the tail is full when its bypassed data is counted. References are short and

@@ -300,6 +300,12 @@ impl Wal {
         }
     }
 
+    /// Tells the log to how many bytes it is trimmed. Beyond them, data that bypasses it adds no
+    /// segment: large writes would outrun the trimming, and fill a small disk with empty files.
+    pub fn set_budget(&self, bytes: u64) {
+        self.shared().lock().budget_bytes = Some(bytes);
+    }
+
     /// Whether freed segments go back to the file system. The log always keeps its next segment.
     pub fn set_returns_spares(&self, returns: bool) {
         if !std::mem::replace(&mut self.shared().lock().returns_spares, returns) && returns {

@@ -282,6 +282,24 @@ async fn with_plenty_of_space_a_log_that_has_shrunk_keeps_more_segments() {
     until_async("none", || segment_files(temp.path()).len() == 2).await;
 }
 
+#[tokio::test]
+async fn large_writes_add_no_segment_while_the_log_waits_to_be_trimmed() {
+    let temp = temp();
+    let wal = open_with(temp.path(), WalOptions { segment_bytes: 1 << 20, ..small() }, None).await;
+    let wal = wal.expect("open log");
+    wal.set_budget(1 << 20);
+    for index in 0..40 {
+        let (done, durable) = completion();
+        let stamps =
+            wal.append_held(1, vec![entry(index, 1, 400_000)], &[index], done).expect("append");
+        wal.release_held(1, vec![(stamps[0], Some(Bytes::from_static(b"there")))]);
+        durable.wait("append").await.expect("durable");
+    }
+    until_async("a second segment", || segment_files(temp.path()).len() >= 2).await;
+    wal.close().await.expect("close");
+    assert_eq!(segment_files(temp.path()).len(), 2);
+}
+
 /// Else a gigabyte of log would stand for more data than the disk has.
 #[tokio::test]
 async fn a_segment_answers_for_what_its_references_name() {

@@ -271,7 +271,7 @@ impl WalWriter {
         }
         let (freed, late, kept) = {
             let core = shared.lock();
-            let late = core.tail.as_ref().is_some_and(|t| t.covers(t.file.bytes() / 2));
+            let late = core.wants_segment();
             let kept = self.options.spare_segments << u32::from(core.has_plenty_of_space);
             (core.freed.len(), late, if core.returns_spares { 0 } else { kept })
         };

@@ -64,6 +64,7 @@ impl Maintenance {
             self.end_failed_replicas().await;
             self.wal.set_plenty_of_space(budget.is_large() && space == SpaceState::Available);
             let log_bytes = budget.keep_bytes(&self.log_pressure(), space);
+            self.wal.set_budget(log_bytes);
             let all_due = self.due(&mut schedule, log_bytes).await;
             step.succeed();
             for due in all_due {
