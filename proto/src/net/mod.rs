@@ -174,7 +174,8 @@ impl Network {
         match &self.tls {
             None => Ok(Stream::plain(stream)),
             Some(tls) => {
-                let place = Place::of(stream.local_addr()?, addr);
+                let own = stream.local_addr()?;
+                let place = (plane == Plane::Data).then(|| Place::of(own, addr)).flatten();
                 let wrap = |inner| Stream::tls(inner, plane);
                 Box::pin(tls.connect(tls::buffered(stream), server, plane, place, wrap)).await
             }

@@ -12,7 +12,9 @@
 //! - No byte passes the UNIX socket before the last message. That message proves that the server
 //!   still held its name when the client connected.
 //! - Nothing here waits for a UNIX socket. If a step fails, the connection stays with TLS.
+//! - A stranger's connection is never read, nor closed on the caller's thread.
 
+use super::is_own_address;
 use ogee_common::rng;
 use ring::digest::{SHA256, digest};
 use rustix::net::{
@@ -22,14 +24,18 @@ use std::io::{self, IoSlice};
 use std::net::SocketAddr;
 use std::os::fd::OwnedFd;
 use std::os::linux::net::SocketAddrExt;
-use std::os::unix::net::UnixListener;
+use std::os::unix::net::{UnixListener, UnixStream};
 use std::pin::Pin;
+use std::sync::atomic::{AtomicUsize, Ordering};
 use std::task::{Context, Poll, ready};
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, ReadBuf};
 use tokio::net::unix::pipe;
 
 /// Strangers that may connect before the client does.
 const BACKLOG: i32 = 16;
+/// No new listener is made while so many threads are closing strangers' connections.
+const CLOSING_MAX: usize = 16;
+static CLOSING: AtomicUsize = AtomicUsize::new(0);
 
 /// A hash of the running kernel, the network namespace, and both addresses of a TCP connection.
 /// Its two ends have different places if a proxy or a network is between them.
@@ -37,8 +43,12 @@ const BACKLOG: i32 = 16;
 pub(super) struct Place([u8; 32]);
 
 impl Place {
-    /// `None` without `/proc`.
+    /// `None` without `/proc`, or if an end is on another host.
     pub(super) fn of(client: SocketAddr, server: SocketAddr) -> Option<Self> {
+        // Two hosts have the same boot id if they were cloned while they ran.
+        if !(is_own_address(client.ip()) && is_own_address(server.ip())) {
+            return None;
+        }
         let boot = std::fs::read_to_string("/proc/sys/kernel/random/boot_id").ok();
         // A container may hide the file behind an empty one.
         let boot = boot.filter(|id| !id.is_empty())?;
@@ -65,25 +75,64 @@ fn bind(name: u128) -> io::Result<OwnedFd> {
     Ok(socket)
 }
 
-fn listen(name: u128) -> io::Result<UnixListener> {
-    let socket = bind(name)?;
-    net::listen(&socket, BACKLOG)?;
-    Ok(socket.into())
-}
-
 fn connect(own: u128, listener: u128) -> io::Result<LocalSocket> {
     let socket = bind(own)?;
     net::connect(&socket, &address(listener))?;
     LocalSocket::new(socket)
 }
 
-/// The first waiting connection from `name`. Linux queues one more than the backlog.
-fn accept(listener: &UnixListener, name: u128) -> Option<LocalSocket> {
-    let (socket, _) = (0..=BACKLOG)
-        .map_while(|_| listener.accept().ok())
-        .find(|(_, from)| from.as_abstract_name() == address(name).abstract_name())?;
-    socket.set_nonblocking(true).ok()?;
-    LocalSocket::new(socket.into()).ok()
+/// Listens for one client.
+struct Listener {
+    socket: UnixListener,
+    strangers: Vec<UnixStream>,
+}
+
+impl Listener {
+    fn new(name: u128) -> io::Result<Self> {
+        let socket = bind(name)?;
+        net::listen(&socket, BACKLOG)?;
+        Ok(Self { socket: socket.into(), strangers: vec![] })
+    }
+
+    /// The first waiting connection from `name`.
+    fn accept(&mut self, name: u128) -> Option<LocalSocket> {
+        self.refuse_more();
+        loop {
+            let (socket, from) = self.socket.accept().ok()?;
+            if from.as_abstract_name() == address(name).abstract_name() {
+                socket.set_nonblocking(true).ok()?;
+                return LocalSocket::new(socket.into()).ok();
+            }
+            self.strangers.push(socket);
+        }
+    }
+
+    /// All other connections, also those that still wait.
+    fn take_strangers(&mut self) -> Vec<UnixStream> {
+        self.refuse_more();
+        self.strangers.extend(self.socket.incoming().map_while(Result::ok));
+        std::mem::take(&mut self.strangers)
+    }
+
+    fn refuse_more(&self) {
+        // Linux fails this only for a bad argument.
+        let _ = net::shutdown(&self.socket, net::Shutdown::Read);
+    }
+}
+
+impl Drop for Listener {
+    /// Closing a stranger's connection can block.
+    fn drop(&mut self) {
+        let strangers = self.take_strangers();
+        if !strangers.is_empty() {
+            // Without a thread they are closed here.
+            let _ = std::thread::Builder::new().spawn(move || {
+                CLOSING.fetch_add(1, Ordering::Relaxed);
+                drop(strangers);
+                CLOSING.fetch_sub(1, Ordering::Relaxed);
+            });
+        }
+    }
 }
 
 async fn send(tls: &mut (impl AsyncWrite + Unpin), message: &[u8]) -> io::Result<()> {
@@ -97,11 +146,12 @@ pub(super) async fn offer(
     place: Option<Place>,
 ) -> io::Result<Option<LocalSocket>> {
     let name = random_name();
-    let listener = place.and_then(|_| listen(name).ok());
+    let place = place.filter(|_| CLOSING.load(Ordering::Relaxed) < CLOSING_MAX);
+    let listener = place.and_then(|_| Listener::new(name).ok());
     let (place, name) = place.zip(listener.as_ref().map(|_| name)).unwrap_or_default();
     send(tls, &[&place.0[..], &name.to_le_bytes()].concat()).await?;
     let client @ 1.. = tls.read_u128_le().await? else { return Ok(None) };
-    let socket = listener.and_then(|listener| accept(&listener, client));
+    let socket = listener.and_then(|mut listener| listener.accept(client));
     send(tls, &[u8::from(socket.is_some())]).await?;
     Ok(socket)
 }
@@ -244,9 +294,30 @@ mod tests {
     }
 
     #[tokio::test]
+    async fn strangers_are_set_aside_open_and_unread() {
+        let [name, client] = [random_name(), random_name()];
+        let mut listener = Listener::new(name).unwrap();
+        let mut all = [random_name(), client, random_name()].map(|own| connect(own, name).unwrap());
+        for socket in &mut all {
+            socket.write_u8(7).await.unwrap();
+        }
+        assert!(listener.accept(client).is_some());
+        assert!(connect(random_name(), name).is_err());
+        let unread = |socket: &UnixStream| rustix::io::ioctl_fionread(socket).unwrap();
+        assert_eq!(listener.take_strangers().iter().map(unread).collect::<Vec<_>>(), [1, 1]);
+    }
+
+    #[test]
+    fn a_connection_with_another_host_has_no_place() {
+        let [own, other] = ["127.0.0.1:1", "203.0.113.77:1"].map(|addr| addr.parse().unwrap());
+        assert!(Place::of(own, own).is_some());
+        assert_eq!([Place::of(own, other), Place::of(other, own)], [None; 2]);
+    }
+
+    #[tokio::test]
     async fn whoever_takes_the_name_of_a_dead_server_gets_nothing() {
         let name = random_name();
-        let _squatter = listen(name).unwrap();
+        let _squatter = Listener::new(name).unwrap();
         for last_words in [&[][..], &[0]] {
             let said = [&HERE.0[..], &name.to_le_bytes(), last_words].concat();
             let moved = answer(&mut join(&said[..], sink()), Some(HERE)).await;
