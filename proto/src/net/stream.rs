@@ -13,6 +13,10 @@ use tokio::io::{AsyncRead, AsyncWrite, BufReader, ReadBuf};
 use tokio::net::TcpStream;
 use tokio_rustls::TlsStream;
 
+/// How much data is encrypted for one system call. With its records' overhead, it fits four of
+/// TCP's offloaded segments. rustls's default of 64 KiB just exceeds one.
+const TLS_SEND_BYTES: usize = 240 << 10;
+
 /// The other end of a connection.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Peer {
@@ -74,7 +78,13 @@ impl Stream {
         Self::new(StreamKind::Wire(pipe))
     }
 
-    pub(super) fn tls(stream: TlsStream<BufReader<TcpStream>>, plane: Plane) -> Self {
+    pub(super) fn tls(mut stream: TlsStream<BufReader<TcpStream>>, plane: Plane) -> Self {
+        if plane == Plane::Data {
+            match &mut stream {
+                TlsStream::Client(tls) => tls.get_mut().1.set_buffer_limit(Some(TLS_SEND_BYTES)),
+                TlsStream::Server(tls) => tls.get_mut().1.set_buffer_limit(Some(TLS_SEND_BYTES)),
+            }
+        }
         Self::new(StreamKind::Tls(Box::new(stream), plane))
     }
 
