@@ -7,6 +7,7 @@
 use crate::aligned::{ALIGN, AlignedBuf};
 use crate::error::{DiskError, Result};
 use crate::fault::{self, DiskOp, Faults};
+use crate::io::CacheProbe;
 use rustix::fs::{FallocateFlags, FsWord, OFlags, fallocate, fcntl_getfl, fcntl_setfl, fstatfs};
 use rustix::io::{ReadWriteFlags, preadv2};
 use std::fs::File;
@@ -15,13 +16,15 @@ use std::io::{self, IoSliceMut};
 use std::os::fd::{AsRawFd as _, RawFd};
 use std::os::unix::fs::{FileExt as _, MetadataExt as _, OpenOptionsExt as _};
 use std::path::PathBuf;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, OnceLock};
 
 /// Writes are split at multiples of this many bytes. ext4 makes a page cache folio as large as the
 /// write that creates it, and every later write walks all blocks of its folio. A 4 KiB write costs
 /// 20 us in a 1 MiB folio and 5 us in a 64 KiB folio.
 const WRITE_STEP: u64 = 64 << 10;
+/// The size of a full block file. Data beyond it would always be read through the page cache.
+const PROBED_BYTES: u64 = 1 << 40;
 
 /// Monotonic IO counters for the data files of a directory since it was opened.
 #[derive(Debug, Default)]
@@ -40,6 +43,7 @@ pub struct DataFile {
     file: File,
     /// The same file for direct reads, which are a mode of the handle.
     direct: Option<File>,
+    probe: OnceLock<Option<CacheProbe>>,
     path: PathBuf,
     faults: Faults,
     counters: Arc<DataCounters>,
@@ -52,7 +56,7 @@ impl DataFile {
         faults: Faults,
         counters: Arc<DataCounters>,
     ) -> Self {
-        Self { file, direct: None, path, faults, counters }
+        Self { file, direct: None, probe: OnceLock::new(), path, faults, counters }
     }
 
     /// Lets [`crate::ColdReads`] read it past the page cache, if the file system is ext4 or XFS with
@@ -78,7 +82,8 @@ impl DataFile {
 
     /// Whether the page cache holds the byte at `offset`, or the kernel does not tell.
     pub(crate) fn may_be_cached(&self, offset: u64) -> bool {
-        crate::io::is_cached(&self.file, offset).unwrap_or(true)
+        let probe = self.probe.get_or_init(|| CacheProbe::new(&self.file, PROBED_BYTES));
+        probe.as_ref().and_then(|probe| probe.is_cached(offset)).unwrap_or(true)
     }
 
     /// The descriptor, valid only until the file is dropped.
@@ -323,6 +328,7 @@ mod tests {
         assert!(!f.read_nowait(&mut buf, (16 << 20) - 100).expect("read"), "the file ends there");
         assert!(f.read_nowait(&mut buf, 8192).expect("read"), "a page just written is cached");
         assert_eq!(buf, [7; 4096]);
+        assert!(f.may_be_cached(8192) && !f.may_be_cached(32 << 20));
         f.punch_hole(8192, 8192).expect("punch");
         f.sync_data().expect("flush");
         assert_eq!(f.allocated_bytes().expect("stat"), 8192);

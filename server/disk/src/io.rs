@@ -75,26 +75,45 @@ fn advise(memory: &mut [u8], advice: libc::c_int) {
     unsafe { libc::madvise(rest.as_mut_ptr().cast(), rest.len() / page * page, advice) };
 }
 
-/// Whether the page cache holds the byte at `offset`. Unlike a read with `RWF_NOWAIT`, this starts
-/// no IO. (`cachestat` would be simpler, but needs Linux 6.5.)
-pub(crate) fn is_cached(file: &File, offset: u64) -> io::Result<bool> {
-    // SAFETY: sysconf takes no pointers.
-    let page = unsafe { libc::sysconf(libc::_SC_PAGESIZE) };
-    let start = offset_of(offset)? / page * page;
-    let anywhere = std::ptr::null_mut();
-    let mut state = 0;
-    // SAFETY: the mapping is new, is never accessed, and ends here. It has one page, so mincore
-    // writes one byte.
-    unsafe {
-        let map =
-            libc::mmap64(anywhere, 1, libc::PROT_NONE, libc::MAP_SHARED, file.as_raw_fd(), start);
-        if map == libc::MAP_FAILED {
-            return Err(io::Error::last_os_error());
-        }
-        let rc = libc::mincore(map, 1, &raw mut state);
-        let found = if rc == 0 { Ok(state & 1 == 1) } else { Err(io::Error::last_os_error()) };
-        libc::munmap(map, 1);
-        found
+/// Tells which pages of a file are cached. Unlike a read with `RWF_NOWAIT`, it starts no IO.
+///
+/// It is a mapping that is never accessed, so it takes addresses but no memory. (`cachestat` would
+/// be simpler, but needs Linux 6.5.)
+#[derive(Debug)]
+pub(crate) struct CacheProbe {
+    address: usize,
+    len: usize,
+}
+
+impl CacheProbe {
+    /// Covers the first `bytes` of the file, even if it is still shorter.
+    pub(crate) fn new(file: &File, bytes: u64) -> Option<Self> {
+        let len = usize::try_from(bytes).ok()?;
+        let anywhere = std::ptr::null_mut();
+        // SAFETY: the kernel chooses addresses that are free.
+        let map = unsafe {
+            libc::mmap(anywhere, len, libc::PROT_NONE, libc::MAP_PRIVATE, file.as_raw_fd(), 0)
+        };
+        (map != libc::MAP_FAILED).then(|| Self { address: map.addr(), len })
+    }
+
+    /// Whether the page cache holds the byte at `offset`. `None` if the kernel does not tell.
+    pub(crate) fn is_cached(&self, offset: u64) -> Option<bool> {
+        let offset = usize::try_from(offset).ok().filter(|offset| *offset < self.len)?;
+        // SAFETY: sysconf takes no pointers.
+        let page = usize::try_from(unsafe { libc::sysconf(libc::_SC_PAGESIZE) }).ok()?;
+        let start = std::ptr::without_provenance_mut(self.address + offset / page * page);
+        let mut state = 0;
+        // SAFETY: for one page, mincore writes one byte.
+        let rc = unsafe { libc::mincore(start, 1, &raw mut state) };
+        (rc == 0).then_some(state & 1 == 1)
+    }
+}
+
+impl Drop for CacheProbe {
+    fn drop(&mut self) {
+        // SAFETY: the mapping is ours, and nothing points into it.
+        unsafe { libc::munmap(std::ptr::without_provenance_mut(self.address), self.len) };
     }
 }
 
