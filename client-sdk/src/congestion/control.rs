@@ -9,7 +9,7 @@
 const QUEUE_ALONE: u64 = 200_000;
 /// The lowest target of a guest with neighbours. On a short path, rivals thus have the same target,
 /// whatever their probes say.
-const TARGET_SHARED_MIN: u64 = 8_000;
+const TARGET_SHARED_MIN: u64 = 11_000;
 /// A fast path needs no more queue than this, so its target may be lower still.
 const QUEUE_BYTES_ENOUGH: u64 = 2 << 20;
 /// The longest queue of a guest with neighbours.
