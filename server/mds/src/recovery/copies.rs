@@ -28,6 +28,10 @@ const PRIMARY_HOLDERS: usize = 5;
 const OTHERS_SLOWER: u32 = 20;
 /// All of the others together get one page in this time: 7 MiB a second.
 const PAGE_INTERVAL: Duration = Duration::from_millis(250);
+/// Copies that are kept for unfinished fetches. Beyond that, a new copy breaks a fetch.
+const FETCHED_COPIES_MAX: usize = 4;
+/// A fetch that asks for no page in this time counts as abandoned.
+const FETCH_IDLE_MAX: Duration = Duration::from_secs(120);
 
 #[derive(Debug)]
 pub(crate) struct Copy {
@@ -38,8 +42,18 @@ pub(crate) struct Copy {
     pub(crate) pages: Vec<Bytes>,
 }
 
+/// On a thin link, a fetch takes longer than its copy stays the newest.
+#[derive(Debug)]
+struct FetchedCopy {
+    copy: Arc<Copy>,
+    fetches: u64,
+    asked: Instant,
+}
+
 #[derive(Debug, Default)]
 struct CopiesState {
+    /// By id.
+    fetched: HashMap<u64, FetchedCopy>,
     last: Option<Arc<Copy>>,
     /// The caller's number for `last`. It cannot serve as the id: a retry may make another copy,
     /// and their pages must never be mixed.
@@ -52,6 +66,26 @@ struct CopiesState {
 }
 
 impl CopiesState {
+    fn find(&self, id: u64) -> Option<Arc<Copy>> {
+        let kept = self.fetched.get(&id).map(|fetched| &fetched.copy);
+        kept.or(self.last.as_ref()).filter(|copy| copy.id == id).cloned()
+    }
+
+    /// Keeps a copy from a request for its first page until one for its last.
+    fn note_fetch(&mut self, copy: &Arc<Copy>, page: u32) {
+        let asked = clock::now();
+        if page == 0 && self.fetched.len() < FETCHED_COPIES_MAX {
+            let new = FetchedCopy { copy: copy.clone(), fetches: 0, asked };
+            self.fetched.entry(copy.id).or_insert(new);
+        }
+        if let Some(fetched) = self.fetched.get_mut(&copy.id) {
+            fetched.asked = asked;
+            fetched.fetches += u64::from(page == 0);
+            fetched.fetches -= u64::from(page as usize + 1 == copy.pages.len());
+        }
+        self.fetched.retain(|_, f| f.fetches > 0 && f.asked.elapsed() < FETCH_IDLE_MAX);
+    }
+
     fn interval(&self) -> Duration {
         INTERVAL_MIN.max(self.took * SHARE)
     }
@@ -71,7 +105,6 @@ impl Copies {
         let state = self.state.lock();
         // Another leader may have given out newer copies than those from before this lead.
         let copy = state.last.clone().filter(|copy| copy.version.tag == now.tag)?;
-        // A new copy would also break the fetches that are between two pages of this one.
         let is_too_soon = copy.pages.len() > 1 && state.finished?.elapsed() < state.interval();
         let may_lag = if wanted == 0 { is_too_soon } else { state.made_for == wanted };
         (copy.version.revision >= now.revision || may_lag).then_some(copy)
@@ -92,12 +125,10 @@ impl MetadataCopies {
         self.core.lead().await?;
         let copy = match r.page {
             0 => self.newest_copy(r.copy).await?,
-            _ => {
-                let last = self.memory.state.lock().last.clone();
-                last.filter(|copy| copy.id == r.copy).ok_or(CallError::CopyGone)?
-            }
+            _ => self.memory.state.lock().find(r.copy).ok_or(CallError::CopyGone)?,
         };
         let page = copy.pages.get(r.page as usize).cloned().ok_or(CallError::CopyGone)?;
+        self.memory.state.lock().note_fetch(&copy, r.page);
         Ok(mds::CopyMetadataReply {
             copy: copy.id,
             pages: count_of(copy.pages.len()),
@@ -163,5 +194,40 @@ impl MetadataCopies {
         }
         state.given.insert(id, clock::now());
         true
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Makes a copy of three pages, and fetches the first `pages`.
+    fn fetch_new(state: &mut CopiesState, id: u64, pages: u32) {
+        let copy = Arc::new(Copy {
+            id,
+            cluster: [0; 16],
+            version: MetadataVersion::default(),
+            taken_unix_ms: 0,
+            pages: vec![Bytes::new(); 3],
+        });
+        (0..pages).for_each(|page| state.note_fetch(&copy, page));
+        state.last = Some(copy);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_slow_fetch_outlives_newer_copies_and_abandoned_ones_are_bounded() {
+        let mut state = CopiesState::default();
+        fetch_new(&mut state, 1, 1);
+        for page in [1, 2] {
+            tokio::time::advance(FETCH_IDLE_MAX * 3 / 4).await;
+            (2..10).for_each(|id| fetch_new(&mut state, id, 3));
+            state.note_fetch(&state.find(1).expect("kept"), page);
+        }
+        assert!(state.fetched.is_empty());
+        (10..20).for_each(|id| fetch_new(&mut state, id, 1));
+        assert_eq!(state.fetched.len(), FETCHED_COPIES_MAX);
+        tokio::time::advance(FETCH_IDLE_MAX).await;
+        fetch_new(&mut state, 20, 3);
+        assert!(state.fetched.is_empty());
     }
 }
