@@ -151,10 +151,17 @@ impl HttpConnector for ConnectionPool {
             Ok(request) => request,
             Err(e) => return HttpConnectorFuture::ready(Err(ConnectorError::user(e.into()))),
         };
-        WATCH.with(|watch| *watch.0.lock() = Some(capture_connection(&mut request)));
+        let connection = capture_connection(&mut request);
+        WATCH.with(|watch| *watch.0.lock() = Some(connection.clone()));
         let response = self.0.request(request);
         HttpConnectorFuture::new(async move {
             let response = response.await.map_err(|e| ConnectorError::io(e.into()))?;
+            // Behind a load balancer, a new connection may reach a server that works.
+            if response.status().is_server_error()
+                && let Some(connection) = &*connection.connection_metadata()
+            {
+                connection.poison();
+            }
             HttpResponse::try_from(response.map(SdkBody::from_body_1_x))
                 .map_err(|e| ConnectorError::other(e.into(), None))
         })

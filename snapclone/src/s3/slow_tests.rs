@@ -88,11 +88,15 @@ async fn a_download_that_takes_minutes_is_sent_once_even_if_nobody_polls_it() {
         request = server.request() => request,
         read = &mut read => panic!("{read:?}"),
     };
-    // Less than TCP's first window, so that no step waits for an acknowledgement.
     answer(&mut stream, 8 * STEP, "").await;
-    for _ in 0..8 {
+    for step in 1..=8 {
         pass(20).await;
         stream.write_all(&[1; STEP]).await.expect("the client waits");
+        // The clock must not overtake a busy kernel.
+        while server.s3.received_bytes() < step * STEP as u64 {
+            assert!(server.listener.accept().now_or_never().is_none(), "it asks again");
+            tokio::task::yield_now().await;
+        }
     }
     assert_eq!(read.await.expect("read").len(), 8 * STEP);
 }
@@ -101,16 +105,16 @@ async fn a_download_that_takes_minutes_is_sent_once_even_if_nobody_polls_it() {
 async fn an_upload_whose_answer_hangs_is_not_sent_again() {
     let server = Server::new();
     let serve = async {
-        let (mut hung, _) = server.request().await;
-        hung.read_exact(&mut vec![0; STEP]).await.expect("the client sends");
-        pass(40).await;
+        let (_hung, head) = server.request().await;
+        assert!(head.len() as u64 + 2 < S3_PROGRESS_BYTES, "a late ACK would count as progress");
+        pass(35).await;
         let (mut stream, head) = server.request().await;
         assert!(head.contains("list-type"), "{head}");
         let list = "<ListBucketResult><KeyCount>1</KeyCount><IsTruncated>false</IsTruncated>\
             <Contents><Key>blocks/</Key><Size>1</Size></Contents></ListBucketResult>";
         answer(&mut stream, list.len(), list).await;
     };
-    let (created, ()) = tokio::join!(server.s3.create(BLOCKS, vec![1; STEP]).boxed(), serve);
+    let (created, ()) = tokio::join!(server.s3.create(BLOCKS, vec![1]).boxed(), serve);
     assert!(!created.expect("found"));
 }
 
@@ -125,4 +129,18 @@ async fn a_hung_server_fails_all_that_wait_for_it_at_once() {
         }
         () = pass(140) => panic!("they still wait"),
     }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_connection_to_a_broken_server_is_not_used_again() {
+    let server = Server::new();
+    let serve = async {
+        let (mut broken, _) = server.request().await;
+        broken.write_all(b"HTTP/1.1 500 No\r\nContent-Length: 0\r\n\r\n").await.expect("sent");
+        tokio::time::resume();
+        assert!(broken.read_u8().await.is_err(), "the retry came on the same connection");
+        answer(&mut server.request().await.0, 1, "a").await;
+    };
+    let (read, ()) = tokio::join!(server.s3.get(BLOCKS, BLOCK).boxed(), serve);
+    assert_eq!(read.expect("read"), b"a");
 }
