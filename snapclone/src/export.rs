@@ -20,6 +20,7 @@ use ogee_client::{
 };
 use ogee_common::clock;
 use std::cmp::Reverse;
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 
@@ -232,9 +233,11 @@ async fn export_leaf<D: BlockDevice>(
         progress(u64::from(len));
         // On a thin link, a leaf takes longer than garbage collection waits for a heartbeat.
         run.refresh().await?;
-        Ok::<_, TransferError>(block)
+        Ok::<_, TransferError>((i, block))
     };
-    stream::iter(plan).map(copy).buffered(BACKUP_BLOCKS_PARALLEL).try_collect().await
+    // In order, unchanged blocks would fill the buffer, and scattered changes would go one by one.
+    let copies = stream::iter(plan).map(copy).buffer_unordered(BACKUP_BLOCKS_PARALLEL);
+    Ok(copies.try_collect::<BTreeMap<_, _>>().await?.into_values().collect())
 }
 
 /// The bytes in one piece; `None` if they are known to be zeros.

@@ -525,3 +525,19 @@ async fn slow_work_shows_that_it_lives_and_sends_equal_blocks_once() {
     let report = verify(&repo, &made.expect("made").index, 1, step).await.expect("read");
     assert_eq!((report.damaged, steps.take()), (0, vec![1, 1, 1, 1, 12]));
 }
+
+#[tokio::test(start_paused = true)]
+async fn a_slow_block_does_not_hold_up_those_behind_it() {
+    let folder = folder();
+    let repo = open(Backend::directory(folder.path()), None).await.expect("opened");
+    let mut bytes = patterned(2 * BLOCK, 1);
+    bytes.resize(40 * BLOCK, 0);
+    // One of the two blocks with data waits for 64 s.
+    let throttle = Throttle::new(4096);
+    let began = ogee_common::clock::now();
+    let seconds = parking_lot::Mutex::new(vec![]);
+    let step = |_| seconds.lock().push(began.elapsed().as_secs());
+    let made = export(&repo, &device(&bytes), source(1, "s"), &throttle, step).await.expect("made");
+    assert_eq!(seconds.lock()[38..], [0, 64]);
+    assert!(restored(&repo, &made.index).await.expect("restored") == bytes);
+}
