@@ -69,6 +69,7 @@ impl Cluster {
         let routes = RouteTable::default();
         let client = config.client.map_or_else(rng::nonzero_u64, NonZeroU64::get);
         let inner = Arc::new(ClusterState {
+            backlog: backlog::Backlog::new(config.network.clone()),
             config,
             mds,
             client,
@@ -78,7 +79,6 @@ impl Cluster {
             neighbours: Default::default(),
             volumes: OpenVolumes::default(),
             refused: RefusedVolumes::default(),
-            backlog: Default::default(),
             blocks: Arc::default(),
             control,
         });

@@ -1,11 +1,13 @@
 //! Timeouts for bulk work, whose IOs wait behind each other for minutes on a thin link.
 //!
 //! Such an IO fails only when the client's backlog has stopped moving. Quick IOs do not count as
-//! movement: they waited for nothing, so they cannot explain why another one is late.
+//! movement: they waited for nothing, so they cannot explain why another one is late. Bytes in a
+//! long queue do count, because a single request may take longer than the timeout.
 
 use crate::block_device::IoErrorKind;
 use crate::failure::Result;
 use ogee_common::clock::{self, Instant};
+use ogee_proto::net::Network;
 use parking_lot::Mutex;
 use std::pin::Pin;
 use std::time::Duration;
@@ -17,9 +19,14 @@ const BACKLOG_AFTER: Duration = Duration::from_secs(2);
 #[derive(Debug, Default)]
 pub(crate) struct Backlog {
     moved: Mutex<Option<Instant>>,
+    network: Network,
 }
 
 impl Backlog {
+    pub(crate) fn new(network: Network) -> Self {
+        Self { network, ..Self::default() }
+    }
+
     pub(crate) fn note_progress(&self) {
         *self.moved.lock() = Some(clock::now());
     }
@@ -39,7 +46,8 @@ impl Backlog {
                 }
                 return result;
             }
-            let extended = self.moved.lock().map(|moved| moved + limit);
+            let moved = self.network.long_queue_moved().max(*self.moved.lock());
+            let extended = moved.map(|moved| moved + limit);
             deadline = extended.filter(|later| *later > deadline).ok_or(IoErrorKind::TimedOut)?;
         }
     }

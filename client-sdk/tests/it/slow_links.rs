@@ -41,6 +41,24 @@ async fn deep_queues_cross_a_thin_link_once() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn bulk_io_outlasts_its_timeout_only_while_its_bytes_move() {
+    use ogee_client::{Cluster, ClusterConfig, IoErrorKind, OpenMode, Workload};
+    shape(RATE / 4, Duration::from_millis(20));
+    let f = Fixture::new().await;
+    let io_timeout = Some(Duration::from_secs(8));
+    let config = ClusterConfig { workload: Workload::Bulk, io_timeout, ..f.mds.config() };
+    let cluster = Cluster::connect(config).await.expect("the MDS answers");
+    let name = ogee_common::name::VolumeRef::parse("vol").expect("a name");
+    let v = Volume::open(&cluster, &name, OpenMode::ReadWrite { steal: false }).await;
+    let v = v.expect("it opens");
+    write(&v, 0, pattern(1, 1 << 20)).await;
+    read(&v, 0, 1 << 20).await;
+    f.data.script(Opcode::Write, usize::MAX, Reaction::Wait(Default::default()));
+    let hung = within(v.write(0, pattern(2, 1 << 20))).await;
+    assert_eq!(hung.expect_err("no answer").kind, IoErrorKind::TimedOut);
+}
+
+#[tokio::test(start_paused = true)]
 async fn what_is_still_queued_for_an_old_leader_is_not_sent() {
     let (f, v) = on_thin_link().await;
     f.data.move_leaders();

@@ -24,6 +24,8 @@ use tokio::io::{AsyncRead, ReadBuf};
 pub(super) const TICK: Duration = Duration::from_millis(250);
 /// How often the server says that requests are arriving.
 pub(super) const REPORT_INTERVAL: Duration = Duration::from_millis(200);
+/// A ping that has waited for this long behind other bytes is in a long queue.
+const LONG_QUEUE: Duration = Duration::from_secs(2);
 
 /// Calls `on_bytes` whenever bytes arrive.
 pub(super) struct ObservedRead<F> {
@@ -81,6 +83,9 @@ impl Watchdog {
         while tokio::time::timeout(TICK, &mut answer).await.is_err() {
             if self.has_heard.swap(false, Ordering::Relaxed) {
                 network.note_round_trip(addr, queued);
+                if sent.elapsed() >= LONG_QUEUE {
+                    network.note_long_queue_moved();
+                }
                 queued += TICK;
                 silence = TICK;
                 continue;

@@ -44,6 +44,7 @@ pub(super) struct Delays {
     slack: Peaks,
     /// By address: the silence after which we closed a connection.
     silences: Peaks,
+    queue_moved: Mutex<Option<Instant>>,
 }
 
 /// The slack that a path with this round trip needs.
@@ -67,6 +68,15 @@ impl Network {
         if !slack.is_zero() {
             self.delays.slack.raise(host_of(addr), slack);
         }
+    }
+
+    /// When bytes last moved on a connection whose queue takes seconds to pass.
+    pub fn long_queue_moved(&self) -> Option<Instant> {
+        *self.delays.queue_moved.lock()
+    }
+
+    pub(crate) fn note_long_queue_moved(&self) {
+        *self.delays.queue_moved.lock() = Some(clock::now());
     }
 
     /// How much longer than usual a connection to `addr` may be silent.
