@@ -7,6 +7,7 @@ use crate::connect::{Context, Mds};
 use crate::output::{Progress, counted, date, table};
 use clap::{Args, Subcommand};
 use ogee_cli_support::fail::{self, ErrorContext};
+use ogee_cli_support::work::across_outage;
 use ogee_client::MdsClient;
 use ogee_common::rng;
 use ogee_common::size::ByteLen;
@@ -210,7 +211,7 @@ async fn watch(context: &Context, mds: &Mds, id: u64) -> Result<()> {
             bar.get_or_insert_with(new).reach(view.done_bytes);
         }
         tokio::time::sleep(POLL_INTERVAL).await;
-        view = stat(mds, id).await?;
+        view = across_outage(|| stat(mds, id)).await?;
     }
     drop(bar);
     match view.state {

@@ -149,8 +149,6 @@ const _: () = assert!(BACKUP_BLOCK_BYTES_MAX <= PAGES_PER_ROW * PAGE_BYTES);
 pub const SERVICE_TASK_TEXT_BYTES_MAX: usize = 4096;
 /// Task kinds, and repositories, that a worker may list when it claims a service task.
 pub const SERVICE_TASK_CHOICES_MAX: usize = 64;
-/// An owner that cannot reach the MDS for this long stops, before another can take the task.
-pub const SERVICE_TASK_GIVE_UP: Duration = Duration::from_secs(5);
 
 /// Entries of one page of the API.
 pub const API_PAGE_MAX: usize = 256;

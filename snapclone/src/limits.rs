@@ -1,7 +1,7 @@
 //! The limits that several modules of this crate must agree on. A limit with one user is in that
 //! user's file.
 
-use ogee_common::limits::{BACKUP_BLOCK_BYTES_MIN, SERVICE_TASK_GIVE_UP};
+use ogee_common::limits::BACKUP_BLOCK_BYTES_MIN;
 use std::time::Duration;
 
 /// Blocks listed in one leaf of a backup's index: 40 KiB for 256 MiB of blocks of 256 KiB.
@@ -21,4 +21,3 @@ pub(crate) const SERVICE_TASK_TAKES_MAX: u64 = 30;
 /// Attempts before a transient error (unreachable repository or cluster) fails a service task.
 pub(crate) const SERVICE_TASK_ATTEMPTS: u32 = 5;
 const _: () = assert!(BACKUP_LEAF_BLOCKS * 40 <= BACKUP_BLOCK_BYTES_MIN as usize);
-const _: () = assert!(SERVICE_TASK_RENEW.as_millis() * 3 <= SERVICE_TASK_GIVE_UP.as_millis());

@@ -15,6 +15,8 @@ use bytes::Bytes;
 use futures_util::{TryStreamExt, stream};
 use ogee_client::BlockDevice;
 use ogee_common::limits::CHUNK_BYTES;
+use parking_lot::Mutex;
+use std::collections::BTreeSet;
 use tokio::sync::Semaphore;
 
 /// Shorter runs of zeros are written with their neighbours, which is cheaper than another request.
@@ -31,6 +33,41 @@ pub struct RestoreReport {
     pub read_bytes: u64,
 }
 
+/// Follows how many of a backup's first blocks the device has acknowledged.
+#[derive(Debug, Default)]
+pub(crate) struct RestoredBlocks(Mutex<RestoredState>);
+
+#[derive(Debug, Default)]
+struct RestoredState {
+    prefix: u64,
+    /// Blocks that have overtaken an earlier one: less than a leaf.
+    ahead: BTreeSet<u64>,
+}
+
+impl RestoredBlocks {
+    pub(crate) fn first(prefix: u64) -> Self {
+        Self(Mutex::new(RestoredState { prefix, ahead: BTreeSet::new() }))
+    }
+
+    /// The first block that may be missing.
+    pub(crate) fn prefix(&self) -> u64 {
+        self.0.lock().prefix
+    }
+
+    fn insert(&self, block: u64) {
+        let RestoredState { prefix, ahead } = &mut *self.0.lock();
+        ahead.insert(block);
+        while ahead.remove(prefix) {
+            *prefix += 1;
+        }
+    }
+
+    fn insert_all_before(&self, block: u64) {
+        let mut state = self.0.lock();
+        state.prefix = state.prefix.max(block);
+    }
+}
+
 /// Copies the backup to the start of `device`. Calls `progress` with the newly completed bytes. If
 /// a block is missing or damaged, or a write fails, the device is left partly written.
 pub async fn restore<D: BlockDevice>(
@@ -40,6 +77,20 @@ pub async fn restore<D: BlockDevice>(
     throttle: &Throttle,
     progress: impl Fn(u64) + Sync,
 ) -> Result<RestoreReport, TransferError> {
+    resume_restore(repo, index, device, &RestoredBlocks::default(), throttle, progress).await
+}
+
+/// Like [`restore`], but skips the blocks in `restored`, and adds the others as they are written.
+/// The progress and the report count the skipped ones too.
+pub(crate) async fn resume_restore<D: BlockDevice>(
+    repo: &Repository,
+    index: &Index,
+    device: &D,
+    restored: &RestoredBlocks,
+    throttle: &Throttle,
+    progress: impl Fn(u64) + Sync,
+) -> Result<RestoreReport, TransferError> {
+    let resumed_at = restored.prefix();
     if device.info().size_bytes < index.size_bytes {
         let why = "the volume is smaller than the backup";
         return Err(RepoError::new(RepoErrorKind::Unusable, "restore", &index.id, why).into());
@@ -52,6 +103,7 @@ pub async fn restore<D: BlockDevice>(
     let mut leaves = std::pin::pin!(repo.leaves(index));
     while let Some((leaf, blocks)) = leaves.try_next().await? {
         merkle.leaf(&blocks);
+        restored.insert_all_before(first_block(leaf));
         if blocks.iter().all(BlockRef::is_zeros) {
             progress(leaf_bytes(index, leaf));
             continue;
@@ -60,7 +112,7 @@ pub async fn restore<D: BlockDevice>(
             let progress = &progress;
             let reads = &reads;
             async move {
-                if !block.is_zeros() {
+                if i >= resumed_at && !block.is_zeros() {
                     let len = index.block_len(i);
                     let turn = reads.acquire().await;
                     throttle.pass(u64::from(len)).await;
@@ -69,6 +121,9 @@ pub async fn restore<D: BlockDevice>(
                     content.resize(len.next_multiple_of(device.info().sector_bytes) as usize, 0);
                     drop(turn);
                     write_data(device, i * u64::from(index.block_bytes), content.into()).await?;
+                }
+                if i >= resumed_at {
+                    restored.insert(i);
                 }
                 progress(u64::from(index.block_len(i)));
                 Ok::<_, TransferError>(())
@@ -102,4 +157,19 @@ async fn write_data(
         from = cell(to).end.max(to);
     }
     Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_checkpoint_never_passes_a_block_in_flight() {
+        let restored = RestoredBlocks::first(2);
+        restored.insert_all_before(0);
+        for (block, prefix) in [(3, 2), (5, 2), (2, 4), (4, 6)] {
+            restored.insert(block);
+            assert_eq!(restored.prefix(), prefix);
+        }
+    }
 }

@@ -9,6 +9,7 @@ use crate::fail::{self, ErrorContext, OrError};
 use crate::lookup::{FoundVolume, open_to_write, stat};
 use crate::open::close_volume;
 use crate::sdk_error::call_failed;
+use crate::work::across_outage;
 use ogee_client::{Cluster, MdsCallError, Volume};
 use ogee_common::name::VolumePath;
 use ogee_proto::{MdsErrorKind, mds as m};
@@ -143,12 +144,17 @@ pub async fn fill_with<T>(
     copy: impl AsyncFnOnce(&Volume) -> Result<T, CliError>,
 ) -> Result<T, CliError> {
     let volume = open_to_write(cluster, &staged.id).await?;
+    let mark = || async { volume.mark_filled().await.context("complete the volume") };
     let copied = match Box::pin(copy(&volume)).await {
-        Ok(copied) => volume.mark_filled().await.context("complete the volume").map(|()| copied),
+        Ok(copied) => across_outage(mark).await.map(|()| copied),
         failed => failed,
     };
-    let closed = close_volume(&volume).await;
-    copied.and_then(|copied| closed.map(|()| copied))
+    if copied.is_ok() {
+        across_outage(|| close_volume(&volume)).await?;
+    } else {
+        let _ = close_volume(&volume).await;
+    }
+    copied
 }
 
 /// The size of the smallest volume that holds so many bytes.

@@ -1,9 +1,7 @@
 //! The limits that several modules of this crate must agree on. A limit with one user is in that
 //! user's file.
 
-use ogee_common::limits::{
-    API_PAGE_DEFAULT, API_PAGE_MAX, SERVICE_TASK_GIVE_UP, SERVICE_TASK_TEXT_BYTES_MAX,
-};
+use ogee_common::limits::{API_PAGE_DEFAULT, API_PAGE_MAX, SERVICE_TASK_TEXT_BYTES_MAX};
 use std::time::Duration;
 
 /// Service tasks of one page of a listing: three texts each, so that an answer stays below gRPC's 4
@@ -13,6 +11,5 @@ pub(crate) const SERVICE_TASKS_LISTED_MAX: usize = 256;
 /// second, so the task resumes within 10 s.
 pub const SERVICE_TASK_LEASE: Duration = Duration::from_secs(6);
 const _: () = assert!(API_PAGE_DEFAULT <= API_PAGE_MAX && API_PAGE_MAX <= SERVICE_TASKS_LISTED_MAX);
-const _: () = assert!(SERVICE_TASK_GIVE_UP.as_millis() < SERVICE_TASK_LEASE.as_millis());
 const _: () =
     assert!(SERVICE_TASKS_LISTED_MAX * (3 * SERVICE_TASK_TEXT_BYTES_MAX + 1024) < 4 << 20);

@@ -37,13 +37,13 @@ use ogee_proto::net::Address;
 use ogee_proto::service_manager::notify_ready;
 use parking_lot::Mutex;
 use serde_json::Value;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, HashMap};
 use std::convert::Infallible;
 use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, watch};
-use tokio::task::{JoinSet, LocalSet};
+use tokio::task::{AbortHandle, JoinSet, LocalSet};
 
 /// Pause between those attempts.
 const SERVICE_TASK_RETRY_PAUSE: Duration = Duration::from_secs(3);
@@ -151,13 +151,15 @@ impl Daemon {
     async fn serve(self: Rc<Self>, limit: usize, shutdown: impl Future<Output = ()>) {
         let stop = watch::Sender::new(false);
         let mut tasks = JoinSet::new();
+        let mut running = HashMap::new();
         let slots = Arc::new(Semaphore::new(limit));
         let mut shutdown = std::pin::pin!(shutdown);
         loop {
             while tasks.try_join_next().is_some() {}
+            running.retain(|_, task: &mut AbortHandle| !task.is_finished());
             let find = async {
                 let slot = slots.clone().try_acquire_owned().ok()?;
-                Some((self.take().await?, slot))
+                Some((self.take(running.keys().copied().collect()).await?, slot))
             };
             let found = tokio::select! {
                 // If this interrupts a take, the task is free again when its lease expires.
@@ -166,7 +168,9 @@ impl Daemon {
             };
             match found {
                 Some(((task, asked), slot)) => {
-                    tasks.spawn_local(self.clone().attend(task, asked, slot, stop.subscribe()));
+                    let id = task.id;
+                    let attended = self.clone().attend(task, asked, slot, stop.subscribe());
+                    running.insert(id, tasks.spawn_local(attended));
                 }
                 None => tokio::select! {
                     () = &mut shutdown => break,
@@ -180,11 +184,11 @@ impl Daemon {
     }
 
     /// Takes an unowned task. Also returns when the request was sent.
-    async fn take(&self) -> Option<(m::ServiceTask, Instant)> {
+    async fn take(&self, running: Vec<u64>) -> Option<(m::ServiceTask, Instant)> {
         let asked = clock::now();
         let kinds = TaskKind::ALL.iter().map(|&kind| kind.into()).collect();
         let repositories = self.locations.keys().cloned().collect();
-        let request = m::TakeServiceTaskRequest { owner: self.owner, kinds, repositories };
+        let request = m::TakeServiceTaskRequest { owner: self.owner, kinds, repositories, running };
         let taken = self.cluster.mds().take_service_task(request).await;
         let step = self.metrics.jobs.begin("take-tasks");
         match &taken {
@@ -405,6 +409,10 @@ impl Job<'_> {
             }
             attempt += 1;
             tokio::time::sleep(rng::jitter(SERVICE_TASK_RETRY_PAUSE)).await;
+            // An MDS that is away must not use up the attempts.
+            if self.lease.check().await.is_err() {
+                return TaskOutcome::Lost;
+            }
         }
     }
 

@@ -134,7 +134,7 @@ async fn fill_layer(job: &Job<'_>, task: &HydrateTask) -> Result<Value> {
 }
 
 /// A value that each salvage changes.
-async fn salvages(job: &Job<'_>) -> Result<u64> {
+pub(super) async fn salvages(job: &Job<'_>) -> Result<u64> {
     let request = m::ListBackupParentsRequest { after: u64::MAX };
     let list = job.cluster.mds().list_backup_parents(request).await;
     Ok(list.map_err(|e| TaskFailure::call("ask for salvages", &e))?.salvages)

@@ -7,9 +7,8 @@
 //!                    Lost
 //! ```
 //! Invariants: [`Lease::check`] asks the MDS, which answers under its leader lease, so it sees any
-//! takeover before the call. The timeout counts from when the last successful renewal was sent, so
-//! an owner stops before the MDS may reassign the task. The two clocks only need similar rates, and
-//! a bad clock costs work, never safety.
+//! takeover before the call. Safety rests on fences, never on time. So an owner works on while the
+//! MDS is silent, as on a full link, and waits for it only at steps that need a check.
 
 use super::failure::{Result, TaskFailure};
 use super::task::TaskNote;
@@ -18,11 +17,16 @@ use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
 use ogee_client::MdsClient;
 use ogee_common::clock::{self, Instant};
-use ogee_common::limits::SERVICE_TASK_GIVE_UP;
 use ogee_proto::{MdsErrorKind, mds as m};
 use parking_lot::Mutex;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
+use std::time::Duration;
 use tokio::sync::watch;
+
+/// An owner that cannot reach the MDS for this long stops, because another may do the same work.
+const SERVICE_TASK_GIVE_UP: Duration = Duration::from_secs(60);
+/// Renewals of one lease that may wait for their answers.
+const RENEWALS_MAX: usize = 8;
 
 /// The owner's view of its lease. It only moves to later variants.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -116,8 +120,16 @@ impl Lease {
         });
     }
 
-    /// Renews the lease. Fails with [`TaskFailure::Lost`] if it expired or was taken over.
+    /// Waits until the MDS confirms the lease. Fails only with [`TaskFailure::Lost`].
     pub(super) async fn check(&self) -> Result<()> {
+        while !self.renew().await? {
+            tokio::time::sleep(SERVICE_TASK_RENEW).await;
+        }
+        Ok(())
+    }
+
+    /// Returns `false` without an answer. Fails if the lease has expired or was taken over.
+    async fn renew(&self) -> Result<bool> {
         if *self.standing.borrow() == LeaseState::Lost {
             return Err(TaskFailure::Lost);
         }
@@ -131,12 +143,10 @@ impl Lease {
                 if task.state() == m::TaskState::Cancelling {
                     self.worsen(LeaseState::Cancelling);
                 }
-                Ok(())
+                Ok(true)
             }
             // Other errors say nothing about who owns the task.
-            Some(Err(e)) if !is_gone(e.kind) && clock::now() < self.term.end() => {
-                Err(TaskFailure::Passing(format!("renew task {}: {}", self.holder.id, e.message)))
-            }
+            Some(Err(e)) if !is_gone(e.kind) && clock::now() < self.term.end() => Ok(false),
             _ => {
                 self.worsen(LeaseState::Lost);
                 Err(TaskFailure::Lost)
@@ -146,7 +156,7 @@ impl Lease {
 
     /// Renews until the task is lost.
     pub(super) async fn keep(&self) {
-        renew_until_lost(|| async { matches!(self.check().await, Err(TaskFailure::Lost)) }).await;
+        renew_until_lost(|| async { self.renew().await.is_err() }).await;
     }
 
     /// Records a step in the MDS before it starts, so that the next owner can find it. Fails if the
@@ -224,7 +234,7 @@ async fn renew_until_lost<F: Future<Output = bool>>(is_lost: impl Fn() -> F) {
     let mut due = clock::now() + SERVICE_TASK_RENEW;
     loop {
         tokio::select! {
-            () = tokio::time::sleep_until(due) => {
+            () = tokio::time::sleep_until(due), if renewals.len() < RENEWALS_MAX => {
                 due = clock::now() + SERVICE_TASK_RENEW;
                 renewals.push(is_lost());
             }
@@ -241,7 +251,6 @@ fn is_gone(kind: MdsErrorKind) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use std::time::Duration;
 
     #[tokio::test(start_paused = true)]
     async fn slow_renewals_keep_the_lease_and_it_ends_on_time_when_they_hang() {
@@ -252,7 +261,7 @@ mod tests {
             if began.elapsed() > last_answered {
                 std::future::pending::<()>().await;
             }
-            tokio::time::sleep(Duration::from_millis(3500)).await;
+            tokio::time::sleep(Duration::from_millis(7500)).await;
             Ok::<(), ()>(())
         };
         renew_until_lost(|| async { term.renew(call()).await.is_none() }).await;

@@ -4,7 +4,7 @@
 //! | --- | --- |
 //! | resolve the backup and note its id | reads the note, so a newer backup changes nothing |
 //! | create `NAME.restoring-TASK` and note its id | finds it by name, then in the note |
-//! | steal the attach and write the data | writes the same content again |
+//! | steal the attach and write the data | goes on at the noted checkpoint |
 //! | flush, detach and rename | the volume with the final name has the noted id |
 //!
 //! Invariants: the volume gets its final name only once its data is complete. The attach epoch
@@ -17,10 +17,12 @@
 use super::backup::volume_path;
 use super::daemon::Job;
 use super::failure::{Result, TaskFailure, tolerate};
+use super::hydrate::salvages;
 use super::maintenance::resolve;
+use super::task::RestoreCheckpoint;
 use crate::index::Index;
 use crate::repository::Repository;
-use crate::restore::restore;
+use crate::restore::{RestoredBlocks, resume_restore};
 use crate::throttle::Throttle;
 use ogee_client::{OpenMode, Volume};
 use ogee_common::failpoint;
@@ -28,6 +30,13 @@ use ogee_common::name::{VolumePath, VolumeRef};
 use ogee_proto::MdsErrorKind::{AlreadyExists, NotFound};
 use ogee_proto::mds::{self as m, RestoreTask};
 use serde_json::{Value, json};
+use std::time::Duration;
+use tokio::sync::Notify;
+
+/// The time until an attempt's first checkpoint. It doubles with each.
+const CHECKPOINT_INTERVAL_MIN: Duration = Duration::from_secs(2);
+/// The longest such time. Each checkpoint is an entry in the MDS's log.
+const CHECKPOINT_INTERVAL_MAX: Duration = Duration::from_secs(30);
 
 /// Runs the task, resuming an earlier owner's work.
 pub(super) async fn make(job: &Job<'_>, task: &RestoreTask) -> Result<Value> {
@@ -175,12 +184,49 @@ async fn fill(
     let opened = Volume::open(job.cluster, &name, OpenMode::ReadWrite { steal: true }).await;
     let volume = opened.map_err(|e| TaskFailure::open(&format!("open {path}"), e))?;
     job.lease.begin(index.size_bytes);
-    let copied =
-        Box::pin(restore(repo, index, &volume, throttle, |bytes| job.lease.advance(bytes))).await;
+    let copied = Box::pin(copy(job, &volume, (repo, index), throttle)).await;
     let marked = if copied.is_ok() { volume.mark_filled().await } else { Ok(()) };
     let closed = volume.detach().await;
     copied?;
     // After a salvage, the next attempt writes everything again.
     marked.map_err(|e| TaskFailure::Passing(format!("complete {path}: {}", e.message)))?;
     closed.map_err(|e| TaskFailure::call(&format!("detach {path}"), &e.0))
+}
+
+/// Copies what earlier attempts have left, and notes checkpoints.
+async fn copy(
+    job: &Job<'_>,
+    volume: &Volume,
+    (repo, index): (&Repository, &Index),
+    throttle: &Throttle,
+) -> Result<()> {
+    let layer = volume.attach_info().layer.0;
+    // An earlier salvage shows in this count. A later one ends the attach, so `mark_filled` fails.
+    let salvages = salvages(job).await?;
+    let noted_blocks = || job.lease.noted().restored_blocks(layer, salvages);
+    let restored = RestoredBlocks::first(noted_blocks());
+    let ended = Notify::new();
+    let blocks = async {
+        let advance = |bytes| job.lease.advance(bytes);
+        let copied = resume_restore(repo, index, volume, &restored, throttle, advance).await;
+        ended.notify_one();
+        copied
+    };
+    let checkpoints = async {
+        let mut interval = CHECKPOINT_INTERVAL_MIN;
+        let mut has_ended = false;
+        while !has_ended {
+            has_ended = tokio::time::timeout(interval, ended.notified()).await.is_ok();
+            interval = (interval * 2).min(CHECKPOINT_INTERVAL_MAX);
+            // A volume's writes are durable without a flush. A lost note only costs work.
+            let checkpoint = RestoreCheckpoint { layer, salvages, blocks: restored.prefix() };
+            if checkpoint.blocks > noted_blocks()
+                && job.lease.write_down(|note| note.restored = Some(checkpoint)).await.is_ok()
+            {
+                failpoint::hit("restore-checkpoint");
+            }
+        }
+    };
+    let (copied, ()) = tokio::join!(blocks, checkpoints);
+    copied.map(drop).map_err(TaskFailure::from)
 }

@@ -47,9 +47,28 @@ pub(super) struct TaskNote {
     /// For a group: how many volumes are backed up. `runs` belongs to the next volume.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(super) made: Option<usize>,
+    /// For a restore: how far the volume is written.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(super) restored: Option<RestoreCheckpoint>,
+}
+
+/// The cluster has acknowledged the backup's first `blocks` in `layer`.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub(super) struct RestoreCheckpoint {
+    pub(super) layer: u64,
+    /// The MDS's count of salvages before the first of these writes.
+    pub(super) salvages: u64,
+    pub(super) blocks: u64,
 }
 
 impl TaskNote {
+    /// The blocks that a restore into `layer` may skip. A salvage may have lost any of them.
+    pub(super) fn restored_blocks(&self, layer: u64, salvages: u64) -> u64 {
+        let valid = self.restored.filter(|at| at.layer == layer && at.salvages == salvages);
+        valid.map_or(0, |at| at.blocks)
+    }
+
     pub(super) fn parse(text: &str) -> Result<Self, TaskError> {
         if text.is_empty() { Ok(Self::default()) } else { Ok(serde_json::from_str(text)?) }
     }
@@ -64,6 +83,15 @@ mod tests {
     use super::*;
     use crate::limits::{SERVICE_TASK_ATTEMPTS, SERVICE_TASK_TAKES_MAX};
     use ogee_common::limits::{SERVICE_TASK_TEXT_BYTES_MAX, SNAPSHOT_GROUP_VOLUMES_MAX};
+
+    #[test]
+    fn a_restore_starts_again_after_a_salvage_or_in_another_volume() {
+        let note = TaskNote::parse(r#"{"restored":{"layer":3,"salvages":1,"blocks":9}}"#);
+        let note = note.expect("a note");
+        assert_eq!(note.restored_blocks(3, 1), 9);
+        assert_eq!(note.restored_blocks(3, 2), 0);
+        assert_eq!(note.restored_blocks(4, 1), 0);
+    }
 
     #[test]
     fn a_note_with_an_unknown_field_is_not_understood() {
@@ -85,6 +113,7 @@ mod tests {
             runs,
             volume: Some(u64::MAX),
             made: Some(SNAPSHOT_GROUP_VOLUMES_MAX),
+            restored: None,
         };
         assert!(note.text().len() <= SERVICE_TASK_TEXT_BYTES_MAX, "{}", note.text().len());
         assert_eq!(TaskNote::parse(&note.text()).expect("a note"), note);

@@ -174,6 +174,7 @@ impl ServiceTasks {
         let owner = names::id("owner", r.owner)?;
         let kinds = choices("kinds", r.kinds)?;
         let repositories = choices("repositories", r.repositories)?;
+        let running: HashSet<u64> = r.running.into_iter().collect();
         self.core.lead().await?;
         self.leases.offered(&repositories);
         // Retry whenever another daemon wins the race for a task.
@@ -185,7 +186,9 @@ impl ServiceTasks {
             let suits = |row: &ServiceTaskRow| {
                 kinds.contains(&row.work.kind().into()) && repositories.contains(&row.repository)
             };
-            let free = open.into_iter().find(|(id, row)| suits(row) && is_free(*id, row));
+            let free = open
+                .into_iter()
+                .find(|(id, row)| suits(row) && is_free(*id, row) && !running.contains(&id.0));
             let Some((task, row)) = free else { break };
             match self.change(ServiceTaskCommand::Take { task, owner, fence: row.fence }).await {
                 Ok((task, row)) => {

@@ -24,6 +24,7 @@ fn wish(owner: u64) -> m::TakeServiceTaskRequest {
         owner,
         kinds: vec![m::TaskKind::Backup.into()],
         repositories: vec!["main".into()],
+        running: vec![],
     }
 }
 
@@ -45,6 +46,20 @@ fn note(task: &m::ServiceTask, note: &str) -> m::NoteServiceTaskRequest {
 
 fn end(task: &m::ServiceTask, end: m::TaskEnd) -> m::EndServiceTaskRequest {
     m::EndServiceTaskRequest { holder: holder(task), end: end.into(), result: "r".into() }
+}
+
+#[test]
+fn an_owner_that_was_cut_off_does_not_take_its_task_from_itself() {
+    simulate(async {
+        let cluster = MdsGroup::start(1);
+        let (_, mut c) = cluster.leader().await;
+        c.create_service_task(new_task(1)).await.expect("made");
+        let task = take(&mut c, 5).await.expect("a task");
+        tokio::time::sleep(SERVICE_TASK_LEASE * 2).await;
+        let busy = m::TakeServiceTaskRequest { running: vec![task.id], ..wish(5) };
+        assert_eq!(c.take_service_task(busy).await.expect("an answer").into_inner().task, None);
+        c.renew_service_task(renewal(&task, 1)).await.expect("still its own");
+    });
 }
 
 #[test]

@@ -35,6 +35,35 @@ fn tasks_survive_the_death_of_their_snapclone() {
 
 #[test]
 #[ignore = "system test"]
+fn the_next_owner_of_a_restore_skips_what_is_written() {
+    let cluster = support::start("resumed", 1);
+    cluster.logs().begin_faults().expect("a quiet start");
+    let url = cluster.repo_url();
+    cluster.answer(&["backup", "init", "--block-size=256K", "--repo", &url]);
+    let disk = noise(4 << 20, 1);
+    let back_up = |name, content: &[u8]| {
+        std::fs::write(cluster.path("disk.raw"), content).expect("written");
+        cluster.answer(&["image", "import", "disk.raw", name, "--format", "raw"]);
+        cluster.answer(&["backup", "create", name, "--repo", &url]);
+    };
+    // The backups share the first block, which so gets a folder of its own.
+    back_up("start", &disk[..256 << 10]);
+    let first_block = std::fs::read_dir(cluster.path("repo/blocks")).expect("listed").next();
+    back_up("whole", &disk);
+
+    let task = cluster.queue(&["restore", "whole", "back", "--throttle", "1MiB"]);
+    cluster.crash_snapclone_at("restore-checkpoint");
+    std::fs::remove_dir_all(first_block.expect("a folder").expect("read").path()).expect("removed");
+    cluster.refused(&["backup", "verify", "whole", "--repo", &url]).expect("a block is missing");
+    let snapclone = cluster.snapclone();
+    cluster.answer(&["task", "watch", &task]);
+    assert_eq!(cluster.sha256("back"), cluster.sha256("whole"));
+    drop(snapclone);
+    cluster.shut_down().expect("a clean shutdown");
+}
+
+#[test]
+#[ignore = "system test"]
 fn a_queued_backup_never_takes_the_name_of_another_volume() {
     let cluster = support::start("reused-name", 1);
     cluster.logs().begin_faults().expect("a quiet start");
