@@ -207,7 +207,7 @@ impl CopysetStore {
             true => read.sources.iter().map(|source| *source == PageSource::Absent).collect(),
             false => vec![],
         };
-        Ok(ReadAnswer { outcome: outcome(&range, read), missing })
+        Ok(ReadAnswer { outcome: outcome(&range, &read), missing })
     }
 
     /// Builds the view for a read, or returns [`ReadError::NotReady`].
@@ -231,7 +231,7 @@ impl CopysetStore {
     /// Reads and verifies a range of a chunk. Without a read barrier, use it only on immutable
     /// versions. Never returns [`ReadError::Refused`].
     pub async fn read_range(self: &Arc<Self>, range: &ReadRange) -> Result<ReadOutcome, ReadError> {
-        Ok(outcome(range, self.read_verified(range).await?))
+        Ok(outcome(range, &self.read_verified(range).await?))
     }
 
     async fn read_verified(self: &Arc<Self>, range: &ReadRange) -> Result<PagesRead, ReadError> {
@@ -252,7 +252,7 @@ impl CopysetStore {
     }
 }
 
-fn outcome(range: &ReadRange, read: PagesRead) -> ReadOutcome {
+fn outcome(range: &ReadRange, read: &PagesRead) -> ReadOutcome {
     let first = range.offset / PAGE_BYTES;
     if read.sources.iter().all(PageSource::is_zero) {
         return ReadOutcome::AllZero;
