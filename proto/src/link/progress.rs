@@ -94,7 +94,9 @@ impl Watchdog {
             if silence < self.silence_max {
                 continue;
             }
-            network.suspect(addr);
+            if !network.is_congested(addr) || silence >= network.slack(addr) {
+                network.suspect(addr);
+            }
             let has_new_route = network.relay_to(addr).as_deref() != self.relay.as_deref();
             // A link that has only just filled loses packets before it has earned slack.
             let least = if queued.is_zero() { Duration::ZERO } else { self.silence_max * 2 };
@@ -109,5 +111,23 @@ impl Watchdog {
         network.note_round_trip(addr, sent.elapsed().min(self.last_round_trip));
         self.last_round_trip = sent.elapsed();
         true
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn only_a_congested_path_may_be_silent_while_tcp_backs_off() {
+        for (round_trip_ms, silent_seconds, stays) in
+            [(1, 2, false), (300, 5, false), (1500, 25, true), (1500, 90, false)]
+        {
+            let network = Network::default();
+            network.note_round_trip("host:1", Duration::from_millis(round_trip_ms));
+            let mut watchdog = Watchdog::new(&network, "host:1".into(), crate::link::SILENCE_MAX);
+            let answer = tokio::time::sleep(Duration::from_secs(silent_seconds));
+            assert_eq!(watchdog.hears(answer).await, stays, "{round_trip_ms} ms");
+        }
     }
 }

@@ -15,6 +15,8 @@ const ROUND_TRIPS: u32 = 8;
 const SPARE: Duration = Duration::from_millis(500);
 /// Enough for TCP to lose a packet five times in a row.
 pub(super) const SLACK_MAX: Duration = Duration::from_secs(10);
+/// On a congested path, TCP waits seconds before it repeats a packet, and doubles that each time.
+const CONGESTED_SILENCE: Duration = Duration::from_secs(60);
 /// A peak counts for this long. A lower value may replace it after half of that.
 const MEMORY: Duration = Duration::from_secs(30);
 
@@ -79,8 +81,16 @@ impl Network {
         *self.delays.queue_moved.lock() = Some(clock::now());
     }
 
+    /// Whether round trips to `addr` take over a second. New connections only add to such a load.
+    pub(crate) fn is_congested(&self, addr: &str) -> bool {
+        self.slack(addr) == SLACK_MAX
+    }
+
     /// How much longer than usual a connection to `addr` may be silent.
     pub(crate) fn extra_silence(&self, addr: &str) -> Duration {
+        if self.is_congested(addr) {
+            return CONGESTED_SILENCE;
+        }
         self.slack(addr).max(self.delays.silences.get(addr))
     }
 

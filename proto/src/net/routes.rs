@@ -192,7 +192,8 @@ async fn watch_link(network: Network, routes: Weak<Routes>, addr: String) {
         }
         kept = passed;
         drop(routes);
-        tokio::time::sleep((usual * 10).clamp(PROBE_INTERVAL, PROBE_INTERVAL_MAX)).await;
+        let pause = if network.is_congested(&addr) { PROBE_INTERVAL_MAX } else { usual * 10 };
+        tokio::time::sleep(pause.clamp(PROBE_INTERVAL, PROBE_INTERVAL_MAX)).await;
     }
 }
 
