@@ -111,7 +111,7 @@ def thin_restore(cluster, options):
     return copy(cluster, [f"restore source restored {repository}"], CLIENT, options.thin_mbit)
 
 
-def thin_backups(cluster, options):
+def uplink_backups(cluster, options):
     ip, port = f"{SUBNET}.{S3_HOST}", 9000
     repository = f"--repo s3://backups/bench --endpoint http://{ip}:{port}"
     for n in range(BACKUPS):
@@ -177,11 +177,12 @@ READ_D1, READ_D32 = Load("randread", 4, 1), Load("randread", 4, 32)
 WRITE_D1, WRITE_D32 = Load("randwrite", 4, 1), Load("randwrite", 4, 32)
 FULL_LINK, LESS_CPU, NO_LOSS = {"link_share": ">= 0.85"}, {"cpu_us": "<= 0.75x"}, {"iops": ">= 1x"}
 # Rows with the same first word share a cluster. Reads come before writes scatter the data.
+# A copy comes last, because the cluster stays at risk if it is killed.
 ROWS = {
     "thin-read": Row(APART, partial(thin_io, "read"), FULL_LINK),
     "thin-write": Row(APART, partial(thin_io, "write"), FULL_LINK),
     "thin-restore": Row(APART, thin_restore, FULL_LINK),
-    "thin-backups": Row(APART, thin_backups, FULL_LINK),
+    "uplink-backups": Row(APART, uplink_backups, FULL_LINK),
     "three-read-1m": Row(THREE_HOSTS, partial(on_lan, READ_1M),
                          {"iops": ">= 6x", "sent_per_byte": "<= 0.05"}),
     "three-read-d32": Row(THREE_HOSTS, partial(on_lan, READ_D32), NO_LOSS),
@@ -311,7 +312,7 @@ def parse_options():
             raise Failure(f"{path} is not a program; build one with `make build`")
     if any(type(n) is int and n < 1 for n in vars(options).values()) or options.copy_mib % BACKUPS:
         raise Failure(f"give numbers above 0, and a multiple of {BACKUPS} for --copy-mib")
-    if "thin-backups" in chosen and not MOTO.exists():
+    if "uplink-backups" in chosen and not MOTO.exists():
         raise Failure(f"{MOTO} is missing; run scripts/moto.sh")
     if os.geteuid() != 0:
         raise Failure("namespaces need root; type `make bench-network`, which uses sudo")
