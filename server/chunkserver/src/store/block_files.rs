@@ -143,9 +143,12 @@ impl BlockFiles {
         Ok(file.reserve(offset, SLAB_BYTES)?)
     }
 
-    /// Like [`BlockFiles::reserve`], for slabs of one file that most likely have their space.
+    /// Like [`BlockFiles::reserve`], for slabs of one file that most likely have their space. Only
+    /// for a start: it trusts the sizes that the files had when they were opened.
     pub(crate) fn reserve_again(&self, slabs: &Range<u64>) -> Result<()> {
-        self.extend_to(slabs.end - 1)?;
+        if self.require(slabs.end - 1).is_err() {
+            self.extend_to(slabs.end - 1)?;
+        }
         let (file, offset) = self.locate(slabs.start * SLAB_BLOCKS)?;
         Ok(file.reserve(offset, (slabs.end - slabs.start) * SLAB_BYTES)?)
     }

@@ -180,7 +180,7 @@ impl BlockPool {
             }
             for slab in first..next {
                 // A full XFS refuses this even if the file has the space already.
-                if !unless_full(self.files.reserve(slab))? {
+                if !unless_full(self.files.reserve_again(&(slab..slab + 1)))? {
                     self.files.require(slab)?;
                 }
             }
